@@ -262,7 +262,7 @@ def rights() -> None:
     root = named("rights")
     make_client(root, publish=f"{root}/out/%c", subscribe=f"{root}/in/#")
     client = Client(root, V5).opened()
-    equal(client.subscribe("#"), [0x87], "SUBACK for everything")
+    equal(client.subscribe(f"{root}/out/#"), [0x87], "SUBACK for what it may have nothing of")
     equal(client.subscribe(f"{root}/in/+"), [1], "SUBACK for what it may")
     equal(client.subscribe("$share/group/#"), [0x87], "SUBACK for a share of everything")
     client.end()
@@ -270,6 +270,41 @@ def rights() -> None:
     equal(Client("nobody", user="nobody").connected.next("CONNACK")[0], 4, "an unknown name")
     expect("DELETE", f"/hub/mqtt/clients/{root}")
     equal(Client(root).connected.next("CONNACK")[0], 4, "a client that was removed")
+
+
+@case("cluster.topics.paho.narrowed", "cluster")
+@case("topics.paho.narrowed")
+def narrowed() -> None:
+    """A filter wider than a client's rights brings only what lies within both: retained, at once, after an absence."""
+    for version, wide in ((V311, "#"), (V5, "+/site/+/state")):
+        root = named("narrowed")
+        make_client(root, subscribe=f"{root}/site/own/#")
+        make_client(f"{root}-writer")
+        own, other = f"{root}/site/own/state", f"{root}/site/other/state"
+        writer, reader = Client(f"{root}-writer").opened(), Client(root, version, kept=True).opened()
+        writer.publish(other, "secret", retain=True)
+        writer.publish(own, "retained", retain=True)
+        equal(reader.subscribe(wide), [1], f"SUBACK for {wide}")
+        equal(reader.subscribe(f"$share/group/{wide}"), [0x87 if version == V5 else 0x80], "SUBACK for a share of it")
+        equal(reader.texts(1), ["retained"], "what topics retain")
+        # A connection that has stored nothing, so that QoS 0 takes its own way.
+        quick = Client(f"{root}-quick", user=f"{root}-writer").opened()
+        for qos in (0, 1, 2):
+            quick.publish(other, "secret", qos)
+            quick.publish(own, "live", qos)
+            equal(reader.texts(1), ["live"], f"messages of QoS {qos}")
+        reader.end()
+        writer.publish(other, "secret")
+        if wide != "#":
+            writer.publish(f"{root}/site/own/mode", "allowed, but not asked for")
+        writer.publish(own, "meanwhile")
+        reader = Client(root, version, kept=True).opened()
+        # What paho hadn't acknowledged before its end comes again.
+        while (text := reader.texts(1)[0]) == "live":
+            pass
+        equal(text, "meanwhile", "what came while it was away")
+        for client in (reader, writer, quick):
+            client.end()
 
 
 @case("topics.paho.shared")
