@@ -91,12 +91,18 @@ def too_large_for_the_client(s: Stage) -> None:
 
 @shows("", "3.1.2-24 3.1.2-25")
 def too_large_to_be_sent_again(s: Stage) -> None:
+    """That of QoS 2 may be released instead, as the client may still hold its id."""
     reader, writer = s.keep().subscribe(s.all, 2), s.connect()
     for qos in (1, 2):
         writer.publish(s.topic, "x" * 100, qos)
         reader.holds()
     reader.leave()
-    s.nothing_more(s.resume(more=[(P.PACKET_MAX, 100), (P.RECEIVE_MAX, 1)]), writer)
+    back = s.resume(more=[(P.PACKET_MAX, 100), (P.RECEIVE_MAX, 1)])
+    writer.publish(s.topic, "marker")
+    if (came := back.read()).kind == Kind.PUBREL:
+        back.answer(Kind.PUBCOMP, came.id)
+        came = back.read()
+    equal((came.kind, came.text), (Kind.PUBLISH, "marker"), "the next packet")
 
 
 @shows("", "3.1.2-25 3.3.2-7")
