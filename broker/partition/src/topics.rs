@@ -75,7 +75,9 @@ pub(crate) fn retain(
 ) -> Result<(), StateError> {
     let StreamReply::Appended { base_offset, enqueued, duplicate: false } = stored else { return Ok(()) };
     // The leader has checked the batch; what can't be read isn't retained.
-    let Ok(records) = BatchReader::new(batch.clone()) else { return Ok(()) };
+    let Some(records) = BatchReader::new(batch.clone()).ok().filter(message::has_retained) else {
+        return Ok(());
+    };
     for (offset, record) in (base_offset.0..).zip(records.map_while(Result::ok)) {
         let Ok(topic) = std::str::from_utf8(&record.device) else { continue };
         if !message::is_retained(&record) {

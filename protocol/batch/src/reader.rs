@@ -77,6 +77,23 @@ impl RecordView {
     pub fn properties(&self) -> Properties {
         Properties { rest: self.lists.slice(self.properties_from as usize..) }
     }
+
+    /// The system properties for who only looks at them: no references are counted.
+    pub fn system_slices(&self) -> impl Iterator<Item = (u8, &[u8])> {
+        let mut rest = Reader::new(&self.lists[self.system.start as usize..self.system.end as usize]);
+        std::iter::from_fn(move || Some((rest.u8("system property").ok()?, value(&mut rest)?)))
+    }
+
+    /// The same of the application properties.
+    pub fn property_slices(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let mut rest = Reader::new(&self.lists[self.properties_from as usize..]);
+        std::iter::from_fn(move || Some((value(&mut rest)?, value(&mut rest)?)))
+    }
+}
+
+/// The next name or value of a list; `None` at its end.
+fn value<'a>(rest: &mut Reader<'a>) -> Option<&'a [u8]> {
+    rest.prefixed("property", PROPERTY_BYTES_MAX).ok()
 }
 
 /// Takes a length-prefixed slice off the front of bytes that were checked when the record was read.
@@ -165,6 +182,24 @@ impl BatchReader {
     /// The devices that records are of.
     pub fn devices(&self) -> &[Bytes] {
         &self.devices
+    }
+
+    /// Whether one of the records that are still to come and can be read `is` so, by its endpoints and the numbers of its system
+    /// properties. Nothing else of them is looked at.
+    pub fn has(&self, is: impl Fn(u64, &mut dyn Iterator<Item = u8>) -> bool) -> bool {
+        let mut reader = Reader::new(&self.raw[self.at..]);
+        let mut heads = (0..self.left).map_while(|_| {
+            let mut record = Reader::new(reader.prefixed("record", self.raw.len()).ok()?);
+            record.varint("record device").and(record.varint("record time")).ok()?;
+            let (endpoints, count) =
+                (record.varint("record endpoints").ok()?, record.varint("system properties").ok()?);
+            let numbers = (0..count).map_while(move |_| {
+                let number = record.u8("system property").ok()?;
+                value(&mut record).map(|_| number)
+            });
+            Some((endpoints, numbers))
+        });
+        heads.any(|(endpoints, mut numbers)| is(endpoints, &mut numbers))
     }
 
     /// The record that begins at `at`, and where it ends.

@@ -101,6 +101,25 @@ fn sample(compression: Compression) -> Bytes {
 }
 
 proptest! {
+    /// Who only looks at records sees what their readers see.
+    #[test]
+    fn looking(records in prop::collection::vec(record(), 1..30), number: u8) {
+        let mut builder = BatchBuilder::default();
+        records.iter().for_each(|record| push(&mut builder, record).unwrap());
+        let batch = builder.finish(producer(), Compression::Lz4).unwrap();
+        let reader = || BatchReader::new(batch.clone()).unwrap();
+        let all: Vec<RecordView> = reader().map(Result::unwrap).collect();
+        let has = all.iter().any(|record| record.system().any(|(id, _)| id == number));
+        prop_assert_eq!(reader().has(|_, mut ids| Iterator::any(&mut ids, |id| id == number)), has);
+        let copy = Bytes::copy_from_slice;
+        for record in &all {
+            prop_assert!(reader().has(|endpoints, _| endpoints == record.endpoints));
+            prop_assert!(record.system_slices().map(|(id, value)| (id, copy(value))).eq(record.system()));
+            let properties = record.property_slices().map(|(name, value)| (copy(name), copy(value)));
+            prop_assert!(properties.eq(record.properties()));
+        }
+    }
+
     /// Any records come back as they went, in order, compressed or not, and the size was foretold.
     #[test]
     fn round_trip(records in prop::collection::vec(record(), 1..30), packed in any::<bool>()) {

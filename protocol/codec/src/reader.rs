@@ -15,11 +15,13 @@ pub struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// A reader at the beginning of `data`.
+    #[inline]
     pub fn new(data: &'a [u8]) -> Reader<'a> {
         Reader { data, at: 0 }
     }
 
     /// Bytes not read yet.
+    #[inline]
     pub fn remaining(&self) -> usize {
         self.data.len() - self.at
     }
@@ -30,16 +32,19 @@ impl<'a> Reader<'a> {
     }
 
     /// Bytes read so far.
+    #[inline]
     pub fn position(&self) -> usize {
         self.at
     }
 
     /// The bytes not read yet.
+    #[inline]
     pub fn rest(&self) -> &'a [u8] {
         &self.data[self.at..]
     }
 
     /// The next `len` bytes.
+    #[inline]
     pub fn bytes(&mut self, what: &'static str, len: usize) -> Result<&'a [u8], DecodeError> {
         let Some(found) = self.rest().get(..len) else {
             return Err(DecodeError::Truncated { what, need: len, have: self.remaining() });
@@ -49,6 +54,7 @@ impl<'a> Reader<'a> {
     }
 
     /// A reader over the next `len` bytes alone; this one goes on behind them.
+    #[inline]
     pub fn sub(&mut self, what: &'static str, len: usize) -> Result<Reader<'a>, DecodeError> {
         Ok(Reader::new(self.bytes(what, len)?))
     }
@@ -62,6 +68,7 @@ impl<'a> Reader<'a> {
     }
 
     /// One byte.
+    #[inline]
     pub fn u8(&mut self, what: &'static str) -> Result<u8, DecodeError> {
         Ok(self.array::<1>(what)?[0])
     }
@@ -100,6 +107,7 @@ impl<'a> Reader<'a> {
     }
 
     /// A varint in its shortest form.
+    #[inline]
     pub fn varint(&mut self, what: &'static str) -> Result<u64, DecodeError> {
         let rest = self.rest();
         if let Some(byte) = rest.first().filter(|byte| **byte < 0x80) {
@@ -119,11 +127,13 @@ impl<'a> Reader<'a> {
     }
 
     /// A signed varint (zigzag).
+    #[inline]
     pub fn varint_signed(&mut self, what: &'static str) -> Result<i64, DecodeError> {
         self.varint(what).map(unzigzag)
     }
 
     /// A varint of at most `limit`.
+    #[inline]
     pub fn varint_up_to(&mut self, what: &'static str, limit: u64) -> Result<u64, DecodeError> {
         let before = self.at;
         let value = self.varint(what)?;
@@ -135,12 +145,14 @@ impl<'a> Reader<'a> {
     }
 
     /// A varint that fits 32 bits.
+    #[inline]
     pub fn varint_u32(&mut self, what: &'static str) -> Result<u32, DecodeError> {
         self.varint_up_to(what, u64::from(u32::MAX)).map(|value| value as u32)
     }
 
     /// How many items follow, as a varint: at most `limit`, and the input is long enough for that
     /// many of `item_bytes_min` (≥ 1) bytes each, so memory for them may be reserved.
+    #[inline]
     pub fn count(
         &mut self,
         what: &'static str,
@@ -159,6 +171,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Bytes behind their length (a varint of at most `limit`).
+    #[inline]
     pub fn prefixed(&mut self, what: &'static str, limit: usize) -> Result<&'a [u8], DecodeError> {
         let before = self.at;
         let len = self.varint_up_to(what, limit as u64)? as usize;
@@ -183,6 +196,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`DecodeError::Trailing`] when bytes are left.
+    #[inline]
     pub fn finish(self, what: &'static str) -> Result<(), DecodeError> {
         match self.remaining() {
             0 => Ok(()),

@@ -7,22 +7,26 @@
 pub const VARINT_BYTES_MAX: usize = 10;
 
 /// Bytes that `value` takes as a varint.
+#[inline]
 pub const fn varint_len(value: u64) -> usize {
     let bits = 64 - (value | 1).leading_zeros() as usize;
     bits.div_ceil(7)
 }
 
 /// 0, -1, 1, -2, … → 0, 1, 2, 3, …
+#[inline]
 pub const fn zigzag(value: i64) -> u64 {
     ((value << 1) ^ (value >> 63)) as u64
 }
 
 /// The inverse of [`zigzag`].
+#[inline]
 pub const fn unzigzag(value: u64) -> i64 {
     ((value >> 1) as i64) ^ -((value & 1) as i64)
 }
 
 /// Puts `value` as a varint at the front of `buf` and says how many bytes it took.
+#[inline]
 pub(crate) fn encode(mut value: u64, buf: &mut [u8; VARINT_BYTES_MAX]) -> usize {
     let mut len = 0;
     while value >= 0x80 {
@@ -44,6 +48,7 @@ pub(crate) enum VarintFault {
 }
 
 /// Reads the varint at the front of `bytes`: its value and its length.
+#[inline]
 pub(crate) fn decode(bytes: &[u8]) -> Result<(u64, usize), VarintFault> {
     let mut value = 0u64;
     for (at, byte) in bytes.iter().take(VARINT_BYTES_MAX).enumerate() {

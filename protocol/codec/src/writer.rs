@@ -19,6 +19,7 @@ impl<'a, B: BufMut> Writer<'a, B> {
     }
 
     /// One byte.
+    #[inline]
     pub fn u8(&mut self, value: u8) -> &mut Self {
         self.out.put_u8(value);
         self
@@ -54,6 +55,7 @@ impl<'a, B: BufMut> Writer<'a, B> {
     }
 
     /// A varint.
+    #[inline]
     pub fn varint(&mut self, value: u64) -> &mut Self {
         if value < 0x80 {
             return self.u8(value as u8);
@@ -69,12 +71,14 @@ impl<'a, B: BufMut> Writer<'a, B> {
     }
 
     /// Bytes as they are.
+    #[inline]
     pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
         self.out.put_slice(bytes);
         self
     }
 
     /// Bytes behind their length.
+    #[inline]
     pub fn prefixed(&mut self, bytes: &[u8]) -> &mut Self {
         self.varint(bytes.len() as u64).bytes(bytes)
     }

@@ -10,17 +10,21 @@ pub fn matches(filter: &str, topic: &str) -> bool {
     if topic.starts_with(SYSTEM) && filter.starts_with(['+', '#']) {
         return false;
     }
-    let mut topic = topic.split('/');
-    let mut filter = filter.split('/');
+    let (mut topic, mut filter) = (levels(topic), levels(filter));
     loop {
         match (filter.next(), topic.next()) {
             // `a/#` matches `a` too ([MQTT5-4.7.1.2]).
-            (Some("#"), _) | (None, None) => return true,
-            (Some("+"), Some(_)) => {}
+            (Some(b"#"), _) | (None, None) => return true,
+            (Some(b"+"), Some(_)) => {}
             (Some(wanted), Some(level)) if wanted == level => {}
             _ => return false,
         }
     }
+}
+
+/// Levels are short: the search of a text takes longer to begin than this does to end.
+fn levels(text: &str) -> impl Iterator<Item = &[u8]> {
+    text.as_bytes().split(|byte| *byte == b'/')
 }
 
 /// Whether each topic that `inner` matches is one that `outer` matches.

@@ -113,8 +113,8 @@ impl Message {
 
     /// The message of a record.
     pub fn new(offset: Offset, enqueued: TimestampMs, record: RecordView) -> Message {
-        let expiry = record.system().find(|(id, _)| *id == property::EXPIRY);
-        let expiry = expiry.and_then(|(_, value)| Some(u32::from_le_bytes(value.as_ref().try_into().ok()?)));
+        let expiry = value_of(&record, property::EXPIRY);
+        let expiry = expiry.and_then(|value| Some(u32::from_le_bytes(value.try_into().ok()?)));
         Message { offset, enqueued, expiry, record }
     }
 
@@ -149,6 +149,11 @@ impl Message {
         self.record.properties()
     }
 
+    /// The record that holds it.
+    pub fn record(&self) -> &RecordView {
+        &self.record
+    }
+
     /// The message as bytes that [`of_document`] reads; `None` if it is larger than any batch.
     pub fn document(&self) -> Option<Bytes> {
         alone(&self.record, self.offset, self.enqueued)
@@ -161,7 +166,7 @@ impl Message {
 
     /// Whether this client has published it.
     pub fn is_by(&self, client: &str) -> bool {
-        self.system().any(|(id, value)| id == property::CLIENT && value == client.as_bytes())
+        value_of(&self.record, property::CLIENT) == Some(client.as_bytes())
     }
 
     /// Who has published it, and by which connection, if it says so.
@@ -171,10 +176,19 @@ impl Message {
 
     /// Seconds that it still lives; `None`: for ever.
     pub fn lives(&self, now: TimestampMs) -> Option<u32> {
+        self.lives_by(|| now)
+    }
+
+    /// The same by a clock, which is read only for a message that expires.
+    pub fn lives_by(&self, now: impl FnOnce() -> TimestampMs) -> Option<u32> {
         let seconds = self.expiry?;
-        let passed = now.0.saturating_sub(self.enqueued.0) / 1000;
+        let passed = now().0.saturating_sub(self.enqueued.0) / 1000;
         Some(u64::from(seconds).saturating_sub(passed) as u32)
     }
+}
+
+fn value_of(record: &RecordView, wanted: u8) -> Option<&[u8]> {
+    record.system_slices().find(|(id, _)| *id == wanted).map(|(_, value)| value)
 }
 
 /// A client and the number of its connection.
@@ -196,10 +210,9 @@ pub fn origin(record: &RecordView) -> Option<Origin> {
 /// A batch of one message, which this connection of its client has published.
 pub fn by_connection(batch: &Bytes, connection: u64) -> Option<Bytes> {
     let record = fleetline_batch::BatchReader::new(batch.clone()).ok()?.next()?.ok()?;
-    let number = Bytes::copy_from_slice(&connection.to_le_bytes());
-    let mut system: Vec<(u8, Bytes)> =
-        record.system().filter(|(id, _)| *id != property::CONNECTION).collect();
-    system.push((property::CONNECTION, number));
+    let number = connection.to_le_bytes();
+    let mut system: Vec<_> = record.system_slices().filter(|(id, _)| *id != property::CONNECTION).collect();
+    system.push((property::CONNECTION, &number));
     let mut builder = BatchBuilder::default();
     push(&record, record.time, &system, &mut builder).ok()?;
     builder.finish(Producer::default(), Compression::None)
@@ -214,24 +227,21 @@ pub fn copy(record: &RecordView, builder: &mut BatchBuilder) -> Result<(), PushE
 }
 
 fn copy_as_of(record: &RecordView, time: TimestampMs, builder: &mut BatchBuilder) -> Result<(), PushError> {
-    push(record, time, &record.system().collect::<Vec<_>>(), builder)
+    push(record, time, &record.system_slices().collect::<Vec<_>>(), builder)
 }
 
 fn push(
     record: &RecordView,
     time: TimestampMs,
-    system: &[(u8, Bytes)],
+    system: &[(u8, &[u8])],
     builder: &mut BatchBuilder,
 ) -> Result<(), PushError> {
-    let properties: Vec<(Bytes, Bytes)> = record.properties().collect();
-    let system: Vec<(u8, &[u8])> = system.iter().map(|(id, value)| (*id, value.as_ref())).collect();
-    let properties: Vec<(&[u8], &[u8])> =
-        properties.iter().map(|(name, value)| (name.as_ref(), value.as_ref())).collect();
+    let properties: Vec<_> = record.property_slices().collect();
     builder.push(&RecordRef {
         device: &record.device,
         time,
         endpoints: record.endpoints,
-        system: &system,
+        system,
         properties: &properties,
         body: &record.body,
     })
@@ -254,6 +264,11 @@ fn alone(record: &RecordView, offset: Offset, enqueued: TimestampMs) -> Option<B
 /// Whether a record changes what is retained.
 pub fn is_retained(record: &RecordView) -> bool {
     record.endpoints & RETAIN != 0
+}
+
+/// Whether a record of the batch does.
+pub fn has_retained(batch: &fleetline_batch::BatchReader) -> bool {
+    batch.has(|endpoints, _| endpoints & RETAIN != 0)
 }
 
 /// The message of a document, retained or not; `None` for bytes that are none.

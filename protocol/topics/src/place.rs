@@ -6,6 +6,8 @@
 //!
 //! Keys never change: they decide where history lies.
 
+use std::borrow::Cow;
+
 use fleetline_types::{PartitionId, partition_of_key};
 
 /// The hub setting that says how many partitions topics have: a number in digits, set once.
@@ -39,10 +41,15 @@ fn number(key: &str, partitions: u32) -> PartitionId {
 }
 
 /// The key of a topic.
-pub fn key_of(topic: &str) -> String {
+pub fn key_of(topic: &str) -> Cow<'_, str> {
+    // Asked for each message: nearly always it is how the topic begins.
+    if !topic.starts_with(SPARKPLUG) {
+        let mut ends = topic.bytes().enumerate().filter(|(_, byte)| *byte == b'/');
+        return Cow::Borrowed(ends.nth(1).map_or(topic, |(end, _)| &topic[..end]));
+    }
     let levels = levels(topic);
     let key: Vec<&str> = places(&levels).iter().filter_map(|at| levels.get(*at).copied()).collect();
-    key.join("/")
+    Cow::Owned(key.join("/"))
 }
 
 /// The key of all topics that a filter matches; `None` when they may have several.
