@@ -7,6 +7,7 @@
 #![deny(missing_docs)]
 
 mod backoff;
+pub mod gather;
 mod ids;
 pub mod percent;
 mod time;

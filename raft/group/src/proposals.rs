@@ -2,7 +2,8 @@
 //!
 //! An entry that goes by itself costs its replicas half a millisecond of work, most of it wake-ups; ten that go together cost
 //! little more. So the first goes at once, and those behind it wait until it is committed, or until they are so many bytes that
-//! each pays for its own way.
+//! each pays for its own way. Where proposers answer a reply with their next proposal, as gateways do, a round also waits for those
+//! ([`Gather`]).
 //!
 //! Called by [`crate::Group`]; openraft reports through [`Answer`].
 //!
@@ -13,7 +14,9 @@
 //! Not here: which command may be proposed, what an answer means.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
+use fleetline_types::gather::Gather;
 use futures::FutureExt;
 use openraft::OptionalSend;
 use openraft::raft::ClientWriteResult;
@@ -21,6 +24,8 @@ use openraft::raft::responder::Responder;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep};
 
 use crate::types::{Command, LogIdOf, Raft, TypeConfig};
 
@@ -32,6 +37,8 @@ pub(crate) type Outcome = ClientWriteResult<TypeConfig>;
 /// The proposals of a group.
 pub(crate) struct Proposals {
     raft: Raft,
+    /// Times of `state` are counted from here.
+    origin: Instant,
     state: Mutex<State>,
 }
 
@@ -43,6 +50,12 @@ struct State {
     /// Of those that wait.
     bytes: usize,
     is_sending: bool,
+    /// Rounds so far; when the last one was sent, and how many proposals it had.
+    rounds: u64,
+    last: (Duration, usize),
+    gather: Gather,
+    /// The next round waits for so many, until this task ends that.
+    expected: Option<(usize, AbortHandle)>,
 }
 
 /// Where the answer to a proposal goes.
@@ -81,21 +94,27 @@ impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for Answer<T> {
 
 impl Queue for Proposals {
     fn ended(self: Arc<Self>) {
-        self.state.lock().open -= 1;
+        let mut state = self.state.lock();
+        state.open -= 1;
+        if state.open == 0 {
+            self.gather(&mut state);
+        }
+        drop(state);
         self.look();
     }
 }
 
 impl State {
     fn is_due(&self) -> bool {
-        !self.waiting.is_empty() && (self.open == 0 || self.bytes >= FOLLOW_BYTES)
+        let is_whole = self.expected.as_ref().is_none_or(|(count, _)| self.waiting.len() >= *count);
+        !self.waiting.is_empty() && (self.open == 0 && is_whole || self.bytes >= FOLLOW_BYTES)
     }
 }
 
 impl Proposals {
     /// Of a group that runs.
     pub(crate) fn new(raft: Raft) -> Arc<Proposals> {
-        Arc::new(Proposals { raft, state: Mutex::default() })
+        Arc::new(Proposals { raft, origin: Instant::now(), state: Mutex::default() })
     }
 
     /// Proposes a command, now or behind those on their way. The answer never comes when openraft has stopped.
@@ -108,6 +127,27 @@ impl Proposals {
         }
         self.look();
         receiver
+    }
+
+    /// All that were on their way are committed: the next round may wait for as many more.
+    fn gather(self: &Arc<Self>, state: &mut State) {
+        let (now, (sent, count)) = (self.origin.elapsed(), state.last);
+        let expected = state.waiting.len() + count;
+        let Some(patience) = state.gather.patience(now, now.saturating_sub(sent), expected) else { return };
+        let Ok(runtime) = Handle::try_current() else { return };
+        let (this, round) = (Arc::downgrade(self), state.rounds);
+        let timer = runtime.spawn(async move {
+            sleep(patience).await;
+            let Some(this) = this.upgrade() else { return };
+            let mut state = this.state.lock();
+            if state.rounds == round {
+                state.expected = None;
+                state.gather.in_vain(this.origin.elapsed());
+                drop(state);
+                this.look();
+            }
+        });
+        state.expected = Some((expected, timer.abort_handle()));
     }
 
     /// Sends those that wait, if it is their turn.
@@ -136,6 +176,11 @@ impl Proposals {
                 state.is_sending = true;
                 state.open += state.waiting.len();
                 state.bytes = 0;
+                state.rounds += 1;
+                state.last = (self.origin.elapsed(), state.waiting.len());
+                if let Some((_, timer)) = state.expected.take() {
+                    timer.abort();
+                }
                 std::mem::take(&mut state.waiting)
             };
             for (command, sender) in round {

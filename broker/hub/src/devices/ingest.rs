@@ -2,7 +2,7 @@
 //!
 //! Fronts push records; while the partition has its batches in flight, the next one fills. One task a
 //! partition sends them, in order, and acknowledges each connection's records once a quorum has them. Where it pays, a batch
-//! waits for what the acknowledgements of the last one bring (`gather`).
+//! waits for what the acknowledgements of the last one bring ([`fleetline_types::gather`]).
 //!
 //! Order and repetition: the process is a producer with an id of its own; batches carry sequence
 //! numbers, so what is sent again is stored once. When one fails, the task waits for those behind it
@@ -15,7 +15,6 @@
 //! one tells the front, which stops reading its socket until there is room. Then devices share the batches evenly
 //! (`shares`).
 
-mod gather;
 mod pipeline;
 mod refill;
 pub(crate) mod shares;

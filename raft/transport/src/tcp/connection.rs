@@ -44,6 +44,8 @@ pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(10);
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(35);
 /// The write task takes about so much from the queue before it flushes.
 const WRITE_BYTES: usize = 256 * 1024;
+/// Behind a write of several frames, so many let other tasks add theirs first. A lone sender never waits.
+const CROWDED_WRITES: u32 = 16;
 /// Bodies up to this size are copied behind their head; larger ones are handed to TLS in place.
 const COPY_BYTES_MAX: usize = 4096;
 /// The least room offered to a read.
@@ -272,7 +274,7 @@ impl Connection {
         W: AsyncWrite + Unpin,
     {
         let mut batch = WriteBatch::default();
-        let mut last_sent = Instant::now();
+        let (mut last_sent, mut crowded) = (Instant::now(), 0_u32);
         let every = if self.lane == Lane::Control { self.limits.pulse } else { KEEP_ALIVE };
         let mut idle = pin!(sleep(every));
         loop {
@@ -291,12 +293,18 @@ impl Connection {
                     idle.as_mut().reset(Instant::now() + every);
                 }
             }
+            if crowded > 0 && batch.bytes < WRITE_BYTES {
+                // A task that is woken runs before those that wait, and their frames would each need a write of their own.
+                tokio::task::yield_now().await;
+            }
             while batch.bytes < WRITE_BYTES {
                 let Ok(next) = queue.try_recv() else { break };
                 batch.push(self.answers(), next);
             }
             let written = batch.write_to(&mut write).await;
             let batch_done = batch.finish();
+            let is_shared = batch_done.frames > 1 && self.lane != Lane::Control;
+            crowded = if is_shared { CROWDED_WRITES } else { crowded.saturating_sub(1) };
             self.release(batch_done.cost);
             self.drained.notify_one();
             if self.side == Side::Requester {

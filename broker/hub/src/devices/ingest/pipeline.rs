@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_batch::{BatchBuilder, Compression, Producer, PushError, RecordRef, restamp};
 use fleetline_devices::{Ask, ConnectionPlace, DeviceKey, GatewaySync, Request, missed_fences};
+use fleetline_types::gather::Gather;
 use fleetline_types::{PartitionId, ProducerId};
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -17,7 +18,6 @@ use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 use tokio::time::{Instant, timeout_at};
 
-use super::gather::Gather;
 use super::refill::{Run, refill};
 use super::shares::{Shares, Turn};
 use super::{IngestOptions, Pushed};
@@ -195,6 +195,8 @@ struct Sender<'a> {
     sent: VecDeque<Sent>,
     open: FuturesOrdered<BoxFuture<'a, Outcome>>,
     gather: Gather,
+    /// Its times are counted from here.
+    origin: Instant,
     /// When the last batch was sent, and until when the open one waits for more.
     started: Instant,
     until: Option<Instant>,
@@ -217,6 +219,7 @@ impl<'a> Sender<'a> {
             sent: VecDeque::new(),
             open: FuturesOrdered::new(),
             gather: Gather::default(),
+            origin: Instant::now(),
             started: Instant::now(),
             until: None,
             records: metrics::counter!("fleetline_ingest_records_total"),
@@ -263,12 +266,10 @@ impl<'a> Sender<'a> {
             }
             if self.open.is_empty() {
                 match self.until {
-                    None => {
-                        self.gather.rests();
-                        filled.await;
-                    }
+                    None => filled.await,
                     Some(until) if timeout_at(until, filled).await.is_ok() => {}
                     Some(_) => {
+                        self.gather.in_vain(self.origin.elapsed());
                         self.until = None;
                         self.pipeline.open.lock().goal = 0;
                         continue;
@@ -288,9 +289,10 @@ impl<'a> Sender<'a> {
     fn gather(&mut self) {
         let (Some(sent), true) = (self.sent.front(), self.open.is_empty()) else { return };
         let now = Instant::now();
-        if let Some(wait) = self.gather.stored(now, now - self.started, sent.count) {
-            let mut open = self.pipeline.open.lock();
-            open.goal = open.builder.count() + sent.count;
+        let mut open = self.pipeline.open.lock();
+        let goal = open.builder.count() + sent.count;
+        if let Some(wait) = self.gather.patience(now - self.origin, now - self.started, goal as usize) {
+            open.goal = goal;
             self.until = Some(now + wait);
         }
     }
