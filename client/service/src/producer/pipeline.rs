@@ -60,6 +60,8 @@ pub(crate) struct Pipeline {
     /// Number of the next append frame, over all streams.
     next_frame: u64,
     route: Route,
+    /// The last batch had several records.
+    is_shared: bool,
 }
 
 /// A batch in flight.
@@ -113,7 +115,16 @@ impl Pipeline {
     ) -> Pipeline {
         let route = Route::new(&cluster, Target::Leader(queue.partition));
         let stamp = batching::Stamp { producer, epoch: 0, sequence: 0 };
-        Pipeline { cluster, queue, options, stamp, sent: VecDeque::new(), next_frame: 0, route }
+        Pipeline {
+            cluster,
+            queue,
+            options,
+            stamp,
+            sent: VecDeque::new(),
+            next_frame: 0,
+            route,
+            is_shared: false,
+        }
     }
 
     /// Runs until the producer is gone and everything has its outcome.
@@ -197,6 +208,10 @@ impl Pipeline {
     async fn pump(&mut self, node: NodeId, (mut send, mut reader): (SendStream, FrameReader)) -> End {
         let mut attempt = self.begin(node);
         loop {
+            if self.sent.is_empty() && self.is_shared {
+                // The first who has heard of its record wakes this task, and the others are about to send their next, too.
+                tokio::task::yield_now().await;
+            }
             if let Some(end) = self.go_on(&mut attempt) {
                 if let End::Done = end {
                     let _ = send.finish();
@@ -303,9 +318,10 @@ impl Pipeline {
     /// Takes batches while there is a slot.
     fn fill(&mut self, outbox: &mut VecDeque<Bytes>) {
         while self.sent.len() < self.options.batches_in_flight
-            && let Some(batch) = self.queue.take()
+            && let Some(batch) = self.queue.take(self.sent.is_empty())
         {
             let Batch { content, count, room, outcome, deadline } = batch;
+            self.is_shared = count > 1;
             let stamped = match content {
                 Content::Filling(mut filler) => {
                     let bytes = filler.finish(self.stamp, self.options.compression);
@@ -440,7 +456,7 @@ impl Sent {
 impl Drop for Pipeline {
     fn drop(&mut self) {
         self.fail_all("the client's runtime shut down");
-        while let Some(batch) = self.queue.take() {
+        while let Some(batch) = self.queue.take(true) {
             let reason = "the client's runtime shut down".to_owned();
             self.queue.complete(&batch.outcome, batch.room, Err(SendError::Failed(reason)));
         }

@@ -21,6 +21,9 @@ use crate::record::Record;
 
 /// Builders kept for reuse, so that a steady producer allocates none.
 const SPARES: usize = 2;
+/// Bytes from which on a batch that fills follows others that are on their way. A leader holds smaller ones back until those
+/// are committed, and each costs its replicas as much as hundreds of records in it.
+const FOLLOW_BYTES: usize = 32 << 10;
 
 /// The queue of one partition.
 pub(crate) struct Queue {
@@ -129,8 +132,9 @@ impl Queue {
                     open.count += 1;
                     open.room += room;
                     let outcome = open.outcome.clone();
-                    if index == 0 {
-                        state.opened += 1;
+                    let may_follow = (FOLLOW_BYTES..FOLLOW_BYTES + room).contains(&open.room);
+                    state.opened += u64::from(index == 0);
+                    if index == 0 || may_follow {
                         self.wake.notify_one();
                     }
                     return Ok(SendReceipt { outcome, partition: self.partition, index, slot: None });
@@ -179,12 +183,12 @@ impl Queue {
         Batch { content, count, room, outcome: Arc::default(), deadline }
     }
 
-    /// Takes the oldest batch: a full one, else the one that fills.
-    pub(crate) fn take(&self) -> Option<Batch> {
+    /// Takes the oldest batch: a full one, else the one that fills. Behind others that are on their way that has to be worth it.
+    pub(crate) fn take(&self, is_first: bool) -> Option<Batch> {
         let mut state = self.state.lock();
         match state.full.pop_front() {
             Some(batch) => Some(batch),
-            None => state.open.take(),
+            None => state.open.take_if(|open| is_first || open.room >= FOLLOW_BYTES),
         }
     }
 
@@ -196,7 +200,7 @@ impl Queue {
 
     /// Takes the oldest batch if its time is over.
     pub(crate) fn take_expired(&self, now: Instant) -> Option<Batch> {
-        if self.deadline()? <= now { self.take() } else { None }
+        if self.deadline()? <= now { self.take(true) } else { None }
     }
 
     /// Gives a batch its outcome, its room back to producers, and its builder back for reuse.
