@@ -9,7 +9,7 @@ mod device_links;
 mod links;
 mod send;
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ use fleetline_devices::{DeviceKey, SessionOpened};
 use fleetline_hub::conversation::End;
 use fleetline_hub::devices::login::LoginError;
 use fleetline_hub::mount::PeerInfo;
-use fleetline_types::Offset;
+use fleetline_types::{Offset, TimestampMs};
+use foldhash::fast::RandomState;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 
@@ -139,9 +140,10 @@ pub(crate) struct Front {
     known: bool,
     /// Logins that were refused before somebody was known.
     refused: usize,
-    nodes: HashMap<LinkId, Node>,
+    /// Asked for each message, as `devices` is: by a hash that costs little.
+    nodes: HashMap<LinkId, Node, RandomState>,
     grants: HashMap<LinkId, Grant>,
-    devices: BTreeMap<u64, Device>,
+    devices: HashMap<u64, Box<Device>, RandomState>,
     by_key: HashMap<DeviceKey, u64>,
     last_device: u64,
     /// This side has said that the connection ends.
@@ -152,6 +154,8 @@ pub(crate) struct Front {
     /// Links whose session takes no more now.
     blocked: Vec<LinkId>,
     parked: Option<Parked>,
+    /// The time of all messages that have come together, once one has needed it.
+    pub(crate) arrived: Option<TimestampMs>,
     host: String,
     readers: usize,
     services: usize,
@@ -178,9 +182,9 @@ impl Front {
             known: false,
             refused: 0,
             waiting_bytes: 0,
-            nodes: HashMap::new(),
+            nodes: HashMap::default(),
             grants: HashMap::new(),
-            devices: BTreeMap::new(),
+            devices: HashMap::default(),
             by_key: HashMap::new(),
             last_device: 0,
             closes: false,
@@ -188,6 +192,7 @@ impl Front {
             queued: HashSet::new(),
             blocked: Vec::new(),
             parked: None,
+            arrived: None,
             host: String::new(),
             readers: 0,
             services: 0,

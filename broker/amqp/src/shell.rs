@@ -284,6 +284,7 @@ where
 
     /// Handles what was read; what isn't a whole frame is kept.
     fn received(&mut self, bytes: &[u8], _: &mut Context<'_>) -> Result<(), Why> {
+        self.front.arrived = None;
         if self.input.is_empty() {
             let left = self.handle(bytes);
             self.input.extend_from_slice(&bytes[bytes.len() - left..]);

@@ -7,7 +7,6 @@
 //! Not here: what bytes mean, when a connection has to end, TLS.
 
 use std::cell::RefCell;
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -26,20 +25,21 @@ thread_local! {
     static SPARE: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Adds what has come to `input`, and waits for it; nothing at the end of the stream. Who waits holds no buffer.
+/// Adds what has come to `input`; nothing at the end of the stream. Who waits holds no buffer.
 ///
 /// # Errors
 /// The stream is broken.
-pub async fn read<IO: AsyncRead + Unpin>(io: &mut IO, input: &mut Vec<u8>) -> std::io::Result<usize> {
-    poll_fn(|cx| {
-        READ.with_borrow_mut(|buffer| {
-            let mut buffer = ReadBuf::new(buffer);
-            ready!(Pin::new(&mut *io).poll_read(cx, &mut buffer))?;
-            input.extend_from_slice(buffer.filled());
-            Poll::Ready(Ok(buffer.filled().len()))
-        })
+pub fn poll_into<IO: AsyncRead + Unpin>(
+    io: &mut IO,
+    input: &mut Vec<u8>,
+    cx: &mut Context<'_>,
+) -> Poll<std::io::Result<usize>> {
+    READ.with_borrow_mut(|buffer| {
+        let mut buffer = ReadBuf::new(buffer);
+        ready!(Pin::new(io).poll_read(cx, &mut buffer))?;
+        input.extend_from_slice(buffer.filled());
+        Poll::Ready(Ok(buffer.filled().len()))
     })
-    .await
 }
 
 /// An empty buffer with room, for a connection that has something to say.

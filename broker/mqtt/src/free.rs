@@ -15,7 +15,9 @@ mod calls;
 mod connect;
 mod deliver;
 mod inbound;
+mod logins;
 mod outbound;
+mod packets;
 mod shared;
 mod subscribe;
 mod system;
@@ -23,26 +25,27 @@ mod token;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::mem::take;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use fleetline_hub::devices::connections::{Link, Registered};
 use fleetline_hub::wire;
-use fleetline_mqtt::{Packet, PacketId, QoS, Version, decode, encode, frame_len, reason};
-use fleetline_topics::message;
-use fleetline_topics::message::TOPIC_BYTES_MAX;
+use fleetline_mqtt::{Version, encode, reason};
+use fleetline_topics::Message;
 use fleetline_topics_tier::clients::Rights;
 use fleetline_topics_tier::sessions::{CursorRow, Session, SubscriptionRow};
-use fleetline_topics_tier::wire::{Numbers, Stored};
 use fleetline_topics_tier::{Mailbox, Open, Retained, Topics};
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::task::coop::cooperative;
+use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 
 pub(super) use self::connect::open;
+pub(super) use self::logins::Logins;
 use super::session::Close;
 use super::{MqttContext, refused};
 use inbound::Inbound;
@@ -64,6 +67,15 @@ const SYSTEM_EVERY: Duration = Duration::from_secs(10);
 struct Subscription {
     row: SubscriptionRow,
     since: BTreeMap<PartitionId, Offset>,
+    /// Its filter is wider than its client's rights: each message is judged.
+    is_narrowed: bool,
+}
+
+impl Subscription {
+    /// Whether a message that it matches is for its client.
+    fn lets_through(&self, rights: &Rights, message: &Message) -> bool {
+        !self.is_narrowed || rights.may_have(message.topic())
+    }
 }
 
 /// What a subscription is to get of what topics retain.
@@ -106,11 +118,13 @@ pub(super) struct Connection {
     /// It is another broker, by 3.1.1.
     is_bridge: bool,
     /// Nothing is read from the log before.
-    paused: Instant,
+    paused: Option<Instant>,
     saved: Instant,
     told: Option<Instant>,
     /// It has subscribed to what the hub tells of itself.
     wants_system: bool,
+    /// Only a part of a packet may be written: nothing can follow it.
+    is_torn: bool,
 }
 
 /// Serves a client whose session is open, to its end. The future is small: what is rarely done has its memory only then.
@@ -142,35 +156,25 @@ where
 
 enum Never {}
 
-/// Writes all of it, unless the client doesn't read for too long, or another connection has its session.
-async fn write<IO: AsyncWrite + Unpin>(
+/// Writes as much as is taken at once. Gives where the rest begins; `None` when all has left.
+fn write_now<IO: AsyncWrite + Unpin>(
     io: &mut IO,
-    link: &Link,
-    limit: Duration,
-    output: &mut Vec<u8>,
-) -> Result<(), Close> {
-    if output.is_empty() {
-        return Ok(());
-    }
-    let written = async {
-        io.write_all(output).await?;
-        io.flush().await
+    output: &[u8],
+    cx: &mut Context<'_>,
+) -> Result<Option<usize>, Close> {
+    let Poll::Ready(written) = Pin::new(&mut *io).poll_write(cx, output).map_err(broken)? else {
+        return Ok(Some(0));
     };
-    let over = poll_fn(|cx| match link.poll_changed(cx, u64::MAX) {
-        Poll::Ready(()) if link.is_over() => Poll::Ready(()),
-        _ => Poll::Pending,
-    });
-    tokio::select! {
-        biased;
-        written = timeout(limit, written) => match written {
-            Ok(Ok(())) => {}
-            Ok(Err(_)) => return Err(Close::error(reason::SUCCESS, "broken")),
-            Err(_) => return Err(Close::error(reason::SUCCESS, "not_read")),
-        },
-        () = over => return Err(Close::error(reason::SESSION_TAKEN_OVER, "session_over")),
-    }
-    output.clear();
-    Ok(())
+    let has_left = written == output.len() && Pin::new(io).poll_flush(cx).map_err(broken)?.is_ready();
+    Ok((!has_left).then_some(written))
+}
+
+fn broken(_: std::io::Error) -> Close {
+    Close::error(reason::SUCCESS, "broken")
+}
+
+fn taken_over() -> Close {
+    Close::error(reason::SESSION_TAKEN_OVER, "session_over")
 }
 
 fn rows(places: &BTreeMap<PartitionId, Offset>) -> Vec<CursorRow> {
@@ -195,36 +199,38 @@ impl Connection {
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send,
     {
-        let mut timer = std::pin::pin!(sleep_until(self.deadline()));
+        let mut timer = pin!(sleep_until(self.deadline()));
         loop {
             let mut output = wire::buffer();
-            self.look_at_link()?;
+            let hands_over = self.look_at_link()?;
             self.inbound.failed()?;
-            if !input.is_empty() {
-                Box::pin(self.take_in(input, &mut output)).await?;
+            while let Some(wait) = self.take_in(input, &mut output)? {
+                Box::pin(self.wait(wait, input, &mut output)).await?;
             }
-            let (received, sent) = (self.inbound.counted(), self.outbound.counted());
-            if received > 0 {
-                self.topics.traffic.received.fetch_add(received, Ordering::Relaxed);
-            }
-            if sent > 0 {
-                self.topics.traffic.sent.fetch_add(sent, Ordering::Relaxed);
+            // What the client has said before it came again still counts.
+            if hands_over {
+                return Err(taken_over());
             }
             self.inbound.flush(self.version, &mut output);
-            self.send(&mut output).await?;
+            if self.send(&mut output) {
+                Box::pin(self.read_and_send(&mut output)).await?;
+            }
+            self.topics.traffic.count(take(&mut self.inbound.count), take(&mut self.outbound.count));
             if self.wants_system && self.told.is_none_or(|told| told.elapsed() >= SYSTEM_EVERY) {
                 Box::pin(self.tell(&mut output)).await;
             }
             // What leaves now may rest on it.
-            let is_due = self.must_save || self.is_changed && self.saved.elapsed() >= SAVE_EVERY;
-            if self.is_kept && is_due {
+            if self.is_kept && (self.must_save || self.is_changed && self.saved.elapsed() >= SAVE_EVERY) {
                 Box::pin(self.save()).await?;
             }
-            write(io, &self.registered.link, self.silence, &mut output).await?;
+            if !output.is_empty()
+                && let Some(rest) = poll_fn(|cx| Poll::Ready(write_now(io, &output, cx))).await?
+            {
+                Box::pin(self.write_rest(io, &output[rest..])).await?;
+            }
             wire::give_back(output);
             self.shared.begin(self.outbound.room());
-            let may_send = self.outbound.has_room() && self.paused <= Instant::now();
-            if self.inbound.has_room() && self.has_packet(input) || may_send && !self.retained.is_empty() {
+            if !input.is_empty() && self.inbound.has_room() && self.first(input)?.is_some() {
                 continue;
             }
             self.give_back();
@@ -233,32 +239,68 @@ impl Connection {
             if deadline < timer.deadline() || timer.is_elapsed() {
                 timer.as_mut().reset(deadline);
             }
-            let may_read = self.inbound.has_room();
-            let (link, sessions) = (self.registered.link.clone(), self.open()?.sessions.clone());
-            // Its parts are borrowed one by one.
-            let (inbound, shared) = (&mut self.inbound, &mut self.shared);
-            let (outbound, mailbox) = (&self.outbound, &self.mailbox);
-            let session = &self.session;
-            let listens = outbound.has_room() && self.paused <= Instant::now();
-            let changed = poll_fn(|cx| {
-                let ready = link.poll_changed(cx, u64::MAX).is_ready()
-                    || inbound.poll_changed(&sessions, session, cx).is_ready()
-                    || shared.poll_changed(cx).is_ready()
-                    || (listens && (shared.is_waiting() || mailbox.poll_filled(cx).is_ready()));
-                if ready { Poll::Ready(()) } else { Poll::Pending }
-            });
-            tokio::select! {
-                // The client first: with much to catch up on, something has always changed.
-                biased;
-                read = wire::read(io, input), if may_read => match read {
-                    Ok(0) => return Err(Close::error(reason::SUCCESS, "peer_closed")),
-                    Ok(_) => self.heard = Instant::now(),
-                    Err(_) => return Err(Close::error(reason::SUCCESS, "broken")),
-                },
-                () = changed => {}
-                () = &mut timer => self.on_time()?,
-            }
+            // Who always has something to do still gives others their turn.
+            cooperative(poll_fn(|cx| self.poll_next(io, input, timer.as_mut(), cx))).await?;
         }
+    }
+
+    /// Ready when there is something to do.
+    fn poll_next<IO: AsyncRead + Unpin>(
+        &mut self,
+        io: &mut IO,
+        input: &mut Vec<u8>,
+        timer: Pin<&mut Sleep>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(), Close>> {
+        // The client first: with much to catch up on, something has always changed.
+        if self.inbound.has_room()
+            && let Poll::Ready(read) = wire::poll_into(io, input, cx).map_err(broken)?
+        {
+            self.heard = Instant::now();
+            return Poll::Ready(match read {
+                0 => Err(Close::error(reason::SUCCESS, "peer_closed")),
+                // Who never stops talking doesn't outlive its token.
+                _ if timer.is_elapsed() => self.on_time(),
+                _ => Ok(()),
+            });
+        }
+        let may_send = self.may_send();
+        let Some(open) = self.topics.opened() else { return Poll::Ready(self.open().map(drop)) };
+        let has_changed = self.inbound.poll_changed(&open.sessions, &self.session, cx).is_ready()
+            || self.shared.poll_changed(cx).is_ready()
+            || may_send
+                && (self.has_earlier()
+                    || self.shared.is_waiting()
+                    || self.mailbox.poll_filled(cx).is_ready())
+            || self.registered.link.poll_changed(cx, u64::MAX).is_ready();
+        if has_changed { Poll::Ready(Ok(())) } else { timer.poll(cx).map(|()| self.on_time()) }
+    }
+
+    /// Writes all of it, unless the client doesn't read for too long, or the connection has to end.
+    async fn write_rest<IO: AsyncWrite + Unpin>(&mut self, io: &mut IO, rest: &[u8]) -> Result<(), Close> {
+        self.is_torn = true;
+        let written = timeout(self.silence, async {
+            io.write_all(rest).await?;
+            io.flush().await
+        });
+        let this = &mut *self;
+        let ended = poll_fn(move |cx| {
+            while this.registered.link.poll_changed(cx, u64::MAX).is_ready() {
+                match this.look_at_link() {
+                    Ok(false) => {}
+                    Ok(true) => return Poll::Ready(taken_over()),
+                    Err(close) => return Poll::Ready(close),
+                }
+            }
+            Poll::Pending
+        });
+        tokio::select! {
+            biased;
+            written = written => written.map_err(|_| Close::error(reason::SUCCESS, "not_read"))?.map_err(broken)?,
+            close = ended => return Err(close),
+        }
+        self.is_torn = false;
+        Ok(())
     }
 
     /// An idle connection holds little.
@@ -267,10 +309,7 @@ impl Connection {
             self.retained = Vec::new();
         }
         self.inbound.give_back();
-    }
-
-    fn has_packet(&self, input: &[u8]) -> bool {
-        matches!(frame_len(input, &self.context.limits.packets), Ok(Some(len)) if input.len() >= len)
+        self.outbound.give_back();
     }
 
     fn deadline(&self) -> Instant {
@@ -281,8 +320,8 @@ impl Connection {
         if self.is_changed && self.is_kept {
             next = next.min(self.saved + SAVE_EVERY);
         }
-        if self.paused > Instant::now() {
-            next = next.min(self.paused);
+        if let Some(paused) = self.paused {
+            next = next.min(paused);
         }
         if let Some(told) = self.told.filter(|_| self.wants_system) {
             next = next.min(told + SYSTEM_EVERY);
@@ -291,6 +330,7 @@ impl Connection {
     }
 
     fn on_time(&mut self) -> Result<(), Close> {
+        self.paused.take_if(|until| *until <= Instant::now());
         // What was sent and couldn't be taken in yet counts as a sign of life.
         if !self.inbound.has_room() {
             self.heard = Instant::now();
@@ -304,136 +344,18 @@ impl Connection {
         }
     }
 
-    fn look_at_link(&self) -> Result<(), Close> {
+    /// Gives whether another connection waits for the session.
+    fn look_at_link(&self) -> Result<bool, Close> {
         if self.registered.link.is_over() {
-            return Err(Close::error(reason::SESSION_TAKEN_OVER, "session_over"));
+            return Err(taken_over());
         }
         let bits = self.registered.link.take();
         if bits & Link::LAPSED != 0 {
             return Err(Close::error(reason::NOT_AUTHORIZED, "settings_changed"));
         }
         match bits & Link::SHUTDOWN {
-            0 => Ok(()),
+            0 => Ok(bits & Link::HAND_OVER != 0),
             _ => Err(Close::error(reason::SERVER_SHUTTING_DOWN, "shutdown")),
-        }
-    }
-
-    /// Handles the packets that are there, as far as there is room.
-    async fn take_in(&mut self, input: &mut Vec<u8>, output: &mut Vec<u8>) -> Result<(), Close> {
-        let limits = self.context.limits.packets.clone();
-        let malformed = |error: fleetline_mqtt::DecodeError| Close::error(error.reason(), "malformed");
-        let bytes = std::mem::take(input);
-        let mut at = 0;
-        while self.inbound.has_room() && output.len() < OUTPUT_BYTES {
-            let rest = &bytes[at..];
-            let len = match frame_len(rest, &limits).map_err(malformed)? {
-                Some(len) if rest.len() >= len => len,
-                _ => break,
-            };
-            let packet = decode(&rest[..len], Some(self.version), &limits).map_err(malformed)?;
-            if !matches!(packet, Packet::Publish(_)) {
-                // Answers to others may take long.
-                self.inbound.wake();
-            }
-            self.on_packet(packet, output).await?;
-            at += len;
-        }
-        self.inbound.wake();
-        *input = match at {
-            0 => bytes,
-            at => bytes[at..].to_vec(),
-        };
-        Ok(())
-    }
-
-    async fn on_packet(&mut self, packet: Packet<'_>, output: &mut Vec<u8>) -> Result<(), Close> {
-        match packet {
-            Packet::Publish(publish) => self.on_publish(&publish).await?,
-            Packet::PubAck(ack) => self.done(ack.packet_id),
-            Packet::PubRec(ack) if ack.reason >= reason::UNSPECIFIED_ERROR => self.done(ack.packet_id),
-            Packet::PubRec(ack) => {
-                // The client may forget the message now: that it has it must outlive this node.
-                self.must_save |= self.outbound.received(ack.packet_id);
-                encode::pubrel(output, self.version, ack.packet_id, reason::SUCCESS);
-            }
-            Packet::PubComp(ack) => self.done(ack.packet_id),
-            Packet::PubRel(ack) => {
-                let sessions = self.open()?.sessions.clone();
-                let partitions = self.open()?.partitions().collect();
-                self.inbound.release(&sessions, &self.session, ack.packet_id, partitions);
-            }
-            Packet::Subscribe(subscribe) => Box::pin(self.on_subscribe(subscribe, output)).await?,
-            Packet::Unsubscribe(unsubscribe) => self.on_unsubscribe(unsubscribe, output)?,
-            Packet::PingReq => encode::pingresp(output),
-            Packet::Disconnect { session_expiry: Some(1..), .. } if !self.is_kept => {
-                return Err(Close::error(reason::PROTOCOL_ERROR, "session_expiry"));
-            }
-            Packet::Disconnect { reason, session_expiry } => {
-                let graceful = reason != reason::DISCONNECT_WITH_WILL;
-                let (reason, why) = (reason::SUCCESS, "disconnect");
-                return Err(Close { reason, graceful, expiry_secs: session_expiry, why });
-            }
-            Packet::Connect(_) => return Err(Close::error(reason::PROTOCOL_ERROR, "second_connect")),
-            Packet::Auth(auth) => Box::pin(self.on_auth(&auth, output)).await?,
-            _ => return Err(Close::error(reason::PROTOCOL_ERROR, "server_packet")),
-        }
-        Ok(())
-    }
-
-    async fn on_publish(&mut self, publish: &fleetline_mqtt::Publish<'_>) -> Result<(), Close> {
-        let is_counted = self.version == Version::V5 && publish.qos != QoS::AtMostOnce;
-        if is_counted && self.inbound.has_in_flight(self.context.limits.in_flight_max) {
-            // [MQTT5-3.3.4-9]
-            return Err(Close::error(reason::RECEIVE_MAXIMUM_EXCEEDED, "receive_maximum"));
-        }
-        let topic = self.inbound.topic_of(publish)?;
-        if topic.len() > TOPIC_BYTES_MAX {
-            return Err(Close::error(reason::TOPIC_NAME_INVALID, "topic"));
-        }
-        if !self.rights.may_publish(&topic) {
-            // 3.1.1 has no word for it: the message is acknowledged and goes nowhere, as the standard allows.
-            metrics::counter!("fleetline_topics_refused_total", "what" => "publish").increment(1);
-            self.inbound.refuse(publish, reason::NOT_AUTHORIZED);
-            return Ok(());
-        }
-        let (now, client) = (self.now(), self.session.client.clone());
-        let numbers = Numbers::of(publish, Some(self.session.number));
-        let stored = Stored::new(&topic, publish, &client, &numbers);
-        if publish.retain && stored.bytes() > message::RETAINED_BYTES_MAX {
-            return Err(Close::error(reason::PACKET_TOO_LARGE, "retained_too_large"));
-        }
-        let open = self.topics.opened().ok_or(Close::error(reason::SERVER_UNAVAILABLE, "topics"))?;
-        let partition = open.partition_of(&topic);
-        let link = &self.registered.link;
-        let may_pass = publish.qos == QoS::AtMostOnce && !publish.retain;
-        if may_pass && self.inbound.pass(&self.topics, link, partition, &stored, now) {
-            return Ok(());
-        }
-        if self.inbound.is_away() {
-            Box::pin(self.topics.arrived()).await;
-        }
-        if publish.qos == QoS::ExactlyOnce {
-            self.inbound.publish_once(&open.sessions, &self.session, publish, partition, &stored, now)?;
-            return Ok(());
-        }
-        loop {
-            if self.inbound.publish(&open.ingest, link, publish.packet_id, partition, &stored, now)? {
-                return Ok(());
-            }
-            self.inbound.wake();
-            // A full partition stops the reading of this socket.
-            if let Some(room) = open.ingest.room_for(partition, link)
-                && timeout(self.silence, room).await.is_err()
-            {
-                return Err(Close::error(reason::SERVER_BUSY, "partition_full"));
-            }
-        }
-    }
-
-    fn done(&mut self, id: PacketId) {
-        self.is_changed |= self.outbound.done(id);
-        for (number, partition, offset) in self.outbound.shared.drain(..) {
-            self.shared.done(number, partition, offset);
         }
     }
 
@@ -446,7 +368,7 @@ impl Connection {
         self.session.forget_rows();
         match saved {
             Ok(true) => Ok(()),
-            Ok(false) => Err(Close::error(reason::SESSION_TAKEN_OVER, "session_over")),
+            Ok(false) => Err(taken_over()),
             Err(error) => {
                 tracing::debug!(client = %self.session.client, %error, "a session can't be written down");
                 Err(Close::error(reason::UNSPECIFIED_ERROR, "session"))
@@ -473,6 +395,7 @@ impl Connection {
         };
         self.session.row.subscriptions =
             self.subscriptions.iter().map(|(number, known)| row(number, known)).collect();
+        self.session.row.fit();
     }
 
     /// Says why, as far as the protocol can, and ends the connection's part of the session.
@@ -480,7 +403,8 @@ impl Connection {
         refused(close.why);
         tracing::debug!(client = %self.session.client, why = close.why, "connection ends");
         let mut output = Vec::new();
-        self.inbound.wake();
+        self.inbound.wake(&self.topics);
+        self.topics.traffic.count(self.inbound.count, self.outbound.count);
         // What is stored by now is acknowledged.
         self.inbound.flush(self.version, &mut output);
         if self.version == Version::V5 && close.reason != reason::SUCCESS {
@@ -491,11 +415,12 @@ impl Connection {
             // Who has said good-bye sees the end once nothing can send its will any more.
             if close.graceful { Ok(()) } else { io.shutdown().await }
         };
-        drop(timeout(LAST_BYTES, last).await);
+        if !self.is_torn {
+            drop(timeout(LAST_BYTES, last).await);
+        }
         self.note();
         self.shared.end().await;
-        let numbers: Vec<u32> = self.subscriptions.keys().copied().collect();
-        numbers.into_iter().for_each(|number| self.leave(number));
+        self.leave_all();
         if self.registered.link.is_over() {
             // Another connection has the session, and has seen to the will.
             return;
@@ -503,8 +428,15 @@ impl Connection {
         if close.graceful {
             self.session.row.will = None;
         }
+        if self.session.row.will.is_some() {
+            // It is the client's last word: "offline" must not overtake "online".
+            if self.inbound.is_away() {
+                self.topics.arrived().await;
+            }
+            drop(timeout(LAST_BYTES, poll_fn(|cx| self.inbound.poll_stored(cx))).await);
+        }
         if let Some(seconds) = close.expiry_secs {
-            self.session.row.expiry_secs = seconds;
+            self.session.row.expiry_secs = seconds.min(connect::KEPT_SECS_MAX);
         }
         let Some(open) = self.topics.opened() else { return };
         let client = self.session.client.clone();

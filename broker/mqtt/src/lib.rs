@@ -93,6 +93,7 @@ pub struct MqttContext {
     count: AtomicUsize,
     late_connects: Semaphore,
     topics: OnceLock<Arc<Topics>>,
+    logins: free::Logins,
 }
 
 impl MqttContext {
@@ -105,6 +106,7 @@ impl MqttContext {
             count: AtomicUsize::new(0),
             late_connects,
             topics: OnceLock::new(),
+            logins: free::Logins::default(),
         })
     }
 

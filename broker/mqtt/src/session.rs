@@ -223,7 +223,7 @@ impl Session {
             }
             Packet::Disconnect { reason, session_expiry } => {
                 // [MQTT-3.14.4-3]: the will is discarded, unless an MQTT 5 client asks for it.
-                let graceful = reason != reason::DISCONNECT_WITH_WILL;
+                let graceful = reason == reason::SUCCESS;
                 let (reason, why) = (reason::SUCCESS, "disconnect");
                 return Err(Close { reason, graceful, expiry_secs: session_expiry, why });
             }

@@ -176,6 +176,7 @@ pub const DEFINITIONS: &[Definition] = &[
     counter("fleetline_topics_delivered_total", Unit::Count, "Messages of free topics written to clients"),
     counter("fleetline_topics_dropped_total", Unit::Count, "Messages of QoS 0 that weren't stored and found no room on their way to a subscriber or another node"),
     gauge("fleetline_topics_listeners", Unit::Count, "Who listens to free topics over HTTPS"),
+    gauge("fleetline_topics_logins", Unit::Count, "Clients of free topics that wait for their session; beyond 2,000 they hear that the server is busy"),
     counter("fleetline_topics_missed_total", Unit::Count, "Times that messages of free topics went by retention before a session had them"),
     counter("fleetline_topics_not_retained_total", Unit::Count, "Retained messages and names of QoS 2 beyond the bound of documents; the messages are stored"),
     gauge("fleetline_topics_noted", Unit::Count, "Places of topics' partitions of which this node has noted whose messages lie there, for clients that come back; 16 million at the most"),

@@ -173,7 +173,7 @@ type Read = (usize, Result<ReadReply, HubError>);
 
 /// A bridge with a connection.
 struct Bridge<'a> {
-    topics: &'a Topics,
+    topics: &'a Arc<Topics>,
     open: &'a Open,
     setting: &'a MqttBridge,
     client: String,
@@ -211,7 +211,7 @@ fn route<'a>(routes: &'a [Route], topic: &str) -> Option<&'a Route> {
 
 impl<'a> Bridge<'a> {
     async fn begin(
-        topics: &'a Topics,
+        topics: &'a Arc<Topics>,
         name: &str,
         setting: &'a MqttBridge,
         link: Link,

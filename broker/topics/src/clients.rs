@@ -23,7 +23,7 @@ use fleetline_hub::devices::connections::Link;
 use fleetline_hub::devices::mqtt_groups::MqttGroup;
 use fleetline_hub::people::Vouched;
 use fleetline_query::parse_condition;
-use fleetline_topics::matching::{covers, matches};
+use fleetline_topics::matching::{covers, matches, overlap};
 use fleetline_types::PartitionId;
 use parking_lot::Mutex;
 use prost::Message;
@@ -167,6 +167,16 @@ impl Rights {
     pub fn may_subscribe(&self, filter: &str) -> bool {
         self.subscribe.iter().any(|allowed| covers(allowed, filter))
     }
+
+    /// Whether it may have some of that.
+    pub fn may_have_part(&self, filter: &str) -> bool {
+        self.subscribe.iter().any(|allowed| overlap(allowed, filter))
+    }
+
+    /// Whether it may have the messages of this topic.
+    pub fn may_have(&self, topic: &str) -> bool {
+        self.subscribe.iter().any(|allowed| matches(allowed, topic))
+    }
 }
 
 /// A filter with what its variables stand for; `None` when the client hasn't such an attribute.
@@ -231,7 +241,11 @@ impl Clients {
         {
             let mut present = self.present.lock();
             let links = present.entry(login.name.clone()).or_default();
-            links.retain(|(link, ..)| link.strong_count() > 0);
+            // A whole fleet may share a login: not each who comes looks at all others.
+            if links.len() == links.capacity() {
+                links.retain(|(link, ..)| link.strong_count() > 0);
+                links.reserve_exact(links.len().max(1));
+            }
             links.push((Arc::downgrade(link), client.into(), login.mark));
         }
         // Whoever told of a change meanwhile didn't find it here.

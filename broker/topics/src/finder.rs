@@ -125,6 +125,17 @@ impl Finder {
         }
     }
 
+    /// The message at a place that some node has seen.
+    pub(crate) async fn one(&self, at: Offset) -> Result<Option<Message>, HubError> {
+        let mut known = self.shelf.lock().at(at);
+        if known.is_none() {
+            let reply = self.page(at, 1).await?;
+            known = self.shelf.lock().put(reply, |topic| self.key_of_record(topic)).into_iter().next();
+        }
+        let behind = || HubError::Unavailable(format!("record {at}, which this replica is still to get,"));
+        Ok(known.ok_or_else(behind)?.message(self.partition, at))
+    }
+
     /// Messages of these keys from a known one on, as long as somebody has read their batches.
     fn at_hand(&self, mut next: Offset, keys: &[u32]) -> Page {
         let mut messages = Vec::new();
@@ -239,14 +250,14 @@ impl Finder {
             }
             let place = (from.0 % BLOCK) as u32;
             let of_key = |key: &u32| {
-                let first = block.partition_point(|row| *row < (key | place));
-                let end = block.partition_point(|row| *row <= (key | (BLOCK as u32 - 1)));
-                (first < end).then(|| (block[first] % BLOCK as u32, end - first))
+                let rest = &block[block.partition_point(|row| *row < (key | place))..];
+                let count =
+                    rest.iter().take(MANY).take_while(|row| **row >> PLACE_BITS == key >> PLACE_BITS).count();
+                (count > 0).then(|| (rest[0] % BLOCK as u32, count))
             };
-            let found: Vec<(u32, usize)> = keys.iter().filter_map(of_key).collect();
-            if let Some((next, _)) = found.iter().min() {
-                let count: usize = found.iter().map(|(_, count)| count).sum();
-                return Found::Next(Offset(number * BLOCK + u64::from(*next)), count >= MANY);
+            let found = keys.iter().filter_map(of_key).reduce(|all, one| (all.0.min(one.0), all.1 + one.1));
+            if let Some((next, count)) = found {
+                return Found::Next(Offset(number * BLOCK + u64::from(next)), count >= MANY);
             }
             number += 1;
             from = Offset(number * BLOCK);

@@ -316,7 +316,7 @@ impl Topics {
         Ok(text(StatusCode::OK, JSON, Value::from(rows).to_string()))
     }
 
-    async fn list_retained(&self, filter: &str) -> Result<Response<Body>, Response<Body>> {
+    async fn list_retained(self: &Arc<Self>, filter: &str) -> Result<Response<Body>, Response<Body>> {
         let Some(open) = self.opened() else { return Ok(nothing()) };
         let (mut retained, mut rows) = (Retained::new(open, filter), Vec::new());
         while rows.len() < ROWS_MAX {

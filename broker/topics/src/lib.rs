@@ -14,7 +14,8 @@
 //! - `passing`: QoS 0, which needs no log; `lanes`: its way to other nodes.
 //! - `status`: what nodes count of their clients.
 //! - `http`: all of it for scripts, the command line and the console; `listen`: subscribing there.
-//! - [`sessions`]: what outlives a connection; [`clients`]: who may come and do what; `keeper`: what ends with time.
+//! - [`sessions`]: what outlives a connection; `handover`: how the next one gets it.
+//! - [`clients`]: who may come and do what; `keeper`: what ends with time.
 //!
 //! Invariants:
 //! 1. A message is in the log before its publisher hears so and before a subscriber gets it, unless it is one of QoS 0 that
@@ -31,6 +32,7 @@ mod bridges;
 pub mod clients;
 mod feed;
 mod finder;
+mod handover;
 mod http;
 mod keeper;
 mod lanes;
@@ -49,7 +51,7 @@ mod tier;
 pub mod wire;
 
 pub use finder::Page;
-pub use mailbox::{Delivery, Mailbox};
+pub use mailbox::{Delivery, Mailbox, Matched};
 pub use passing::{Before, Woken};
 pub use retained::Retained;
 pub use status::Counts;

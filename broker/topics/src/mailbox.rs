@@ -16,6 +16,27 @@ use parking_lot::Mutex;
 
 /// Bytes that wait for one subscriber at the most, but for a single message.
 const BYTES_MAX: usize = 256 << 10;
+/// Messages for which an empty mailbox keeps room.
+const KEPT_MAX: usize = 64;
+
+/// Subscriptions of one subscriber, by the numbers that it gave them.
+#[derive(Clone, Debug)]
+pub enum Matched {
+    /// As nearly always.
+    One(u32),
+    /// Their filters overlap.
+    Several(Arc<[u32]>),
+}
+
+impl Matched {
+    /// Their numbers.
+    pub fn numbers(&self) -> &[u32] {
+        match self {
+            Matched::One(number) => std::slice::from_ref(number),
+            Matched::Several(numbers) => numbers,
+        }
+    }
+}
 
 /// A message for a subscriber.
 #[derive(Clone, Debug)]
@@ -24,8 +45,8 @@ pub struct Delivery {
     pub partition: PartitionId,
     /// The message.
     pub message: Arc<Message>,
-    /// Which of the subscriber's subscriptions it matches, by the numbers that it gave them.
-    pub subscriptions: Arc<[u32]>,
+    /// Which of the subscriber's subscriptions it matches.
+    pub subscriptions: Matched,
 }
 
 /// How a subscriber gets what a partition has.
@@ -130,11 +151,17 @@ impl Mailbox {
         Some(next)
     }
 
-    /// Puts a message back that can't be sent yet.
-    pub fn put_back(&self, delivery: Delivery) {
+    /// Offers the messages in their order, until one isn't taken: that stays. Gives whether all were taken. The mailbox is
+    /// locked meanwhile.
+    pub fn offer(&self, mut takes: impl FnMut(&Delivery) -> bool) -> bool {
         let mut waiting = self.waiting.lock();
-        waiting.bytes += delivery.message.size();
-        waiting.queue.push_front(delivery);
+        while let Some(taken) = waiting.queue.pop_front_if(|next| takes(next)) {
+            waiting.bytes -= taken.message.size();
+        }
+        if waiting.queue.is_empty() && waiting.queue.capacity() > KEPT_MAX {
+            waiting.queue = VecDeque::new();
+        }
+        waiting.queue.is_empty()
     }
 
     /// The first message of a partition that waits here or in the log, as far as one is known.
@@ -190,7 +217,7 @@ mod tests {
         Delivery {
             partition: PartitionId::of_topics(0),
             message: Arc::new(Message::new(Offset(offset), TimestampMs(1), record)),
-            subscriptions: Arc::from([0]),
+            subscriptions: Matched::One(0),
         }
     }
 

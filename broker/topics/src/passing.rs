@@ -32,9 +32,9 @@ pub struct Woken {
 
 impl Woken {
     /// Has them look.
-    pub fn wake(&mut self) {
+    pub fn wake(&mut self, topics: &Topics) {
         if self.passed > 0 {
-            metrics::counter!("fleetline_topics_passed_total").increment(std::mem::take(&mut self.passed));
+            topics.traffic.passed.increment(std::mem::take(&mut self.passed));
         }
         self.mailboxes.drain(..).for_each(|mailbox| mailbox.wake());
     }
@@ -135,7 +135,7 @@ mod tests {
         prepare(&hub, &subscriber.mailbox, partition);
         let (message, mut woken) = (Outgoing { topic: "site/1", ..Outgoing::default() }, Woken::default());
         let passes = topics.pass(partition, &mut None, &message, TimestampMs(1), &mut woken);
-        woken.wake();
+        woken.wake(&topics);
         let come = std::iter::from_fn(|| subscriber.mailbox.take());
         (passes, come.inspect(|next| assert!(!next.message.is_stored())).count())
     }

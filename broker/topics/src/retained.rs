@@ -211,7 +211,7 @@ impl Topics {
     /// # Errors
     /// When a partition doesn't answer; it may be tried again.
     pub async fn read_retained(
-        &self,
+        self: &Arc<Self>,
         wanted: &mut Retained,
         since: impl Fn(PartitionId) -> Option<Offset>,
     ) -> Result<bool, HubError> {
@@ -229,7 +229,11 @@ impl Topics {
             let page = match since(partition).filter(|_| !wanted.is_one()) {
                 _ if is_over => Arc::default(),
                 None => Arc::new(self.page(&key, wanted.is_one()).await?),
-                Some(since) => self.shared_page(&key, since, &mut wanted.end).await?,
+                Some(since) => {
+                    let page = self.shared_page(&key, since, &mut wanted.end).await?;
+                    self.read_ahead(&key, &page, since);
+                    page
+                }
             };
             (wanted.from, wanted.next) = (key.from, page.next.clone());
             (wanted.page, wanted.seen) = (page, 0);
@@ -239,12 +243,22 @@ impl Topics {
         }
     }
 
+    /// Has the page behind a full one read while that is sent.
+    fn read_ahead(self: &Arc<Self>, key: &Key, page: &Page, since: Offset) {
+        let Some(from) = page.next.clone().filter(|_| page.messages.len() == PAGE as usize) else { return };
+        let (topics, key) = (self.clone(), Key { from, ..key.clone() });
+        if !self.retained.state.lock().known.contains_key(&key) {
+            // Who wants it reads it again if this fails.
+            self.spawn(async move { drop(topics.shared_page(&key, since, &mut None).await) });
+        }
+    }
+
     /// The next retained message of a filter, for those who don't listen to the log meanwhile.
     ///
     /// # Errors
     /// When a partition doesn't answer; it may be tried again.
     pub async fn next_retained(
-        &self,
+        self: &Arc<Self>,
         wanted: &mut Retained,
     ) -> Result<Option<(PartitionId, Message)>, HubError> {
         loop {
@@ -333,7 +347,7 @@ mod tests {
     }
 
     /// Somebody new subscribes: what it is told first, and the first page that it is given.
-    async fn come(topics: &Topics, filter: &str) -> (BTreeMap<String, Bytes>, Arc<Page>) {
+    async fn come(topics: &Arc<Topics>, filter: &str) -> (BTreeMap<String, Bytes>, Arc<Page>) {
         let open = topics.opened().unwrap();
         let subscriber = Subscriber { mailbox: Arc::default(), number: 1 };
         let since: BTreeMap<_, _> = open.subscribe(filter, &subscriber).await.unwrap().into_iter().collect();

@@ -17,18 +17,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_batch::{BatchBuilder, BatchReader, Compression, Producer};
+use fleetline_devices::limits::DOCUMENT_BYTES_MAX;
 use fleetline_devices::{
     AskDocuments, Condition, ConnectionPlace, Once, Op, PublishOnce, PutDocument, Request, Wake,
 };
 use fleetline_hub::devices::hub::{AskError, DeviceHub, GatewayCall, WakeCall, answered};
 use fleetline_hub::devices::settings::HubSettings;
 use fleetline_hub::stream::HubError;
+use fleetline_hub::tiers::Cluster;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_topics::message;
 use fleetline_types::{NodeId, PartitionId, mutant, partition_of_key, situation};
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
+use crate::handover;
 use crate::tier::TopicsError;
 
 /// What the names of sessions begin with; the client id follows.
@@ -43,6 +46,8 @@ const ATTEMPTS: u32 = 20;
 /// How long the end of a connection is tried to be written down, and what lies between two tries. Behind that the keeper has it.
 const END_WITHIN: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(200);
+/// By so much a session may grow when it ends or goes on, without its connection.
+const SPARE_BYTES: usize = 9 << 10;
 
 /// A session.
 #[derive(Clone, PartialEq, Message)]
@@ -65,7 +70,7 @@ pub struct SessionRow {
     /// How far it has come, by partition.
     #[prost(message, repeated, tag = "6")]
     pub cursors: Vec<CursorRow>,
-    /// Messages of QoS 2 that are on their way to the client.
+    /// Messages that are on their way to the client.
     #[prost(message, repeated, tag = "7")]
     pub open: Vec<OpenRow>,
     /// What is published when the client is gone.
@@ -133,7 +138,7 @@ pub struct CursorRow {
     pub done: Vec<u64>,
 }
 
-/// A message on its way to the client: of QoS 2, or one that its topic retains.
+/// A message on its way to the client.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct OpenRow {
     /// Its packet id.
@@ -151,6 +156,9 @@ pub struct OpenRow {
     /// It comes because its topic retains it, with this QoS; 0: by itself.
     #[prost(uint32, tag = "5")]
     pub retained: u32,
+    /// It comes by itself with QoS 1, not 2.
+    #[prost(bool, tag = "6")]
+    pub may_repeat: bool,
 }
 
 /// A will.
@@ -211,13 +219,14 @@ pub struct Opening {
 /// Sessions of all clients.
 #[derive(Clone)]
 pub struct Sessions {
+    cluster: Arc<dyn Cluster>,
     devices: Arc<dyn DeviceHub>,
     partitions: u32,
 }
 
 impl Sessions {
-    pub(crate) fn new(devices: Arc<dyn DeviceHub>, partitions: u32) -> Sessions {
-        Sessions { devices, partitions }
+    pub(crate) fn new(cluster: Arc<dyn Cluster>, partitions: u32) -> Sessions {
+        Sessions { devices: cluster.devices(), cluster, partitions }
     }
 
     /// The hub's settings as this node knows them.
@@ -319,6 +328,7 @@ impl Sessions {
         is_there: impl Fn() -> bool,
     ) -> Result<(Session, bool), TopicsError> {
         let (home, name) = (self.home(&opening.client), format!("{SESSION}{}", opening.client));
+        let mut has_asked = false;
         for attempt in 0..ATTEMPTS {
             // Nearly always what the leader has is the newest. If not, it doesn't take the change, and the next look is a sure one.
             let lately = attempt == 0;
@@ -335,8 +345,16 @@ impl Sessions {
                 }
                 return Err(TopicsError::OtherLogin);
             }
-            let present = is_kept && !opening.fresh;
+            // One that isn't to outlive its connection ends with it, also now.
+            let present = is_kept && before.expiry_secs > 0 && !opening.fresh;
             let owner = before.owner.take();
+            let goes_on = present && !before.subscriptions.is_empty() && is_there();
+            if let Some(owner) = owner.as_ref().filter(|_| goes_on && !has_asked) {
+                has_asked = true;
+                if handover::ask(self.cluster.as_ref(), owner).await {
+                    continue;
+                }
+            }
             // A will that waits for the client's return isn't due when the client is back in its session.
             let is_too_late = |will: &WillRow| will.delay_secs == 0 || !present;
             before.falls_due(expected, |will| {
@@ -580,6 +598,13 @@ impl Sessions {
 }
 
 impl SessionRow {
+    /// Where it is larger than a document, leaves out what only spares its client new packet ids.
+    pub fn fit(&mut self) {
+        if self.encoded_len() + SPARE_BYTES > DOCUMENT_BYTES_MAX {
+            self.open.retain(|open| !open.may_repeat);
+        }
+    }
+
     /// The will is due if it `is_due`; the document has this version now.
     fn falls_due(&mut self, version: u64, is_due: impl FnOnce(&WillRow) -> bool) {
         let will = self.will.take_if(|will| is_due(will));

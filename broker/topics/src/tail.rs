@@ -1,7 +1,7 @@
 //! The tail of one partition of topics: read once for all subscribers of this node.
 //!
 //! ```text
-//! join ──► index of filters, from `next` on        log ──batches──► match each topic of a batch once ──► mailboxes
+//! join ──► index of filters, from `next` on        log ──batches──► who wants the topic? (remembered) ──► mailboxes
 //! ```
 //!
 //! Invariant: `next` and the index change under one lock. So whoever joins gets exactly what lies behind the place that it
@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::finder::{Blocks, Finder};
-use crate::mailbox::{Delivery, Mailbox};
+use crate::mailbox::{Delivery, Mailbox, Matched};
 use crate::tier::{message, topic_of};
 
 /// Bytes that are read at a time.
@@ -108,7 +108,7 @@ impl Tail {
         if let Some(next) = self.join_running(filter, &subscriber, None) {
             return Ok(next);
         }
-        let end = self.hub.resolve(self.partition, ReadFrom::Latest).await?;
+        let end = self.end().await?;
         Ok(self.join_running(filter, &subscriber, Some(end)).unwrap_or(end))
     }
 
@@ -126,6 +126,11 @@ impl Tail {
         Some(next)
     }
 
+    /// Where the partition ends, as its leader says.
+    pub(crate) async fn end(&self) -> Result<Offset, HubError> {
+        self.hub.resolve(self.partition, ReadFrom::Latest).await
+    }
+
     pub(crate) fn subscriptions(&self) -> usize {
         self.state.lock().index.len()
     }
@@ -141,6 +146,11 @@ impl Tail {
             state.next = None;
         }
         state.placed > 0
+    }
+
+    /// Whether it has gone past this place.
+    pub(crate) fn is_beyond(&self, place: Offset) -> bool {
+        self.state.lock().next.is_some_and(|next| next > place)
     }
 
     /// A subscriber has read the log up to `next`: whether it is with the tail again.
@@ -262,8 +272,8 @@ impl Tail {
         let mut woken: Vec<Arc<Mailbox>> = Vec::new();
         for stored in reply.batches {
             let Ok(records) = BatchReader::new(stored.batch) else { continue };
-            // By the topic's place in the batch, which has each topic once.
-            let mut known: HashMap<usize, (Bytes, Arc<[Wanting]>)> = HashMap::new();
+            // What one client sends stands together.
+            let mut last: Option<(*const u8, Bytes, Arc<[Wanting]>)> = None;
             for (offset, record) in (stored.base_offset.0..).zip(records.map_while(Result::ok)) {
                 if offset < from.0 {
                     continue;
@@ -271,11 +281,12 @@ impl Tail {
                 if topic_message::is_retained(&record) {
                     state.changed = Offset(offset + 1);
                 }
-                let place = record.device.as_ptr() as usize;
-                let (topic, wanted) = known.entry(place).or_insert_with(|| {
+                let place = record.device.as_ptr();
+                last.take_if(|(known, ..)| *known != place);
+                let (_, topic, wanted) = last.get_or_insert_with(|| {
                     let topic = topic_of(self.partition, &record.device);
                     let wanted = state.wanting(std::str::from_utf8(&topic).unwrap_or_default());
-                    (topic, wanted)
+                    (place, topic, wanted)
                 });
                 if wanted.is_empty() {
                     continue;
@@ -297,7 +308,7 @@ impl Tail {
 }
 
 /// A mailbox that wants a topic, and its subscriptions that match.
-type Wanting = (Arc<Mailbox>, Arc<[u32]>);
+type Wanting = (Arc<Mailbox>, Matched);
 
 /// Each mailbox that wants a topic.
 fn matching(index: &Index<Subscriber>, topic: &str) -> Vec<Wanting> {
@@ -305,7 +316,40 @@ fn matching(index: &Index<Subscriber>, topic: &str) -> Vec<Wanting> {
     index.matching(topic, &mut found);
     found.sort_by_key(|subscriber| (subscriber.mailbox.number, subscriber.number));
     let of_one = found.chunk_by(|one, other| Arc::ptr_eq(&one.mailbox, &other.mailbox));
-    of_one
-        .map(|all| (all[0].mailbox.clone(), all.iter().map(|subscriber| subscriber.number).collect()))
-        .collect()
+    let matched = |all: &[&Subscriber]| match all {
+        [one] => Matched::One(one.number),
+        all => Matched::Several(all.iter().map(|subscriber| subscriber.number).collect()),
+    };
+    of_one.map(|all| (all[0].mailbox.clone(), matched(all))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetline_hub::devices::connections::Connections;
+    use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+    use fleetline_topics::place::PARTITIONS_SETTING;
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::{Topics, TopicsOptions};
+
+    /// A tail begins where the leader is. Who can't join it yet asks again and again: without a pause that would keep the thread
+    /// from the replica that it waits for.
+    #[tokio::test(start_paused = true)]
+    async fn a_replica_that_lags_is_waited_for() {
+        let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
+        hub.put(PARTITIONS_SETTING, "1".to_owned());
+        let topics = Topics::new(hub.node(1), Connections::new(1), TopicsOptions::default());
+        let (open, partition) = (topics.opened().unwrap(), PartitionId::of_topics(0));
+        open.subscribe("a", &Subscriber { mailbox: Arc::default(), number: 1 }).await.unwrap();
+        let waits = async || {
+            let begun = Instant::now();
+            topics.read(partition, Offset(0), ["a"].into_iter()).await.unwrap();
+            !begun.elapsed().is_zero()
+        };
+        assert!(!waits().await);
+        open.tail(partition).move_on(Offset(0), Offset(1));
+        assert!(waits().await);
+        assert!(topics.read_one(partition, Offset(0)).await.is_err(), "not yet isn't never");
+    }
 }

@@ -1,7 +1,7 @@
 //! The tier of a node: opening topics for the hub, and what the MQTT front asks for.
 
 use std::ops::Range;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
 use fleetline_hub::devices::ingest::{Ingest, IngestOptions};
 use fleetline_hub::devices::record;
-use fleetline_hub::stream::{Hub, HubError, ReadReply, StoredBatch};
+use fleetline_hub::stream::{Hub, HubError, StoredBatch};
 use fleetline_hub::tiers::{Cluster, Tier, TierService};
 use fleetline_topics::message::Outgoing;
 use fleetline_topics::place::{self, Reach};
 use fleetline_topics::{Message, matching, message};
-use fleetline_types::{NodeId, Offset, PartitionId, TimestampMs, mutant, partition_of_key};
+use fleetline_types::{NodeId, Offset, PartitionId, TimestampMs, mutant, partition_of_key, situation};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::Semaphore;
@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep};
 use crate::bridges;
 use crate::clients::Clients;
 use crate::finder::{Blocks, Page};
+use crate::handover;
 use crate::keeper;
 use crate::lanes::Lanes;
 use crate::listen::LISTENERS_MAX;
@@ -47,6 +48,8 @@ const LEVEL: u32 = 2;
 const SETTLED: Duration = Duration::from_secs(20);
 /// Between two looks at that.
 const LOOK: Duration = Duration::from_millis(50);
+/// Before a replica is read again that doesn't have yet what the tail has seen.
+const LAGS: Duration = Duration::from_millis(2);
 
 /// What a node wants of another one: the first byte of a call. Numbers are never reused.
 pub(crate) mod call {
@@ -60,6 +63,8 @@ pub(crate) mod call {
     pub(crate) const COUNTS: u8 = 4;
     /// Messages that aren't stored, and what their sender wants; the answer is what the node wants.
     pub(crate) const PASS: u8 = 5;
+    /// A connection is to end, as its client has come again; the process and its number follow. Answered once it has.
+    pub(crate) const HAND_OVER: u8 = 6;
 }
 
 /// Devices send with QoS 1, and nothing of theirs is retained.
@@ -132,12 +137,38 @@ pub struct Topics {
 }
 
 /// Messages of clients of this node since it began.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Traffic {
     /// From clients.
     pub received: AtomicU64,
     /// To clients.
     pub sent: AtomicU64,
+    delivered: metrics::Counter,
+    pub(crate) passed: metrics::Counter,
+}
+
+impl Default for Traffic {
+    fn default() -> Traffic {
+        Traffic {
+            received: AtomicU64::new(0),
+            sent: AtomicU64::new(0),
+            delivered: metrics::counter!("fleetline_topics_delivered_total"),
+            passed: metrics::counter!("fleetline_topics_passed_total"),
+        }
+    }
+}
+
+impl Traffic {
+    /// A client has sent so many, and got so many.
+    pub fn count(&self, received: u64, sent: u64) {
+        if received > 0 {
+            self.received.fetch_add(received, Ordering::Relaxed);
+        }
+        if sent > 0 {
+            self.sent.fetch_add(sent, Ordering::Relaxed);
+            self.delivered.increment(sent);
+        }
+    }
 }
 
 struct Service {
@@ -173,12 +204,20 @@ impl TierService for Service {
                 open.lanes.on_call(from, body, TimestampMs(topics.devices.now_ms()), open)
             }
             call::GONE => Ok(to_bytes(&topics.connections.gone(&to_numbers(&body)))),
+            call::HAND_OVER => {
+                if let [incarnation, connection] = to_numbers(&body)[..]
+                    && incarnation == self.incarnation
+                {
+                    handover::on_call(&topics.connections, connection).await;
+                }
+                Ok(Bytes::new())
+            }
             other => Err(format!("call {other} is of a later release")),
         }
     }
 }
 
-fn to_bytes(numbers: &[u64]) -> Bytes {
+pub(crate) fn to_bytes(numbers: &[u64]) -> Bytes {
     numbers.iter().flat_map(|number| number.to_le_bytes()).collect()
 }
 
@@ -372,7 +411,7 @@ impl Topics {
         };
         let tails = (0..count).map(|number| tail(PartitionId::of_topics(number))).collect();
         let device_tails = (0..self.devices.partitions()).map(|number| tail(PartitionId(number))).collect();
-        let sessions = Sessions::new(self.devices.clone(), count);
+        let sessions = Sessions::new(self.cluster.clone(), count);
         let clients = Clients::new(sessions.clone());
         let lanes = Lanes::new(self.cluster.clone(), self.connections.incarnation());
         Open { count, ingest, sessions, clients, tails, device_tails, lanes, tasks: Mutex::new(tasks) }
@@ -390,15 +429,23 @@ impl Topics {
         filters: impl Iterator<Item = &'a str>,
     ) -> Result<Page, HubError> {
         let open = self.opened().ok_or_else(|| HubError::Unavailable("topics".to_owned()))?;
-        open.tail(partition).finder.read(at, filters).await
+        let tail = open.tail(partition);
+        let page = tail.finder.read(at, filters).await?;
+        if page.next <= at && (!page.is_end || tail.is_beyond(at)) {
+            // The caller asks again, and the replica here needs this thread to get on.
+            situation("a subscriber waits for the replica of its node");
+            sleep(LAGS).await;
+        }
+        Ok(page)
     }
 
-    /// Reads one message again; others may come with it.
+    /// Reads one message again; `None` when what lies there is none.
     ///
     /// # Errors
     /// `OffsetGone` when it has gone.
-    pub async fn read_one(&self, partition: PartitionId, at: Offset) -> Result<ReadReply, HubError> {
-        self.hub.read(partition, at, 1, Duration::ZERO).await
+    pub async fn read_one(&self, partition: PartitionId, at: Offset) -> Result<Option<Message>, HubError> {
+        let open = self.opened().ok_or_else(|| HubError::Unavailable("topics".to_owned()))?;
+        open.tail(partition).finder.one(at).await
     }
 }
 
@@ -510,6 +557,24 @@ impl Open {
         let partitions: Vec<PartitionId> = joined.iter().map(|(partition, _)| *partition).collect();
         self.lanes.want(&partitions, subscriber.mailbox.needs_places()).await;
         Ok(joined)
+    }
+
+    /// The same for a client's new subscription, which is not to get what was acknowledged before it: the tails of this node may
+    /// still have that to come. Its client leaves out what lies before these places.
+    ///
+    /// # Errors
+    /// As [`Open::subscribe`].
+    pub async fn subscribe_anew(
+        &self,
+        filter: &str,
+        subscriber: &Subscriber,
+    ) -> Result<Vec<(PartitionId, Offset)>, HubError> {
+        let joined = self.subscribe(filter, subscriber).await?;
+        let places = joined.into_iter().map(async |(partition, from)| {
+            // Without a leader it gets a little more.
+            (partition, self.tail(partition).end().await.map_or(from, |end| end.max(from)))
+        });
+        Ok(futures::future::join_all(places).await)
     }
 
     /// Ends a subscription.

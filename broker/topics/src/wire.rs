@@ -3,13 +3,17 @@
 use fleetline_mqtt::{EncodeError, PacketId, Publish, PublishProperties, QoS, Version, encode};
 use fleetline_topics::Message;
 use fleetline_topics::message::{Outgoing, property};
+use smallvec::{SmallVec, smallvec};
+
+/// What MQTT says beside a payload: each of [`property`] once at the most.
+type System<'a> = SmallVec<[(u8, &'a [u8]); 7]>;
 
 /// A message as it is stored; what it borrows lives as long as the packet.
 pub struct Stored<'a> {
     topic: &'a str,
     qos: u8,
     retain: bool,
-    system: Vec<(u8, &'a [u8])>,
+    system: System<'a>,
     properties: Vec<(&'a [u8], &'a [u8])>,
     payload: &'a [u8],
 }
@@ -33,14 +37,15 @@ impl<'a> Stored<'a> {
     /// `client` has published it, and `numbers` are those of the message.
     pub fn new(topic: &'a str, publish: &Publish<'a>, client: &'a str, numbers: &'a Numbers) -> Stored<'a> {
         let properties = &publish.properties;
-        let mut system: Vec<(u8, &[u8])> = vec![(property::CLIENT, client.as_bytes())];
-        system.extend(properties.content_type.map(|text| (property::CONTENT_TYPE, text.as_bytes())));
-        system.extend(properties.response_topic.map(|text| (property::RESPONSE_TOPIC, text.as_bytes())));
-        system.extend(properties.correlation_data.map(|data| (property::CORRELATION_DATA, data)));
-        system.extend(numbers.expiry.as_ref().map(|seconds| (property::EXPIRY, &seconds[..])));
-        system.extend(numbers.connection.as_ref().map(|number| (property::CONNECTION, &number[..])));
-        let is_text = properties.payload_format.filter(|format| *format == 1);
-        system.extend(is_text.map(|_| (property::PAYLOAD_FORMAT, &[1u8][..])));
+        let mut system: System<'a> = smallvec![(property::CLIENT, client.as_bytes())];
+        let mut add =
+            |id: u8, value: Option<&'a [u8]>| value.into_iter().for_each(|value| system.push((id, value)));
+        add(property::CONTENT_TYPE, properties.content_type.map(str::as_bytes));
+        add(property::RESPONSE_TOPIC, properties.response_topic.map(str::as_bytes));
+        add(property::CORRELATION_DATA, properties.correlation_data);
+        add(property::EXPIRY, numbers.expiry.as_ref().map(|seconds| &seconds[..]));
+        add(property::CONNECTION, numbers.connection.as_ref().map(|number| &number[..]));
+        add(property::PAYLOAD_FORMAT, (properties.payload_format == Some(1)).then_some(&[1]));
         let user = properties.user_properties.iter();
         Stored {
             topic,
@@ -103,35 +108,34 @@ pub fn publish(
     head: &Head<'_>,
     message: &Message,
 ) -> Result<(), EncodeError> {
-    // 3.1.1 has none.
-    let (mut system, mut user) = (Vec::new(), Vec::new());
-    if version == Version::V5 {
-        system.extend(message.system());
-        user.extend(message.properties());
-    }
-    let value = |id: u8| system.iter().find(|(found, _)| *found == id).map(|(_, value)| value.as_ref());
-    let text = |id: u8| value(id).and_then(|value| std::str::from_utf8(value).ok());
-    let user: Vec<(&str, &str)> = user
-        .iter()
-        .filter_map(|(name, value)| Some((std::str::from_utf8(name).ok()?, std::str::from_utf8(value).ok()?)))
-        .collect();
-    let packet = Publish {
+    let mut packet = Publish {
         dup: head.dup,
         qos: head.qos,
         retain: head.retain,
         topic: head.topic,
         packet_id: head.id,
         payload: message.payload(),
-        properties: PublishProperties {
-            payload_format: value(property::PAYLOAD_FORMAT).map(|_| 1),
-            message_expiry: head.lives,
-            topic_alias: head.alias,
-            response_topic: text(property::RESPONSE_TOPIC),
-            correlation_data: value(property::CORRELATION_DATA),
-            content_type: text(property::CONTENT_TYPE),
-            user_properties: user.as_slice().into(),
-            subscription_ids: head.subscriptions.into(),
-        },
+        properties: PublishProperties::default(),
     };
+    if version == Version::V311 {
+        return encode::publish(out, version, &packet);
+    }
+    let text = |value| std::str::from_utf8(value).ok();
+    let user = message.record().property_slices();
+    let user: SmallVec<[(&str, &str); 4]> =
+        user.filter_map(|(name, value)| text(name).zip(text(value))).collect();
+    let properties = &mut packet.properties;
+    (properties.message_expiry, properties.topic_alias) = (head.lives, head.alias);
+    properties.user_properties = user.as_slice().into();
+    properties.subscription_ids = head.subscriptions.into();
+    for (id, value) in message.record().system_slices() {
+        match id {
+            property::PAYLOAD_FORMAT => properties.payload_format = Some(1),
+            property::RESPONSE_TOPIC => properties.response_topic = text(value),
+            property::CORRELATION_DATA => properties.correlation_data = Some(value),
+            property::CONTENT_TYPE => properties.content_type = text(value),
+            _ => {}
+        }
+    }
     encode::publish(out, version, &packet)
 }

@@ -260,6 +260,9 @@ impl<'a> Message<'a> {
     /// # Errors
     /// [`DecodeError`] when a field has a wrong type.
     pub fn properties(&self) -> Result<Properties<'a>, DecodeError> {
+        if self.properties.count == 0 && self.properties.raw.is_empty() {
+            return Ok(Properties::default());
+        }
         let mut fields = Fields::of_list(self.properties);
         let properties = Properties {
             message_id: message_id(&mut fields, "message-id")?,

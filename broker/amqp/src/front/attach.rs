@@ -270,7 +270,7 @@ impl Front {
             model,
         };
         let flag = self.ready.flag(Who::Device(id));
-        self.devices.insert(id, Device::new(id, partition, auth, registered, flag, stamps));
+        self.devices.insert(id, Box::new(Device::new(id, partition, auth, registered, flag, stamps)));
         self.by_key.insert(key, id);
         let hub = gateway.hub.clone();
         self.duties.push(Box::pin(async move {

@@ -70,7 +70,7 @@ impl Front {
     }
 
     fn forget_device(&mut self, id: u64) -> Option<Device> {
-        let device = self.devices.remove(&id)?;
+        let device = *self.devices.remove(&id)?;
         if self.by_key.get(&device.key) == Some(&id) {
             self.by_key.remove(&device.key);
         }
@@ -289,8 +289,8 @@ impl Front {
 
     /// Gives a delivery to the ingest, from the message of number `given` on.
     fn on_telemetry(&mut self, id: u64, receipt: Receipt, format: u32, payload: &[u8], given: usize) {
-        let gateway = self.context.gateway.clone();
-        let now = TimestampMs(gateway.hub.now_ms());
+        let gateway = &self.context.gateway;
+        let now = *self.arrived.get_or_insert_with(|| TimestampMs(gateway.hub.now_ms()));
         let Some(device) = self.devices.get_mut(&id) else { return };
         let outcome = with_messages(format, payload, |messages| {
             let size: usize = messages.iter().map(Incoming::size).sum();

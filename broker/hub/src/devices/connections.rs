@@ -77,6 +77,8 @@ impl Link {
     pub const SHUTDOWN: u32 = 8;
     /// The hub's settings don't let it in any more.
     pub const LAPSED: u32 = 16;
+    /// Its client has come again, and waits for it to end.
+    pub const HAND_OVER: u32 = 32;
 
     fn new(id: u64, key: DeviceKey, untold: Arc<Untold>, account: Arc<Account>) -> Link {
         Link {
@@ -172,7 +174,11 @@ impl Link {
 
     /// What it was asked to look at since the last call.
     pub fn take(&self) -> u32 {
-        self.bits.swap(0, Ordering::AcqRel)
+        // Asked with every packet, and to look costs less than to change.
+        match self.bits.load(Ordering::Acquire) {
+            0 => 0,
+            _ => self.bits.swap(0, Ordering::AcqRel),
+        }
     }
 
     /// The method calls that wait.
@@ -399,6 +405,11 @@ impl Connections {
         numbers.iter().copied().filter(|id| !is_here(id)).collect()
     }
 
+    /// The one of this number.
+    pub fn find(&self, id: u64) -> Option<Arc<Link>> {
+        self.shard(id).lock().get(&id).cloned()
+    }
+
     /// Those that `wanted` picks.
     pub fn matching(&self, wanted: impl Fn(&DeviceKey) -> bool) -> Vec<Arc<Link>> {
         let by_device = self.by_device.read();
@@ -415,8 +426,7 @@ impl Connections {
         if call.place.incarnation != self.incarnation {
             return;
         }
-        let link = self.shard(call.place.connection).lock().get(&call.place.connection).cloned();
-        let Some(link) = link else { return };
+        let Some(link) = self.find(call.place.connection) else { return };
         match call.reason() {
             Some(Wake::Fenced) => link.end_up_to(call.epoch),
             Some(Wake::Desired) => link.set(Link::DESIRED),
@@ -438,8 +448,7 @@ impl Connections {
     /// Calls a method of a connection, and waits for its answer.
     pub async fn call(&self, call: MethodCall) -> MethodAnswer {
         let limit = Duration::from_millis(call.timeout_ms.min(400_000));
-        let link = self.shard(call.place.connection).lock().get(&call.place.connection).cloned();
-        let here = link.filter(|link| {
+        let here = self.find(call.place.connection).filter(|link| {
             call.place.incarnation == self.incarnation && link.epoch() == call.epoch && !link.is_over()
         });
         let Some(link) = here else {

@@ -12,7 +12,7 @@ use fleetline_hub::mount::PeerInfo;
 use fleetline_mqtt::{ConnAck, Connect, Packet, Publish, Version, decode, encode, reason};
 use fleetline_topics::message::TOPIC_BYTES_MAX;
 use fleetline_topics_tier::clients::{Proof, Rights};
-use fleetline_topics_tier::sessions::{CursorRow, FOR_EVER, Opening, Session, WillRow};
+use fleetline_topics_tier::sessions::{CursorRow, FOR_EVER, Opening, WillRow};
 use fleetline_topics_tier::wire::{Numbers, Stored};
 use fleetline_topics_tier::{Mailbox, Retained, Subscriber, Topics, TopicsError};
 use fleetline_types::{Offset, PartitionId, TimestampMs, mutant, situation};
@@ -22,14 +22,14 @@ use tokio::time::{Instant, timeout};
 use super::inbound::Inbound;
 use super::outbound::Outbound;
 use super::shared::{Shared, share_of};
-use super::{Connection, Kept, LAST_BYTES, Subscription, system, token};
+use super::{Connection, Kept, LAST_BYTES, token};
 use crate::login::gone;
 use crate::{MqttContext, refused};
 
 /// Seconds that a session of 3.1.1 is kept, which can't say how long.
 const KEPT_SECS: u32 = 24 * 60 * 60;
 /// Seconds that a session is kept at the most.
-const KEPT_SECS_MAX: u32 = 90 * KEPT_SECS;
+pub(super) const KEPT_SECS_MAX: u32 = 90 * KEPT_SECS;
 /// Bytes of a client id.
 const CLIENT_BYTES_MAX: usize = 256;
 /// Messages that may be on their way to a client.
@@ -44,6 +44,8 @@ pub(super) type Refusal = (u8, u8, &'static str);
 
 pub(super) const UNAVAILABLE: Refusal =
     (reason::V311_SERVER_UNAVAILABLE, reason::SERVER_UNAVAILABLE, "unavailable");
+const BUSY: Refusal = (reason::V311_SERVER_UNAVAILABLE, reason::SERVER_BUSY, "logins_max");
+const TOO_LARGE: Refusal = (reason::V311_SERVER_UNAVAILABLE, reason::PACKET_TOO_LARGE, "answer_too_large");
 const BAD_LOGIN: Refusal =
     (reason::V311_BAD_USER_NAME_OR_PASSWORD, reason::BAD_USER_NAME_OR_PASSWORD, "bad_login");
 const BAD_CLIENT_ID: Refusal =
@@ -77,7 +79,8 @@ pub(crate) async fn open<IO: AsyncRead + AsyncWrite + Unpin>(
     let mut output = Vec::new();
     let connection = match opened {
         Ok((connection, present, assigned)) => {
-            let connack = accepted(context, &connect, &connection.session, present, assigned.as_deref());
+            let connack =
+                ConnAck { session_present: present, ..accepted(context, &connect, assigned.as_deref()) };
             // The answer has no field that could be too long.
             encode::connack(&mut output, &connack).ok()?;
             for id in connection.outbound.to_release() {
@@ -174,6 +177,7 @@ async fn begin(
     if connect.client_id.len() > CLIENT_BYTES_MAX {
         return Err(BAD_CLIENT_ID);
     }
+    let _waiting = context.logins.enter().ok_or(BUSY)?;
     let rights = rights(context, topics, peer, connect).await?;
     let open = topics.opened().ok_or(UNAVAILABLE)?;
     let assigned = connect.client_id.is_empty().then(|| {
@@ -206,10 +210,15 @@ async fn begin(
             Some(WillRow { partition, delay_secs: will.delay, batch, ..WillRow::default() })
         }
     };
-    let expiry_secs = match (connect.version, connect.properties.session_expiry) {
-        (Version::V311, FOR_EVER) => KEPT_SECS,
-        (_, seconds) => seconds.min(KEPT_SECS_MAX),
-    };
+    let mut answer = Vec::new();
+    let encoded = encode::connack(&mut answer, &accepted(context, connect, assigned.as_deref()));
+    // [MQTT5-3.1.2-24]
+    if encoded.is_err()
+        || connect.properties.maximum_packet_size.is_some_and(|max| answer.len() > max as usize)
+    {
+        return Err(TOO_LARGE);
+    }
+    let expiry_secs = kept_secs(connect);
     // No device can be called so.
     let registered = gateway.connections.register(DeviceKey::device(format!("/{client}")));
     let basis = match (rights.by_authority, rights.until_secs) {
@@ -239,8 +248,7 @@ async fn begin(
     };
     let window = connect.properties.receive_maximum.min(WINDOW_MAX);
     let now = Instant::now();
-    let (kept_secs, number) = (session.row.expiry_secs, session.number);
-    let shared = Shared::new(topics.clone(), session.client.clone(), number, kept_secs);
+    let shared = Shared::new(topics.clone(), session.client.clone(), session.number, expiry_secs);
     let mut connection = Box::new(Connection {
         context: context.clone(),
         topics: topics.clone(),
@@ -263,19 +271,29 @@ async fn begin(
         session,
         silence,
         heard: now,
-        paused: now,
+        paused: None,
         saved: now,
         told: None,
         wants_system: false,
+        is_torn: false,
     });
     if connect.version == Version::V5 {
         connection.outbound.aliases_max = connect.properties.topic_alias_maximum.min(SERVER_ALIASES_MAX);
     }
-    resume(&mut connection).await.map_err(|error| {
+    if let Err(error) = resume(&mut connection).await {
         tracing::debug!(%error, "a session can't be gone on with now");
-        UNAVAILABLE
-    })?;
+        connection.leave_all();
+        return Err(UNAVAILABLE);
+    }
     Ok((connection, present, assigned))
+}
+
+/// Seconds that the session outlives this connection.
+fn kept_secs(connect: &Connect<'_>) -> u32 {
+    match (connect.version, connect.properties.session_expiry) {
+        (Version::V311, FOR_EVER) => KEPT_SECS,
+        (_, seconds) => seconds.min(KEPT_SECS_MAX),
+    }
 }
 
 fn places(rows: &[CursorRow]) -> BTreeMap<PartitionId, Offset> {
@@ -284,13 +302,13 @@ fn places(rows: &[CursorRow]) -> BTreeMap<PartitionId, Offset> {
 
 /// Goes on with the subscriptions of a session that was there.
 async fn resume(connection: &mut Connection) -> Result<(), TopicsError> {
-    let Some(open) = connection.topics.opened() else { return Ok(()) };
+    let topics = connection.topics.clone();
+    let Some(open) = topics.opened() else { return Ok(()) };
     for cursor in &connection.session.row.cursors {
         connection.mailbox.read_from(PartitionId(cursor.partition), Offset(cursor.next));
     }
     for row in std::mem::take(&mut connection.session.row.subscriptions) {
-        let wanted = share_of(&row.filter).map_or(row.filter.as_str(), |(_, filter)| filter);
-        if !connection.rights.may_subscribe(wanted) {
+        if !connection.may_subscribe(&row.filter) {
             // Its rights are others than when it subscribed.
             connection.must_save = true;
             continue;
@@ -301,7 +319,8 @@ async fn resume(connection: &mut Connection) -> Result<(), TopicsError> {
             connection.shared.join(number, group, filter).await?;
         }
         let subscriber = Subscriber { mailbox: connection.mailbox.clone(), number };
-        for (partition, now) in open.subscribe(&row.filter, &subscriber).await? {
+        let joined = open.subscribe(&row.filter, &subscriber).await;
+        for (partition, now) in joined.inspect_err(|_| open.unsubscribe(&row.filter, &subscriber))? {
             connection.outbound.away_until(partition, now);
         }
         let since = places(&row.since);
@@ -311,24 +330,16 @@ async fn resume(connection: &mut Connection) -> Result<(), TopicsError> {
             let (messages, until) = (Retained::resume(&row.filter, kept), places(&kept.until));
             connection.retained.push(Kept { number, messages, until });
         }
-        connection.wants_system |= system::is_system(&row.filter);
-        connection.subscriptions.insert(number, Box::new(Subscription { row, since }));
+        connection.add(number, row, since);
     }
     connection.session.forget_rows();
     Ok(())
 }
 
-fn accepted<'a>(
-    context: &MqttContext,
-    connect: &Connect<'_>,
-    session: &Session,
-    present: bool,
-    assigned: Option<&'a str>,
-) -> ConnAck<'a> {
+fn accepted<'a>(context: &MqttContext, connect: &Connect<'_>, assigned: Option<&'a str>) -> ConnAck<'a> {
     let mut connack = ConnAck::new(connect.version, reason::SUCCESS);
-    connack.session_present = present;
     if connect.version == Version::V5 {
-        connack.session_expiry = Some(session.row.expiry_secs);
+        connack.session_expiry = Some(kept_secs(connect));
         connack.assigned_client_id = assigned;
         // [MQTT5-4.12.0-5]
         connack.authentication_method = connect.properties.authentication_method.map(|_| token::METHOD);

@@ -5,12 +5,12 @@ use std::time::Duration;
 use fleetline_hub::stream::HubError;
 use fleetline_topics::Message;
 use fleetline_topics::matching::matches;
-use fleetline_topics_tier::messages;
 use fleetline_topics_tier::sessions::SubscriptionRow;
-use fleetline_types::{Offset, PartitionId, TimestampMs, mutant};
+use fleetline_types::{Offset, PartitionId, mutant};
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use super::outbound::{Lost, Sending, Way};
+use super::outbound::{Sending, Sent, Way};
 use super::{Connection, OUTPUT_BYTES};
 use crate::session::Close;
 
@@ -18,67 +18,90 @@ use crate::session::Close;
 const PAUSE: Duration = Duration::from_millis(200);
 
 impl Connection {
-    /// Sends what waits, as far as the client takes it.
-    pub(super) async fn send(&mut self, output: &mut Vec<u8>) -> Result<(), Close> {
-        while self.outbound.has_room() && output.len() < OUTPUT_BYTES && self.paused <= Instant::now() {
-            if let Some(sent) = self.outbound.lost.last().copied() {
-                Box::pin(self.repeat(sent, output)).await;
-                continue;
-            }
-            if !self.retained.is_empty() {
-                if !Box::pin(self.send_retained(output)).await {
-                    break;
-                }
-                continue;
-            }
-            if let Some((number, partition, message)) = self.shared.take() {
-                if self.deliver_shared(number, partition, &message, output) == Sending::Full {
-                    self.shared.put_back(number, partition, message);
-                    break;
-                }
-                continue;
-            }
-            if let Some(next) = self.mailbox.take() {
-                if self.deliver(next.partition, &next.message, &next.subscriptions, output) == Sending::Full {
-                    self.mailbox.put_back(next);
-                    break;
-                }
-                continue;
-            }
-            let Some((partition, at)) = self.mailbox.behind() else { break };
-            let before = output.len();
-            Box::pin(self.catch_up(partition, at, output)).await?;
-            if output.len() == before {
-                // Who looks for long in vain is heard meanwhile.
-                break;
-            }
-        }
-        Ok(())
+    /// Whether the client takes a message now.
+    pub(super) fn may_send(&self) -> bool {
+        self.outbound.has_room() && self.paused.is_none_or(|until| until <= Instant::now())
     }
 
-    /// Sends a retained message again that was on its way when an earlier connection ended.
-    async fn repeat(&mut self, sent: Lost, output: &mut Vec<u8>) {
-        let found = match self.topics.read_one(sent.partition, sent.offset).await {
-            Ok(reply) => {
-                let place = sent.offset..Offset(sent.offset.0 + 1);
-                messages(sent.partition, reply.batches, place).next()
+    /// Whether something has to be read that goes before all that is at hand.
+    pub(super) fn has_earlier(&self) -> bool {
+        !self.outbound.lost.is_empty() || !self.retained.is_empty()
+    }
+
+    /// Sends what is at hand, as far as the client takes it. Gives whether it would take more, which has to be read first.
+    pub(super) fn send(&mut self, output: &mut Vec<u8>) -> bool {
+        if !self.may_send() || output.len() >= OUTPUT_BYTES {
+            return false;
+        }
+        if self.has_earlier() {
+            return true;
+        }
+        while let Some((number, partition, message)) = self.shared.take() {
+            if output.len() >= OUTPUT_BYTES
+                || self.deliver_shared(number, partition, &message, output) == Sending::Full
+            {
+                self.shared.put_back(number, partition, message);
+                return false;
             }
+        }
+        let is_empty = self.mailbox.clone().offer(|next| {
+            let numbers = next.subscriptions.numbers();
+            output.len() < OUTPUT_BYTES
+                && self.deliver(next.partition, &next.message, numbers, output) != Sending::Full
+        });
+        is_empty && self.outbound.has_room() && output.len() < OUTPUT_BYTES && self.mailbox.behind().is_some()
+    }
+
+    /// Goes on where [`Connection::send`] has to read.
+    pub(super) async fn read_and_send(&mut self, output: &mut Vec<u8>) -> Result<(), Close> {
+        loop {
+            if let Some(sent) = self.outbound.lost.front().copied() {
+                self.repeat(sent, output).await;
+            } else if !self.retained.is_empty() {
+                self.send_retained(output).await;
+            } else if let Some((partition, at)) = self.mailbox.behind() {
+                let before = output.len();
+                self.catch_up(partition, at, output).await?;
+                if output.len() == before {
+                    // Who looks for long in vain is heard meanwhile.
+                    return Ok(());
+                }
+            }
+            if !self.send(output) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Seconds that a message still lives.
+    fn lives(&self, message: &Message) -> Option<u32> {
+        message.lives_by(|| self.now())
+    }
+
+    /// Sends a message again that was on its way when an earlier connection ended.
+    async fn repeat(&mut self, sent: Sent, output: &mut Vec<u8>) {
+        let found = match self.topics.read_one(sent.partition, sent.offset).await {
+            Ok(found) => found,
             // Who has it releases it, and who hasn't says so.
             Err(HubError::OffsetGone { .. }) => None,
             Err(error) => {
                 tracing::debug!(client = %self.session.client, %error, "the log can't be read now");
-                self.paused = Instant::now() + PAUSE;
+                self.paused = Some(Instant::now() + PAUSE);
                 return;
             }
         };
-        self.outbound.lost.pop();
-        self.outbound.repeat(self.version, &sent, found.as_ref(), self.now(), output);
+        // Its rights may be others by now.
+        let found = found.filter(|message| self.rights.may_have(message.topic()));
+        let (topic, rows) =
+            (found.as_ref().map_or("", Message::topic), self.subscriptions.values().map(|known| &known.row));
+        let wanted: Vec<&SubscriptionRow> = rows.filter(|row| matches(&row.filter, topic)).collect();
+        self.outbound.repeat(self.version, found.as_ref(), &wanted, self.now(), output);
     }
 
-    /// Sends some of what the newest subscription's topics retain; `false` when nothing more can be sent now.
-    async fn send_retained(&mut self, output: &mut Vec<u8>) -> bool {
-        let Some(mut kept) = self.retained.pop() else { return true };
-        let Some(subscription) = self.subscriptions.get(&kept.number) else { return true };
+    /// Sends some of what the newest subscription's topics retain.
+    async fn send_retained(&mut self, output: &mut Vec<u8>) {
+        let Some(mut kept) = self.retained.pop() else { return };
+        let Some(subscription) = self.subscriptions.get(&kept.number) else { return };
         while output.len() < OUTPUT_BYTES && self.outbound.has_room() {
             let until = |partition: PartitionId| {
                 kept.until.get(&partition).or_else(|| subscription.since.get(&partition)).copied()
@@ -86,26 +109,26 @@ impl Connection {
             let Some((partition, message)) = kept.messages.take() else {
                 match self.topics.read_retained(&mut kept.messages, until).await {
                     Ok(true) => continue,
-                    Ok(false) => return true,
+                    Ok(false) => return,
                     Err(error) => {
                         tracing::debug!(%error, "retained messages can't be read now");
-                        self.paused = Instant::now() + PAUSE;
-                        self.retained.push(kept);
-                        return false;
+                        self.paused = Some(Instant::now() + PAUSE);
+                        break;
                     }
                 }
             };
-            if until(partition).is_some_and(|until| message.offset >= until) {
+            if until(partition).is_some_and(|until| message.offset >= until)
+                || !subscription.lets_through(&self.rights, message)
+            {
                 continue;
             }
-            let (now, wanted) = (TimestampMs(self.context.gateway.hub.now_ms()), [&subscription.row]);
+            let (lives, wanted) = (self.lives(message), [&subscription.row]);
             let sent =
-                self.outbound.send(self.version, partition, message, &wanted, Way::Retained, now, output);
+                self.outbound.send(self.version, partition, message, &wanted, Way::Retained, lives, output);
             self.is_changed = true;
             self.must_save |= sent == Sending::Once;
         }
         self.retained.push(kept);
-        true
     }
 
     fn deliver_shared(
@@ -116,9 +139,9 @@ impl Connection {
         output: &mut Vec<u8>,
     ) -> Sending {
         let Some(subscription) = self.subscriptions.get(&number) else { return Sending::Left };
-        let (now, wanted) = (TimestampMs(self.context.gateway.hub.now_ms()), [&subscription.row]);
+        let (lives, wanted) = (self.lives(message), [&subscription.row]);
         let way = Way::Shared(number);
-        let sent = self.outbound.send(self.version, partition, message, &wanted, way, now, output);
+        let sent = self.outbound.send(self.version, partition, message, &wanted, way, lives, output);
         let needs_no_answer = subscription.row.qos == 0 || message.qos() == 0;
         if sent == Sending::Left || sent == Sending::Written && needs_no_answer {
             self.shared.done(number, partition, message.offset);
@@ -137,14 +160,16 @@ impl Connection {
             let subscription = self.subscriptions.get(number)?;
             let is_later = subscription.since.get(&partition).is_none_or(|from| message.offset >= *from);
             let is_own = subscription.row.no_local && message.is_by(&self.session.client);
-            (is_later && !is_own).then_some(&subscription.row)
+            (is_later && !is_own && subscription.lets_through(&self.rights, message))
+                .then_some(&subscription.row)
         };
-        let wanted: Vec<&SubscriptionRow> = numbers.iter().filter_map(wants).collect();
+        let mut wanted = SmallVec::<[&SubscriptionRow; 4]>::new();
+        numbers.iter().filter_map(wants).for_each(|row| wanted.push(row));
         if wanted.is_empty() || self.outbound.is_done(partition, message.offset) {
             return Sending::Left;
         }
-        let now = TimestampMs(self.context.gateway.hub.now_ms());
-        let sent = self.outbound.send(self.version, partition, message, &wanted, Way::Live, now, output);
+        let lives = self.lives(message);
+        let sent = self.outbound.send(self.version, partition, message, &wanted, Way::Live, lives, output);
         self.is_changed |= message.is_stored();
         // Its packet id must outlive this node, or the client couldn't tell a repetition.
         let is_once = sent == Sending::Once;
@@ -170,14 +195,14 @@ impl Connection {
             }
             Err(error) => {
                 tracing::debug!(client = %self.session.client, %partition, %error, "the log can't be read now");
-                self.paused = Instant::now() + PAUSE;
+                self.paused = Some(Instant::now() + PAUSE);
                 return Ok(());
             }
         };
         for message in page.messages {
             let all = self.subscriptions.iter();
             let wanted = all.filter(|(_, known)| matches(&known.row.filter, message.topic()));
-            let numbers: Vec<u32> = wanted.map(|(number, _)| *number).collect();
+            let numbers: SmallVec<[u32; 4]> = wanted.map(|(number, _)| *number).collect();
             // Nobody keeps messages of QoS 0 for a client that is away.
             let is_missed = self.outbound.was_away(partition, message.offset)
                 && (message.qos() == 0

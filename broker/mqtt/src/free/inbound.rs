@@ -76,7 +76,7 @@ fn is_taken(names: &[(PacketId, String)], released: &[(PacketId, String)]) -> bo
 /// The inbound half of a connection.
 #[derive(Default)]
 pub(super) struct Inbound {
-    aliases: HashMap<u16, String>,
+    aliases: BTreeMap<u16, Arc<str>>,
     ways: BTreeMap<PartitionId, (Arc<Link>, u64)>,
     /// What is stored of this client.
     before: BTreeMap<PartitionId, Before>,
@@ -94,8 +94,8 @@ pub(super) struct Inbound {
     releasing: HashMap<PacketId, usize>,
     released: Vec<PacketId>,
     failed: Option<Close>,
-    /// Messages since somebody asked.
-    count: u64,
+    /// Messages that aren't counted yet.
+    pub(super) count: u64,
 }
 
 impl Inbound {
@@ -119,24 +119,18 @@ impl Inbound {
         once + self.waiting.len() >= count && once + self.waiting.iter().filter(is_stored).count() >= count
     }
 
-    /// How many messages have come since the last question.
-    pub(super) fn counted(&mut self) -> u64 {
-        std::mem::take(&mut self.count)
-    }
-
-    /// The topic of the next message, by its alias if it has one.
-    pub(super) fn topic_of(&mut self, publish: &Publish<'_>) -> Result<String, Close> {
-        self.count += 1;
-        let Some(alias) = publish.properties.topic_alias else { return Ok(publish.topic.to_owned()) };
+    /// The topic of a message that has only an alias.
+    pub(super) fn alias_of(&mut self, publish: &Publish<'_>) -> Result<Option<Arc<str>>, Close> {
+        let Some(alias) = publish.properties.topic_alias else { return Ok(None) };
         if alias == 0 || alias > ALIASES_MAX {
             // [MQTT5-3.3.2-8], [MQTT5-3.3.2-9]
             return Err(Close::error(reason::TOPIC_ALIAS_INVALID, "topic_alias"));
         }
         if !publish.topic.is_empty() {
-            self.aliases.insert(alias, publish.topic.to_owned());
-            return Ok(publish.topic.to_owned());
+            self.aliases.insert(alias, publish.topic.into());
+            return Ok(None);
         }
-        self.aliases.get(&alias).cloned().ok_or(Close::error(reason::PROTOCOL_ERROR, "topic_alias"))
+        self.aliases.get(&alias).cloned().map(Some).ok_or(Close::error(reason::PROTOCOL_ERROR, "topic_alias"))
     }
 
     /// A message that goes nowhere.
@@ -178,8 +172,8 @@ impl Inbound {
     }
 
     /// Tells subscribers of what has passed.
-    pub(super) fn wake(&mut self) {
-        self.woken.wake();
+    pub(super) fn wake(&mut self, topics: &Topics) {
+        self.woken.wake(topics);
     }
 
     /// Gives a message of QoS 0 or 1 to the log; `false` when there is no room.
@@ -304,6 +298,13 @@ impl Inbound {
             ready = Poll::Ready(());
         }
         ready
+    }
+
+    /// Ready when all of QoS 0 and 1 is stored that was taken.
+    pub(super) fn poll_stored(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut ways = self.ways.values();
+        let is_stored = ways.all(|(way, sent)| *sent == 0 || way.poll_changed(cx, sent - 1).is_ready());
+        if is_stored { Poll::Ready(()) } else { Poll::Pending }
     }
 
     fn ended(&mut self, sessions: &Sessions, session: &Session, event: Event) {

@@ -1,15 +1,19 @@
 //! Messages to a client: packet ids, its window, and how far it has come in each partition.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
-use fleetline_mqtt::{PacketId, QoS, Version, encode, reason};
+use fleetline_mqtt::{EncodeError, PacketId, QoS, Version, encode, reason};
 use fleetline_topics::Message;
 use fleetline_topics_tier::sessions::{OpenRow, SessionRow, SubscriptionRow};
 use fleetline_topics_tier::wire::{self, Head};
 use fleetline_types::{Offset, PartitionId, TimestampMs, mutant};
+use smallvec::SmallVec;
 
 /// Messages of a partition that a session remembers as done beyond one that isn't. Beyond that they may come again.
 const DONE_MAX: usize = 1024;
+/// Messages on their way for which an idle connection keeps room.
+const KEPT_MAX: usize = 64;
 
 /// What has become of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,9 +41,10 @@ pub(super) enum Way {
 
 /// A message that waits for its acknowledgement.
 #[derive(Clone, Copy)]
-struct Sent {
-    partition: PartitionId,
-    offset: Offset,
+pub(super) struct Sent {
+    id: PacketId,
+    pub(super) partition: PartitionId,
+    pub(super) offset: Offset,
     /// QoS 2.
     once: bool,
     /// The client has it.
@@ -47,37 +52,61 @@ struct Sent {
     way: Way,
 }
 
-/// A retained message that was on its way when an earlier connection ended.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Lost {
-    id: u16,
-    pub(super) partition: PartitionId,
-    pub(super) offset: Offset,
-    qos: QoS,
+impl Sent {
+    fn of(row: &OpenRow) -> Option<Sent> {
+        Some(Sent {
+            id: PacketId::new(row.id as u16)?,
+            partition: PartitionId(row.partition),
+            offset: Offset(row.offset),
+            once: row.retained != 1 && !row.may_repeat,
+            received: row.received,
+            way: if row.retained == 0 { Way::Live } else { Way::Retained },
+        })
+    }
+
+    /// `None` for one of a share, which another member gets.
+    fn row(&self) -> Option<OpenRow> {
+        let (retained, may_repeat) = match self.way {
+            Way::Live => (0, !self.once),
+            Way::Retained => (u32::from(self.qos().bits()), false),
+            Way::Shared(_) => return None,
+        };
+        let (id, partition, offset) = (self.id.get().into(), self.partition.0, self.offset.0);
+        Some(OpenRow { id, partition, offset, received: self.received, retained, may_repeat })
+    }
+
+    fn qos(&self) -> QoS {
+        if self.once { QoS::ExactlyOnce } else { QoS::AtLeastOnce }
+    }
+
+    fn is_live_in(&self, partition: PartitionId) -> bool {
+        self.way == Way::Live && self.partition == partition
+    }
 }
 
 /// The outbound half of a connection.
 pub(super) struct Outbound {
-    window: usize,
+    window: u16,
     packet_bytes_max: Option<u32>,
+    /// What is done may be met in the log: by the next connection, or by this one behind what it sends again.
+    remembers: bool,
     /// Topics that the client knows by a number, and how many it takes.
-    aliases: HashMap<Box<str>, u16>,
+    aliases: BTreeMap<Box<str>, u16>,
     pub(super) aliases_max: u16,
-    last_id: u16,
-    open: BTreeMap<u16, Sent>,
+    /// Packet ids that aren't in use, and come next.
+    free: Range<u32>,
+    /// In the order of sending, in which clients acknowledge them.
+    open: VecDeque<Sent>,
     /// The last message of each partition that was sent, or is done.
     last: BTreeMap<PartitionId, Offset>,
-    /// Acknowledged ones beyond those that aren't.
-    done: BTreeMap<PartitionId, BTreeSet<Offset>>,
+    /// Acknowledged ones beyond those that aren't, in order.
+    done: BTreeMap<PartitionId, VecDeque<Offset>>,
     /// The client was away before these places.
     away: BTreeMap<PartitionId, Offset>,
-    /// Of an earlier connection: to be sent first, under their ids.
-    again: BTreeMap<(PartitionId, Offset), u16>,
-    /// Of an earlier connection, because their topics retain them: to be sent before anything else.
-    pub(super) lost: Vec<Lost>,
-    delivered: metrics::Counter,
-    /// Messages since somebody asked.
-    count: u64,
+    /// Of an earlier connection: to be sent again before anything else, under their ids and in their order.
+    pub(super) lost: VecDeque<Sent>,
+    /// Messages that aren't counted yet.
+    pub(super) count: u64,
     /// Those of shared subscriptions that are done: to be told to their givers.
     pub(super) shared: Vec<(u32, PartitionId, Offset)>,
 }
@@ -85,54 +114,54 @@ pub(super) struct Outbound {
 impl Outbound {
     /// Goes on as a session has left it.
     pub(super) fn new(window: u16, packet_bytes_max: Option<u32>, row: &SessionRow) -> Outbound {
-        let done = row.cursors.iter().map(|cursor| {
-            (PartitionId(cursor.partition), cursor.done.iter().copied().map(Offset).collect::<BTreeSet<_>>())
-        });
         let mut outbound = Outbound {
-            window: usize::from(window.max(1)),
+            window: window.max(1),
             packet_bytes_max,
-            aliases: HashMap::new(),
+            remembers: row.expiry_secs > 0 || !row.open.is_empty(),
+            aliases: BTreeMap::new(),
             aliases_max: 0,
-            last_id: 0,
-            open: BTreeMap::new(),
+            free: 0..0,
+            open: VecDeque::new(),
             last: BTreeMap::new(),
-            done: done.collect(),
+            done: BTreeMap::new(),
             away: BTreeMap::new(),
-            again: BTreeMap::new(),
-            lost: Vec::new(),
-            delivered: metrics::counter!("fleetline_topics_delivered_total"),
+            lost: VecDeque::new(),
             count: 0,
             shared: Vec::new(),
         };
-        for (partition, done) in &outbound.done {
-            outbound.last.extend(done.last().map(|last| (*partition, *last)));
+        for cursor in &row.cursors {
+            for offset in cursor.done.iter().copied().map(Offset) {
+                outbound.note(PartitionId(cursor.partition), offset);
+                outbound.remember(PartitionId(cursor.partition), offset);
+            }
         }
-        for open in &row.open {
-            let (partition, offset, id) = (PartitionId(open.partition), Offset(open.offset), open.id as u16);
-            let way = if open.retained == 0 { Way::Live } else { Way::Retained };
-            match (open.received, open.retained) {
-                (true, _) => {
-                    outbound.open.insert(id, Sent { partition, offset, once: true, received: true, way });
-                    if way == Way::Live {
-                        outbound.note(partition, offset);
-                    }
-                }
-                (false, 0) => drop(outbound.again.insert((partition, offset), id)),
-                (false, qos) => {
-                    let qos = if qos == 1 { QoS::AtLeastOnce } else { QoS::ExactlyOnce };
-                    outbound.lost.push(Lost { id, partition, offset, qos });
-                }
+        for sent in row.open.iter().filter_map(Sent::of) {
+            match sent.received {
+                true => outbound.opened(sent),
+                false => outbound.lost.push_back(sent),
             }
         }
         outbound
     }
 
-    /// How many messages have left since the last question.
-    pub(super) fn counted(&mut self) -> u64 {
-        if self.count > 0 {
-            self.delivered.increment(self.count);
+    /// All whose packet ids are in use.
+    fn all(&self) -> impl Iterator<Item = &Sent> {
+        self.open.iter().chain(&self.lost)
+    }
+
+    fn opened(&mut self, sent: Sent) {
+        if sent.way == Way::Live {
+            self.note(sent.partition, sent.offset);
         }
-        std::mem::take(&mut self.count)
+        self.open.push_back(sent);
+    }
+
+    /// Gives back what a burst has needed.
+    pub(super) fn give_back(&mut self) {
+        if self.open.is_empty() && self.open.capacity() > KEPT_MAX {
+            self.open = VecDeque::new();
+            self.lost.shrink_to_fit();
+        }
     }
 
     fn note(&mut self, partition: PartitionId, offset: Offset) {
@@ -142,17 +171,16 @@ impl Outbound {
 
     /// Ids that the client has acknowledged, and that must be released again.
     pub(super) fn to_release(&self) -> Vec<PacketId> {
-        let received = self.open.iter().filter(|(_, sent)| sent.received);
-        received.filter_map(|(id, _)| PacketId::new(*id)).collect()
+        self.open.iter().filter(|sent| sent.received).map(|sent| sent.id).collect()
     }
 
     pub(super) fn has_room(&self) -> bool {
-        self.open.len() < self.window
+        self.room() > 0
     }
 
     /// How many more the client takes.
     pub(super) fn room(&self) -> usize {
-        self.window.saturating_sub(self.open.len())
+        usize::from(self.window).saturating_sub(self.open.len())
     }
 
     /// Where the partition ended when the client came back.
@@ -172,11 +200,8 @@ impl Outbound {
         if self.last.get(&partition).is_none_or(|last| *last < offset) {
             return false;
         }
-        self.done.get(&partition).is_some_and(|done| done.contains(&offset))
-            || self
-                .open
-                .values()
-                .any(|sent| sent.way == Way::Live && (sent.partition, sent.offset) == (partition, offset))
+        self.done.get(&partition).is_some_and(|done| done.binary_search(&offset).is_ok())
+            || self.open.iter().any(|sent| sent.is_live_in(partition) && sent.offset == offset)
     }
 
     /// Writes a message for these subscriptions: one copy, with the highest QoS and all identifiers.
@@ -188,102 +213,115 @@ impl Outbound {
         message: &Message,
         wanted: &[&SubscriptionRow],
         way: Way,
-        now: TimestampMs,
+        lives: Option<u32>,
         output: &mut Vec<u8>,
     ) -> Sending {
         let highest = wanted.iter().map(|row| row.qos).max().unwrap_or_default();
         let qos = match highest.min(u32::from(message.qos())) {
+            _ if lives == Some(0) => return Sending::Left,
             0 => QoS::AtMostOnce,
             1 => QoS::AtLeastOnce,
             _ => QoS::ExactlyOnce,
         };
-        let lives = message.lives(now);
-        if lives == Some(0) {
-            return Sending::Left;
-        }
         if qos != QoS::AtMostOnce && !self.has_room() {
             return Sending::Full;
         }
-        let known = if way == Way::Live { self.again.remove(&(partition, message.offset)) } else { None };
-        let known = known.filter(|_| qos == QoS::ExactlyOnce);
-        let id =
-            (qos != QoS::AtMostOnce).then(|| known.and_then(PacketId::new).unwrap_or_else(|| self.free_id()));
-        // The first topics get numbers; who has more is served as well by their names.
-        let known_as = if self.aliases_max == 0 { None } else { self.aliases.get(message.topic()).copied() };
-        let next = self.aliases.len() as u16 + 1;
-        let alias = known_as.or((next <= self.aliases_max).then_some(next));
-        let ids: Vec<u32> = wanted.iter().map(|row| row.id).filter(|id| *id > 0).collect();
-        let head = Head {
-            dup: known.is_some(),
-            qos,
-            retain: way == Way::Retained
-                || message.retain() && wanted.iter().any(|row| row.retain_as_published),
-            topic: if known_as.is_some() { "" } else { message.topic() },
-            alias,
-            id,
-            lives,
-            subscriptions: &ids,
-        };
-        let start = output.len();
-        let encoded = wire::publish(output, version, &head, message);
-        // [MQTT5-3.1.2-24], [MQTT5-3.1.2-25]: what is too large for it counts as sent.
-        let fits = self.packet_bytes_max.is_none_or(|max| output.len() - start <= max as usize);
-        if encoded.is_err() || !fits {
-            output.truncate(start);
-            metrics::counter!("fleetline_mqtt_undeliverable_total").increment(1);
+        let id = (qos != QoS::AtMostOnce).then(|| self.free_id());
+        let head = Head { qos, retain: way == Way::Retained, id, lives, ..Head::default() };
+        if !self.write(version, head, message, wanted, output) {
             return Sending::Left;
         }
-        self.count += 1;
-        if let Some(alias) = alias.filter(|_| known_as.is_none()) {
-            self.aliases.insert(message.topic().into(), alias);
-        }
         let Some(id) = id else { return Sending::Written };
-        if way == Way::Live {
-            self.note(partition, message.offset);
-        }
         let once = qos == QoS::ExactlyOnce;
-        let sent = Sent { partition, offset: message.offset, once, received: false, way };
-        self.open.insert(id.get(), sent);
+        self.opened(Sent { id, partition, offset: message.offset, once, received: false, way });
         if once { Sending::Once } else { Sending::Written }
     }
 
-    /// Sends a message again under its id, or, if it isn't there any more, has the client forget the id.
+    /// Adds to `head` what its topic and subscriptions say. `false` for what is too large for the client, which counts as sent.
+    fn write(
+        &mut self,
+        version: Version,
+        head: Head<'_>,
+        message: &Message,
+        wanted: &[&SubscriptionRow],
+        output: &mut Vec<u8>,
+    ) -> bool {
+        // The first topics get numbers; who has more is served as well by their names.
+        let topic = message.topic();
+        let (known_as, next) = (self.aliases.get(topic).copied(), self.aliases.len() as u16 + 1);
+        let alias = known_as.or((next <= self.aliases_max).then_some(next));
+        let mut ids = SmallVec::<[u32; 4]>::new();
+        wanted.iter().filter(|row| row.id > 0).for_each(|row| ids.push(row.id));
+        let head = Head {
+            retain: head.retain || message.retain() && wanted.iter().any(|row| row.retain_as_published),
+            topic: if known_as.is_some() { "" } else { topic },
+            alias,
+            subscriptions: &ids,
+            ..head
+        };
+        if !self.fit(output, |output| wire::publish(output, version, &head, message)) {
+            return false;
+        }
+        self.count += 1;
+        if let Some(alias) = alias.filter(|_| known_as.is_none()) {
+            self.aliases.insert(topic.into(), alias);
+        }
+        true
+    }
+
+    /// Writes a packet, unless it is larger than the client takes ([MQTT5-3.1.2-24], [MQTT5-3.1.2-25]).
+    pub(super) fn fit(
+        &self,
+        output: &mut Vec<u8>,
+        encode: impl FnOnce(&mut Vec<u8>) -> Result<(), EncodeError>,
+    ) -> bool {
+        let start = output.len();
+        let fits = encode(output).is_ok()
+            && self.packet_bytes_max.is_none_or(|max| output.len() - start <= max as usize);
+        if !fits {
+            output.truncate(start);
+            metrics::counter!("fleetline_mqtt_undeliverable_total").increment(1);
+        }
+        fits
+    }
+
+    /// Sends the first of [`Outbound::lost`] again, also if it has expired or lost its subscription since ([MQTT-4.4.0-1],
+    /// [MQTT5-4.3.3-7], [MQTT-3.10.4-3]). If it isn't there any more, has the client forget the id.
     pub(super) fn repeat(
         &mut self,
         version: Version,
-        lost: &Lost,
         message: Option<&Message>,
+        wanted: &[&SubscriptionRow],
         now: TimestampMs,
         output: &mut Vec<u8>,
     ) {
-        let Some(id) = PacketId::new(lost.id) else { return };
-        let Lost { partition, offset, qos, .. } = *lost;
-        let once = qos == QoS::ExactlyOnce;
+        let Some(lost) = self.lost.pop_front() else { return };
         let is_written = message.is_some_and(|message| {
-            let (topic, lives) = (message.topic(), message.lives(now));
-            let head = Head { dup: true, qos, retain: true, topic, id: Some(id), lives, ..Head::default() };
-            lives != Some(0) && wire::publish(output, version, &head, message).is_ok()
+            let (lives, retain) = (message.lives(now), lost.way == Way::Retained);
+            let head =
+                Head { dup: true, qos: lost.qos(), retain, id: Some(lost.id), lives, ..Head::default() };
+            self.write(version, head, message, wanted, output)
         });
         if !is_written {
-            if !once {
+            if !lost.once {
                 return;
             }
-            encode::pubrel(output, version, id, reason::SUCCESS);
+            encode::pubrel(output, version, lost.id, reason::SUCCESS);
         }
-        let sent = Sent { partition, offset, once, received: !is_written, way: Way::Retained };
-        self.open.insert(lost.id, sent);
+        self.opened(Sent { received: !is_written, ..lost });
     }
 
     /// [MQTT-2.3.1-4]: an id that isn't in use.
     fn free_id(&mut self) -> PacketId {
+        const END: u32 = 1 << 16;
         loop {
-            self.last_id = self.last_id.wrapping_add(1);
-            let is_free = !self.open.contains_key(&self.last_id)
-                && self.again.values().all(|known| *known != self.last_id)
-                && self.lost.iter().all(|lost| lost.id != self.last_id);
-            if let Some(id) = PacketId::new(self.last_id).filter(|_| is_free) {
+            if let Some(id) = self.free.next().and_then(|id| PacketId::new(id as u16)) {
                 return id;
             }
+            // Behind the one that was in use, up to the next.
+            let from = self.free.end % END + 1;
+            let used = self.all().map(|sent| u32::from(sent.id.get())).filter(|id| *id >= from);
+            self.free = from..used.min().unwrap_or(END);
         }
     }
 
@@ -292,74 +330,66 @@ impl Outbound {
         if mutant("a packet id is free before its message is released") {
             return self.done(id);
         }
-        let sent = self.open.get_mut(&id.get()).filter(|sent| !sent.received);
+        let sent = self.open.iter_mut().find(|sent| sent.id == id).filter(|sent| sent.once && !sent.received);
         sent.map(|sent| sent.received = true).is_some()
     }
 
     /// The client is done with a message; `false` when that changes nothing of its session.
     pub(super) fn done(&mut self, id: PacketId) -> bool {
-        let Some(sent) = self.open.remove(&id.get()) else { return false };
-        match sent.way {
-            Way::Live => {}
-            Way::Retained => return true,
-            Way::Shared(number) => {
-                self.shared.push((number, sent.partition, sent.offset));
-                return false;
-            }
+        let sent = match self.open.iter().position(|sent| sent.id == id) {
+            Some(0) => self.open.pop_front(),
+            at => at.and_then(|at| self.open.remove(at)),
+        };
+        let Some(Sent { partition, offset, way, .. }) = sent else { return false };
+        if let Way::Shared(number) = way {
+            self.shared.push((number, partition, offset));
+            return false;
         }
-        let done = self.done.entry(sent.partition).or_default();
-        done.insert(sent.offset);
-        if done.len() > DONE_MAX {
-            // Only what lies beyond one that isn't done has to be remembered.
-            let open =
-                self.open.values().filter(|open| open.partition == sent.partition && open.way == Way::Live);
-            *done =
-                open.map(|open| open.offset).min().map_or_else(BTreeSet::new, |first| done.split_off(&first));
-            while done.len() > DONE_MAX {
-                done.pop_first();
-            }
+        if way == Way::Live && self.remembers && self.remember(partition, offset) > 2 * DONE_MAX {
+            self.forget(partition, offset);
         }
         true
+    }
+
+    /// A message is done. Gives how many of its partition are remembered so.
+    fn remember(&mut self, partition: PartitionId, offset: Offset) -> usize {
+        let done = self.done.entry(partition).or_default();
+        if done.back().is_none_or(|last| *last < offset) {
+            done.push_back(offset);
+        } else if let Err(at) = done.binary_search(&offset) {
+            done.insert(at, offset);
+        }
+        done.len()
+    }
+
+    /// Only what lies beyond a message that isn't done has to be remembered. Gives the first such one, `position` at the most.
+    fn forget(&mut self, partition: PartitionId, position: Offset) -> Offset {
+        let open = self.all().filter(|sent| sent.is_live_in(partition) && !sent.received);
+        let next = open.map(|sent| sent.offset).fold(position, Offset::min);
+        if let Some(done) = self.done.get_mut(&partition) {
+            let needless = done.partition_point(|offset| *offset < next);
+            done.drain(..needless.max(done.len().saturating_sub(DONE_MAX)));
+            if done.is_empty() {
+                self.done.remove(&partition);
+            }
+        }
+        next
     }
 
     /// How far the client has come in a partition whose next message is at `position`: the first that isn't done, and later
     /// ones that are.
     pub(super) fn cursor(&mut self, partition: PartitionId, position: Offset) -> (Offset, Vec<u64>) {
-        let live = self.open.values().filter(|sent| sent.way == Way::Live);
-        let open = live.filter(|sent| sent.partition == partition && !sent.received);
-        let again = self.again.keys().filter(|(of, _)| *of == partition).map(|(_, offset)| *offset);
-        let next = open.map(|sent| sent.offset).chain(again).fold(position, Offset::min);
-        let Some(done) = self.done.get_mut(&partition) else { return (next, Vec::new()) };
-        *done = done.split_off(&next);
+        let next = self.forget(partition, position);
         // A message that is received and not released isn't sent again either.
-        let received = self.open.values().filter(|sent| sent.partition == partition && sent.received);
-        let received = received.filter(|sent| sent.way == Way::Live);
-        let received = received.map(|sent| sent.offset.0).filter(|offset| *offset >= next.0);
-        (next, done.iter().map(|offset| offset.0).chain(received).collect())
+        let received = self.open.iter().filter(|sent| sent.is_live_in(partition) && sent.received);
+        let received = received.map(|sent| &sent.offset).filter(|offset| **offset >= next);
+        let done = self.done.get(&partition).into_iter().flatten();
+        (next, done.chain(received).map(|offset| offset.0).collect())
     }
 
-    /// Messages that are on their way and whose ids must outlive this connection: those of QoS 2, and retained ones.
+    /// Messages that are on their way, with the ids that outlive this connection.
     pub(super) fn rows(&self) -> Vec<OpenRow> {
-        let row = |id: u16, partition: PartitionId, offset: Offset| OpenRow {
-            id: u32::from(id),
-            partition: partition.0,
-            offset: offset.0,
-            ..OpenRow::default()
-        };
-        let sent = self.open.iter().filter_map(|(id, sent)| {
-            let row = OpenRow { received: sent.received, ..row(*id, sent.partition, sent.offset) };
-            match sent.way {
-                Way::Live => sent.once.then_some(row),
-                Way::Retained => Some(OpenRow { retained: 1 + u32::from(sent.once), ..row }),
-                Way::Shared(_) => None,
-            }
-        });
-        let again = self.again.iter().map(|((partition, offset), id)| row(*id, *partition, *offset));
-        let lost = self.lost.iter().map(|lost| {
-            let retained = u32::from(lost.qos.bits());
-            OpenRow { retained, ..row(lost.id, lost.partition, lost.offset) }
-        });
-        sent.chain(again).chain(lost).collect()
+        self.all().filter_map(Sent::row).collect()
     }
 }
 
@@ -387,17 +417,9 @@ mod tests {
     fn a_session_goes_on_elsewhere() {
         let row = |qos| SubscriptionRow { filter: "a".to_owned(), qos, ..SubscriptionRow::default() };
         let (once, mut output) = (row(2), Vec::new());
-        let mut first = Outbound::new(10, None, &SessionRow::default());
+        let mut first = Outbound::new(10, None, &SessionRow { expiry_secs: 1, ..SessionRow::default() });
         for offset in 5..9 {
-            let sent = first.send(
-                Version::V311,
-                P,
-                &message(offset),
-                &[&once],
-                Way::Live,
-                TimestampMs(2),
-                &mut output,
-            );
+            let sent = first.send(Version::V311, P, &message(offset), &[&once], Way::Live, None, &mut output);
             assert_eq!(sent, Sending::Once);
         }
         let id = |number| PacketId::new(number).unwrap();
@@ -415,11 +437,21 @@ mod tests {
         assert_eq!(second.to_release(), [id(2)]);
         assert!(second.is_done(P, Offset(8)) && !second.is_done(P, Offset(7)));
         output.clear();
-        second.send(Version::V311, P, &message(7), &[&once], Way::Live, TimestampMs(2), &mut output);
+        second.repeat(Version::V311, Some(&message(7)), &[&once], TimestampMs(2), &mut output);
         assert_eq!(output[0] & 0b1000, 0b1000, "it comes again");
         assert_eq!(&output[5..7], &[0, 3], "under its id");
-        second.send(Version::V311, P, &message(9), &[&once], Way::Live, TimestampMs(2), &mut output);
+        second.send(Version::V311, P, &message(9), &[&once], Way::Live, None, &mut output);
         assert!(second.done(id(1)), "a free id for a new one");
+    }
+
+    /// Ids go round, past those that a client never acknowledges.
+    #[test]
+    fn ids_in_use_are_left_out() {
+        let held = [1, 2, 700, 65_535];
+        let open = held.map(|id| OpenRow { id, received: true, ..OpenRow::default() }).into();
+        let mut outbound = Outbound::new(10, None, &SessionRow { open, ..SessionRow::default() });
+        let free = (1..=65_535).filter(|id| !held.contains(id));
+        assert!(free.clone().chain(free).all(|id| u32::from(outbound.free_id().get()) == id));
     }
 
     /// Never more open than the client takes; what needs no acknowledgement goes on.
@@ -428,15 +460,7 @@ mod tests {
         let row = |qos| SubscriptionRow { filter: "a".to_owned(), qos, ..SubscriptionRow::default() };
         let mut outbound = Outbound::new(1, None, &SessionRow::default());
         let mut send = |offset, qos| {
-            outbound.send(
-                Version::V5,
-                P,
-                &message(offset),
-                &[&row(qos)],
-                Way::Live,
-                TimestampMs(2),
-                &mut Vec::new(),
-            )
+            outbound.send(Version::V5, P, &message(offset), &[&row(qos)], Way::Live, None, &mut Vec::new())
         };
         assert_eq!([send(1, 1), send(2, 1), send(2, 0)], [Sending::Written, Sending::Full, Sending::Written]);
     }

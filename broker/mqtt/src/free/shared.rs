@@ -143,6 +143,9 @@ impl Shared {
 
     /// Asks and reports as far as there is something to say. The client takes `room` messages.
     pub(super) fn begin(&mut self, room: usize) {
+        if self.members.is_empty() {
+            return;
+        }
         let numbers: Vec<u32> = self.members.keys().copied().collect();
         for number in numbers {
             let Some(member) = self.members.get(&number) else { continue };

@@ -1,10 +1,13 @@
 //! SUBSCRIBE and UNSUBSCRIBE of a client of free topics.
 
+use std::collections::BTreeMap;
+
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::{RetainHandling, Subscribe, Unsubscribe, encode, reason};
 use fleetline_topics::message::TOPIC_BYTES_MAX;
 use fleetline_topics_tier::sessions::SubscriptionRow;
 use fleetline_topics_tier::{Retained, Subscriber, TopicsError};
+use fleetline_types::{Offset, PartitionId};
 
 use super::shared::share_of;
 use super::{Connection, Kept, Subscription, system};
@@ -17,10 +20,31 @@ const KEPT_BYTES_MAX: usize = 40 << 10;
 /// Bytes of a subscription beside its filter, and of each partition that it reaches.
 const ROW_BYTES: usize = 14;
 
+/// The client has asked for an answer that it doesn't take.
+fn too_large() -> Close {
+    Close::error(reason::PACKET_TOO_LARGE, "answer_too_large")
+}
+
 impl Connection {
     fn rows_bytes(&self) -> usize {
         let bytes = |known: &Subscription| known.row.filter.len() + ROW_BYTES * (1 + known.since.len());
         self.subscriptions.values().map(|known| bytes(known)).sum()
+    }
+
+    /// A filter that is wider than the client's rights gives what it may have. Not that of a share: what one member leaves out,
+    /// no other would get.
+    pub(super) fn may_subscribe(&self, filter: &str) -> bool {
+        match share_of(filter) {
+            Some((_, filter)) => self.rights.may_subscribe(filter),
+            None => self.rights.may_have_part(filter),
+        }
+    }
+
+    /// A subscription has begun.
+    pub(super) fn add(&mut self, number: u32, row: SubscriptionRow, since: BTreeMap<PartitionId, Offset>) {
+        self.wants_system |= system::is_system(&row.filter);
+        let is_narrowed = !self.rights.may_subscribe(&row.filter);
+        self.subscriptions.insert(number, Box::new(Subscription { row, since, is_narrowed }));
     }
 
     pub(super) async fn on_subscribe(
@@ -37,10 +61,11 @@ impl Connection {
                 return Err(Close::error(reason::PROTOCOL_ERROR, "no_local"));
             }
             let count = self.subscriptions.len();
-            let wanted = share.map_or(filter, |(_, filter)| filter);
             let refusal = match () {
                 () if filter.len() > TOPIC_BYTES_MAX => Some(reason::TOPIC_FILTER_INVALID),
-                () if !self.rights.may_subscribe(wanted) => Some(reason::NOT_AUTHORIZED),
+                () if !self.may_subscribe(filter) => Some(reason::NOT_AUTHORIZED),
+                // It takes the place of the one that is there.
+                () if self.subscriptions.values().any(|known| known.row.filter == filter) => None,
                 () if count >= SUBSCRIPTIONS_MAX || self.is_kept && self.rows_bytes() >= KEPT_BYTES_MAX => {
                     Some(reason::QUOTA_EXCEEDED)
                 }
@@ -92,8 +117,10 @@ impl Connection {
         // What is acknowledged outlives this node.
         self.must_save = true;
         self.told = None;
-        let encoded = encode::suback(output, self.version, subscribe.packet_id, &codes);
-        encoded.map_err(|_| Close::error(reason::UNSPECIFIED_ERROR, "encode"))
+        let fits = self
+            .outbound
+            .fit(output, |output| encode::suback(output, self.version, subscribe.packet_id, &codes));
+        fits.then_some(()).ok_or_else(too_large)
     }
 
     /// Begins a subscription, or changes one. Gives its number, and whether it is new.
@@ -110,15 +137,14 @@ impl Connection {
         if let Some((group, filter)) = share_of(&row.filter) {
             self.shared.join(number, group, filter).await?;
         }
-        let since = match open.subscribe(&row.filter, &subscriber).await {
+        let since = match open.subscribe_anew(&row.filter, &subscriber).await {
             Ok(since) => since.into_iter().collect(),
             Err(error) => {
                 open.unsubscribe(&row.filter, &subscriber);
                 return Err(error.into());
             }
         };
-        self.wants_system |= system::is_system(&row.filter);
-        self.subscriptions.insert(number, Box::new(Subscription { row, since }));
+        self.add(number, row, since);
         Ok((number, true))
     }
 
@@ -138,11 +164,20 @@ impl Connection {
             codes.push(reason::SUCCESS);
         }
         self.must_save = true;
-        let encoded = encode::unsuback(output, self.version, unsubscribe.packet_id, &codes);
-        encoded.map_err(|_| Close::error(reason::UNSPECIFIED_ERROR, "encode"))
+        let fits = self
+            .outbound
+            .fit(output, |output| encode::unsuback(output, self.version, unsubscribe.packet_id, &codes));
+        fits.then_some(()).ok_or_else(too_large)
     }
 
-    pub(super) fn leave(&mut self, number: u32) {
+    /// Nothing comes to the mailbox any more.
+    pub(super) fn leave_all(&mut self) {
+        while let Some(number) = self.subscriptions.keys().next().copied() {
+            self.leave(number);
+        }
+    }
+
+    fn leave(&mut self, number: u32) {
         let Some(ended) = self.subscriptions.remove(&number) else { return };
         if system::is_system(&ended.row.filter) {
             let mut left = self.subscriptions.values();

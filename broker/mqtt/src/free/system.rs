@@ -33,12 +33,11 @@ impl Connection {
         told.extend(values("$SYS/broker", all));
         told.push(("$SYS/broker/clients/total".to_owned(), all.connected.to_string()));
         told.extend(nodes.iter().flat_map(|(node, counts)| values(&format!("$SYS/nodes/{node}"), *counts)));
-        for (topic, value) in &told {
+        for (topic, value) in told.iter().filter(|(topic, _)| self.rights.may_have(topic)) {
             if self.subscriptions.values().any(|subscription| matches(&subscription.row.filter, topic)) {
                 let publish =
                     Publish { retain: true, topic, payload: value.as_bytes(), ..Publish::default() };
-                // A text of some bytes fits.
-                drop(encode::publish(output, self.version, &publish));
+                self.outbound.fit(output, |output| encode::publish(output, self.version, &publish));
             }
         }
     }

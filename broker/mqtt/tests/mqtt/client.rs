@@ -197,7 +197,8 @@ fn line(packet: &Packet<'_>) -> String {
         Packet::Disconnect { reason, .. } => format!("disconnect {reason:#04x}"),
         Packet::Publish(publish) => {
             let id = publish.packet_id.map_or(0, PacketId::get);
-            format!("publish {id} {} {}", publish.topic, String::from_utf8_lossy(publish.payload))
+            let dup = if publish.dup { " again" } else { "" };
+            format!("publish {id} {} {}{dup}", publish.topic, String::from_utf8_lossy(publish.payload))
         }
         other => format!("{other:?}"),
     }

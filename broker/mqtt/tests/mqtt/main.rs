@@ -13,6 +13,7 @@ mod exchanges;
 mod fences;
 mod flushing;
 mod framing;
+mod free;
 mod listening;
 mod order;
 mod sessions;

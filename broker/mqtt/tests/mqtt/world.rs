@@ -67,7 +67,7 @@ impl World {
             policies_version: 1,
             ..HubSettings::default()
         };
-        let hub = MemoryHub::new(MemoryOptions { settings, ..MemoryOptions::default() });
+        let hub = MemoryHub::new(MemoryOptions { settings, topics: 1, ..MemoryOptions::default() });
         let (context, connections, ingest) = front(&hub, 1, limits, ingest);
         let world = World { hub, context, connections, ingest, serving: Mutex::default() };
         world.add("a");

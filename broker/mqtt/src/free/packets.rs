@@ -1,0 +1,192 @@
+//! What the packets of a client of free topics do.
+//!
+//! Called by the connection's loop. Messages and acknowledgements are handled where they lie, without waiting or allocating. What
+//! has to wait stays at the front of the input ([`Wait`]), and so do all behind it.
+//!
+//! Not here: acknowledging (`inbound`), subscriptions (`subscribe`).
+
+use std::cell::OnceCell;
+
+use fleetline_mqtt::{
+    DecodeError, Packet, PacketId, Publish, QoS, Version, decode, encode, frame_len, reason,
+};
+use fleetline_topics::message::{self, TOPIC_BYTES_MAX};
+use fleetline_topics_tier::wire::{Numbers, Stored};
+use fleetline_types::{PartitionId, TimestampMs};
+use tokio::time::timeout;
+
+use super::{Connection, OUTPUT_BYTES};
+use crate::session::Close;
+
+/// What the first packet of the input waits for.
+#[derive(Clone, Copy)]
+pub(super) enum Wait {
+    /// Messages before it, which have passed the log, to be at other nodes.
+    Arrival,
+    /// Room in its partition.
+    Room(PartitionId),
+    /// An answer of the cluster.
+    Answer,
+}
+
+fn malformed(error: DecodeError) -> Close {
+    Close::error(error.reason(), "malformed")
+}
+
+impl Connection {
+    /// The first packet, if all of it is there.
+    pub(super) fn first<'a>(&self, input: &'a [u8]) -> Result<Option<&'a [u8]>, Close> {
+        let len = frame_len(input, &self.context.limits.packets).map_err(malformed)?;
+        Ok(len.and_then(|len| input.get(..len)))
+    }
+
+    fn decode<'a>(&self, bytes: &'a [u8]) -> Result<Packet<'a>, Close> {
+        decode(bytes, Some(self.version), &self.context.limits.packets).map_err(malformed)
+    }
+
+    /// Handles the packets that are there, as far as there is room and none has to wait.
+    pub(super) fn take_in(
+        &mut self,
+        input: &mut Vec<u8>,
+        output: &mut Vec<u8>,
+    ) -> Result<Option<Wait>, Close> {
+        let (mut at, mut wait, now) = (0, None, OnceCell::new());
+        while at < input.len() && self.inbound.has_room() && output.len() < OUTPUT_BYTES {
+            let Some(bytes) = self.first(&input[at..])? else { break };
+            wait = self.on_packet(self.decode(bytes)?, &now, output)?;
+            if wait.is_some() {
+                break;
+            }
+            at += bytes.len();
+        }
+        self.inbound.wake(&self.topics);
+        match at == input.len() {
+            true => *input = Vec::new(),
+            false => drop(input.drain(..at)),
+        }
+        Ok(wait)
+    }
+
+    /// Waits until the input can be gone on with.
+    pub(super) async fn wait(
+        &mut self,
+        wait: Wait,
+        input: &mut Vec<u8>,
+        output: &mut Vec<u8>,
+    ) -> Result<(), Close> {
+        match wait {
+            Wait::Arrival => self.topics.arrived().await,
+            Wait::Room(partition) => {
+                // A full partition stops the reading of this socket.
+                if let Some(room) = self.open()?.ingest.room_for(partition, &self.registered.link)
+                    && timeout(self.silence, room).await.is_err()
+                {
+                    return Err(Close::error(reason::SERVER_BUSY, "partition_full"));
+                }
+            }
+            Wait::Answer => {
+                let Some(bytes) = self.first(input)? else { return Ok(()) };
+                match self.decode(bytes)? {
+                    Packet::Subscribe(subscribe) => self.on_subscribe(subscribe, output).await?,
+                    Packet::Auth(auth) => Box::pin(self.on_auth(&auth, output)).await?,
+                    _ => return Ok(()),
+                }
+                let len = bytes.len();
+                input.drain(..len);
+            }
+        }
+        Ok(())
+    }
+
+    /// `now` is the time of all that have come together.
+    fn on_packet(
+        &mut self,
+        packet: Packet<'_>,
+        now: &OnceCell<TimestampMs>,
+        output: &mut Vec<u8>,
+    ) -> Result<Option<Wait>, Close> {
+        match packet {
+            Packet::Publish(publish) => {
+                let wait = self.on_publish(&publish, *now.get_or_init(|| self.now()))?;
+                self.inbound.count += u64::from(wait.is_none());
+                return Ok(wait);
+            }
+            Packet::PubAck(ack) => self.done(ack.packet_id),
+            Packet::PubRec(ack) if ack.reason >= reason::UNSPECIFIED_ERROR => self.done(ack.packet_id),
+            Packet::PubRec(ack) => {
+                // The client may forget the message now: that it has it must outlive this node.
+                self.must_save |= self.outbound.received(ack.packet_id);
+                encode::pubrel(output, self.version, ack.packet_id, reason::SUCCESS);
+            }
+            Packet::PubComp(ack) => self.done(ack.packet_id),
+            Packet::PubRel(ack) => {
+                let sessions = self.open()?.sessions.clone();
+                let partitions = self.open()?.partitions().collect();
+                self.inbound.release(&sessions, &self.session, ack.packet_id, partitions);
+            }
+            Packet::Subscribe(_) | Packet::Auth(_) => return Ok(Some(Wait::Answer)),
+            Packet::Unsubscribe(unsubscribe) => self.on_unsubscribe(unsubscribe, output)?,
+            Packet::PingReq => encode::pingresp(output),
+            Packet::Disconnect { session_expiry: Some(1..), .. } if !self.is_kept => {
+                return Err(Close::error(reason::PROTOCOL_ERROR, "session_expiry"));
+            }
+            Packet::Disconnect { reason, session_expiry } => {
+                // [MQTT5-3.1.2-8]: only this one takes the will back.
+                let graceful = reason == reason::SUCCESS;
+                let (reason, why) = (reason::SUCCESS, "disconnect");
+                return Err(Close { reason, graceful, expiry_secs: session_expiry, why });
+            }
+            Packet::Connect(_) => return Err(Close::error(reason::PROTOCOL_ERROR, "second_connect")),
+            _ => return Err(Close::error(reason::PROTOCOL_ERROR, "server_packet")),
+        }
+        Ok(None)
+    }
+
+    fn on_publish(&mut self, publish: &Publish<'_>, now: TimestampMs) -> Result<Option<Wait>, Close> {
+        let is_counted = self.version == Version::V5 && publish.qos != QoS::AtMostOnce;
+        if is_counted && self.inbound.has_in_flight(self.context.limits.in_flight_max) {
+            // [MQTT5-3.3.4-9]
+            return Err(Close::error(reason::RECEIVE_MAXIMUM_EXCEEDED, "receive_maximum"));
+        }
+        let aliased = self.inbound.alias_of(publish)?;
+        let topic = aliased.as_deref().unwrap_or(publish.topic);
+        if topic.len() > TOPIC_BYTES_MAX {
+            return Err(Close::error(reason::TOPIC_NAME_INVALID, "topic"));
+        }
+        if !self.rights.may_publish(topic) {
+            // 3.1.1 has no word for it: the message is acknowledged and goes nowhere, as the standard allows.
+            metrics::counter!("fleetline_topics_refused_total", "what" => "publish").increment(1);
+            self.inbound.refuse(publish, reason::NOT_AUTHORIZED);
+            return Ok(None);
+        }
+        let numbers = Numbers::of(publish, Some(self.session.number));
+        let stored = Stored::new(topic, publish, &self.session.client, &numbers);
+        if publish.retain && stored.bytes() > message::RETAINED_BYTES_MAX {
+            return Err(Close::error(reason::PACKET_TOO_LARGE, "retained_too_large"));
+        }
+        let open = self.topics.opened().ok_or(Close::error(reason::SERVER_UNAVAILABLE, "topics"))?;
+        let partition = open.partition_of(topic);
+        let link = &self.registered.link;
+        let may_pass = publish.qos == QoS::AtMostOnce && !publish.retain;
+        if may_pass && self.inbound.pass(&self.topics, link, partition, &stored, now) {
+            return Ok(None);
+        }
+        if self.inbound.is_away() {
+            return Ok(Some(Wait::Arrival));
+        }
+        if publish.qos == QoS::ExactlyOnce {
+            self.inbound.publish_once(&open.sessions, &self.session, publish, partition, &stored, now)?;
+            return Ok(None);
+        }
+        let is_taken =
+            self.inbound.publish(&open.ingest, link, publish.packet_id, partition, &stored, now)?;
+        Ok((!is_taken).then_some(Wait::Room(partition)))
+    }
+
+    fn done(&mut self, id: PacketId) {
+        self.is_changed |= self.outbound.done(id);
+        for (number, partition, offset) in self.outbound.shared.drain(..) {
+            self.shared.done(number, partition, offset);
+        }
+    }
+}
