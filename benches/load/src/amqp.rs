@@ -22,6 +22,7 @@ use tokio::time::{Instant, timeout};
 use self::connection::Access;
 use self::reader::{Progress, Reader};
 use self::sender::Sender;
+use crate::growth::grown;
 use crate::load::{DRAIN, Flight, Load, Measured, Phases, Tally, measure};
 use crate::mqtt::link::Pace;
 use crate::process::Servers;
@@ -36,6 +37,11 @@ const WINDOW: usize = 1_600;
 const PARTITIONS: usize = 8;
 /// Bytes of a message's body.
 const BYTES: usize = 100;
+
+/// Devices of this run; a connection has room for some 4,000.
+fn devices() -> usize {
+    grown(DEVICES).min(4_000)
+}
 
 /// What a case does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +110,7 @@ struct Devices(Sender);
 
 impl Phases for Devices {
     async fn closed(&mut self, duration: Duration) -> Outcome<Tally> {
-        self.0.run(Pace::Closed { window: WINDOW, end: Instant::now() + duration }).await
+        self.0.run(Pace::Closed { window: grown(WINDOW), end: Instant::now() + duration }).await
     }
 
     async fn open(&mut self, per_s: f64, duration: Duration) -> Outcome<Tally> {
@@ -116,7 +122,7 @@ impl Phases for Devices {
 async fn read(broker: &mut Broker, consumers: usize, wanted: u64) -> Outcome<Measured> {
     let progress = Arc::new(Progress { wanted, received: AtomicU64::new(0), done: Notify::new() });
     let mut readers = Vec::new();
-    for nodes in broker.sources.chunks(PARTITIONS / consumers) {
+    for nodes in broker.sources.chunks(grown(PARTITIONS) / consumers) {
         readers.push(Reader::open(&broker.access, nodes).await?);
     }
     let (cpu_before, begun) = (broker.servers.cpu_seconds()?, Instant::now());

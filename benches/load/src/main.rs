@@ -75,7 +75,7 @@ struct Arguments {
     /// How often the systems take turns in each case; one line each time. Compare medians of 3 or more.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// Only cases whose name contains this.
+    /// Only cases whose name contains this; with `$` behind it, ends with it.
     #[arg(long, default_value = "")]
     only: String,
     /// So many times the devices, partitions and stored records: what a message costs in a hub that has grown.
@@ -88,7 +88,7 @@ struct Arguments {
 
 impl Arguments {
     fn wants(&self, case: &str) -> bool {
-        case.contains(&self.only)
+        self.only.strip_suffix('$').map_or_else(|| case.contains(&self.only), |end| case.ends_with(end))
     }
 
     fn duration(&self) -> Duration {

@@ -27,6 +27,8 @@ const DEVICES: &str = "backup-devices";
 const PUBLISH: &str = "publish-beside-backup";
 const DRAIN: &str = "drain-1KiB-r3";
 const REPLACE: &str = "replace-4GiB-r3";
+/// One partition, as large as retention lets it be. It takes 50 GiB of the disk, and runs only when it is named.
+const REPLACE_FULL: &str = "replace-10GiB-r3-p1";
 /// Records of 1 KiB: a GiB.
 const RECORDS: u64 = 1 << 20;
 /// Devices of a hub that has nothing else.
@@ -86,9 +88,11 @@ pub async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
             report.print(Line::moved(DRAIN, drain().await))?;
         }
     }
-    if arguments.wants(REPLACE) {
-        for _ in arguments.turns(REPLACE, &only) {
-            report.print(Line::moved(REPLACE, replace(arguments.duration()).await))?;
+    for (case, partitions, gib) in [(REPLACE, partitions(), 4), (REPLACE_FULL, 1, 10)] {
+        if arguments.wants(case) && (case == REPLACE || arguments.only == case) {
+            for _ in arguments.turns(case, &only) {
+                report.print(Line::moved(case, replace(partitions, gib, arguments.duration()).await))?;
+            }
         }
     }
     Ok(())
@@ -270,9 +274,9 @@ fn node_of(data: &Path) -> Outcome<NodeId> {
 }
 
 /// Gives what a lost node had to a new one, while others publish.
-async fn replace(duration: Duration) -> Outcome<Moved> {
-    let mut cluster = fleetline::start(3, partitions(), &[]).await?;
-    fleetline::fill(&cluster.client, 1024, 4 * RECORDS).await?;
+async fn replace(partitions: u32, gib: u64, duration: Duration) -> Outcome<Moved> {
+    let mut cluster = fleetline::start(3, partitions, &[]).await?;
+    fleetline::fill(&cluster.client, 1024, gib * RECORDS).await?;
     let lost = node_of(&cluster.servers.root().join("n2"))?;
     let bytes = forget(&cluster.servers.root().join("n2"))?;
     let mut load = fleetline::load(&cluster.client, 1024)?;

@@ -3,7 +3,8 @@
 //! One token of the owner's policy opens all devices and the stream, as gateways for many devices have it.
 
 use super::connection::Access;
-use super::{Broker, DEVICES, PARTITIONS};
+use super::{Broker, PARTITIONS, devices};
+use crate::growth::grown;
 use crate::mqtt::dial;
 use crate::mqtt::hub::owner;
 use crate::{Outcome, fleetline};
@@ -14,11 +15,11 @@ use crate::{Outcome, fleetline};
 /// When the node ends or refuses the devices.
 pub async fn start(tls: bool) -> Outcome<Broker> {
     let listener = if tls { "--amqp-listen" } else { "--amqp-plain-listen" };
-    let mut cluster = fleetline::start(1, PARTITIONS as u32, &[listener, "--https-listen"]).await?;
+    let mut cluster = fleetline::start(1, grown(PARTITIONS) as u32, &[listener, "--https-listen"]).await?;
     let (owner, pem) = owner(&mut cluster).await?;
     let trusted = dial::trust(&pem)?;
     let https = cluster.listeners[0][1].parse()?;
-    owner.make_devices(https, &trusted, DEVICES, &dial::key()).await?;
+    owner.make_devices(https, &trusted, devices(), &dial::key()).await?;
     let partition = |number| format!("messages/events/ConsumerGroups/$Default/Partitions/{number}");
     Ok(Broker {
         access: Access {
@@ -28,7 +29,10 @@ pub async fn start(tls: bool) -> Outcome<Broker> {
             host: owner.host,
         },
         servers: cluster.servers,
-        targets: (0..DEVICES).map(dial::topic).map(|topic| topic.trim_end_matches('/').to_owned()).collect(),
-        sources: (0..PARTITIONS).map(partition).collect(),
+        targets: (0..devices())
+            .map(dial::topic)
+            .map(|topic| topic.trim_end_matches('/').to_owned())
+            .collect(),
+        sources: (0..grown(PARTITIONS)).map(partition).collect(),
     })
 }

@@ -8,8 +8,9 @@ use std::path::Path;
 use serde_json::json;
 
 use super::connection::Access;
-use super::{Broker, DEVICES, PARTITIONS};
+use super::{Broker, PARTITIONS, devices};
 use crate::Outcome;
+use crate::growth::grown;
 use crate::install::debian;
 use crate::mqtt::brokers::Certificate;
 use crate::mqtt::dial::{self, HOST};
@@ -62,8 +63,8 @@ pub async fn start(tls: bool) -> Outcome<Broker> {
             login: (USER.to_owned(), USER.to_owned()),
         },
         servers,
-        targets: (0..DEVICES).map(|device| queue(device % PARTITIONS)).collect(),
-        sources: (0..PARTITIONS).map(queue).collect(),
+        targets: (0..devices()).map(|device| queue(device % grown(PARTITIONS))).collect(),
+        sources: (0..grown(PARTITIONS)).map(queue).collect(),
     })
 }
 
@@ -72,7 +73,7 @@ fn queue(number: usize) -> String {
 }
 
 fn definitions() -> String {
-    let queues = (0..PARTITIONS).map(|number| {
+    let queues = (0..grown(PARTITIONS)).map(|number| {
         json!({
             "name": queue(number), "vhost": "/", "durable": true, "auto_delete": false,
             "arguments": { "x-queue-type": "quorum" },

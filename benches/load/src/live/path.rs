@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::apps::{self, Job, Kind};
 use super::clients::Clients;
 use super::hub::{HUB, Hub, TARGET};
+use crate::growth::grown;
 use crate::load::{Measured, Tally};
 use crate::mqtt::dial::{self, Login};
 use crate::mqtt::hub::make_devices;
@@ -63,7 +64,7 @@ pub async fn measure(by: By, duration: Duration) -> Outcome<Measured> {
         }
     }
     let mut clients = Clients::open(hub.http, &hub.opening().into(), 1).await?;
-    let (login, _) = make_devices(&mut hub.cluster, hub.https, DEVICES).await?;
+    let (login, _) = make_devices(&mut hub.cluster, hub.https, grown(DEVICES)).await?;
     let mut links = links(&hub, &login).await?;
     wait_through(&mut links, &mut clients).await?;
     let mut per_s = WANTED_PER_S;
@@ -123,7 +124,7 @@ async fn links(hub: &Hub, login: &Login) -> Outcome<Vec<Link<TcpStream>>> {
     // The body is the arguments of a call.
     let payload = format!("[\"{}\"]", stamp::text(BYTES - 4));
     let mut links = Vec::new();
-    for number in 0..DEVICES {
+    for number in 0..grown(DEVICES) {
         let stream = dial::tcp(hub.mqtt, &login.connect(number)?).await?;
         links.push(Link::new(stream, Publish::with(&dial::topic(number), 1, payload.as_bytes())?));
     }
@@ -153,7 +154,7 @@ async fn phase(
     duration: Duration,
 ) -> Outcome<Tally> {
     let before = clients.received();
-    let sent = run_all(links, Pace::shares(DEVICES, per_s, duration)).await?;
+    let sent = run_all(links, Pace::shares(grown(DEVICES), per_s, duration)).await?;
     if let (1.., Some(error)) = sent.errors() {
         return Err(format!("devices were not acknowledged: {error}").into());
     }
