@@ -114,7 +114,8 @@ impl State {
 impl Proposals {
     /// Of a group that runs.
     pub(crate) fn new(raft: Raft) -> Arc<Proposals> {
-        Arc::new(Proposals { raft, origin: Instant::now(), state: Mutex::default() })
+        let origin = Instant::now(); // tidy: tokio's clock, which the simulation sets; no entry depends on it
+        Arc::new(Proposals { raft, origin, state: Mutex::default() })
     }
 
     /// Proposes a command, now or behind those on their way. The answer never comes when openraft has stopped.
