@@ -37,7 +37,8 @@ pub struct ProducerOptions {
     /// Bytes of a batch at which it closes. Default 64 KiB. Larger batches cost less per byte and
     /// take longer; a node takes 1 MiB by default.
     pub batch_bytes: usize,
-    /// Batches of one partition in flight, 1 to 8. Default 4. One that isn't full follows others from 32 KiB on.
+    /// Batches of one partition in flight, 1 to 8. Default 4. Behind a batch of several records, one that isn't full
+    /// follows from 32 KiB on.
     pub batches_in_flight: usize,
     /// Bytes of records that may wait or be in flight, over all partitions. Default 64 MiB. Each
     /// partition has an equal share, at least two batches, so that one without a leader does not

@@ -318,7 +318,7 @@ impl Pipeline {
     /// Takes batches while there is a slot.
     fn fill(&mut self, outbox: &mut VecDeque<Bytes>) {
         while self.sent.len() < self.options.batches_in_flight
-            && let Some(batch) = self.queue.take(self.sent.is_empty())
+            && let Some(batch) = self.queue.take(self.sent.is_empty() || !self.is_shared)
         {
             let Batch { content, count, room, outcome, deadline } = batch;
             self.is_shared = count > 1;

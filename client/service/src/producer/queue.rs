@@ -183,12 +183,12 @@ impl Queue {
         Batch { content, count, room, outcome: Arc::default(), deadline }
     }
 
-    /// Takes the oldest batch: a full one, else the one that fills. Behind others that are on their way that has to be worth it.
-    pub(crate) fn take(&self, is_first: bool) -> Option<Batch> {
+    /// Takes the oldest batch: a full one, else the one that fills. Unless `any` will do, that has to be worth a way of its own.
+    pub(crate) fn take(&self, any: bool) -> Option<Batch> {
         let mut state = self.state.lock();
         match state.full.pop_front() {
             Some(batch) => Some(batch),
-            None => state.open.take_if(|open| is_first || open.room >= FOLLOW_BYTES),
+            None => state.open.take_if(|open| any || open.room >= FOLLOW_BYTES),
         }
     }
 
