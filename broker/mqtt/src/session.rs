@@ -66,6 +66,16 @@ impl Close {
     pub(super) fn error(reason: u8, why: &'static str) -> Close {
         Close { reason, graceful: false, expiry_secs: None, why }
     }
+
+    /// The client has said DISCONNECT; its session `is_kept` by what CONNECT said.
+    pub(super) fn by_client(said: u8, expiry_secs: Option<u32>, is_kept: bool) -> Close {
+        if !is_kept && matches!(expiry_secs, Some(1..)) {
+            // MQTT 5, section 3.14.2.2.2: what CONNECT gave no time can't be kept now.
+            return Close::error(reason::PROTOCOL_ERROR, "session_expiry");
+        }
+        // [MQTT-3.14.4-3], [MQTT5-3.1.2-8]: only this reason takes the will back.
+        Close { reason: reason::SUCCESS, graceful: said == reason::SUCCESS, expiry_secs, why: "disconnect" }
+    }
 }
 
 impl From<End> for Close {
@@ -217,15 +227,8 @@ impl Session {
             Packet::Subscribe(subscribe) => self.on_subscribe(subscribe),
             Packet::Unsubscribe(unsubscribe) => self.on_unsubscribe(unsubscribe),
             Packet::PingReq => encode::pingresp(out),
-            Packet::Disconnect { session_expiry: Some(1..), .. } if self.ends_with_connection => {
-                // MQTT 5, section 3.14.2.2.2: what CONNECT gave no time can't be kept now.
-                return Err(Close::error(reason::PROTOCOL_ERROR, "session_expiry"));
-            }
             Packet::Disconnect { reason, session_expiry } => {
-                // [MQTT-3.14.4-3]: the will is discarded, unless an MQTT 5 client asks for it.
-                let graceful = reason == reason::SUCCESS;
-                let (reason, why) = (reason::SUCCESS, "disconnect");
-                return Err(Close { reason, graceful, expiry_secs: session_expiry, why });
+                return Err(Close::by_client(reason, session_expiry, !self.ends_with_connection));
             }
             // [MQTT-3.1.0-2]: a second CONNECT is a violation.
             Packet::Connect(_) => return Err(Close::error(reason::PROTOCOL_ERROR, "second_connect")),

@@ -127,14 +127,8 @@ impl Connection {
             Packet::Subscribe(_) | Packet::Auth(_) => return Ok(Some(Wait::Answer)),
             Packet::Unsubscribe(unsubscribe) => self.on_unsubscribe(unsubscribe, output)?,
             Packet::PingReq => encode::pingresp(output),
-            Packet::Disconnect { session_expiry: Some(1..), .. } if !self.is_kept => {
-                return Err(Close::error(reason::PROTOCOL_ERROR, "session_expiry"));
-            }
             Packet::Disconnect { reason, session_expiry } => {
-                // [MQTT5-3.1.2-8]: only this one takes the will back.
-                let graceful = reason == reason::SUCCESS;
-                let (reason, why) = (reason::SUCCESS, "disconnect");
-                return Err(Close { reason, graceful, expiry_secs: session_expiry, why });
+                return Err(Close::by_client(reason, session_expiry, self.is_kept));
             }
             Packet::Connect(_) => return Err(Close::error(reason::PROTOCOL_ERROR, "second_connect")),
             _ => return Err(Close::error(reason::PROTOCOL_ERROR, "server_packet")),
