@@ -60,8 +60,8 @@ pub enum Basis {
     },
     /// A certificate that an authority of the hub vouches for.
     Authority,
-    /// A token of the issuer in the setting `sign-in`.
-    Issuer,
+    /// A token of the issuer in the setting `sign-in`, which had this version when the login began.
+    Issuer(u64),
 }
 
 impl Basis {
@@ -97,7 +97,7 @@ impl Ground {
     pub fn new(peer: &PeerInfo, basis: Basis) -> Ground {
         let certificate = match basis {
             Basis::Authority => peer.certificate.clone().map(|shown| Box::new((shown, peer.chained.clone()))),
-            Basis::Own | Basis::Policy { .. } | Basis::Issuer => None,
+            Basis::Own | Basis::Policy { .. } | Basis::Issuer(_) => None,
         };
         Ground { address: peer.address.ip(), basis, certificate }
     }
@@ -123,7 +123,10 @@ impl Ground {
             (Basis::Authority, Some(shown)) if changed.authorities => {
                 (shown.1)(&shown.0).then_some(()).ok_or(LoginError::Forbidden)
             }
-            (Basis::Issuer, _) if changed.sign_in => Err(LoginError::Issuer),
+            // Who has come since the change was judged by it.
+            (Basis::Issuer(version), _) if changed.sign_in && *version != settings.sign_in_version => {
+                Err(LoginError::Issuer)
+            }
             _ => Ok(()),
         }
     }
@@ -201,8 +204,7 @@ async fn follow_settings(hub: &dyn DeviceHub, connections: &Connections) {
     let mut seen = versions(&hub.settings());
     loop {
         sleep(LOOK).await;
-        let settings = hub.settings();
-        let now = versions(&settings);
+        let now = versions(&hub.settings());
         if now == seen {
             continue;
         }
@@ -211,7 +213,7 @@ async fn follow_settings(hub: &dyn DeviceHub, connections: &Connections) {
         // Who was judged by the former settings a moment ago is known by then.
         sleep(LOOK).await;
         connections.reviews().rounds.send_modify(|round| *round += 1);
-        review(connections, &settings, &changed, SPREAD).await;
+        review(connections, &hub.settings(), &changed, SPREAD).await;
     }
 }
 
@@ -269,6 +271,9 @@ mod tests {
         let holds = |ground: &Ground, settings: &HubSettings| ground.check(settings, &key, &all).is_ok();
         assert!(holds(&policy, &keys("new", "old")) && holds(&policy, &keys("old", "new")));
         assert!(!holds(&policy, &keys("new", "newer")) && !holds(&policy, &HubSettings::default()));
+        let token = Ground::new(&peer(false), Basis::Issuer(2));
+        let sign_in = |sign_in_version| HubSettings { sign_in_version, ..HubSettings::default() };
+        assert!(holds(&token, &sign_in(2)) && !holds(&token, &sign_in(3)));
         let unlooked = Changed { policies: false, access: true, authorities: true, sign_in: false };
         assert!(policy.check(&HubSettings::default(), &key, &unlooked).is_ok());
         let mut others = keys("old", "old");

@@ -178,6 +178,7 @@ async fn begin(
         return Err(BAD_CLIENT_ID);
     }
     let _waiting = context.logins.enter().ok_or(BUSY)?;
+    let sign_in = gateway.hub.settings().sign_in_version;
     let rights = rights(context, topics, peer, connect).await?;
     let open = topics.opened().ok_or(UNAVAILABLE)?;
     let assigned = connect.client_id.is_empty().then(|| {
@@ -223,7 +224,7 @@ async fn begin(
     let registered = gateway.connections.register(DeviceKey::device(format!("/{client}")));
     let basis = match (rights.by_authority, rights.until_secs) {
         (true, _) => Basis::Authority,
-        (false, Some(_)) => Basis::Issuer,
+        (false, Some(_)) => Basis::Issuer(sign_in),
         (false, None) => Basis::Own,
     };
     registered.link.rest_on(Ground::new(peer, basis));
