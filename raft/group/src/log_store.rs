@@ -130,6 +130,19 @@ impl LogStore {
         }
     }
 
+    /// Reads what stands from `from` on, and repairs nothing: damage in a sealed segment is known only after a read.
+    pub(crate) async fn notice_damage(&self, from: LogIndex) -> Result<(), LogError> {
+        let mut range = self.clip(from..LogIndex(u64::MAX));
+        while range.start < range.end {
+            let (log, group, wanted) = (self.log.clone(), self.group, range.clone());
+            range.start = match self.blocking.run(move || log.read(group, wanted, READ_PIECE_BYTES)).await {
+                Err(LogError::EntryUnavailable { index, .. }) => index.next(),
+                piece => piece?.last().map_or(range.end, |last| last.id.index.next()),
+            };
+        }
+        Ok(())
+    }
+
     /// Reads the entry, repairing it when it is damaged. `false`: it is in no log any more.
     pub(crate) async fn is_whole(&self, index: LogIndex) -> Result<bool, io::Error> {
         match self.read_piece(index..index.next(), 1).await {

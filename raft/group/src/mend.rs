@@ -64,6 +64,7 @@ pub(crate) async fn mend(
         situation("a log is lost, and its state isn't");
         return start_anew(store, snapshots).await;
     }
+    store.notice_damage(applied.map_or(LogIndex(0), |applied| applied.index.next())).await?;
     let damaged = store.log.damaged(store.group, usize::MAX);
     let purged = store.log.state(store.group).purged;
     let is_applied = |id: &LogId| is_needed(*id, purged) && !is_needed(*id, applied);

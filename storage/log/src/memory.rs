@@ -36,6 +36,8 @@ struct State {
     doubt: bool,
     durable_doubt: bool,
     cut: bool,
+    /// Damage that the log doesn't know of yet.
+    unnoticed: Vec<(GroupId, LogIndex)>,
     frames: u64,
     syncs: u64,
 }
@@ -162,6 +164,11 @@ impl MemLog {
                 slot.entry = None;
             }
         }
+    }
+
+    /// As [`MemLog::damage`], in a sealed segment: the log knows of it only once a read asks for the entry.
+    pub fn damage_unnoticed(&self, group: GroupId, index: LogIndex) {
+        self.state.lock().unnoticed.push((group, index));
     }
 
     /// As [`MemLog::damage`], and what the log knew of the entry besides is lost as well: its term.
@@ -570,6 +577,11 @@ impl NodeLog for MemLog {
         range: Range<LogIndex>,
         max_bytes: u64,
     ) -> Result<Vec<LogEntry>, LogError> {
+        let is_asked = |(of, index): &mut (GroupId, LogIndex)| *of == group && range.contains(index);
+        let noticed: Vec<_> = self.state.lock().unnoticed.extract_if(.., is_asked).collect();
+        for (_, index) in noticed {
+            self.damage(group, index);
+        }
         self.with_group(group, |found| found.read(group, range, max_bytes)).unwrap_or(Ok(Vec::new()))
     }
 

@@ -426,12 +426,17 @@ fn a_full_replica_makes_room_for_a_snapshot() {
 /// A cluster that is missing a follower, with a copy of the follower's log. Its state was never flushed, so it
 /// must read all of its log to start.
 async fn without_a_follower(entries: usize) -> (TestCluster, NodeId, MemLog) {
-    let mut cluster = TestCluster::start(3).await;
+    let cluster = TestCluster::start(3).await;
     for i in 0..entries {
         cluster.put(&format!("k{i}"), "v").await;
     }
+    take_a_follower(cluster, &format!("k{}", entries - 1)).await
+}
+
+/// As [`without_a_follower`], once all have the key `last`.
+async fn take_a_follower(mut cluster: TestCluster, last: &str) -> (TestCluster, NodeId, MemLog) {
     for node in cluster.nodes.keys() {
-        cluster.wait_value(*node, &format!("k{}", entries - 1), "v").await;
+        cluster.wait_value(*node, last, "v").await;
     }
     let leader = cluster.leader().await;
     let follower = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
@@ -464,6 +469,31 @@ fn a_starting_replica_fetches_what_is_damaged() {
         log.damage(GROUP, LogIndex(5));
         rejoins(&mut cluster, follower, log).await;
         assert_eq!(cluster.nodes[&follower].value("k3").as_deref(), Some(b"v".as_slice()));
+    });
+}
+
+/// At its start consensus reads back to the last two changes of members, no further. Damage before those is found all
+/// the same, while the replica can still wait for peers: at apply it would stop.
+#[test]
+fn damage_that_nobody_has_noticed_is_settled_before_the_start() {
+    on_virtual_time(async {
+        let cluster = TestCluster::start(3).await;
+        for i in 0..100 {
+            cluster.put(&format!("k{i}"), "v").await;
+        }
+        let leader = cluster.nodes[&cluster.leader().await].group();
+        leader.add_learner(NodeId(4)).await.unwrap();
+        leader.remove_learners(&[NodeId(4)].into()).await.unwrap();
+        cluster.put("last", "v").await;
+        let (mut cluster, follower, log) = take_a_follower(cluster, "last").await;
+        log.damage_unnoticed(GROUP, LogIndex(5));
+        let node = TestNode::start_on(&cluster.network, follower.0, log).await;
+        cluster.network.isolate(follower);
+        assert!(node.try_start_group().await.is_err_and(|refused| refused.waits_for_peers()));
+        cluster.network.heal_all();
+        node.start_group().await;
+        cluster.nodes.insert(follower, node);
+        cluster.wait_value(follower, "k3", "v").await;
     });
 }
 
