@@ -17,7 +17,7 @@ use bytes::BytesMut;
 use fleetline_peer::MessageVersion;
 use fleetline_types::NodeId;
 use rustls::pki_types::{CertificateDer, ServerName};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
@@ -32,6 +32,11 @@ use crate::frame::{
 pub(crate) const ALPN: &[u8] = b"fleetline-peer/1";
 /// TLS records that may wait for the socket; more of them a system call.
 const TLS_BUFFER_BYTES: usize = 320 * 1024;
+/// Bytes that are read from the socket at a time. rustls by itself asks for 4 KiB with each system call.
+const SOCKET_READ_BYTES: usize = 64 * 1024;
+
+/// A connection to a peer.
+pub(crate) type Stream = TlsStream<BufReader<TcpStream>>;
 
 /// A connection was not made.
 #[derive(Debug)]
@@ -44,7 +49,7 @@ pub(crate) struct Refusal {
 
 /// A peer that has shown who it is.
 pub(crate) struct Met {
-    pub stream: TlsStream<TcpStream>,
+    pub stream: Stream,
     pub peer: NodeId,
     pub lane: Lane,
     pub joined: Joined,
@@ -58,7 +63,7 @@ pub(crate) async fn ask(shared: &Shared, tcp: TcpStream, peer: NodeId, lane: Lan
     let name = ServerName::try_from(name.clone())
         .map_err(|_| refusal(RefusedReason::Certificate, format!("{name} is no host name")))?;
     let connector = TlsConnector::from(shared.client_tls.clone());
-    let mut tls = connector.connect(name, tcp).await.map_err(tls_failed)?;
+    let mut tls = connector.connect(name, buffered(tcp)).await.map_err(tls_failed)?;
     tls.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_BYTES));
     let mut stream = TlsStream::Client(tls);
     check_certificate(shared, &stream, peer)?;
@@ -82,7 +87,7 @@ pub(crate) async fn ask(shared: &Shared, tcp: TcpStream, peer: NodeId, lane: Lan
 /// The answerer's side, up to the requester's hello. [`welcome`] completes it.
 pub(crate) async fn meet(shared: &Shared, tcp: TcpStream) -> Result<Met, Refusal> {
     let acceptor = TlsAcceptor::from(shared.server_tls.clone());
-    let mut tls = acceptor.accept(tcp).await.map_err(tls_failed)?;
+    let mut tls = acceptor.accept(buffered(tcp)).await.map_err(tls_failed)?;
     tls.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_BYTES));
     let mut stream = TlsStream::Server(tls);
     match meet_over_tls(shared, &mut stream).await {
@@ -96,9 +101,13 @@ pub(crate) async fn meet(shared: &Shared, tcp: TcpStream) -> Result<Met, Refusal
     }
 }
 
+fn buffered(tcp: TcpStream) -> BufReader<TcpStream> {
+    BufReader::with_capacity(SOCKET_READ_BYTES, tcp)
+}
+
 async fn meet_over_tls(
     shared: &Shared,
-    stream: &mut TlsStream<TcpStream>,
+    stream: &mut Stream,
 ) -> Result<(NodeId, Lane, Joined, BytesMut), Refusal> {
     let peer = certified_node(shared, stream)?;
     let (hello, rest) = read_hello(stream).await?;
@@ -143,7 +152,7 @@ fn own_hello(shared: &Shared, versions: (u32, u32), lane: Lane) -> Hello {
 }
 
 /// The node that the peer's certificate names, after the checks that TLS leaves to us.
-fn certified_node(shared: &Shared, stream: &TlsStream<TcpStream>) -> Result<NodeId, Refusal> {
+fn certified_node(shared: &Shared, stream: &Stream) -> Result<NodeId, Refusal> {
     let tls = stream.get_ref().1;
     if tls.alpn_protocol() != Some(ALPN) {
         return Err(refusal(RefusedReason::Tls, "peer doesn't speak fleetline-peer/1".into()));
@@ -160,7 +169,7 @@ fn certified_node(shared: &Shared, stream: &TlsStream<TcpStream>) -> Result<Node
     })
 }
 
-fn check_certificate(shared: &Shared, stream: &TlsStream<TcpStream>, peer: NodeId) -> Result<(), Refusal> {
+fn check_certificate(shared: &Shared, stream: &Stream, peer: NodeId) -> Result<(), Refusal> {
     let found = certified_node(shared, stream)?;
     if found == peer {
         return Ok(());
