@@ -1,10 +1,11 @@
 //! Appends that only say how far the log is committed: while entries keep coming, the next ones say it, too.
 //!
 //! Such an append is a call of its own to each follower, in each round. When nothing else is on its way it goes at once, as
-//! readers at other nodes wait for it.
+//! readers at other nodes wait for it. A follower without readers says so, and can wait for a whole round.
 //!
 //! Called by `network`. An append that is left out needs no answer: openraft takes each for those before it.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use fleetline_raft_group::AppendRequest;
@@ -15,17 +16,20 @@ use tokio::time::{Instant, timeout};
 const BUSY: Duration = Duration::from_millis(10);
 /// So long a commit waits for entries.
 const WAIT: Duration = Duration::from_millis(2);
+/// Both for a follower at which nobody reads.
+const UNREAD: Duration = Duration::from_millis(50);
 
 /// The same appends without those that the next one makes needless.
-pub(crate) fn with_entries<S>(input: S) -> impl Stream<Item = AppendRequest>
+pub(crate) fn with_entries<S>(input: S, is_unread: &AtomicBool) -> impl Stream<Item = AppendRequest>
 where
     S: Stream<Item = AppendRequest> + Unpin,
 {
     let begun = (input.fuse(), None::<Instant>);
-    futures::stream::unfold(begun, |(mut input, mut last)| async move {
+    futures::stream::unfold(begun, move |(mut input, mut last)| async move {
         let mut request = input.next().await?;
-        while request.entries.is_empty() && last.is_some_and(|last| last.elapsed() < BUSY) {
-            match timeout(WAIT, input.next()).await {
+        let (busy, wait) = if is_unread.load(Ordering::Relaxed) { (UNREAD, UNREAD) } else { (BUSY, WAIT) };
+        while request.entries.is_empty() && last.is_some_and(|last| last.elapsed() < busy) {
+            match timeout(wait, input.next()).await {
                 Ok(Some(next)) => request = next,
                 Ok(None) | Err(_) => break,
             }
@@ -63,7 +67,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn commits_go_with_entries() {
         let (sender, input) = unbounded();
-        let mut sent = Box::pin(with_entries(input));
+        let is_unread = AtomicBool::new(false);
+        let mut sent = Box::pin(with_entries(input, &is_unread));
         let mut next = async || {
             let request = sent.next().await?;
             Some((request.leader_commit?.index, request.entries.len()))
@@ -81,6 +86,10 @@ mod tests {
         let begun = Instant::now();
         assert_eq!(next().await, Some((6, 0)));
         assert!(begun.elapsed() < BUSY);
+        is_unread.store(true, Ordering::Relaxed);
+        give(6, false);
+        let begun = Instant::now();
+        assert_eq!((next().await, begun.elapsed()), (Some((6, 0)), UNREAD), "nobody reads there");
         give(7, true);
         give(8, false);
         drop(sender);

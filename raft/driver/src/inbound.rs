@@ -34,7 +34,6 @@ const FETCH_BYTES_MAX: u64 = 4 << 20;
 /// An append that waits for its group.
 pub(crate) struct InboxItem {
     request: AppendRequest,
-    group: GroupId,
     replier: Replier,
     arriving: Arriving,
 }
@@ -47,24 +46,22 @@ pub(crate) fn start_inbox(group: Group) -> mpsc::Sender<InboxItem> {
         loop {
             tokio::select! {
                 biased;
-                Some((id, replier, answer)) = open.next(), if !open.is_empty() => {
-                    reply_append(id, replier, answer);
-                }
+                Some((replier, answer)) = open.next(), if !open.is_empty() => reply_append(&group, replier, answer),
                 item = inbox.recv(), if open.len() < PIPELINE_MAX => {
-                    let Some(InboxItem { request, group: id, replier, arriving }) = item else {
+                    let Some(InboxItem { request, replier, arriving }) = item else {
                         break;
                     };
                     let raft = group.raft().clone();
                     open.push_back(async move {
                         let answer = raft.append_entries(request).await;
                         drop(arriving);
-                        (id, replier, answer)
+                        (replier, answer)
                     });
                 }
             }
         }
-        while let Some((id, replier, answer)) = open.next().await {
-            reply_append(id, replier, answer);
+        while let Some((replier, answer)) = open.next().await {
+            reply_append(&group, replier, answer);
         }
     });
     sender
@@ -100,15 +97,17 @@ impl Drop for Arriving {
 }
 
 fn reply_append<E: std::fmt::Display>(
-    group: GroupId,
+    group: &Group,
     replier: Replier,
     answer: Result<fleetline_raft_group::AppendResponse, E>,
 ) {
     let head = match answer {
-        Ok(response) => messages::append_response_to_pb(&response),
+        Ok(response) => {
+            pb::AppendResponse { unread: !group.has_reader(), ..messages::append_response_to_pb(&response) }
+        }
         Err(error) => messages::append_refused(error.to_string()),
     };
-    replier.reply(messages::head_message(group, MessageKind::Append, &head));
+    replier.reply(messages::head_message(group.id(), MessageKind::Append, &head));
 }
 
 /// The driver's ear.
@@ -193,7 +192,7 @@ fn on_append(driver: &Arc<Driver>, message: PeerMessage, replier: Replier) -> Re
             return Ok(());
         }
     };
-    if let Err(full) = entry.inbox.try_send(InboxItem { request, group, replier, arriving }) {
+    if let Err(full) = entry.inbox.try_send(InboxItem { request, replier, arriving }) {
         let (mpsc::error::TrySendError::Full(item) | mpsc::error::TrySendError::Closed(item)) = full;
         refused(item.replier, format!("inbox of group {group} is full"));
     }

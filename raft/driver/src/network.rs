@@ -1,6 +1,7 @@
 //! openraft's network on the peer transport: what a leader or candidate sends.
 
 use std::future::Future;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -52,6 +53,8 @@ pub(crate) struct PeerClient {
     target: NodeId,
     /// Empty appends go out together with those of other groups.
     coalesce: bool,
+    /// The peer has last said that nobody reads at its replica.
+    is_unread: AtomicBool,
 }
 
 impl NetworkFactory {
@@ -89,11 +92,11 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: u64, _node: &openraft::impls::EmptyNode) -> PeerClient {
-        PeerClient { factory: self.clone(), target: NodeId(target), coalesce: false }
+        PeerClient::new(self, target, false)
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, _node: &openraft::impls::EmptyNode) -> PeerClient {
-        PeerClient { factory: self.clone(), target: NodeId(target), coalesce: true }
+        PeerClient::new(self, target, true)
     }
 }
 
@@ -115,6 +118,23 @@ fn message_error(error: MessageError) -> RPCError<TypeConfig> {
 }
 
 impl PeerClient {
+    fn new(factory: &NetworkFactory, target: u64, coalesce: bool) -> PeerClient {
+        PeerClient {
+            factory: factory.clone(),
+            target: NodeId(target),
+            coalesce,
+            is_unread: AtomicBool::new(false),
+        }
+    }
+
+    /// Turns the answer to an append into openraft's response.
+    async fn append_answer(&self, reply: ReplyFuture) -> RpcResult<AppendResponse> {
+        let answer = reply.await.map_err(transport_error)?;
+        let answer: pb::AppendResponse = messages::decode(&answer).map_err(message_error)?;
+        self.is_unread.store(answer.unread, Ordering::Relaxed);
+        messages::append_response_from_pb(answer).map_err(message_error)?.map_err(refused)
+    }
+
     fn timed_out(&self, action: RPCTypes, timeout: Duration) -> RPCError<TypeConfig> {
         RPCError::Timeout(Timeout { action, id: self.factory.node.0, target: self.target.0, timeout })
     }
@@ -150,7 +170,7 @@ impl PeerClient {
                 return messages::append_response_from_pb(answer).map_err(message_error)?.map_err(refused);
             }
             let message = messages::append_to_message(self.factory.group, request);
-            append_answer(self.send(Lane::append_of(self.factory.group), message).await?).await
+            self.append_answer(self.send(Lane::append_of(self.factory.group), message).await?).await
         };
         let response = tokio::time::timeout(limit, answer)
             .await
@@ -171,13 +191,6 @@ impl PeerClient {
         let answer = messages::decode(&answer).map_err(message_error)?;
         messages::vote_response_from_pb(answer).map_err(message_error)?.map_err(refused)
     }
-}
-
-/// Turns the answer to an append into openraft's response.
-async fn append_answer(reply: ReplyFuture) -> RpcResult<AppendResponse> {
-    let answer = reply.await.map_err(transport_error)?;
-    let answer = messages::decode(&answer).map_err(message_error)?;
-    messages::append_response_from_pb(answer).map_err(message_error)?.map_err(refused)
 }
 
 /// The ids that an append begins behind and ends with: what its response is about.
@@ -240,7 +253,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             return Box::pin(futures::future::ready(Ok(stream)));
         }
         let lane = Lane::append_of(this.factory.group);
-        let answers = commits::with_entries(input)
+        let answers = commits::with_entries(input, &this.is_unread)
             .then(move |request| async move {
                 let range = append_range(&request);
                 if this.factory.lacks_entry(&request) {
@@ -250,7 +263,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 (range, this.send(lane, message).await)
             })
             .map(move |(range, sent)| async move {
-                let answer = async { append_answer(sent?).await };
+                let answer = async { this.append_answer(sent?).await };
                 let response = tokio::time::timeout(limit, answer)
                     .await
                     .unwrap_or_else(|_| Err(this.timed_out(RPCTypes::AppendEntries, limit)))?;

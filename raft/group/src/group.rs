@@ -6,7 +6,7 @@ mod rest;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use fleetline_log::NodeLog;
@@ -37,6 +37,8 @@ pub use rest::Standing;
 
 /// Bytes of a command's head at the most: what an entry of the log holds.
 const HEAD_BYTES_MAX: usize = u16::MAX as usize;
+/// For so many appends a reader counts as being there.
+const READER_APPENDS: u32 = 256;
 
 /// What a group is made of.
 pub struct GroupOptions {
@@ -127,6 +129,8 @@ pub struct Group {
     read_rounds: Arc<ReadRounds<Result<Linearizer<TypeConfig>, ProposeError>>>,
     proposals: Arc<Proposals>,
     rest: Arc<rest::Rest>,
+    /// Appends for which the last reader still counts.
+    reader: Arc<AtomicU32>,
 }
 
 impl fmt::Debug for Group {
@@ -193,6 +197,7 @@ impl Group {
             read_rounds,
             proposals,
             rest: Arc::default(),
+            reader: Arc::default(),
         };
         tokio::spawn(started.clone().pass_over_lost(wanted));
         Ok(started)
@@ -314,6 +319,18 @@ impl Group {
     /// The last applied entry, as a value to wait on.
     pub fn applied(&self) -> watch::Receiver<Option<LogId>> {
         self.applied.clone()
+    }
+
+    /// Somebody reads at this replica, and wants to have soon what is committed.
+    pub fn note_reader(&self) {
+        self.reader.store(READER_APPENDS, Ordering::Relaxed);
+    }
+
+    /// Whether somebody has read here lately; asked once for each append. Every node follows the control group.
+    pub fn has_reader(&self) -> bool {
+        let less = |left: u32| left.checked_sub(1);
+        self.group == GroupId::CONTROL
+            || self.reader.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
     }
 
     /// Changes whenever term, leader, membership or progress do.
