@@ -3,7 +3,7 @@
 //! Made by `broker/node`. The Raft log is the write-ahead log: rows become durable only when a
 //! flush writes all column families as one (`atomic_flush`), together with the applied index that
 //! says from where to replay. RocksDB also flushes by itself when the memtables are full; that is
-//! as atomic.
+//! as atomic. Rounds that only append to a stream are written many at a time (`held`).
 //!
 //! ```text
 //!   family "default":  "format" → u32                              version of this layout
@@ -29,18 +29,21 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use fleetline_types::GroupId;
+use parking_lot::Mutex;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BottommostLevelCompaction, Cache, ChecksumType, ColumnFamily,
     ColumnFamilyDescriptor, CompactOptions, DB, DBCompressionType, DBRawIterator, Error, ErrorKind,
     FlushOptions, Options, ReadOptions, WriteBatch,
 };
 
-use crate::{KeyKind, Row, StateBatch, StateError, StateOp, StateSnapshot, StateStats, StateStore};
+use crate::{KeyKind, Row, RowKey, StateBatch, StateError, StateOp, StateSnapshot, StateStats, StateStore};
 
 mod damage;
+mod held;
 mod view;
 
 use damage::Damage;
+use held::{Held, is_held};
 
 /// The layout that this program reads and writes.
 const FORMAT: u32 = 1;
@@ -78,6 +81,7 @@ impl RocksOptions {
 /// Keyed state in RocksDB. See the module.
 pub struct RocksState {
     db: Arc<DB>,
+    held: Mutex<Held>,
     /// Bytes written since the last flush that was asked for.
     unflushed_bytes: AtomicU64,
     /// Views that are open, for their bound.
@@ -108,6 +112,7 @@ impl RocksState {
         })?;
         let state = RocksState {
             db: Arc::new(db),
+            held: Mutex::default(),
             unflushed_bytes: AtomicU64::new(0),
             views: Arc::new(AtomicUsize::new(0)),
             damage: Arc::new(Damage::new(dir)),
@@ -171,17 +176,34 @@ impl RocksState {
         Ok(true)
     }
 
+    /// Gives RocksDB what is held.
+    fn release(&self, held: &mut Held) -> Result<(), StateError> {
+        held.release(|rows| {
+            let mut writes = WriteBatch::default();
+            rows.iter().for_each(|(row, value)| put(&self.db, &mut writes, row, value));
+            self.db.write_without_wal(writes).map_err(|error| self.damage.in_store(error))
+        })
+    }
+
     /// An iterator over exactly the rows of (group, kind).
-    fn rows_of(&self, group: GroupId, kind: KeyKind) -> DBRawIterator<'_> {
+    fn rows_of(&self, group: GroupId, kind: KeyKind) -> Result<DBRawIterator<'_>, StateError> {
         self.rows_below(group, kind, stored_key(group, kind as u8 + 1, b""))
     }
 
     /// The same, up to before a stored key.
-    fn rows_below(&self, group: GroupId, kind: KeyKind, end: Vec<u8>) -> DBRawIterator<'_> {
+    fn rows_below(
+        &self,
+        group: GroupId,
+        kind: KeyKind,
+        end: Vec<u8>,
+    ) -> Result<DBRawIterator<'_>, StateError> {
+        if is_held(kind) {
+            self.release(&mut self.held.lock())?;
+        }
         let mut bounds = ReadOptions::default();
         bounds.set_iterate_lower_bound(stored_key(group, kind as u8, b""));
         bounds.set_iterate_upper_bound(end);
-        self.db.raw_iterator_cf_opt(family_of(&self.db, kind), bounds)
+        Ok(self.db.raw_iterator_cf_opt(family_of(&self.db, kind), bounds))
     }
 
     /// At most `limit` rows from a stored key on.
@@ -209,14 +231,28 @@ impl RocksState {
     }
 }
 
+impl Drop for RocksState {
+    /// RocksDB flushes when it is closed.
+    fn drop(&mut self) {
+        if let Err(error) = self.release(&mut self.held.lock()) {
+            tracing::debug!(%error, "the last rounds are applied again at the next start");
+        }
+    }
+}
+
 impl StateStore for RocksState {
     fn get(&self, group: GroupId, kind: KeyKind, key: &[u8]) -> Result<Option<Bytes>, StateError> {
+        if is_held(kind)
+            && let Some(value) = self.held.lock().get(group, kind, key)
+        {
+            return Ok(Some(value));
+        }
         let found = self.db.get_cf(family_of(&self.db, kind), stored_key(group, kind as u8, key));
         Ok(found.map_err(|error| self.damage.in_rows(group, error))?.map(Bytes::from))
     }
 
     fn scan(&self, group: GroupId, kind: KeyKind, from: &[u8], limit: usize) -> Result<Vec<Row>, StateError> {
-        self.read_from(group, self.rows_of(group, kind), &stored_key(group, kind as u8, from), limit)
+        self.read_from(group, self.rows_of(group, kind)?, &stored_key(group, kind as u8, from), limit)
     }
 
     fn scan_to(
@@ -230,12 +266,12 @@ impl StateStore for RocksState {
         if from >= to {
             return Ok(Vec::new());
         }
-        let rows = self.rows_below(group, kind, stored_key(group, kind as u8, to));
+        let rows = self.rows_below(group, kind, stored_key(group, kind as u8, to))?;
         self.read_from(group, rows, &stored_key(group, kind as u8, from), limit)
     }
 
     fn last_at_or_below(&self, group: GroupId, kind: KeyKind, key: &[u8]) -> Result<Option<Row>, StateError> {
-        let mut rows = self.rows_of(group, kind);
+        let mut rows = self.rows_of(group, kind)?;
         rows.seek_for_prev(stored_key(group, kind as u8, key));
         rows.status().map_err(|error| self.damage.in_rows(group, error))?;
         let Some((key, value)) = rows.item() else { return Ok(None) };
@@ -243,12 +279,18 @@ impl StateStore for RocksState {
     }
 
     fn write(&self, batch: StateBatch) -> Result<(), StateError> {
+        self.unflushed_bytes.fetch_add(batch.bytes(), Ordering::Relaxed);
+        let batch = {
+            let mut held = self.held.lock();
+            let Some(batch) = held.take(batch) else { return Ok(()) };
+            self.release(&mut held)?;
+            batch
+        };
         let mut writes = WriteBatch::default();
         for op in &batch.ops {
             add_op(&self.db, &mut writes, op);
         }
         self.db.write_without_wal(writes).map_err(|error| self.damage.in_store(error))?;
-        self.unflushed_bytes.fetch_add(batch.bytes(), Ordering::Relaxed);
         for op in &batch.ops {
             if let StateOp::DeleteGroup(group) = op {
                 self.damage.forget(*group);
@@ -259,6 +301,7 @@ impl StateStore for RocksState {
 
     fn flush(&self) -> Result<(), StateError> {
         let written = self.unflushed_bytes.load(Ordering::Relaxed);
+        self.release(&mut self.held.lock())?;
         let families = FAMILIES.map(|name| family(&self.db, name));
         let mut options = FlushOptions::default();
         options.set_wait(true);
@@ -270,6 +313,7 @@ impl StateStore for RocksState {
     }
 
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn StateSnapshot>, StateError> {
+        self.release(&mut self.held.lock())?;
         Ok(Box::new(view::RocksView::open(&self.db, &self.views, &self.damage, group)?))
     }
 
@@ -330,11 +374,13 @@ fn is_lock_error(error: &Error) -> bool {
     error.kind() == ErrorKind::IOError && (text.contains("lock hold by") || text.contains("While lock file"))
 }
 
+fn put(db: &DB, writes: &mut WriteBatch, row: &RowKey, value: &[u8]) {
+    writes.put_cf(family_of(db, row.kind), stored_key(row.group, row.kind as u8, &row.key), value);
+}
+
 fn add_op(db: &DB, writes: &mut WriteBatch, op: &StateOp) {
     match op {
-        StateOp::Put(row, value) => {
-            writes.put_cf(family_of(db, row.kind), stored_key(row.group, row.kind as u8, &row.key), value);
-        }
+        StateOp::Put(row, value) => put(db, writes, row, value),
         StateOp::Delete(row) => {
             writes.delete_cf(family_of(db, row.kind), stored_key(row.group, row.kind as u8, &row.key));
         }
