@@ -17,6 +17,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::level::Levels;
 use crate::marks::Marks;
+use crate::recent::Recent;
 use crate::topics;
 
 /// Effects that wait to be performed at the most. Each only says "look", and gateways look by
@@ -89,6 +90,8 @@ pub struct Published {
     pub group_changes: Arc<AtomicU64>,
     /// Rows as of the last mark.
     pub marks: Arc<Marks>,
+    /// Where the newest batches lie.
+    pub recent: Arc<Recent>,
 }
 
 /// Hands a group's commands to `broker/streams` and `broker/devices`, and publishes the ends of the
@@ -109,6 +112,7 @@ pub struct PartitionMachine {
     /// A mark that isn't published yet.
     marked: bool,
     marks: Arc<Marks>,
+    recent: Arc<Recent>,
 }
 
 impl PartitionMachine {
@@ -123,13 +127,14 @@ impl PartitionMachine {
         let (head, head_receiver) = watch::channel(Head::default());
         let (devices, devices_receiver) = watch::channel(DeviceHead::default());
         let (effects, group_changes) = (Arc::new(Effects::default()), Arc::new(AtomicU64::new(0)));
-        let marks = Arc::<Marks>::default();
+        let (marks, recent) = (Arc::<Marks>::default(), Arc::<Recent>::default());
         let published = Published {
             head: head_receiver,
             devices: devices_receiver,
             effects: effects.clone(),
             group_changes: group_changes.clone(),
             marks: marks.clone(),
+            recent: recent.clone(),
         };
         let machine = PartitionMachine {
             partition,
@@ -145,6 +150,7 @@ impl PartitionMachine {
             group_changes,
             marked: false,
             marks,
+            recent,
         };
         (machine, published)
     }
@@ -278,6 +284,7 @@ impl Machine for PartitionMachine {
         let devices = DeviceState::load(self.store.clone(), self.partition)?;
         self.state = Some((streams, devices));
         self.groups_changed = true;
+        self.recent.forget();
         let kind = KeyKind::StreamHead as u8;
         self.follow_level().map_err(|error| StateError::Malformed { kind, reason: error.to_string() })?;
         Ok(())
@@ -307,7 +314,10 @@ impl Machine for PartitionMachine {
     }
 
     fn end_of_round(&mut self, out: &mut StateBatch) -> Result<(), MachineError> {
+        let recent = self.recent.clone();
         let (streams, devices) = self.state();
+        // Nobody reads beyond the head, which is published once the round is in the store.
+        recent.add(streams.stored_in_round().iter().copied());
         streams.end_of_round(out);
         devices.end_of_round(out);
         Ok(())

@@ -24,6 +24,7 @@ impl Partition {
     /// `OffsetGone` with the new start; `OffsetBeyondEnd`; `Damaged` while neither this disk nor another replica
     /// has the record's bytes.
     pub async fn read(&self, from: Offset, max_bytes: u64, wait: Duration) -> Result<ReadReply, HubError> {
+        self.parts.group.note_reader();
         let mut changed = self.parts.published.head.clone();
         let begun = tokio::time::Instant::now();
         let deadline = begun + wait;
@@ -71,7 +72,10 @@ impl Partition {
         max_bytes: u64,
         damaged: &mut Option<LogIndex>,
     ) -> Result<Vec<(BatchPlace, StoredBatch)>, HubError> {
-        let mut places = self.query().locate_up_to(from, max_bytes).map_err(state_error)?;
+        let mut places = match self.parts.published.recent.locate(from) {
+            Some(places) => places,
+            None => self.query().locate_up_to(from, max_bytes).map_err(state_error)?,
+        };
         places.retain(|place| place.end() <= end);
         let mut bytes = 0;
         let wanted = places.iter().take_while(|place| {
@@ -134,8 +138,7 @@ impl Partition {
         let (log, group) = (self.parts.log.clone(), GroupId::of_partition(self.parts.partition));
         let read = move || log.read(group, first..last.next(), bytes.max(1));
         // The newest entries are in the log's cache: reading them there needs no other thread.
-        let status_last = self.parts.log.state(group).last.map_or(0, |id| id.index.0);
-        match status_last.saturating_sub(first.0) < CACHED_ENTRIES {
+        match self.parts.log.is_in_memory(group, first) {
             true => read(),
             false => self.parts.blocking.run(read).await,
         }
@@ -161,6 +164,3 @@ impl Partition {
         }
     }
 }
-
-/// Entries behind the end that are taken to be in the log's cache.
-const CACHED_ENTRIES: u64 = 64;

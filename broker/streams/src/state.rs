@@ -136,6 +136,11 @@ impl StreamState {
         self.head.bytes += u64::from(place.bytes);
     }
 
+    /// The batches that the current round has stored.
+    pub fn stored_in_round(&self) -> &[BatchPlace] {
+        &self.round.run.0
+    }
+
     /// Writes the rows that the round has changed and that no command wrote itself.
     pub fn end_of_round(&mut self, out: &mut StateBatch) {
         let round = std::mem::take(&mut self.round);
