@@ -145,8 +145,22 @@ impl Admin {
     /// # Errors
     /// [`ClientError`] when it can't be asked.
     pub async fn partition(&self, partition: PartitionId) -> Result<PartitionInfo, ClientError> {
-        let request = Request::PartitionInfo(partition);
-        match self.call(Target::Leader(partition), Repeat::Safe, request).await? {
+        let (target, asked) = (Target::Leader(partition), self.cluster.leader(partition));
+        let info = self.partition_at(target, partition).await?;
+        if info.leader.is_none() || info.leader == asked {
+            return Ok(info);
+        }
+        // Any replica answers, and one that follows may not have heard of the last records yet.
+        self.cluster.learn(target, info.leader);
+        self.partition_at(target, partition).await
+    }
+
+    async fn partition_at(
+        &self,
+        target: Target,
+        partition: PartitionId,
+    ) -> Result<PartitionInfo, ClientError> {
+        match self.call(target, Repeat::Safe, Request::PartitionInfo(partition)).await? {
             Reply::PartitionInfo(info) => Ok(info),
             _ => Err(wrong_reply().into()),
         }
