@@ -42,6 +42,8 @@ const HANDSHAKE: Duration = Duration::from_secs(30);
 const PROXY: Duration = Duration::from_secs(5);
 /// How long one of QUIC may take, where no other gives way.
 const HANDSHAKE_QUIC: Duration = Duration::from_secs(10);
+/// How long a peer over QUIC may take for the last bytes.
+const LAST_BYTES_QUIC: Duration = Duration::from_secs(2);
 /// Handshakes of a listener at the same time, usually: some 30 MiB of TLS states, and more than one machine
 /// finishes in a second. Beyond it the oldest is dropped.
 pub const HANDSHAKES_MAX: usize = 1024;
@@ -414,6 +416,8 @@ pub async fn accept_quic_in<T, TF>(
                 peer_info(&hub, connection.remote_address(), certificates.as_deref().map(Vec::as_slice));
             drop((hub, places));
             serve(tokio::io::join(receive, send), peer).await;
+            // Its stream has ended. To close at once would take back what was written last: why the client isn't let in.
+            drop(tokio::time::timeout(LAST_BYTES_QUIC, connection.closed()).await);
             connection.close(0u32.into(), b"");
         });
     }
