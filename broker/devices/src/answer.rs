@@ -19,10 +19,12 @@ use crate::query::{Beside, DeviceQuery, Page};
 use crate::request::{
     Ask, AskDocuments, DeviceAnswer, DeviceView, List, NamedDocument, Proof, Request, Shown, Verified,
 };
-use crate::rows::{ConnectionPlace, DeviceHead, DeviceKey, DeviceRow, DocumentRow};
+use crate::rows::{ConnectionPlace, DeviceHead, DeviceKey, DeviceRow};
 
 /// Bytes of one page of documents; a frame between nodes has 16 MiB at the most.
 const DOCUMENTS_BYTES_MAX: usize = 4 << 20;
+/// Documents that are read before their bytes are counted: one that a topic retains may have a MiB.
+const DOCUMENTS_AT_A_TIME: usize = 64;
 /// Rows of one page at the most.
 const PAGE_MAX: usize = 1000;
 /// Bytes of one page at the most, or one row: an answer is held whole, and others wait behind it on the
@@ -215,20 +217,34 @@ impl Answers<'_> {
 
     /// Documents by name, at most [`DOCUMENTS_BYTES_MAX`] of them, at least one.
     fn documents(&self, ask: &AskDocuments) -> Result<DeviceAnswer, StateError> {
-        let found = if ask.all {
-            let limit = (ask.limit as usize).clamp(1, PAGE_MAX);
-            self.query.documents(&ask.name, &ask.from, limit)?
-        } else {
-            self.query.document(&ask.name)?.map(|row| (ask.name.clone(), row)).into_iter().collect()
+        let documents = match ask.all {
+            true => self.page_of_documents(ask)?,
+            false => Vec::from_iter(
+                self.query.document(&ask.name)?.map(|row| NamedDocument { name: ask.name.clone(), row }),
+            ),
         };
-        let mut bytes = 0;
-        let fits = |(_, row): &(String, DocumentRow)| {
-            let is_first = bytes == 0;
-            bytes += row.value.len();
-            is_first || bytes <= DOCUMENTS_BYTES_MAX
-        };
-        let documents = found.into_iter().take_while(fits).map(|(name, row)| NamedDocument { name, row });
-        Ok(DeviceAnswer { documents: documents.collect(), ..DeviceAnswer::default() })
+        Ok(DeviceAnswer { documents, ..DeviceAnswer::default() })
+    }
+
+    fn page_of_documents(&self, ask: &AskDocuments) -> Result<Vec<NamedDocument>, StateError> {
+        let limit = (ask.limit as usize).clamp(1, PAGE_MAX);
+        let (mut page, mut bytes, mut from) = (Vec::new(), 0, ask.from.clone());
+        loop {
+            let wanted = DOCUMENTS_AT_A_TIME.min(limit - page.len());
+            let found = self.query.documents(&ask.name, &from, wanted)?;
+            let is_last = found.len() < wanted || page.len() + found.len() == limit;
+            for (name, row) in found {
+                bytes += row.value.len();
+                if bytes > DOCUMENTS_BYTES_MAX && !page.is_empty() {
+                    return Ok(page);
+                }
+                page.push(NamedDocument { name, row });
+            }
+            match page.last().filter(|_| !is_last) {
+                Some(last) => from = format!("{}\0", last.name),
+                None => return Ok(page),
+            }
+        }
     }
 }
 

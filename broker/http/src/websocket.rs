@@ -36,7 +36,7 @@ const MQTT: &str = "mqtt";
 const AMQP: [&str; 2] = ["AMQPWSB10", "amqp"];
 
 /// Bytes of a frame, and of a message in several frames: a whole MQTT packet of the hub, and then some.
-const FRAME_BYTES_MAX: usize = 512 << 10;
+const FRAME_BYTES_MAX: usize = 1 << 20;
 
 /// Bytes that are allocated for reading. Small, as there is one a connection.
 const READ_BUFFER: usize = 4 << 10;

@@ -391,7 +391,8 @@ impl Connection {
         let row = |number: &u32, subscription: &Subscription| {
             let kept = self.retained.iter().find(|kept| kept.number == *number);
             let retained = kept.map(|kept| kept.messages.row(rows(&kept.until)));
-            SubscriptionRow { since: rows(&subscription.since), retained, ..subscription.row.clone() }
+            let (since, taken) = (rows(&subscription.since), self.shared.taken(*number));
+            SubscriptionRow { since, retained, taken, ..subscription.row.clone() }
         };
         self.session.row.subscriptions =
             self.subscriptions.iter().map(|(number, known)| row(number, known)).collect();

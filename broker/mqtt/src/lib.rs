@@ -31,6 +31,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use fleetline_mqtt::Limits;
+use fleetline_topics::message::MESSAGE_BYTES_MAX;
 use fleetline_topics_tier::Topics;
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -90,6 +91,8 @@ pub struct MqttContext {
     pub gateway: Arc<DeviceGateway>,
     /// Bounds.
     pub limits: MqttLimits,
+    /// Bounds of packets of clients of free topics, behind their CONNECT.
+    free_packets: Limits,
     count: AtomicUsize,
     late_connects: Semaphore,
     topics: OnceLock<Arc<Topics>>,
@@ -102,6 +105,7 @@ impl MqttContext {
         let late_connects = Semaphore::new(limits.late_connects_max.min(Semaphore::MAX_PERMITS));
         Arc::new(MqttContext {
             gateway,
+            free_packets: Limits { packet_bytes_max: MESSAGE_BYTES_MAX, ..limits.packets },
             limits,
             count: AtomicUsize::new(0),
             late_connects,

@@ -162,12 +162,12 @@ impl PartitionMachine {
 
     /// Has both states go by the bounds of the partition's level.
     fn follow_level(&mut self) -> Result<(), DecodeError> {
-        let (levels, limits) = (self.levels, self.limits);
+        let (levels, limits, partition) = (self.levels, self.limits, self.partition);
         let (streams, devices) = self.state();
         let level = streams.level();
         known(&levels, level)?;
         streams.set_limits((levels.stream)(limits, level));
-        devices.set_limits((levels.devices)(level));
+        devices.set_limits(topics::limits_of(partition, (levels.devices)(level)));
         Ok(())
     }
 

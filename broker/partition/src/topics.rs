@@ -8,17 +8,19 @@
 //! connection wanted.
 
 use bytes::Bytes;
+use fleetline_batch::limits::BATCH_BYTES_DEFAULT;
 use fleetline_batch::{BatchHeader, BatchReader};
 use fleetline_codec::checksum;
 use fleetline_devices::{
-    Condition, DeviceCommand, DeviceError, DeviceReply, DeviceState, DocumentRow, Once, Op, PutDocument,
+    Condition, DeviceCommand, DeviceError, DeviceLimits, DeviceReply, DeviceState, DocumentRow, Once, Op,
+    PutDocument,
 };
 use fleetline_native::HubError;
 use fleetline_raft_group::{Command, MachineError};
 use fleetline_state::{StateBatch, StateError};
 use fleetline_streams::{StreamCommand, StreamReply, StreamState};
 use fleetline_topics::message::{self, Origin};
-use fleetline_types::{LogId, Offset, TimestampMs, mutant, situation};
+use fleetline_types::{LogId, Offset, PartitionId, TimestampMs, mutant, situation};
 use prost::Message;
 
 use crate::partition::{Partition, log_error, state_error};
@@ -29,6 +31,14 @@ const LEVEL: u32 = 2;
 /// For so long a message of an earlier connection may come late. Behind that numbers of connections mean nothing: a hub that was
 /// restored may count anew.
 const LATE_MS: u64 = 10 * 60 * 1000;
+
+/// The bounds of a partition's documents. What a topic retains is a batch, and may be larger than all that anybody can propose.
+pub(crate) fn limits_of(partition: PartitionId, limits: DeviceLimits) -> DeviceLimits {
+    match partition.number_of_topics() {
+        Some(_) => DeviceLimits { document_bytes_max: BATCH_BYTES_DEFAULT, ..limits },
+        None => limits,
+    }
+}
 
 /// Applies a publication that is stored once. Gives what is to be answered.
 pub(crate) fn publish_once(

@@ -25,7 +25,7 @@ use fleetline_hub::stream::{HubError, ReadReply};
 use fleetline_mqtt::{Packet, PacketId, QoS, encode, reason};
 use fleetline_topics::Message;
 use fleetline_topics::matching::matches;
-use fleetline_topics::message::{RETAINED_BYTES_MAX, TOPIC_BYTES_MAX};
+use fleetline_topics::message::{MESSAGE_BYTES_MAX, TOPIC_BYTES_MAX};
 use fleetline_types::{Backoff, Offset, PartitionId, TimestampMs};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -467,7 +467,7 @@ fn store(
     let topic = format!("{}{}", route.prefix, publish.topic);
     let numbers = Numbers::of(publish, None);
     let stored = Stored::new(&topic, publish, client, &numbers);
-    let is_too_large = publish.retain && stored.bytes() > RETAINED_BYTES_MAX;
+    let is_too_large = stored.bytes() > MESSAGE_BYTES_MAX;
     if topic.len() > TOPIC_BYTES_MAX || topic.starts_with('$') || is_too_large {
         return tracing::warn!(topic, "a message of another broker can't be stored here");
     }

@@ -128,9 +128,9 @@ impl Rights {
         self.login.as_ref().map(|login| login.name.as_str())
     }
 
-    /// Everything, but for what the hub tells of itself.
+    /// Everything.
     pub fn all() -> Rights {
-        let subscribe = ["#", "$SYS/#", "$hub/#"].map(str::to_owned).into();
+        let subscribe = ["#", "$SYS/#", "$hub/#", "$sparkplug/#"].map(str::to_owned).into();
         Rights { publish: vec!["#".to_owned()], subscribe, ..Rights::default() }
     }
 

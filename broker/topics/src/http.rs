@@ -9,6 +9,7 @@
 //! | `POST /hub/mqtt/publish?topic=` | publishes the body; `&retain=true` |
 //! | `GET /hub/mqtt/messages?filter=` | what is published, for as long as the caller listens: a line of JSON each (`listen`); `&retained=true`: first what topics retain |
 //! | `GET /hub/mqtt/sessions` | who is connected or kept, and to what it has subscribed; `?from=` a client id |
+//! | `GET /hub/mqtt/slow` | connected clients that take less than comes for them, the slowest first |
 //! | `GET /hub/mqtt/retained?filter=` | topics with their retained messages |
 //!
 //! Lists have up to 1,000 rows. With a token of a policy that may read the registry, for changes write it, to publish and to
@@ -25,7 +26,7 @@ use fleetline_hub::people;
 use fleetline_hub::reply::{JSON, empty, text};
 use fleetline_hub::stream::ReadFrom;
 use fleetline_mqtt::{split_shared, validate_topic_filter};
-use fleetline_topics::message::{Outgoing, TOPIC_BYTES_MAX};
+use fleetline_topics::message::{MESSAGE_BYTES_MAX, Outgoing, TOPIC_BYTES_MAX};
 use fleetline_types::percent;
 use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode, header};
@@ -38,10 +39,12 @@ use crate::clients::{ClientRow, is_hash};
 use crate::listen::listen;
 use crate::retained::Retained;
 use crate::sessions::SessionRow;
+use crate::slow::SlowClient;
 use crate::tier::{Topics, TopicsError};
 
 const PATH: &str = "/hub/mqtt/clients";
 const SESSIONS: &str = "/hub/mqtt/sessions";
+const SLOW: &str = "/hub/mqtt/slow";
 const RETAINED: &str = "/hub/mqtt/retained";
 const PUBLISH: &str = "/hub/mqtt/publish";
 const MESSAGES: &str = "/hub/mqtt/messages";
@@ -51,8 +54,6 @@ const LISTEN: (Right, &str) = (Right::ServiceConnect, "mqtt/listen");
 const ROWS_MAX: usize = 1000;
 /// Bytes of a client with all that it may do.
 const BODY_BYTES_MAX: usize = 64 << 10;
-/// Bytes of a message.
-const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// Bytes of a name.
 const NAME_BYTES_MAX: usize = 256;
 
@@ -115,7 +116,7 @@ impl HttpMount for Topics {
 
     fn claims(&self, _method: &Method, path: &str) -> bool {
         let is_client = path.strip_prefix(PATH).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-        is_client || [SESSIONS, RETAINED, PUBLISH, MESSAGES].contains(&path)
+        is_client || [SESSIONS, SLOW, RETAINED, PUBLISH, MESSAGES].contains(&path)
     }
 
     fn answer(
@@ -165,6 +166,7 @@ impl Topics {
         };
         match request.uri().path() {
             SESSIONS => return self.list_sessions(&parameter("from").unwrap_or_default()).await,
+            SLOW => return Ok(self.list_slow().await),
             RETAINED => {
                 return self.list_retained(&parameter("filter").unwrap_or_else(|| "#".to_owned())).await;
             }
@@ -301,6 +303,7 @@ impl Topics {
         rows.truncate(ROWS_MAX);
         let row = |(client, row): (String, SessionRow)| {
             let behind = behind(&row);
+            let contest = row.contest.filter(|contest| contest.is_raging(self.devices.now_ms()));
             let filters: Vec<String> =
                 row.subscriptions.into_iter().map(|subscription| subscription.filter).collect();
             json!({
@@ -310,10 +313,19 @@ impl Topics {
                 "endedMs": (row.ended_ms > 0).then_some(row.ended_ms),
                 "behind": behind,
                 "subscriptions": filters,
+                "contestedBy": contest.map(|contest| contest.addresses),
             })
         };
         let rows: Vec<Value> = rows.into_iter().map(row).collect();
         Ok(text(StatusCode::OK, JSON, Value::from(rows).to_string()))
+    }
+
+    async fn list_slow(&self) -> Response<Body> {
+        let rows = self.slow().await.into_iter().take(ROWS_MAX).map(|(node, slow)| {
+            let SlowClient { client, waiting, behind, dropped } = slow;
+            json!({ "client": client, "node": node.0, "waiting": waiting, "behind": behind, "dropped": dropped })
+        });
+        text(StatusCode::OK, JSON, rows.collect::<Value>().to_string())
     }
 
     async fn list_retained(self: &Arc<Self>, filter: &str) -> Result<Response<Body>, Response<Body>> {

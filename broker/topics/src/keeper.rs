@@ -4,7 +4,7 @@
 //! Each node looks through the partitions of topics that it leads. A connection's end is normally written by the node that
 //! had it, at once; what is here is for the case that it couldn't.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,9 +47,17 @@ struct Nodes {
 }
 
 impl Nodes {
-    async fn look(&mut self, topics: &Topics) {
-        self.now.clear();
-        for node in topics.cluster.alive() {
+    /// Asks again those that aren't known to have the processes of these connections. An answer from before a session was read
+    /// says nothing against it: its node may have started since.
+    async fn look_at<'a>(&mut self, topics: &Topics, places: impl Iterator<Item = &'a ConnectionPlace>) {
+        let doubted = places.filter(|place| self.now.get(&NodeId(place.node)) != Some(&place.incarnation));
+        let doubted: BTreeSet<NodeId> = doubted.map(|place| NodeId(place.node)).collect();
+        self.look(topics, |node| doubted.contains(node)).await;
+    }
+
+    async fn look(&mut self, topics: &Topics, is_wanted: impl Fn(&NodeId) -> bool) {
+        self.now.retain(|node, _| !is_wanted(node));
+        for node in topics.cluster.alive().into_iter().filter(&is_wanted) {
             let said = topics.cluster.call_tier(node, Tier::Topics, Bytes::new(), ANSWER).await;
             if let Ok(Ok(incarnation)) = said.map(|bytes| <[u8; 8]>::try_from(bytes.as_ref())) {
                 self.now.insert(node, u64::from_le_bytes(incarnation));
@@ -93,7 +101,7 @@ pub(crate) async fn run(topics: Arc<Topics>) {
         if led.is_empty() {
             continue;
         }
-        nodes.look(&topics).await;
+        nodes.look(&topics, |_| true).await;
         for partition in led {
             looked_at += look_through(&topics, open, partition, &mut nodes).await;
         }
@@ -127,18 +135,19 @@ async fn look_through(topics: &Topics, open: &Open, partition: PartitionId, node
         let Some(last) = documents.last() else { break };
         from = format!("{}\0", last.name);
         looked_at += documents.len() as u64;
+        let sessions = documents.into_iter().filter_map(|NamedDocument { name, row }| {
+            Some((name.strip_prefix(SESSION)?.to_owned(), row.version, SessionRow::decode(row.value).ok()?))
+        });
+        let sessions: Vec<(String, u64, SessionRow)> = sessions.collect();
+        nodes.look_at(topics, sessions.iter().filter_map(|(.., session)| session.owner.as_ref())).await;
         // By node, connections that should be there.
         let mut had: BTreeMap<NodeId, BTreeMap<u64, (String, u64, SessionRow)>> = BTreeMap::new();
-        for NamedDocument { name, row } in documents {
-            let (Some(client), Ok(session)) = (name.strip_prefix(SESSION), SessionRow::decode(row.value))
-            else {
-                continue;
-            };
+        for (client, version, session) in sessions {
             let is_due = match &session.owner {
                 Some(place) if nodes.has_lost(place) => true,
                 Some(place) => {
                     let had = had.entry(NodeId(place.node)).or_default();
-                    had.insert(place.connection, (client.to_owned(), row.version, session.clone()));
+                    had.insert(place.connection, (client.clone(), version, session.clone()));
                     false
                 }
                 None if !session.due.is_empty() => true,
@@ -150,7 +159,7 @@ async fn look_through(topics: &Topics, open: &Open, partition: PartitionId, node
                 }
             };
             if is_due {
-                open.sessions.settle(client, row.version, session).await;
+                open.sessions.settle(&client, version, session).await;
             }
         }
         // The end of a connection may have found nobody who wrote it down.
@@ -190,4 +199,38 @@ async fn look_through(topics: &Topics, open: &Open, partition: PartitionId, node
         }
     }
     looked_at
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetline_devices::DeviceKey;
+    use fleetline_hub::devices::connections::Connections;
+    use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+    use fleetline_topics::place::PARTITIONS_SETTING;
+
+    use super::*;
+    use crate::TopicsOptions;
+    use crate::sessions::Opening;
+
+    /// A node starts while the keeper is at work: the sessions of its old process end, those of the new one don't.
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_has_just_started_keeps_its_sessions() {
+        let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
+        hub.put(PARTITIONS_SETTING, "1".to_owned());
+        let connections = Connections::new(2);
+        let topics = Topics::new(hub.node(1), connections.clone(), TopicsOptions::default());
+        let (open, partition) = (topics.opened().unwrap(), PartitionId::of_topics(0));
+        let connection = connections.register(DeviceKey::device("/new"));
+        for (client, incarnation) in [("new", 2), ("old", 1)] {
+            let opening = Opening { client: client.to_owned(), expiry_secs: 60, ..Opening::default() };
+            let place = ConnectionPlace { node: 1, incarnation, connection: connection.link.id };
+            open.sessions.open(&opening, &place, || true).await.unwrap();
+        }
+        let mut nodes = Nodes { now: [(NodeId(1), 1)].into(), ..Nodes::default() };
+        look_through(&topics, open, partition, &mut nodes).await;
+        let sessions = open.sessions.list(partition, "", 9).await.unwrap();
+        let owned: Vec<_> =
+            sessions.iter().map(|(client, row)| (client.as_str(), row.owner.is_some())).collect();
+        assert_eq!(owned, [("new", true), ("old", false)]);
+    }
 }

@@ -12,9 +12,9 @@
 //! - [`shares`]: shared subscriptions, whose messages one node gives to members on all of them.
 //! - `streams`: messages that are in the hub's stream, too; `bridges`: other brokers; `feed`: what both have in common.
 //! - `passing`: QoS 0, which needs no log; `lanes`: its way to other nodes.
-//! - `status`: what nodes count of their clients.
+//! - `status`: what nodes count of their clients; `slow`: who takes less than comes.
 //! - `http`: all of it for scripts, the command line and the console; `listen`: subscribing there.
-//! - [`sessions`]: what outlives a connection; `handover`: how the next one gets it.
+//! - [`sessions`]: what outlives a connection; `handover`: how the next one gets it; `contest`: when two want it.
 //! - [`clients`]: who may come and do what; `keeper`: what ends with time.
 //!
 //! Invariants:
@@ -30,6 +30,7 @@
 
 mod bridges;
 pub mod clients;
+mod contest;
 mod feed;
 mod finder;
 mod handover;
@@ -44,12 +45,14 @@ pub mod sessions;
 mod share;
 pub mod shares;
 mod shelf;
+mod slow;
 mod status;
 mod streams;
 mod tail;
 mod tier;
 pub mod wire;
 
+pub use contest::ContestRow;
 pub use finder::Page;
 pub use mailbox::{Delivery, Mailbox, Matched};
 pub use passing::{Before, Woken};

@@ -63,9 +63,41 @@ struct Waiting {
     queue: VecDeque<Delivery>,
     bytes: usize,
     ways: BTreeMap<PartitionId, Way>,
+    /// Messages that weren't stored and found no room.
+    dropped: u64,
+}
+
+/// What has become of a message for a mailbox.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Pushed {
+    /// Its subscriber should look now.
+    pub(crate) wakes: bool,
+    /// From now on its subscriber is behind, or loses something.
+    pub(crate) overflows: bool,
+}
+
+impl Pushed {
+    const QUIETLY: Pushed = Pushed { wakes: false, overflows: false };
+}
+
+/// What a client hasn't taken.
+pub(crate) struct Backlog {
+    pub(crate) client: Arc<str>,
+    /// Messages in its mailbox.
+    pub(crate) waiting: u64,
+    /// From where on it reads partitions itself.
+    pub(crate) behind: Vec<(PartitionId, Offset)>,
+    pub(crate) dropped: u64,
 }
 
 impl Waiting {
+    /// Nobody finds the message in the log.
+    fn drop_one(&mut self) -> Pushed {
+        metrics::counter!("fleetline_topics_dropped_total").increment(1);
+        self.dropped += 1;
+        Pushed { wakes: false, overflows: self.dropped.is_power_of_two() }
+    }
+
     fn behind(&self) -> Option<(PartitionId, Offset)> {
         let is_taken = |partition: &PartitionId| self.queue.iter().all(|waits| waits.partition != *partition);
         self.ways.iter().find_map(|(partition, way)| match way {
@@ -80,6 +112,8 @@ impl Waiting {
 pub struct Mailbox {
     /// Later ones have larger numbers.
     pub(crate) number: u64,
+    /// Whose it is, if a client's.
+    client: Option<Arc<str>>,
     /// Whoever reads it knows messages by their places in the log.
     needs_places: bool,
     waiting: Mutex<Waiting>,
@@ -90,11 +124,33 @@ impl Default for Mailbox {
     fn default() -> Mailbox {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        Mailbox { number, needs_places: false, waiting: Mutex::default(), waker: AtomicWaker::default() }
+        let (waiting, waker) = (Mutex::default(), AtomicWaker::default());
+        Mailbox { number, client: None, needs_places: false, waiting, waker }
     }
 }
 
 impl Mailbox {
+    /// That of a client's connection.
+    pub fn of(client: Arc<str>) -> Mailbox {
+        Mailbox { client: Some(client), ..Mailbox::default() }
+    }
+
+    /// What its client hasn't taken.
+    pub(crate) fn backlog(&self) -> Option<Backlog> {
+        let (client, waiting) = (self.client.clone()?, self.waiting.lock());
+        let behind = waiting.ways.iter().filter_map(|(partition, way)| match way {
+            Way::Behind(at) => Some((*partition, *at)),
+            Way::Live(_) => None,
+        });
+        let (behind, dropped) = (behind.collect(), waiting.dropped);
+        Some(Backlog { client, waiting: waiting.queue.len() as u64, behind, dropped })
+    }
+
+    /// A message that isn't stored doesn't reach it.
+    pub(crate) fn miss(&self) -> Pushed {
+        self.waiting.lock().drop_one()
+    }
+
     /// One that takes only what lies in the log.
     pub(crate) fn of_places() -> Mailbox {
         Mailbox { needs_places: true, ..Mailbox::default() }
@@ -112,31 +168,29 @@ impl Mailbox {
         !self.needs_places && !is_behind && waiting.bytes <= BYTES_MAX
     }
 
-    /// Adds a message, if the subscriber is with the tail. Gives whether it should look now.
-    pub(crate) fn push(&self, delivery: Delivery) -> bool {
+    /// Adds a message, if the subscriber is with the tail.
+    pub(crate) fn push(&self, delivery: Delivery) -> Pushed {
         let mut waiting = self.waiting.lock();
         let offset = delivery.message.offset;
         match waiting.ways.get(&delivery.partition) {
-            Some(Way::Live(from)) if offset < *from => return false,
-            Some(Way::Behind(_)) => return false,
+            Some(Way::Live(from)) if offset < *from => return Pushed::QUIETLY,
+            Some(Way::Behind(_)) => return Pushed::QUIETLY,
             Some(Way::Live(_)) | None => {}
         }
         let was_empty = waiting.queue.is_empty();
         if waiting.bytes > BYTES_MAX && !delivery.message.is_stored() {
-            // Nobody finds it in the log.
-            metrics::counter!("fleetline_topics_dropped_total").increment(1);
-            return false;
+            return waiting.drop_one();
         }
         if waiting.bytes > BYTES_MAX {
             metrics::counter!("fleetline_topics_behind_total").increment(1);
             situation("a subscriber of topics is behind");
             let missed = u64::from(mutant("a full mailbox goes on one message too late"));
             waiting.ways.insert(delivery.partition, Way::Behind(Offset(offset.0 + missed)));
-            return was_empty;
+            return Pushed { wakes: was_empty, overflows: true };
         }
         waiting.bytes += delivery.message.size();
         waiting.queue.push_back(delivery);
-        was_empty
+        Pushed { wakes: was_empty, overflows: false }
     }
 
     pub(crate) fn wake(&self) {
@@ -227,7 +281,10 @@ mod tests {
         let (mailbox, outgoing) = (Mailbox::default(), Outgoing { topic: "a", ..Outgoing::default() });
         mailbox.push(delivery(5, BYTES_MAX));
         let message = Arc::new(Message::passing(&outgoing, TimestampMs(1)).unwrap());
-        assert!(!mailbox.push(Delivery { message, ..delivery(0, 0) }));
+        assert_eq!(
+            mailbox.push(Delivery { message, ..delivery(0, 0) }),
+            Pushed { wakes: false, overflows: true }
+        );
         assert_eq!(
             (mailbox.take().is_some(), mailbox.take().is_some(), mailbox.behind()),
             (true, false, None)
@@ -238,10 +295,10 @@ mod tests {
     #[test]
     fn whoever_is_slow_reads_on_from_the_log() {
         let (mailbox, p) = (Mailbox::default(), PartitionId::of_topics(0));
-        assert!(mailbox.push(delivery(5, 10)));
-        assert!(!mailbox.push(delivery(6, BYTES_MAX)));
-        assert!(!mailbox.push(delivery(7, 10)));
-        assert!(!mailbox.push(delivery(8, 10)));
+        assert!(mailbox.push(delivery(5, 10)).wakes);
+        assert_eq!(mailbox.push(delivery(6, BYTES_MAX)), Pushed::QUIETLY);
+        assert_eq!(mailbox.push(delivery(7, 10)), Pushed { wakes: false, overflows: true });
+        assert_eq!(mailbox.push(delivery(8, 10)), Pushed::QUIETLY);
         assert_eq!((mailbox.first(p), mailbox.behind()), (Some(Offset(5)), None));
         let taken: Vec<u64> =
             std::iter::from_fn(|| mailbox.take()).map(|next| next.message.offset.0).collect();
@@ -250,7 +307,7 @@ mod tests {
         mailbox.live_from(p, Offset(9));
         mailbox.push(delivery(8, 10));
         assert!(mailbox.take().is_none());
-        assert!(mailbox.push(delivery(9, 10)));
+        assert!(mailbox.push(delivery(9, 10)).wakes);
         mailbox.read_from(p, Offset(3));
         assert_eq!(mailbox.first(p), Some(Offset(3)), "what it has to read counts, whatever waits here");
     }

@@ -67,7 +67,9 @@ pub struct Retained {
 impl Retained {
     /// Those that match this filter.
     pub fn new(open: &Open, filter: &str) -> Retained {
-        let partitions = if filter.starts_with('$') { Vec::new() } else { open.reached(filter) };
+        let mut partitions = open.reached(filter);
+        // Those of devices retain nothing.
+        partitions.retain(|partition| partition.number_of_topics().is_some());
         Retained::from(filter, partitions, String::new())
     }
 

@@ -31,7 +31,9 @@ use fleetline_types::{NodeId, PartitionId, mutant, partition_of_key, situation};
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
+use crate::contest::ContestRow;
 use crate::handover;
+use crate::shares::PlaceRow;
 use crate::tier::TopicsError;
 
 /// What the names of sessions begin with; the client id follows.
@@ -82,6 +84,9 @@ pub struct SessionRow {
     /// Wills that are due and perhaps not published yet.
     #[prost(message, repeated, tag = "11")]
     pub due: Vec<WillRow>,
+    /// Its connection has taken it from another one.
+    #[prost(message, optional, boxed, tag = "12")]
+    pub contest: Option<Box<ContestRow>>,
 }
 
 /// A subscription of a session.
@@ -108,6 +113,12 @@ pub struct SubscriptionRow {
     /// What it is still to get of what its topics retain.
     #[prost(message, optional, tag = "7")]
     pub retained: Option<RetainedRow>,
+    /// Of a share: tells it from others that the client had.
+    #[prost(uint64, tag = "8")]
+    pub joined: u64,
+    /// Of a share: messages of QoS 2 that the session has, until the share is known to have them as done.
+    #[prost(message, repeated, tag = "9")]
+    pub taken: Vec<PlaceRow>,
 }
 
 /// Retained messages that a subscription hasn't got yet.
@@ -159,6 +170,9 @@ pub struct OpenRow {
     /// It comes by itself with QoS 1, not 2.
     #[prost(bool, tag = "6")]
     pub may_repeat: bool,
+    /// A share has given it, with QoS 2.
+    #[prost(bool, tag = "7")]
+    pub shared: bool,
 }
 
 /// A will.
@@ -208,6 +222,8 @@ pub struct Opening {
     pub client: String,
     /// Who has logged in.
     pub login: String,
+    /// From where.
+    pub address: String,
     /// Nothing of an earlier session counts.
     pub fresh: bool,
     /// Seconds that the session outlives the connection.
@@ -328,7 +344,8 @@ impl Sessions {
         is_there: impl Fn() -> bool,
     ) -> Result<(Session, bool), TopicsError> {
         let (home, name) = (self.home(&opening.client), format!("{SESSION}{}", opening.client));
-        let mut has_asked = false;
+        let (mut has_asked, mut has_waited, mut is_taken) = (false, false, false);
+        let came_ms = self.devices.now_ms();
         for attempt in 0..ATTEMPTS {
             // Nearly always what the leader has is the newest. If not, it doesn't take the change, and the next look is a sure one.
             let lately = attempt == 0;
@@ -348,6 +365,15 @@ impl Sessions {
             // One that isn't to outlive its connection ends with it, also now.
             let present = is_kept && before.expiry_secs > 0 && !opening.fresh;
             let owner = before.owner.take();
+            is_taken |=
+                owner.as_ref().is_some_and(|owner| self.cluster.alive().contains(&NodeId(owner.node)));
+            let contest = before.contest.take().map(|contest| *contest);
+            if let Some(contest) = contest.as_ref().filter(|_| is_taken && !has_waited) {
+                has_waited = true;
+                if self.give_way(opening, contest).await {
+                    continue;
+                }
+            }
             let goes_on = present && !before.subscriptions.is_empty() && is_there();
             if let Some(owner) = owner.as_ref().filter(|_| goes_on && !has_asked) {
                 has_asked = true;
@@ -371,6 +397,9 @@ impl Sessions {
                 will: opening.will.clone().filter(|_| due.is_empty()).map(named),
                 since: if present { kept.since } else { self.draw() },
                 due,
+                contest: is_taken.then(|| {
+                    Box::new(ContestRow::after(contest, &opening.address, came_ms, self.devices.now_ms()))
+                }),
                 ..kept
             };
             if !is_there() {
@@ -399,6 +428,22 @@ impl Sessions {
             retry_after_ms: 1000,
         }
         .into())
+    }
+
+    /// Leaves the session to the connection that has it for a while, if they are two clients with one id.
+    async fn give_way(&self, opening: &Opening, contest: &ContestRow) -> bool {
+        let Some(wait) = contest.wait(self.devices.now_ms()) else { return false };
+        metrics::counter!("fleetline_topics_contested_total").increment(1);
+        let (client, one, other) = (&opening.client, contest.addresses.last(), &opening.address);
+        tracing::warn!(
+            client,
+            one,
+            other,
+            ?wait,
+            "two clients take turns with one client id; give each its own"
+        );
+        sleep(wait).await;
+        true
     }
 
     fn draw(&self) -> u64 {

@@ -5,12 +5,13 @@
 //! ```
 //!
 //! How far a share has come is a document, written each second and before its first member hears that it is one. Another
-//! leader goes on there: what was done in the last second may come again.
+//! leader goes on there: what was done in the last second may come again. Not so with QoS 2: a member gets a message once the
+//! document says that it is bound to it, and may forget it once the document says that it is done.
 //!
 //! Invariant: a share has one giver, as each change of the document names the version that it has seen. Which member gets
 //! what is `share`'s business.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
@@ -24,12 +25,12 @@ use fleetline_topics::{Message as Stored, message};
 use fleetline_types::{Offset, PartitionId, mutant};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::{Notify, OnceCell, oneshot};
+use tokio::sync::{Notify, OnceCell, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::mailbox::Mailbox;
 use crate::sessions::CursorRow;
-use crate::share::{Place, Placed, Share};
+use crate::share::{Place, Placed, Progress, Question, Share};
 use crate::tail::Subscriber;
 use crate::tier::{Open, Topics, TopicsError, call as kind};
 
@@ -84,6 +85,15 @@ pub struct ShareCall {
     /// It goes; for good if its session isn't kept.
     #[prost(bool, tag = "9")]
     pub leaves: bool,
+    /// It takes QoS 2. When it goes, `has` are those that it has begun to send so.
+    #[prost(bool, tag = "10")]
+    pub is_once: bool,
+    /// Counts the connection's subscriptions.
+    #[prost(uint32, tag = "11")]
+    pub subscription: u32,
+    /// Tells this subscription from others that the client had, over all of its connections.
+    #[prost(uint64, tag = "12")]
+    pub joined: u64,
 }
 
 /// Where a message lies.
@@ -118,6 +128,9 @@ pub(crate) struct ShareRow {
     cursors: Vec<CursorRow>,
     #[prost(message, repeated, tag = "2")]
     members: Vec<MemberRow>,
+    /// Before the cursors, and not done.
+    #[prost(message, repeated, tag = "3")]
+    open: Vec<PlaceRow>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -126,6 +139,28 @@ struct MemberRow {
     client: String,
     #[prost(uint64, tag = "2")]
     until_ms: u64,
+    /// Messages of QoS 2 that nobody else may get. What follows is said only with them.
+    #[prost(message, repeated, tag = "3")]
+    bound: Vec<PlaceRow>,
+    #[prost(uint64, tag = "4")]
+    number: u64,
+    #[prost(uint32, tag = "5")]
+    subscription: u32,
+    #[prost(uint64, tag = "6")]
+    joined: u64,
+}
+
+impl From<Place> for PlaceRow {
+    fn from((partition, offset): Place) -> PlaceRow {
+        PlaceRow { partition: partition.0, offset: offset.0 }
+    }
+}
+
+impl PlaceRow {
+    /// Partition and offset.
+    pub fn place(&self) -> Place {
+        (PartitionId(self.partition), Offset(self.offset))
+    }
 }
 
 impl ShareRow {
@@ -137,7 +172,9 @@ impl ShareRow {
 
 #[derive(Default)]
 struct Member {
-    number: u64,
+    /// The numbers of its newest connection, and of the subscription there.
+    newest: (u64, u32),
+    joined: u64,
     turn: u64,
     /// `None` while it is away.
     heard: Option<Instant>,
@@ -149,7 +186,11 @@ struct Member {
 struct State {
     share: Share,
     members: BTreeMap<String, Member>,
+    /// The last who have said good-bye, with their numbers: what they had said before may come later.
+    gone: VecDeque<(String, (u64, u32))>,
     is_changed: bool,
+    /// Counts those who have waited for the document to be written.
+    waiters: u64,
     is_over: bool,
 }
 
@@ -159,12 +200,15 @@ pub(crate) struct Running {
     state: Mutex<State>,
     mailbox: Arc<Mailbox>,
     told: Notify,
+    /// For so many waiters the document is written; `None` once it never will be.
+    written: watch::Sender<Option<u64>>,
 }
 
 impl Default for Running {
     fn default() -> Running {
         let mailbox = Arc::new(Mailbox::of_places());
-        Running { begun: OnceCell::new(), state: Mutex::default(), mailbox, told: Notify::new() }
+        let (told, written) = (Notify::new(), watch::Sender::new(Some(0)));
+        Running { begun: OnceCell::new(), state: Mutex::default(), mailbox, told, written }
     }
 }
 
@@ -190,7 +234,30 @@ fn elsewhere() -> String {
 }
 
 fn places(rows: &[PlaceRow]) -> impl Iterator<Item = Place> {
-    rows.iter().map(|row| (PartitionId(row.partition), Offset(row.offset)))
+    rows.iter().map(PlaceRow::place)
+}
+
+/// The messages that a document names as not done, and to whom each is bound.
+async fn unfinished<'a>(
+    topics: &Topics,
+    row: &'a ShareRow,
+) -> Result<Vec<(Placed, Option<&'a str>)>, HubError> {
+    let bound =
+        |member: &'a MemberRow| places(&member.bound).map(|place| (place, Some(member.client.as_str())));
+    let named: Vec<_> =
+        places(&row.open).map(|place| (place, None)).chain(row.members.iter().flat_map(bound)).collect();
+    let mut found = Vec::new();
+    for ((partition, offset), client) in named {
+        match topics.read_one(partition, offset).await {
+            Ok(message) => found
+                .extend(message.map(|message| (Placed { partition, message: Arc::new(message) }, client))),
+            Err(HubError::OffsetGone { .. }) => {
+                metrics::counter!("fleetline_topics_missed_total").increment(1)
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(found)
 }
 
 impl Topics {
@@ -244,6 +311,7 @@ async fn begin(
     let row = row.filter(|row| row.is_wanted(now_ms) && !mutant("a share begins anew with its next giver"));
     let mut home = Home { share: call.share.clone(), partition, reached: Vec::new(), version };
     let row = row.unwrap_or_default();
+    let unfinished = unfinished(topics, &row).await?;
     for cursor in &row.cursors {
         running.mailbox.read_from(PartitionId(cursor.partition), Offset(cursor.next));
     }
@@ -263,12 +331,18 @@ async fn begin(
         for cursor in &row.cursors {
             state.share.resume(PartitionId(cursor.partition), Offset(cursor.next), &cursor.done);
         }
-        let member = |row: MemberRow| (row.client, Member { until_ms: row.until_ms, ..Member::default() });
-        state.members = row.members.into_iter().map(member).collect();
+        unfinished.into_iter().for_each(|(message, client)| state.share.restore(message, client));
+        let member = |row: &MemberRow| {
+            let (newest, joined, until_ms) = ((row.number, row.subscription), row.joined, row.until_ms);
+            (row.client.clone(), Member { newest, joined, until_ms, ..Member::default() })
+        };
+        state.members = row.members.iter().map(member).collect();
         state.hear(call, now_ms);
     }
-    if !running.save(open, &mut home).await? {
+    let saved = running.save(open, &mut home).await;
+    if !matches!(saved, Ok(true)) {
         open.unsubscribe(home.filter(), &subscriber);
+        saved?;
         return Err(HubError::Unavailable("this share, which another node gives,".to_owned()).into());
     }
     topics.spawn(running.clone().run(topics.clone(), home));
@@ -276,14 +350,21 @@ async fn begin(
 }
 
 impl State {
-    /// Notes that a member is there. `false`: another connection has its session.
+    /// Notes that a member is there. `false`: it has gone, or another connection has its session.
     fn hear(&mut self, call: &ShareCall, now_ms: u64) -> bool {
-        let member = self.members.entry(call.client.clone()).or_default();
-        if call.number < member.number {
+        let newest = (call.number, call.subscription);
+        if self.gone.iter().any(|(client, numbers)| *numbers == newest && *client == call.client) {
             return false;
         }
-        if call.number > member.number {
-            (member.number, member.turn) = (call.number, 0);
+        let member = self.members.entry(call.client.clone()).or_default();
+        if newest < member.newest {
+            return false;
+        }
+        if newest > member.newest {
+            (member.newest, member.turn) = (newest, 0);
+        }
+        if std::mem::replace(&mut member.joined, call.joined) != call.joined {
+            abandon(&mut self.share, &call.client);
         }
         member.heard = Some(Instant::now());
         member.until_ms = now_ms + u64::from(call.kept_secs) * 1000 + OUTLIVES_MS;
@@ -302,8 +383,20 @@ impl State {
             }
             self.is_changed = true;
         }
-        self.members.retain(|_, member| member.heard.is_some() || member.until_ms > now_ms);
+        let is_over = |_: &String, member: &mut Member| member.heard.is_none() && member.until_ms <= now_ms;
+        for (client, _) in self.members.extract_if(.., is_over) {
+            abandon(&mut self.share, &client);
+        }
         self.members.values().any(|member| member.heard.is_some())
+    }
+}
+
+/// A member's subscription is over.
+fn abandon(share: &mut Share, client: &str) {
+    let count = share.abandon(client);
+    if count > 0 {
+        tracing::debug!(client, count, "a session has ended with messages of QoS 2 of a share");
+        metrics::counter!("fleetline_topics_abandoned_total").increment(count as u64);
     }
 }
 
@@ -323,11 +416,7 @@ impl Running {
             let waits = match state.hear(call, now_ms) {
                 false => None,
                 true if call.leaves => {
-                    state.share.leave(&call.client);
-                    match (call.kept_secs, state.members.get_mut(&call.client)) {
-                        (1.., Some(member)) => member.heard = None,
-                        _ => drop(state.members.remove(&call.client)),
-                    }
+                    state.leave(call);
                     None
                 }
                 true => state.ask(call),
@@ -337,7 +426,14 @@ impl Running {
         };
         // There may be room for more out of the log.
         self.told.notify_one();
-        let Some(waits) = &mut waits else { return Ok(ShareAnswer::default()) };
+        let Some(waits) = &mut waits else {
+            let is_forgotten = call.is_once && (call.leaves || !call.done.is_empty());
+            if is_forgotten && !mutant("a member forgets a message of QoS 2 before its share has it as done")
+            {
+                self.written().await?;
+            }
+            return Ok(ShareAnswer::default());
+        };
         let taken = match timeout(WAIT, &mut *waits).await {
             Ok(taken) => taken.map_err(|_| elsewhere())?,
             Err(_) => {
@@ -345,10 +441,28 @@ impl Running {
                 waits.try_recv().unwrap_or_default()
             }
         };
+        let is_bound = call.is_once && taken.iter().any(|next| next.message.qos() == 2);
+        if is_bound && !mutant("a member gets a message of QoS 2 before its share has that written down") {
+            self.written().await?;
+        }
         let given = taken.into_iter().filter_map(|Placed { partition, message }| {
             Some(GivenRow { partition: partition.0, message: message.document()? })
         });
         Ok(ShareAnswer { messages: given.collect() })
+    }
+
+    /// Waits until the document has all that has happened so far.
+    async fn written(&self) -> Result<(), String> {
+        let (mut written, this) = (self.written.subscribe(), {
+            let mut state = self.state.lock();
+            state.waiters += 1;
+            state.waiters
+        });
+        self.told.notify_one();
+        match timeout(SPARE, written.wait_for(|written| written.is_none_or(|count| count >= this))).await {
+            Ok(Ok(written)) => written.map(drop).ok_or_else(elsewhere),
+            _ => Err("this share can't be written down now".to_owned()),
+        }
     }
 
     /// Reads on and gives, until nobody is there or another node does.
@@ -359,7 +473,8 @@ impl Running {
         loop {
             self.fill(&topics, open, &home).await;
             self.state.lock().share.distribute();
-            if looked.elapsed() >= SAVE_EVERY {
+            let is_awaited = Some(self.state.lock().waiters) > *self.written.borrow();
+            if is_awaited || looked.elapsed() >= SAVE_EVERY {
                 looked = Instant::now();
                 let (is_there, is_changed, is_left) = {
                     let mut state = self.state.lock();
@@ -371,9 +486,11 @@ impl Running {
                     seen = looked;
                 }
                 let is_over = is_left || seen.elapsed().as_millis() >= u128::from(OUTLIVES_MS);
-                if is_changed || is_over || saved.elapsed() >= REFRESH {
+                if is_awaited || is_changed || is_over || saved.elapsed() >= REFRESH {
                     saved = looked;
-                    let written = match is_left {
+                    // Who waits is answered first: told that there is no such share, it would begin one to leave it.
+                    let is_over = is_over && !is_awaited;
+                    let written = match is_left && is_over {
                         true => self.forget(open, &home).await,
                         false => self.save(open, &mut home).await,
                     };
@@ -381,6 +498,8 @@ impl Running {
                         Ok(true) if !is_over => {}
                         Err(error) if !is_over => {
                             tracing::debug!(share = home.share, %error, "a share can't be written down now");
+                            sleep(PAUSE).await;
+                            self.told.notify_one();
                         }
                         _ => break,
                     }
@@ -399,6 +518,7 @@ impl Running {
         }
         // Whoever waits asks again, and finds the next one.
         *self.state.lock() = State { is_over: true, ..State::default() };
+        self.written.send_replace(None);
         open.unsubscribe(home.filter(), &Subscriber { mailbox: self.mailbox.clone(), number: 0 });
         topics.shares.lock().retain(|_, running| !Arc::ptr_eq(running, &self));
         metrics::gauge!("fleetline_topics_shares").decrement(1);
@@ -444,25 +564,19 @@ impl Running {
 
     /// Writes down how far the share has come. `false`: another node has it.
     async fn save(&self, open: &Open, home: &mut Home) -> Result<bool, TopicsError> {
-        let row = {
+        let (row, waiters) = {
             let mut state = self.state.lock();
             state.is_changed = false;
-            let cursors = home.reached.iter().filter_map(|partition| {
-                let position = open.position(*partition, &self.mailbox)?;
-                let (next, done) = state.share.cursor(*partition, position);
-                Some(CursorRow { partition: partition.0, next: next.0, done })
-            });
-            let cursors = cursors.collect();
-            let member = |(client, member): (&String, &Member)| MemberRow {
-                client: client.clone(),
-                until_ms: member.until_ms,
-            };
-            ShareRow { cursors, members: state.members.iter().map(member).collect() }
+            let position =
+                |partition: &PartitionId| Some((*partition, open.position(*partition, &self.mailbox)?));
+            (state.row(home.reached.iter().filter_map(position)), state.waiters)
         };
         let (name, value) = (format!("{SHARE}{}", home.share), row.encode_to_vec().into());
         let written = open.sessions.write_down(home.partition, name, home.version, value).await?;
-        home.version = written.unwrap_or(home.version);
-        Ok(written.is_some())
+        let Some(version) = written else { return Ok(false) };
+        home.version = version;
+        self.written.send_replace(Some(waiters));
+        Ok(true)
     }
 
     /// Nobody comes back to it.
@@ -480,9 +594,40 @@ impl State {
             return None;
         }
         member.turn = call.turn;
-        let (answer, waits) = oneshot::channel();
-        self.share.has(&call.client, &places(&call.has).collect::<BTreeSet<Place>>());
-        self.share.ask(&call.client, call.room as usize, answer);
-        Some(waits)
+        let (room, has) = (call.room as usize, places(&call.has).collect());
+        Some(self.share.ask(&Question { client: &call.client, room, is_once: call.is_once, has }))
+    }
+
+    /// A member goes; for good if its session isn't kept.
+    fn leave(&mut self, call: &ShareCall) {
+        self.gone.truncate(MEMBERS_MAX);
+        self.gone.push_front((call.client.clone(), (call.number, call.subscription)));
+        self.share.release(&call.client, &places(&call.has).collect());
+        self.share.leave(&call.client);
+        match (call.kept_secs, self.members.get_mut(&call.client)) {
+            (1.., Some(member)) => member.heard = None,
+            _ => {
+                self.members.remove(&call.client);
+                abandon(&mut self.share, &call.client);
+            }
+        }
+    }
+
+    /// The document, when messages have come out of the partitions up to these places.
+    fn row(&mut self, positions: impl Iterator<Item = Place>) -> ShareRow {
+        let mut row = ShareRow::default();
+        for (partition, position) in positions {
+            let Progress { next, done, open } = self.share.progress(partition, position);
+            row.cursors.push(CursorRow { partition: partition.0, next: next.0, done });
+            row.open.extend(open.into_iter().map(|offset| PlaceRow { partition: partition.0, offset }));
+        }
+        for (client, member) in &self.members {
+            let bound: Vec<PlaceRow> = self.share.bound_to(client).into_iter().map(PlaceRow::from).collect();
+            let ((number, subscription), joined) =
+                if bound.is_empty() { ((0, 0), 0) } else { (member.newest, member.joined) };
+            let (client, until_ms) = (client.clone(), member.until_ms);
+            row.members.push(MemberRow { client, until_ms, bound, number, subscription, joined });
+        }
+        row
     }
 }

@@ -21,7 +21,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::finder::{Blocks, Finder};
-use crate::mailbox::{Delivery, Mailbox, Matched};
+use crate::mailbox::{Delivery, Mailbox, Matched, Pushed};
+use crate::slow::Noted;
 use crate::tier::{message, topic_of};
 
 /// Bytes that are read at a time.
@@ -92,12 +93,13 @@ pub(crate) struct Tail {
     wanted: Notify,
     /// For those who are behind.
     pub(crate) finder: Finder,
+    slow: Noted,
 }
 
 impl Tail {
-    pub(crate) fn new(partition: PartitionId, hub: Arc<dyn Hub>, blocks: &Blocks) -> Arc<Tail> {
+    pub(crate) fn new(partition: PartitionId, hub: Arc<dyn Hub>, blocks: &Blocks, slow: Noted) -> Arc<Tail> {
         let finder = Finder::new(partition, hub.clone(), blocks.clone());
-        Arc::new(Tail { partition, hub, state: Mutex::default(), wanted: Notify::new(), finder })
+        Arc::new(Tail { partition, hub, state: Mutex::default(), wanted: Notify::new(), finder, slow })
     }
 
     /// Gives a subscriber what matches from now on. Returns the place from which on that is.
@@ -153,6 +155,24 @@ impl Tail {
         self.state.lock().next.is_some_and(|next| next > place)
     }
 
+    /// How many records it has had from this place on.
+    pub(crate) fn since(&self, place: Offset) -> u64 {
+        self.state.lock().next.map_or(0, |next| next.0.saturating_sub(place.0))
+    }
+
+    /// Puts a message into a mailbox, and adds that to those who should look.
+    fn put(&self, (mailbox, subscriptions): &Wanting, message: &Arc<Message>, woken: &mut Vec<Arc<Mailbox>>) {
+        let (message, subscriptions) = (message.clone(), subscriptions.clone());
+        let Pushed { wakes, overflows } =
+            mailbox.push(Delivery { partition: self.partition, message, subscriptions });
+        if wakes {
+            woken.push(mailbox.clone());
+        }
+        if overflows {
+            self.slow.add(mailbox);
+        }
+    }
+
     /// A subscriber has read the log up to `next`: whether it is with the tail again.
     pub(crate) fn rejoin(&self, mailbox: &Mailbox, next: Offset) -> bool {
         let state = self.state.lock();
@@ -187,12 +207,7 @@ impl Tail {
             return false;
         }
         let Some(message) = message().map(Arc::new) else { return false };
-        for (mailbox, subscriptions) in wanted.iter() {
-            let (message, subscriptions) = (message.clone(), subscriptions.clone());
-            if mailbox.push(Delivery { partition: self.partition, message, subscriptions }) {
-                woken.push(mailbox.clone());
-            }
-        }
+        wanted.iter().for_each(|wanting| self.put(wanting, &message, woken));
         true
     }
 
@@ -208,14 +223,11 @@ impl Tail {
             return true;
         }
         let message = Arc::new(message);
-        for (mailbox, subscriptions) in wanted.iter() {
-            if !mailbox.takes_passing(self.partition) {
-                metrics::counter!("fleetline_topics_dropped_total").increment(1);
-                continue;
-            }
-            let (message, subscriptions) = (message.clone(), subscriptions.clone());
-            if mailbox.push(Delivery { partition: self.partition, message, subscriptions }) {
-                woken.push(mailbox.clone());
+        for wanting @ (mailbox, _) in wanted.iter() {
+            if mailbox.takes_passing(self.partition) {
+                self.put(wanting, &message, woken);
+            } else if mailbox.miss().overflows {
+                self.slow.add(mailbox);
             }
         }
         true
@@ -293,12 +305,7 @@ impl Tail {
                 }
                 let message = message(self.partition, Offset(offset), stored.enqueued, record, topic.clone());
                 let Some(message) = message.map(Arc::new) else { continue };
-                for (mailbox, subscriptions) in wanted.iter() {
-                    let (message, subscriptions) = (message.clone(), subscriptions.clone());
-                    if mailbox.push(Delivery { partition: self.partition, message, subscriptions }) {
-                        woken.push(mailbox.clone());
-                    }
-                }
+                wanted.iter().for_each(|wanting| self.put(wanting, &message, &mut woken));
             }
         }
         state.next = Some(reply.next.max(from));

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use fleetline_batch::limits::BATCH_BYTES_DEFAULT;
 use fleetline_batch::{BatchReader, RecordView};
 use fleetline_devices::{Once, endpoints};
 use fleetline_hub::devices::connections::Connections;
@@ -17,7 +18,7 @@ use fleetline_hub::stream::{Hub, HubError, StoredBatch};
 use fleetline_hub::tiers::{Cluster, Tier, TierService};
 use fleetline_topics::message::Outgoing;
 use fleetline_topics::place::{self, Reach};
-use fleetline_topics::{Message, matching, message};
+use fleetline_topics::{Message, matching, message, sparkplug};
 use fleetline_types::{NodeId, Offset, PartitionId, TimestampMs, mutant, partition_of_key, situation};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -36,6 +37,7 @@ use crate::mailbox::Mailbox;
 use crate::retained::Pages;
 use crate::sessions::{ONCE, Sessions};
 use crate::shares::{self, ShareCall, Shares};
+use crate::slow::Noted;
 use crate::status::Status;
 use crate::streams;
 use crate::tail::{Subscriber, Tail};
@@ -65,6 +67,8 @@ pub(crate) mod call {
     pub(crate) const PASS: u8 = 5;
     /// A connection is to end, as its client has come again; the process and its number follow. Answered once it has.
     pub(crate) const HAND_OVER: u8 = 6;
+    /// Which of its clients are slow?
+    pub(crate) const SLOW: u8 = 7;
 }
 
 /// Devices send with QoS 1, and nothing of theirs is retained.
@@ -116,6 +120,7 @@ pub struct Open {
     /// Of the partitions of devices.
     device_tails: Vec<Arc<Tail>>,
     pub(crate) lanes: Arc<Lanes>,
+    pub(crate) slow: Noted,
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -199,6 +204,7 @@ impl TierService for Service {
                 Ok(Bytes::new())
             }
             call::COUNTS => Ok(topics.counts().encode_to_vec().into()),
+            call::SLOW => Ok(topics.slow_here().encode_to_vec().into()),
             call::PASS => {
                 let open = topics.opened().ok_or("no topics here yet")?;
                 open.lanes.on_call(from, body, TimestampMs(topics.devices.now_ms()), open)
@@ -271,9 +277,6 @@ impl Topics {
             || topic.starts_with('$')
         {
             return Err(TopicsError::Refused(format!("{topic:?} is no topic that can be published to")));
-        }
-        if message.retain && message.payload.len() > message::RETAINED_BYTES_MAX {
-            return Err(TopicsError::Refused("a retained message has 63 KiB at the most".to_owned()));
         }
         let batch = message.batch(TimestampMs(self.devices.now_ms()));
         let batch = batch.map_err(|error| TopicsError::Refused(error.to_string()))?;
@@ -401,11 +404,11 @@ impl Topics {
 
     fn start(&self, count: u32) -> Open {
         let first = PartitionId::of_topics(0);
-        let (ingest, mut tasks) =
-            Ingest::into(first, count, &self.devices, &self.connections, IngestOptions::default());
-        let blocks = Blocks::default();
+        let options = IngestOptions { batch_bytes: BATCH_BYTES_DEFAULT, ..IngestOptions::default() };
+        let (ingest, mut tasks) = Ingest::into(first, count, &self.devices, &self.connections, options);
+        let (blocks, slow) = (Blocks::default(), Noted::default());
         let mut tail = |partition| {
-            let tail = Tail::new(partition, self.hub.clone(), &blocks);
+            let tail = Tail::new(partition, self.hub.clone(), &blocks, slow.clone());
             tasks.spawn(tail.clone().run());
             tail
         };
@@ -414,7 +417,7 @@ impl Topics {
         let sessions = Sessions::new(self.cluster.clone(), count);
         let clients = Clients::new(sessions.clone());
         let lanes = Lanes::new(self.cluster.clone(), self.connections.incarnation());
-        Open { count, ingest, sessions, clients, tails, device_tails, lanes, tasks: Mutex::new(tasks) }
+        Open { count, ingest, sessions, clients, tails, device_tails, lanes, slow, tasks: Mutex::new(tasks) }
     }
 
     /// Reads on for a subscriber that is behind: gives the next messages from `at` on that one of its filters may match; none
@@ -518,7 +521,7 @@ impl Open {
                 device => vec![partition_of_key(device.as_bytes(), count)],
             };
         }
-        if filter.starts_with(matching::SYSTEM) {
+        if filter.starts_with(matching::SYSTEM) && !sparkplug::wants_certificates(filter) {
             return Vec::new();
         }
         match place::reach(filter, self.count) {

@@ -45,6 +45,9 @@ pub enum MqttCommand {
         #[arg(long, value_name = "CLIENT", default_value = "")]
         from: String,
     },
+    /// Lists connected clients that take less than comes for them, the slowest first: how many messages wait for each, how many
+    /// of its partitions it has yet to come to, and how many of QoS 0 it has lost.
+    Slow,
     /// Lists retained messages.
     #[command(after_help = "Example: fleetline mqtt retained 'site/+/state'")]
     Retained {
@@ -198,9 +201,15 @@ pub(crate) async fn run(context: &ContextArgs, args: MqttArgs) -> Result<(), Cli
                 };
                 let client = row["client"].as_str().unwrap_or_default();
                 say!("{client:<24} {place:<36} {behind:<14} {filters}");
+                if let Some(addresses) = row["contestedBy"].as_array() {
+                    let addresses =
+                        addresses.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" and ");
+                    say!("  two clients take turns with this id, from {addresses}: give each its own");
+                }
             }
             Ok(())
         }
+        MqttCommand::Slow => slow(&mut rest).await,
         MqttCommand::Retained { filter } => {
             let call = Call::new(Method::GET, &["hub", "mqtt", "retained"]).query("filter", &filter);
             for row in rest.call(call).await?.json()?.as_array().into_iter().flatten() {
@@ -231,6 +240,21 @@ pub(crate) async fn run(context: &ContextArgs, args: MqttArgs) -> Result<(), Cli
             import::run(&mut rest, (passwords.as_deref(), emqx.as_deref()), acl.as_deref()).await
         }
     }
+}
+
+async fn slow(rest: &mut Rest) -> Result<(), CliError> {
+    let rows = rest.call(Call::new(Method::GET, &["hub", "mqtt", "slow"])).await?.json()?;
+    let rows = rows.as_array().map(Vec::as_slice).unwrap_or_default();
+    if rows.is_empty() {
+        say!("all connected clients keep up");
+    }
+    for row in rows {
+        let [node, waiting, behind, dropped] =
+            ["node", "waiting", "behind", "dropped"].map(|name| &row[name]);
+        let client = printable(row["client"].as_str().unwrap_or_default());
+        say!("{client:<24} at node {node}: {waiting} wait, {behind} behind, {dropped} lost");
+    }
+    Ok(())
 }
 
 async fn subscribe(

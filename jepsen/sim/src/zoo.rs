@@ -108,6 +108,9 @@ pub(crate) const OF_TOPICS: &[&str] = &[
     "one topic of a share is with two members",
     "what a member leaves behind is lost",
     "a share begins anew with its next giver",
+    "a member gets a message of QoS 2 before its share has that written down",
+    "a member forgets a message of QoS 2 before its share has it as done",
+    "a session forgets what a share has given it",
     "a message that isn't stored overtakes stored ones",
     "a message that isn't stored doesn't wait for stored ones",
 ];

@@ -15,5 +15,6 @@ pub mod index;
 pub mod matching;
 pub mod message;
 pub mod place;
+pub mod sparkplug;
 
 pub use message::Message;

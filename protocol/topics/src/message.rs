@@ -14,8 +14,8 @@ use fleetline_types::{Offset, TimestampMs};
 
 /// Bytes of a topic or filter at the most: it is part of a document's name.
 pub const TOPIC_BYTES_MAX: usize = 448;
-/// Bytes of a retained message with its properties at the most: it is a document.
-pub const RETAINED_BYTES_MAX: usize = 63 << 10;
+/// Bytes of a message with its topic and properties at the most: with what the hub adds, a batch of the usual size holds it.
+pub const MESSAGE_BYTES_MAX: usize = 1_000_000;
 /// What the names of retained messages begin with, among the documents of a partition; the topic follows.
 pub const RETAINED: &str = "mqtt/retained/";
 

@@ -2,7 +2,7 @@
 //!
 //! The key is a topic's first two levels (`site/17/temp` → `site/17`). So all that a machine publishes below its own name
 //! is one order, and whoever subscribes to it reads one partition. Below `spBv1.0/` it is the group and the edge node,
-//! the second and the fourth level, as there a birth must come before its data.
+//! the second and the fourth level, as there a birth must come before its data. What is retained of a birth lies beside it.
 //!
 //! Keys never change: they decide where history lies.
 
@@ -10,10 +10,10 @@ use std::borrow::Cow;
 
 use fleetline_types::{PartitionId, partition_of_key};
 
+use crate::sparkplug::{CERTIFICATES, NAMESPACE as SPARKPLUG, wants_certificates};
+
 /// The hub setting that says how many partitions topics have: a number in digits, set once.
 pub const PARTITIONS_SETTING: &str = "topic-partitions";
-/// What the topics of Sparkplug begin with.
-const SPARKPLUG: &str = "spBv1.0";
 
 /// To which partitions a filter reaches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +42,7 @@ fn number(key: &str, partitions: u32) -> PartitionId {
 
 /// The key of a topic.
 pub fn key_of(topic: &str) -> Cow<'_, str> {
+    let topic = topic.strip_prefix(CERTIFICATES).unwrap_or(topic);
     // Asked for each message: nearly always it is how the topic begins.
     if !topic.starts_with(SPARKPLUG) {
         let mut ends = topic.bytes().enumerate().filter(|(_, byte)| *byte == b'/');
@@ -54,6 +55,7 @@ pub fn key_of(topic: &str) -> Cow<'_, str> {
 
 /// The key of all topics that a filter matches; `None` when they may have several.
 pub fn key_of_filter(filter: &str) -> Option<String> {
+    let filter = if wants_certificates(filter) { filter.strip_prefix(CERTIFICATES)? } else { filter };
     let levels = levels(filter);
     if levels[0] == "+" || levels[0] == "#" {
         return None;
@@ -98,6 +100,7 @@ mod tests {
             "status",
             "spBv1.0/plant/NDATA/line-4",
             "spBv1.0/plant/+/line-4/#",
+            "$sparkplug/certificates/spBv1.0/plant/+/line-4/#",
         ];
         let all = ["#", "+/17/temp", "zigbee2mqtt/#", "zigbee2mqtt/+", "tele/+/SENSOR", "spBv1.0/plant/#"];
         one.iter().for_each(|filter| assert!(matches!(reach(filter, 16), Reach::One(_)), "{filter}"));
@@ -107,7 +110,7 @@ mod tests {
     proptest! {
         /// A filter reaches the partition of each topic that it matches.
         #[test]
-        fn nothing_is_missed(filter in "(spBv1.0/)?([ab+]/){0,4}[ab+#]", topic in "(spBv1.0/)?([ab]/){0,4}[ab]") {
+        fn nothing_is_missed(filter in "([$]sparkplug/(certificates/|[+]/)?)?(spBv1.0/)?([ab+]/){0,4}[ab+#]", topic in "([$]sparkplug/certificates/)?(spBv1.0/)?([ab]/){0,4}[ab]") {
             if matches(&filter, &topic)
                 && let Reach::One(partition) = reach(&filter, 64)
             {

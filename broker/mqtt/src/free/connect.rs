@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 
 use super::inbound::Inbound;
 use super::outbound::Outbound;
-use super::shared::{Shared, share_of};
+use super::shared::Shared;
 use super::{Connection, Kept, LAST_BYTES, token};
 use crate::login::gone;
 use crate::{MqttContext, refused};
@@ -79,8 +79,9 @@ pub(crate) async fn open<IO: AsyncRead + AsyncWrite + Unpin>(
     let mut output = Vec::new();
     let connection = match opened {
         Ok((connection, present, assigned)) => {
-            let connack =
-                ConnAck { session_present: present, ..accepted(context, &connect, assigned.as_deref()) };
+            let responses = responses(&connection.rights, &connect);
+            let accepted = accepted(context, &connect, assigned.as_deref(), responses.as_deref());
+            let connack = ConnAck { session_present: present, ..accepted };
             // The answer has no field that could be too long.
             encode::connack(&mut output, &connack).ok()?;
             for id in connection.outbound.to_release() {
@@ -212,7 +213,9 @@ async fn begin(
         }
     };
     let mut answer = Vec::new();
-    let encoded = encode::connack(&mut answer, &accepted(context, connect, assigned.as_deref()));
+    let responses = responses(&rights, connect);
+    let encoded =
+        encode::connack(&mut answer, &accepted(context, connect, assigned.as_deref(), responses.as_deref()));
     // [MQTT5-3.1.2-24]
     if encoded.is_err()
         || connect.properties.maximum_packet_size.is_some_and(|max| answer.len() > max as usize)
@@ -231,7 +234,8 @@ async fn begin(
     open.clients.stay(&rights, &client, &registered.link).await;
     let place = ConnectionPlace { connection: registered.link.id, ..gateway.hub.place() };
     let login = connect.username.unwrap_or_default().to_owned();
-    let opening = Opening { client, login, fresh: connect.clean_start, expiry_secs, will };
+    let address = peer.address.to_string();
+    let opening = Opening { client, login, address, fresh: connect.clean_start, expiry_secs, will };
     let is_there = || is_there.load(Ordering::Relaxed);
     let opened = open.sessions.open(&opening, &place, is_there).await;
     let (session, present) = opened.map_err(|error| match error {
@@ -262,7 +266,7 @@ async fn begin(
         is_kept: expiry_secs > 0,
         is_changed: false,
         must_save: false,
-        mailbox: Arc::<Mailbox>::default(),
+        mailbox: Arc::new(Mailbox::of(session.client.clone())),
         subscriptions: BTreeMap::new(),
         last_number: 0,
         retained: Vec::new(),
@@ -283,6 +287,7 @@ async fn begin(
     }
     if let Err(error) = resume(&mut connection).await {
         tracing::debug!(%error, "a session can't be gone on with now");
+        connection.shared.end().await;
         connection.leave_all();
         return Err(UNAVAILABLE);
     }
@@ -316,9 +321,7 @@ async fn resume(connection: &mut Connection) -> Result<(), TopicsError> {
         }
         connection.last_number += 1;
         let number = connection.last_number;
-        if let Some((group, filter)) = share_of(&row.filter) {
-            connection.shared.join(number, group, filter).await?;
-        }
+        connection.shared.join(number, &row).await?;
         let subscriber = Subscriber { mailbox: connection.mailbox.clone(), number };
         let joined = open.subscribe(&row.filter, &subscriber).await;
         for (partition, now) in joined.inspect_err(|_| open.unsubscribe(&row.filter, &subscriber))? {
@@ -337,16 +340,29 @@ async fn resume(connection: &mut Connection) -> Result<(), TopicsError> {
     Ok(())
 }
 
-fn accepted<'a>(context: &MqttContext, connect: &Connect<'_>, assigned: Option<&'a str>) -> ConnAck<'a> {
+/// Where a client that asks may have answers sent to: below its own place, if it has that ([MQTT5-3.1.2-28]).
+fn responses(rights: &Rights, connect: &Connect<'_>) -> Option<String> {
+    let name = rights.name().filter(|_| connect.properties.request_response_information)?;
+    let place = format!("clients/{}/response", name.replace(['+', '#', '/'], "_"));
+    rights.may_subscribe(&format!("{place}/#")).then_some(place)
+}
+
+fn accepted<'a>(
+    context: &MqttContext,
+    connect: &Connect<'_>,
+    assigned: Option<&'a str>,
+    responses: Option<&'a str>,
+) -> ConnAck<'a> {
     let mut connack = ConnAck::new(connect.version, reason::SUCCESS);
     if connect.version == Version::V5 {
         connack.session_expiry = Some(kept_secs(connect));
         connack.assigned_client_id = assigned;
+        connack.response_information = responses;
         // [MQTT5-4.12.0-5]
         connack.authentication_method = connect.properties.authentication_method.map(|_| token::METHOD);
         connack.topic_alias_maximum = Some(ALIASES_MAX);
         connack.receive_maximum = u16::try_from(context.limits.in_flight_max).ok();
-        connack.maximum_packet_size = u32::try_from(context.limits.packets.packet_bytes_max).ok();
+        connack.maximum_packet_size = u32::try_from(context.free_packets.packet_bytes_max).ok();
         let longest = u16::try_from(context.limits.silence_max.as_secs() * 2 / 3).unwrap_or(u16::MAX);
         if connect.keep_alive == 0 || connect.keep_alive > longest {
             connack.server_keep_alive = Some(longest);

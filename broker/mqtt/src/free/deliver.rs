@@ -11,11 +11,17 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::outbound::{Sending, Sent, Way};
+use super::shared::share_of;
 use super::{Connection, OUTPUT_BYTES};
 use crate::session::Close;
 
 /// Before the log is read again that couldn't be.
 const PAUSE: Duration = Duration::from_millis(200);
+
+/// A filter without the name of its share.
+fn plain(filter: &str) -> &str {
+    share_of(filter).map_or(filter, |(_, filter)| filter)
+}
 
 impl Connection {
     /// Whether the client takes a message now.
@@ -94,7 +100,7 @@ impl Connection {
         let found = found.filter(|message| self.rights.may_have(message.topic()));
         let (topic, rows) =
             (found.as_ref().map_or("", Message::topic), self.subscriptions.values().map(|known| &known.row));
-        let wanted: Vec<&SubscriptionRow> = rows.filter(|row| matches(&row.filter, topic)).collect();
+        let wanted: Vec<&SubscriptionRow> = rows.filter(|row| matches(plain(&row.filter), topic)).collect();
         self.outbound.repeat(self.version, found.as_ref(), &wanted, self.now(), output);
     }
 
@@ -145,6 +151,10 @@ impl Connection {
         let needs_no_answer = subscription.row.qos == 0 || message.qos() == 0;
         if sent == Sending::Left || sent == Sending::Written && needs_no_answer {
             self.shared.done(number, partition, message.offset);
+        }
+        if sent == Sending::Once {
+            self.shared.begun(number, partition, message.offset);
+            self.must_save = true;
         }
         sent
     }

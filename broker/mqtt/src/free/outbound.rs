@@ -35,7 +35,7 @@ pub(super) enum Way {
     Live,
     /// Its topic retains it.
     Retained,
-    /// A shared subscription gives it, the one of this number.
+    /// A shared subscription gives it, the one of this number; 0: it has given it to an earlier connection.
     Shared(u32),
 }
 
@@ -60,19 +60,25 @@ impl Sent {
             offset: Offset(row.offset),
             once: row.retained != 1 && !row.may_repeat,
             received: row.received,
-            way: if row.retained == 0 { Way::Live } else { Way::Retained },
+            way: match row.retained {
+                _ if row.shared => Way::Shared(0),
+                0 => Way::Live,
+                _ => Way::Retained,
+            },
         })
     }
 
-    /// `None` for one of a share, which another member gets.
+    /// `None` for one of a share with QoS 1, which another member gets.
     fn row(&self) -> Option<OpenRow> {
         let (retained, may_repeat) = match self.way {
             Way::Live => (0, !self.once),
             Way::Retained => (u32::from(self.qos().bits()), false),
+            Way::Shared(_) if self.once => (0, false),
             Way::Shared(_) => return None,
         };
         let (id, partition, offset) = (self.id.get().into(), self.partition.0, self.offset.0);
-        Some(OpenRow { id, partition, offset, received: self.received, retained, may_repeat })
+        let shared = matches!(self.way, Way::Shared(_));
+        Some(OpenRow { id, partition, offset, received: self.received, retained, may_repeat, shared })
     }
 
     fn qos(&self) -> QoS {
@@ -331,7 +337,12 @@ impl Outbound {
             return self.done(id);
         }
         let sent = self.open.iter_mut().find(|sent| sent.id == id).filter(|sent| sent.once && !sent.received);
-        sent.map(|sent| sent.received = true).is_some()
+        let Some(sent) = sent else { return false };
+        sent.received = true;
+        if let Way::Shared(number) = sent.way {
+            self.shared.push((number, sent.partition, sent.offset));
+        }
+        true
     }
 
     /// The client is done with a message; `false` when that changes nothing of its session.
@@ -340,10 +351,10 @@ impl Outbound {
             Some(0) => self.open.pop_front(),
             at => at.and_then(|at| self.open.remove(at)),
         };
-        let Some(Sent { partition, offset, way, .. }) = sent else { return false };
+        let Some(Sent { partition, offset, way, once, received, .. }) = sent else { return false };
         if let Way::Shared(number) = way {
-            self.shared.push((number, partition, offset));
-            return false;
+            self.shared.extend((!received).then_some((number, partition, offset)));
+            return once;
         }
         if way == Way::Live && self.remembers && self.remember(partition, offset) > 2 * DONE_MAX {
             self.forget(partition, offset);

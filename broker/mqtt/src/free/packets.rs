@@ -10,7 +10,8 @@ use std::cell::OnceCell;
 use fleetline_mqtt::{
     DecodeError, Packet, PacketId, Publish, QoS, Version, decode, encode, frame_len, reason,
 };
-use fleetline_topics::message::{self, TOPIC_BYTES_MAX};
+use fleetline_topics::message::TOPIC_BYTES_MAX;
+use fleetline_topics::sparkplug;
 use fleetline_topics_tier::wire::{Numbers, Stored};
 use fleetline_types::{PartitionId, TimestampMs};
 use tokio::time::timeout;
@@ -36,12 +37,12 @@ fn malformed(error: DecodeError) -> Close {
 impl Connection {
     /// The first packet, if all of it is there.
     pub(super) fn first<'a>(&self, input: &'a [u8]) -> Result<Option<&'a [u8]>, Close> {
-        let len = frame_len(input, &self.context.limits.packets).map_err(malformed)?;
+        let len = frame_len(input, &self.context.free_packets).map_err(malformed)?;
         Ok(len.and_then(|len| input.get(..len)))
     }
 
     fn decode<'a>(&self, bytes: &'a [u8]) -> Result<Packet<'a>, Close> {
-        decode(bytes, Some(self.version), &self.context.limits.packets).map_err(malformed)
+        decode(bytes, Some(self.version), &self.context.free_packets).map_err(malformed)
     }
 
     /// Handles the packets that are there, as far as there is room and none has to wait.
@@ -116,6 +117,7 @@ impl Connection {
             Packet::PubRec(ack) => {
                 // The client may forget the message now: that it has it must outlive this node.
                 self.must_save |= self.outbound.received(ack.packet_id);
+                self.tell_shares();
                 encode::pubrel(output, self.version, ack.packet_id, reason::SUCCESS);
             }
             Packet::PubComp(ack) => self.done(ack.packet_id),
@@ -153,11 +155,13 @@ impl Connection {
             self.inbound.refuse(publish, reason::NOT_AUTHORIZED);
             return Ok(None);
         }
+        if let Some(certificate) = sparkplug::certificate_of(topic)
+            && let Some(wait) = self.retain_birth(&certificate, publish, now)?
+        {
+            return Ok(Some(wait));
+        }
         let numbers = Numbers::of(publish, Some(self.session.number));
         let stored = Stored::new(topic, publish, &self.session.client, &numbers);
-        if publish.retain && stored.bytes() > message::RETAINED_BYTES_MAX {
-            return Err(Close::error(reason::PACKET_TOO_LARGE, "retained_too_large"));
-        }
         let open = self.topics.opened().ok_or(Close::error(reason::SERVER_UNAVAILABLE, "topics"))?;
         let partition = open.partition_of(topic);
         let link = &self.registered.link;
@@ -177,8 +181,36 @@ impl Connection {
         Ok((!is_taken).then_some(Wait::Room(partition)))
     }
 
+    /// Has a birth of Sparkplug retained, in its partition and before it: who has the birth finds that, too.
+    fn retain_birth(
+        &mut self,
+        topic: &str,
+        birth: &Publish<'_>,
+        now: TimestampMs,
+    ) -> Result<Option<Wait>, Close> {
+        if topic.len() > TOPIC_BYTES_MAX {
+            metrics::counter!("fleetline_topics_not_retained_total").increment(1);
+            return Ok(None);
+        }
+        let publish = Publish { qos: QoS::AtLeastOnce, retain: true, ..*birth };
+        let numbers = Numbers::of(&publish, Some(self.session.number));
+        if self.inbound.is_away() {
+            return Ok(Some(Wait::Arrival));
+        }
+        let open = self.topics.opened().ok_or(Close::error(reason::SERVER_UNAVAILABLE, "topics"))?;
+        let (partition, stored) =
+            (open.partition_of(topic), Stored::new(topic, &publish, &self.session.client, &numbers));
+        let is_taken =
+            self.inbound.publish(&open.ingest, &self.registered.link, None, partition, &stored, now)?;
+        Ok((!is_taken).then_some(Wait::Room(partition)))
+    }
+
     fn done(&mut self, id: PacketId) {
         self.is_changed |= self.outbound.done(id);
+        self.tell_shares();
+    }
+
+    fn tell_shares(&mut self) {
         for (number, partition, offset) in self.outbound.shared.drain(..) {
             self.shared.done(number, partition, offset);
         }

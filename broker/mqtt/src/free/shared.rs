@@ -3,8 +3,8 @@
 //! For each there is one question at a time, a report of what is done, and a sign of life. What isn't answered is said
 //! again; the giver knows by what this one has which messages were lost on their way (`fleetline_topics_tier::shares`).
 //!
-//! Deliberately left out: QoS 2. Such a subscription is granted QoS 1, as whoever gives a message to another member can't
-//! know whether the first one has it.
+//! A message of QoS 2 is the session's from when it is written down with it. The session names it until the giver has it as
+//! done, so no later connection is given it again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,10 +13,12 @@ use std::time::Duration;
 
 use fleetline_mqtt::split_shared;
 use fleetline_topics::Message;
+use fleetline_topics_tier::sessions::SubscriptionRow;
 use fleetline_topics_tier::shares::{BEAT, PlaceRow, ShareCall};
 use fleetline_topics_tier::{Topics, TopicsError};
-use fleetline_types::{Offset, PartitionId};
+use fleetline_types::{Offset, PartitionId, mutant};
 use futures::future::join_all;
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::calls::Calls;
@@ -25,8 +27,8 @@ use super::calls::Calls;
 const ROOM_MAX: usize = 32;
 /// Before something is said again that wasn't answered.
 const PAUSE: Duration = Duration::from_millis(200);
-/// How long saying good-bye may take.
-const LAST_WORDS: Duration = Duration::from_secs(2);
+/// How long a connection that ends waits for its good-bye to be heard, and how long that is tried.
+const LAST_WORDS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(15));
 
 type Place = (PartitionId, Offset);
 
@@ -47,6 +49,9 @@ struct Event {
 
 struct Member {
     share: String,
+    joined: u64,
+    /// It takes QoS 2, or has done so.
+    is_once: bool,
     turn: u64,
     asks: bool,
     reports: bool,
@@ -55,6 +60,8 @@ struct Member {
     has: BTreeSet<Place>,
     /// Not told yet.
     done: BTreeSet<Place>,
+    /// Those of `has` that are sent with QoS 2.
+    begun: BTreeSet<Place>,
 }
 
 /// All shared subscriptions of a connection.
@@ -69,7 +76,7 @@ pub(super) struct Shared {
 }
 
 fn rows(places: &BTreeSet<Place>) -> Vec<PlaceRow> {
-    places.iter().map(|(partition, offset)| PlaceRow { partition: partition.0, offset: offset.0 }).collect()
+    places.iter().copied().map(PlaceRow::from).collect()
 }
 
 /// Group and filter of a shared subscription.
@@ -82,9 +89,12 @@ impl Shared {
         Shared { topics, client, number, kept_secs, members: BTreeMap::new(), work: Calls::default() }
     }
 
-    fn call(&self, share: &str) -> ShareCall {
+    fn call(&self, subscription: u32, member: &Member) -> ShareCall {
         ShareCall {
-            share: share.to_owned(),
+            share: member.share.clone(),
+            subscription,
+            joined: member.joined,
+            is_once: member.is_once,
             client: self.client.to_string(),
             number: self.number,
             kept_secs: self.kept_secs,
@@ -92,46 +102,81 @@ impl Shared {
         }
     }
 
-    /// Becomes a member: what is published from now on, somebody gets.
-    pub(super) async fn join(&mut self, number: u32, group: &str, filter: &str) -> Result<(), TopicsError> {
-        let share = format!("{group}/{filter}");
-        self.topics.share(&self.call(&share)).await?;
+    /// Becomes a member, if the subscription is a shared one: what is published from now on, somebody gets.
+    pub(super) async fn join(&mut self, number: u32, row: &SubscriptionRow) -> Result<(), TopicsError> {
+        let Some((group, filter)) = share_of(&row.filter) else { return Ok(()) };
+        let taken = row.taken.iter().filter(|_| !mutant("a session forgets what a share has given it"));
+        let taken: BTreeSet<Place> = taken.map(PlaceRow::place).collect();
         let member = Member {
-            share,
+            share: format!("{group}/{filter}"),
+            joined: row.joined,
+            is_once: row.qos == 2 || !taken.is_empty(),
             turn: 0,
             asks: false,
             reports: false,
             waiting: VecDeque::new(),
-            has: BTreeSet::new(),
-            done: BTreeSet::new(),
+            has: taken.clone(),
+            done: taken.clone(),
+            begun: taken,
         };
+        self.topics.share(&self.call(number, &member)).await?;
         self.members.insert(number, member);
         self.say(number, Kind::Beat);
         Ok(())
     }
 
+    /// A subscription has this QoS now.
+    pub(super) fn takes(&mut self, number: u32, qos: u32) {
+        if let Some(member) = self.members.get_mut(&number) {
+            member.is_once |= qos == 2;
+        }
+    }
+
+    /// What a subscription's row has to name.
+    pub(super) fn taken(&self, number: u32) -> Vec<PlaceRow> {
+        self.members.get(&number).map(|member| rows(&member.begun)).unwrap_or_default()
+    }
+
     /// Ends a subscription; others get what its client hasn't finished.
     pub(super) fn leave(&mut self, number: u32) {
         let Some(member) = self.members.remove(&number) else { return };
-        let call =
-            ShareCall { leaves: true, kept_secs: 0, done: rows(&member.done), ..self.call(&member.share) };
-        let topics = self.topics.clone();
-        self.work.begin(async move {
-            let outcome = topics.share(&call).await;
-            Event { number, kind: Kind::Report, done: Vec::new(), outcome }
+        // The session finishes what it has begun.
+        let done = rows(&(&member.done | &member.begun));
+        drop(self.say_good_bye(ShareCall { kept_secs: 0, done, ..self.call(number, &member) }));
+    }
+
+    /// Goes on when the connection is over; gives what ends with it.
+    fn say_good_bye(&self, call: ShareCall) -> oneshot::Receiver<()> {
+        let (topics, call) = (self.topics.clone(), ShareCall { leaves: true, ..call });
+        let (saying, said) = oneshot::channel();
+        self.topics.spawn(async move {
+            let heard = async {
+                while topics.share(&call).await.is_err() {
+                    sleep(PAUSE).await;
+                }
+            };
+            // Who isn't heard is missed after a while.
+            drop(timeout(LAST_WORDS.1, heard).await);
+            drop(saying);
         });
+        said
     }
 
     /// The connection has ended.
     pub(super) async fn end(&mut self) {
         let members = std::mem::take(&mut self.members);
-        let calls = members.values().map(|member| {
-            let call = ShareCall { leaves: true, done: rows(&member.done), ..self.call(&member.share) };
-            let topics = &self.topics;
-            async move { topics.share(&call).await }
+        let calls = members.iter().map(|(number, member)| {
+            let (done, has) = (rows(&member.done), rows(&member.begun));
+            self.say_good_bye(ShareCall { done, has, ..self.call(*number, member) })
         });
-        // Who isn't heard is missed after a while.
-        drop(timeout(LAST_WORDS, join_all(calls)).await);
+        drop(timeout(LAST_WORDS.0, join_all(calls)).await);
+    }
+
+    /// A message is sent with QoS 2.
+    pub(super) fn begun(&mut self, number: u32, partition: PartitionId, offset: Offset) {
+        if let Some(member) = self.members.get_mut(&number) {
+            member.begun.insert((partition, offset));
+        }
     }
 
     /// The client is done with a message.
@@ -163,14 +208,14 @@ impl Shared {
     fn ask(&mut self, number: u32, room: usize) {
         let Some(member) = self.members.get(&number) else { return };
         let (turn, has) = (member.turn, rows(&member.has));
-        let call = ShareCall { turn, has, room: room as u32, ..self.call(&member.share) };
+        let call = ShareCall { turn, has, room: room as u32, ..self.call(number, member) };
         self.send(number, Kind::Question, call, Vec::new());
     }
 
     fn say(&mut self, number: u32, kind: Kind) {
         let Some(member) = self.members.get(&number) else { return };
         let done = if kind == Kind::Report { member.done.clone() } else { BTreeSet::new() };
-        let call = ShareCall { done: rows(&done), ..self.call(&member.share) };
+        let call = ShareCall { done: rows(&done), ..self.call(number, member) };
         self.send(number, kind, call, done.into_iter().collect());
     }
 
@@ -215,6 +260,7 @@ impl Shared {
                 for place in done {
                     member.done.remove(&place);
                     member.has.remove(&place);
+                    member.begun.remove(&place);
                 }
                 member.has.extend(given.iter().map(|(partition, message)| (*partition, message.offset)));
                 member.waiting.extend(given);

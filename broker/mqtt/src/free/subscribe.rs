@@ -76,7 +76,7 @@ impl Connection {
                 codes.push(code);
                 continue;
             }
-            let qos = if share.is_some() { options.qos.bits().min(1) } else { options.qos.bits() };
+            let qos = options.qos.bits();
             let row = SubscriptionRow {
                 filter: filter.to_owned(),
                 qos: u32::from(qos),
@@ -124,18 +124,20 @@ impl Connection {
     }
 
     /// Begins a subscription, or changes one. Gives its number, and whether it is new.
-    async fn subscribe(&mut self, row: SubscriptionRow) -> Result<(u32, bool), TopicsError> {
+    async fn subscribe(&mut self, mut row: SubscriptionRow) -> Result<(u32, bool), TopicsError> {
         let known = self.subscriptions.iter_mut().find(|(_, known)| known.row.filter == row.filter);
         if let Some((number, known)) = known {
-            known.row = row;
+            self.shared.takes(*number, row.qos);
+            known.row = SubscriptionRow { joined: known.row.joined, ..row };
             return Ok((*number, false));
         }
         let open = self.topics.opened().ok_or_else(|| HubError::Unavailable("topics".to_owned()))?;
         self.last_number += 1;
         let number = self.last_number;
         let subscriber = Subscriber { mailbox: self.mailbox.clone(), number };
-        if let Some((group, filter)) = share_of(&row.filter) {
-            self.shared.join(number, group, filter).await?;
+        if share_of(&row.filter).is_some() {
+            row.joined = self.session.number ^ u64::from(number) << 48;
+            self.shared.join(number, &row).await?;
         }
         let since = match open.subscribe_anew(&row.filter, &subscriber).await {
             Ok(since) => since.into_iter().collect(),

@@ -5,8 +5,8 @@
 //!   readers with a session each ── any node  what came, and how often
 //!   members of a share ── any node           what came to one of them
 //! ```
-//! Judged at the end by `fleetline_checker::check_topics`: all that was acknowledged came to every reader and to the share,
-//! what was published with QoS 2 came once to the reader that asked for that, each publisher's messages in order (its topics
+//! Judged at the end by `fleetline_checker::check_topics`: all that was acknowledged came to every reader and to each share,
+//! what was published with QoS 2 came once to the reader and the share that asked for that, each publisher's messages in order (its topics
 //! share their first two levels), and nothing that nobody has sent.
 
 use std::collections::{BTreeMap, HashSet};
@@ -39,14 +39,17 @@ const MESSAGES_MAX: u32 = 400_000;
 const EVERY_MIN: Duration = Duration::from_millis(5);
 /// How long what is missing may take once faults are over.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// The client with QoS 2, the one with QoS 1, and two that share; and who of them should have everything together.
-const READERS: [(&str, &str, &str, QoS); 4] = [
+/// The client with QoS 2, the one with QoS 1, and two that share for each of both; and who of them should have everything together.
+const READERS: [(&str, &str, &str, QoS); 6] = [
     ("once", "once", "chaos/#", QoS::ExactlyOnce),
     ("often", "often", "chaos/+/+", QoS::AtLeastOnce),
     ("member1", SHARE, "$share/all/chaos/#", QoS::AtLeastOnce),
     ("member2", SHARE, "$share/all/chaos/#", QoS::AtLeastOnce),
+    ("exact1", EXACT, "$share/exact/chaos/#", QoS::ExactlyOnce),
+    ("exact2", EXACT, "$share/exact/chaos/#", QoS::ExactlyOnce),
 ];
-const AUDIENCES: [&str; 3] = ["once", "often", SHARE];
+const AUDIENCES: [&str; 4] = ["once", "often", SHARE, EXACT];
+const EXACT: &str = "the share with QoS 2";
 const SHARE: &str = "the share";
 
 /// A message: its publisher and its number there.
@@ -218,7 +221,7 @@ impl Seen {
         let topic = |name: Name| (name.0 << 32) | (name.1 % TOPICS);
         let audiences = || (PUBLISHERS as u32..).zip(AUDIENCES);
         for (process, name) in audiences() {
-            let epoch = if name == "once" { 2 } else { 1 };
+            let epoch = if name == "once" || name == EXACT { 2 } else { 1 };
             for key in (0..PUBLISHERS).flat_map(|of| (0..TOPICS).map(move |number| topic((of, number)))) {
                 add(Record { key, epoch, ..Record::new(Kind::Subscribe, process, 0) });
             }
@@ -234,8 +237,13 @@ impl Seen {
         }
         for (process, audience) in audiences() {
             for came in self.came.get(audience).into_iter().flatten().copied() {
-                // Members of a share take turns: what holds is the order of each topic.
-                let partition = if audience == SHARE { (came.1 % TOPICS) as u32 } else { 0 };
+                let partition = match audience {
+                    // Its members take turns: what holds is the order of each topic.
+                    SHARE => (came.1 % TOPICS) as u32,
+                    // What is bound to a member that is away is overtaken.
+                    EXACT => came.1 as u32,
+                    _ => 0,
+                };
                 let (key, value) = (topic(came), value(came));
                 add(Record { key, value, ..Record::new(Kind::Arrive, process, partition) });
             }
@@ -268,6 +276,7 @@ mod tests {
         check(|seen| seen.came.get_mut("often").unwrap().truncate(3), "NeverArrived");
         check(|seen| seen.came.get_mut(SHARE).unwrap().truncate(3), "NeverArrived");
         check(|seen| seen.came.get_mut("once").unwrap().push((1, 0)), "ArrivedTwice");
+        check(|seen| seen.came.get_mut(EXACT).unwrap().push((1, 0)), "ArrivedTwice");
         check(|seen| seen.came.get_mut("once").unwrap().push((1, 6)), "PhantomMessage");
         check(|seen| seen.came.get_mut("often").unwrap().swap(0, 2), "ArrivedLate");
     }

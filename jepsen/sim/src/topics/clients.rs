@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use fleetline_checker::Outcome;
-use fleetline_mqtt::QoS;
+use fleetline_mqtt::{QoS, split_shared};
 use fleetline_mqtt_session::{Event, Session};
 use fleetline_topics::matching::matches;
 use fleetline_types::situation;
@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::cluster::Balancer;
-use super::seen::{FULL, PUBLISHERS, STATES, Sent, full_topics, state_topic, states, stream_topic};
+use super::seen::{FULL, Order, PUBLISHERS, STATES, Sent, full_topics, state_topic, states, stream_topic};
 use super::{PATIENCE, Parts};
 use crate::rng::Rng;
 
@@ -23,6 +23,8 @@ const LASTS_MS: u64 = 8000;
 const HALF_OPEN_MS: u64 = 3000;
 /// Bytes that each of the full topics retains.
 const FULL_BYTES: usize = 3000;
+/// A share whose members take QoS 2.
+const EXACT: &str = "$share/exact/line/1/#";
 /// So long a visitor listens.
 const VISIT: Duration = Duration::from_secs(2);
 
@@ -99,7 +101,7 @@ pub(super) async fn fill(parts: &Parts) -> Result<(), String> {
 
 /// Who is there before anything is published, and one who comes later. Members of a share are one audience.
 pub(super) async fn readers(parts: &Parts) -> Result<Vec<JoinHandle<()>>, String> {
-    let share = parts.seen.process();
+    let (share, exact) = (parts.seen.process(), parts.seen.process());
     let new = || parts.seen.process();
     // Where messages may pass the log, some are for nobody who needs it.
     let shared = if parts.cluster.nodes == 1 { "$share/all/line/1/#" } else { "$share/all/line/#" };
@@ -111,6 +113,8 @@ pub(super) async fn readers(parts: &Parts) -> Result<Vec<JoinHandle<()>>, String
         ("member1", shared, 1, share, 0),
         ("member2", shared, 1, share, 0),
         ("member3", shared, 1, share, 10),
+        ("exact1", EXACT, 2, exact, 0),
+        ("exact2", EXACT, 2, exact, 10),
     ];
     let mut tasks = Vec::new();
     for (number, reader) in (0..).zip(all) {
@@ -142,9 +146,10 @@ async fn read(
 ) {
     let (seen, mut done, mut subscribed) = (parts.seen.clone(), parts.done.clone(), subscribed);
     let mut client = Client::new(&parts, name, number);
-    let (wanted, is_shared) = match filter.strip_prefix("$share/all/") {
-        Some(filter) => (filter, true),
-        None => (filter, false),
+    let (wanted, order) = match split_shared(filter) {
+        Ok(Some((_, filter))) if qos == 2 => (filter, Order::None),
+        Ok(Some((_, filter))) => (filter, Order::OfTopic),
+        _ => (filter, Order::OfPublisher),
     };
     let begun = seen.stamp();
     client.session.subscribe(filter, qos_of(qos));
@@ -166,7 +171,7 @@ async fn read(
                 }
             }
             Some(Event::Came(message)) => {
-                seen.came(audience, &message, is_shared);
+                seen.came(audience, &message, order);
                 view.insert(message.topic, message.text);
             }
             Some(Event::Kept(message)) => {

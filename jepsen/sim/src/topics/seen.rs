@@ -121,10 +121,14 @@ impl Seen {
         }
     }
 
-    /// A message has come. Members of a share keep only the order of each topic.
-    pub(super) fn came(&self, process: u32, message: &Message, is_shared: bool) {
+    /// A message has come.
+    pub(super) fn came(&self, process: u32, message: &Message, order: Order) {
         let (at, key, text) = (self.stamp(), hash_bytes(message.topic.as_bytes()), &message.text);
-        let partition = if is_shared { key as u32 } else { 0 };
+        let partition = match order {
+            Order::OfPublisher => 0,
+            Order::OfTopic => key as u32,
+            Order::None => value(text) as u32,
+        };
         let arrived = Record::new(Kind::Arrive, process, partition);
         if !text.is_empty() {
             self.add(Record { key, value: value(text), invoke: at, complete: at, ..arrived });
@@ -142,6 +146,16 @@ impl Seen {
         let at = self.stamp();
         self.add(Record { invoke: at, complete: at, ..Record::new(Kind::Quiet, process, 0) });
     }
+}
+
+/// Which order an audience is owed.
+#[derive(Clone, Copy)]
+pub(super) enum Order {
+    OfPublisher,
+    /// The members of a share.
+    OfTopic,
+    /// Those with QoS 2: what is bound to one that is away is overtaken.
+    None,
 }
 
 fn value(text: &str) -> u64 {
