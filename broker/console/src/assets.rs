@@ -63,6 +63,7 @@ static ALL: &[Asset] = assets! {
     "js/views/overview.js"
     "js/views/partitions.js"
     "js/views/records.js"
+    "js/views/retained.js"
     "js/views/signin.js"
     "js/views/topics.js"
     "map/europe.json"

@@ -25,10 +25,12 @@ export class World {
     this.history = new Map();
     this.calls = 18_220;
     this.sessions = [
-      { client: "dashboard", login: "dashboard", node: 1, endedMs: null, behind: 0, subscriptions: ["site/#", "$SYS/#"] },
+      { client: "dashboard", login: "dashboard", node: 1, endedMs: null, behind: 0, subscriptions: ["site/#", "$SYS/#"], contestedBy: ["192.0.2.7:50112", "192.0.2.9:41733"] },
       { client: "pump-7", login: "pumps", node: 3, endedMs: null, behind: 12_400, subscriptions: ["site/17/set"] },
       { client: "van-3", login: "vans", node: null, endedMs: Date.now() - 7_200_000, behind: 31, subscriptions: ["van/3/#"] },
     ];
+    this.slow = [{ client: "pump-7", node: 3, waiting: 1450, behind: 12_400, dropped: 88 }];
+    this.clients = { dashboard: { publish: [], subscribe: ["site/#"] }, pumps: { publish: ["site/%{site}/%u/#"], subscribe: ["site/+/set"] } };
     const retained = [["site/17/door", "open"], ["site/17/state", '{"temperature":21.4,"unit":"C"}'], ["site/18/door", "closed"]];
     this.retained = retained.map(([topic, payload]) => ({ topic, payload, qos: 1, storedMs: Date.now() - 60_000 }));
     for (let i = 0; i < 90; i++) this.move(2);

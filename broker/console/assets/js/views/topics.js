@@ -1,5 +1,5 @@
-// Free topics: who is there and how far behind, what topics retain, a message for them, and what is published now. All of it by
-// the hub's REST API.
+// Free topics: who may come, who is there and how far behind, what topics retain, a message for them, and what is published now.
+// All of it by the hub's REST API.
 
 import { append, empty, fill, h, icon, panel, problem } from "../dom.js";
 import { ago, count, date } from "../format.js";
@@ -8,6 +8,7 @@ import * as router from "../router.js";
 import * as store from "../store.js";
 import { row, table } from "../table.js";
 import { field, form } from "./act.js";
+import { retainedTree } from "./retained.js";
 
 /** Rows that the hub gives at a time. */
 const PAGE = 1000;
@@ -16,14 +17,35 @@ function sessionRow(session) {
   const now = Date.now() + store.skew;
   const place = session.node ? `node ${session.node}` : `left ${ago(session.endedMs, now)}`;
   return row(() => {},
-    h("td", null, h("b", null, session.client), session.login && session.login !== session.client && h("span", { class: "note" }, ` ${session.login}`)),
+    h("td", null, h("b", null, session.client), session.login && session.login !== session.client && h("span", { class: "note" }, ` ${session.login}`),
+      session.contestedBy && h("p", { class: "problem" }, `Two clients take turns with this id, from ${session.contestedBy.join(" and ")}: give each its own.`)),
     h("td", { title: date(session.endedMs) }, place),
     h("td", { class: "num" }, session.behind > 0 ? `${count(session.behind)} behind` : "–"),
     h("td", { class: "only-wide note" }, session.subscriptions.join(" ")));
 }
 
-const retainedRow = (one) =>
-  h("div", { class: "record retained" }, h("b", { title: one.topic }, one.topic), h("span", { class: "place", title: date(one.storedMs) }, date(one.storedMs)),
+const slowRow = (slow) => row(() => {},
+  h("td", null, h("b", null, slow.client)),
+  h("td", { class: "only-wide" }, `node ${slow.node}`),
+  ...[slow.waiting, slow.behind, slow.dropped].map((number) => h("td", { class: "num" }, count(number))));
+
+/** A client's name; what it may do is asked for when somebody opens it. */
+function clientRow(name) {
+  const inside = h("div", { class: "inside" });
+  const filters = (what, all) => h("p", null, `${what} `, all.length > 0 ? h("code", null, all.join("  ")) : "nothing of its own");
+  async function open() {
+    try {
+      const client = await hub.call("GET", `hub/mqtt/clients/${encodeURIComponent(name)}`);
+      fill(inside, client.disabled && h("p", { class: "problem" }, "It is disabled."), filters("Publishes to", client.publish), filters("Subscribes to", client.subscribe));
+    } catch (error) {
+      fill(inside, problem(error));
+    }
+  }
+  return h("details", { class: "record-row", ontoggle: (event) => event.target.open && open() }, h("summary", { class: "plain" }, h("b", null, name)), inside);
+}
+
+const messageRow = (one) =>
+  h("div", { class: "record" }, h("b", { title: one.topic }, one.topic), h("span", { class: "place", title: date(one.storedMs) }, date(one.storedMs)),
     h("code", null, one.payload));
 
 /** Messages that are shown, the newest first. */
@@ -46,7 +68,7 @@ function listening(element) {
     try {
       await hub.follow(`hub/mqtt/messages?filter=${encodeURIComponent(filter.value.trim() || "#")}`, mine.signal, (one) => {
         if (list.querySelector("p")) fill(list);
-        list.prepend(retainedRow({ ...one, payload: one.payload ?? `${one.base64} (base64)` }));
+        list.prepend(messageRow({ ...one, payload: one.payload ?? `${one.base64} (base64)` }));
         if (list.childElementCount > SHOWN) list.lastElementChild.remove();
       });
     } catch (error) {
@@ -64,8 +86,8 @@ function listening(element) {
 
 /** The view. */
 export function topics(element) {
-  const { element: wrap, body } = table("Clients", [["Client"], ["Where"], ["Backlog", "num"], ["Subscribed to", "only-wide"]]);
-  const clients = h("div", null, wrap), list = h("div");
+  const sessions = h("div"), slow = h("div"), clients = h("div", { class: "records-list" }), list = h("div");
+  const again = h("button", { type: "button", onclick: () => showConnected() }, "Refresh");
   const filter = h("input", { type: "search", value: router.parameter("filter") || "#", "aria-label": "Filter of topics", spellcheck: "false", autocomplete: "off" });
   const search = h("form", { class: "list-search", role: "search", onsubmit: (event) => {
     event.preventDefault();
@@ -79,7 +101,8 @@ export function topics(element) {
     await showRetained();
     return h("p", { class: "note" }, "It is stored.");
   });
-  const page = h("div", { class: "page" }, panel("Clients", null, clients), panel("Retained messages", search, list, h("div", { class: "pad" }, publish)));
+  const page = h("div", { class: "page" }, panel("Sessions", again, sessions), panel("Slow clients", null, slow),
+    panel("Retained messages", search, list, h("div", { class: "pad" }, publish)), panel("Clients", null, clients));
   append(element, [page]);
   const stop = listening(page);
   let isLeft = false;
@@ -93,19 +116,28 @@ export function topics(element) {
       if (!isLeft) fill(place, problem(error));
     }
   }
-  const more = (rows, text) => rows.length >= PAGE && h("p", { class: "pad note" }, text);
+  const note = (text) => h("p", { class: "pad note" }, text);
+  const more = (rows, text) => rows.length >= PAGE && note(text);
   const showRetained = () => show(`hub/mqtt/retained?filter=${encodeURIComponent(filter.value.trim() || "#")}`, list, (rows) => {
     const nothing = empty("send", "Nothing retained", "Messages that are published with the retain flag show here.");
-    fill(list, rows.length === 0 ? nothing : [rows.map(retainedRow), more(rows, "There are more: a narrower filter shows them.")]);
+    fill(list, rows.length === 0 ? nothing : [retainedTree(rows), more(rows, "There are more: a narrower filter shows them.")]);
   });
+  function showConnected() {
+    show("hub/mqtt/sessions", sessions, (rows) => {
+      const heads = [["Client"], ["Where"], ["Backlog", "num"], ["Subscribed to", "only-wide"]];
+      fill(sessions, rows.length === 0 ? note("Nobody is connected, and no session is kept.") : table("Sessions", heads, rows.map(sessionRow)).element,
+        more(rows, "There are more: `fleetline mqtt sessions --from NAME` shows them."));
+    });
+    show("hub/mqtt/slow", slow, (rows) => {
+      const heads = [["Client"], ["Where", "only-wide"], ["Waiting", "num"], ["Behind", "num"], ["Lost (QoS 0)", "num"]];
+      fill(slow, rows.length === 0 ? note("All connected clients keep up.") : table("Slow clients", heads, rows.map(slowRow)).element);
+    });
+  }
   showRetained();
-  show("hub/mqtt/sessions", clients, (rows) => {
-    if (rows.length === 0) {
-      fill(clients, empty("link", "No clients yet", "`fleetline mqtt client create NAME` makes one, and says how it connects."));
-      return;
-    }
-    fill(body, rows.map(sessionRow));
-    append(clients, [more(rows, "There are more: `fleetline mqtt sessions --from NAME` shows them.")]);
+  showConnected();
+  show("hub/mqtt/clients", clients, (names) => {
+    const nothing = empty("link", "No clients yet", "`fleetline mqtt client create NAME` makes one, and says how it connects.");
+    fill(clients, names.length === 0 ? nothing : names.slice(0, PAGE).map(clientRow), more(names, "There are more: `fleetline mqtt client list` shows them."));
   });
   return { leave: () => {
     isLeft = true;
