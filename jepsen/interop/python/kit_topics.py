@@ -1,8 +1,14 @@
 """Clients of free topics, for every package that speaks MQTT."""
 
+import contextlib
 import secrets
+import ssl
+from collections.abc import Callable
 
-from kit import expect
+from clauses.client import Client
+from clauses.stage import Server, Stage
+from clauses.wire import V5
+from kit import expect, hub, runner, until
 
 PASSWORD = "a secret"
 
@@ -16,3 +22,29 @@ def make_client(name: str, publish: str = "#", subscribe: str = "#") -> None:
 def named(prefix: str) -> str:
     """A name that no other case has."""
     return f"{prefix}-{secrets.token_hex(4)}"
+
+
+def new_server() -> Server:
+    """The hub's nodes themselves, not the relays before them, with new logins."""
+    user, wide_user, ports = named("clauses"), named("clauses"), runner.info()["ports"]
+    body = {"password": PASSWORD, "publish": ["#"], "subscribe": ["#", "$SYS/#"]}
+    expect("PUT", f"/hub/mqtt/clients/{wide_user}", body=body)
+    make_client(user, f"{user}/#", f"{user}/#")
+    tls = ssl.create_default_context(cafile=hub()["authority"])
+    return Server([one["mqtt"] for one in ports], [one["https"] for one in ports], tls, user, wide_user, PASSWORD)
+
+
+def wait_for_nodes(server: Server, log_in: Callable[[Stage], Client]) -> None:
+    """Each node learns by itself that there are topics now, or an issuer."""
+
+    def all_let_in() -> bool:
+        with contextlib.closing(Stage(server, V5, 0, 1)) as stage:
+            try:
+                for _ in server.mqtt:
+                    log_in(stage).leave()
+            except AssertionError as error:
+                print(f"not yet: {error}")
+                return False
+        return True
+
+    until("every node lets the client in", all_let_in)

@@ -64,9 +64,7 @@ class Client:
         self.mqtt.username_pw_set(options.pop("user", name), options.pop("password", PASSWORD))
         if will := options.pop("will", None):
             self.mqtt.will_set(*will)
-        self.mqtt.on_connect = lambda _client, _data, flags, code, *_more: self.connected.put(
-            (int(getattr(code, "value", code)), flags)
-        )
+        self.mqtt.on_connect = self._on_connect
         self.mqtt.on_message = lambda _client, _data, message: self.inbox.put(message)
         self.mqtt.on_subscribe = lambda _client, _data, _id, codes, *_more: self.acked.put(
             [getattr(code, "value", code) for code in codes]
@@ -74,9 +72,15 @@ class Client:
         if version == V5:
             properties = Properties(PacketTypes.CONNECT)
             properties.SessionExpiryInterval = 600 if kept else 0
+            for key in [key for key in options if key[0].isupper()]:
+                setattr(properties, key, options.pop(key))
             options = {"clean_start": not kept, "properties": properties}
         self.mqtt.connect("localhost", port, keepalive=options.pop("keepalive", 30), **options)
         self.mqtt.loop_start()
+
+    def _on_connect(self, _client: object, _data: object, flags: object, code: Any, told: object = None) -> None:
+        self.told = told
+        self.connected.put((int(getattr(code, "value", code)), flags))
 
     def opened(self) -> "Client":
         """The client, once it is let in."""
@@ -318,7 +322,7 @@ def shared() -> None:
     versions = zip(names[1:], (V311, V5, V5), strict=True)
     workers = [Client(name, version, kept=True).opened() for name, version in versions]
     for worker in workers:
-        equal(worker.subscribe(f"$share/workers/{root}/+/job", 2), [1], "SUBACK")
+        equal(worker.subscribe(f"$share/workers/{root}/+/job", 2), [2], "SUBACK")
     sent = [f"{number % 30}:{number}" for number in range(900)]
     got: list[list[str]] = [[] for _ in workers]
 
@@ -359,6 +363,46 @@ def shared() -> None:
     workers[0].mqtt.unsubscribe(f"$share/workers/{root}/+/job")
     workers[0].end()
     writer.end()
+
+
+@case("topics.paho.responses")
+def responses() -> None:
+    """A client that asks is told where it may have answers sent to, if it has such a place."""
+    asker, other = named("asker"), named("other")
+    make_client(asker, "#", "clients/%u/#")
+    make_client(other, "#", f"{other}/#")
+    for name, place in ((asker, f"clients/{asker}/response"), (other, None)):
+        client = Client(name, V5, RequestResponseInformation=1).opened()
+        equal(getattr(client.told, "ResponseInformation", None), place, "response information")
+        client.end()
+
+
+@case("cluster.topics.paho.zigbee2mqtt", "cluster")
+@case("topics.paho.zigbee2mqtt")
+def zigbee2mqtt() -> None:
+    """A tree as zigbee2mqtt has it: names with blanks and slashes, a large list of devices, commands, and a will."""
+    base = named("zigbee2mqtt")
+    make_client(base)
+    devices = ["0x00158d0001a2b3c4", "Küche Lampe", "upstairs/bath/sensor", *(f"plug {at}" for at in range(100))]
+    state = f"{base}/bridge/state"
+    bridge = Client(base, V5, will=(state, "offline", 1, True)).opened()
+    bridge.subscribe(f"{base}/#", options=SubscribeOptions(qos=1, noLocal=True))
+    retained = {f"{base}/{device}": json.dumps({"state": "OFF", "name": device}) for device in devices}
+    retained |= {f"{base}/{device}/availability": "online" for device in devices}
+    # Each device with all that it can.
+    retained[f"{base}/bridge/devices"] = json.dumps([{"name": device, "exposes": "x" * 5000} for device in devices])
+    retained[state] = "online"
+    for topic, text in retained.items():
+        bridge.publish(topic, text, retain=True)
+    home = Client(f"{base}-home", user=base).opened()
+    home.subscribe(f"{base}/#")
+    come = (home.inbox.next("what is retained") for _ in retained)
+    equal({message.topic: message.payload.decode() for message in come}, retained, "what is retained")
+    home.publish(f"{base}/upstairs/bath/sensor/set", "ON", qos=0)
+    equal(bridge.inbox.next("a command").topic, f"{base}/upstairs/bath/sensor/set", "topic")
+    bridge.vanish()
+    equal(home.texts(2), ["ON", "offline"], "the command, and the will")
+    home.end()
 
 
 @case("topics.mosquitto.pub_sub")

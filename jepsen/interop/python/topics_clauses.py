@@ -4,47 +4,18 @@ A case's output has a line for each scenario with its ids, and the packets of th
 environment plays only those whose line has that text. `broker/mqtt` and `protocol/mqtt` name the same clauses.
 """
 
-import contextlib
 import dataclasses
 import os
-import ssl
-from collections.abc import Callable
 
 from clauses import auth, ids
-from clauses.client import Client
 from clauses.issuer import issuer
+from clauses.quic import Quic
 from clauses.stage import SCENARIOS, Server, Stage, run
 from clauses.wire import V5, V311
-from kit import case, expect, hub, main, runner, until
-from kit_topics import PASSWORD, make_client, named
+from kit import case, expect, hub, main
+from kit_topics import named, new_server, wait_for_nodes
 
 AUDIENCE = "topics"
-
-
-def new_server() -> Server:
-    """The hub's nodes themselves, not the relays before them, with new logins."""
-    user, wide_user, ports = named("clauses"), named("clauses"), runner.info()["ports"]
-    body = {"password": PASSWORD, "publish": ["#"], "subscribe": ["#", "$SYS/#"]}
-    expect("PUT", f"/hub/mqtt/clients/{wide_user}", body=body)
-    make_client(user, f"{user}/#", f"{user}/#")
-    tls = ssl.create_default_context(cafile=hub()["authority"])
-    return Server([one["mqtt"] for one in ports], [one["https"] for one in ports], tls, user, wide_user, PASSWORD)
-
-
-def wait_for_nodes(server: Server, log_in: Callable[[Stage], Client]) -> None:
-    """Each node learns by itself that there are topics now, or an issuer."""
-
-    def all_let_in() -> bool:
-        with contextlib.closing(Stage(server, V5, 0, 1)) as stage:
-            try:
-                for _ in server.mqtt:
-                    log_in(stage).leave()
-            except AssertionError as error:
-                print(f"not yet: {error}")
-                return False
-        return True
-
-    until("every node lets the client in", all_let_in)
 
 
 def play(server: Server, version: int) -> None:
@@ -67,6 +38,12 @@ def clauses_of_311() -> None:
 def clauses_of_5() -> None:
     """The same for MQTT 5."""
     play(new_server(), V5)
+
+
+@case("topics.clauses.quic", "lone")
+def clauses_over_quic() -> None:
+    """Those of MQTT 5 again, over QUIC."""
+    play(dataclasses.replace(new_server(), carrier=lambda port: Quic(port, hub()["authority"])), V5)
 
 
 @case("cluster.topics.clauses.auth", "cluster")

@@ -10,8 +10,10 @@ import gmqtt
 import pysparkplug as sparkplug
 from pysparkplug import DataType, MessageType, Metric, QoS, Topic
 
+from clauses.stage import Stage
+from clauses.wire import V5
 from kit import WAIT_S, Inbox, case, equal, hub, main, runner, until
-from kit_topics import PASSWORD, make_client, named
+from kit_topics import PASSWORD, make_client, named, new_server
 
 COUNT = 50
 
@@ -163,6 +165,23 @@ def with_sparkplug() -> None:
     births_and_data(plant, edge)
     edge.disconnect()
     plant.next_is(MessageType.NDEATH, None)
+
+
+@case("topics.sparkplug.aware")
+def sparkplug_aware() -> None:
+    """Who comes late finds the births as they were published, also with a filter that names no edge node."""
+    plant = Plant()
+    births_and_data(plant, edge := plant.edge())
+    group = f"$sparkplug/certificates/spBv1.0/{plant.group}"
+    make_client(late := named("late"), subscribe="$sparkplug/#")
+    with contextlib.closing(Stage(new_server(), V5, 0, 1)) as s:
+        for wanted in (f"{group}/#", f"{group}/+/edge/#"):
+            reader = s.connect(user=late).subscribe(wanted)
+            found = {birth.topic: birth.payload for birth in (reader.gets(retain=True) for _ in range(2))}
+            equal(sorted(found), [f"{group}/DBIRTH/edge/pump", f"{group}/NBIRTH/edge"], "topics")
+            metrics = sparkplug.DBirth.decode(found[f"{group}/DBIRTH/edge/pump"]).metrics
+            equal([metric.name for metric in metrics], ["speed"], "what the device has")
+    edge.disconnect()
 
 
 @case("cluster.topics.sparkplug", "cluster")

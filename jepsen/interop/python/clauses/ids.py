@@ -63,7 +63,6 @@ CLIENT_ONLY = {
 }
 _TOO_LONG = "a topic's length has two bytes, so nobody can send a longer one"
 _EVERY_QOS = "for servers that lack a QoS; `capabilities` shows that the hub has all"
-_SHARED_QOS_2 = "for QoS 2 in a shared subscription; `share_qos` shows that the hub grants 1 at the most"
 NOT_APPLICABLE = {
     V311: {
         "3.8.3-2": "for servers without wildcards; `matching` shows that the hub has them",
@@ -77,8 +76,6 @@ NOT_APPLICABLE = {
         "3.2.2-12": _EVERY_QOS,
         "3.2.2-13": "for servers that retain nothing; `capabilities` shows that the hub does",
         "4.7.3-3": _TOO_LONG,
-        "4.8.2-4": _SHARED_QOS_2,
-        "4.8.2-5": _SHARED_QOS_2,
         "4.12.0-2": "for methods with a challenge; the hub's only one has a single step",
     },
 }

@@ -42,6 +42,8 @@ class Server:
     password: str
     # A token that stands for a login, where the server has an issuer.
     token: str = ""
+    # What carries bytes to a port, in place of TCP.
+    carrier: Callable[[int], Link] | None = None
 
 
 class TooSlow(Exception):
@@ -72,7 +74,8 @@ class Stage:
         name = "websocket"
         if link is None:
             node = next(self._turns) % len(self.server.mqtt)
-            self._links.append(link := Link(self.server.mqtt[node], self.server.tls))
+            port, carrier = self.server.mqtt[node], self.server.carrier
+            self._links.append(link := carrier(port) if carrier else Link(port, self.server.tls))
             name = f"connection {len(self._links)} at node {node + 1}"
         return Client(link, self.wire.version, self.log, name, asked)
 

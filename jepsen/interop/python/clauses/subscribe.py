@@ -154,13 +154,51 @@ def one_member_of_each_share(s: Stage) -> None:
 
 @shows("", "4.8.2-3")
 def share_qos(s: Stage) -> None:
-    """Each member has its own, and the hub grants 1 at the most."""
+    """Each member has its own."""
     writer = s.connect()
-    for asked, granted in ((0, 0), (1, 1), (2, 1)):
-        member, topic = s.connect(), f"{s.root}/{asked}"
-        equal(member.subscribe_all((f"$share/g/{topic}", asked)), [granted], "SUBACK")
-        writer.publish(topic, "job", 2)
-        member.gets("job", qos=granted)
+    for qos in (0, 1, 2):
+        member = s.connect().subscribe(f"$share/g/{s.root}/{qos}", qos)
+        writer.publish(f"{s.root}/{qos}", "job", 2)
+        member.gets("job", qos=qos)
+
+
+@shows("", "4.8.2-4", "before PUBREC")
+@shows("", "4.8.2-4", "behind PUBREC")
+def member_comes_back(s: Stage, when: str) -> None:
+    """It finishes its message of QoS 2, and no other member gets that meanwhile."""
+    share = f"$share/g/{s.all}"
+    first, writer = s.keep().subscribe(share, 2), s.connect().publish(s.topic, "job", 2)
+    message = first.holds("job", qos=2)
+    if when == "behind PUBREC":
+        first.answer(Kind.PUBREC, message.id)
+        first.expect(Kind.PUBREL, message.id)
+    first.vanish()
+    second = s.connect().subscribe(share, 2)
+    s.nothing_more(second, writer)
+    second.leave()
+    back = s.resume()
+    if when == "behind PUBREC":
+        back.expect(Kind.PUBREL, message.id)
+        back.answer(Kind.PUBCOMP, message.id)
+    else:
+        back.gets("job", id=message.id, qos=2, dup=True)
+    s.nothing_more(back, writer)
+
+
+@shows("", "4.8.2-5", "clean")
+@shows("", "4.8.2-5", "kept")
+def member_never_comes_back(s: Stage, session: str) -> None:
+    """Its message of QoS 2 goes to no other member, nor to its next session."""
+    share = f"$share/g/{s.all}"
+    first = (s.keep("member") if session == "kept" else s.connect("member")).subscribe(share, 2)
+    writer = s.connect().publish(s.topic, "job", 2)
+    first.holds("job", qos=2)
+    second = s.connect().subscribe(share, 2)
+    first.vanish()
+    s.nothing_more(second, writer)
+    anew = s.connect("member").subscribe(share, 2)
+    second.leave()
+    s.nothing_more(anew, writer)
 
 
 @shows("", "4.8.2-6")
