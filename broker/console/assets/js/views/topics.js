@@ -95,7 +95,7 @@ export function topics(element) {
   } }, filter, h("button", { type: "submit" }, icon("search", "small"), "Show"));
   const topic = field("Topic", { required: true }), message = field("Message");
   const retain = h("input", { type: "checkbox" });
-  const publish = form("Publish", [icon("send", "small"), "Publish"], [topic, message, h("label", { class: "row" }, retain, "Retain")], async () => {
+  const publish = form("Publish", [icon("send", "small"), "Publish"], [topic, message, h("label", { class: "check" }, retain, "Retain")], async () => {
     const more = retain.checked ? "&retain=true" : "";
     await hub.call("POST", `hub/mqtt/publish?topic=${encodeURIComponent(topic.value)}${more}`, message.value);
     await showRetained();
