@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 /// A round waits so many times as long as the last one took, and no longer than this.
-const PATIENCE: (u32, Duration) = (4, Duration::from_millis(10));
+const PATIENCE: (u32, Duration) = (4, Duration::from_millis(25));
 /// How long nobody waits after an attempt in vain: at first, and after many.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(2), Duration::from_secs(2));
 /// After so many rounds in a row whose senders all came, earlier attempts are forgotten.
