@@ -6,7 +6,7 @@ import ssl
 from collections.abc import Callable
 
 from clauses.client import Client
-from clauses.stage import Server, Stage
+from clauses.stage import Server, Stage, TooSlow
 from clauses.wire import V5
 from kit import expect, hub, runner, until
 
@@ -42,7 +42,7 @@ def wait_for_nodes(server: Server, log_in: Callable[[Stage], Client]) -> None:
             try:
                 for _ in server.mqtt:
                     log_in(stage).leave()
-            except AssertionError as error:
+            except (AssertionError, TooSlow) as error:
                 print(f"not yet: {error}")
                 return False
         return True

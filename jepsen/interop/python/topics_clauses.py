@@ -42,8 +42,8 @@ def clauses_of_5() -> None:
 
 @case("topics.clauses.quic", "lone")
 def clauses_over_quic() -> None:
-    """Those of MQTT 5 again, over QUIC."""
-    play(dataclasses.replace(new_server(), carrier=lambda port: Quic(port, hub()["authority"])), V5)
+    """Those of MQTT 5 again, over QUIC. Few at once: their handshakes are Python's, and share one core."""
+    play(dataclasses.replace(new_server(), carrier=lambda port: Quic(port, hub()["authority"]), at_once=6), V5)
 
 
 @case("cluster.topics.clauses.auth", "cluster")

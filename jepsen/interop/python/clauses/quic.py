@@ -12,9 +12,12 @@ from aioquic.quic.events import ConnectionTerminated, StreamDataReceived
 from kit import WAIT_S
 
 from .links import Ended, Link
+from .stage import TooSlow
 
 # How often the connection's timers are looked at while nothing comes, in seconds.
-LOOK_S = 0.02
+LOOK_S = 0.1
+# What a node grants for the handshake and the first bytes of the stream, in seconds.
+HANDSHAKE_S = 10
 STREAM = 0
 
 
@@ -28,8 +31,9 @@ class Quic(Link):
         self._socket = socket.socket(type=socket.SOCK_DGRAM)
         self._socket.settimeout(LOOK_S)
         self._changed, self._come = threading.Condition(), bytearray()
-        self._is_ended = self._is_over = False
-        self._quic.connect(self._address, time.monotonic())
+        self._is_ended = self._is_over = self._has_spoken = self._was_late = False
+        self._began, self._why = time.monotonic(), ""
+        self._quic.connect(self._address, self._began)
         self._go_on()
         threading.Thread(target=self._run, daemon=True).start()
 
@@ -40,9 +44,12 @@ class Quic(Link):
         while event := self._quic.next_event():
             if isinstance(event, StreamDataReceived):
                 self._come += event.data
+                self._has_spoken = True
                 self._is_ended |= event.end_stream
             elif isinstance(event, ConnectionTerminated):
                 self._is_ended = self._is_over = True
+                self._why = f": {event}"
+                self._was_late = not self._has_spoken and time.monotonic() - self._began >= HANDSHAKE_S
         for datagram, address in self._quic.datagrams_to_send(time.monotonic()):
             self._socket.sendto(datagram, address)
 
@@ -70,8 +77,10 @@ class Quic(Link):
         with self._changed:
             has_come = self._changed.wait_for(lambda: len(self._come) >= count or self._is_ended, WAIT_S)
             assert has_come, f"nothing came within {WAIT_S} s"
+            if self._was_late:
+                raise TooSlow(f"the handshake took more than {HANDSHAKE_S} s")
             if len(self._come) < count:
-                raise Ended("the server has ended the connection")
+                raise Ended(f"the server has ended the connection{self._why}")
             found = bytes(self._come[:count])
             del self._come[:count]
             return found

@@ -24,7 +24,6 @@ from .wire import V5, V311, P, Properties, Writer
 PREFIXES = {V311: "MQTT-", V5: "MQTT5-"}
 # Seconds that no run lasts.
 LONG_S = 3600
-AT_ONCE = 24
 PACES = (1, 3, 9, 27)
 # Of a failed scenario so many packets are printed.
 LOG_LINES = 60
@@ -44,6 +43,8 @@ class Server:
     token: str = ""
     # What carries bytes to a port, in place of TCP.
     carrier: Callable[[int], Link] | None = None
+    # So many scenarios play side by side.
+    at_once: int = 24
 
 
 class TooSlow(Exception):
@@ -174,7 +175,7 @@ def _judge(server: Server, scenario: Scenario, first_node: int) -> str | None:
 def run(server: Server, scenarios: list[Scenario]) -> None:
     """Plays them, prints a line for each, and fails with the ids of those that failed."""
     failed = []
-    with ThreadPoolExecutor(AT_ONCE) as pool:
+    with ThreadPoolExecutor(server.at_once) as pool:
         judged = [pool.submit(_judge, server, scenario, place) for place, scenario in enumerate(scenarios)]
         for scenario, future in zip(scenarios, judged, strict=True):
             wrong = future.result()
