@@ -17,8 +17,9 @@ import threading
 
 from .catalog import Case, folder_of, program_of, warm
 
-# A case that hangs ends here; every wait inside a case is shorter and says what it waited for.
-CASE_S_MAX = 900
+# A case that hangs ends here; every wait inside a case is shorter and says what it waited for. On a new machine
+# the first case of a component waits while a test build compiles it beside all others: a quarter of an hour.
+CASE_S_MAX = 2400
 END_S_MAX = 5
 OWN_PROCESS = ("browser", "functions")
 
