@@ -33,7 +33,7 @@ use parking_lot::Mutex;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BottommostLevelCompaction, Cache, ChecksumType, ColumnFamily,
     ColumnFamilyDescriptor, CompactOptions, DB, DBCompressionType, DBRawIterator, Error, ErrorKind,
-    FlushOptions, Options, ReadOptions, WriteBatch,
+    FlushOptions, LruCacheOptions, Options, ReadOptions, WriteBatch,
 };
 
 use crate::{KeyKind, Row, RowKey, StateBatch, StateError, StateOp, StateSnapshot, StateStats, StateStore};
@@ -52,6 +52,9 @@ const FORMAT_KEY: &[u8] = b"format";
 const FAMILIES: [&str; 3] = ["default", STATE, INDEX];
 const STATE: &str = "state";
 const INDEX: &str = "index";
+/// The cache has four shards. A file's index and filter are one block each, and have to fit into a shard, or each row that is
+/// read unpacks all of them; RocksDB's own shards have a MiB.
+const CACHE_SHARD_BITS: i32 = 2;
 /// The form of RocksDB's tables. Its own default changes with its releases, and what is written must open in our
 /// release before, too: a later form belongs to a feature level.
 const TABLE_FORMAT: i32 = 7;
@@ -353,7 +356,10 @@ fn family_options(options: &RocksOptions) -> Options {
     blocks.set_format_version(TABLE_FORMAT);
     blocks.set_checksum_type(ChecksumType::XXH3);
     blocks.set_index_type(BlockBasedIndexType::BinarySearch);
-    blocks.set_block_cache(&Cache::new_lru_cache(options.block_cache_bytes));
+    let mut cache = LruCacheOptions::default();
+    cache.set_capacity(options.block_cache_bytes);
+    cache.set_num_shard_bits(CACHE_SHARD_BITS);
+    blocks.set_block_cache(&Cache::new_lru_cache_opts(&cache));
     blocks.set_bloom_filter(10.0, false);
     blocks.set_cache_index_and_filter_blocks(true);
     blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
@@ -438,4 +444,34 @@ fn own_key(stored: &[u8]) -> Result<Bytes, StateError> {
 
 fn store(error: Error) -> StateError {
     damage::sorted(error)
+}
+
+#[cfg(test)]
+mod tests {
+    use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+
+    use super::*;
+
+    /// The index and filter of a large file stay in the cache.
+    #[test]
+    fn a_row_of_a_large_file_is_a_small_read() {
+        let (dir, group) = (tempfile::tempdir().unwrap(), GroupId(1));
+        let options = RocksOptions { block_cache_bytes: 8 << 20, ..RocksOptions::new(dir.path()) };
+        let (state, mut batch) = (RocksState::open(&options).unwrap(), StateBatch::default());
+        for number in 0..500_000 {
+            batch.put(group, KeyKind::Twin, format!("site/{number}"), vec![7; 10]);
+        }
+        state.write(batch).unwrap();
+        state.flush().unwrap();
+        state.compact().unwrap();
+        set_perf_stats(PerfStatsLevel::EnableCount);
+        let mut counts = PerfContext::default();
+        counts.reset();
+        for number in 0..100 {
+            let key = format!("site/{}", number * 997);
+            assert!(state.get(group, KeyKind::Twin, key.as_bytes()).unwrap().is_some());
+        }
+        let each = counts.metric(PerfMetric::BlockReadByte) / 100;
+        assert!((1..32 << 10).contains(&each), "{each} bytes are read for a row");
+    }
 }
