@@ -239,22 +239,22 @@ both('properties_desired', async (transport) => {
 });
 
 both('token_renewal', async (transport) => {
-  // DISCONNECT, CONNECT and no SUBSCRIBE: a life of 20 s with a margin of 15 s renews after 5 s.
+  // DISCONNECT, CONNECT and no SUBSCRIBE. Tokens are short only while nothing is asked: the SDK never repeats a
+  // request for the twin whose answer it has hung up on.
   const identity = await newDevice('js-renew');
-  const provider = SharedAccessKeyAuthenticationProvider.fromConnectionString(
-    identity.connectionString,
-    20,
-    15,
-  );
+  const provider = SharedAccessKeyAuthenticationProvider.fromConnectionString(identity.connectionString);
   const device = Client.fromAuthenticationProvider(provider, transport);
   await within('open', device.open());
   const inboxes = await listen(device);
   await checkReachable(identity, inboxes, 'before');
   const renewed = new Inbox();
-  device.on('_sharedAccessSignatureUpdated', renewed.put);
   provider.on('newTokenAvailable', renewed.put);
+  // Each setting renews at once. A life of 20 s with a margin of 15 s does so again after 5 s.
+  provider.setTokenRenewalValues(20, 15);
   await renewed.next('renewal');
-  await renewed.next('second renewal');
+  await renewed.next('renewal by the clock');
+  provider.setTokenRenewalValues(3600, 900);
+  // This waits for the last connection.
   await within('send', device.sendEvent(new Message('after')));
   await checkReachable(identity, inboxes, 'after');
   await sentAgain(identity.deviceId, ['after']);

@@ -312,6 +312,8 @@ def renews_by_itself(options):
     """The SDK renews its token 120 s before the end; a life of 125 s makes that happen after 5 s."""
     identity = new_device("py-renew")
     device = client(identity, sastoken_ttl=125, **options)
+    # Only the first token is short: a method call that meets the next renewal would get no answer.
+    device._mqtt_pipeline.pipeline_configuration.sastoken.ttl = 3600
     states = Inbox()
     device.on_connection_state_change = lambda: states.put(device.connected)
     within("connect", device.connect)
