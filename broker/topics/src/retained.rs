@@ -27,6 +27,9 @@ use crate::tier::{Open, Topics};
 
 /// Retained messages that are read at a time.
 const PAGE: u32 = 500;
+/// Bytes of a partition that are read before somebody wants them, and how many partitions are so at a time.
+const AHEAD_BYTES: usize = 4 << 20;
+const AHEAD_PARTITIONS: usize = 2;
 /// Bytes of pages that a node keeps.
 const BYTES_MAX: usize = 64 << 20;
 /// About as many bytes as a page, and a message in it, takes beside its content.
@@ -37,11 +40,20 @@ const MESSAGE_BYTES: usize = 256;
 #[derive(Debug, Default)]
 struct Page {
     messages: Vec<Message>,
-    /// The name behind them, where it goes on; `None`: there is no more.
-    next: Option<String>,
+    /// The topic of its last document; `None`: there is no more.
+    last: Option<String>,
 }
 
 impl Page {
+    fn is_full(&self) -> bool {
+        self.messages.len() == PAGE as usize
+    }
+
+    /// The name at which a filter goes on behind it. So of a branch that it doesn't want a page is read at the most.
+    fn next(&self, filter: &str) -> Option<String> {
+        matching::next_possible(filter, self.last.as_ref()?).map(|topic| name(&topic))
+    }
+
     fn bytes(&self) -> usize {
         PAGE_BYTES + self.messages.iter().map(|message| MESSAGE_BYTES + message.size()).sum::<usize>()
     }
@@ -53,6 +65,8 @@ pub struct Retained {
     filter: String,
     /// The last one is read first.
     partitions: Vec<PartitionId>,
+    /// So many of them, from the front, nobody has begun to read ahead.
+    not_begun: usize,
     /// Where the page begins: a document's name.
     from: String,
     page: Arc<Page>,
@@ -75,7 +89,8 @@ impl Retained {
 
     fn from(filter: &str, partitions: Vec<PartitionId>, from: String) -> Retained {
         let (filter, next) = (filter.to_owned(), Some(from.clone()));
-        Retained { filter, partitions, from, page: Arc::default(), seen: 0, next, end: None }
+        let not_begun = partitions.len();
+        Retained { filter, partitions, not_begun, from, page: Arc::default(), seen: 0, next, end: None }
     }
 
     /// Goes on where another connection was.
@@ -174,6 +189,11 @@ impl Pages {
         metrics::gauge!("fleetline_topics_retained_bytes").set(0.0);
     }
 
+    /// Whether somebody reads this page, or has.
+    fn has(&self, key: &Key) -> bool {
+        self.state.lock().known.contains_key(key)
+    }
+
     /// A page that has everything before `changed`: one that is here, or a new one that will have all before `now`. The second
     /// value says whether it was here.
     fn at(&self, key: &Key, changed: Offset, now: Offset) -> (Arc<Known>, bool) {
@@ -231,13 +251,15 @@ impl Topics {
             let page = match since(partition).filter(|_| !wanted.is_one()) {
                 _ if is_over => Arc::default(),
                 None => Arc::new(self.page(&key, wanted.is_one()).await?),
-                Some(since) => {
-                    let page = self.shared_page(&key, since, &mut wanted.end).await?;
-                    self.read_ahead(&key, &page, since);
+                Some(begun) => {
+                    let page = self.shared_page(&key, begun, &mut wanted.end).await?;
+                    if page.is_full() {
+                        self.read_ahead(wanted, &key, &page, &since);
+                    }
                     page
                 }
             };
-            (wanted.from, wanted.next) = (key.from, page.next.clone());
+            (wanted.from, wanted.next) = (key.from, page.next(&wanted.filter));
             (wanted.page, wanted.seen) = (page, 0);
             if !wanted.page.messages.is_empty() {
                 return Ok(true);
@@ -245,13 +267,37 @@ impl Topics {
         }
     }
 
-    /// Has the page behind a full one read while that is sent.
-    fn read_ahead(self: &Arc<Self>, key: &Key, page: &Page, since: Offset) {
-        let Some(from) = page.next.clone().filter(|_| page.messages.len() == PAGE as usize) else { return };
-        let (topics, key) = (self.clone(), Key { from, ..key.clone() });
-        if !self.retained.state.lock().known.contains_key(&key) {
-            // Who wants it reads it again if this fails.
-            self.spawn(async move { drop(topics.shared_page(&key, since, &mut None).await) });
+    /// Has what follows a full page read while that is sent. A page tells where the next one begins, so only partitions can be read
+    /// side by side; each is begun once, also when its pages are forgotten before they are wanted.
+    fn read_ahead(
+        self: &Arc<Self>,
+        wanted: &mut Retained,
+        key: &Key,
+        page: &Page,
+        since: impl Fn(PartitionId) -> Option<Offset>,
+    ) {
+        let current = wanted.partitions.len() - 1;
+        let later = current.saturating_sub(AHEAD_PARTITIONS)..wanted.not_begun.min(current);
+        wanted.not_begun = later.start;
+        let first =
+            |partition: &PartitionId| Key { partition: *partition, from: String::new(), ..key.clone() };
+        let later = wanted.partitions[later].iter().map(|partition| (first(partition), AHEAD_BYTES));
+        let next = page.next(&wanted.filter).map(|from| (Key { from, ..key.clone() }, 0));
+        for (mut key, mut room) in next.into_iter().chain(later).filter(|(key, _)| !self.retained.has(key)) {
+            let Some(since) = since(key.partition) else { continue };
+            let (topics, filter) = (self.clone(), wanted.filter.clone());
+            self.spawn(async move {
+                // Who wants a page reads it again if this fails.
+                while let Ok(page) = topics.shared_page(&key, since, &mut None).await
+                    && let Some(from) = page.next(&filter).filter(|_| page.is_full())
+                    && let Some(left) = room.checked_sub(page.bytes())
+                {
+                    (key.from, room) = (from, left);
+                    if topics.retained.has(&key) {
+                        return;
+                    }
+                }
+            });
         }
     }
 
@@ -321,9 +367,10 @@ impl Topics {
         };
         let answer = self.devices.ask(key.partition, Request::Documents(ask)).await?;
         let answer = answered(answer).map_err(|error| HubError::Internal(error.to_string()))?;
-        let next = answer.documents.last().filter(|_| !is_one).map(|last| behind(&last.name));
+        let last = answer.documents.last().filter(|_| !is_one);
+        let last = last.and_then(|last| last.name.strip_prefix(message::RETAINED)).map(str::to_owned);
         let messages = answer.documents.iter().filter_map(|found| message::of_document(&found.row.value));
-        Ok(Page { messages: messages.collect(), next })
+        Ok(Page { messages: messages.collect(), last })
     }
 }
 
@@ -342,10 +389,20 @@ mod tests {
 
     const TOPICS: usize = PAGE as usize + 100;
 
-    async fn say(topics: &Topics, number: usize, payload: &str) {
-        let (topic, payload) = (format!("site/{number}/state"), payload.as_bytes());
-        let message = Outgoing { topic: &topic, qos: 1, retain: true, payload, ..Outgoing::default() };
+    fn topics(count: u32) -> Arc<Topics> {
+        let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: count, ..MemoryOptions::default() });
+        hub.put(PARTITIONS_SETTING, count.to_string());
+        Topics::new(hub.node(1), Connections::new(1), TopicsOptions::default())
+    }
+
+    async fn retain(topics: &Topics, topic: &str, payload: &str) {
+        let payload = payload.as_bytes();
+        let message = Outgoing { topic, qos: 1, retain: true, payload, ..Outgoing::default() };
         topics.publish("", &message).await.unwrap();
+    }
+
+    async fn say(topics: &Topics, number: usize, payload: &str) {
+        retain(topics, &format!("site/{number}/state"), payload).await;
     }
 
     /// Somebody new subscribes: what it is told first, and the first page that it is given.
@@ -363,12 +420,53 @@ mod tests {
         (told, first.unwrap())
     }
 
+    /// Of large branches before and behind what a filter wants, only the beginnings are read.
+    #[tokio::test]
+    async fn unwanted_branches_are_leapt_over() {
+        let topics = topics(1);
+        for (branch, number) in
+            ["alarm", "zone"].into_iter().flat_map(|of| (0..3 * PAGE).map(move |n| (of, n)))
+        {
+            retain(&topics, &format!("site/1/{branch}/{number}"), "other").await;
+        }
+        for number in [1, 10, 2] {
+            say(&topics, number, "wanted").await;
+        }
+        let (told, _) = come(&topics, "site/+/state").await;
+        assert_eq!(Vec::from_iter(told.keys()), ["site/1/state", "site/10/state", "site/2/state"]);
+        // One in each branch, the other sites, and the end.
+        assert_eq!(topics.retained.state.lock().known.len(), 4);
+    }
+
+    /// While the first page is sent, the next two partitions are read, and no more. What changes there afterwards isn't given
+    /// as it was.
+    #[tokio::test(start_paused = true)]
+    async fn partitions_are_read_ahead() {
+        let topics = topics(4);
+        for number in 0..4 * TOPICS {
+            say(&topics, number, "old").await;
+        }
+        let open = topics.opened().unwrap();
+        let since = open.subscribe("#", &Subscriber { mailbox: Arc::default(), number: 1 }).await.unwrap();
+        let since = BTreeMap::from_iter(since);
+        let mut wanted = Retained::new(open, "#");
+        topics.read_retained(&mut wanted, |partition| since.get(&partition).copied()).await.unwrap();
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        let pages_of = |partition: &PartitionId| {
+            topics.retained.state.lock().known.keys().filter(|key| key.partition == *partition).count()
+        };
+        assert_eq!(Vec::from_iter(wanted.partitions.iter().map(pages_of)), [0, 2, 2, 2]);
+        for number in 0..20 {
+            say(&topics, number, "new").await;
+        }
+        let (all, _) = come(&topics, "#").await;
+        assert_eq!((all.len(), all.values().filter(|text| *text == "new").count()), (4 * TOPICS, 20));
+    }
+
     /// Pages are read once for all as long as nothing changes, and whoever comes behind a change is told it.
     #[tokio::test]
     async fn clients_share_pages() {
-        let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
-        hub.put(PARTITIONS_SETTING, "1".to_owned());
-        let topics = Topics::new(hub.node(1), Connections::new(1), TopicsOptions::default());
+        let topics = topics(1);
         for number in 0..TOPICS {
             say(&topics, number, "old").await;
         }

@@ -27,6 +27,28 @@ fn levels(text: &str) -> impl Iterator<Item = &[u8]> {
     text.as_bytes().split(|byte| *byte == b'/')
 }
 
+/// Where a search goes on behind `topic`, among topics in the order of their bytes: the filter matches none in between. `None`:
+/// it matches no later one.
+pub fn next_possible(filter: &str, topic: &str) -> Option<String> {
+    let (mut filter, mut begins) = (filter.split('/'), 0);
+    for level in topic.split('/') {
+        let above = &topic[..begins];
+        // The byte behind `/` is `0`.
+        let beyond = || above.strip_suffix('/').map(|above| format!("{above}0"));
+        match filter.next() {
+            Some("#") => break,
+            Some(wanted) if wanted == "+" || wanted == level => begins += level.len() + 1,
+            Some(wanted) => {
+                // `a-b` stands between `a` and `a/b`.
+                let firsts = [format!("{above}{wanted}"), format!("{above}{wanted}/")];
+                return firsts.into_iter().find(|first| first.as_str() > topic).or_else(beyond);
+            }
+            None => return beyond(),
+        }
+    }
+    Some(format!("{topic}\0"))
+}
+
 /// Whether each topic that `inner` matches is one that `outer` matches.
 pub fn covers(outer: &str, inner: &str) -> bool {
     if inner.starts_with(SYSTEM) && outer.starts_with(['+', '#']) {
@@ -130,7 +152,35 @@ mod tests {
         }
     }
 
+    #[test]
+    fn searches_leap() {
+        let cases = [
+            ("site/+/state", "site/1/alarm/7", Some("site/1/state")),
+            ("site/+/state/#", "site/1/state-old", Some("site/1/state/")),
+            ("site/+/state", "site/1/state/7", Some("site/1/state0")),
+            ("site/+/state", "site/1/zone", Some("site/10")),
+            ("site/+/state", "site/1/state", Some("site/1/state\0")),
+            ("site/#", "site/1", Some("site/1\0")),
+            ("site/#", "sites", None),
+        ];
+        for (filter, topic, expected) in cases {
+            assert_eq!(next_possible(filter, topic).as_deref(), expected, "{filter} {topic}");
+        }
+    }
+
     proptest! {
+        /// A search gets on, and leaps over nothing that it wants.
+        #[test]
+        fn nothing_is_leapt_over(filter in "((a|a-|a0||\\+)/){0,2}(a|a-|a0||\\+|#)", topics in prop::collection::vec("[-a0/]{1,6}", 60)) {
+            for topic in &topics {
+                let next = next_possible(&filter, topic);
+                prop_assert!(next.as_ref().is_none_or(|next| next > topic));
+                for later in topics.iter().filter(|later| *later > topic && matches(&filter, later)) {
+                    prop_assert!(next.as_ref().is_some_and(|next| next <= later), "{filter} {topic} {later}");
+                }
+            }
+        }
+
         /// Filters that match one topic meet.
         #[test]
         fn whoever_shares_a_topic_meets(one in "([ab+]/){0,3}[ab+#]", other in "([ab+]/){0,3}[ab+#]", topic in "([ab]/){0,3}[ab]") {
