@@ -3,7 +3,7 @@
 
 const { randomBytes } = require('node:crypto');
 const mqtt = /** @type {any} */ (require('mqtt'));
-const { Inbox, assert, expect, main, test, within } = require('./kit');
+const { Inbox, assert, expect, main, runner, test, until, within } = require('./kit');
 
 /**
  * Gives the hub a client that may do everything, and connects as it.
@@ -66,5 +66,36 @@ for (const [name, url] of [
     });
   }
 }
+
+// Its node is killed while messages are on their way in both directions: everything comes, and QoS 2 once.
+test(
+  'cluster.topics.mqttjs',
+  async () => {
+    await runner('target', { node: 0 });
+    const kept = { clean: false, properties: { sessionExpiryInterval: 600 } };
+    const { client, root } = await connected('mqtts://localhost:8883', { protocolVersion: 5, ...kept });
+    const sent = /** @type {string[]} */ ([]);
+    const come = /** @type {string[]} */ ([]);
+    client.on('message', (/** @type {string} */ _topic, /** @type {Buffer} */ payload) => come.push(`${payload}`));
+    await done(client, 'subscribe', `${root}/#`, { qos: 2 });
+    const publish = () => {
+      for (let number = 0; number < 200; number += 1) {
+        const qos = 1 + (number % 2);
+        sent.push(`${qos}:${sent.length}`);
+        client.publish(`${root}/${qos}`, sent.at(-1), { qos });
+      }
+    };
+    await runner('target', { node: 1 });
+    publish();
+    await runner('kill', { node: 0 });
+    publish();
+    await until('everything has come', () => new Set(come).size === sent.length);
+    const once = (/** @type {string[]} */ texts) => texts.filter((text) => text.startsWith('2:')).sort();
+    assert.deepStrictEqual(once(come), once(sent));
+    await done(client, 'end', true, {});
+    await runner('start', { node: 0 });
+  },
+  'cluster',
+);
 
 main();

@@ -10,6 +10,7 @@ mod leaving;
 mod operations;
 mod recovery;
 mod restart;
+mod rumqttc;
 mod settings;
 mod succession;
 mod together;
