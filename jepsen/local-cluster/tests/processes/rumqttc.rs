@@ -16,6 +16,8 @@ const PATIENCE: Duration = Duration::from_secs(120);
 fn options(node: SocketAddr) -> MqttOptions {
     let mut options = MqttOptions::new(NAME, node.ip().to_string(), node.port());
     options.set_credentials(NAME, PASSWORD).set_clean_session(false);
+    // More than are ever sent: behind a reconnection it drops messages whose packet ids are still in use.
+    options.set_inflight(1000);
     options
 }
 
@@ -39,8 +41,12 @@ fn client(node: tokio::sync::watch::Receiver<SocketAddr>) -> (AsyncClient, Unbou
     (client, packets)
 }
 
-async fn next(packets: &mut UnboundedReceiver<Packet>) -> Packet {
-    timeout(PATIENCE, packets.recv()).await.unwrap().unwrap()
+async fn next_text(packets: &mut UnboundedReceiver<Packet>) -> Vec<u8> {
+    loop {
+        if let Packet::Publish(message) = packets.recv().await.unwrap() {
+            return message.payload.to_vec();
+        }
+    }
 }
 
 /// Publishes a hundred messages with each QoS, and gives their texts.
@@ -56,9 +62,13 @@ async fn publish(client: &AsyncClient, mark: &str, all: &[QoS]) -> BTreeSet<Vec<
 
 async fn receive(packets: &mut UnboundedReceiver<Packet>, mut missing: BTreeSet<Vec<u8>>) {
     while !missing.is_empty() {
-        if let Packet::Publish(message) = next(packets).await {
-            missing.remove(message.payload.as_ref());
-        }
+        let Ok(text) = timeout(PATIENCE, next_text(packets)).await else {
+            panic!(
+                "{:?} don't come",
+                Vec::from_iter(missing.iter().map(|text| String::from_utf8_lossy(text)))
+            );
+        };
+        missing.remove(&text);
     }
 }
 
@@ -75,14 +85,14 @@ async fn rumqttc_outlives_its_node() {
     let node = tokio::sync::watch::Sender::new(cluster.node(0).addresses().mqtt);
     let (client, mut packets) = client(node.subscribe());
     client.subscribe("crabs/#", QoS::AtLeastOnce).await.unwrap();
-    while !matches!(next(&mut packets).await, Packet::SubAck(_)) {}
+    let subscribed = async { while !matches!(packets.recv().await.unwrap(), Packet::SubAck(_)) {} };
+    timeout(PATIENCE, subscribed).await.unwrap();
     let all = [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce];
     receive(&mut packets, publish(&client, "calm", &all).await).await;
 
     let mut sent = publish(&client, "before", &all[1..]).await;
     // Some are on their way in both directions.
-    while !matches!(next(&mut packets).await, Packet::Publish(first) if sent.remove(first.payload.as_ref())) {
-    }
+    sent.remove(&timeout(PATIENCE, next_text(&mut packets)).await.unwrap());
     node.send_replace(cluster.node(1).addresses().mqtt);
     cluster.node(0).kill().unwrap();
     sent.extend(publish(&client, "after", &all[1..]).await);
