@@ -14,7 +14,7 @@ import time
 import urllib.request
 
 NAME, PREFIX = "fleet", "hub/files"
-START_S_MAX = 60
+START_S_MAX = 300
 # The account that every Azurite has, and its key, which is no secret.
 ACCOUNT = "devstoreaccount1"
 ACCOUNT_KEY = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw=="

@@ -39,6 +39,8 @@ def owner_levels():
     # The owner dies with its node: it holds nobody off, whatever the level.
     runner.target(node=2)
     runner.kill(node=1)
+    # Or the SDK would come back at another node, and be the owner again. Its dead node hears nothing of this.
+    high.close()
 
     def succeeds():
         heir = reading_at(2, device, owner_level=0, **where)

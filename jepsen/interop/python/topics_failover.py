@@ -25,8 +25,8 @@ def kill_first_node() -> None:
 def with_gmqtt() -> None:
     """Everything comes that was on its way. The package hands on a repetition of QoS 2 like a new message."""
     root = named("gmqtt")
-    make_client(root)
     runner.target(node=0)
+    make_client(root)
     sent: set[str] = set()
     come: set[str] = set()
 
@@ -71,8 +71,8 @@ def with_gmqtt() -> None:
 def with_mosquitto() -> None:
     """`mosquitto_sub` gets what was published while it was away, before and after its node died."""
     root = named("mosq")
-    make_client(root)
     runner.target(node=0)
+    make_client(root)
     common = ["-h", "localhost", "-p", "8883", "--cafile", hub()["authority"], "-u", root, "-P", PASSWORD]
     subscribe = ["mosquitto_sub", *common, "-c", "-i", root, "-q", "2", "-t", f"{root}/#"]
 

@@ -3,10 +3,12 @@
 Invariants: a scenario has client ids and topics of its own, and each of its connections goes to the node after that of
 the one before. Its topics share their first two levels, so what is published later comes later: that something doesn't
 come is shown by a marker behind it. Time decides only from below; where a scenario needs to be quick and wasn't, it is
-played again more slowly (`Stage.in_time`), and for no other reason.
+played again more slowly (`Stage.in_time`). So is one that failed after a node had said that it is unavailable, which is
+printed; there is no other reason.
 """
 
 import itertools
+import re
 import secrets
 import ssl
 import time
@@ -25,6 +27,8 @@ PREFIXES = {V311: "MQTT-", V5: "MQTT5-"}
 # Seconds that no run lasts.
 LONG_S = 3600
 PACES = (1, 3, 9, 27)
+# What a node of MQTT 5, or of 3.1.1, says when partitions haven't answered it in time.
+UNAVAILABLE = re.compile(r"< ((CONNACK|SUBACK|DISCONNECT)\(.*codes=\[(128|136|137)\]|CONNACK\(.*codes=\[3\])")
 # Of a failed scenario so many packets are printed.
 LOG_LINES = 60
 
@@ -166,6 +170,9 @@ def _judge(server: Server, scenario: Scenario, first_node: int) -> str | None:
         except TooSlow:
             continue
         except Exception as error:  # whatever it is, the other scenarios go on
+            if pace != PACES[-1] and any(UNAVAILABLE.search(line) for line in stage.log):
+                print(f"again, as the hub was unavailable: {scenario}: {error}")
+                continue
             return "\n    ".join([str(error), *stage.log[-LOG_LINES:], *traceback.format_exc().splitlines()])
         finally:
             stage.close()
