@@ -78,8 +78,9 @@ test(
     const come = /** @type {string[]} */ ([]);
     client.on('message', (/** @type {string} */ _topic, /** @type {Buffer} */ payload) => come.push(`${payload}`));
     await done(client, 'subscribe', `${root}/#`, { qos: 2 });
+    // Few: behind a reconnection the package sends one at a time, and waits for its end.
     const publish = () => {
-      for (let number = 0; number < 200; number += 1) {
+      for (let number = 0; number < 16; number += 1) {
         const qos = 1 + (number % 2);
         sent.push(`${qos}:${sent.length}`);
         client.publish(`${root}/${qos}`, sent.at(-1), { qos });
@@ -89,7 +90,9 @@ test(
     publish();
     await runner('kill', { node: 0 });
     publish();
-    await until('everything has come', () => new Set(come).size === sent.length);
+    await until('everything has come', () => new Set(come).size === sent.length).finally(() =>
+      console.error(`missing: ${sent.filter((text) => !come.includes(text))}`),
+    );
     const once = (/** @type {string[]} */ texts) => texts.filter((text) => text.startsWith('2:')).sort();
     assert.deepStrictEqual(once(come), once(sent));
     await done(client, 'end', true, {});
