@@ -71,9 +71,9 @@ async fn from_an_earlier_release() {
     restart(&mut cluster, 2, &new);
     cluster.use_binary(&new);
     let shown = cluster.fleetline(&["cluster", "upgrade"]).unwrap();
-    assert!(shown.contains("all nodes know level 2"), "{shown}");
+    assert!(shown.contains("all nodes know level 3"), "{shown}");
     cluster.fleetline(&["cluster", "upgrade", "finish"]).unwrap();
-    while !cluster.fleetline(&["cluster", "upgrade"]).unwrap().contains("cluster at level 2") {
+    while !cluster.fleetline(&["cluster", "upgrade"]).unwrap().contains("cluster at level 3") {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     tokio::time::sleep(CALM).await;
