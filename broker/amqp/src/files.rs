@@ -31,7 +31,7 @@ const MEDIA_TYPE: &str = "application/vnd.microsoft.iothub.filenotification.json
 /// The source of the events.
 const SOURCE: &[u8] = b"fileNotifications";
 /// The document of each partition.
-const DOCUMENT: &str = "amqp/files";
+pub(crate) const DOCUMENT: &str = "amqp/files";
 /// What is older when nobody has ever received isn't told any more, as the public hub's time to live.
 const OLDEST_MS: u64 = 3_600_000;
 /// How often a notification is given back before it is given up.
@@ -104,8 +104,8 @@ impl Files {
 
 /// What the document holds.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Checkpoint {
-    next: u64,
+pub(crate) struct Checkpoint {
+    pub(crate) next: u64,
 }
 
 async fn checkpoint(

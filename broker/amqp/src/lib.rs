@@ -34,6 +34,7 @@
 mod address;
 mod cbs;
 mod device;
+mod documents;
 mod ends;
 mod errors;
 mod events;
@@ -63,6 +64,7 @@ use fleetline_hub::stream::Hub;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
+pub use documents::DOCUMENTS;
 pub use limits::AmqpLimits;
 
 /// The WebSocket subprotocol of AMQP, as most clients name it.

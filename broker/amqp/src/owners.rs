@@ -182,8 +182,11 @@ impl Seat {
     }
 }
 
+/// The start of the documents' names; the consumer group follows.
+pub(crate) const PREFIX: &str = "amqp/owner/";
+
 fn name(group: &str) -> String {
-    format!("amqp/owner/{group}")
+    format!("{PREFIX}{group}")
 }
 
 /// The document's version and whom it names. One that can't be read names nobody.

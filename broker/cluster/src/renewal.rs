@@ -1,7 +1,7 @@
 //! Rows of the control group when one node goes on with a hub: after a restore from a backup.
 //!
 //! The others are forgotten, so that nobody speaks with them: they may still run, as when a restore is only tried. Join
-//! tokens end. Called by `broker/node` (`restore`) once for each row.
+//! tokens end, and so does a drain of the node. Called by `broker/node` (`restore`) once for each row.
 
 use bytes::Bytes;
 use fleetline_codec::DecodeError;
@@ -10,11 +10,13 @@ use fleetline_types::NodeId;
 
 use crate::ControlState;
 use crate::state::{
-    HUB_PREFIX, Placement, decode_placement, encode_hub_setting, encode_placement, encode_settings, key_u64,
+    HUB_PREFIX, HubSetting, Member, Placement, decode_member, decode_placement, encode_hub_setting,
+    encode_member, encode_placement, encode_settings, key_u64,
 };
 
 /// Settings that say who gets in.
-const OF_RIGHTS: [&str; 6] = ["access", "authorities", "authority", "credentials", "policies", "sign-in"];
+const OF_RIGHTS: [&str; 7] =
+    ["access", "authorities", "authority", "credentials", "mqtt-groups", "policies", "sign-in"];
 
 /// Takes over from a later state who gets in, so that keys, certificates and authorities stay out that were taken away
 /// since. Gives rows of settings, to be written in the place of those that are there.
@@ -29,13 +31,25 @@ pub fn take_rights(state: &mut ControlState, later: &ControlState) -> Vec<(Vec<u
     rows
 }
 
+/// Gives a hub setting a new value in `state`. Gives its row, to be written in the place of the one that is there.
+pub fn replace_setting(state: &mut ControlState, name: &str, value: Bytes) -> (Vec<u8>, Bytes) {
+    let setting = HubSetting { version: state.hub.get(name).map_or(0, |old| old.version) + 1, value };
+    let row = ([HUB_PREFIX, name.as_bytes()].concat(), encode_hub_setting(&setting));
+    state.hub.insert(name.to_owned(), setting);
+    row
+}
+
 /// What becomes of a row; `None`: it goes. Rows of other kinds stay as they are.
 ///
 /// # Errors
 /// When the row can't be read.
 pub fn renew(kind: KeyKind, key: &[u8], row: &Bytes, node: NodeId) -> Result<Option<Bytes>, DecodeError> {
     Ok(match kind {
-        KeyKind::Node => (key_u64(key)? == node.0).then(|| row.clone()),
+        KeyKind::Node if key_u64(key)? == node.0 => {
+            // The node announces its addresses and its zone when it starts.
+            Some(encode_member(&Member { draining: false, zone: String::new(), ..decode_member(row)? }))
+        }
+        KeyKind::Node => None,
         KeyKind::Placement => {
             let epoch = decode_placement(row)?.epoch + 1;
             Some(encode_placement(&Placement {
@@ -90,7 +104,7 @@ mod tests {
         assert_eq!(values, [&b"revoked"[..], b"new key", b"then"]);
     }
 
-    /// One of two nodes is left, with all partitions.
+    /// One of two nodes is left, with all partitions. It no longer drains.
     #[test]
     fn one_goes_on() {
         let (mut state, mut out) = (ControlState::default(), StateBatch::default());
@@ -121,6 +135,7 @@ mod tests {
             now: TimestampMs(1),
         };
         state.apply(&token, &mut out);
+        state.apply(&ControlCommand::SetDraining { node: NodeId(2), draining: true }, &mut out);
         let (before, after) = (MemState::new(), MemState::new());
         before.write(out).unwrap();
         let mut out = StateBatch::default();
@@ -138,6 +153,7 @@ mod tests {
             (state.placements[&partition].replicas.as_slice(), state.placements[&partition].in_motion()),
             (&[NodeId(2)][..], false)
         );
+        assert!(!state.nodes[&NodeId(2)].draining);
         assert!(state.tokens.is_empty() && state.settings.cluster == "c");
     }
 }

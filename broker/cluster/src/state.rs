@@ -531,7 +531,7 @@ fn decode_hub_setting(row: &[u8]) -> Result<HubSetting, DecodeError> {
     Ok(setting)
 }
 
-fn encode_member(member: &Member) -> Bytes {
+pub(crate) fn encode_member(member: &Member) -> Bytes {
     let mut out = vec![1];
     let mut w = Writer::new(&mut out);
     w.text(&member.disk_id).text(&member.client_address).text(&member.peer_address).text(&member.zone);
@@ -539,7 +539,7 @@ fn encode_member(member: &Member) -> Bytes {
     out.into()
 }
 
-fn decode_member(row: &[u8]) -> Result<Member, DecodeError> {
+pub(crate) fn decode_member(row: &[u8]) -> Result<Member, DecodeError> {
     let mut r = Reader::new(row);
     version(&mut r, "node row")?;
     let member = Member {

@@ -1,20 +1,23 @@
-//! Rows of devices when their history goes on elsewhere than it ended: after a restore from a backup.
+//! Changes the rows of devices after a restore or a recovery.
 //!
-//! Numbers that a device or a service has seen are never given again: versions and etags go up by [`STEP`], or a device
-//! would pass over a change whose version is lower than one that it knows. Connections, locks, wills and uploads belong
+//! Versions and etags are raised (see `versions`), because a device ignores a change whose version is lower than one
+//! that it knows. That is all that a recovery changes. After a restore, connections, locks, wills and uploads belong
 //! to a life that is over. Commands that wait are dropped, and their senders told, unless somebody wants them: a door
 //! could open that was opened a week ago.
 //!
 //! Where a newer backup than the restored one exists, what it has taken away stays so: a device that was disabled,
 //! deleted or given other keys doesn't get in by old ones.
 //!
-//! Called by `broker/node` (`restore`) with all rows of a partition, in their order. Not here: rows of the stream.
+//! Called by `broker/partition`. Not here: rows of the stream.
+
+pub mod documents;
+mod versions;
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use fleetline_codec::DecodeError;
-use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
+use fleetline_state::{KeyKind, Row, StateBatch, StateError, StateStore};
 use fleetline_twins::Section;
 use fleetline_types::{GroupId, mutant};
 use prost::Message;
@@ -26,8 +29,10 @@ use crate::rows::{
 };
 use crate::state::decode;
 
-/// How far versions and etags go up. Some devices keep them in 31 bits.
+/// How far versions and etags go up when they are already higher than the clock would make them.
 pub const STEP: u64 = 1_000_000;
+/// Rows that are changed in one batch. A document may have a MiB.
+const PAGE: usize = 128;
 
 /// What identities are by a newer backup, by their rows' keys.
 pub type Newer = BTreeMap<Bytes, DeviceSpec>;
@@ -51,6 +56,8 @@ pub struct Renewal {
     wishes: Wishes,
     head: DeviceHead,
     disabled: u64,
+    /// The creation times of identities whose twins haven't been renewed yet, by row key.
+    created_ms: BTreeMap<Bytes, u64>,
     purged: Vec<FeedbackRow>,
     sequences: Vec<u64>,
     /// Commands that were dropped.
@@ -66,14 +73,43 @@ fn owner(key: &[u8]) -> DeviceKey {
     DeviceKey { device: parts.next().unwrap_or_default(), module: parts.next().unwrap_or_default() }
 }
 
-fn section(bytes: &Bytes) -> Result<Bytes, StateError> {
+/// Calls `change` with each page of the rows whose key starts with `prefix`, and writes its changes as one batch.
+fn each_page(
+    store: &dyn StateStore,
+    group: GroupId,
+    kind: KeyKind,
+    prefix: &[u8],
+    mut change: impl FnMut(Vec<Row>, &mut StateBatch) -> Result<(), StateError>,
+) -> Result<(), StateError> {
+    let mut from = prefix.to_vec();
+    loop {
+        let mut rows = store.scan(group, kind, &from, PAGE)?;
+        rows.retain(|(key, _)| key.starts_with(prefix));
+        let Some((last, _)) = rows.last() else { return Ok(()) };
+        from = [last.as_ref(), &[0]].concat();
+        let mut out = StateBatch::default();
+        change(rows, &mut out)?;
+        store.write(out)?;
+    }
+}
+
+/// Raises the twin versions and etags of a partition in `store`, and changes nothing else. May be repeated.
+///
+/// # Errors
+/// When a row can't be read or written.
+pub fn raise_versions(store: &dyn StateStore, group: GroupId, now_ms: u64) -> Result<(), StateError> {
+    let mut renewal = Renewal::new(group, Wishes { now_ms, ..Wishes::default() });
+    renewal.replace_rows(store, &[KeyKind::Device, KeyKind::Twin])
+}
+
+fn section(bytes: &Bytes, raised: impl Fn(u64) -> u64) -> Result<Bytes, StateError> {
     if bytes.is_empty() {
         return Ok(Bytes::new());
     }
     let malformed =
         |error: DecodeError| StateError::Malformed { kind: KeyKind::Twin as u8, reason: error.to_string() };
     let mut section = Section::decode(bytes).map_err(malformed)?;
-    section.version += STEP;
+    section.version = raised(section.version);
     Ok(section.encode().into())
 }
 
@@ -85,6 +121,7 @@ impl Renewal {
             wishes,
             head: DeviceHead::default(),
             disabled: 0,
+            created_ms: BTreeMap::new(),
             purged: Vec::new(),
             sequences: Vec::new(),
             dropped: 0,
@@ -92,7 +129,32 @@ impl Renewal {
         }
     }
 
-    /// Writes what becomes of a row. Kinds that aren't of devices stay as they are.
+    /// Renews a partition whose rows are in `store` as the backup has them.
+    ///
+    /// # Errors
+    /// When a row can't be read or written.
+    pub fn in_place(&mut self, store: &dyn StateStore) -> Result<(), StateError> {
+        use KeyKind::{Command, CommandQueue, Device, DeviceHead, Session, Twin, Upload};
+        self.replace_rows(store, &[Device, Twin, Session, DeviceHead, Command, CommandQueue, Upload])?;
+        let mut out = StateBatch::default();
+        self.end(store, &mut out)?;
+        store.write(out)
+    }
+
+    fn replace_rows(&mut self, store: &dyn StateStore, kinds: &[KeyKind]) -> Result<(), StateError> {
+        let group = self.group;
+        for &kind in kinds {
+            each_page(store, group, kind, b"", |rows, out| {
+                rows.into_iter().try_for_each(|(key, row)| {
+                    out.delete(group, kind, key.clone());
+                    self.row(kind, key, row, out)
+                })
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Writes what becomes of a row. Rows come in the order of their kinds. Kinds that aren't of devices stay as they are.
     ///
     /// # Errors
     /// When the row can't be read.
@@ -107,9 +169,11 @@ impl Renewal {
             KeyKind::Device => self.device(&key, decode(kind, &row)?).encode_to_vec().into(),
             KeyKind::Twin => {
                 let twin: TwinRow = decode(kind, &row)?;
-                let (desired, reported) = (section(&twin.desired)?, section(&twin.reported)?);
+                let created_ms = self.created_ms.remove(&key).unwrap_or_default();
+                let raised = |version| versions::raised(version, created_ms, self.wishes.now_ms);
+                let (desired, reported) = (section(&twin.desired, raised)?, section(&twin.reported, raised)?);
                 // A gateway that has missed changes reads the whole twin.
-                TwinRow { desired, reported, version: twin.version + STEP, recent: Vec::new(), ..twin }
+                TwinRow { desired, reported, version: raised(twin.version), recent: Vec::new(), ..twin }
                     .encode_to_vec()
                     .into()
             }
@@ -140,7 +204,8 @@ impl Renewal {
     }
 
     fn device(&mut self, key: &Bytes, mut row: DeviceRow) -> DeviceRow {
-        row.etag += STEP;
+        row.etag = versions::raised(row.etag, row.created_ms, self.wishes.now_ms);
+        self.created_ms.insert(Bytes::copy_from_slice(key), row.created_ms);
         let was_disabled = row.spec.disabled;
         if let Some(newer) = &self.wishes.newer {
             let reason = match newer.get(key) {
@@ -241,12 +306,10 @@ mod tests {
         let (store, mut renewal) = (MemState::new(), Renewal::new(GROUP, wishes));
         let mut out = StateBatch::default();
         for (kind, key, row) in rows {
-            renewal.row(*kind, key.clone().into(), row.clone().into(), &mut out).unwrap();
+            out.put(GROUP, *kind, key.clone(), row.clone());
         }
         store.write(out).unwrap();
-        let mut out = StateBatch::default();
-        renewal.end(&store, &mut out).unwrap();
-        store.write(out).unwrap();
+        renewal.in_place(&store).unwrap();
         (store, renewal)
     }
 
@@ -281,13 +344,11 @@ mod tests {
         ];
         let (store, renewal) = renewed(&rows, Wishes { now_ms: 99, last_entry: 50, ..Wishes::default() });
         let found: DeviceRow = read(&store, KeyKind::Device, &key.row_key()).unwrap();
-        assert_eq!(found.etag, STEP + 3);
+        let raised = versions::raised(1, 0, 99);
+        assert_eq!(found.etag, raised);
         let found: TwinRow = read(&store, KeyKind::Twin, &key.row_key()).unwrap();
         let section = Section::decode(&found.desired).unwrap();
-        assert_eq!(
-            (found.version, section.version, section.document),
-            (STEP + 7, STEP + desired.version, desired.document)
-        );
+        assert_eq!((found.version, section.version, section.document), (raised, raised, desired.document));
         let found: SessionRow = read(&store, KeyKind::Session, &key.row_key()).unwrap();
         assert_eq!((found.connected, found.epoch, found.changed_ms), (false, 5, 99));
         let found: DeviceHead = read(&store, KeyKind::DeviceHead, b"").unwrap();

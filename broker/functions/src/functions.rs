@@ -15,6 +15,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_hub::outbound;
 use fleetline_hub::tiers::{Cluster, Tier};
 use fleetline_worker::LogLevel;
 use fleetline_workers::WorkerKind;
@@ -73,6 +74,12 @@ impl Hosted {
 async fn supervise(app: Arc<App>, orders: Arc<Orders>, mut stop: Stop, previous: Option<Hosted>) {
     if let Some(previous) = previous {
         previous.retire().await;
+    }
+    // After a restore, users' code runs only on request until the operator allows more.
+    tokio::select! {
+        biased;
+        () = outbound::allowed(app.core.cluster.as_ref()) => {}
+        () = stop.stopped() => return app.stop().await,
     }
     let mut tasks = JoinSet::new();
     for spec in &app.functions {

@@ -22,6 +22,7 @@ mod archive;
 mod civil;
 mod core;
 mod direct;
+mod documents;
 mod effects;
 mod error;
 mod expression;
@@ -58,9 +59,11 @@ mod topics;
 
 pub use archive::pack;
 pub use core::Printer;
+pub use documents::DOCUMENTS;
 pub use error::FunctionsError;
 pub use functions::Functions;
 pub use logs::KeptLine;
+pub use manifest::PREFIX as APP_SETTING_PREFIX;
 pub use ncrontab::{Schedule, ScheduleError};
 pub use options::FunctionsOptions;
 pub use realtime::{

@@ -12,7 +12,7 @@ use crate::error::{FunctionsError, is_unknown};
 use crate::store::BlobRef;
 
 /// What the names of apps' settings begin with.
-pub(crate) const PREFIX: &str = "function-app/";
+pub const PREFIX: &str = "function-app/";
 /// Bytes of a setting of the hub (`broker/cluster`).
 const SETTING_BYTES_MAX: usize = 48 << 10;
 /// How often a change that met another one is tried.

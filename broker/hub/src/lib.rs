@@ -34,6 +34,7 @@ pub mod manual;
 pub mod memory;
 pub mod mount;
 pub mod networks;
+pub mod outbound;
 pub mod paths;
 pub mod people;
 pub mod reply;

@@ -28,6 +28,7 @@ fn act(request: &Request) -> Option<(&'static str, String)> {
             ClusterChange::Retention { .. } => ("change retention", String::new()),
             ClusterChange::MoveRate(_) => ("change move rate", String::new()),
             ClusterChange::FinishUpgrade => ("finish upgrade", String::new()),
+            ClusterChange::Resume => ("resume outbound activity", String::new()),
             ClusterChange::Expel(id) => ("expel node", node(id)),
             ClusterChange::RevokeCertificate(serial) => ("revoke certificate", serial.clone()),
             ClusterChange::RevokeToken(id) => ("revoke join token", id.clone()),

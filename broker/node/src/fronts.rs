@@ -16,7 +16,9 @@ use fleetline_hub::devices::ingest::{Ingest, IngestOptions};
 use fleetline_hub::devices::standing;
 use fleetline_hub::mount::{HttpMount, PeerInfo};
 use fleetline_hub::networks::Networks;
+use fleetline_hub::outbound;
 use fleetline_hub::stream::Hub;
+use fleetline_hub::tiers::Cluster;
 use fleetline_mqtt_front::{self as mqtt, MqttContext, MqttLimits};
 use fleetline_topics_tier::Topics;
 use tokio::net::{TcpListener, TcpStream};
@@ -109,6 +111,8 @@ pub(crate) struct FrontParts<'a> {
     /// Answers for every partition.
     pub(crate) stream: Arc<dyn Hub>,
     pub(crate) objects: Option<Arc<ObjectFront>>,
+    /// Knows whether outbound activity is paused.
+    pub(crate) cluster: Arc<dyn Cluster>,
     /// When the hub was made, in milliseconds since 1970.
     pub(crate) made_ms: u64,
     /// Tiers that answer on the HTTP fronts; earlier ones go first.
@@ -141,7 +145,17 @@ fn failed(what: &str, error: impl std::fmt::Display) -> NodeError {
 impl Fronts {
     /// Starts the ingest, and answers at every open port.
     pub(crate) fn start(doors: Doors, parts: FrontParts<'_>) -> Result<Fronts, NodeError> {
-        let FrontParts { certs, devices: hub, connections, stream, objects, made_ms, mounts, topics } = parts;
+        let FrontParts {
+            certs,
+            devices: hub,
+            connections,
+            stream,
+            objects,
+            cluster,
+            made_ms,
+            mounts,
+            topics,
+        } = parts;
         let (ingest, tasks) = Ingest::start(&hub, &connections, IngestOptions::default());
         let gateway = Arc::new(DeviceGateway { hub: hub.clone(), connections: connections.clone(), ingest });
         let identity = AmqpIdentity {
@@ -162,7 +176,7 @@ impl Fronts {
             quic: None,
         };
         fronts.mqtt.serve_topics(topics);
-        fronts.others.spawn(sweep(objects.clone(), hub.clone()));
+        fronts.others.spawn(sweep(objects.clone(), cluster));
         fronts.others.spawn(standing::follow(hub.clone(), fronts.connections.clone()));
         fronts.start_mqtt(doors.mqtt, doors.mqtt_plain, certs, &hub)?;
         fronts.start_amqp(doors.amqp, doors.amqp_plain, certs, &hub)?;
@@ -375,12 +389,14 @@ fn tls_of(
 
 /// Removes blocks of uploads that were never put together. Each node does it: with a shared store the
 /// second finds nothing left.
-async fn sweep(objects: Option<Arc<ObjectFront>>, hub: Arc<dyn DeviceHub>) {
+async fn sweep(objects: Option<Arc<ObjectFront>>, cluster: Arc<dyn Cluster>) {
     let Some(objects) = objects else { return };
     let mut ticks = tokio::time::interval(SWEEP_EVERY);
     loop {
         ticks.tick().await;
-        objects.sweep(hub.now_ms()).await;
+        // A restored copy may share its store with the live hub. At time 0 nothing is old, so files are only counted.
+        let now_ms = if outbound::is_paused(cluster.as_ref()) { 0 } else { cluster.devices().now_ms() };
+        objects.sweep(now_ms).await;
     }
 }
 

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_cluster::placement::replica_count;
 use fleetline_health::{Bound, Cluster, Finding, Node, Watch};
 use fleetline_hub::stream::Hub;
 use fleetline_telemetry::definitions::DEFINITIONS;
@@ -122,6 +123,9 @@ impl NodeHub {
         let partitions: BTreeMap<_, _> = infos.map(|info| (info.partition.0, info)).collect();
         let seen = Cluster { metadata: &metadata, partitions: &partitions, silent: &[], is_whole: false };
         let mut found = fleetline_health::cluster(&seen);
+        let wanted = replica_count(self.control.view().settings.replicas, metadata.nodes.len());
+        found.extend(fleetline_health::too_few_replicas(&metadata, wanted));
+        found.extend(self.outbound_finding());
 
         status::record(self);
         let gauges = (self.health.gauges)();

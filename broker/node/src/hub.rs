@@ -125,6 +125,7 @@ impl NodeHub {
                 let to = self.control.view().level_known_by_all();
                 self.done(ControlCommand::RaiseFeatureLevel { to }).await
             }
+            ClusterChange::Resume => self.resume_outbound().await,
             ClusterChange::Expel(node) => self.expel(node).await,
             ClusterChange::RevokeCertificate(serial) => self.revoke_certificate(&serial).await,
             ClusterChange::RevokeToken(id) => self.revoke_token(&id).await,

@@ -15,6 +15,7 @@
 #![deny(missing_docs)]
 
 mod access;
+mod after_restore;
 mod announce;
 mod anywhere;
 mod archives;
@@ -51,6 +52,7 @@ mod peer_calls;
 mod recovery;
 mod renewal;
 mod restore;
+mod resume;
 mod rewind;
 mod scrub;
 mod seeds;

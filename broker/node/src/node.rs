@@ -126,6 +126,7 @@ impl Node {
         let data = DataDir::open_with(&config)?;
         let (life, known) = (Life::read(&data)?, data.identity()?);
         known.iter().try_for_each(|identity| life.check_member(identity))?;
+        recovery::check_finished(&data)?;
         let storage = open_storage(&config, &data, clock.clone(), life.past(known.as_ref()))?;
         let objects = objects::open(&config, &data).await?;
         let (identity, new) = match known {
@@ -232,6 +233,7 @@ impl Node {
             connections,
             stream: Arc::new(Counted { hub: anywhere.clone(), given: given.clone() }),
             objects: Some(objects),
+            cluster: anywhere.clone(),
             made_ms: data.made_ms(),
             mounts: tiers.mounts(),
             topics: tiers.topics(),

@@ -13,6 +13,7 @@
 //! 1. Nothing changes before `run`, and nothing at all while one of the others answers.
 //! 2. The era is written first. A crash behind it leaves a node that leads nothing, and `run` may be repeated.
 //! 3. No record that can be read here is lost.
+//! 4. No offset or twin version that the lost nodes may have issued is issued again (`numbers`).
 //!
 //! Where several nodes survived, each goes on with the groups of which it has the best copy (`survey`), and the others
 //! are refilled from there.
@@ -21,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::ToSocketAddrs;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use fleetline_cluster::{ControlCommand, ControlState};
 use fleetline_config::NodeConfig;
@@ -29,9 +30,10 @@ use fleetline_env::real::RealClock;
 use fleetline_hub::stream::HubError;
 use fleetline_raft_group::Remains;
 use fleetline_types::utc::format_time;
-use fleetline_types::{GroupId, NodeId, PartitionId};
+use fleetline_types::{GroupId, NodeId, PartitionId, Term};
 use serde::{Deserialize, Serialize};
 
+use crate::after_restore::now_ms;
 use crate::data_dir::{DataDir, Identity};
 use crate::error::NodeError;
 use crate::hub::NodeHub;
@@ -39,8 +41,11 @@ use crate::joining::address;
 use crate::life::Life;
 use crate::node::{Storage, open_storage};
 
+mod numbers;
 mod survey;
 
+use numbers::Numbers;
+pub(crate) use numbers::check_finished;
 use survey::{Plan, Survey};
 
 /// What is still to be done when the node has started.
@@ -104,8 +109,9 @@ impl Recovery {
             serde_json::from_slice(&text).map_err(|error| NodeError::data(path, error))
         };
         let surveys: Vec<Survey> = surveys.iter().map(read).collect::<Result<_, _>>()?;
-        let own = recovery.own_survey(config);
-        let is_own = surveys.iter().find(|survey| survey.node == own.node).map(|survey| *survey == own);
+        let own = recovery.own_survey(config)?;
+        let is_own =
+            surveys.iter().find(|survey| survey.node == own.node).map(|survey| survey.has_same_copies(&own));
         let plan = Plan::of(surveys).map_err(refused)?;
         // A run that a crash has cut off is done again, by the surveys from before.
         if is_own != Some(true) && !(is_own.is_some() && recovery.life.era == plan.era) {
@@ -125,14 +131,18 @@ impl Recovery {
     /// # Errors
     /// When the folder can't be opened, as while its node runs.
     pub fn survey(config: &NodeConfig) -> Result<String, NodeError> {
-        let survey = Recovery::look(config)?.own_survey(config);
+        let survey = Recovery::look(config)?.own_survey(config)?;
         serde_json::to_string_pretty(&survey).map_err(|error| refused(error.to_string()))
     }
 
-    fn own_survey(&self, config: &NodeConfig) -> Survey {
+    fn own_survey(&self, config: &NodeConfig) -> Result<Survey, NodeError> {
         let known = self.identity.peers.get(&self.identity.node).cloned();
         let address = known.unwrap_or_else(|| address(&config.host(), config.peer_listen.port()));
-        Survey::of(&self.identity, address, self.life.era, &self.groups)
+        let mut survey = Survey::new(&self.identity, address, self.life.era, now_ms());
+        for group in &self.groups {
+            survey.add(group, numbers::preview(&self.storage, self.identity.partitions, group)?);
+        }
+        Ok(survey)
     }
 
     fn look(config: &NodeConfig) -> Result<Recovery, NodeError> {
@@ -240,7 +250,9 @@ impl Recovery {
             text += &format!("{name:<14} {told}\n");
         }
         text.push_str(
-            "\nIf one of the lost nodes can be brought back, or has a newer copy, don't do this: start it instead.\n",
+            "\nOffsets and twin versions continue at higher numbers, so consumers with their own checkpoints read the \
+             retained records again. Changes that only the lost nodes had are undone: disable devices and replace keys \
+             again if you did so shortly before the loss.\n\nIf one of the lost nodes can be brought back, or has a newer copy, don't do this: start it instead.\n",
         );
         text
     }
@@ -252,10 +264,10 @@ impl Recovery {
     pub async fn run(self) -> Result<(), NodeError> {
         let Recovery { data, identity, life, storage, groups, others, plan, .. } = self;
         let this = identity.node_id();
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now_ms = now_ms();
         let done = Recovered {
             era: plan.as_ref().map_or(life.era + 1, |plan| plan.era),
-            at: format_time(now.as_millis() as u64),
+            at: format_time(now_ms),
             survivor: identity.node,
             lost: others.keys().copied().collect(),
         };
@@ -263,15 +275,21 @@ impl Recovery {
             data.write_json(FILE, &done)?;
         }
         Life { era: done.era, forgotten: false, ..life }.write(&data)?;
+        let numbers = Numbers::begin(&data, &storage, plan.as_ref().map(Plan::shifts).unwrap_or_default())?;
+        let (mut taken_over, mut given_up) = (Vec::new(), Vec::new());
         for group in &groups {
             let heir = plan.as_ref().and_then(|plan| plan.heir(group.group));
             if heir.is_some_and(|heir| heir.node != this.0) {
                 group.give_way(storage.log.as_ref()).await?;
+                given_up.extend(group.last.and(group.group.partition()));
                 continue;
             }
-            let voted = heir.map_or(group.voted, |heir| heir.voted.max(group.voted));
+            // Backups recognise a log by its entry ids, so two recoveries from copies of one folder must not use the same term.
+            let voted = heir.map_or(group.voted, |heir| heir.voted.max(group.voted)).max(Term(now_ms));
             Remains { voted, ..group.clone() }.take_over(storage.log.as_ref(), this).await?;
+            taken_over.extend(group.group.partition());
         }
+        numbers.renew(identity.partitions, &taken_over, &given_up).await?;
         let peers = identity.peers.iter().filter(|(node, _)| **node == identity.node);
         let survivors = plan.into_iter().flat_map(|plan| plan.survivors);
         let peers = peers.map(|(node, address)| (*node, address.clone())).chain(survivors).collect();

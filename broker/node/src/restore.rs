@@ -15,25 +15,23 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use fleetline_archive::{Backup, Copy, Sealer, Store, fetch, list};
 use fleetline_auth::{Authority, DataCerts, Role};
 use fleetline_cluster::{ControlState, Member};
 use fleetline_config::{NodeConfig, ObjectPlace};
-use fleetline_devices::renewal::{Newer, Wishes, note_newer};
 use fleetline_env::real::{RealClock, RealDisk};
 use fleetline_env::{Disk, OpenMode};
 use fleetline_log::Past;
-use fleetline_partition::{FEATURE_LEVEL, PartitionRenewal};
-use fleetline_raft_group::Remains;
+use fleetline_partition::FEATURE_LEVEL;
 use fleetline_snapshot::{Chunk, Part, Renew, SnapshotReader, Until};
 use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
 use fleetline_types::utc::format_time;
 use fleetline_types::{GroupId, NodeId, PartitionId, TimestampMs};
 
+use crate::after_restore::{NewerRights, Restored, copy_rows};
 use crate::data_dir::{DataDir, Identity};
 use crate::error::NodeError;
 use crate::life::Life;
@@ -43,8 +41,6 @@ use crate::rewind::{next_piece, rewind};
 
 /// Where pieces lie meanwhile.
 const PIECES: &str = "restore";
-/// Eras count seconds from here on: each is above all that came of recoveries and of earlier restores.
-const ERAS_SINCE: u64 = 1_600_000_000;
 
 /// What is asked for.
 #[derive(Clone, Debug, Default)]
@@ -73,10 +69,6 @@ fn refused(text: impl Into<String>) -> NodeError {
 
 fn failed(error: impl std::fmt::Display) -> NodeError {
     NodeError::Stopped(error.to_string())
-}
-
-fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
 /// Restores a hub into the data folder of `config`, which has to be empty. Gives lines for people.
@@ -117,7 +109,15 @@ pub async fn restore(
     };
     let later =
         backups.iter().find(is_next).filter(|later| options.at_ms.is_some() && later.level <= FEATURE_LEVEL);
-    let work = Work { config, store, options, backup, later, newest };
+    let work = Work {
+        config,
+        store,
+        options,
+        backup,
+        later,
+        newest,
+        restored: Restored::new(options.keep_commands),
+    };
     let told = work.run().await?;
     std::fs::remove_dir_all(config.data.join(PIECES))
         .map_err(|error| NodeError::data(&config.data, error))?;
@@ -133,6 +133,7 @@ struct Work<'a> {
     later: Option<&'a Backup>,
     /// The last one of the same hub, if that is another one.
     newest: Option<&'a Backup>,
+    restored: Restored,
 }
 
 /// Opens pieces, which were compared with their hashes when they came.
@@ -173,15 +174,16 @@ impl Work<'_> {
             state.nodes.first_key_value().ok_or_else(|| refused("the backup has no node"))?;
         let node = *node;
         self.write_disk_id(member)?;
-        let mut rights = match self.newest {
-            None => Vec::new(),
+        let newer = match self.newest {
+            None => None,
             Some(newest) => {
                 let files = self.fetch(newest, GroupId::CONTROL).await?;
                 let later = control_of(&files)?;
                 remove(&files)?;
-                fleetline_cluster::renewal::take_rights(&mut state, &later)
+                Some(later)
             }
         };
+        let (mut rights, about_settings) = self.restored.settings(&mut state, newer.as_ref());
         let data = DataDir::open_with(self.config)?;
         let storage = open_storage(self.config, &data, Arc::new(RealClock::new()), Past::Unknown)?;
         let mut told = vec![format!(
@@ -190,6 +192,7 @@ impl Work<'_> {
             format_time(self.later.and(self.options.at_ms).unwrap_or(self.backup.made_ms)),
             self.backup.partitions
         )];
+        told.extend(about_settings);
         let control = |kind, key: &Bytes, row: &Bytes| {
             let renewed = fleetline_cluster::renewal::renew(kind, key, row, node);
             renewed.map_err(|error| StateError::Malformed { kind: kind as u8, reason: error.to_string() })
@@ -213,14 +216,9 @@ impl Work<'_> {
         for partition in &partitions {
             told.extend(self.partition(&storage, *partition).await?);
         }
-        let groups = partitions.into_iter().map(GroupId::of_partition);
-        for group in std::iter::once(GroupId::CONTROL).chain(groups) {
-            let remains = Remains::of(storage.log.as_ref(), storage.store.as_ref(), group)?;
-            remains.live_again(storage.log.as_ref(), node).await?;
-        }
+        told.extend(self.restored.finish(&storage, node).await?);
         self.certify(&data, &state, node)?;
-        let era = (now_ms() / 1000).saturating_sub(ERAS_SINCE) as u32;
-        Life { era, ..Life::default() }.write(&data)?;
+        Life { era: self.restored.era(), ..Life::default() }.write(&data)?;
         data.write_identity(&Identity {
             format: 1,
             cluster: state.settings.cluster.clone(),
@@ -273,9 +271,9 @@ impl Work<'_> {
             None => None,
             Some(newest) => {
                 let files = self.fetch(newest, group).await?;
-                let mut newer = Newer::new();
+                let mut newer = NewerRights::new();
                 if let Some(mut last) = open_pieces(&files[files.len().saturating_sub(1)..])?.pop() {
-                    each_row(&mut last, |kind, key, row| note_newer(&mut newer, kind, &key, &row))?;
+                    each_row(&mut last, |kind, key, row| newer.note(kind, &key, &row))?;
                 }
                 remove(&files)?;
                 Some(newer)
@@ -285,13 +283,10 @@ impl Work<'_> {
         let last_entry = last(self.backup);
         let is_as_of_backup = until.is_none() && self.later.is_some_and(|later| last(later) != last_entry);
         let last_entry = until.as_ref().map_or(last_entry, |until| until.last.index.0);
-        let wishes =
-            Wishes { keep_commands: self.options.keep_commands, newer, now_ms: now_ms(), last_entry };
-        let mut renewal = PartitionRenewal::new(partition, wishes);
-        let mut renew = |rows: Vec<(KeyKind, Bytes, Bytes)>, out: &mut StateBatch| {
-            renewal.rows(rows, storage.store.as_ref(), out)
-        };
-        put_back(storage, &files, until, &mut renew)?;
+        put_back(storage, &files, until, &mut |rows, out| {
+            copy_rows(group, rows, out);
+            Ok(())
+        })?;
         remove(&files)?;
         let mut told = Vec::new();
         if is_as_of_backup {
@@ -301,14 +296,7 @@ impl Work<'_> {
                 format_time(self.backup.made_ms)
             ));
         }
-        if renewal.dropped() > 0 {
-            told.push(format!(
-                "partition {}: {} commands that waited were dropped",
-                partition.0,
-                renewal.dropped()
-            ));
-        }
-        told.extend(renewal.revoked().iter().cloned());
+        told.extend(self.restored.partition(storage.store.as_ref(), partition, newer, last_entry)?);
         Ok(told)
     }
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::hub::NodeHub;
 
-const SETTING: &str = "turn";
+pub(crate) const SETTING: &str = "turn";
 /// How long a turn is good at the most without being renewed, in milliseconds.
 const VALID_MAX_MS: u64 = 10 * 60 * 1000;
 

@@ -39,6 +39,6 @@ pub use machine::{Effects, PartitionMachine, Published};
 pub use marks::{Marks, RowsDigest};
 pub use partition::{Partition, PartitionParts, stream_error};
 pub use recent::Recent;
-pub use renewal::PartitionRenewal;
+pub use renewal::{PartitionRenewal, renew_numbers};
 pub use retention::RetentionPolicy;
 pub use time::HubTime;

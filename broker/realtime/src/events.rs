@@ -247,6 +247,9 @@ impl Events {
     }
 
     async fn ask_upstream(&self, settings: &Settings, url: &str, told: &Told) -> Reply {
+        if self.settings.is_outbound_paused() {
+            return Reply::failed("Invocation failed, upstreams are paused after a restore");
+        }
         let Some(keys) = &settings.keys else { return Reply::failed("Invocation failed") };
         let body = match told.event.body(told.protocol) {
             Ok(body) => body,

@@ -50,6 +50,7 @@ mod clients;
 mod clock;
 mod connection;
 mod directory;
+mod documents;
 mod events;
 mod expiry;
 mod fanout;
@@ -84,6 +85,7 @@ mod tokens;
 mod upstream;
 mod wire;
 
+pub use documents::DOCUMENTS;
 pub use events::{ClientEvent, ClientEventKind, ClientEvents, EventAnswer};
 pub use fleetline_signalr::Encoded;
 pub use groups::{GroupAction, GroupError};

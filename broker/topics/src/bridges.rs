@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use fleetline_batch::{BatchBuilder, PushError};
 use fleetline_hub::devices::mqtt_bridges::{MqttBridge, Route};
+use fleetline_hub::outbound;
 use fleetline_hub::stream::{HubError, ReadReply};
 use fleetline_mqtt::{Packet, PacketId, QoS, encode, reason};
 use fleetline_topics::Message;
@@ -89,7 +90,10 @@ pub(crate) async fn run(topics: Arc<Topics>) {
     loop {
         settings.borrow_and_update();
         drop(leaders.borrow_and_update());
-        let wanted = topics.devices.settings().mqtt_bridges.clone();
+        let mut wanted = topics.devices.settings().mqtt_bridges.clone();
+        if outbound::is_paused(topics.cluster.as_ref()) {
+            wanted.clear();
+        }
         let open = match topics.opened() {
             None if !wanted.is_empty() => topics.ensure().await.ok(),
             open => open,

@@ -36,7 +36,7 @@ use crate::sessions::Sessions;
 use crate::tier::TopicsError;
 
 /// What the names of clients begin with, among documents.
-const CLIENT: &str = "mqtt/client/";
+pub(crate) const CLIENT: &str = "mqtt/client/";
 /// Rounds of a new password's hash: some 20 ms.
 const ROUNDS: u32 = 50_000;
 /// Rounds of a hash that is taken over, at the most.

@@ -15,7 +15,7 @@
 //! - `status`: what nodes count of their clients; `slow`: who takes less than comes.
 //! - `http`: all of it for scripts, the command line and the console; `listen`: subscribing there.
 //! - [`sessions`]: what outlives a connection; `handover`: how the next one gets it; `contest`: when two want it.
-//! - [`clients`]: who may come and do what; `keeper`: what ends with time.
+//! - [`clients`]: who may come and do what; `keeper`: what ends with time; `documents`: what a restore changes.
 //!
 //! Invariants:
 //! 1. A message is in the log before its publisher hears so and before a subscriber gets it, unless it is one of QoS 0 that
@@ -31,6 +31,7 @@
 mod bridges;
 pub mod clients;
 mod contest;
+mod documents;
 mod feed;
 mod finder;
 mod handover;
@@ -53,6 +54,7 @@ mod tier;
 pub mod wire;
 
 pub use contest::ContestRow;
+pub use documents::DOCUMENTS;
 pub use finder::Page;
 pub use mailbox::{Delivery, Mailbox, Matched};
 pub use passing::{Before, Woken};

@@ -125,27 +125,27 @@ struct GivenRow {
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct ShareRow {
     #[prost(message, repeated, tag = "1")]
-    cursors: Vec<CursorRow>,
+    pub(crate) cursors: Vec<CursorRow>,
     #[prost(message, repeated, tag = "2")]
-    members: Vec<MemberRow>,
+    pub(crate) members: Vec<MemberRow>,
     /// Before the cursors, and not done.
     #[prost(message, repeated, tag = "3")]
-    open: Vec<PlaceRow>,
+    pub(crate) open: Vec<PlaceRow>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct MemberRow {
+pub(crate) struct MemberRow {
     #[prost(string, tag = "1")]
     client: String,
     #[prost(uint64, tag = "2")]
     until_ms: u64,
     /// Messages of QoS 2 that nobody else may get. What follows is said only with them.
     #[prost(message, repeated, tag = "3")]
-    bound: Vec<PlaceRow>,
+    pub(crate) bound: Vec<PlaceRow>,
     #[prost(uint64, tag = "4")]
-    number: u64,
+    pub(crate) number: u64,
     #[prost(uint32, tag = "5")]
-    subscription: u32,
+    pub(crate) subscription: u32,
     #[prost(uint64, tag = "6")]
     joined: u64,
 }

@@ -31,7 +31,7 @@ use crate::feed::{BACKOFF, Cursor, SAVE_EVERY, Writer, recent};
 use crate::tier::{Topics, TopicsError, messages};
 
 /// How far a partition has come.
-const CURSOR: &str = "mqtt/streams";
+pub(crate) const CURSOR: &str = "mqtt/streams";
 /// Bytes that are read at a time.
 const READ_BYTES: u64 = 1 << 20;
 /// How long a read waits for something new, when nothing has to be written down.

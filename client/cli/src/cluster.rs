@@ -204,6 +204,11 @@ pub enum ClusterCommand {
         #[arg(last = true, required = true, value_name = "COMMAND")]
         command: Vec<String>,
     },
+    /// Allows a restored hub to call out: starts MQTT bridges, timer and stream functions, and SignalR upstreams.
+    ///
+    /// Example: `fleetline cluster resume`, once the original hub is off for good. Don't run it on a trial copy, which
+    /// would then take messages from the live hub's bridges and repeat its calls.
+    Resume,
     /// Says how a cluster is made (a node makes one by itself).
     Init,
     /// Says how a node joins (it does so when it is started).
@@ -305,6 +310,10 @@ async fn execute(admin: &Admin, command: ClusterCommand) -> Result<(), CliError>
                 None => admin.metadata().await?.move_rate,
             };
             say!("each node fills replicas at others {}", show_move_rate(is));
+        }
+        ClusterCommand::Resume => {
+            admin.change(ClusterChange::Resume).await?;
+            say!("outbound activity is allowed: MQTT bridges, functions and SignalR upstreams run");
         }
         ClusterCommand::Moves { json } => return moves::run(admin, json).await,
         ClusterCommand::Compare { wait, json } => return compare::run(admin, wait, json).await,

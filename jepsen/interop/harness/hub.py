@@ -209,6 +209,7 @@ class Hub:
         self.fleetline("restore", place, "--data", node.folder)
         node.start()
         node.wait_ready()
+        self.fleetline("cluster", "resume")
         self.wait_rest()
 
     def deploy(self, folder, app, settings):

@@ -65,7 +65,10 @@ pub fn cluster(seen: &Cluster<'_>) -> Vec<Finding> {
         let has_majority = !is_lost(&info.voters.iter().copied().collect(), &away);
         has_majority && info.leader.is_some_and(|leader| !away.contains(&leader))
     };
-    let orphans: Vec<u32> = (0..metadata.partitions).filter(|id| !is_led(*id)).collect();
+    // The partitions of MQTT topics count from the moment when they are placed.
+    let placed = metadata.leaders.iter().filter(|(_, _, replicas)| !replicas.is_empty());
+    let all: BTreeSet<u32> = (0..metadata.partitions).chain(placed.map(|(id, _, _)| id.0)).collect();
+    let orphans: Vec<u32> = all.iter().copied().filter(|id| !is_led(*id)).collect();
     if !orphans.is_empty() {
         let what = format!(
             "{} no leader, so {} no writes",
@@ -94,7 +97,7 @@ pub fn cluster(seen: &Cluster<'_>) -> Vec<Finding> {
         let voters = voters.or(seen.is_whole.then_some(0));
         placed.zip(voters).is_some_and(|((_, _, replicas), voters)| voters < replicas.len())
     };
-    let moving: Vec<u32> = (0..metadata.partitions).filter(few).collect();
+    let moving: Vec<u32> = all.into_iter().filter(few).collect();
     if !moving.is_empty() {
         let what = format!("{} not all replicas yet", count(&moving, "partition", "has", "have"));
         findings.push(Finding::new("replicas-missing", State::Degraded, what, "they are being made"));
@@ -109,7 +112,7 @@ pub fn cluster(seen: &Cluster<'_>) -> Vec<Finding> {
 }
 
 /// "partition 3 has", "partitions 1, 2 have"; many are counted.
-fn count(ids: &[u32], one: &str, has: &str, have: &str) -> String {
+pub(crate) fn count(ids: &[u32], one: &str, has: &str, have: &str) -> String {
     match ids {
         [id] => format!("{one} {id} {has}"),
         few if few.len() <= 8 => {
@@ -200,6 +203,34 @@ mod tests {
             let ids: Vec<&str> = found.iter().map(|finding| finding.id.as_str()).collect();
             assert_eq!(ids, expected, "{silent:?}: {found:?}");
         }
+    }
+
+    #[test]
+    fn partitions_of_topics_count_too() {
+        let (mut metadata, topics) = (metadata(3, Some(1)), PartitionId::of_topics(0));
+        metadata.leaders.push((topics, None, vec![NodeId(1), NodeId(2), NodeId(3)]));
+        let partitions = BTreeMap::from([
+            info(0, Some(1), &[1, 2, 3], 0),
+            info(1, Some(1), &[1, 2, 3], 0),
+            info(topics.0, None, &[1], 0),
+        ]);
+        let found =
+            cluster(&Cluster { metadata: &metadata, partitions: &partitions, silent: &[], is_whole: true });
+        let ids: Vec<&str> = found.iter().map(|finding| finding.id.as_str()).collect();
+        assert_eq!(ids, ["partition-without-leader", "replicas-missing"]);
+    }
+
+    /// The placement itself may be too small, for example while a node drains.
+    #[test]
+    fn a_placement_with_too_few_replicas() {
+        let mut metadata = metadata(3, Some(1));
+        assert_eq!(crate::too_few_replicas(&metadata, 3), None);
+        metadata.leaders.push((PartitionId::of_topics(0), None, vec![NodeId(2)]));
+        metadata.nodes[0].draining = true;
+        let found = crate::too_few_replicas(&metadata, 3).unwrap();
+        assert_eq!(found.what, "partition 4096 has fewer than 3 replicas");
+        assert!(found.todo.contains("undrain 1"), "{}", found.todo);
+        assert_eq!(crate::too_few_replicas(&metadata, 1), None);
     }
 
     /// More nodes than vote in the control group: it is lost when its leader is, not by their number.

@@ -13,12 +13,14 @@
 
 mod cluster;
 mod node;
+mod restored;
 mod watch;
 
 use serde::{Deserialize, Serialize};
 
 pub use cluster::{Cluster, cluster, no_changes};
 pub use node::{Bound, Node, node};
+pub use restored::{outbound_paused, too_few_replicas};
 pub use watch::Watch;
 
 /// How bad it is.

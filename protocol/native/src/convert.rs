@@ -416,6 +416,7 @@ mod tests {
             Request::Change(ClusterChange::Retention { time_ms: 1000, bytes: 1 << 40 }),
             Request::Change(ClusterChange::MoveRate(1 << 33)),
             Request::Change(ClusterChange::FinishUpgrade),
+            Request::Change(ClusterChange::Resume),
             Request::Change(ClusterChange::Expel(NodeId(1))),
             Request::Change(ClusterChange::RevokeCertificate("4a0b".into())),
             Request::Change(ClusterChange::RevokeToken("0012".into())),

@@ -250,6 +250,8 @@ pub enum ClusterChange {
     /// Go to the highest feature level that all nodes know, now instead of a day after they do. There is no way back
     /// to the release before from then on.
     FinishUpgrade,
+    /// Allow outbound activity, which is paused after a restore.
+    Resume,
     /// Take a node that isn't trusted any more out of all groups, then end its access for good. It may be running.
     Expel(NodeId),
     /// End what a certificate of the cluster's authority lets do; the text is its serial number in hexadecimal.

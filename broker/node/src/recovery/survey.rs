@@ -16,13 +16,17 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use fleetline_raft_group::Remains;
-use fleetline_types::{GroupId, LogId, LogIndex, NodeId, Term};
+use fleetline_types::{GroupId, LogId, LogIndex, NodeId, Offset, Term};
 use serde::{Deserialize, Serialize};
 
+use crate::after_restore::Shifts;
 use crate::data_dir::Identity;
 
+/// The version of the survey file.
+const FORMAT: u32 = 2;
 /// Eras that different surveys may lead to.
 const ERAS: u32 = 1 << 20;
 
@@ -30,8 +34,10 @@ const ERAS: u32 = 1 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Survey {
-    /// Form of this file; this release writes and reads 1.
     format: u32,
+    /// When it was made, in milliseconds since 1970. All survivors derive the new offsets from the latest time.
+    #[serde(default)]
+    made_ms: u64,
     cluster: String,
     pub(super) node: u64,
     /// Where it listens for peers.
@@ -49,6 +55,9 @@ struct Held {
     last: Option<(u64, u64)>,
     /// The last term in which it voted.
     voted: u64,
+    /// The start and the end of a partition's stream, once all usable entries are applied.
+    #[serde(default)]
+    retained: Option<(u64, u64)>,
 }
 
 /// Who goes on with what.
@@ -59,6 +68,8 @@ pub(super) struct Plan {
     /// Survivors, and where they listen for peers.
     pub(super) survivors: BTreeMap<u64, String>,
     heirs: BTreeMap<u32, Heir>,
+    /// The time of the latest survey.
+    made_ms: u64,
 }
 
 /// The copy of a group that counts.
@@ -68,23 +79,35 @@ pub(super) struct Heir {
     pub(super) last: Option<LogId>,
     /// The last term in which any survivor voted.
     pub(super) voted: Term,
+    /// The start and the end of its stream.
+    retained: Option<(u64, u64)>,
 }
 
 impl Survey {
-    pub(super) fn of(identity: &Identity, address: String, era: u32, groups: &[Remains]) -> Survey {
-        let held = |group: &Remains| {
-            let last = group.last.map(|last| (last.term.0, last.index.0));
-            (group.group.0, Held { last, voted: group.voted.0 })
-        };
+    /// A survey without any groups yet.
+    pub(super) fn new(identity: &Identity, address: String, era: u32, made_ms: u64) -> Survey {
         Survey {
-            format: 1,
+            format: FORMAT,
+            made_ms,
             cluster: identity.cluster.clone(),
             node: identity.node,
             address,
             era,
             partitions: identity.partitions,
-            groups: groups.iter().map(held).collect(),
+            groups: BTreeMap::new(),
         }
+    }
+
+    /// Adds the node's copy of a group.
+    pub(super) fn add(&mut self, group: &Remains, retained: Option<Range<Offset>>) {
+        let last = group.last.map(|last| (last.term.0, last.index.0));
+        let retained = retained.map(|retained| (retained.start.0, retained.end.0));
+        self.groups.insert(group.group.0, Held { last, voted: group.voted.0, retained });
+    }
+
+    /// Whether the two differ only in their time.
+    pub(super) fn has_same_copies(&self, other: &Survey) -> bool {
+        *self == Survey { made_ms: self.made_ms, ..other.clone() }
     }
 }
 
@@ -97,7 +120,13 @@ impl Plan {
         surveys.sort_by_key(|survey| survey.node);
         let Some(first) = surveys.first() else { return Err("there is no survey".to_owned()) };
         for other in &surveys {
-            if other.format != 1 {
+            if other.format < FORMAT {
+                return Err(format!(
+                    "the survey of node {} was made by an earlier release: make it again with this one",
+                    other.node
+                ));
+            }
+            if other.format > FORMAT {
                 return Err(format!("the survey of node {} was made by a later release", other.node));
             }
             let is_of = |one: &Survey| (one.cluster.clone(), one.partitions, one.era);
@@ -119,8 +148,20 @@ impl Plan {
         // One that was cut off may not know of the youngest.
         let groups: BTreeSet<u32> = surveys.iter().flat_map(|survey| survey.groups.keys().copied()).collect();
         let heirs = groups.into_iter().map(|group| (group, heir(&surveys, group, control.node))).collect();
+        let made_ms = surveys.iter().map(|survey| survey.made_ms).max().unwrap_or_default();
         let survivors = surveys.into_iter().map(|survey| (survey.node, survey.address)).collect();
-        Ok(Plan { era, survivors, heirs })
+        Ok(Plan { era, survivors, heirs, made_ms })
+    }
+
+    /// Where the streams move. Each survivor needs all of them, because documents hold offsets of other partitions.
+    pub(super) fn shifts(&self) -> Shifts {
+        let mut shifts = Shifts::default();
+        for (group, heir) in &self.heirs {
+            if let Some((partition, (start, end))) = GroupId(*group).partition().zip(heir.retained) {
+                shifts.choose(partition, Offset(start)..Offset(end), self.made_ms);
+            }
+        }
+        shifts
     }
 
     /// Who goes on with a group.
@@ -146,6 +187,7 @@ fn heir(surveys: &[Survey], group: u32, or: u64) -> Heir {
         node: best.map_or(or, |(node, _)| node),
         last: last.map(|(term, index)| LogId { term: Term(term), index: LogIndex(index) }),
         voted: Term(held.map(|(_, held)| held.voted).max().unwrap_or_default()),
+        retained: best.map_or(Some((0, 0)), |(_, held)| held.retained),
     }
 }
 
@@ -154,9 +196,14 @@ mod tests {
     use super::*;
 
     fn survey(node: u64, copies: &[Option<(u64, u64)>]) -> Survey {
-        let held = |last: &Option<(u64, u64)>| Held { last: *last, voted: node };
+        let held = |last: &Option<(u64, u64)>| Held {
+            last: *last,
+            voted: node,
+            retained: last.map(|(_, index)| (1, index)),
+        };
         Survey {
-            format: 1,
+            format: FORMAT,
+            made_ms: 1_800_000_000_000 + node,
             cluster: "c".to_owned(),
             node,
             address: format!("n{node}:1"),
@@ -179,6 +226,8 @@ mod tests {
         let heir = plan.heir(GroupId(1)).unwrap();
         assert_eq!((heir.last, heir.voted), (Some(LogId { term: Term(5), index: LogIndex(70) }), Term(5)));
         assert!(plan.leads(NodeId(2)) && !plan.leads(NodeId(5)) && plan.era > 4);
+        let shift = plan.shifts().get(GroupId(1).partition().unwrap());
+        assert_eq!(shift, Some(fleetline_streams::renewal::Shift::at(Offset(1), Offset(70), five.made_ms)));
 
         // Who was told something else is in another era.
         let third = survey(3, &[None, None, None, None]);
@@ -186,7 +235,8 @@ mod tests {
         for (other, why) in [
             (Survey { cluster: "d".to_owned(), ..five.clone() }, "different clusters"),
             (Survey { era: 4, ..five.clone() }, "recovered since"),
-            (Survey { format: 2, ..five }, "later release"),
+            (Survey { format: FORMAT - 1, ..five.clone() }, "earlier release"),
+            (Survey { format: FORMAT + 1, ..five }, "later release"),
             (two.clone(), "same node"),
         ] {
             let refused = Plan::of(vec![two.clone(), other]).unwrap_err();

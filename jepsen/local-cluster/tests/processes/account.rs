@@ -131,7 +131,7 @@ pub async fn produce(
     }
 }
 
-/// How much higher offsets are after a restore.
+/// A stream that starts at least this high was restored. These tests trim nothing, so it started at 0 before.
 const RESTORED: u64 = 1_000_000_000_000;
 
 /// All records of a partition, by the offset that they had before the restore, if there was one.
@@ -139,7 +139,7 @@ async fn read_all(client: &Client, partition: PartitionId, journal: &mut Journal
     let (begin, end) = loop {
         match client.admin().partition(partition).await {
             Ok(info) if info.leader.is_some() => {
-                let begin = if info.start.0 >= RESTORED { RESTORED } else { 0 };
+                let begin = if info.start.0 >= RESTORED { info.start.0 } else { 0 };
                 break (begin, info.high_watermark.0 - begin);
             }
             _ => tokio::time::sleep(Duration::from_millis(100)).await,

@@ -99,6 +99,7 @@ pub(super) fn change(wire: proto::Change) -> Result<ClusterChange, ProtocolError
         WireChange::Retention(w) => ClusterChange::Retention { time_ms: w.time_ms, bytes: w.bytes },
         WireChange::MoveRate(rate) => ClusterChange::MoveRate(rate),
         WireChange::FinishUpgrade(_) => ClusterChange::FinishUpgrade,
+        WireChange::Resume(_) => ClusterChange::Resume,
         WireChange::Expel(node) => ClusterChange::Expel(NodeId(node)),
         WireChange::RevokeCertificate(serial) => {
             ClusterChange::RevokeCertificate(name(serial, "serial number")?)
@@ -177,6 +178,7 @@ impl From<ClusterChange> for proto::Change {
             }
             ClusterChange::MoveRate(rate) => WireChange::MoveRate(rate),
             ClusterChange::FinishUpgrade => WireChange::FinishUpgrade(proto::change::FinishUpgrade {}),
+            ClusterChange::Resume => WireChange::Resume(proto::change::Resume {}),
             ClusterChange::Expel(node) => WireChange::Expel(node.0),
             ClusterChange::RevokeCertificate(serial) => WireChange::RevokeCertificate(serial),
             ClusterChange::RevokeToken(id) => WireChange::RevokeToken(id),

@@ -1,0 +1,19 @@
+//! The kinds of documents that the AMQP front end stores, and what happens to each after a restore or a recovery.
+
+use bytes::Bytes;
+use fleetline_devices::renewal::documents::{AfterRestore, DocumentKind, Offsets};
+use fleetline_types::PartitionId;
+
+use crate::files::{self, Checkpoint};
+use crate::owners;
+
+/// All kinds of documents that this crate writes.
+pub const DOCUMENTS: &[DocumentKind] = &[
+    DocumentKind { prefix: files::DOCUMENT, after_restore: AfterRestore::Rewrite(file_notifications) },
+    DocumentKind { prefix: owners::PREFIX, after_restore: AfterRestore::Delete },
+];
+
+fn file_notifications(value: &Bytes, partition: PartitionId, offsets: &dyn Offsets) -> Option<Bytes> {
+    let Checkpoint { next } = serde_json::from_slice(value).ok()?;
+    serde_json::to_vec(&Checkpoint { next: offsets.position(partition.0, next) }).ok().map(Bytes::from)
+}

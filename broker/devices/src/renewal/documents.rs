@@ -1,0 +1,152 @@
+//! How a service declares what happens to its documents after a restore or a recovery.
+//!
+//! Each service lists a [`DocumentKind`] for every name prefix that it writes. `broker/node` collects the lists and calls
+//! [`renew`] and [`NewerDocuments::apply`]. A test there fails for a prefix without a declaration.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
+use fleetline_types::{GroupId, PartitionId};
+use prost::Message;
+
+use super::each_page;
+use crate::rows::{DeviceHead, DocumentRow};
+use crate::state::decode;
+
+/// Converts offsets from before a restore or a recovery. Converting an offset twice gives the same result as once.
+pub trait Offsets {
+    /// Converts a reader's position. A position outside the retained records becomes the nearest end of the stream.
+    fn position(&self, partition: u32, offset: u64) -> u64;
+
+    /// Converts the offset of a record; `None` if the record was lost.
+    fn record(&self, partition: u32, offset: u64) -> Option<u64>;
+}
+
+/// Gives the new value of a document in the given partition; `None` leaves an unreadable value as it is.
+pub type Rewrite = fn(&Bytes, PartitionId, &dyn Offsets) -> Option<Bytes>;
+
+/// Compares a restored value with the value in a newer backup, which is `None` if the document was deleted. Gives the
+/// value to store and an explanation for the operator; `None` if the restored value stays.
+pub type Revoke = fn(&Bytes, Option<&Bytes>) -> Option<(Bytes, &'static str)>;
+
+/// What happens to a document.
+#[derive(Clone, Copy, Debug)]
+pub enum AfterRestore {
+    /// It holds neither offsets nor credentials, and stays as it is.
+    Keep,
+    /// It describes connections that no longer exist, and is deleted.
+    Delete,
+    /// It holds offsets or connection numbers, and is rewritten.
+    Rewrite(Rewrite),
+    /// It grants access, so a newer backup overrides it.
+    FollowNewer(Revoke),
+}
+
+/// The documents whose names start with one prefix.
+#[derive(Clone, Copy, Debug)]
+pub struct DocumentKind {
+    /// The start of their names.
+    pub prefix: &'static str,
+    /// What happens to each of them.
+    pub after_restore: AfterRestore,
+}
+
+/// Rewrites and deletes the documents of a partition as their kinds declare. May be repeated after a crash.
+///
+/// # Errors
+/// When a row can't be read or written.
+pub fn renew(
+    store: &dyn StateStore,
+    partition: PartitionId,
+    kinds: &[DocumentKind],
+    offsets: &dyn Offsets,
+) -> Result<(), StateError> {
+    let group = GroupId::of_partition(partition);
+    for kind in kinds {
+        match kind.after_restore {
+            AfterRestore::Keep | AfterRestore::FollowNewer(_) => {}
+            AfterRestore::Delete => delete(store, group, kind.prefix)?,
+            AfterRestore::Rewrite(rewrite) => {
+                change(store, group, kind.prefix, |_, value| rewrite(value, partition, offsets))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn delete(store: &dyn StateStore, group: GroupId, prefix: &str) -> Result<(), StateError> {
+    each_page(store, group, KeyKind::Document, prefix.as_bytes(), |rows, out| {
+        let head = store.get(group, KeyKind::DeviceHead, b"")?.unwrap_or_default();
+        let mut head: DeviceHead = decode(KeyKind::DeviceHead, &head)?;
+        head.documents = head.documents.saturating_sub(rows.len() as u64);
+        out.put(group, KeyKind::DeviceHead, Bytes::new(), head.encode_to_vec());
+        rows.into_iter().for_each(|(name, _)| out.delete(group, KeyKind::Document, name));
+        Ok(())
+    })
+}
+
+/// Stores the values that `new_value` gives for a name and its current value.
+fn change(
+    store: &dyn StateStore,
+    group: GroupId,
+    prefix: &str,
+    mut new_value: impl FnMut(&Bytes, &Bytes) -> Option<Bytes>,
+) -> Result<(), StateError> {
+    each_page(store, group, KeyKind::Document, prefix.as_bytes(), |rows, out: &mut StateBatch| {
+        for (name, row) in rows {
+            let row: DocumentRow = decode(KeyKind::Document, &row)?;
+            if let Some(value) = new_value(&name, &row.value) {
+                out.put(group, KeyKind::Document, name, DocumentRow { value, ..row }.encode_to_vec());
+            }
+        }
+        Ok(())
+    })
+}
+
+/// The documents that grant access, as one partition of a newer backup has them.
+#[derive(Debug)]
+pub struct NewerDocuments {
+    kinds: Vec<(&'static str, Revoke)>,
+    values: BTreeMap<Bytes, Bytes>,
+}
+
+impl NewerDocuments {
+    /// An empty collection for those of `kinds` that follow a newer backup.
+    pub fn new(kinds: &[DocumentKind]) -> NewerDocuments {
+        let kinds = kinds.iter().filter_map(|kind| match kind.after_restore {
+            AfterRestore::FollowNewer(revoke) => Some((kind.prefix, revoke)),
+            _ => None,
+        });
+        NewerDocuments { kinds: kinds.collect(), values: BTreeMap::new() }
+    }
+
+    /// Takes any row of the newer backup, and keeps it if it is such a document.
+    ///
+    /// # Errors
+    /// When the row can't be read.
+    pub fn note(&mut self, kind: KeyKind, key: &[u8], row: &[u8]) -> Result<(), StateError> {
+        if kind == KeyKind::Document
+            && self.kinds.iter().any(|(prefix, _)| key.starts_with(prefix.as_bytes()))
+        {
+            self.values.insert(Bytes::copy_from_slice(key), decode::<DocumentRow>(kind, row)?.value);
+        }
+        Ok(())
+    }
+
+    /// Overrides the restored documents of a partition. Gives a line for the operator about each change.
+    ///
+    /// # Errors
+    /// When a row can't be read or written.
+    pub fn apply(&self, store: &dyn StateStore, partition: PartitionId) -> Result<Vec<String>, StateError> {
+        let mut lines = Vec::new();
+        for (prefix, revoke) in &self.kinds {
+            change(store, GroupId::of_partition(partition), prefix, |name, value| {
+                let (value, explanation) = revoke(value, self.values.get(name))?;
+                lines.push(format!("{}: {explanation}", String::from_utf8_lossy(&name[prefix.len()..])));
+                Some(value)
+            })?;
+        }
+        Ok(lines)
+    }
+}

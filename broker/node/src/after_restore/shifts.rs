@@ -1,0 +1,74 @@
+//! How far the offsets of each partition move in one restore or recovery.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use fleetline_devices::renewal::documents::{self, Offsets};
+use fleetline_state::{StateError, StateStore};
+use fleetline_streams::renewal::Shift;
+use fleetline_types::{Offset, PartitionId};
+use serde::{Deserialize, Serialize};
+
+use super::now_ms;
+
+/// The longest wait for the clock. It covers 240 million retained records in one partition.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// By partition: the start and the end of the stream before the move, and its start after the move.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Shifts(BTreeMap<u32, [u64; 3]>);
+
+impl Shifts {
+    /// Decides where the `retained` records of a partition move to, unless that is already decided.
+    pub(crate) fn choose(&mut self, partition: PartitionId, retained: Range<Offset>, now_ms: u64) -> Shift {
+        let Shift { start, end, to } = Shift::at(retained.start, retained.end, now_ms);
+        shift_of(self.0.entry(partition.0).or_insert([start.0, end.0, to.0]))
+    }
+
+    pub(crate) fn get(&self, partition: PartitionId) -> Option<Shift> {
+        self.0.get(&partition.0).map(shift_of)
+    }
+
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.0.keys().copied().map(PartitionId)
+    }
+
+    /// Rewrites and deletes the documents of one partition, as their kinds declare.
+    pub(crate) fn renew_documents(
+        &self,
+        store: &dyn StateStore,
+        partition: PartitionId,
+    ) -> Result<(), StateError> {
+        documents::renew(store, partition, &super::documents::kinds(), self)
+    }
+
+    /// Whether the clock decided all moves. If not, it is wrong now or was wrong at an earlier restore.
+    pub(crate) fn follow_clock(&self) -> bool {
+        self.0.values().all(|row| shift_of(row).follows_clock(now_ms()))
+    }
+
+    /// Waits until a further restore or recovery would start above all moved records.
+    pub(crate) async fn wait_for_clock(&self) {
+        let now_ms = now_ms();
+        let by_clock = self.0.values().map(shift_of).filter(|shift| shift.follows_clock(now_ms));
+        let longest = by_clock.map(|shift| shift.time_to_pass(now_ms)).max().unwrap_or_default();
+        tokio::time::sleep(longest.min(WAIT_MAX)).await;
+    }
+}
+
+fn shift_of(row: &[u64; 3]) -> Shift {
+    let [start, end, to] = row.map(Offset);
+    Shift { start, end, to }
+}
+
+impl Offsets for Shifts {
+    fn position(&self, partition: u32, offset: u64) -> u64 {
+        // A partition that didn't survive is created again, empty.
+        self.get(PartitionId(partition)).map_or(0, |shift| shift.position(Offset(offset)).0)
+    }
+
+    fn record(&self, partition: u32, offset: u64) -> Option<u64> {
+        Some(self.get(PartitionId(partition))?.record(Offset(offset))?.0)
+    }
+}

@@ -1,0 +1,226 @@
+//! The kinds of documents that MQTT topics store, and what happens to each after a restore or a recovery.
+//!
+//! Partitions are backed up one after the other, and a recovery's survivor may be behind in any of them. So a document
+//! can name messages that their partition no longer has. Its reader then continues at the end of that partition.
+
+use bytes::Bytes;
+use fleetline_devices::renewal::documents::{AfterRestore, DocumentKind, Offsets};
+use fleetline_topics::message;
+use fleetline_types::{Offset, PartitionId};
+use prost::Message;
+
+use crate::clients::{CLIENT, ClientRow};
+use crate::sessions::{CursorRow, OpenRow, SESSION, SessionRow};
+use crate::shares::{PlaceRow, SHARE, ShareRow};
+use crate::{bridges, streams};
+
+/// All kinds of documents that this crate writes, or that partitions write for it.
+pub const DOCUMENTS: &[DocumentKind] = &[
+    DocumentKind { prefix: SESSION, after_restore: AfterRestore::Rewrite(session) },
+    DocumentKind { prefix: SHARE, after_restore: AfterRestore::Rewrite(share) },
+    DocumentKind { prefix: bridges::CURSOR, after_restore: AfterRestore::Rewrite(feed) },
+    DocumentKind { prefix: streams::CURSOR, after_restore: AfterRestore::Rewrite(feed) },
+    DocumentKind { prefix: message::RETAINED, after_restore: AfterRestore::Rewrite(retained) },
+    DocumentKind { prefix: CLIENT, after_restore: AfterRestore::FollowNewer(client) },
+    // Clients may have reused these packet ids since, and connection numbers may restart lower. Either would make the
+    // hub discard a new message.
+    DocumentKind { prefix: message::ONCE, after_restore: AfterRestore::Delete },
+];
+
+fn move_cursors(cursors: &mut [CursorRow], offsets: &dyn Offsets) {
+    for CursorRow { partition, next, done } in cursors {
+        *next = offsets.position(*partition, *next);
+        *done = done.iter().filter_map(|offset| offsets.record(*partition, *offset)).collect();
+    }
+}
+
+fn move_places(places: &mut Vec<PlaceRow>, offsets: &dyn Offsets) {
+    let moved = |place: &PlaceRow| {
+        Some(PlaceRow { offset: offsets.record(place.partition, place.offset)?, ..*place })
+    };
+    *places = places.iter().filter_map(moved).collect();
+}
+
+fn in_flight(row: OpenRow, offsets: &dyn Offsets) -> Option<OpenRow> {
+    if let Some(offset) = offsets.record(row.partition, row.offset) {
+        return Some(OpenRow { offset, ..row });
+    }
+    // The message is lost. With QoS 2 the client may still hold its packet id, so it must get the PUBREL. Marking the
+    // message as retained keeps its offset out of the session's cursor.
+    let is_qos_2 = row.retained != 1 && !row.may_repeat;
+    is_qos_2.then_some(OpenRow { received: true, retained: 2, shared: false, ..row })
+}
+
+fn session(value: &Bytes, _: PartitionId, offsets: &dyn Offsets) -> Option<Bytes> {
+    let mut row = SessionRow::decode(value.clone()).ok()?;
+    move_cursors(&mut row.cursors, offsets);
+    for subscription in &mut row.subscriptions {
+        move_cursors(&mut subscription.since, offsets);
+        move_places(&mut subscription.taken, offsets);
+        if let Some(retained) = &mut subscription.retained {
+            move_cursors(&mut retained.until, offsets);
+        }
+    }
+    row.open = row.open.into_iter().filter_map(|open| in_flight(open, offsets)).collect();
+    Some(row.encode_to_vec().into())
+}
+
+fn share(value: &Bytes, _: PartitionId, offsets: &dyn Offsets) -> Option<Bytes> {
+    let mut row = ShareRow::decode(value.clone()).ok()?;
+    move_cursors(&mut row.cursors, offsets);
+    move_places(&mut row.open, offsets);
+    for member in &mut row.members {
+        move_places(&mut member.bound, offsets);
+        // The member's next connection may have a lower number, and must not be taken for an old one.
+        (member.number, member.subscription) = (0, 0);
+    }
+    Some(row.encode_to_vec().into())
+}
+
+/// The cursor of a bridge or of `topic-streams`. Its field `done` is a flag, not a list of offsets.
+fn feed(value: &Bytes, partition: PartitionId, offsets: &dyn Offsets) -> Option<Bytes> {
+    let row = CursorRow::decode(value.clone()).ok()?;
+    Some(CursorRow { next: offsets.position(partition.0, row.next), ..row }.encode_to_vec().into())
+}
+
+fn retained(value: &Bytes, partition: PartitionId, offsets: &dyn Offsets) -> Option<Bytes> {
+    let mut stored = message::of_document(value)?;
+    let (offset, enqueued) = (offsets.record(partition.0, stored.offset.0)?, stored.enqueued);
+    if stored.origin().is_some() {
+        // The publisher's next connection may have a lower number, and must still be able to replace the message.
+        stored = message::of_document(&message::by_connection(value, 0)?)?;
+    }
+    message::retained(stored.record(), Offset(offset), enqueued)
+}
+
+fn client(restored: &Bytes, newer: Option<&Bytes>) -> Option<(Bytes, &'static str)> {
+    let restored = ClientRow::decode(restored.clone()).ok()?;
+    let (row, explanation) = match newer.and_then(|newer| ClientRow::decode(newer.clone()).ok()) {
+        Some(newer) => (
+            ClientRow { disabled: restored.disabled || newer.disabled, ..newer },
+            "this MQTT client was changed after the restored backup, and keeps its newer credentials and rights",
+        ),
+        None => (
+            ClientRow { disabled: true, ..restored.clone() },
+            "this MQTT client was deleted after the restored backup, and is disabled",
+        ),
+    };
+    (row != restored).then(|| (row.encode_to_vec().into(), explanation))
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetline_topics::message::Outgoing;
+    use fleetline_types::TimestampMs;
+
+    use super::*;
+    use crate::sessions::{RetainedRow, SubscriptionRow};
+    use crate::shares::MemberRow;
+
+    const HOME: PartitionId = PartitionId(1);
+
+    /// Each partition has ten records, which move up by 1,000 times the partition's number.
+    struct Moved;
+
+    impl Offsets for Moved {
+        fn position(&self, partition: u32, offset: u64) -> u64 {
+            offset.min(10) + 1_000 * u64::from(partition)
+        }
+
+        fn record(&self, partition: u32, offset: u64) -> Option<u64> {
+            (offset < 10).then(|| self.position(partition, offset))
+        }
+    }
+
+    fn rewritten<M: Message + Default>(name: &str, row: &M) -> M {
+        let kind = DOCUMENTS.iter().find(|kind| name.starts_with(kind.prefix)).unwrap();
+        let AfterRestore::Rewrite(rewrite) = kind.after_restore else { panic!("{name} isn't rewritten") };
+        M::decode(rewrite(&row.encode_to_vec().into(), HOME, &Moved).unwrap()).unwrap()
+    }
+
+    fn cursor(partition: u32, next: u64, done: &[u64]) -> CursorRow {
+        CursorRow { partition, next, done: done.to_vec() }
+    }
+
+    fn place(partition: u32, offset: u64) -> PlaceRow {
+        PlaceRow { partition, offset }
+    }
+
+    #[test]
+    fn a_session_continues_where_it_was_in_each_partition() {
+        let subscription = |since, until, taken| SubscriptionRow {
+            since: vec![since],
+            retained: Some(RetainedRow { until: vec![until], ..RetainedRow::default() }),
+            taken,
+            ..SubscriptionRow::default()
+        };
+        let open = |id, offset| OpenRow { id, partition: 2, offset, ..OpenRow::default() };
+        let before = SessionRow {
+            cursors: vec![cursor(2, 4, &[6, 12]), cursor(3, 15, &[])],
+            subscriptions: vec![subscription(
+                cursor(2, 1, &[]),
+                cursor(3, 2, &[]),
+                vec![place(2, 5), place(2, 11)],
+            )],
+            open: vec![open(1, 4), open(2, 11), OpenRow { may_repeat: true, ..open(3, 13) }],
+            ..SessionRow::default()
+        };
+        let after = SessionRow {
+            cursors: vec![cursor(2, 2_004, &[2_006]), cursor(3, 3_010, &[])],
+            subscriptions: vec![subscription(
+                cursor(2, 2_001, &[]),
+                cursor(3, 3_002, &[]),
+                vec![place(2, 2_005)],
+            )],
+            open: vec![open(1, 2_004), OpenRow { received: true, retained: 2, ..open(2, 11) }],
+            ..SessionRow::default()
+        };
+        assert_eq!(rewritten("mqtt/session/valve", &before), after);
+    }
+
+    #[test]
+    fn a_share_continues_and_accepts_lower_connection_numbers() {
+        let row = |next, open, bound, number| {
+            let mut member = MemberRow::default();
+            (member.bound, member.number) = (bound, number);
+            ShareRow { cursors: vec![cursor(2, next, &[])], members: vec![member], open }
+        };
+        let before = row(8, vec![place(2, 3), place(2, 10)], vec![place(2, 5)], 77);
+        let after = row(2_008, vec![place(2, 2_003)], vec![place(2, 2_005)], 0);
+        assert_eq!(rewritten("mqtt/share/workers/jobs", &before), after);
+    }
+
+    #[test]
+    fn bridges_and_streams_continue() {
+        for name in ["mqtt/bridge/edge", "mqtt/streams"] {
+            assert_eq!(rewritten(name, &cursor(1, 7, &[0])), cursor(1, 1_007, &[0]));
+        }
+    }
+
+    #[test]
+    fn a_retained_message_moves_and_forgets_its_connection() {
+        let system: [(u8, &[u8]); 1] = [(message::property::CLIENT, b"pump")];
+        let outgoing =
+            Outgoing { topic: "a", retain: true, payload: b"on", system: &system, ..Outgoing::default() };
+        let batch = message::by_connection(&outgoing.batch(TimestampMs(1)).unwrap(), 77).unwrap();
+        let record = message::of_document(&batch).unwrap();
+        let before = message::retained(record.record(), Offset(4), TimestampMs(9)).unwrap();
+        let after = message::of_document(&retained(&before, HOME, &Moved).unwrap()).unwrap();
+        assert_eq!((after.offset, after.enqueued), (Offset(1_004), TimestampMs(9)));
+        assert_eq!((after.payload().as_ref(), after.origin().unwrap().connection), (&b"on"[..], 0));
+    }
+
+    #[test]
+    fn revoked_logins_stay_revoked() {
+        let row = |password: &str, disabled| -> Bytes {
+            ClientRow { password: password.to_owned(), disabled, ..ClientRow::default() }
+                .encode_to_vec()
+                .into()
+        };
+        let after = |newer: Option<Bytes>| client(&row("old", false), newer.as_ref()).map(|(value, _)| value);
+        assert_eq!(after(Some(row("old", false))), None);
+        assert_eq!(after(Some(row("new", false))), Some(row("new", false)));
+        assert_eq!(after(Some(row("old", true))), Some(row("old", true)));
+        assert_eq!(after(None), Some(row("old", true)));
+    }
+}
