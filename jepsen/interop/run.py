@@ -22,8 +22,10 @@ import fcntl
 import fnmatch
 import json
 import os
+import shutil
 import subprocess
 import sys
+import tempfile
 import time
 from typing import IO
 
@@ -94,6 +96,19 @@ def alone() -> IO[str]:
         print("waiting for another run to end", file=sys.stderr)
         fcntl.flock(lock, fcntl.LOCK_EX)
     return lock
+
+
+def keep_data_out_of_tmp() -> None:
+    """Functions of a node that isn't root can't write to /tmp when its data lies there, and several cases need that."""
+    link = os.path.join(HOME, "run")
+    if os.geteuid() == 0 or not os.path.realpath(HOME).startswith(os.path.realpath("/tmp") + os.sep):
+        return
+    if os.path.islink(link):
+        if os.path.isdir(link):
+            return
+        os.remove(link)
+    shutil.rmtree(link, ignore_errors=True)
+    os.symlink(tempfile.mkdtemp(prefix="fleetline-interop-", dir="/var/tmp"), link)
 
 
 def known_seconds() -> dict[str, float]:
@@ -171,6 +186,7 @@ def main() -> int:
         return 2
     os.makedirs(os.path.join(HOME, "logs"), exist_ok=True)
     with alone():
+        keep_data_out_of_tmp()
         apart = not options.shared_network and namespace.is_allowed()
         if not apart:
             print("one hub at a time, on ports 8883 and 443 of this machine", file=sys.stderr)

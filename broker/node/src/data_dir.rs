@@ -146,8 +146,11 @@ impl DataDir {
     ) -> Result<DataDir, NodeError> {
         // Keys of devices, policies and the authority lie in there. Workers of function apps, which run as
         // another user, may go through to their own folder and see nothing.
+        // Below `/tmp` the workers of a running node rely on a closed directory, so a second process must not open it.
+        let is_closed = fleetline_workers::shared_temp_directory_of(root).is_some()
+            && root.metadata().is_ok_and(|found| found.permissions().mode() & 0o777 == 0o700);
         let dirs = [
-            ("", 0o711),
+            ("", if is_closed { 0o700 } else { 0o711 }),
             ("log", 0o700),
             ("state", 0o700),
             ("snapshots", 0o700),
@@ -477,6 +480,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(dir.path().join("state")).unwrap();
         let open = std::fs::Permissions::from_mode(0o755);
+        std::fs::set_permissions(dir.path(), open.clone()).unwrap();
         std::fs::set_permissions(dir.path().join("state"), open).unwrap();
         DataDir::open(dir.path(), &SeededEntropy::new(1)).unwrap();
         let mode =
@@ -485,6 +489,14 @@ mod tests {
         for name in ["log", "state", "snapshots", "certs", "client", "objects", "audit"] {
             assert_eq!(mode(name), 0o700, "{name}");
         }
+    }
+
+    #[test]
+    fn a_closed_directory_below_tmp_stays_closed() {
+        let dir = tempfile::tempdir_in("/tmp").unwrap();
+        std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o700)).unwrap();
+        DataDir::open(dir.path(), &SeededEntropy::new(1)).unwrap();
+        assert_eq!(dir.path().metadata().unwrap().permissions().mode() & 0o777, 0o700);
     }
 
     /// A volume that belongs to another user is used with the modes that it has.

@@ -73,7 +73,7 @@ impl Kinds {
         if config.functions_trusted {
             options.run_as = RunAs::Node;
         }
-        match Workers::start(options).await {
+        match Workers::start_for_node(options, &config.data).await {
             Ok(workers) => {
                 kinds.extend([workers.python(), workers.node()]);
                 Kinds { kinds, _workers: Some(workers) }

@@ -13,7 +13,8 @@
 //! | 6.12 | send signals to processes outside |
 //!
 //! A folder that holds the node's data is never opened as a whole: names in it can be listed, and what lies beside the
-//! data can be read.
+//! data can be read. The exception is a shared directory such as `/tmp`, once file permissions protect the data
+//! (`shared_temp`).
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -77,6 +78,8 @@ pub(crate) struct Confinement {
     pub(crate) write: Vec<PathBuf>,
     /// The node's: what holds it is not opened.
     pub(crate) kept: PathBuf,
+    /// File permissions keep the process out of the node's data, so a shared directory that contains it may be opened.
+    pub(crate) is_data_closed: bool,
     /// The node's folders, for a process of another user, to whom everything else is open as far as it is to that user.
     pub(crate) closed: Vec<PathBuf>,
     /// The ports that it may connect to; all without it.
@@ -184,13 +187,14 @@ impl Confinement {
         let (around, apart): (Vec<_>, Vec<_>) =
             self.read.iter().cloned().partition(|path| self.holds_kept(path));
         let beside: Vec<PathBuf> = around.iter().flat_map(|path| self.beside(path)).collect();
+        let common = if self.is_data_closed { COMMON.map(PathBuf::from).to_vec() } else { open(&COMMON) };
         let status = ruleset
             .create()?
             .add_rules(path_beneath_rules(open(&SYSTEM), read))?
             .add_rules(path_beneath_rules(apart.iter().chain(&beside), read))?
             .add_rules(path_beneath_rules(&around, AccessFs::ReadDir))?
             .add_rules(path_beneath_rules(open(&DEVICES), all))?
-            .add_rules(path_beneath_rules(open(&COMMON), all & !AccessFs::ReadDir))?
+            .add_rules(path_beneath_rules(common, all & !AccessFs::ReadDir))?
             .add_rules(path_beneath_rules(outside(&self.closed), all))?
             .add_rules(path_beneath_rules(&self.write, all))?
             .restrict_self()?;

@@ -11,6 +11,7 @@ use async_trait::async_trait;
 use fleetline_worker::LogLevel;
 use tokio::sync::OnceCell;
 
+use crate::cgroup;
 use crate::confine::{self, Confinement, Kernel};
 use crate::disk::{self, Used};
 use crate::gate::{Gate, random_hex};
@@ -22,8 +23,9 @@ use crate::network::{self, Closed, Network};
 use crate::options::Options;
 use crate::pool::Pool;
 use crate::process::{Launch, Process, version_of};
-use crate::reach::{self, Reach};
+use crate::reach::{self, Reach, Scratch};
 use crate::session::{Runner, StopSignal};
+use crate::shared_temp::{close_data, shared_temp_directory_of};
 use crate::start::Starter;
 use crate::worker::{AppFolder, LoadedFunction, LogSink, Worker, WorkerError, WorkerKind};
 
@@ -43,6 +45,9 @@ pub(crate) struct Host {
     network: Arc<Network>,
     /// For workers of another user.
     reach: Option<Arc<Reach>>,
+    _scratch: Scratch,
+    /// File permissions keep workers out of the node's data directory (`shared_temp`).
+    is_data_closed: bool,
     launchers: PathBuf,
     homes: PathBuf,
     node: PathBuf,
@@ -76,23 +81,38 @@ impl Language {
 impl Workers {
     /// Opens the gate and writes the launchers into the scratch folder.
     pub async fn start(options: Options) -> io::Result<Self> {
+        Self::start_with(options, None).await
+    }
+
+    /// As [`Workers::start`], for a node whose data directory `data` contains the scratch folder. If that directory lies
+    /// below `/tmp`, it is closed to other users, so that apps can be allowed to write to `/tmp`.
+    pub async fn start_for_node(options: Options, data: &Path) -> io::Result<Self> {
+        Self::start_with(options, Some(data.to_owned())).await
+    }
+
+    async fn start_with(mut options: Options, data: Option<PathBuf>) -> io::Result<Self> {
+        options.memory = options.memory.min(cgroup::memory_limit().map_or(u64::MAX, cgroup::worker_share));
         let gate = Gate::open(options.message_bytes, options.in_flight).await?;
         let (identity, kernel) = (Identity::of(options.run_as), Kernel::ask());
         warn(identity, kernel);
         let (own, node) = (options.scratch.clone(), options.node.clone());
         let prepare = move || -> io::Result<_> {
-            let scratch = match identity.example() {
-                Some(user) => reach::scratch(&own, user)?,
-                None => own.clone(),
+            let outside = data.and_then(|data| open_shared_temp(&data, &own, identity));
+            let is_data_closed = outside.is_some();
+            let scratch = match (outside, identity.example()) {
+                (Some(outside), _) => outside,
+                (None, Some(user)) => reach::scratch(&own, user)?,
+                (None, None) => Scratch::own(own.clone()),
             };
-            let (launchers, homes) = prepare_scratch(&scratch)?;
+            let (launchers, homes) = prepare_scratch(&scratch.path)?;
             fs::create_dir_all(&own)?;
-            let reach =
-                identity.example().map(|user| Reach::new(&scratch, &own, user).map(Arc::new)).transpose()?;
-            Ok((launchers, homes, reach, find_program(&node)))
+            let reach = identity.example().map(|user| Reach::new(&scratch.path, &own, user).map(Arc::new));
+            Ok((scratch, is_data_closed, launchers, homes, reach.transpose()?, find_program(&node)))
         };
         let prepared = tokio::task::spawn_blocking(prepare).await.map_err(io::Error::other)?;
-        let (launchers, homes, reach, node) = prepared?;
+        let (scratch, is_data_closed, launchers, homes, reach, node) = prepared?;
+        let memory_mib = options.memory >> 20;
+        tracing::info!(address = %gate.address(), memory_mib, "listening for this node's function workers");
         let watch = Arc::new(Watch::default());
         tokio::spawn(memory::run(Arc::downgrade(&watch)));
         let (python_version, node_version) = (OnceCell::new(), OnceCell::new());
@@ -104,6 +124,8 @@ impl Workers {
             kernel,
             network: Arc::default(),
             reach,
+            _scratch: scratch,
+            is_data_closed,
             launchers,
             homes,
             node,
@@ -171,6 +193,24 @@ fn has_python_function(root: &Path) -> bool {
             })
     };
     fs::read_dir(root).is_ok_and(|entries| entries.flatten().any(|entry| is_function(entry.path())))
+}
+
+/// If the data lies in a shared directory such as `/tmp`, closes the data to workers and returns their scratch
+/// directory. Warns if that is impossible.
+fn open_shared_temp(data: &Path, own: &Path, identity: Identity) -> Option<Scratch> {
+    let shared = shared_temp_directory_of(data).filter(|_| identity != Identity::Trusted)?;
+    let reason = match identity.example().map(|user| close_data(data, own, user)) {
+        Some(Ok(scratch)) => return Some(scratch),
+        Some(Err(error)) => error.to_string(),
+        None => "functions run as the node's own user".to_owned(),
+    };
+    tracing::warn!(
+        data = %data.display(),
+        reason,
+        "Python and Node functions can't write to {shared}, because the data directory lies below it; move the data \
+         directory, or let functions use the directory in TMPDIR"
+    );
+    None
 }
 
 /// Writes the launchers and empties the homes that a former run has left.
@@ -329,6 +369,7 @@ impl Host {
             read,
             write: vec![home.to_owned()],
             kept: scratch,
+            is_data_closed: self.is_data_closed,
             closed: if is_other { own.into_iter().flatten().collect() } else { Vec::new() },
             ports: closed.and_then(|closed| closed.rules),
             by_user: is_other && !self.kernel.files,

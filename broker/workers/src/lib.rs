@@ -18,6 +18,7 @@
 //! allowed, outlive the node, write logs without end. What it can: use the network, but for what is the node's own
 //! (`network`), and what every user of the machine can read (`identity`, `reach`, `confine`).
 
+mod cgroup;
 mod confine;
 mod disk;
 mod family;
@@ -35,6 +36,7 @@ mod reach;
 mod restarts;
 mod scan;
 mod session;
+mod shared_temp;
 mod start;
 mod stream;
 mod worker;
@@ -44,5 +46,6 @@ pub const APP: &str = "FLEETLINE_APP";
 
 pub use host::Workers;
 pub use options::{Limits, Options, Restarts, RunAs};
+pub use shared_temp::shared_temp_directory_of;
 pub use stream::{HttpStream, StreamBody};
 pub use worker::{AppFolder, LoadedFunction, LogSink, Worker, WorkerError, WorkerKind};

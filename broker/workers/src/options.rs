@@ -18,7 +18,7 @@ pub struct Options {
     pub run_as: RunAs,
     /// Bytes of memory that one worker process, with what it has started, may hold. Default 1.5 GiB, as
     /// in the original's consumption plan. Too low: apps with large libraries are ended; too high: one
-    /// app can take the node's memory.
+    /// app can take the node's memory. It is lowered to fit the memory limit of the node's control group.
     pub memory: u64,
     /// Bytes that the files of one worker process may take, in its home and, where its user is its own, in common
     /// folders for temporary files. Default 2 GiB. Too low: apps that unpack much are ended; too high: apps fill the disk

@@ -27,6 +27,9 @@ use crate::options::MOST_THREADS;
 /// Time for the output of a process that has ended to be read: a child of it may hold the pipe open.
 const OUTPUT_GRACE: Duration = Duration::from_secs(1);
 
+/// The highest `oom_score_adj`: when memory runs out, the kernel kills workers before the node.
+const OOM_SCORE_ADJ: &str = "1000";
+
 /// What a process is started with.
 pub(crate) struct Launch {
     pub(crate) program: PathBuf,
@@ -101,6 +104,7 @@ impl Process {
         let mut process =
             Self { child, group, home, is_finished: false, status: None, output, tail, life_line };
         process.limit(launch.memory, launch.file)?;
+        process.prefer_for_oom_kill();
         process.greet(&launch.secret).await;
         Ok(process)
     }
@@ -126,6 +130,13 @@ impl Process {
             }
         }
         Ok(())
+    }
+
+    /// Makes the process, and the processes that it starts, the first choice of the kernel's OOM killer.
+    fn prefer_for_oom_kill(&self) {
+        if let Err(error) = std::fs::write(format!("/proc/{}/oom_score_adj", self.group()), OOM_SCORE_ADJ) {
+            tracing::warn!(%error, "can't set oom_score_adj of a function worker; the kernel may kill the node instead of it");
+        }
     }
 
     /// Gives the secret. A process that has ended doesn't take it; its exit says why.

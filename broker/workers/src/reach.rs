@@ -6,22 +6,25 @@
 //! ```text
 //!   the node's scratch folder, or when it is closed, /var/cache/fleetline/<its hash>
 //!     launchers/  homes/
+//!     lock                                         only in /var/cache: held while the node runs
 //!     copies/<hash of names, sizes and times>      of apps and packages that are closed
 //! ```
 //!
 //! A copy is made anew when a file has changed; the one before stays for workers that still run from it. Copies end
 //! with what they are of, and with the node. Only the user's group can read them. Everything here blocks: call it where that is allowed.
 
-use std::fs::{self, Permissions};
+use std::fs::{self, File, Permissions};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
 /// Where scratch folders are made that others can get to.
 const OPEN: &str = "/var/cache/fleetline";
+/// The file in such a scratch folder that its node keeps locked.
+const LOCK: &str = "lock";
 /// Files of something that is copied. A folder with more is none that an app should be in.
 const FILES_MAX: usize = 200_000;
 /// Copies of one thing that are kept.
@@ -166,31 +169,72 @@ fn clean(made: &mut Vec<Made>) {
     *made = kept;
 }
 
+/// The directory for launchers, homes and copies.
+#[derive(Debug)]
+pub(crate) struct Scratch {
+    pub(crate) path: PathBuf,
+    /// Keeps other nodes from removing a directory outside of the node's data.
+    _lock: Option<File>,
+}
+
+impl Scratch {
+    /// The node's own directory.
+    pub(crate) fn own(path: PathBuf) -> Scratch {
+        Scratch { path, _lock: None }
+    }
+}
+
+/// Removes the scratch directories of nodes that no longer run. A node fills its directory again when it starts.
+fn remove_abandoned(parent: &Path) {
+    for directory in fs::read_dir(parent).into_iter().flatten().flatten().map(|entry| entry.path()) {
+        // Directories of earlier releases have no lock, and may be in use.
+        if File::open(directory.join(LOCK)).is_ok_and(|lock| lock.try_lock().is_ok())
+            && let Err(error) = remove(&directory)
+        {
+            tracing::debug!(directory = %directory.display(), %error, "can't remove an abandoned scratch directory");
+        }
+    }
+}
+
 /// A scratch folder that the user can get to: the node's own, or one in its place.
-pub(crate) fn scratch(own: &Path, user: (u32, u32)) -> io::Result<PathBuf> {
+pub(crate) fn scratch(own: &Path, user: (u32, u32)) -> io::Result<Scratch> {
     fs::create_dir_all(own)?;
     let own = fs::canonicalize(own)?;
     // Its own mode is set by who uses it; what counts is the way to it.
     if own.parent().is_none_or(|parent| is_reachable(parent, user)) {
-        return Ok(own);
+        return Ok(Scratch::own(own));
     }
     let open = Path::new(OPEN).join(format!("{:016x}", hash(&own)));
-    for folder in [Path::new(OPEN), &open] {
-        if !folder.exists() {
-            make_folder(folder, 0o755)?;
-        }
-    }
+    let make = |folder: &Path| match make_folder(folder, 0o755) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        made => made,
+    };
+    make(Path::new(OPEN))?;
+    // Nodes take turns, so that none removes a directory that another has created but not locked yet.
+    let turn = lock_file(&Path::new(OPEN).join(LOCK))?;
+    turn.lock()?;
+    remove_abandoned(Path::new(OPEN));
+    make(&open)?;
     let found = fs::symlink_metadata(&open)?;
     let is_ours =
         found.is_dir() && found.uid() == rustix::process::geteuid().as_raw() && found.mode() & 0o022 == 0;
     match is_ours && is_reachable(&open, user) {
-        true => Ok(open),
+        true => {
+            let lock = lock_file(&open.join(LOCK))?;
+            lock.lock_shared()?;
+            Ok(Scratch { path: open, _lock: Some(lock) })
+        }
         false => {
             let text =
                 format!("user {} can get neither to {} nor to {}", user.0, own.display(), open.display());
             Err(io::Error::new(io::ErrorKind::PermissionDenied, text))
         }
     }
+}
+
+/// Opens a file for locking. Other users can't open it, so they can't hold the lock.
+fn lock_file(path: &Path) -> io::Result<File> {
+    File::options().read(true).append(true).create(true).mode(0o600).open(path)
 }
 
 /// Whether a user can get to a path and read it; both the path that is given and what it leads to.
@@ -304,5 +348,17 @@ mod tests {
         symlink(closed.join("secret"), closed.join("venv/bin/python")).unwrap();
         let refused = reach.to_program(&closed.join("venv/bin/python")).unwrap_err();
         assert!(refused.to_string().contains("can't run"), "{refused}");
+    }
+
+    #[test]
+    fn only_abandoned_scratch_directories_are_removed() {
+        let root = tempfile::tempdir().unwrap();
+        let directories = ["running", "abandoned", "earlier-release"].map(|name| root.path().join(name));
+        directories.iter().for_each(|directory| folder(directory, 0o755));
+        let running = lock_file(&directories[0].join(LOCK)).unwrap();
+        running.lock_shared().unwrap();
+        lock_file(&directories[1].join(LOCK)).unwrap();
+        remove_abandoned(root.path());
+        assert_eq!(directories.map(|directory| directory.exists()), [true, false, true]);
     }
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use fleetline_worker::{Outcome, Value};
-use fleetline_workers::{APP, AppFolder, Worker, WorkerError};
+use fleetline_workers::{APP, AppFolder, Options, RunAs, Worker, WorkerError, Workers};
 
 use crate::kit::{LONG, Node, act, acted, acted_json, acted_when_up, prefix, with_settings};
 
@@ -25,6 +25,11 @@ def act(command: str):
     try:
         if what == "read":
             return open(rest, errors="replace").read()
+        if what == "write":
+            with open(rest, "w") as file:
+                file.write("text")
+            os.remove(rest)
+            return "written"
         if what == "list":
             return " ".join(os.listdir(rest))
         if what == "connect":
@@ -95,6 +100,49 @@ async fn apps_are_apart() {
             assert_eq!(about["uid"] == 65534, names[0].is_empty());
         }
     }
+}
+
+/// With the data below `/tmp`, an app of another user can write to `/tmp`. No app can read or change the data, not even
+/// files whose own mode allows it.
+#[tokio::test]
+async fn data_below_tmp_stays_closed() {
+    for run_as in [RunAs::Auto, RunAs::Confined] {
+        let data = tempfile::tempdir_in("/tmp").unwrap();
+        let path = |name: &str| data.path().join(name);
+        for (name, file) in [("own", "function_app.py"), ("other", "secret.py")] {
+            let app = path("functions/apps").join(name);
+            std::fs::create_dir_all(&app).unwrap();
+            std::fs::write(app.join(file), PYTHON).unwrap();
+        }
+        std::fs::write(path("node.json"), "{}").unwrap();
+        let options = Options { run_as, ..Options::of_prefix(&path("functions/workers"), &prefix()) };
+        let workers = Workers::start_for_node(options, data.path()).await.unwrap();
+        let app = told(&path("functions/apps/own"), &[(APP, "own")]);
+        let node = Node { scratch: tempfile::tempdir().unwrap(), workers, sink: Arc::default() };
+        let worker = node.try_app(app).await.unwrap();
+
+        let is_other_user = run_as == RunAs::Auto && rustix::process::geteuid().is_root();
+        let in_tmp = said(&*worker, &format!("write {}.txt", data.path().display())).await;
+        assert_eq!(in_tmp, if is_other_user { "written" } else { "closed" });
+        for (verb, name) in [
+            ("read", "node.json"),
+            ("read", "functions/apps/other/secret.py"),
+            ("write", "new"),
+            ("list", ""),
+        ] {
+            let command = format!("{verb} {}", path(name).display());
+            assert_eq!(said(&*worker, &command).await, "closed", "{run_as:?}: {command}");
+        }
+    }
+}
+
+/// When memory runs out, the kernel kills a worker and not the node.
+#[tokio::test]
+async fn workers_are_killed_first() {
+    let node = Node::start().await;
+    let (_folder, app) = python(&[]);
+    let worker = node.try_app(app).await.unwrap();
+    assert_eq!(said(&*worker, "read /proc/self/oom_score_adj").await, "1000\n");
 }
 
 /// An app with a name doesn't reach what this process listens on, unless its setting says so; one without, which was
