@@ -301,9 +301,11 @@ impl Functions {
             "function app is hosted"
         );
         for spec in &app.functions {
+            // Also registers the function's metrics, before its first invocation.
+            let stats = self.core.stats(&name, &spec.name);
             if let Err(error) = &spec.trigger {
                 self.core.say(&name, &spec.name, LogLevel::Error, format!("the function can't run: {error}"));
-                self.core.stats(&name, &spec.name).note_error(self.core.now_ms(), error);
+                stats.note_error(self.core.now_ms(), error);
             }
         }
         let mut all = self.hosted.write();

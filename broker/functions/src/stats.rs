@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use metrics::{Counter, Gauge, Histogram};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -19,11 +20,36 @@ fn bucket_of(ms: f64) -> usize {
     (0..BUCKETS - 1).find(|bucket| ms <= bucket_bound(*bucket)).unwrap_or(BUCKETS - 1)
 }
 
+/// The metrics of one function. They exist with the value 0 before anything is counted, so that `increase()` in
+/// Prometheus sees the first failure too.
+#[derive(Debug)]
+struct Meters {
+    invocations: Counter,
+    failures: Counter,
+    poison: Counter,
+    refused_effects: Counter,
+    duration: Histogram,
+    lag: Gauge,
+}
+
+impl Meters {
+    fn register(app: &str, function: &str) -> Meters {
+        let labels = [("app", app.to_owned()), ("function", function.to_owned())];
+        Meters {
+            invocations: metrics::counter!("fleetline_function_invocations_total", &labels),
+            failures: metrics::counter!("fleetline_function_failures_total", &labels),
+            poison: metrics::counter!("fleetline_function_poison_total", &labels),
+            refused_effects: metrics::counter!("fleetline_function_effects_refused_total", &labels),
+            duration: metrics::histogram!("fleetline_function_duration_seconds", &labels),
+            lag: metrics::gauge!("fleetline_function_lag", &labels),
+        }
+    }
+}
+
 /// Counters of one function on one node.
 #[derive(Debug)]
 pub(crate) struct FunctionStats {
-    app: String,
-    function: String,
+    meters: Meters,
     invocations: AtomicU64,
     failures: AtomicU64,
     poison: AtomicU64,
@@ -41,8 +67,7 @@ pub(crate) struct FunctionStats {
 impl FunctionStats {
     pub(crate) fn new(app: &str, function: &str) -> FunctionStats {
         FunctionStats {
-            app: app.to_owned(),
-            function: function.to_owned(),
+            meters: Meters::register(app, function),
             invocations: AtomicU64::new(0),
             failures: AtomicU64::new(0),
             poison: AtomicU64::new(0),
@@ -56,24 +81,18 @@ impl FunctionStats {
         }
     }
 
-    fn count(&self, name: &'static str, by: u64) {
-        metrics::counter!(name, "app" => self.app.clone(), "function" => self.function.clone()).increment(by);
-    }
-
     pub(crate) fn invoked(&self, took: Duration, now_ms: u64) {
         self.invocations.fetch_add(1, Ordering::Relaxed);
         self.last_work.store(now_ms, Ordering::Relaxed);
         let ms = took.as_secs_f64() * 1e3;
         self.buckets[bucket_of(ms)].fetch_add(1, Ordering::Relaxed);
-        self.count("fleetline_function_invocations_total", 1);
-        let (app, function) = (self.app.clone(), self.function.clone());
-        metrics::histogram!("fleetline_function_duration_seconds", "app" => app, "function" => function)
-            .record(took.as_secs_f64());
+        self.meters.invocations.increment(1);
+        self.meters.duration.record(took.as_secs_f64());
     }
 
     pub(crate) fn failed(&self, now_ms: u64, error: &str) {
         self.failures.fetch_add(1, Ordering::Relaxed);
-        self.count("fleetline_function_failures_total", 1);
+        self.meters.failures.increment(1);
         self.note_error(now_ms, error);
     }
 
@@ -84,12 +103,12 @@ impl FunctionStats {
 
     pub(crate) fn poisoned(&self, records: u64) {
         self.poison.fetch_add(records, Ordering::Relaxed);
-        self.count("fleetline_function_poison_total", records);
+        self.meters.poison.increment(records);
     }
 
     pub(crate) fn effects_refused(&self, count: u64) {
         self.refused_effects.fetch_add(count, Ordering::Relaxed);
-        self.count("fleetline_function_effects_refused_total", count);
+        self.meters.refused_effects.increment(count);
     }
 
     pub(crate) fn set_lag(&self, partition: u32, lag: u64) {
@@ -103,9 +122,7 @@ impl FunctionStats {
     }
 
     fn show_lag(&self) {
-        let (app, function) = (self.app.clone(), self.function.clone());
-        metrics::gauge!("fleetline_function_lag", "app" => app, "function" => function)
-            .set(self.lag() as f64);
+        self.meters.lag.set(self.lag() as f64);
     }
 
     /// Records that wait in the partitions of this node.
@@ -226,6 +243,21 @@ mod tests {
         assert_eq!(FunctionNumbers::default().quantile_ms(0.5), None);
         // Longer than any bucket.
         other.invoked(Duration::from_secs(100_000), 1);
+    }
+
+    #[test]
+    fn counters_exist_before_their_first_increase() {
+        let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
+        let stats = metrics::with_local_recorder(&recorder, || FunctionStats::new("a", "f"));
+        let shows = |name: &str, value: u64| {
+            let line = format!("fleetline_function_{name}_total{{app=\"a\",function=\"f\"}} {value}\n");
+            recorder.handle().render().contains(&line)
+        };
+        for name in ["invocations", "failures", "poison", "effects_refused"] {
+            assert!(shows(name, 0), "{name}");
+        }
+        stats.poisoned(3);
+        assert!(shows("poison", 3));
     }
 
     #[test]

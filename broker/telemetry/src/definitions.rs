@@ -53,6 +53,7 @@ pub const DEFINITIONS: &[Definition] = &[
     counter("fleetline_amqp_stopped_total", Unit::Count, "How often an AMQP connection wasn't read because a bound was reached, by bound"),
     counter("fleetline_amqp_undeliverable_total", Unit::Count, "Answers that an AMQP link could not be given"),
     counter("fleetline_audit_lost_total", Unit::Count, "Lines of the audit log that were not written, because the disk failed or was too slow"),
+    gauge("fleetline_certificate_expiry_timestamp_seconds", Unit::Seconds, "When a certificate expires, in seconds since 1970, by certificate: node, authority, front or administrator"),
     gauge("fleetline_clock_ahead_seconds", Unit::Seconds, "How far this machine's clock is ahead of the hub's time; not 0 while it isn't believed"),
     counter("fleetline_clock_jumps_total", Unit::Count, "Times that this machine's clock left the hub's time"),
     gauge("fleetline_descriptors", Unit::Count, "Files and sockets that this node has open"),
@@ -210,11 +211,11 @@ pub(crate) fn describe() {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-    use std::path::Path;
 
     use metrics_exporter_prometheus::PrometheusBuilder;
 
     use super::*;
+    use crate::source::{LAYERS, rust_files};
 
     /// The metrics that a source text records: what opens them, and the name right behind.
     fn recorded(text: &str, found: &mut BTreeMap<String, Kind>) {
@@ -224,8 +225,6 @@ mod tests {
             ("gauge!(", Kind::Gauge),
             ("histogram!(", Kind::Histogram),
             ("set(", Kind::Gauge),
-            // Of functions, by app and function.
-            ("count(", Kind::Counter),
         ];
         for (opener, kind) in openers {
             for (at, _) in text.match_indices(opener) {
@@ -238,23 +237,12 @@ mod tests {
         }
     }
 
-    fn walk(folder: &Path, found: &mut BTreeMap<String, Kind>) {
-        for entry in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
-            if entry.is_dir() {
-                walk(&entry, found);
-            } else if entry.extension().is_some_and(|extension| extension == "rs") {
-                recorded(&std::fs::read_to_string(&entry).unwrap(), found);
-            }
-        }
-    }
-
     /// What the layers of a node record is described here, with its kind, and nothing else is.
     #[test]
     fn source_and_table_agree() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let mut found = BTreeMap::new();
-        for layer in ["protocol", "storage", "raft", "broker"] {
-            walk(&root.join(layer), &mut found);
+        for text in LAYERS.into_iter().flat_map(rust_files) {
+            recorded(&text, &mut found);
         }
         let described: BTreeMap<String, Kind> =
             DEFINITIONS.iter().map(|definition| (definition.name.to_owned(), definition.kind)).collect();

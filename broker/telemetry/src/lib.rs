@@ -5,13 +5,17 @@
 //! to standard error, and with traces to a collector where `OTEL_*` variables name one (`export`).
 #![deny(missing_docs)]
 
+mod buckets;
 pub mod definitions;
 pub mod export;
+#[cfg(test)]
+mod source;
+mod zeros;
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
 
-use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use metrics_exporter_prometheus::PrometheusHandle;
 use tracing_subscriber::filter::{FilterExt, filter_fn};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
@@ -31,8 +35,10 @@ impl Metrics {
     /// # Errors
     /// When one is installed already.
     pub fn install() -> Result<Metrics, String> {
-        let handle = PrometheusBuilder::new().install_recorder().map_err(|error| error.to_string())?;
+        let installed = buckets::exporter().and_then(|exporter| exporter.install_recorder());
+        let handle = installed.map_err(|error| error.to_string())?;
         definitions::describe();
+        zeros::register();
         Ok(Metrics { handle })
     }
 
