@@ -44,6 +44,19 @@ groups:
         annotations:
           summary: "the disk of {{ $labels.instance }} is full within a day"
           description: "A shorter retention (`fleetline cluster retention`) frees space within a minute; or a larger disk."
+      - alert: FleetlineCertificateExpiresSoon
+        expr: fleetline_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 14 days"
+          description: "`fleetline cluster health` says how to replace it."
+      - alert: FleetlineCertificateExpired
+        expr: fleetline_certificate_expiry_timestamp_seconds - time() <= 0
+        labels: {severity: critical}
+        annotations:
+          summary: "the {{ $labels.certificate }} certificate of {{ $labels.instance }} has expired"
+          description: "New connections that depend on it fail. The node's `/health` says how to replace it."
       - alert: FleetlineDescriptors
         expr: fleetline_descriptors / fleetline_descriptors_max > 0.7
         for: 5m

@@ -71,7 +71,26 @@ impl Announcer {
         let addresses = follow_nodes(self.hub.control.watch(), client_addresses, |addresses| async move {
             this.write_addresses(addresses).await
         });
-        tokio::join!(policies, members, addresses);
+        tokio::join!(policies, members, addresses, self.renew_administrator());
+    }
+
+    /// Renews the administrator's certificate when it is due, also on a node that is never restarted.
+    async fn renew_administrator(&self) {
+        loop {
+            tokio::time::sleep(WRITE_AGAIN).await;
+            if !self.hub.certificates.is_administrator_due(SystemTime::now()) {
+                continue;
+            }
+            let state = self.hub.control.view();
+            let renewed = async {
+                self.write_client_context(&state).await?;
+                // That has listed only this node.
+                self.write_addresses(client_addresses(&state)).await.map_err(|error| error.to_string())
+            };
+            if let Err(error) = renewed.await {
+                tracing::warn!(error, "the administrator's certificate was not renewed");
+            }
+        }
     }
 
     /// Clients on this machine ask this node first, and the others when it is down.

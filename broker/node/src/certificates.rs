@@ -15,6 +15,8 @@
 //!
 //! Not here: certificates of devices, which the hub's own authorities vouch for.
 
+mod expiry;
+
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -55,6 +57,8 @@ struct Files {
     crl: Option<PathBuf>,
     /// Certificate and key of the fronts for devices.
     front: Option<[PathBuf; 2]>,
+    /// The administrator's certificate. `announce` writes it; here only its expiry is read.
+    administrator: PathBuf,
 }
 
 /// What the files say.
@@ -159,13 +163,6 @@ impl Certificates {
     /// Whether the fronts for devices show a certificate that the node's authority doesn't vouch for.
     pub(crate) fn has_own_front(&self) -> bool {
         self.files.front.is_some()
-    }
-
-    /// When this node's certificate and that of its authority end, in seconds since 1970.
-    pub(crate) fn until(&self) -> (Option<i64>, Option<i64>) {
-        let texts = self.texts.lock();
-        let until = |pem: &str| Lifetime::of(pem).ok().map(|lifetime| lifetime.until);
-        (until(&texts.bundle.certificate_pem), until(&texts.bundle.authority_pem))
     }
 
     /// The authorities of an own PKI; `None` when the cluster has its own authority.
@@ -329,17 +326,10 @@ impl Certificates {
                 complaint = format!("tls_certificate doesn't name {host}, by which clients reach this node");
             }
         }
-        if complaint.is_empty() && self.ends_soon(now) {
-            complaint = "certificate of this node or its fronts ends soon; put a new one in its place".into();
+        if complaint.is_empty() {
+            complaint = self.expiry_warning(now).unwrap_or_default();
         }
         self.complain(complaint);
-    }
-
-    fn ends_soon(&self, now: SystemTime) -> bool {
-        let texts = self.texts.lock();
-        let front = texts.front.as_ref().map(|(certificate, _)| certificate);
-        let mut used = [Some(&texts.bundle.certificate_pem), front].into_iter().flatten();
-        used.any(|pem| Lifetime::of(pem).is_ok_and(|lifetime| lifetime.is_late(now)))
     }
 
     /// Warns, unless it did so last time.
@@ -364,6 +354,7 @@ impl Files {
                 .map(|(authority, [certificate, key])| [authority, certificate, key]),
             crl: set(&config.tls_crl),
             front: both(&config.front_certificate, &config.front_key),
+            administrator: config.data.join("client/client.pem"),
         }
     }
 

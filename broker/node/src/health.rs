@@ -134,7 +134,8 @@ impl NodeHub {
         let led = partitions.values().filter(|info| info.leader == Some(this));
         let terms: BTreeMap<u32, u64> = led.map(|info| (info.partition.0, info.term.0)).collect();
         let free_bytes = self.driver.log().stats().free_bytes;
-        let (certificate_until_s, authority_until_s) = self.certificates.until();
+        let now_s = i64::try_from(self.clock.wall().0 / 1000).unwrap_or(i64::MAX);
+        found.extend(self.certificates.findings(now_s));
         let mut past = self.health.past.lock();
         let node = Node {
             node: this,
@@ -144,9 +145,10 @@ impl NodeHub {
             bytes_a_day: past.bytes_a_day(now, free_bytes),
             bounds: bounds(&gauges),
             clock_ahead_s: gauge("fleetline_clock_ahead_seconds"),
-            now_s: i64::try_from(self.clock.wall().0 / 1000).unwrap_or(i64::MAX),
-            certificate_until_s,
-            authority_until_s,
+            now_s,
+            // All certificates are judged above.
+            certificate_until_s: None,
+            authority_until_s: None,
             levels: metadata.release.known.iter().copied().collect(),
             leaders: past.leaders(now, &terms),
             differing: self.hosting.differing().into_iter().map(|partition| partition.0).collect(),

@@ -11,6 +11,7 @@
 //! Not here: looking (callers do), and alarms on rates, which need a history (`packaging/monitoring`).
 #![deny(missing_docs)]
 
+mod certificate;
 mod cluster;
 mod node;
 mod restored;
@@ -18,6 +19,7 @@ mod watch;
 
 use serde::{Deserialize, Serialize};
 
+pub use certificate::Certificate;
 pub use cluster::{Cluster, cluster, no_changes};
 pub use node::{Bound, Node, node};
 pub use restored::{outbound_paused, too_few_replicas};

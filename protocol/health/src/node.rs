@@ -4,19 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fleetline_types::NodeId;
 
-use crate::{Finding, State};
+use crate::{Certificate, Finding, State};
 
 /// A part of a bound from which on it is spoken of.
 const NEAR: f64 = 0.8;
 /// Seconds that a clock may be off.
 const CLOCK_S: f64 = 5.0;
-/// An authority is replaced step by step, and devices have to get to know it: two years ahead.
-const AUTHORITY_S: i64 = 2 * 365 * 24 * 60 * 60;
-/// A certificate that nobody renews by itself.
-const CERTIFICATE_S: i64 = 14 * 24 * 60 * 60;
 /// What is said of the hub, and so by each node.
 const OF_HUB: [&str; 2] = ["authority-ends", "releases-differ"];
-const DAY_S: i64 = 24 * 60 * 60;
 
 /// A figure with a bound.
 #[derive(Clone, Debug, PartialEq)]
@@ -111,29 +106,6 @@ pub fn node(seen: &Node) -> Vec<Finding> {
         let todo = "set it, and have it kept by NTP: stamps of records follow the hub's time".to_owned();
         found("clock-off", State::Degraded, "", what, todo);
     }
-    for (id, whose, until, ahead, todo) in [
-        (
-            "certificate-ends",
-            "its certificate",
-            seen.certificate_until_s,
-            CERTIFICATE_S,
-            "put a new one in place; the node reads it within half a minute",
-        ),
-        (
-            "authority-ends",
-            "the certificate of the cluster's authority",
-            seen.authority_until_s,
-            AUTHORITY_S,
-            "`fleetline cluster authority begin` makes the next one, while everything runs",
-        ),
-    ] {
-        let Some(left) = until.map(|until| until - seen.now_s).filter(|left| *left < ahead) else { continue };
-        let (state, what) = match left <= 0 {
-            true => (State::Unavailable, format!("{whose} has ended")),
-            false => (State::Degraded, format!("{whose} ends in {} days", left / DAY_S)),
-        };
-        found(id, state, "", what, todo.to_owned());
-    }
     if let Some(newest) = seen.levels.values().max() {
         let behind: Vec<String> = seen
             .levels
@@ -158,6 +130,11 @@ pub fn node(seen: &Node) -> Vec<Finding> {
         let todo = "a starved machine or a bad network: more CPU, or a longer `election_min`".to_owned();
         found("leaders-lost", State::Degraded, &format!("partition {partition}"), what, todo);
     }
+    for (certificate, until_s) in
+        [(Certificate::Node, seen.certificate_until_s), (Certificate::Authority, seen.authority_until_s)]
+    {
+        findings.extend(until_s.and_then(|until_s| certificate.finding(seen.node, until_s, seen.now_s)));
+    }
     findings
 }
 
@@ -166,6 +143,7 @@ mod tests {
     use super::*;
 
     const GIB: u64 = 1 << 30;
+    const DAY_S: i64 = 24 * 60 * 60;
 
     fn well() -> Node {
         Node {

@@ -273,6 +273,46 @@ fn a_look_renews_and_complains_once() {
     assert!(certs.texts.lock().bundle != former);
 }
 
+/// The front certificate and the administrator's certificate are watched like the node's own.
+#[test]
+fn every_certificate_reports_its_expiry() {
+    let pki = Pki::new().front(&bundle("public", &NODE));
+    let certs = pki.open().unwrap();
+    let now = SystemTime::now();
+    assert!(!certs.is_administrator_due(now + fleetline_auth::LIFETIME_LEAF), "there is none yet");
+    std::fs::create_dir_all(pki.path("data/client")).unwrap();
+    pki.write("data/client/client.pem", &bundle("c0ffee", &Role::Admin).certificate_pem);
+    let names: Vec<_> = certs.expiries().iter().map(|(certificate, _)| certificate.name()).collect();
+    assert_eq!(names, ["node", "authority", "front", "administrator"]);
+
+    let ids = |at: SystemTime| {
+        let now_s = at.duration_since(std::time::UNIX_EPOCH).unwrap().as_secs() as i64;
+        certs.findings(now_s).into_iter().map(|finding| finding.id).collect::<Vec<_>>()
+    };
+    let day = Duration::from_secs(24 * 60 * 60);
+    let last_week = now + fleetline_auth::LIFETIME_LEAF - 7 * day;
+    assert!(ids(now).is_empty() && !certs.is_administrator_due(now));
+    assert_eq!(
+        ids(last_week),
+        ["certificate-ends", "front-certificate-ends", "administrator-certificate-ends"]
+    );
+    assert!(certs.is_administrator_due(last_week));
+    certs.tend(None, last_week);
+    assert!(certs.complaint.lock().starts_with("front_certificate ends soon"));
+    certs.tend(None, last_week + 10 * day);
+    assert!(certs.complaint.lock().starts_with("front_certificate has expired"));
+}
+
+/// A chain expires with its first certificate to expire, which need not be the first in the file.
+#[test]
+fn a_chain_expires_with_any_of_its_certificates() {
+    let issued = bundle("public", &NODE);
+    let until = Lifetime::of(&issued.certificate_pem).unwrap().until;
+    let chain = format!("{}{}", issued.authority_pem, issued.certificate_pem);
+    assert!(Lifetime::of(&chain).unwrap().until > until);
+    assert_eq!(expiry::first_to_expire(&chain).unwrap().until, until);
+}
+
 /// Clients that know RSA alone are shown a certificate of such a key, by the same authority. It is made once, and certified
 /// again for another name; it makes nobody a node.
 #[test]
