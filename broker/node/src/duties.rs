@@ -213,14 +213,20 @@ impl Duties {
     async fn propose_placement(&self, state: &ControlState, lost: &BTreeSet<NodeId>) {
         let most = moves_max(self.driver.log().stats().bytes, self.driver.groups().len());
         for change in plan(state, lost, most) {
-            tracing::info!(partition = %change.partition, replicas = ?change.replicas, "placement changes");
+            // The node that creates the cluster also places every partition for the first time, and may be faster.
+            let is_first = change.expected_epoch == 0;
+            if !is_first {
+                tracing::info!(partition = %change.partition, replicas = ?change.replicas, "placement changes");
+            }
             let command = ControlCommand::SetPlacement {
                 partition: change.partition,
                 replicas: change.replicas,
                 expected_epoch: change.expected_epoch,
             };
             if let Err(error) = self.control.propose(&command).await {
-                tracing::info!(%error, "placement was not changed, it is planned anew");
+                if !is_first || !matches!(error, fleetline_native::HubError::Invalid(_)) {
+                    tracing::info!(%error, "placement was not changed, it is planned anew");
+                }
                 return;
             }
         }

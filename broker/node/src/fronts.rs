@@ -88,6 +88,22 @@ impl Doors {
         })
     }
 
+    /// Logs the address of every open port.
+    pub(crate) fn log_addresses(&self) {
+        let address = |listener: &Option<TcpListener>| {
+            listener.as_ref()?.local_addr().ok().map(tracing::field::display)
+        };
+        tracing::info!(
+            mqtt = address(&self.mqtt),
+            mqtt_plain = address(&self.mqtt_plain),
+            https = address(&self.https),
+            http_plain = address(&self.http_plain),
+            amqp = address(&self.amqp),
+            amqp_plain = address(&self.amqp_plain),
+            "listening for devices and services"
+        );
+    }
+
     /// Where clients reach them.
     pub(crate) fn ports(&self) -> FrontPorts {
         let port = |listener: &Option<TcpListener>| Some(listener.as_ref()?.local_addr().ok()?.port());
@@ -268,6 +284,7 @@ impl Fronts {
         server.transport_config(Arc::new(transport));
         match quinn::Endpoint::server(server, address) {
             Ok(endpoint) => {
+                tracing::info!(%address, "listening for MQTT over QUIC (UDP)");
                 self.quic = Some(endpoint.clone());
                 let context = self.mqtt.clone();
                 let serve = move |stream, peer| mqtt::serve(context.clone(), stream, peer);
@@ -425,7 +442,8 @@ fn bind(
             match listen::bind(address) {
                 Ok(listener) => Ok(Some(listener)),
                 Err(error) => {
-                    tracing::warn!(%address, %error, "{key} is off: its usual port can't be opened; name another one");
+                    let flag = key.replace('_', "-");
+                    tracing::warn!(%address, reason = %error, "{key} is off, because its default port can't be opened; choose a port with --{flag}");
                     Ok(None)
                 }
             }

@@ -217,6 +217,7 @@ impl Node {
         let given = Arc::<Given>::default();
         let doors = Doors::open(&config)?;
         let ports = doors.ports();
+        doors.log_addresses();
         let tiers = Tiers::new(TierParts {
             config: &config,
             scratch: &scratch,
@@ -264,10 +265,10 @@ impl Node {
         loops.spawn(Scrubber::new(hub.driver.clone()).run());
         loops.spawn(compare.run());
         loops.spawn(belonging::watch(hub.clone(), identity.clone(), memory.clone(), failing));
-        let stop_spread = config.stop_spread.duration();
+        let (stop_spread, peers) = (config.stop_spread.duration(), config.peer_listen);
         let announcer = Announcer { config, data, identity, hub: hub.clone(), ports, memory };
         loops.spawn(announcer.run());
-        tracing::info!(%node, client = %front.local_addr(), ops = %ops.local_addr(), "node is running");
+        tracing::info!(%node, client = %front.local_addr(), %peers, ops = %ops.local_addr(), "node is running");
         Ok(Node { hub, duties, loops, fronts, tiers, _kinds: kinds, front, ops, failed, stop_spread })
     }
 

@@ -140,7 +140,7 @@ fn on_disk(store: Store, path: &FilePath, config: &NodeConfig, data: &DataDir) -
     let disk_of = |path: &FilePath| std::fs::metadata(path).map(|found| found.dev()).ok();
     let shares = disk_of(path).is_some_and(|disk| disk_of(&data.path("")) == Some(disk));
     if shares && config.uploads_max.0 == 0 {
-        tracing::warn!(
+        tracing::info!(
             objects = %path.display(),
             "uploaded files share the disk of the log: bound them by uploads_max, or give them a disk or store of their \
              own by objects"
