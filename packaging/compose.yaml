@@ -9,6 +9,7 @@ services:
       FLEETLINE_ADVERTISE: ${FLEETLINE_ADVERTISE:-localhost}
     ports:
       - "8883:8883" # Devices: MQTT over TLS
+      - "8883:8883/udp" # Devices: MQTT over QUIC
       - "443:443" # Devices, services, browsers: HTTPS
       - "5671:5671" # Devices, services, Event Hubs clients: AMQP
     volumes:

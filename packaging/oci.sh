@@ -66,7 +66,7 @@ strip --strip-debug "$stage/program/usr/bin/fleetline"
 layer system
 layer program
 
-# In a container only its own address reaches others, so the node listens on all of them, by the name of whoever runs it.
+# Published ports arrive at the container's own address, not at its loopback address: the node listens on all interfaces.
 cat >"$stage/config" <<JSON
 {
   "architecture": "$architecture",
@@ -78,7 +78,7 @@ cat >"$stage/config" <<JSON
       "SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt",
       "FLEETLINE_DATA=/var/lib/fleetline",
       "FLEETLINE_CONTEXT=/var/lib/fleetline/client",
-      "FLEETLINE_ADVERTISE=localhost"
+      "FLEETLINE_ALL_INTERFACES=true"
     ],
     "Entrypoint": ["/usr/bin/fleetline"],
     "Cmd": ["serve"],

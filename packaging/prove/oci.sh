@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Unpacks an image as a container runtime does and runs it: as its user, with its files alone. A device then sends its
-# first message from outside.
+# Unpacks an image as a container runtime does and runs it: as its user, with its files alone, in a network namespace of its
+# own. A device in another namespace then sends its first message, as it would through a published port.
 #
 #   packaging/prove/oci.sh LAYOUT SDK      SDK: a Python that has azure-iot-device
 #
-# Processes, network and mounts are its own and gone afterwards. Needs root and jq.
+# Processes, network and mounts are its own and gone afterwards. Needs root, jq and veth interfaces.
 set -euo pipefail
 
 stop() { echo "prove: $1" >&2; exit 1; }
@@ -52,8 +52,23 @@ for device in null zero full random urandom; do
   mount --bind "/dev/$device" "$root/dev/$device"
 done
 echo "127.0.0.1 localhost" >"$root/etc/hosts"
+
+# The container's network. This script stays outside, where "localhost" leads to the container's own address.
+address=10.0.0.2
+mkdir -p /run/netns
+mount -t tmpfs tmpfs /run/netns
+ip netns add container
+ip link add outside type veth peer name inside netns container
+ip address add 10.0.0.1/30 dev outside
+ip link set outside up
 ip link set lo up
-echo 0 >/proc/sys/net/ipv4/ip_unprivileged_port_start
+ip -netns container address add $address/30 dev inside
+ip -netns container link set inside up
+ip -netns container link set lo up
+enter=("$(command -v nsenter)" --net=/run/netns/container)
+"${enter[@]}" sh -c 'echo 0 >/proc/sys/net/ipv4/ip_unprivileged_port_start'
+echo "$address localhost" >"$work/hosts"
+mount --bind "$work/hosts" /etc/hosts
 
 mapfile -t environment < <(jq -r '.config.Env[]' "$config")
 mapfile -t entrypoint < <(jq -r '.config.Entrypoint[]' "$config")
@@ -64,20 +79,21 @@ mkdir "$work/bin" "$work/here"
 {
   echo '#!/bin/bash'
   printf 'exec env -i'
-  printf ' %q' "${environment[@]}" /usr/sbin/chroot --userspec="$user" "$root" "${entrypoint[@]}"
+  printf ' %q' "${environment[@]}" "${enter[@]}" /usr/sbin/chroot --userspec="$user" "$root" "${entrypoint[@]}"
   echo ' "$@"'
 } >"$work/bin/fleetline"
 chmod +x "$work/bin/fleetline"
 export PATH=$work/bin:$PATH
 fleetline "${arguments[@]}" 2>"$work/log" &
 node=$!
-trap 'tail -n 20 "$work/log" >&2' ERR
-until [ -e "$root/var/lib/fleetline/client/hub.json" ]; do
-  kill -0 $node || stop "the node has ended: $(tail -n 5 "$work/log")"
-  sleep 0.05
-done
+trap '[ $? = 0 ] || tail -n 20 "$work/log" >&2' EXIT
 cd "$work/here"
+# Without a pause, as in the manual: the first command has to wait for the node.
 first_message "$root/var/lib/fleetline/client"
+for port in 8883 443 5671 4434; do
+  (: <>"/dev/tcp/$address/$port") || stop "port $port can't be reached from outside the container"
+done
+if (: <>"/dev/tcp/$address/4480") 2>/dev/null; then stop "the operations port can be reached from outside the container"; fi
 kill -TERM $node
 wait $node || stop "the node did not stop in good order"
 echo "the image runs"

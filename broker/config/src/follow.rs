@@ -3,6 +3,7 @@
 //! | given | follows |
 //! |---|---|
 //! | `advertise`, other than this machine | `listen` and `peer_listen` are on all interfaces: whoever is told a name connects |
+//! | the variable `FLEETLINE_ALL_INTERFACES` | the same for any `advertise`, whose default is then `localhost` |
 //! | some of `heartbeat`, `election_min`, `election_max` | the others keep their proportions |
 //!
 //! Called once all sources are read, before anything is checked.
@@ -11,6 +12,10 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::{NodeConfig, Period};
+
+/// The variable that container images set, without its prefix. It only changes defaults, so that every option wins over
+/// it, also one in a file. A published port reaches the container's own address and never its loopback address.
+pub(crate) const ALL_INTERFACES: &str = "all_interfaces";
 
 /// The options that somebody has set, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,7 +41,11 @@ impl Given {
 impl NodeConfig {
     /// Sets what follows from the options that were given.
     pub fn follow(&mut self, given: &Given) {
-        if let Some(all) = self.interfaces() {
+        let in_container = given.has(ALL_INTERFACES).then_some(IpAddr::from(Ipv4Addr::UNSPECIFIED));
+        if in_container.is_some() && self.advertise.is_empty() {
+            self.advertise = "localhost".to_owned();
+        }
+        if let Some(all) = self.interfaces().or(in_container) {
             for (name, address) in [("listen", &mut self.listen), ("peer_listen", &mut self.peer_listen)] {
                 if !given.has(name) {
                     address.set_ip(all);
@@ -93,6 +102,25 @@ mod tests {
         assert_eq!(at(&[("ADVERTISE", "fd00::1")]), ["[::]:4433", "[::]:4434", local[2]]);
         let given = [("ADVERTISE", "10.0.0.1"), ("LISTEN", "127.0.0.1:4433")];
         assert_eq!(at(&given), [local[0], "0.0.0.0:4434", local[2]]);
+    }
+
+    /// In a container the node listens on all interfaces, whatever its name is. The operations port stays on loopback.
+    #[test]
+    fn published_ports_reach_a_container() {
+        for (option, listen, host) in [
+            (("ZONE", "a"), "0.0.0.0:4433", "localhost"),
+            (("ADVERTISE", "localhost"), "0.0.0.0:4433", "localhost"),
+            (("ADVERTISE", "127.0.0.1"), "0.0.0.0:4433", "127.0.0.1"),
+            (("ADVERTISE", "fd00::1"), "[::]:4433", "fd00::1"),
+            (("LISTEN", "127.0.0.1:5000"), "127.0.0.1:5000", "localhost"),
+            (("ALL_INTERFACES", "no"), "127.0.0.1:4433", "127.0.0.1"),
+        ] {
+            let config = load(&[("ALL_INTERFACES", "true"), option]);
+            assert_eq!((config.listen.to_string().as_str(), config.host().as_str()), (listen, host));
+            assert!(config.ops_listen.ip().is_loopback());
+        }
+        let wrong = [("FLEETLINE_ALL_INTERFACES".to_owned(), "eth0".to_owned())];
+        assert!(NodeConfig::load(None, wrong).unwrap_err().0[0].contains("use true or false"));
     }
 
     /// Whoever has set one of the timings, when defaults were longer, has a node that starts.

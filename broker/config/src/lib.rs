@@ -274,12 +274,20 @@ impl NodeConfig {
         }
         let defaults = Self::defaults();
         let known: Vec<String> = defaults.keys().cloned().collect();
+        let mut all_interfaces = false;
         for (name, value) in env {
             let Some(key) = name.strip_prefix("FLEETLINE_").map(str::to_ascii_lowercase) else {
                 continue;
             };
+            if key == follow::ALL_INTERFACES {
+                match variable_value(&value).map(|value| value_like(&toml::Value::Boolean(false), value)) {
+                    None => {}
+                    Some(toml::Value::Boolean(is_on)) => all_interfaces = is_on,
+                    Some(other) => errors.push(format!("{name} = {other}: use true or false")),
+                }
+            }
             // Other variables with this prefix belong to other parts (FLEETLINE_CONTEXT, …).
-            if let (Some(default), Some(value)) = (defaults.get(&key), typed(&value)) {
+            if let (Some(default), Some(value)) = (defaults.get(&key), variable_value(&value)) {
                 table.insert(key, value_like(default, value));
             }
         }
@@ -296,7 +304,10 @@ impl NodeConfig {
             });
         }
         table.retain(|key, _| known.iter().any(|name| name == key));
-        let given = table.keys().cloned().collect();
+        let mut given: Given = table.keys().cloned().collect();
+        if all_interfaces {
+            given.add(follow::ALL_INTERFACES);
+        }
         let mut config = NodeConfig::default();
         for (key, value) in table {
             match config.with(&key, value.clone()) {
@@ -484,7 +495,7 @@ impl NodeConfig {
 
 /// What somebody has typed as a variable's value. An empty one counts as unset: Compose and Kubernetes pass on what isn't
 /// filled in. Quotes around it come from files for `--env-file`, whose readers leave them.
-fn typed(value: &str) -> Option<&str> {
+pub fn variable_value(value: &str) -> Option<&str> {
     let value = value.trim();
     let inside = |quote| value.strip_prefix(quote).and_then(|rest| rest.strip_suffix(quote));
     let value = inside('"').or_else(|| inside('\'')).unwrap_or(value).trim();
