@@ -6,6 +6,7 @@
 mod backup;
 mod demo;
 mod develop;
+mod empty_values;
 mod notify;
 mod pages;
 mod recover;

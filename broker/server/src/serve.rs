@@ -3,9 +3,10 @@
 use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
-use fleetline_cli::CliError;
+use fleetline_cli::{CliError, Starting};
 use fleetline_client::ClientOptions;
 use fleetline_config::{FrontListen, NodeConfig};
 use fleetline_hub::traces;
@@ -13,8 +14,12 @@ use fleetline_node::{fetch_authority, prepare_join};
 use fleetline_telemetry::{LogFormat, Metrics, export};
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::empty_values;
 use crate::notify::Starter;
 use crate::together;
+
+/// How long a node that runs but isn't ready counts as starting. After that it is waiting for its cluster.
+const STARTING_MAX: Duration = Duration::from_secs(30);
 
 /// Flags of a node; each overrides the file and the environment.
 #[derive(Args, Debug, Default)]
@@ -82,8 +87,8 @@ pub struct ServeArgs {
     /// Replicas that a partition of a new hub should have.
     #[arg(long)]
     pub replicas: Option<u32>,
-    /// Join the cluster that made this token, if the folder belongs to none yet.
-    #[arg(long, value_name = "TOKEN", env = "FLEETLINE_JOIN", hide_env_values = true)]
+    /// Join the cluster that made this token, if the folder belongs to none yet [env: FLEETLINE_JOIN].
+    #[arg(long, value_name = "TOKEN")]
     pub join: Option<String>,
     /// Print the effective configuration and end.
     #[arg(long)]
@@ -149,6 +154,11 @@ pub async fn run(args: ServeArgs) -> Result<(), CliError> {
         print!("{}", config.effective());
         return Ok(());
     }
+    let variable = |name: &str| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned());
+    // A directory that can't be read gets its own error later.
+    let is_member = config.data.join("node.json").try_exists().unwrap_or(true);
+    let warnings = empty_values::check(&args, &config, is_member, variable)?;
+    let starting = Starting::announce(&config.data);
     let format = if config.log_format == "json" { LogFormat::Json } else { LogFormat::Text };
     let exports = fleetline_telemetry::init(&config.log_level, format, traces::TARGET);
     let exports = exports.map_err(CliError::Usage)?;
@@ -156,9 +166,11 @@ pub async fn run(args: ServeArgs) -> Result<(), CliError> {
         traces::tie(traces::Ties { follow: export::follow, parent: export::parent });
     }
     let metrics = Metrics::install().map_err(failed)?;
-    // Compose passes on variables that aren't filled in.
-    if let Some(token) = args.join.as_deref().map(str::trim).filter(|token| !token.is_empty()) {
-        join(&config, token).await?;
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
+    if let Some(token) = empty_values::join_token(&args, variable) {
+        join(&config, &token).await?;
     }
     let context = config.data.join("client");
     let listening = config.clone();
@@ -167,6 +179,7 @@ pub async fn run(args: ServeArgs) -> Result<(), CliError> {
     if let Some(key) = key {
         tokio::spawn(together::take_place(listening, key, node.id(), node.ready()));
     }
+    tokio::spawn(end_start(starting, node.ready()));
     if std::io::stderr().is_terminal() {
         say_next(&context);
     }
@@ -185,6 +198,17 @@ pub async fn run(args: ServeArgs) -> Result<(), CliError> {
     node.shutdown().await;
     // The last lines and spans leave in threads of their own.
     tokio::task::spawn_blocking(move || exports.end()).await.map_err(failed)
+}
+
+/// Lets the commands that wait for this node go on, once it is ready or has kept them waiting for long enough.
+async fn end_start(starting: Option<Starting>, ready: impl Future<Output = ()>) {
+    let mut ready = std::pin::pin!(ready);
+    let is_late = tokio::time::timeout(STARTING_MAX, &mut ready).await.is_err();
+    drop(starting);
+    if is_late {
+        ready.await;
+    }
+    tracing::info!("node is ready");
 }
 
 /// What to do with a node that runs, for who looks at it.

@@ -103,6 +103,13 @@ fn exit_codes() {
     assert_eq!(joining.status.code(), Some(1), "{joining:?}");
     assert!(!data.join("node.json").exists(), "it made a cluster of its own");
 
+    for flag in ["--join", "--seeds"] {
+        let empty = fleetline(&["serve", "--data", data.to_str().unwrap(), flag, ""]);
+        assert_eq!(empty.status.code(), Some(2), "{empty:?}");
+        assert!(text(&empty.stderr).contains(&format!("{flag} is empty")), "{empty:?}");
+        assert!(!data.join("node.json").exists(), "it made a cluster of its own");
+    }
+
     let nobody = fleetline(&["--context", folder.path().to_str().unwrap(), "cluster", "status"]);
     assert_eq!(nobody.status.code(), Some(1), "{nobody:?}");
     assert!(text(&nobody.stderr).starts_with("error: "), "{nobody:?}");
@@ -141,6 +148,71 @@ fn systemd_is_told() {
     kill_process(Pid::from_child(&node), Signal::TERM).unwrap();
     assert!(heard(&socket, &mut node).starts_with("STOPPING=1\n"));
     assert!(node.wait().unwrap().success());
+}
+
+/// A command that is run directly after `serve` waits for the node. The log of that first start is short, has no error
+/// and names every port.
+#[test]
+fn first_start() {
+    let folder = tempfile::tempdir().unwrap();
+    let (data, log) = (folder.path().join("data"), folder.path().join("log"));
+    let mut serve = command(&["serve", "--data", data.to_str().unwrap()]);
+    for port in
+        ["--listen", "--peer-listen", "--ops-listen", "--mqtt-listen", "--https-listen", "--amqp-listen"]
+    {
+        serve.args([port, "127.0.0.1:0"]);
+    }
+    // Stands in for the node until it has announced itself, so that a slow launch can't fail the test.
+    let launching = fleetline_cli::Starting::announce(&data);
+    let mut node = serve.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap();
+    let mut create = command(&["device", "create", "thermostat-7"]);
+    create.arg("--context").arg(data.join("client")).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let create = create.spawn().unwrap();
+    while !data.join("disk-id").exists() && node.try_wait().unwrap().is_none() {
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    drop(launching);
+    let created = create.wait_with_output().unwrap();
+    let log = std::fs::read_to_string(log).unwrap();
+    node.kill().unwrap();
+    node.wait().unwrap();
+    assert!(created.status.success(), "{created:?}\n{log}");
+
+    assert!(log.lines().count() <= 12 && !log.to_lowercase().contains("error"), "{log}");
+    let hub: serde_json::Value =
+        serde_json::from_slice(&std::fs::read(data.join("client/hub.json")).unwrap()).unwrap();
+    for name in ["mqtt", "https", "amqp"] {
+        assert!(log.contains(&format!("{name}=127.0.0.1:{}", hub["ports"][name])), "{name}: {log}");
+    }
+    for name in ["client", "peers", "ops"] {
+        assert!(log.contains(&format!("{name}=127.0.0.1:")), "{name}: {log}");
+    }
+}
+
+/// With the variables that the images set, the node listens on all interfaces, where published ports arrive.
+#[test]
+fn images_listen_on_all_interfaces() {
+    for image in [include_str!("../../../packaging/Containerfile"), include_str!("../../../packaging/oci.sh")]
+    {
+        let words = image.split(|letter: char| letter.is_whitespace() || letter == '"');
+        let variables =
+            words.filter(|word| word.starts_with("FLEETLINE_")).filter_map(|word| word.split_once('='));
+        let printed = command(&["serve", "--print-config"]).envs(variables).output().unwrap();
+        for line in
+            ["listen = \"0.0.0.0:4433\"", "advertise = \"localhost\"", "ops_listen = \"127.0.0.1:4480\""]
+        {
+            assert!(text(&printed.stdout).lines().any(|found| found == line), "{line}: {printed:?}");
+        }
+    }
+}
+
+/// systemd leaves function workers to the node: it doesn't signal them, and it doesn't stop the node when one is killed.
+#[test]
+fn the_unit_leaves_workers_to_the_node() {
+    let unit = include_str!("../../../packaging/fleetline.service");
+    for setting in ["KillMode=mixed", "OOMPolicy=continue"] {
+        assert!(unit.lines().any(|line| line == setting), "{setting}");
+    }
 }
 
 /// Completions and the manual know what the program knows.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use fleetline_client::{Admin, Client, ClientOptions};
 
-use crate::{CliError, service};
+use crate::{CliError, service, starting};
 
 /// Where the certificates and addresses of the cluster are.
 #[derive(Args, Clone, Debug)]
@@ -33,6 +33,9 @@ impl ContextArgs {
     }
 
     pub(crate) async fn connect(&self) -> Result<Client, CliError> {
+        let context = self.context.clone();
+        // It fails only when the runtime shuts down.
+        drop(tokio::task::spawn_blocking(move || starting::wait_for_node(&context)).await);
         let options = ClientOptions::from_context(&self.context).map_err(|error| {
             CliError::Failed(format!(
                 "{error}\nhint: start a node with `fleetline serve`, or name its client folder with --context"

@@ -23,7 +23,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-use crate::{CliError, ContextArgs};
+use crate::{CliError, ContextArgs, starting};
 
 /// Who commands speak as, when nothing else is said: it may do all of them.
 const POLICY: &str = "iothubowner";
@@ -80,6 +80,8 @@ pub struct Hub {
     credential: Credential,
     /// Other machines of the cluster, for when that one is down. They serve HTTPS at the same port, or not at all.
     pub(crate) others: Vec<String>,
+    /// The context directory that named this hub. Its node may be restarting on this machine.
+    pub(crate) context: Option<PathBuf>,
 }
 
 /// What a node writes, the parts that are used.
@@ -120,7 +122,8 @@ impl HubArgs {
             true => other_hosts(&context.context, &host),
             false => Vec::new(),
         };
-        Ok(Hub { name, host, port, tls, credential, others })
+        let context = self.file_of_node(&context.context).map(|_| context.context.clone());
+        Ok(Hub { name, host, port, tls, credential, others, context })
     }
 
     /// The connection string to speak by.
@@ -129,6 +132,7 @@ impl HubArgs {
             return Ok(text.trim().to_owned());
         }
         let policy = self.policy.as_deref().unwrap_or(POLICY);
+        starting::wait_for_node(folder);
         let file = HubFile::read(folder)?;
         let known: Vec<&str> = file.connection_strings.keys().map(String::as_str).collect();
         let known = known.join(", ");

@@ -32,6 +32,7 @@ mod refusal;
 mod rest;
 mod saved;
 mod service;
+mod starting;
 mod stream;
 mod time;
 
@@ -56,6 +57,7 @@ pub use hub_settings::{HubNounArgs, HubNounCommand, HubSettingsCommand, SetArgs,
 pub use mqtt::{CreateMqttClientArgs, MqttArgs, MqttClientCommand, MqttCommand};
 pub use realtime::{RealtimeArgs, RealtimeCommand};
 pub use rest::{Call, Reply, Rest};
+pub use starting::Starting;
 pub use stream::StreamCommand;
 pub use time::{bytes, duration};
 

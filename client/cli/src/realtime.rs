@@ -34,6 +34,7 @@ pub(crate) fn run(context: &ContextArgs, args: &RealtimeArgs) -> Result<(), CliE
 }
 
 fn connection_string(context: &ContextArgs) -> Result<String, CliError> {
+    crate::starting::wait_for_node(&context.context);
     let path = context.context.join("hub.json");
     let wrong = |error: &dyn std::fmt::Display| {
         CliError::Failed(format!(

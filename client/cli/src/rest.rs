@@ -24,7 +24,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::CliError;
 use crate::hub::Hub;
-use crate::refusal;
+use crate::{refusal, starting};
 
 /// The version of the interface that requests are written for.
 const API_VERSION: &str = "2021-04-12";
@@ -303,7 +303,7 @@ impl Rest {
         };
         let sender = match open {
             Some(sender) => sender,
-            None => connect_to_any(&self.hub).await?,
+            None => connect_after_start(&self.hub).await?,
         };
         Ok(self.sender.insert(sender))
     }
@@ -322,6 +322,14 @@ fn refused(call: &Call, status: StatusCode, headers: &HeaderMap, body: &[u8]) ->
         true => CliError::Unknown(refusal.to_string()),
         false => CliError::Failed(refusal.to_string()),
     }
+}
+
+/// Connects to the hub. If that fails because the node on this machine was restarted just now, waits for it.
+async fn connect_after_start(hub: &Hub) -> Result<SendRequest<Full<Bytes>>, CliError> {
+    let connected = connect_to_any(hub).await;
+    let Some(context) = hub.context.clone().filter(|_| connected.is_err()) else { return connected };
+    let was_starting = tokio::task::spawn_blocking(move || starting::wait_for_launch(&context)).await;
+    if was_starting.unwrap_or(false) { connect_to_any(hub).await } else { connected }
 }
 
 /// Connects to the hub, or to the first of its other machines that answers. Nothing was sent yet, so nothing is sent

@@ -1,0 +1,115 @@
+//! Flags and variables of `serve` that are present but empty.
+//!
+//! An empty value usually comes from a script in which an earlier command failed: `--join "$TOKEN"`. A new node that
+//! ignored it would start a separate cluster, which can never be merged with the intended one.
+//!
+//! - An empty `--join` or `--seeds` is an error for a new node. A member of a cluster needs neither, and only warns.
+//! - An empty variable is ignored with a warning, because Compose and Kubernetes pass on variables that aren't set.
+//! - Other empty flags select the default, with a warning.
+
+use fleetline_cli::CliError;
+use fleetline_config::{NodeConfig, variable_value};
+
+use crate::serve::ServeArgs;
+
+/// The variable that holds a join token.
+pub const JOIN_VARIABLE: &str = "FLEETLINE_JOIN";
+
+/// The join token: that of the flag, or else that of the variable.
+pub fn join_token(args: &ServeArgs, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
+    let token = args.join.clone().or_else(|| variable(JOIN_VARIABLE))?;
+    variable_value(&token).map(str::to_owned)
+}
+
+/// Returns the warnings to log. `is_member` says whether the data directory already belongs to a cluster.
+///
+/// # Errors
+/// When an empty flag would make the node start a new cluster.
+pub fn check(
+    args: &ServeArgs,
+    config: &NodeConfig,
+    is_member: bool,
+    variable: impl Fn(&str) -> Option<String>,
+) -> Result<Vec<String>, CliError> {
+    let is_empty =
+        |value: &Option<String>| value.as_deref().is_some_and(|text| variable_value(text).is_none());
+    let mut warnings = Vec::new();
+    let has_seeds = !config.seeds().is_empty();
+    for (flag, is_empty, hint) in [
+        ("--join", is_empty(&args.join), "check that `fleetline cluster token` succeeded"),
+        ("--seeds", args.seeds.is_some() && !has_seeds, "name the first nodes, like node-1,node-2,node-3"),
+    ] {
+        if is_empty && !is_member {
+            return Err(CliError::Usage(format!(
+                "{flag} is empty\nhint: {hint}; to start a new cluster of one node, leave {flag} out"
+            )));
+        }
+        if is_empty {
+            warnings.push(format!("{flag} is empty; this node stays in the cluster that it belongs to"));
+        }
+    }
+    if !is_member && !has_seeds && join_token(args, &variable).is_none() {
+        for name in [JOIN_VARIABLE, "FLEETLINE_SEEDS"].into_iter().filter(|name| is_empty(&variable(name))) {
+            warnings.push(format!("{name} is set but empty, so this node starts a new cluster"));
+        }
+    }
+    for (flag, value) in
+        [("--advertise", &args.advertise), ("--hub-name", &args.hub_name), ("--zone", &args.zone)]
+    {
+        if is_empty(value) {
+            warnings.push(format!("{flag} is empty, so its default applies"));
+        }
+    }
+    Ok(warnings)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn checked(args: ServeArgs, is_member: bool, set: (&str, &str)) -> Result<Vec<String>, CliError> {
+        let config = NodeConfig { seeds: args.seeds.clone().unwrap_or_default(), ..NodeConfig::default() };
+        check(&args, &config, is_member, |name| (name == set.0).then(|| set.1.to_owned()))
+    }
+
+    fn join(token: &str) -> ServeArgs {
+        ServeArgs { join: Some(token.to_owned()), ..ServeArgs::default() }
+    }
+
+    fn seeds(list: &str) -> ServeArgs {
+        ServeArgs { seeds: Some(list.to_owned()), ..ServeArgs::default() }
+    }
+
+    #[test]
+    fn an_empty_flag_starts_no_cluster() {
+        let flags = || [join(""), join(" \n"), join("\"\""), seeds(""), seeds(" , ")];
+        for args in flags() {
+            let error = checked(args, false, (JOIN_VARIABLE, "token")).unwrap_err();
+            assert!(matches!(&error, CliError::Usage(text) if text.contains("is empty")), "{error}");
+        }
+        for args in flags() {
+            assert_eq!(checked(args, true, ("", "")).unwrap().len(), 1);
+        }
+    }
+
+    #[test]
+    fn an_empty_variable_warns_when_a_cluster_is_started() {
+        for name in [JOIN_VARIABLE, "FLEETLINE_SEEDS"] {
+            let warnings = checked(ServeArgs::default(), false, (name, "''")).unwrap();
+            assert_eq!(warnings, [format!("{name} is set but empty, so this node starts a new cluster")]);
+            for (args, is_member) in
+                [(ServeArgs::default(), true), (join("token"), false), (seeds("a"), false)]
+            {
+                assert!(checked(args, is_member, (name, "")).unwrap().is_empty());
+            }
+        }
+        assert!(checked(ServeArgs::default(), false, ("", "")).unwrap().is_empty());
+    }
+
+    #[test]
+    fn the_flag_wins_over_the_variable() {
+        let variable = |_: &str| Some("\"second\"\n".to_owned());
+        assert_eq!(join_token(&join("first"), variable).as_deref(), Some("first"));
+        assert_eq!(join_token(&ServeArgs::default(), variable).as_deref(), Some("second"));
+    }
+}
