@@ -67,8 +67,6 @@ use crate::tiers::{Kinds, TierParts, Tiers};
 
 /// How long open requests get at shutdown.
 const GRACE: Duration = Duration::from_secs(3);
-/// How long a follower may take to store entries, on a disk that is slow: one that is dead ends its connection.
-const APPEND: Duration = Duration::from_secs(10);
 /// How long a node may take to show that it lives, before it is asked to lead.
 const HEIR: Duration = Duration::from_millis(500);
 /// Between two looks at whether the node is ready.
@@ -514,19 +512,12 @@ async fn start_driver(
     storage: &Storage,
     Meeting { memory, failed, rights, refused_by }: Meeting,
 ) -> Result<Arc<Driver>, NodeError> {
-    // A tick a beat: a leader beats with the first tick behind its interval, and with three quarters of a beat that is
-    // each one.
     let beat = config.heartbeat.duration();
     align_ticks(beat);
     let (election_min, election_max) = (config.election_min.duration(), config.election_max.duration());
     let options = DriverOptions {
         node: identity.node_id(),
-        config: GroupConfig {
-            heartbeat: beat * 3 / 4,
-            election: (election_min, election_max),
-            append_timeout: APPEND,
-            ..GroupConfig::default()
-        },
+        config: GroupConfig::of_node(beat, (election_min, election_max)),
         log: storage.log.clone(),
         store: storage.store.clone(),
     };

@@ -171,6 +171,7 @@ impl Driver {
             heartbeats: self.heartbeats.clone(),
             append_window: self.options.config.append_window,
             append_timeout: self.options.config.append_timeout,
+            reply_timeout: self.options.config.reply_timeout(),
             snapshots,
             acknowledged: Arc::default(),
             transfers: self.transfers.clone(),

@@ -51,10 +51,11 @@ impl Heartbeats {
         let first = {
             let mut waiting = self.waiting.lock();
             let beats = waiting.entry(peer).or_default();
-            // A group has at most one open beat a peer; an older one is superseded by this.
+            let first = beats.is_empty();
+            // A frame has at most one heartbeat of a group, so this one replaces an older one.
             beats.retain(|beat| beat.group != group);
             beats.push(Beat { group, append, answer });
-            beats.len() == 1
+            first
         };
         if first {
             tokio::spawn(self.clone().send_frame(peer));

@@ -4,17 +4,18 @@
 //! group keeps their order and pipelines them into openraft), everything rarer gets a task. Calls of brokers
 //! on the lanes of appends are begun here (`calls`).
 
+use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use fleetline_log::{LogError, Purpose};
 use fleetline_peer::MessageKind;
 use fleetline_peer::pb;
-use fleetline_raft_group::{AppendRequest, Group, log_id_from_raft};
+use fleetline_raft_group::{AppendRequest, AppendResponse, Group, log_id_from_raft};
 use fleetline_raft_transport::{Lane, PeerHandler, PeerMessage, Replier};
 use fleetline_types::{GroupId, LogIndex, NodeId, situation};
 use futures::StreamExt;
-use futures::stream::FuturesOrdered;
+use futures::stream::{FuturesOrdered, FuturesUnordered};
 use openraft::raft::TransferLeaderRequest;
 use prost::Message;
 use tokio::sync::mpsc;
@@ -96,17 +97,22 @@ impl Drop for Arriving {
     }
 }
 
-fn reply_append<E: std::fmt::Display>(
-    group: &Group,
-    replier: Replier,
-    answer: Result<fleetline_raft_group::AppendResponse, E>,
-) {
-    let head = match answer {
+/// The answer of `group` to an append or a heartbeat, for the wire.
+fn append_answer(group: &Group, answer: Result<AppendResponse, impl Display>) -> pb::AppendResponse {
+    match answer {
         Ok(response) => {
-            pb::AppendResponse { unread: !group.has_reader(), ..messages::append_response_to_pb(&response) }
+            if !matches!(response, AppendResponse::HigherVote(_)) {
+                group.heard_leader();
+            }
+            messages::append_response_to_pb(&response)
         }
         Err(error) => messages::append_refused(error.to_string()),
-    };
+    }
+}
+
+fn reply_append(group: &Group, replier: Replier, answer: Result<AppendResponse, impl Display>) {
+    let unread = answer.is_ok() && !group.has_reader();
+    let head = pb::AppendResponse { unread, ..append_answer(group, answer) };
     replier.reply(messages::head_message(group.id(), MessageKind::Append, &head));
 }
 
@@ -226,24 +232,34 @@ fn on_heartbeats(
     }
     let driver = driver.clone();
     tokio::spawn(async move {
-        let answers = calls.into_iter().map(|(group, request)| {
-            let entry = driver.entry(group);
-            async move {
-                let append = match entry {
-                    None => messages::append_refused(not_here(group)),
-                    Some(entry) => match entry.group.raft().append_entries(request).await {
-                        Ok(response) => messages::append_response_to_pb(&response),
-                        Err(error) => messages::append_refused(error.to_string()),
-                    },
-                };
-                pb::GroupAppendResponse { group: group.0, append: Some(append) }
-            }
-        });
-        let groups = futures::future::join_all(answers).await;
-        let head = pb::HeartbeatsResponse { groups, ..Default::default() };
+        let head =
+            pb::HeartbeatsResponse { groups: answer_heartbeats(&driver, calls).await, ..Default::default() };
         replier.reply(messages::head_message(GroupId::CONTROL, MessageKind::Heartbeats, &head));
     });
     Ok(())
+}
+
+/// The answers to the heartbeats of one frame. A replica that hangs is left out, so that it doesn't hold back the answers
+/// of the others. Replicas that are only slow answer one after the other, and all of them are waited for.
+async fn answer_heartbeats(
+    driver: &Driver,
+    calls: Vec<(GroupId, AppendRequest)>,
+) -> Vec<pb::GroupAppendResponse> {
+    let mut answers = Vec::with_capacity(calls.len());
+    let answer = |(group, request): (GroupId, AppendRequest)| async move {
+        let append = match driver.entry(group) {
+            None => messages::append_refused(not_here(group)),
+            Some(entry) => append_answer(&entry.group, entry.group.raft().append_entries(request).await),
+        };
+        pb::GroupAppendResponse { group: group.0, append: Some(append) }
+    };
+    let mut open: FuturesUnordered<_> = calls.into_iter().map(answer).collect();
+    let mut limit = driver.config().reply_timeout();
+    while let Ok(Some(answer)) = tokio::time::timeout(limit, open.next()).await {
+        answers.push(answer);
+        limit = driver.config().election.1 * 2;
+    }
+    answers
 }
 
 fn on_vote(

@@ -31,6 +31,7 @@ mod network;
 mod pace;
 mod phase;
 mod progress;
+mod resend;
 mod rest;
 mod reverted;
 mod snapshot_transfer;

@@ -19,13 +19,15 @@ use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unr
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{SnapshotResponse, StreamAppendResult, TransferLeaderRequest};
 use prost::Message;
+use tokio::time::Instant;
 
 use crate::commits;
-use crate::driver::Driver;
+use crate::driver::{Driver, GroupEntry};
 use crate::heartbeats::Heartbeats;
 use crate::messages::{self, MessageError};
 use crate::pace::Pace;
 use crate::progress::Transfers;
+use crate::resend;
 use crate::reverted::{self, Acknowledged};
 use crate::snapshot_transfer;
 
@@ -40,6 +42,8 @@ pub(crate) struct NetworkFactory {
     pub(crate) heartbeats: Arc<Heartbeats>,
     pub(crate) append_window: usize,
     pub(crate) append_timeout: Duration,
+    /// For heartbeats and vote requests. The limits that openraft suggests are too short for a slow link.
+    pub(crate) reply_timeout: Duration,
     pub(crate) snapshots: Arc<SnapshotStore>,
     pub(crate) acknowledged: Arc<Acknowledged>,
     pub(crate) transfers: Arc<Transfers>,
@@ -58,6 +62,11 @@ pub(crate) struct PeerClient {
 }
 
 impl NetworkFactory {
+    /// The replica that these clients belong to; `None` while it starts or stops.
+    fn entry(&self) -> Option<Arc<GroupEntry>> {
+        self.driver.upgrade()?.entry(self.group)
+    }
+
     /// Has an entry repaired that is damaged on this node's disk. `false`: it is in no log any more.
     pub(crate) async fn is_whole(&self, index: LogIndex) -> Result<bool, String> {
         let group = self.driver.upgrade().and_then(|driver| driver.group(self.group));
@@ -143,31 +152,42 @@ impl PeerClient {
         self.factory.transport.send(self.target, lane, message).await.map_err(transport_error)
     }
 
-    /// One request, one answer, within `limit`.
-    async fn call(
-        &self,
-        action: RPCTypes,
-        lane: Lane,
-        message: PeerMessage,
-        limit: Duration,
-    ) -> RpcResult<PeerMessage> {
-        let answer = async { self.send(lane, message).await?.await.map_err(transport_error) };
+    /// One request and its answer, on the control lane.
+    async fn call(&self, action: RPCTypes, message: PeerMessage) -> RpcResult<PeerMessage> {
+        let limit = self.factory.reply_timeout;
+        let answer = async { self.send(Lane::Control, message).await?.await.map_err(transport_error) };
         tokio::time::timeout(limit, answer).await.unwrap_or_else(|_| Err(self.timed_out(action, limit)))
     }
 
-    /// openraft gives entries as long as a heartbeat.
-    fn append_limit(&self, option: &RPCOption) -> Duration {
-        if self.coalesce { option.hard_ttl() } else { self.factory.append_timeout }
+    fn append_limit(&self) -> Duration {
+        if self.coalesce { self.factory.reply_timeout } else { self.factory.append_timeout }
+    }
+
+    /// Sends a heartbeat. openraft sends no other to this peer before the answer, so it is repeated meanwhile.
+    async fn heartbeat(&self, request: &AppendRequest) -> RpcResult<AppendResponse> {
+        let entry = self.factory.entry();
+        let leader = (Some(self.factory.node), vote_parts(&request.vote).0);
+        let ask =
+            || self.factory.heartbeats.beat(self.target, self.factory.group, messages::append_head(request));
+        let pause = || async {
+            let Some(entry) = &entry else { return std::future::pending().await };
+            entry.group.wait_heartbeats(2).await;
+            entry.group.leader() == leader && entry.group.why_stopped().is_none()
+        };
+        let (answer, round_trip) = resend::until_answered(ask, pause).await;
+        let answer = messages::append_response_from_pb(answer.map_err(transport_error)?);
+        let response = answer.map_err(message_error)?.map_err(refused)?;
+        if let Some(entry) = entry.filter(|_| !matches!(response, AppendResponse::HigherVote(_))) {
+            entry.group.heartbeat_answered(round_trip);
+        }
+        Ok(response)
     }
 
     async fn append_one(&self, request: AppendRequest, limit: Duration) -> RpcResult<AppendResponse> {
         let range = append_range(&request);
         let answer = async {
             if self.coalesce && request.entries.is_empty() {
-                let head = messages::append_head(&request);
-                let answer = self.factory.heartbeats.beat(self.target, self.factory.group, head).await;
-                let answer = answer.map_err(transport_error)?;
-                return messages::append_response_from_pb(answer).map_err(message_error)?.map_err(refused);
+                return self.heartbeat(&request).await;
             }
             let message = messages::append_to_message(self.factory.group, request);
             self.append_answer(self.send(Lane::append_of(self.factory.group), message).await?).await
@@ -183,11 +203,14 @@ impl PeerClient {
         &self,
         kind: MessageKind,
         request: messages::VoteRequest,
-        option: RPCOption,
     ) -> RpcResult<messages::VoteResponse> {
         let head = messages::vote_request_to_pb(&request);
         let message = messages::head_message(self.factory.group, kind, &head);
-        let answer = self.call(RPCTypes::Vote, Lane::Control, message, option.hard_ttl()).await?;
+        let sent = Instant::now();
+        let answer = self.call(RPCTypes::Vote, message).await?;
+        if let Some(entry) = self.factory.entry() {
+            entry.group.vote_answered(sent.elapsed());
+        }
         let answer = messages::decode(&answer).map_err(message_error)?;
         messages::vote_response_from_pb(answer).map_err(message_error)?.map_err(refused)
     }
@@ -226,9 +249,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn append_entries(
         &mut self,
         request: AppendRequest,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> RpcResult<AppendResponse> {
-        self.append_one(request, self.append_limit(&option)).await
+        self.append_one(request, self.append_limit()).await
     }
 
     /// Pipelined: up to `append_window` requests are on their way; the lane keeps their order, and
@@ -237,13 +260,13 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
         let this: &'s PeerClient = self;
-        let limit = this.append_limit(&option);
+        let limit = this.append_limit();
         if this.coalesce {
             let beats = input.then(move |request| async move {
                 let range = append_range(&request);
@@ -285,17 +308,17 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn vote(
         &mut self,
         request: messages::VoteRequest,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> RpcResult<messages::VoteResponse> {
-        self.ask_vote(MessageKind::Vote, request, option).await
+        self.ask_vote(MessageKind::Vote, request).await
     }
 
     async fn pre_vote(
         &mut self,
         request: messages::VoteRequest,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> RpcResult<messages::VoteResponse> {
-        self.ask_vote(MessageKind::PreVote, request, option).await
+        self.ask_vote(MessageKind::PreVote, request).await
     }
 
     async fn full_snapshot(
@@ -316,7 +339,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> RpcResult<openraft::raft::TransferLeaderResponse<TypeConfig>> {
         let head = pb::TransferRequest {
             from: Some(messages::vote_to_pb(request.from_leader())),
@@ -329,7 +352,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             head: head.encode_to_vec().into(),
             body: Vec::new(),
         };
-        let answer = self.call(RPCTypes::TransferLeader, Lane::Control, message, option.hard_ttl()).await?;
+        let answer = self.call(RPCTypes::TransferLeader, message).await?;
         let answer: pb::TransferResponse = messages::decode(&answer).map_err(message_error)?;
         match answer.refused.is_empty() {
             true => Ok(Ok(())),

@@ -54,8 +54,6 @@ struct State {
     led: BTreeMap<GroupId, Led>,
     /// Groups whose replicas here rest under a leader elsewhere.
     followed: BTreeMap<GroupId, Followed>,
-    /// Peers that were told and haven't answered yet.
-    asked: BTreeSet<NodeId>,
 }
 
 struct Led {
@@ -120,6 +118,7 @@ impl Resting {
                 .standing()
                 .is_some_and(|here| here.leader == from && here.term.0 == term && Some(here.last) == last);
             if agrees {
+                group.heard_leader();
                 group.rest();
                 let followed = Followed { leader: from, term: Term(term), heard: now };
                 state.followed.insert(GroupId(id), followed);
@@ -172,15 +171,14 @@ impl Resting {
         }
         let count = state.followed.len() + state.led.values().filter(|led| led.rests).count();
         metrics::gauge!("fleetline_groups_resting").set(count as f64);
-        offers.retain(|peer, _| state.asked.insert(*peer));
         offers
     }
 
     /// Whether the other members are to be told that a group is quiet. It rests when all have agreed.
     fn may_rest(&self, driver: &Driver, group: &Group, led: &mut Led, now: Instant) -> bool {
         let others = &led.standing.others;
-        let all_agree =
-            others.iter().all(|peer| led.agreed.get(peer).is_some_and(|at| now - *at < self.election.1));
+        let lease = group.stretch(self.election.1);
+        let all_agree = others.iter().all(|peer| led.agreed.get(peer).is_some_and(|at| now - *at < lease));
         if all_agree && !led.rests {
             situation("a leader rests");
             group.rest();
@@ -189,7 +187,7 @@ impl Resting {
             situation("a leader beats again, as a member is silent");
             *led = Led::new(group, led.standing.clone(), now);
             return false;
-        } else if !all_agree && now - led.since > self.quiet + self.election.1 {
+        } else if !all_agree && now - led.since > self.quiet + lease {
             // Somebody doesn't answer: all of them are left alone for a while.
             led.since = now;
             return false;
@@ -239,7 +237,8 @@ impl Driver {
     }
 }
 
-/// Tells a peer, and notes what it answers.
+/// Tells a peer, and notes what it answers. The next frame doesn't wait for this answer, because a distant peer would take
+/// the gap for silence.
 async fn tell(driver: Weak<Driver>, resting: Arc<Resting>, peer: NodeId, offered: Vec<(GroupId, Standing)>) {
     let sent = Instant::now();
     let told = offered.iter().map(|(group, standing)| {
@@ -249,11 +248,11 @@ async fn tell(driver: Weak<Driver>, resting: Arc<Resting>, peer: NodeId, offered
     let frame = pb::Heartbeats { resting: told.collect(), ..pb::Heartbeats::default() };
     if let Some(driver) = driver.upgrade() {
         let heartbeats = driver.heartbeats().clone();
+        let limit = driver.config().reply_timeout();
         drop(driver);
-        let answer = tokio::time::timeout(resting.election.0, heartbeats.exchange(peer, &frame)).await;
+        let answer = tokio::time::timeout(limit, heartbeats.exchange(peer, &frame)).await;
         if let Ok(Ok(answer)) = answer {
             resting.answered(peer, sent, &offered, &answer.resting.into_iter().collect());
         }
     }
-    resting.state.lock().asked.remove(&peer);
 }

@@ -25,16 +25,22 @@ use fleetline_peer::MessageKind;
 use fleetline_raft_group::{Group, log_id_from_raft, log_id_to_raft, vote_from_parts};
 use fleetline_raft_transport::Lane;
 use fleetline_types::{GroupId, LogId, NodeId, Term, situation};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::driver::Driver;
 use crate::messages::{self, VoteRequest};
+use crate::resend;
 
 /// How long the peer has to prove that it lives.
 const PROBE: Duration = Duration::from_millis(500);
-/// How long an heir has to say how long its log is. One that doesn't is left out of the comparison.
+/// How long the heirs that are needed for a majority have to say how long their logs are.
+const MAJORITY_ANSWER: Duration = Duration::from_secs(2);
+/// How much longer the other heirs have, at least. An heir that doesn't answer is left out of the comparison.
 const ANSWER: Duration = Duration::from_millis(100);
-/// How long a campaign may take before the heirs compare again: syncs of two votes. Each next one may take twice
-/// as long.
+/// How long a campaign may take on a fast network before the heirs compare again: syncs of two votes. Each next campaign
+/// may take twice as long.
 const CAMPAIGN: Duration = Duration::from_millis(300);
 /// So often heirs compare; together this takes about as long as the election time-out.
 const ROUNDS: u32 = 3;
@@ -71,7 +77,7 @@ async fn succeed(driver: Arc<Driver>, group: Group, dead: NodeId, term: Term) {
             tracing::debug!(group = %group.id(), %error, "could not campaign");
             return;
         }
-        if group.led_after(term, CAMPAIGN * 2_u32.pow(round)).await {
+        if group.led_after(term, group.stretch(CAMPAIGN) * 2_u32.pow(round)).await {
             return;
         }
         situation("the heirs of a dead leader try again");
@@ -80,24 +86,40 @@ async fn succeed(driver: Arc<Driver>, group: Group, dead: NodeId, term: Term) {
 
 /// Whether this node has the longest log of those that answer. Among equals the first one in a row that begins
 /// elsewhere for each group, so that one node doesn't inherit everything, and for each round, so that nobody waits
-/// for one that does nothing.
+/// for one that does nothing. A node that reaches no majority is never first: its campaign would only raise the term.
 async fn is_first_heir(driver: &Arc<Driver>, group: &Group, dead: NodeId, round: u32) -> bool {
     if !driver.voting_entry(group.id()).is_ok_and(|entry| entry.torn.is_over()) {
         return false;
     }
     let status = group.status();
-    let heirs: Vec<NodeId> = status.voters.into_iter().filter(|node| *node != dead).collect();
+    let heirs: Vec<NodeId> = status.voters.iter().copied().filter(|node| *node != dead).collect();
     let Some(place) = heirs.iter().position(|node| *node == driver.node()) else {
         return false;
     };
     let last = driver.log().state(group.id()).last;
     let turn = |place: usize| Reverse((place + group.id().0 as usize + round as usize) % heirs.len());
-    let others = heirs.iter().enumerate().filter(|(other, _)| *other != place).map(async |(other, node)| {
-        let theirs = last_of(driver, *node, group.id(), status.term, last);
-        let theirs = tokio::time::timeout(ANSWER, theirs).await;
-        theirs.ok().and_then(Result::ok).is_none_or(|theirs| (theirs, turn(other)) < (last, turn(place)))
-    });
-    futures::future::join_all(others).await.into_iter().all(|behind| behind)
+    let term = status.term;
+    let compare = async |(other, node): (usize, NodeId)| {
+        let ask = || last_of(driver, node, group.id(), term, last);
+        let (theirs, round_trip) = resend::until_answered(ask, || sleep(CAMPAIGN).map(|()| true)).await;
+        theirs.map(|theirs| ((theirs, turn(other)) < (last, turn(place)), round_trip))
+    };
+    let others = heirs.iter().copied().enumerate().filter(|(other, _)| *other != place);
+    let mut answers: FuturesUnordered<_> = others.map(compare).collect();
+    let mut votes_missing = status.voters.len() / 2;
+    let mut deadline = Instant::now() + MAJORITY_ANSWER;
+    while let Ok(Some(answer)) = timeout_at(deadline, answers.next()).await {
+        let Ok((is_behind, round_trip)) = answer else { continue };
+        group.vote_answered(round_trip);
+        if !is_behind {
+            return false;
+        }
+        votes_missing = votes_missing.saturating_sub(1);
+        if votes_missing == 0 {
+            deadline = deadline.min(Instant::now() + ANSWER.max(round_trip));
+        }
+    }
+    votes_missing == 0
 }
 
 /// Why a replica doesn't say how far its log goes.

@@ -46,6 +46,25 @@ impl Default for GroupConfig {
 }
 
 impl GroupConfig {
+    /// The timings of a node, from its options `heartbeat`, `election_min` and `election_max`.
+    pub fn of_node(heartbeat: Duration, election: (Duration, Duration)) -> GroupConfig {
+        GroupConfig {
+            // A node ticks once per heartbeat, and a leader sends at the first tick after its interval. With three quarters
+            // of the time between ticks, that is every tick.
+            heartbeat: heartbeat * 3 / 4,
+            election,
+            // Enough for a slow disk. A dead follower closes its connection instead.
+            append_timeout: Duration::from_secs(10),
+            ..GroupConfig::default()
+        }
+    }
+
+    /// How long a peer may take to answer a heartbeat or a vote request. A follower answers a heartbeat only when it has
+    /// stored the entries before it, so this is never shorter than `append_timeout`.
+    pub fn reply_timeout(&self) -> Duration {
+        self.append_timeout.max(self.election.1)
+    }
+
     /// openraft's form of it.
     ///
     /// # Errors

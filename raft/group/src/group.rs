@@ -2,6 +2,7 @@
 
 mod lost;
 mod rest;
+mod timing;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -20,6 +21,7 @@ use openraft::raft::linearizable_read::Linearizer;
 use openraft::{ChangeMembers, RaftMetrics, ReadPolicy};
 use tokio::sync::watch;
 
+use crate::clock::GroupClock;
 use crate::config::GroupConfig;
 use crate::convert::{empty_node, log_id_to_raft, vote_parts};
 use crate::durable::DurableMark;
@@ -129,6 +131,7 @@ pub struct Group {
     read_rounds: Arc<ReadRounds<Result<Linearizer<TypeConfig>, ProposeError>>>,
     proposals: Arc<Proposals>,
     rest: Arc<rest::Rest>,
+    timing: Arc<timing::Timing>,
     /// Appends for which the last reader still counts.
     reader: Arc<AtomicU32>,
 }
@@ -180,10 +183,10 @@ impl Group {
         let read = log_store.clone();
         let durable = log_store.durable.clone();
         let machine = StateMachine::open(group, machine, store, durable, snapshots.clone(), published)?;
+        let clock = GroupClock::new(&config);
         let raft =
-            Raft::new(node.0, config.to_openraft(group.to_string())?, network, log_store.clone(), machine)
-                .await
-                .map_err(|error| unreadable(&read, error.to_string()))?;
+            Raft::new(node.0, config.to_openraft(group.to_string())?, network, log_store.clone(), machine);
+        let raft = clock.clone().scope(raft).await.map_err(|error| unreadable(&read, error.to_string()))?;
         let (read_rounds, proposals) = (ReadRounds::new(), Proposals::new(raft.clone()));
         let started = Group {
             group,
@@ -197,6 +200,7 @@ impl Group {
             read_rounds,
             proposals,
             rest: Arc::default(),
+            timing: timing::Timing::new(clock),
             reader: Arc::default(),
         };
         tokio::spawn(started.clone().pass_over_lost(wanted));

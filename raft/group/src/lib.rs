@@ -19,6 +19,7 @@
 #![deny(missing_docs)]
 
 mod blocking;
+mod clock;
 mod config;
 mod convert;
 mod durable;
@@ -42,6 +43,7 @@ mod take_over;
 mod types;
 
 pub use blocking::Blocking;
+pub use clock::GroupInstant;
 pub use config::GroupConfig;
 pub use convert::{
     EntryKind, entry_from_log, entry_to_log, log_id_from_raft, log_id_to_raft, vote_from_parts, vote_parts,

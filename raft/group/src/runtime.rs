@@ -1,4 +1,4 @@
-//! The async runtime that openraft runs on: tokio, with the entropy door in our hands.
+//! The async runtime that openraft runs on: tokio, with our own source of randomness and a clock per group (`clock.rs`).
 //!
 //! openraft draws its election time-outs from the runtime's generator. In a node that is the
 //! operating system's; in a simulation (one thread, virtual time) [`seed_this_thread`] makes it a
@@ -13,11 +13,14 @@ use std::future::Future;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use openraft::OptionalSend;
 use openraft::async_runtime::AsyncRuntime;
 use openraft::impls::TokioRuntime;
-use openraft::{Instant as _, OptionalSend};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng, TryRng};
+use tokio::time::{Instant, Sleep};
+
+use crate::clock::{GroupClock, GroupInstant, real_now};
 
 thread_local! {
     static SEEDED: RefCell<Option<SmallRng>> = const { RefCell::new(None) };
@@ -29,12 +32,10 @@ pub fn seed_this_thread(seed: Option<u64>) {
     SEEDED.with(|cell| *cell.borrow_mut() = seed.map(SmallRng::seed_from_u64));
 }
 
-type Moment = <TokioRuntime as AsyncRuntime>::Instant;
-
 /// When ticks may come: every so often, from a moment on.
 #[derive(Clone, Copy, Debug)]
 struct Grid {
-    origin: Moment,
+    origin: Instant,
     every: Duration,
 }
 
@@ -48,7 +49,7 @@ const LONG_PAST: Duration = Duration::from_secs(1);
 
 impl Grid {
     /// The next moment of the grid that isn't before `deadline`.
-    fn at(self, deadline: Moment) -> Moment {
+    fn at(self, deadline: Instant) -> Instant {
         if self.every.is_zero() {
             return deadline;
         }
@@ -62,7 +63,13 @@ impl Grid {
 /// starts; a later call changes nothing. A leader beats and a follower campaigns up to `every` later than its
 /// own timer says. Simulations leave it out, and each group ticks by itself.
 pub fn align_ticks(every: Duration) {
-    GRID.get_or_init(|| Grid { origin: Moment::now(), every });
+    GRID.get_or_init(|| Grid { origin: real_now(), every });
+}
+
+/// Sleeps for `duration` in real time, and then until the next tick of this process.
+pub(crate) fn sleep_until_tick(duration: Duration) -> Sleep {
+    let deadline = real_now() + duration;
+    tokio::time::sleep_until(GRID.get().map_or(deadline, |grid| grid.at(deadline)))
 }
 
 /// The generator that openraft draws from: the thread's seeded one, or the operating system's.
@@ -99,8 +106,8 @@ pub struct FleetRuntime(TokioRuntime);
 impl AsyncRuntime for FleetRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
-    type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
-    type Instant = <TokioRuntime as AsyncRuntime>::Instant;
+    type Sleep = Sleep;
+    type Instant = GroupInstant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = DoorRng;
@@ -114,7 +121,10 @@ impl AsyncRuntime for FleetRuntime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        match GroupClock::current() {
+            Some(clock) => TokioRuntime::spawn(clock.scope(future)),
+            None => TokioRuntime::spawn(future),
+        }
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
@@ -122,26 +132,30 @@ impl AsyncRuntime for FleetRuntime {
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        let now = Moment::now();
-        if deadline.saturating_duration_since(now) < TICK_MIN {
-            return TokioRuntime::sleep_until(now - LONG_PAST);
+        let left = deadline.real_time_left();
+        if left < TICK_MIN {
+            GroupClock::with_current(|clock| clock.skip_to(deadline));
+            return tokio::time::sleep_until(real_now() - LONG_PAST);
         }
         // Only its ticks sleep until a moment.
-        TokioRuntime::sleep_until(GRID.get().map_or(deadline, |grid| grid.at(deadline)))
+        sleep_until_tick(left)
     }
 
+    /// In the tasks of a group, openraft calls this only for requests to peers. It would discard the answer to a heartbeat
+    /// after one heartbeat interval, and the answer to a vote request after `election_min`.
     fn timeout<R, F: Future<Output = R> + OptionalSend>(
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration, future)
+        let reply_timeout = GroupClock::with_current(|clock| clock.reply_timeout).unwrap_or_default();
+        TokioRuntime::timeout(duration.max(reply_timeout), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
         deadline: Self::Instant,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout_at(deadline, future)
+        tokio::time::timeout_at(real_now() + deadline.real_time_left(), future)
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {
@@ -167,6 +181,7 @@ impl AsyncRuntime for FleetRuntime {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
+    use openraft::Instant as _;
 
     use super::*;
 
@@ -188,7 +203,7 @@ mod tests {
     /// Ticks wait for the grid, which is the same for all.
     #[test]
     fn ticks_meet_on_the_grid() {
-        let origin = Moment::now();
+        let origin = real_now();
         let grid = Grid { origin, every: Duration::from_millis(250) };
         let at = |millis: u64| origin + Duration::from_millis(millis);
         for (deadline, expected) in [(1, 250), (101, 250), (249, 250), (250, 250), (251, 500), (1001, 1250)] {
@@ -201,7 +216,7 @@ mod tests {
     /// A microsecond isn't waited for, neither is what is over; a tick is.
     #[tokio::test(start_paused = true)]
     async fn short_waits_are_none() {
-        let start = Moment::now();
+        let start = GroupInstant::now();
         let is_over = |wait: Duration| FleetRuntime::sleep_until(start + wait).now_or_never().is_some();
         assert!(is_over(Duration::ZERO) && is_over(Duration::from_micros(1)));
         assert!(!is_over(Duration::from_millis(1)));

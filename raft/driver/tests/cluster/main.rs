@@ -6,6 +6,7 @@ mod calls;
 mod forgotten;
 mod gathering;
 mod rest;
+mod slow_links;
 mod succession;
 mod take_over;
 mod torn;
@@ -72,22 +73,21 @@ impl TestNode {
     }
 
     async fn start_on(network: &MemNetwork, id: u64, log: MemLog) -> TestNode {
+        TestNode::start_with(network, id, log, GroupConfig::default()).await
+    }
+
+    async fn start_with(network: &MemNetwork, id: u64, log: MemLog, config: GroupConfig) -> TestNode {
         let log = Arc::new(log);
         let store = Arc::new(MemState::new());
         let disk = MemDisk::new();
         let snapshots =
             SnapshotDir::open(Arc::new(disk.clone()), SnapshotOptions::new(Path::new("snapshots"))).unwrap();
-        let options = DriverOptions {
-            node: NodeId(id),
-            config: GroupConfig::default(),
-            log: log.clone(),
-            store: store.clone(),
-        };
+        let options = DriverOptions { node: NodeId(id), config, log: log.clone(), store: store.clone() };
         let connect = async |handler| -> Result<Arc<dyn PeerTransport>, std::convert::Infallible> {
             Ok(network.endpoint(NodeId(id), handler) as Arc<dyn PeerTransport>)
         };
         let driver = Driver::start(options, connect).await.unwrap();
-        for peer in (1..=4).filter(|peer| *peer != id) {
+        for peer in (1..=5).filter(|peer| *peer != id) {
             let address = PeerAddress { address: format!("n{peer}") };
             driver.transport().set_peer(NodeId(peer), address);
         }
@@ -120,11 +120,20 @@ struct TestCluster {
 
 impl TestCluster {
     async fn start(count: u64) -> TestCluster {
-        fleetline_raft_group::seed_this_thread(Some(7));
-        let network = MemNetwork::new(MemOptions::default());
+        TestCluster::start_with(
+            count,
+            &GroupConfig::default(),
+            MemOptions { seed: 7, ..MemOptions::default() },
+        )
+        .await
+    }
+
+    async fn start_with(count: u64, config: &GroupConfig, links: MemOptions) -> TestCluster {
+        fleetline_raft_group::seed_this_thread(Some(links.seed));
+        let network = MemNetwork::new(links);
         let mut nodes = BTreeMap::new();
         for id in 1..=count {
-            let node = TestNode::start(&network, id).await;
+            let node = TestNode::start_with(&network, id, MemLog::new(), config.clone()).await;
             node.start_group().await;
             nodes.insert(NodeId(id), node);
         }

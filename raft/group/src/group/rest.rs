@@ -153,5 +153,6 @@ impl Group {
         let _switching = self.rest.switching.lock();
         self.raft.runtime_config().tick(true);
         self.rest.rests.store(false, Ordering::Relaxed);
+        self.timers_resumed();
     }
 }

@@ -1,0 +1,123 @@
+//! A group on slow links: round trips slow its clock (`clock.rs`), and its leader tells when it has no majority.
+//!
+//! `raft/driver` reports round trips and messages from the leader. `broker/node` asks for its health report.
+//!
+//! Invariant: followers count silence in real time, so a leader whose clock is slowed still sends heartbeats at the real
+//! interval.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use fleetline_types::{Term, situation};
+use openraft::async_runtime::watch::WatchReceiver;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::Group;
+use crate::clock::{GroupClock, real_now};
+use crate::runtime::sleep_until_tick;
+
+/// The clock of a group, and what depends on real time.
+#[derive(Debug)]
+pub(super) struct Timing {
+    clock: Arc<GroupClock>,
+    /// A task sends heartbeats in real time.
+    sends_heartbeats: AtomicBool,
+    /// The term in which a leader has been waiting for confirmations, and since when. A resting leader asks for none.
+    awake: Mutex<(Term, Instant)>,
+}
+
+impl Timing {
+    pub(super) fn new(clock: Arc<GroupClock>) -> Arc<Timing> {
+        let awake = Mutex::new((Term(0), real_now()));
+        Arc::new(Timing { clock, sends_heartbeats: AtomicBool::new(false), awake })
+    }
+}
+
+impl Group {
+    /// A peer has answered a heartbeat of this replica after `round_trip`.
+    pub fn heartbeat_answered(&self, round_trip: Duration) {
+        self.timing.clock.heartbeat_answered(round_trip);
+        self.keep_heartbeat_interval();
+    }
+
+    /// A peer has answered a vote or pre-vote request of this replica after `round_trip`.
+    pub fn vote_answered(&self, round_trip: Duration) {
+        self.timing.clock.vote_answered(round_trip);
+    }
+
+    /// This replica has accepted a message from its leader.
+    pub fn heard_leader(&self) {
+        self.timing.clock.reset();
+    }
+
+    /// The real time that a timer of this length takes in this group now. It is longer while peers answer slowly.
+    pub fn stretch(&self, timer: Duration) -> Duration {
+        self.timing.clock.stretch(timer)
+    }
+
+    /// Waits for so many heartbeat intervals in real time. All groups of a node wake together, so that their heartbeats
+    /// share a frame.
+    pub async fn wait_heartbeats(&self, count: u32) {
+        sleep_until_tick(self.heartbeat_interval() * count).await;
+    }
+
+    /// How long this replica has been leading without a confirmation from a majority. It accepts no writes and answers no
+    /// linearizable reads meanwhile. `None` for a confirmed leader, a resting leader and a follower.
+    pub fn without_majority_for(&self) -> Option<Duration> {
+        let (term, confirmed) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let is_alone = metrics.membership_config.membership().voter_ids().all(|id| id == self.node.0);
+            if metrics.current_leader != Some(self.node.0) || is_alone || self.rests() {
+                return None;
+            }
+            (Term(metrics.current_term), metrics.last_quorum_acked.map(|at| at.into_inner()))
+        };
+        let mut awake = self.timing.awake.lock();
+        let Some(confirmed) = confirmed else {
+            if awake.0 != term {
+                *awake = (term, real_now());
+            }
+            return Some(awake.1.elapsed());
+        };
+        let age = self.timing.clock.now() - confirmed;
+        let lease = Duration::from_millis(self.raft.config().election_timeout_max);
+        (age >= lease).then(|| self.stretch(age).min(awake.1.elapsed()))
+    }
+
+    /// The timers run again after a rest.
+    pub(super) fn timers_resumed(&self) {
+        *self.timing.awake.lock() = (self.leader().1, real_now());
+        self.keep_heartbeat_interval();
+    }
+
+    fn heartbeat_interval(&self) -> Duration {
+        Duration::from_millis(self.raft.config().heartbeat_interval)
+    }
+
+    /// Whether openraft's own heartbeats are more than twice as far apart as they should be.
+    fn heartbeats_are_late(&self) -> bool {
+        let interval = self.heartbeat_interval();
+        self.stretch(interval) > interval * 2 && !self.rests() && self.is_leader()
+    }
+
+    /// Sends heartbeats in real time for as long as openraft's own are late.
+    fn keep_heartbeat_interval(&self) {
+        if !self.heartbeats_are_late() || self.timing.sends_heartbeats.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        situation("a leader's clock is slowed");
+        let this = self.clone();
+        tokio::spawn(async move {
+            loop {
+                this.wait_heartbeats(1).await;
+                if !this.heartbeats_are_late() || this.raft.trigger().heartbeat().await.is_err() {
+                    break;
+                }
+            }
+            this.timing.sends_heartbeats.store(false, Ordering::Release);
+        });
+    }
+}
