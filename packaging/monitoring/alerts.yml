@@ -31,6 +31,13 @@ groups:
         annotations:
           summary: "partition {{ $labels.partition }} has no leader and takes no writes"
           description: "Too few of its replicas answer. `fleetline cluster status` names the nodes to start."
+      - alert: FleetlineLeaderWithoutMajority
+        expr: fleetline_groups_without_majority > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} leads {{ $value }} Raft groups that no majority confirms"
+          description: "These groups accept no writes. Check that the other nodes run, and check the network and the CPU load between them."
       - alert: FleetlineLogPoisoned
         expr: fleetline_log_poisoned == 1
         labels: {severity: critical}

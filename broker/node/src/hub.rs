@@ -30,6 +30,7 @@ use crate::copies::Refusing;
 use crate::health::Health;
 use crate::hosting::Hosting;
 use crate::newcomers::Newcomers;
+use crate::partition_end::{catch_up, resolve};
 use crate::renewal;
 
 /// Answers the fronts of this node.
@@ -225,8 +226,14 @@ impl Hub for NodeHub {
             Request::LocalPartitions => {
                 Reply::Partitions(self.hosting.all().iter().map(|partition| partition.info()).collect())
             }
-            Request::PartitionInfo(partition) => Reply::PartitionInfo(self.partition(partition)?.info()),
-            Request::Resolve { partition, from } => Reply::Offset(self.partition(partition)?.resolve(from)?),
+            Request::PartitionInfo(partition) => {
+                let hosted = self.partition(partition)?;
+                catch_up(&self.driver, &hosted).await?;
+                Reply::PartitionInfo(hosted.info())
+            }
+            Request::Resolve { partition, from } => {
+                Reply::Offset(resolve(&self.driver, &*self.partition(partition)?, from).await?)
+            }
             Request::GroupJoin { group, member, client_name, session_timeout } => {
                 let coordinator = self.coordinator(&group)?;
                 let joined = coordinator.group_join(&group, member, &client_name, session_timeout).await?;

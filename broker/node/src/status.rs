@@ -97,6 +97,7 @@ pub(crate) fn record(hub: &NodeHub) {
     record_cluster(hub);
     crate::descriptors::record();
     hub.certificates.record_expiries();
+    crate::majority::record(&hub.driver);
     metrics::gauge!("fleetline_device_connections").set(hub.connections.len() as f64);
     let state = hub.driver.store().stats();
     metrics::gauge!("fleetline_state_bytes").set(state.bytes as f64);

@@ -131,7 +131,10 @@ impl Partition {
     }
 
     /// Waits until everything committed before the call is applied here. Leader only.
-    pub(crate) async fn barrier(&self) -> Result<(), HubError> {
+    ///
+    /// # Errors
+    /// `NotLeader` on a follower; `Unavailable` when no majority answers.
+    pub async fn barrier(&self) -> Result<(), HubError> {
         if mutant("any replica answers as if it led") {
             return Ok(());
         }
@@ -139,7 +142,7 @@ impl Partition {
         Box::pin(self.parts.group.read_barrier()).await.map_err(|error| self.propose_error(error))
     }
 
-    /// What this node knows of the partition.
+    /// What this node knows of the partition. Its end may lag behind acknowledged records, unless a barrier came before.
     pub fn info(&self) -> PartitionInfo {
         let status = self.parts.group.status();
         let head = self.head();

@@ -80,6 +80,8 @@ pub const DEFINITIONS: &[Definition] = &[
     counter("fleetline_function_poison_total", Unit::Count, "Records that were given up and stand in the stream as poison"),
     counter("fleetline_gateway_wakes_failed_total", Unit::Count, "Notices that another node's gateway did not take"),
     gauge("fleetline_groups_resting", Unit::Count, "Replicas here whose timers stand still, as nothing happens in their groups"),
+    gauge("fleetline_groups_slowed", Unit::Count, "Raft groups on this node whose timeouts are stretched because peers answer slowly"),
+    gauge("fleetline_groups_without_majority", Unit::Count, "Raft groups that this node leads and that no majority has confirmed for 3 seconds; they accept no writes"),
     counter("fleetline_http_login_refused_total", Unit::Count, "HTTP callers refused, by reason"),
     counter("fleetline_http_requests_total", Unit::Count, "HTTP requests answered, by kind and status"),
     counter("fleetline_ingest_records_total", Unit::Count, "Records of devices stored through this node"),

@@ -103,21 +103,28 @@ fn free_port() -> io::Result<SocketAddr> {
     Err(io::Error::new(io::ErrorKind::AddrInUse, "no port is free for TCP and UDP"))
 }
 
+impl NodeAddresses {
+    /// Ports on 127.0.0.1 that no other test of this machine gets.
+    ///
+    /// # Errors
+    /// When no port is free.
+    pub fn free() -> io::Result<NodeAddresses> {
+        Ok(NodeAddresses {
+            client: free_port()?,
+            peer: free_port()?,
+            ops: free_port()?,
+            https: free_port()?,
+            mqtt: free_port()?,
+            mqtts: free_port()?,
+            amqps: free_port()?,
+        })
+    }
+}
+
 impl NodeProcess {
     /// A node that isn't started yet.
     pub(crate) fn new(number: usize, host: usize, binary: &Path, place: Place) -> io::Result<NodeProcess> {
-        let addresses = match place.addresses {
-            Some(addresses) => addresses,
-            None => NodeAddresses {
-                client: free_port()?,
-                peer: free_port()?,
-                ops: free_port()?,
-                https: free_port()?,
-                mqtt: free_port()?,
-                mqtts: free_port()?,
-                amqps: free_port()?,
-            },
-        };
+        let addresses = place.addresses.map_or_else(NodeAddresses::free, Ok)?;
         Ok(NodeProcess { number, host, binary: binary.to_owned(), place, addresses, child: None })
     }
 

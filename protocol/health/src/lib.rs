@@ -13,6 +13,7 @@
 
 mod certificate;
 mod cluster;
+mod majority;
 mod node;
 mod restored;
 mod watch;
@@ -21,6 +22,7 @@ use serde::{Deserialize, Serialize};
 
 pub use certificate::Certificate;
 pub use cluster::{Cluster, cluster, no_changes};
+pub use majority::leader_without_majority;
 pub use node::{Bound, Node, node};
 pub use restored::{outbound_paused, too_few_replicas};
 pub use watch::Watch;
