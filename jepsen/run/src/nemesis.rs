@@ -26,6 +26,8 @@ pub enum Nemesis {
     Loss,
     /// Packets to and from one node are late, by 5 to 300 ms.
     Delay,
+    /// All links are slow at once: a round trip between two nodes takes 130 to 700 ms.
+    DelayAll,
     /// Packets to and from one node come out of order, some twice.
     Reorder,
     /// Packets to and from one node are damaged, half of them so that checksums don't notice.
@@ -81,6 +83,7 @@ impl Nemesis {
             Nemesis::Partition => "partition",
             Nemesis::Loss => "loss",
             Nemesis::Delay => "delay",
+            Nemesis::DelayAll => "delay-all",
             Nemesis::Reorder => "reorder",
             Nemesis::Garble => "garble",
             Nemesis::SlowLink => "slow-link",
@@ -136,6 +139,7 @@ impl Nemesis {
             | Nemesis::Mark
             | Nemesis::Emptied => 10..6_000,
             Nemesis::Pause => 50..8_000,
+            Nemesis::DelayAll => 8_000..20_000,
             _ => 1_000..10_000,
         }
     }

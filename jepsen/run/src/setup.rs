@@ -78,6 +78,7 @@ impl Ground {
             (Nemesis::Partition, filter(&|network| network.no_filter.clone())),
             (Nemesis::Loss, filter(&|network| network.no_filter.clone())),
             (Nemesis::Delay, no_switch.clone()),
+            (Nemesis::DelayAll, no_switch.clone()),
             (Nemesis::Reorder, no_switch.clone()),
             (Nemesis::Garble, no_switch.clone()),
             (Nemesis::SlowLink, no_switch.clone()),

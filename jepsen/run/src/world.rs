@@ -103,6 +103,7 @@ impl World {
             | Nemesis::Garble
             | Nemesis::SlowLink
             | Nemesis::Mtu) => self.worsen(one, link, random),
+            Nemesis::DelayAll => self.delay_all(random),
             Nemesis::Power => self.cut_power(&[one]).map(|()| name),
             Nemesis::PowerAll => {
                 let all: Vec<usize> = (0..self.cluster.len()).collect();
@@ -210,6 +211,19 @@ impl World {
         let network = self.network.as_mut().ok_or_else(no_network)?;
         let how = network.worsen(host, frames, |link| link.worsen(nemesis, random))?;
         Ok(format!("{name}: {how}"))
+    }
+
+    /// Slows the links of all nodes by the same amount.
+    fn delay_all(&mut self, random: &mut Random) -> io::Result<String> {
+        let mut how = String::new();
+        let amount = Random::new(random.below(u64::MAX));
+        for place in 0..self.cluster.len() {
+            let host = self.host(place);
+            let frames = Random::new(random.below(u64::MAX));
+            let network = self.network.as_mut().ok_or_else(no_network)?;
+            how = network.worsen(host, frames, |link| link.worsen(Nemesis::DelayAll, &mut amount.clone()))?;
+        }
+        Ok(format!("all nodes: {how}"))
     }
 
     fn loss(&mut self, one: usize, random: &mut Random) -> io::Result<String> {

@@ -48,8 +48,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn new(options: Options, watch: Arc<Watch>) -> Rc<Cluster> {
-        let delay_max = Duration::from_millis(options.delay_ms);
-        let faults = LinkFaults { delay_max, ..LinkFaults::default() };
+        let faults = usual_links(&options);
         let cut_mode = cut_mode(&options);
         let network =
             MemNetwork::new(MemOptions { seed: options.seed, faults, cut_mode, ..MemOptions::default() });
@@ -188,6 +187,11 @@ impl Cluster {
         crate::situations::dies(self, self.node(place));
         self.node(place).die(&self.network, power, seed);
     }
+}
+
+/// How the links behave while no fault slows them.
+pub(crate) fn usual_links(options: &Options) -> LinkFaults {
+    LinkFaults { delay_max: Duration::from_millis(options.delay_ms), ..LinkFaults::default() }
 }
 
 fn cut_mode(options: &Options) -> CutMode {

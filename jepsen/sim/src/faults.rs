@@ -11,11 +11,12 @@ use std::time::Duration;
 use fleetline_env::Disk;
 use fleetline_env::memory::{FaultKind, FaultRule, MemDisk};
 use fleetline_log::NodeLog;
+use fleetline_raft_transport::memory::LinkFaults;
 use fleetline_streams::Head;
 use fleetline_types::{GroupId, LogIndex, NodeId, PartitionId, situation};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, usual_links};
 use crate::node::{LOG, RESERVE_BYTES, SNAPSHOTS, SimNode};
 use crate::operator;
 use crate::options::Fault;
@@ -32,6 +33,8 @@ const HAND_OVER: Duration = Duration::from_secs(1);
 const ROOM: Duration = Duration::from_secs(60);
 /// In so long somebody else leads what a frozen node has led.
 const SUCCESSION: Duration = Duration::from_secs(20);
+/// In so long every partition has to answer on a slow network.
+const SERVED: Duration = Duration::from_secs(30);
 /// More than one batch has.
 const SMALL_BYTES: u64 = 1000;
 /// More than any disk of a run holds.
@@ -159,6 +162,7 @@ async fn one(
             node.running().iter().for_each(|running| running.store.damage(GroupId::of_partition(partition)));
             Ok(())
         }
+        Fault::SlowNetwork => slow_network(cluster, rng, away).await,
         Fault::Freeze => freeze(cluster, rng, place).await,
         Fault::SyncError => {
             let node = cluster.node(place);
@@ -227,6 +231,38 @@ async fn freeze(cluster: &Cluster, rng: &mut Rng, place: u64) -> Result<(), Stri
     }
     sleep(end.saturating_duration_since(Instant::now())).await;
     cluster.thaw(place);
+    Ok(())
+}
+
+/// All links are slow for a while. Each partition that could confirm a read before has to confirm one on the slow links too.
+async fn slow_network(cluster: &Cluster, rng: &mut Rng, away: Duration) -> Result<(), String> {
+    let confirms = async |partition| {
+        let leader = cluster.leader(partition).and_then(|place| cluster.replica(place, partition));
+        let Some(leader) = leader else { return false };
+        timeout(SERVED, leader.group().read_barrier()).await.is_ok_and(|read| read.is_ok())
+    };
+    let mut served = Vec::new();
+    for partition in cluster.partitions() {
+        if confirms(partition).await {
+            served.push(partition);
+        }
+    }
+    let delay_min = Duration::from_millis([65, 150, 300, 600][rng.below(4) as usize]);
+    let delay_max = delay_min + Duration::from_millis(50);
+    cluster.network.set_all_faults(LinkFaults { delay_min, delay_max, ..LinkFaults::default() });
+    sleep(away).await;
+    let deadline = Instant::now() + SERVED;
+    for partition in served {
+        while !confirms(partition).await {
+            if Instant::now() >= deadline {
+                return Err(format!(
+                    "liveness: {partition} confirms no read with {delay_min:?} on each link"
+                ));
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+    cluster.network.set_all_faults(usual_links(&cluster.options));
     Ok(())
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use fleetline_config::NodeConfig;
 use fleetline_env::memory::MemDisk;
 use fleetline_env::{Clock, Disk, Monotonic, OpenMode};
 use fleetline_log::{LogOptions, NodeLog, Past, SegLog, WriterMode};
@@ -286,7 +287,10 @@ impl SimNode {
             .abort_handle();
         let (promises, watch) = (self.promises.clone(), cluster.watch.clone());
         let log = WatchedLog::new(self.id, inner, &report, promises, watch, self.rotten.get());
-        let config = GroupConfig { append_entries_max: 8, append_window: 3, ..GroupConfig::default() };
+        let shipped = NodeConfig::default();
+        let election = (shipped.election_min.duration(), shipped.election_max.duration());
+        let timings = GroupConfig::of_node(shipped.heartbeat.duration(), election);
+        let config = GroupConfig { append_entries_max: 8, append_window: 3, ..timings };
         let options = DriverOptions { node: self.id, config, log: log.clone(), store: store.clone() };
         let driver = Driver::start(options, async |handler| {
             let handler = Arc::new(WatchedPeers { inner: handler, log: log.clone() });

@@ -38,11 +38,13 @@ pub enum Fault {
     OldCopy,
     /// The rows of a replica can't be read any more; never those of a majority.
     Unreadable,
+    /// All links are slow at once, with a round trip of up to 1.3 s. The cluster has to go on serving.
+    SlowNetwork,
 }
 
 impl Fault {
     /// All of them.
-    pub const ALL: [Fault; 13] = [
+    pub const ALL: [Fault; 14] = [
         Fault::Kill,
         Fault::PowerCut,
         Fault::AllPowerCut,
@@ -56,16 +58,18 @@ impl Fault {
         Fault::Emptied,
         Fault::OldCopy,
         Fault::Unreadable,
+        Fault::SlowNetwork,
     ];
 
     /// Those that came later have a draw of their own, so that seeds go on to mean what they did: which, and in one of
     /// how many runs.
-    const LATER: [(Fault, u64, u64); 5] = [
+    const LATER: [(Fault, u64, u64); 6] = [
         (Fault::HandOver, 4, 3),
         (Fault::Freeze, 29, 6),
         (Fault::Emptied, 25, 6),
         (Fault::OldCopy, 31, 8),
         (Fault::Unreadable, 34, 6),
+        (Fault::SlowNetwork, 37, 5),
     ];
 
     /// Whether it takes something from a disk for good.

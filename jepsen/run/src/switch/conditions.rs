@@ -39,6 +39,12 @@ impl Conditions {
                 self.delay_us = least * 1000..least * 2000;
                 format!("{least} to {} ms each way", least * 2)
             }
+            Nemesis::DelayAll => {
+                // A round trip between two nodes passes the link of each node twice.
+                let round_trip = pick([130, 300, 600]);
+                self.delay_us = round_trip * 250..round_trip * 250 * 7 / 6;
+                format!("round trip of {round_trip} to {} ms", round_trip * 7 / 6)
+            }
             Nemesis::Reorder => {
                 let (most, twice) = (pick([2, 10, 50]), pick([10, 50, 200]));
                 self.delay_us.end = self.delay_us.end.max(self.delay_us.start + most * 1000);
