@@ -61,7 +61,7 @@ pub enum FunctionsCommand {
       As the app `alarm`: the folder's name.
   fleetline functions deploy . --app fleet --setting LIMIT=2000 --setting REGION=eu
 
-The folder is an Azure Functions app (Python v1 or v2, Node v3 or v4), or one with WebAssembly components; it has
+The folder is an Azure Functions app (Python v1 or v2, Node v4), or one with WebAssembly components; it has
 a host.json. Packages belong into it before: `pip install -r requirements.txt --target .python_packages/lib/site-packages`,
 `npm install --omit=dev`. What .funcignore names stays here, and so does local.settings.json: use --setting.")]
     Deploy(DeployArgs),
