@@ -77,7 +77,8 @@ pub struct Attach<'a> {
     pub unsettled: Option<Map<'a>>,
     /// It doesn't remember all.
     pub incomplete_unsettled: bool,
-    /// Mandatory for senders.
+    /// The standard requires it of senders. Microsoft's library for .NET omits it before version 2.7.3, so a missing count
+    /// is taken as 0.
     pub initial_delivery_count: Option<u32>,
     /// The largest message that its sender takes.
     pub max_message_size: Option<u64>,
@@ -132,10 +133,6 @@ impl<'a> Attach<'a> {
         let unsettled = fields.map("unsettled")?;
         let incomplete_unsettled = fields.bool("incomplete-unsettled")?.unwrap_or(false);
         let initial_delivery_count = fields.uint("initial-delivery-count")?;
-        if role == Role::Sender && initial_delivery_count.is_none() {
-            // "This MUST NOT be null if role is sender."
-            return Err(DecodeError::MissingField { field: "initial-delivery-count" });
-        }
         Ok(Attach {
             name,
             handle,

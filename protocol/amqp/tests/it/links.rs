@@ -144,14 +144,17 @@ fn attach_without_terminus() {
     assert_eq!(world.last_error(), "detach amqp:invalid-field");
 }
 
-/// A sender without `initial-delivery-count` isn't one (2.7.3).
+/// A sender without `initial-delivery-count` starts at 0. The .NET clients attach to `$cbs` and `$management` this way.
 #[test]
 fn sender_without_count() {
     let mut world = World::open();
-    let mut bare = Attach::new("l", 0, Role::Sender);
+    let Performative::Attach(mut bare) = attach(0, Role::Sender) else { panic!() };
     bare.initial_delivery_count = None;
-    world.send(0, Performative::Attach(Box::new(bare)));
-    assert_eq!(world.last_error(), "close amqp:invalid-field");
+    let [Event::Attach(link, _)] = world.send(0, Performative::Attach(bare))[..] else { panic!() };
+    assert!(world.engine.accept(link, &accept()));
+    let sent = world.sent();
+    let Performative::Flow(flow) = &sent[1].performative else { panic!() };
+    assert_eq!((flow.delivery_count, flow.link_credit), (Some(0), Some(10)));
 }
 
 /// Nothing goes without credit, and credit of 2³²−1 is only a number.
