@@ -42,6 +42,7 @@ use crate::life::Life;
 use crate::node::{Storage, open_storage};
 
 mod numbers;
+mod replay;
 mod survey;
 
 use numbers::Numbers;
@@ -140,7 +141,7 @@ impl Recovery {
         let address = known.unwrap_or_else(|| address(&config.host(), config.peer_listen.port()));
         let mut survey = Survey::new(&self.identity, address, self.life.era, now_ms());
         for group in &self.groups {
-            survey.add(group, numbers::preview(&self.storage, self.identity.partitions, group)?);
+            survey.add(group, replay::preview_partition(&self.storage, self.identity.partitions, group)?);
         }
         Ok(survey)
     }
@@ -159,10 +160,11 @@ impl Recovery {
         life.check_member(&identity)?;
         let written_ms = newest_file_ms(&data);
         let storage = open_storage(config, &data, Arc::new(RealClock::new()), life.past(Some(&identity)))?;
-        let state = ControlState::load(storage.store.as_ref())?;
-        // A folder whose control state is lost still knows how many partitions devices have.
+        let state = replay::preview_control(&storage)?;
+        // A folder whose control state is lost still knows how many partitions devices have, and which logs it holds.
+        let in_log = storage.log.groups().into_iter().filter_map(|group| group.partition());
         let partitions: BTreeSet<PartitionId> =
-            (0..identity.partitions).map(PartitionId).chain(state.partitions()).collect();
+            (0..identity.partitions).map(PartitionId).chain(state.partitions()).chain(in_log).collect();
         let groups =
             std::iter::once(GroupId::CONTROL).chain(partitions.into_iter().map(GroupId::of_partition));
         let groups: Result<Vec<Remains>, _> =

@@ -492,8 +492,13 @@ fn show(status: &Status, json: bool) {
             info.client_address
         );
     }
+    // Terms and offsets are long after a restore or a recovery.
+    let width = |least: usize, number: fn(&PartitionInfo) -> u64| {
+        status.partitions.values().map(|info| number(info).to_string().len()).fold(least, usize::max)
+    };
+    let (term, offset) = (width(5, |info| info.term.0), width(12, |info| info.high_watermark.0));
     say!(
-        "\n{:>9} {:>6} {:>5}  {:<12} {:<9} {:>12} {:>12} {:>6} {:>12} {:>7}",
+        "\n{:>9} {:>6} {:>term$}  {:<12} {:<9} {:>offset$} {:>offset$} {:>6} {:>12} {:>7}",
         "partition",
         "leader",
         "term",
@@ -511,7 +516,7 @@ fn show(status: &Status, json: bool) {
             if text.is_empty() { "-".to_owned() } else { text.join(",") }
         };
         say!(
-            "{:>9} {:>6} {:>5}  {:<12} {:<9} {:>12} {:>12} {:>6} {:>12} {:>7}",
+            "{:>9} {:>6} {:>term$}  {:<12} {:<9} {:>offset$} {:>offset$} {:>6} {:>12} {:>7}",
             info.partition.0,
             info.leader.map_or("none".to_owned(), |node| node.0.to_string()),
             info.term.0,

@@ -9,26 +9,18 @@
 //!
 //! Invariant: the node doesn't start while the journal exists. Every step can be repeated after a crash.
 
-use std::ops::Range;
-use std::sync::Arc;
-
 use fleetline_log::NodeLog;
-use fleetline_partition::{PartitionMachine, renew_numbers};
-use fleetline_raft_group::{Remains, Replay};
-use fleetline_state::memory::MemState;
-use fleetline_state::{KeyKind, StateBatch, StateStore};
-use fleetline_streams::{StreamLimits, StreamQuery};
-use fleetline_types::{GroupId, LogId, LogIndex, Offset, PartitionId};
+use fleetline_partition::renew_numbers;
+use fleetline_types::{GroupId, LogId, PartitionId};
 
-use crate::after_restore::{Shifts, copy_rows, now_ms};
+use super::replay::apply_partition;
+use crate::after_restore::{Shifts, now_ms};
 use crate::data_dir::DataDir;
 use crate::error::NodeError;
 use crate::node::Storage;
 
 /// Holds the [`Shifts`] of a recovery that hasn't finished.
 const JOURNAL: &str = "recovering.json";
-/// Bytes of entries or rows that are read at a time.
-const READ_BYTES: usize = 1 << 20;
 
 /// Refuses a data folder whose recovery was interrupted.
 pub(crate) fn check_finished(data: &DataDir) -> Result<(), NodeError> {
@@ -38,53 +30,6 @@ pub(crate) fn check_finished(data: &DataDir) -> Result<(), NodeError> {
         return Err(NodeError::data(&journal, advice));
     }
     Ok(())
-}
-
-/// Applies a partition's entries up to `last` to `store`. Gives the offsets of its retained records then; `None` if the
-/// state is lost and the log no longer has the entries to rebuild it.
-fn apply_log(
-    log: &dyn NodeLog,
-    store: Arc<dyn StateStore>,
-    (partition, partitions): (PartitionId, u32),
-    last: Option<LogId>,
-) -> Result<Option<Range<Offset>>, NodeError> {
-    let group = GroupId::of_partition(partition);
-    let machine = PartitionMachine::new(partition, partitions, StreamLimits::default(), store.clone()).0;
-    let mut replay = Replay::begin(group, Box::new(machine), store.clone())?;
-    let after = |id: Option<LogId>| id.map_or(LogIndex(0), |id| id.index.next());
-    if after(replay.applied()) < after(log.state(group).purged) {
-        return Ok(None);
-    }
-    while after(replay.applied()) < after(last) {
-        let entries = log.read(group, after(replay.applied())..after(last), READ_BYTES as u64)?;
-        if entries.is_empty() {
-            return Ok(None);
-        }
-        replay.apply(entries)?;
-    }
-    let head = StreamQuery::new(store.as_ref(), partition).head()?;
-    Ok(Some(head.start..head.next))
-}
-
-/// The offsets that a partition would retain if this node's copy were chosen. Changes nothing: the entries that aren't
-/// applied yet are applied to a copy of the rows in memory.
-pub(super) fn preview(
-    storage: &Storage,
-    partitions: u32,
-    remains: &Remains,
-) -> Result<Option<Range<Offset>>, NodeError> {
-    let Some(partition) = remains.group.partition() else { return Ok(None) };
-    let (copy, mut snapshot) = (Arc::new(MemState::new()), storage.store.snapshot(remains.group)?);
-    loop {
-        let mut rows = snapshot.next_rows(READ_BYTES)?;
-        if rows.is_empty() {
-            return apply_log(storage.log.as_ref(), copy, (partition, partitions), remains.last);
-        }
-        rows.retain(|(kind, _, _)| *kind != KeyKind::StreamIndex);
-        let mut batch = StateBatch::default();
-        copy_rows(remains.group, rows, &mut batch);
-        copy.write(batch)?;
-    }
 }
 
 /// The renewal of one data folder.
@@ -117,7 +62,7 @@ impl<'a> Numbers<'a> {
         let mut applied = Vec::new();
         for &partition in taken_over {
             let last = log.state(GroupId::of_partition(partition)).last;
-            match apply_log(log.as_ref(), store.clone(), (partition, partitions), last)?.zip(last) {
+            match apply_partition(log.as_ref(), store.clone(), (partition, partitions), last)?.zip(last) {
                 Some((retained, last)) => {
                     self.shifts.choose(partition, retained, now_ms());
                     applied.push((partition, last));
