@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use fleetline_devices::{Op, PutDocument};
 use fleetline_functions::FunctionsOptions;
+use fleetline_hub::outbound::PAUSED_SETTING;
 use fleetline_worker::{Invocation, Value};
 use serde_json::{Value as Json, json};
 use tokio::sync::Semaphore;
@@ -41,6 +42,20 @@ async fn once_in_the_cluster() {
     assert_eq!(status["Schedule"], json!({ "AdjustForDST": true }));
     let last = status["ScheduleStatus"]["Last"].as_str().unwrap();
     assert!(last.starts_with("20") && status["ScheduleStatus"]["Next"].as_str().unwrap() > last);
+}
+
+/// The timer of a second hub, which isn't paused, shows that the paused hub had time to run its own.
+#[tokio::test(flavor = "multi_thread")]
+async fn paused_after_a_restore() {
+    let [paused, live] = [(); 2].map(|()| Rig::new(1, 1, handler(|_, _| outputs(&[]))));
+    paused.world.hub.put(PAUSED_SETTING, "2027-03-01T11:58:00Z");
+    for rig in [&paused, &live] {
+        rig.deploy("app", timer("* * * * * *", json!({ "runOnStartup": true }))).await;
+    }
+    live.world.until(|| live.workers.calls() >= 2).await;
+    assert_eq!(paused.workers.calls(), 0);
+    paused.world.hub.put(PAUSED_SETTING, "");
+    paused.world.until(|| paused.workers.calls() >= 1).await;
 }
 
 /// A tick whose node dies in the middle of it is run again by another one.

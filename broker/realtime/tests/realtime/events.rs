@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use fleetline_hub::outbound::PAUSED_SETTING;
 use fleetline_realtime::{ClientEvent, ClientEventKind, ClientEvents, EventAnswer, RealtimeOptions, SETTING};
 use fleetline_signalr::{Arguments, Completion, Invocation, Message, Outcome, Protocol, StreamItem, Value};
 use parking_lot::Mutex;
@@ -360,4 +361,25 @@ async fn an_upstream_that_is_not_there_counts_as_500() {
     client.say(&Message::Invocation(call(Some("1"), "x", "[]"))).await;
     let expected = Outcome::Error("Invocation failed, status code 500".to_owned());
     assert_eq!(client.message().await, completion("1", expected));
+}
+
+/// The first request that the upstream gets is the one from after the resume.
+#[tokio::test]
+async fn upstreams_are_paused_after_a_restore() {
+    let (world, nodes) = World::cluster(1).await;
+    let mut server = Server::new().await;
+    world.set(PAUSED_SETTING, "2027-03-01T11:58:00Z");
+    let upstream = json!({ "UrlTemplate": format!("http://{}/{{event}}", server.address) });
+    world.set(SETTING, json!({ "accessKeys": { "primary": "first" }, "upstreams": [upstream] }).to_string());
+    while nodes[0].tier.connection_string().is_none_or(|string| !string.contains("AccessKey=first;")) {
+        tokio::task::yield_now().await;
+    }
+    let mut client = Client::join(&world, &nodes[0], "chat", Some("u")).await;
+    client.say(&Message::Invocation(call(Some("1"), "early", "[]"))).await;
+    let refused = Outcome::Error("Invocation failed, upstreams are paused after a restore".to_owned());
+    assert_eq!(client.message().await, completion("1", refused));
+    world.set(PAUSED_SETTING, "");
+    client.say(&Message::Invocation(call(Some("2"), "late", "[]"))).await;
+    let (head, _) = server.requests.recv().await.expect("request");
+    assert!(head.starts_with("POST /late "), "{head}");
 }

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod account;
+mod after_restore;
 mod backup;
 mod examples;
 mod folder;

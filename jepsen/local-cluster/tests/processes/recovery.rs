@@ -2,6 +2,8 @@
 
 use fleetline_local_cluster::{ClusterOptions, LocalCluster};
 
+use crate::after_restore::{assert_offsets_rose, next_desired_version, offsets};
+
 /// What is left isn't taken for a cluster, and says what to do. Recovered, it has all records and takes new ones; a new
 /// node fills up from it; the lost ones come back and are kept out, also by two of them together.
 #[test]
@@ -17,6 +19,7 @@ fn a_lost_majority() {
         assert_eq!(read.lines().count().to_string(), count);
     };
     produce(&cluster);
+    cluster.fleetline(&["device", "create", "pump"]).unwrap();
     let survivor = cluster.place_of(3).unwrap();
     let data = cluster.node(survivor).folder().to_str().unwrap().to_owned();
     let recover = ["recover", "--yes", "--data", &data];
@@ -34,6 +37,7 @@ fn a_lost_majority() {
             partitions.iter().all(|partition| partition["lag"] == 0)
         })
         .unwrap();
+    let (version, before) = (next_desired_version(&mut cluster, survivor), offsets(&cluster));
     let lost: Vec<usize> = (0..3).filter(|place| *place != survivor).collect();
     lost.iter().for_each(|place| cluster.node(*place).kill().unwrap());
 
@@ -48,6 +52,11 @@ fn a_lost_majority() {
     cluster.node(survivor).start(&[]).unwrap();
     cluster.node(survivor).wait_ready().unwrap();
     cluster.wait_status(|status| status["nodes"].as_array().is_some_and(|nodes| nodes.len() == 1)).unwrap();
+    assert_offsets_rose(&before, &offsets(&cluster));
+    assert!(
+        next_desired_version(&mut cluster, survivor) > version + 1,
+        "the lost nodes may have issued the next version"
+    );
     read(&cluster, "100");
     produce(&cluster);
 
@@ -73,10 +82,15 @@ fn several_survivors() {
     cluster.write_endpoints().unwrap();
     let summary = cluster.fleetline(&["stream", "produce", "--count", "100"]).unwrap();
     assert!(summary.starts_with("ok 100  failed 0  unknown 0"), "{summary}");
+    // The nodes are killed right after this, so only their logs know of the partitions of MQTT topics.
+    cluster.fleetline(&["mqtt", "publish", "plant/mode", "night", "--retain"]).unwrap();
+    cluster.wait_status(|status| status["partitions"].as_array().is_some_and(|all| all.len() == 8)).unwrap();
+    cluster.wait_replicated(3).unwrap();
+    let before = offsets(&cluster);
     let lost = cluster.place_of(3).unwrap();
     cluster.node(lost).kill().unwrap();
     let left: Vec<usize> = (0..3).filter(|place| *place != lost).collect();
-    left.iter().for_each(|place| cluster.node(*place).stop().unwrap());
+    left.iter().for_each(|place| cluster.node(*place).kill().unwrap());
     let folders: Vec<String> =
         left.iter().map(|place| cluster.node(*place).folder().to_str().unwrap().to_owned()).collect();
     let surveys: Vec<String> = folders.iter().map(|folder| format!("{folder}/survey.json")).collect();
@@ -101,4 +115,11 @@ fn several_survivors() {
     assert_eq!(read.lines().count(), 100);
     let summary = cluster.fleetline(&["stream", "produce", "--count", "10"]).unwrap();
     assert!(summary.starts_with("ok 10  failed 0  unknown 0"), "{summary}");
+    assert_offsets_rose(&before, &offsets(&cluster));
+    assert!(cluster.fleetline(&["mqtt", "retained", "plant/mode"]).unwrap().contains("night"));
+    // Replicas that are filled afterwards have the same rows as the ones that were rewritten.
+    cluster.add_node().unwrap();
+    cluster.write_endpoints().unwrap();
+    cluster.wait_replicated(3).unwrap();
+    cluster.fleetline(&["cluster", "compare"]).unwrap();
 }
