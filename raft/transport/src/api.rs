@@ -1,7 +1,9 @@
 //! The transport as the driver sees it.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::future::Future;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -9,7 +11,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_types::{GroupId, NodeId};
 use thiserror::Error;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 /// Kinds of traffic that must not wait for each other; each has a connection of its own per pair
 /// of nodes.
@@ -172,6 +174,19 @@ pub trait PeerTransport: Send + Sync + Debug + 'static {
 
     /// Whether a live connection to or from `node` exists now.
     fn is_up(&self, node: NodeId) -> bool;
+
+    /// Whether `node` has opened a connection to this node that is still live. Its requests need one.
+    fn has_connection_from(&self, node: NodeId) -> bool {
+        self.is_up(node)
+    }
+
+    /// Adds an address to try when the name of `node` doesn't lead to it. A wrong address is harmless.
+    fn suggest_address(&self, _node: NodeId, _address: SocketAddr) {}
+
+    /// The address at which each peer was last reached. Empty for a transport without IP addresses.
+    fn reached_addresses(&self) -> watch::Receiver<BTreeMap<NodeId, SocketAddr>> {
+        watch::channel(BTreeMap::new()).1
+    }
 
     /// Closes everything.
     async fn shutdown(&self);

@@ -2,7 +2,8 @@
 //!
 //! `broker/node` starts one; `raft/driver` sends through it. The requester makes the connection;
 //! requests and answers share it, matched by request id. Frames are drawn in `frame`, the handshake
-//! in `tcp/handshake`, queues in `tcp/connection`, reconnecting in `tcp/link`.
+//! in `tcp/handshake`, queues in `tcp/connection`, reconnecting in `tcp/link`, choosing an address in
+//! `tcp/dial`.
 //!
 //! Invariants: those of the crate. TCP brings order and the end of a dead process; this adds
 //! who speaks (certificate and hello) and bounds in bytes.
@@ -10,7 +11,9 @@
 //! Not here: certificates (`fleetline-auth` makes the rustls configurations), discovery.
 
 mod accept;
+mod addresses;
 mod connection;
+mod dial;
 mod handshake;
 mod incarnation;
 mod link;
@@ -32,6 +35,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 
+use self::addresses::AddressBook;
 use self::connection::{Connection, KEEP_ALIVE, Limits, SILENCE_MAX};
 pub use self::incarnation::Incarnation;
 use self::link::Peer;
@@ -172,6 +176,7 @@ pub(crate) struct Shared {
     presence: Arc<Presence>,
     metrics: TransportMetrics,
     peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
+    addresses: AddressBook,
     /// Connections that peers made, by peer and lane.
     inbound: Mutex<BTreeMap<(NodeId, usize), Arc<Connection>>>,
     jitter: Mutex<Rng>,
@@ -218,6 +223,7 @@ impl TcpTransport {
             handler,
             metrics: TransportMetrics::new(options.lane_queue_bytes_max, options.unauthenticated_max),
             peers: RwLock::new(BTreeMap::new()),
+            addresses: AddressBook::default(),
             inbound: Mutex::new(BTreeMap::new()),
             // The standard library's random keys; jitter needs to differ between nodes, no more.
             jitter: Mutex::new(Rng::new(RandomState::new().build_hasher().finish())),
@@ -263,6 +269,7 @@ impl PeerTransport for TcpTransport {
         if let Some(peer) = peer {
             peer.close();
         }
+        self.shared.addresses.forget(node);
         let inbound = self.shared.inbound.lock();
         inbound.iter().filter(|((peer, _), _)| *peer == node).for_each(|(_, connection)| connection.close());
     }
@@ -292,6 +299,21 @@ impl PeerTransport for TcpTransport {
 
     fn is_up(&self, node: NodeId) -> bool {
         self.shared.presence.is_up(node)
+    }
+
+    fn has_connection_from(&self, node: NodeId) -> bool {
+        let inbound = self.shared.inbound.lock();
+        inbound.iter().any(|((peer, _), connection)| *peer == node && !connection.is_closed())
+    }
+
+    fn suggest_address(&self, node: NodeId, address: SocketAddr) {
+        if self.shared.addresses.suggest(node, address) {
+            self.shared.end_back_off(node);
+        }
+    }
+
+    fn reached_addresses(&self) -> watch::Receiver<BTreeMap<NodeId, SocketAddr>> {
+        self.shared.addresses.watch_reached()
     }
 
     async fn shutdown(&self) {
@@ -328,8 +350,8 @@ impl Shared {
         self.alive.lock().clone()
     }
 
-    /// A peer called: it is reachable again, so the next send need not wait for the back-off.
-    pub(crate) fn on_called_by(&self, peer: NodeId) {
+    /// The peer may be reachable again, so the next send need not wait for the back-off.
+    pub(crate) fn end_back_off(&self, peer: NodeId) {
         let peer = self.peers.read().get(&peer).cloned();
         if let Some(peer) = peer {
             peer.forget_back_off();

@@ -83,7 +83,11 @@ struct Arrived {
 
 async fn introduce(shared: &Arc<Shared>, tcp: TcpStream) -> Result<Arrived, Refusal> {
     tune(&tcp).map_err(|error| refusal(RefusedReason::Tls, format!("socket options: {error}")))?;
+    let source = tcp.peer_addr();
     let mut met = meet(shared, tcp).await?;
+    if let Ok(source) = source {
+        shared.addresses.note_source(met.peer, source.ip());
+    }
     let metrics = shared.metrics.lane(met.lane).clone();
     let (connection, queue) = Connection::new(met.peer, met.lane, Side::Answerer, shared.limits, metrics);
     let place = Place { shared: shared.clone(), key: (met.peer, lane_index(met.lane)), connection };
@@ -100,7 +104,7 @@ async fn introduce(shared: &Arc<Shared>, tcp: TcpStream) -> Result<Arrived, Refu
 impl Arrived {
     async fn run(self, shared: &Arc<Shared>) {
         info!(peer = %self.met.peer, lane = ?self.met.lane, "peer connected");
-        shared.on_called_by(self.met.peer);
+        shared.end_back_off(self.met.peer);
         if shared.is_stopped() {
             // Shutdown may have gone through the table before this connection was in it.
             self.connection.close();

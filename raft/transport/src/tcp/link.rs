@@ -19,7 +19,7 @@ use std::time::Duration;
 use fleetline_types::NodeId;
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
@@ -27,7 +27,8 @@ use tracing::{debug, info, warn};
 
 use super::Shared;
 use super::connection::{Connection, Side};
-use super::handshake::{Met, ask};
+use super::dial::Dialer;
+use super::handshake::Met;
 use crate::metric_definitions::lane_index;
 use crate::{Lane, TransportError};
 
@@ -64,6 +65,7 @@ impl Peer {
 pub(crate) struct Link {
     peer: NodeId,
     lane: Lane,
+    dialer: Dialer,
     state: Mutex<LinkState>,
 }
 
@@ -97,7 +99,7 @@ impl Link {
             connected_before: false,
             closed: false,
         };
-        Link { peer, lane, state: Mutex::new(state) }
+        Link { peer, lane, dialer: Dialer::new(peer, lane), state: Mutex::new(state) }
     }
 
     /// The live connection; made now when there is none.
@@ -156,7 +158,7 @@ impl Link {
         told: watch::Sender<Option<Outcome>>,
     ) {
         let _alive = shared.alive();
-        let made = timeout(shared.connect_timeout, connect(&shared, &address, self.peer, self.lane)).await;
+        let made = timeout(shared.connect_timeout, self.dialer.connect(&shared, &address)).await;
         let made = made.unwrap_or_else(|_| {
             Err(format!("no answer from {address} in {} ms", shared.connect_timeout.as_millis()))
         });
@@ -236,27 +238,6 @@ impl Link {
             Current::Up(connection) => connection.close(),
         }
     }
-}
-
-async fn connect(shared: &Shared, address: &str, peer: NodeId, lane: Lane) -> Result<Met, String> {
-    let addresses = lookup_host(address)
-        .await
-        .map_err(|error| format!("address {address:?} can't be resolved: {error}"))?;
-    let mut last = format!("address {address:?} resolves to nothing");
-    for address in addresses {
-        let tcp = match TcpStream::connect(address).await {
-            Ok(tcp) => tcp,
-            Err(error) => {
-                last = format!("{address}: {error}");
-                continue;
-            }
-        };
-        tune(&tcp).map_err(|error| format!("{address}: socket options: {error}"))?;
-        return ask(shared, tcp, peer, lane)
-            .await
-            .map_err(|refusal| format!("{address}: {} ({})", refusal.text, refusal.reason.label()));
-    }
-    Err(last)
 }
 
 /// Socket options of every peer connection: no delay for small frames, and an end within seconds
