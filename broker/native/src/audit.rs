@@ -41,6 +41,7 @@ fn act(request: &Request) -> Option<(&'static str, String)> {
         Request::Certify(certify) if certify.admin => ("certify administrator", certify.name.clone()),
         Request::Certify(certify) => ("certify client", certify.name.clone()),
         Request::Report(Report::Audit { .. }) => ("read audit log", String::new()),
+        Request::Report(Report::ClusterKey) => ("read cluster key", String::new()),
         // All keys are in it.
         Request::Archive(part) if part.offset == 0 => {
             let partition = part.group.partition();

@@ -211,6 +211,11 @@ impl Anywhere {
         Ok(belonging::answer(known, &self.hub.control.view()))
     }
 
+    /// Answers the greeting of another node.
+    pub(crate) async fn on_greeting(&self, from: NodeId, body: &[u8]) -> Result<Bytes, String> {
+        crate::greeting::answer(&self.hub.driver, from, body).await
+    }
+
     /// Whom to ask for a read, best first: whoever leads, then the others with a replica.
     fn holders(&self, partition: PartitionId) -> Vec<NodeId> {
         let placed = self.hub.control.view().placements.get(&partition).cloned().unwrap_or_default();

@@ -198,6 +198,7 @@ mod tests {
             certificates,
             connections,
             announced: AtomicBool::new(true),
+            readiness: crate::readiness::Readiness::new(1),
             removed: AtomicBool::new(false),
             refused_by: Arc::default(),
             health: crate::health::Health::new(Arc::new(std::collections::BTreeMap::<String, f64>::new), 0),

@@ -189,6 +189,11 @@ impl Control {
     }
 }
 
+/// Whether a replica that has applied `applied` holds everything that was committed when its leader's log ended at `last`.
+pub(crate) fn covers(applied: Option<LogId>, last: LogId) -> bool {
+    applied.is_some_and(|id| id.index >= last.index || id.term > last.term)
+}
+
 /// Returns once the control state here holds all that was committed before the call. `nodes` are asked who leads.
 ///
 /// # Errors
@@ -197,9 +202,6 @@ pub(crate) async fn is_here(driver: &Arc<Driver>, nodes: &BTreeSet<NodeId>) -> R
     let said = driver.confirm(GroupId::CONTROL, nodes, NEWER).await?;
     let group = driver.group(GroupId::CONTROL).ok_or("control group is stopping")?;
     let mut applied = group.applied();
-    let arrived = |applied: &Option<LogId>| {
-        applied.is_some_and(|id| id.index >= said.last.index || id.term > said.last.term)
-    };
-    let waited = tokio::time::timeout(NEWER, applied.wait_for(arrived)).await;
+    let waited = tokio::time::timeout(NEWER, applied.wait_for(|applied| covers(*applied, said.last))).await;
     waited.map_err(|_| "control state is behind".to_owned())?.map(drop).map_err(|e| e.to_string())
 }

@@ -4,7 +4,7 @@
 //! it. Peers can tell (`raft/transport`, `presence`), and the transport hands on why they refuse.
 //!
 //! - An old copy notes it and stops: the next start has its replicas refilled before they vote.
-//! - A node that was given up, when the cluster was recovered without it, stops.
+//! - A node that was given up, when the cluster was recovered without it, notes that and stops. It doesn't start again.
 //! - A node that was removed while it was away hears it here; `belonging` decides when it stops.
 //! - A second process stops when it is refused for as long as no restart takes: right after a crash peers may hold the
 //!   former process for alive.
@@ -14,6 +14,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use fleetline_env::Clock;
+use fleetline_env::real::RealClock;
 use fleetline_raft_transport::RefusedReason;
 use fleetline_raft_transport::tcp::Refused;
 use fleetline_types::NodeId;
@@ -21,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::life::Memory;
+use crate::life::{GIVEN_UP_ADVICE, Memory};
 
 /// How long a node is refused as a second one before it believes that.
 const BELIEVED: Duration = Duration::from_secs(10);
@@ -68,6 +70,7 @@ pub(crate) fn listen(
     failed: watch::Sender<Option<String>>,
 ) -> Refused {
     let (twin, noted) = (Mutex::new(Twin::default()), AtomicBool::new(false));
+    let given_up = AtomicBool::new(false);
     Arc::new(move |peer: NodeId, reason, text: &str| {
         match reason {
             // Several lanes are refused at the same time.
@@ -87,13 +90,18 @@ pub(crate) fn listen(
                     )));
                 });
             }
-            RefusedReason::GivenUp => {
+            RefusedReason::GivenUp if !given_up.swap(true, Ordering::Relaxed) => {
                 tracing::error!(%peer, text, "the cluster has gone on without this node");
-                failed.send_replace(Some(format!(
-                    "{text}, after it had lost a majority. What only this data folder has is not in it any more, so keep \
-                     the folder for as long as somebody may miss something. To use this machine again, start with an \
-                     empty one: `fleetline serve --data DIR --join TOKEN`"
-                )));
+                let (memory, failed) = (memory.clone(), failed.clone());
+                let mut reason = format!("{text}, after it had lost a majority. {GIVEN_UP_ADVICE}");
+                tokio::task::spawn_blocking(move || {
+                    if let Err(error) = memory.note_given_up(RealClock::new().wall()) {
+                        reason += &format!(
+                            ". This could not be recorded ({error}), so don't start this node again"
+                        );
+                    }
+                    failed.send_replace(Some(reason));
+                });
             }
             RefusedReason::Removed if refusing.0.lock().insert(peer) => {
                 tracing::warn!(%peer, text, "peer refuses this node");
@@ -113,7 +121,31 @@ pub(crate) fn listen(
 
 #[cfg(test)]
 mod tests {
+    use fleetline_env::memory::SeededEntropy;
+
     use super::*;
+    use crate::data_dir::{DataDir, Identity};
+    use crate::life::Life;
+
+    /// The refusal is on disk before the node stops. Only a recovery of this folder lets it start again.
+    #[tokio::test]
+    async fn a_given_up_node_does_not_start_again() {
+        let (folder, entropy) = (tempfile::tempdir().unwrap(), SeededEntropy::new(1));
+        let data = DataDir::open(folder.path(), &entropy).unwrap();
+        let identity = Identity { format: 1, cluster: "c".into(), node: 2, partitions: 1, peers: [].into() };
+        let memory = Memory::begin(&data, Life::default(), &entropy).unwrap();
+        Life::read(&data).unwrap().check_start(&identity).unwrap();
+
+        let (failing, mut failed) = watch::channel(None);
+        let refused = listen(memory, Arc::default(), failing);
+        refused(NodeId(3), RefusedReason::GivenUp, "given up");
+        failed.changed().await.unwrap();
+        let life = Life::read(&data).unwrap();
+        let error = life.check_start(&identity).unwrap_err().to_string();
+        assert!(error.contains("cluster c was recovered without node 2"), "{error}");
+        life.check_member(&identity).unwrap();
+        Life { era: life.era + 1, ..life }.check_start(&identity).unwrap();
+    }
 
     /// One peer's word is enough to know of a removal; to stop, most voters of each group have to say it.
     #[test]

@@ -4,6 +4,7 @@
 //! <data>/
 //!   node.json        who this node is (written once, when it is created or has joined)
 //!   life.json        how often it was started, and what else `life` remembers; lives.json: the same of its peers
+//!   addresses.json   the IP address at which each peer was last reached (`greeting.rs`)
 //!   disk-id          a random id of this folder, made on first start: a lost disk has another one
 //!   reset-secret     what stateless reset tokens come from
 //!   data-key*        with a data key: the folder's secret, sealed with it (`data_key.rs`)

@@ -31,6 +31,7 @@ use crate::health::Health;
 use crate::hosting::Hosting;
 use crate::newcomers::Newcomers;
 use crate::partition_end::{catch_up, resolve};
+use crate::readiness::Readiness;
 use crate::renewal;
 
 /// Answers the fronts of this node.
@@ -51,6 +52,8 @@ pub(crate) struct NodeHub {
     pub(crate) connections: Arc<Connections>,
     /// The cluster knows this node's addresses, and clients on this machine find what they need.
     pub(crate) announced: AtomicBool,
+    /// Whether this node has caught up with the cluster.
+    pub(crate) readiness: Readiness,
     /// The cluster doesn't have this node any more.
     pub(crate) removed: AtomicBool,
     /// Peers that say that this node was removed.

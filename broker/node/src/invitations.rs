@@ -304,6 +304,8 @@ impl NodeHub {
             }
             Report::Authority => renewal::report(&state)?,
             Report::Moves => self.moves(),
+            Report::Readiness => self.readiness_report(),
+            Report::ClusterKey => crate::seeds::current_key(&state)?.into(),
             Report::Replicas { round } => self.compare.report(round),
             Report::Findings => serde_json::to_value(self.findings()).map_err(|error| internal(&error))?,
             Report::Audit { since, lines_max } => {

@@ -51,7 +51,7 @@ pub fn prepare_join(config: &NodeConfig, text: &str) -> Result<Option<(JoinToken
     let token = JoinToken::parse(text).map_err(join_error)?;
     let data = DataDir::open_with(config)?;
     if let Some(identity) = data.identity()? {
-        Life::read(&data)?.check_member(&identity)?;
+        Life::read(&data)?.check_start(&identity)?;
         check_cluster(config, &data, &identity, &token)?;
         return Ok(None);
     }

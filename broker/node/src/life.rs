@@ -2,7 +2,7 @@
 //! peers.
 //!
 //! ```text
-//! life.json    this folder: how often it was started, whether its log was begun, whether it left the cluster
+//! life.json    this folder: how often it was started, whether its log was begun, whether it left the cluster or was given up
 //! lives.json   for each peer the newest start that was seen of it
 //! ```
 //!
@@ -50,7 +50,24 @@ pub(crate) struct Life {
     pub(crate) era: u32,
     /// When it learned that its node was removed from the cluster; milliseconds since 1970.
     pub(crate) removed_ms: Option<u64>,
+    /// Set when a peer has said that the cluster was recovered without this node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) given_up: Option<GivenUp>,
 }
+
+/// The cluster went on without a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct GivenUp {
+    /// The era in which the node was left behind. Recovering this folder starts a new era, which ends the ban.
+    era: u32,
+    /// When the node learned it; milliseconds since 1970.
+    at_ms: u64,
+}
+
+/// What an operator can do with the folder of a node that was given up.
+pub(crate) const GIVEN_UP_ADVICE: &str = "This data folder may hold writes that the recovered cluster lacks, so keep it for as \
+    long as somebody may need them. To use this machine again, start with an empty folder: `fleetline serve --data DIR --join \
+    TOKEN`";
 
 impl Life {
     /// What the folder remembers; nothing when it is new or of release 0.1.0.
@@ -79,6 +96,21 @@ impl Life {
             Life { forgotten: true, .. } => Past::Forgotten,
             Life { begun, .. } if *begun || made => Past::Begun,
             _ => Past::Unknown,
+        }
+    }
+
+    /// Refuses to start a node that was removed or given up. Given-up nodes could form a majority of the old cluster and
+    /// acknowledge writes that the recovered cluster never gets.
+    pub(crate) fn check_start(&self, identity: &Identity) -> Result<(), NodeError> {
+        self.check_member(identity)?;
+        match self.given_up {
+            Some(GivenUp { era, at_ms }) if era == self.era => Err(NodeError::Stopped(format!(
+                "cluster {} was recovered without node {}, as this node learned at {}. {GIVEN_UP_ADVICE}",
+                identity.cluster,
+                identity.node,
+                format_time(at_ms)
+            ))),
+            _ => Ok(()),
         }
     }
 
@@ -120,6 +152,11 @@ impl Memory {
     /// How often the cluster was recovered.
     pub(crate) fn era(&self) -> u32 {
         self.life.lock().era
+    }
+
+    /// The number of this start. It grows with each start of the folder.
+    pub(crate) fn starts(&self) -> u64 {
+        self.life.lock().starts
     }
 
     /// What peers are told.
@@ -190,6 +227,14 @@ impl Memory {
     /// When it can't be written.
     pub(crate) fn note_old_copy(&self) -> Result<(), NodeError> {
         self.change(|life| (life.starts, life.forgotten) = (life.starts + REFILLED, true))
+    }
+
+    /// The cluster was recovered without this node. Blocks.
+    ///
+    /// # Errors
+    /// When it can't be written.
+    pub(crate) fn note_given_up(&self, now: TimestampMs) -> Result<(), NodeError> {
+        self.change(|life| life.given_up = Some(GivenUp { era: life.era, at_ms: now.0 }))
     }
 
     /// The node has left the cluster for good. Blocks.

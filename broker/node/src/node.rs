@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use fleetline_auth::{Authority, ClientAuth, DataCerts, Role};
@@ -40,6 +40,7 @@ use crate::announce::Announcer;
 use crate::anywhere::Anywhere;
 use crate::archives::Archives;
 use crate::belonging;
+use crate::catch_up::{self, CatchUp};
 use crate::certificates::{self, Certificates};
 use crate::compare::Compare;
 use crate::control::Control;
@@ -52,6 +53,7 @@ use crate::devices::{DevicesParts, NodeDevices};
 use crate::duties::Duties;
 use crate::error::NodeError;
 use crate::fronts::{Doors, FrontParts, Fronts};
+use crate::greeting;
 use crate::health::Health;
 use crate::hosting::Hosting;
 use crate::hub::NodeHub;
@@ -59,6 +61,7 @@ use crate::life::{Life, Memory};
 use crate::mend;
 use crate::objects;
 use crate::peer_calls::PeerCalls;
+use crate::readiness::{self, Readiness};
 use crate::recovery;
 use crate::scrub::Scrubber;
 use crate::seeds::ClusterKey;
@@ -123,7 +126,7 @@ impl Node {
         let clock: Arc<dyn Clock> = Arc::new(RealClock::new());
         let data = DataDir::open_with(&config)?;
         let (life, known) = (Life::read(&data)?, data.identity()?);
-        known.iter().try_for_each(|identity| life.check_member(identity))?;
+        known.iter().try_for_each(|identity| life.check_start(identity))?;
         recovery::check_finished(&data)?;
         let storage = open_storage(&config, &data, clock.clone(), life.past(known.as_ref()))?;
         let objects = objects::open(&config, &data).await?;
@@ -158,6 +161,7 @@ impl Node {
         for (peer, address) in identity.peers.iter().filter(|(peer, _)| **peer != node.0) {
             driver.transport().set_peer(NodeId(*peer), PeerAddress { address: address.clone() });
         }
+        greeting::load_addresses(&driver, &data);
         let clock = Arc::new(HubTime::of_node(clock, driver.store().as_ref(), identity.partitions));
         let hosting = Hosting::new(driver.clone(), storage.snapshots, clock.clone(), identity.partitions);
         let (control, group) = Control::start(driver.clone(), &hosting).await?;
@@ -198,6 +202,7 @@ impl Node {
             certificates: certs.clone(),
             connections: connections.clone(),
             announced: AtomicBool::new(false),
+            readiness: Readiness::new(memory.starts()),
             removed: AtomicBool::new(false),
             refused_by,
             audit,
@@ -263,6 +268,9 @@ impl Node {
         loops.spawn(Scrubber::new(hub.driver.clone()).run());
         loops.spawn(compare.run());
         loops.spawn(belonging::watch(hub.clone(), identity.clone(), memory.clone(), failing));
+        loops.spawn(greeting::save_addresses(hub.driver.clone(), data.clone()));
+        let catch_up = CatchUp::new(hub.driver.clone(), hub.control.clone(), hub.hosting.clone(), &config);
+        loops.spawn(readiness::track(hub.clone(), catch_up));
         let (stop_spread, peers) = (config.stop_spread.duration(), config.peer_listen);
         let announcer = Announcer { config, data, identity, hub: hub.clone(), ports, memory };
         loops.spawn(announcer.run());
@@ -284,9 +292,21 @@ impl Node {
     pub fn ready(&self) -> impl Future<Output = ()> + use<> {
         let hub = self.hub.clone();
         async move {
-            while status::ready(&hub).is_err() {
+            while hub.check_ready().is_err() {
                 tokio::time::sleep(LOOK).await;
             }
+        }
+    }
+
+    /// The older members that have this node's address: they ran here before and have lost their disks. Waits until the
+    /// cluster knows this node and the `client` folder is written.
+    pub fn predecessors(&self) -> impl Future<Output = Vec<NodeId>> + use<> {
+        let hub = self.hub.clone();
+        async move {
+            while !hub.announced.load(Ordering::Relaxed) {
+                tokio::time::sleep(LOOK).await;
+            }
+            catch_up::predecessors(&hub.control.view(), hub.driver.node())
         }
     }
 
@@ -604,7 +624,7 @@ async fn start_ops(config: &NodeConfig, hub: Arc<NodeHub>, metrics: Metrics) -> 
             status::record(&for_metrics);
             metrics.render()
         }),
-        ready: Arc::new(move || status::ready(&for_ready)),
+        ready: Arc::new(move || for_ready.check_ready()),
         status: Arc::new(move || Box::pin(status::status(hub.clone()))),
     };
     OpsServer::start(options).await.map_err(|error| NodeError::Listen {

@@ -38,6 +38,8 @@ pub(crate) mod operation {
     pub(crate) const DIGEST: u32 = 9;
     /// A replica's rows differ from those of most others: it has to be filled anew.
     pub(crate) const DIFFERS: u32 = 10;
+    /// A node that has started exchanges addresses with a peer.
+    pub(crate) const GREET: u32 = 11;
 }
 
 /// Answers other nodes.
@@ -74,6 +76,7 @@ impl PeerService for PeerCalls {
             operation::READ => anywhere()?.on_read(partition()?, body).await,
             operation::TIER => anywhere()?.on_tier(from, body).await,
             operation::MEMBER => anywhere()?.on_member(from).await,
+            operation::GREET => anywhere()?.on_greeting(from, &body).await,
             operation::DIGEST => self.compare.on_digest(partition()?, body).await,
             operation::DIFFERS => self.compare.on_differs(from, partition()?).await,
             other => Err(format!("operation {other} is of a later release")),

@@ -16,6 +16,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,9 +24,11 @@ use std::time::Duration;
 use fleetline_auth::{
     Authority, ClientAuth, Fingerprint, Role, TlsBundle, fingerprint_of, join_client, read_pem,
 };
+use fleetline_cluster::ControlState;
 use fleetline_config::NodeConfig;
 use fleetline_env::Entropy;
 use fleetline_env::real::RealEntropy;
+use fleetline_native::HubError;
 use fleetline_native::connection::ALPN;
 use fleetline_types::NodeId;
 use futures::future::join_all;
@@ -35,6 +38,7 @@ use tokio::time::{sleep, timeout};
 use crate::data_dir::DataDir;
 use crate::error::NodeError;
 use crate::node::certificate_hosts;
+use crate::renewal::Authorities;
 
 /// The protocol of nodes that wait.
 const WAITING: &[u8] = b"fleetline-waits/1";
@@ -69,6 +73,8 @@ enum Said {
     Empty(String),
     /// It belongs to the cluster.
     Runs,
+    /// Its certificate isn't signed by the authority in this node's key.
+    OtherKey,
     /// Nothing: why.
     Nothing(String),
 }
@@ -124,29 +130,90 @@ impl ClusterKey {
     }
 }
 
+/// The text of a `cluster_key` file for the authority that signs now.
+///
+/// # Errors
+/// `Invalid` when the cluster's certificates come from the operator's own PKI.
+pub(crate) fn current_key(state: &ControlState) -> Result<String, HubError> {
+    let signing = Authorities::of(state)?.signing;
+    if signing.key.is_empty() {
+        let text = "this cluster has no key, because its certificates come from tls_authority: nodes join with a token";
+        return Err(HubError::Invalid(text.to_owned()));
+    }
+    Ok(format!("{}\n{}", signing.certificate.trim_end(), signing.key))
+}
+
 /// Asks all seeds, again and again, until it is clear what this node does. It answers them meanwhile.
 ///
 /// # Errors
 /// When the folder can't be used, it isn't told enough, or the port of clients is taken.
 pub async fn gather(config: &NodeConfig, key: &ClusterKey) -> Result<Next, NodeError> {
-    let seeds = config.seeds();
     let own = DataDir::open_with(config)?.disk_id().to_owned();
     let waiting = Waiting::start(config, key, own.clone())?;
-    let mut told = String::new();
-    let next = loop {
-        let said = join_all(seeds.iter().map(|seed| ask(seed, key.fingerprint))).await;
-        match judge(&own, &seeds, &said) {
-            Ok(next) => break next,
-            Err(reason) if reason != told => {
-                tracing::info!("waiting to begin or join the cluster: {reason}");
-                told = reason;
-            }
-            Err(_) => {}
-        }
-        sleep(PAUSE).await;
-    };
+    let next = ask_until_clear(config, key, &own).await;
     waiting.end(config).await;
     Ok(next)
+}
+
+/// Like [`gather`], with the key in the file `cluster_key`. A new key in that file takes effect while the node waits.
+/// Also returns the key that the seeds accepted.
+///
+/// # Errors
+/// Those of [`gather`] and [`ClusterKey::read`].
+pub async fn gather_with_key_file(config: &NodeConfig) -> Result<(Next, ClusterKey), NodeError> {
+    let mut key = ClusterKey::read(&config.cluster_key)?;
+    let own = DataDir::open_with(config)?.disk_id().to_owned();
+    loop {
+        let waiting = Waiting::start(config, &key, own.clone())?;
+        let outcome = tokio::select! {
+            next = ask_until_clear(config, &key, &own) => ControlFlow::Break(next),
+            new_key = replaced_key(&config.cluster_key, key.fingerprint) => ControlFlow::Continue(new_key),
+        };
+        waiting.end(config).await;
+        match outcome {
+            ControlFlow::Break(next) => return Ok((next, key)),
+            ControlFlow::Continue(new_key) => key = new_key,
+        }
+        tracing::info!("cluster_key has changed; asking the seeds with the new key");
+    }
+}
+
+/// Waits until the file holds a valid key of another authority.
+async fn replaced_key(path: &Path, current: Fingerprint) -> ClusterKey {
+    let mut seen = None;
+    loop {
+        sleep(PAUSE).await;
+        // Reading the key may warn about the file's mode, so it is only read after a change.
+        let content = std::fs::read(path).ok();
+        if content != seen
+            && let Ok(key) = ClusterKey::read(path)
+            && key.fingerprint != current
+        {
+            return key;
+        }
+        seen = content;
+    }
+}
+
+async fn ask_until_clear(config: &NodeConfig, key: &ClusterKey, own: &str) -> Next {
+    let seeds = config.seeds();
+    let mut told = String::new();
+    loop {
+        let said = join_all(seeds.iter().map(|seed| ask(seed, key.fingerprint))).await;
+        match judge(own, &seeds, &said) {
+            Ok(next) => return next,
+            Err(reason) if reason == told => {}
+            Err(reason) => {
+                if said.contains(&Said::OtherKey) {
+                    tracing::warn!("waiting to begin or join the cluster: {reason}");
+                } else {
+                    tracing::info!("waiting to begin or join the cluster: {reason}");
+                }
+                told = reason;
+            }
+        }
+        sleep(PAUSE).await;
+    }
 }
 
 /// What follows from the seeds' answers; else what is missing.
@@ -157,6 +224,14 @@ fn judge(own: &str, seeds: &[String], said: &[Said]) -> Result<Next, String> {
     let running = of(|said| matches!(said, Said::Runs));
     if !running.is_empty() {
         return Ok(Next::Join(running));
+    }
+    let foreign = of(|said| matches!(said, Said::OtherKey));
+    if !foreign.is_empty() {
+        return Err(format!(
+            "cluster_key doesn't match the certificate of {}. All nodes need the same key. If the cluster's authority was \
+             replaced, `fleetline cluster key` prints the current key",
+            foreign.join(", ")
+        ));
     }
     let mut missing = seeds.iter().zip(said).filter_map(|(seed, said)| match said {
         Said::Nothing(reason) => Some(format!("{seed} ({reason})")),
@@ -198,7 +273,13 @@ async fn answer(seed: &str, fingerprint: Fingerprint) -> Result<Said, String> {
     let host = seed.rsplit_once(':').map_or(seed, |(host, _)| host).trim_matches(['[', ']']);
     let config = quinn::ClientConfig::new(Arc::new(tls));
     let connecting = endpoint.connect_with(config, target, host).map_err(|error| text(&error))?;
-    let connection = connecting.await.map_err(|error| text(&error))?;
+    let unknown_issuer = quinn::TransportErrorCode::crypto(rustls::AlertDescription::UnknownCA.into());
+    let connection = match connecting.await {
+        Err(quinn::ConnectionError::TransportError(error)) if error.code == unknown_issuer => {
+            return Ok(Said::OtherKey);
+        }
+        connection => connection.map_err(|error| text(&error))?,
+    };
     let agreed = connection.handshake_data().and_then(|any| any.downcast::<HandshakeData>().ok());
     if agreed.and_then(|agreed| agreed.protocol).as_deref() != Some(WAITING) {
         return Ok(Said::Runs);
@@ -281,9 +362,16 @@ mod tests {
             judged("x", [empty("x"), silent(), empty("z")]),
             judged("x", [empty("x"), silent(), silent()]),
             judged("x", [empty("x"), empty("x"), empty("z")]),
+            judged("x", [empty("x"), Said::OtherKey, silent()]),
         ];
-        let reasons =
-            ["a:1 begins it", "a:1 begins it", "b:1 (no answer); ", "c:1 (no answer); ", "the same node"];
+        let reasons = [
+            "a:1 begins it",
+            "a:1 begins it",
+            "b:1 (no answer); ",
+            "c:1 (no answer); ",
+            "the same node",
+            "`fleetline cluster key`",
+        ];
         for (judged, reason) in waits.into_iter().zip(reasons) {
             let said = judged.unwrap_err();
             assert!(said.contains(reason), "{said}");
@@ -312,7 +400,7 @@ mod tests {
         let (one, foreign) = (start(&key, "one"), start(&other, "foreign"));
         let at = |waiting: &Waiting| waiting.endpoint.local_addr().unwrap().to_string();
         assert_eq!(ask(&at(&one), key.fingerprint).await, Said::Empty("one".to_owned()));
-        assert!(matches!(ask(&at(&foreign), key.fingerprint).await, Said::Nothing(_)));
+        assert_eq!(ask(&at(&foreign), key.fingerprint).await, Said::OtherKey);
         let error = ClusterKey::read(&folder.path().join("missing")).err().unwrap().to_string();
         assert!(error.contains("cluster prepare"), "{error}");
     }

@@ -1,47 +1,12 @@
-//! What the operations port tells: readiness, status, and the metrics that are read at that moment.
+//! What the operations port tells: the status, and the metrics that are read at that moment.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use fleetline_hub::stream::Hub;
 use fleetline_types::GroupId;
 use serde_json::{Value, json};
 
 use crate::hub::NodeHub;
-
-/// Why this node should get no traffic now.
-pub(crate) fn ready(hub: &NodeHub) -> Result<(), String> {
-    if hub.connections.closing().is_shut() {
-        return Err("the node is stopping".to_owned());
-    }
-    if hub.removed.load(Ordering::Relaxed) {
-        return Err("the cluster has removed this node".to_owned());
-    }
-    if hub.control.leader().is_none() {
-        return Err("the control group has no leader that this node knows".to_owned());
-    }
-    if !hub.announced.load(Ordering::Relaxed) {
-        return Err("the cluster does not know this node's addresses yet".to_owned());
-    }
-    let (this, view) = (hub.driver.node(), hub.control.view());
-    let placed = view.placements.iter().filter(|(_, placement)| placement.replicas.contains(&this));
-    let missing: Vec<u32> =
-        placed.filter(|(id, _)| hub.hosting.partition(**id).is_none()).map(|(id, _)| id.0).collect();
-    if !missing.is_empty() {
-        return Err(format!("partitions whose replica here could not be started yet: {missing:?}"));
-    }
-    let orphans: Vec<u32> = hub
-        .hosting
-        .all()
-        .iter()
-        .filter(|partition| partition.group().status().leader.is_none())
-        .map(|partition| partition.id().0)
-        .collect();
-    match orphans.is_empty() {
-        true => Ok(()),
-        false => Err(format!("partitions without a leader: {orphans:?}")),
-    }
-}
 
 /// The node as JSON.
 pub(crate) async fn status(hub: Arc<NodeHub>) -> Value {

@@ -11,6 +11,7 @@ mod notify;
 mod pages;
 mod recover;
 mod serve;
+mod signals;
 mod together;
 mod workers;
 

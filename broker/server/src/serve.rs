@@ -12,10 +12,10 @@ use fleetline_config::{FrontListen, NodeConfig};
 use fleetline_hub::traces;
 use fleetline_node::{fetch_authority, prepare_join};
 use fleetline_telemetry::{LogFormat, Metrics, export};
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::empty_values;
 use crate::notify::Starter;
+use crate::signals::StopSignals;
 use crate::together;
 
 /// How long a node that runs but isn't ready counts as starting. After that it is waiting for its cluster.
@@ -169,27 +169,29 @@ pub async fn run(args: ServeArgs) -> Result<(), CliError> {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
-    if let Some(token) = empty_values::join_token(&args, variable) {
-        join(&config, &token).await?;
-    }
+    let mut stop = StopSignals::install()?;
     let context = config.data.join("client");
-    let listening = config.clone();
     let starter = Starter::of_environment();
-    let (mut node, key) = starter.hold_up(together::start(config, metrics)).await?;
-    if let Some(key) = key {
-        tokio::spawn(together::take_place(listening, key, node.id(), node.ready()));
-    }
+    let start = async {
+        if let Some(token) = empty_values::join_token(&args, variable) {
+            join(&config, &token).await?;
+        }
+        starter.hold_up(together::start(config, metrics)).await
+    };
+    let Some(started) = stop.interrupt(start).await else {
+        tracing::info!("stopped before the node had started");
+        return tokio::task::spawn_blocking(move || exports.end()).await.map_err(failed);
+    };
+    let mut node = started?;
     tokio::spawn(end_start(starting, node.ready()));
     if std::io::stderr().is_terminal() {
         say_next(&context);
     }
     let told = starter.wait_for(node.ready());
-    let mut terminate = signal(SignalKind::terminate())?;
     let stopped = tokio::select! {
         never = told => match never {},
         error = node.wait() => Err(failed(error)),
-        _ = tokio::signal::ctrl_c() => Ok(()),
-        _ = terminate.recv() => Ok(()),
+        () = stop.received() => Ok(()),
     };
     // When what failed may be the disk, nothing that follows may claim that it was saved.
     stopped?;

@@ -6,22 +6,25 @@
 //!
 //! Not here: who begins (`broker/node`, `seeds`).
 
-use std::future::Future;
+use std::path::Path;
 use std::time::Duration;
 
 use clap::Subcommand;
 use fleetline_cli::{CliError, ClusterCommand, ContextArgs};
-use fleetline_client::model::{ClusterChange, NodeInfo};
-use fleetline_client::{Client, ClientOptions, NodeId};
+use fleetline_client::model::{ClusterChange, Report};
+use fleetline_client::{Client, ClientError, ClientOptions, HubError, NodeId};
 use fleetline_config::NodeConfig;
-use fleetline_node::{ClusterKey, DataDir, Next, Node, gather};
+use fleetline_node::{ClusterKey, DataDir, Next, Node, gather_with_key_file};
 use fleetline_telemetry::Metrics;
+use futures::future::join_all;
 use tokio::time::sleep;
 
 use crate::serve;
 
 /// Between two tries: to be let in, and to take a place.
 const PAUSE: Duration = Duration::from_secs(2);
+/// The longest pause between two requests to take a place. Each request is a line in the audit log.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// How long a token is good that a node asks for itself.
 const TOKEN: Duration = Duration::from_secs(60);
 
@@ -34,6 +37,12 @@ pub enum ClusterCommands {
     /// --cluster-key cluster.key --seeds node-1,node-2,node-3 --advertise NAME`, in any order. Whoever has the file is an
     /// administrator: keep it as a password.
     Prepare,
+    /// Prints the current key of a running cluster, for the option cluster_key.
+    ///
+    /// Example: `fleetline cluster key > cluster.key`, after `fleetline cluster authority use`. A node with an empty
+    /// data folder needs the current key to join through its seeds. Whoever has the file is an administrator: keep it as
+    /// a password.
+    Key,
     #[command(flatten)]
     Running(ClusterCommand),
 }
@@ -49,40 +58,52 @@ pub async fn cluster(context: &ContextArgs, command: ClusterCommands) -> Result<
             print!("{}", ClusterKey::create().map_err(failed)?);
             Ok(())
         }
+        ClusterCommands::Key => {
+            let report = context.admin().await?.report(Report::ClusterKey).await?;
+            print!("{}", serde_json::from_str::<String>(&report).map_err(failed)?);
+            Ok(())
+        }
         ClusterCommands::Running(command) => fleetline_cli::cluster(context, command).await,
     }
 }
 
-/// Starts the node; with seeds and an empty folder it begins or joins their cluster first. Gives the cluster's key, if
-/// there is one.
-pub async fn start(config: NodeConfig, metrics: Metrics) -> Result<(Node, Option<ClusterKey>), CliError> {
+/// Starts the node. With seeds and an empty folder, it first begins or joins their cluster.
+pub async fn start(config: NodeConfig, metrics: Metrics) -> Result<Node, CliError> {
     if config.seeds().is_empty() {
-        return Ok((Node::start(config, metrics).await.map_err(failed)?, None));
+        return Node::start(config, metrics).await.map_err(failed);
     }
-    let key = ClusterKey::read(&config.cluster_key).map_err(failed)?;
-    let is_known = DataDir::is_member(&config).map_err(failed)?;
-    let node = match is_known || !begins(&config, &key).await? {
-        true => Node::start(config, metrics).await,
-        false => Node::begin(config, metrics, &key).await,
+    // A member doesn't need the key. A file that can't be read is reported now, not after the next lost disk.
+    ClusterKey::read(&config.cluster_key).map_err(failed)?;
+    let context = config.data.join("client");
+    let is_member = DataDir::is_member(&config).map_err(failed)?;
+    let founding_key = if is_member { None } else { join_or_begin(&config).await? };
+    let node = match founding_key {
+        Some(key) => Node::begin(config, metrics, &key).await,
+        None => Node::start(config, metrics).await,
     };
-    Ok((node.map_err(failed)?, Some(key)))
+    let node = node.map_err(failed)?;
+    let (own, predecessors) = (node.id(), node.predecessors());
+    tokio::spawn(async move {
+        join_all(predecessors.await.into_iter().map(|old| replace(&context, old, own))).await;
+    });
+    Ok(node)
 }
 
-/// Whether this node begins the cluster. If not, it has joined when this returns.
-async fn begins(config: &NodeConfig, key: &ClusterKey) -> Result<bool, CliError> {
+/// Joins the cluster of the seeds. If there is none yet and this node has to begin it, returns the key for that.
+async fn join_or_begin(config: &NodeConfig) -> Result<Option<ClusterKey>, CliError> {
     let mut told = String::new();
     loop {
-        let members = match gather(config, key).await.map_err(failed)? {
-            Next::Begin => return Ok(true),
-            Next::Join(members) => members,
+        let (members, key) = match gather_with_key_file(config).await.map_err(failed)? {
+            (Next::Begin, key) => return Ok(Some(key)),
+            (Next::Join(members), key) => (members, key),
         };
         let joined = async {
-            let admin = connect(members.clone(), key).await?.admin();
+            let admin = connect(members.clone(), &key).await?.admin();
             let token = admin.create_join_token_for(TOKEN, 1).await?;
             serve::join(config, &token).await
         };
         match joined.await {
-            Ok(()) => return Ok(false),
+            Ok(()) => return Ok(None),
             Err(error) if error.to_string() != told => {
                 told = error.to_string();
                 tracing::warn!(seeds = members.join(", "), "not let in yet: {told}");
@@ -100,60 +121,29 @@ async fn connect(endpoints: Vec<String>, key: &ClusterKey) -> Result<Client, Cli
     Ok(Client::connect(options).await?)
 }
 
-/// The node whose address another one has now: it was here before, and has lost its disk.
-fn lost(nodes: &[NodeInfo], own: NodeId) -> Option<NodeId> {
-    let address = &nodes.iter().find(|node| node.node == own)?.client_address;
-    let is_lost = |node: &&NodeInfo| node.node != own && !node.alive && node.client_address == *address;
-    nodes.iter().find(is_lost).map(|node| node.node)
-}
-
-/// Gives this node, once it is ready, the replicas of one that had its address: its machine or volume is the same, and the
-/// disk was lost. The cluster decides whether that can be; it is asked until it is done.
-pub async fn take_place(config: NodeConfig, key: ClusterKey, own: NodeId, ready: impl Future<Output = ()>) {
-    ready.await;
-    let mut told = String::new();
+/// Asks the cluster to give the replicas of `old` to `new`, until `old` is no longer a member. The cluster refuses while
+/// `old` answers. The request uses the certificate in the node's own `client` folder, which follows the cluster's
+/// authority; `cluster_key` may be outdated.
+async fn replace(context: &Path, old: NodeId, new: NodeId) {
+    tracing::info!(%old, %new, "this node takes the place of the one that had its address");
+    let (mut told, mut pause) = (String::new(), PAUSE);
     loop {
-        let looked = async {
-            let admin = connect(config.seeds(), &key).await?.admin();
-            let Some(old) = lost(&admin.metadata().await?.nodes, own) else { return Ok(true) };
-            tracing::info!(%old, new = %own, "this node takes the place of the one that had its address");
-            admin.change(ClusterChange::Replace { old, new: own }).await?;
-            Ok::<bool, CliError>(false)
+        let attempt = async {
+            let admin = Client::connect(ClientOptions::from_context(context).map_err(failed)?).await?.admin();
+            match admin.change(ClusterChange::Replace { old, new }).await {
+                Ok(()) | Err(ClientError::Hub(HubError::NotFound(_))) => Ok(()),
+                Err(error) => Err(CliError::from(error)),
+            }
         };
-        match looked.await {
-            Ok(true) => return,
-            Ok(false) => {}
+        match attempt.await {
+            Ok(()) => return,
             Err(error) if error.to_string() != told => {
                 told = error.to_string();
-                tracing::warn!("looking for a node that lost its disk here: {told}");
+                tracing::warn!(%old, "the node that lost its disk here is not replaced yet: {told}");
             }
             Err(_) => {}
         }
-        sleep(PAUSE).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Only who is away, and had this very address.
-    #[test]
-    fn whose_place() {
-        let node = |id: u64, address: &str, alive| NodeInfo {
-            node: NodeId(id),
-            client_address: address.to_owned(),
-            peer_address: String::new(),
-            zone: String::new(),
-            draining: false,
-            alive,
-        };
-        let nodes = |alive| {
-            [node(1, "a:1", true), node(2, "b:1", alive), node(3, "c:1", false), node(4, "b:1", true)]
-        };
-        assert_eq!(lost(&nodes(false), NodeId(4)), Some(NodeId(2)));
-        assert_eq!(lost(&nodes(true), NodeId(4)), None);
-        assert_eq!(lost(&nodes(false), NodeId(1)), None);
-        assert_eq!(lost(&nodes(false), NodeId(9)), None);
+        sleep(pause).await;
+        pause = (pause + PAUSE).min(PAUSE_MAX);
     }
 }

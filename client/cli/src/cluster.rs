@@ -4,6 +4,7 @@ mod compare;
 mod health;
 mod leave;
 mod moves;
+mod spare;
 mod trust;
 mod turn;
 mod upgrade;
@@ -193,7 +194,9 @@ pub enum ClusterCommand {
     /// Runs a command that stops a node, as soon as the cluster can spare it, and waits until the node is back.
     ///
     /// Example: `fleetline cluster turn 2 -- systemctl restart fleetline`. All machines may do so at the same minute: one
-    /// is let through at a time.
+    /// is let through at a time. A command like `reboot` may return before the node stops: the turn is kept until the
+    /// node has restarted and is ready. If the node keeps running, the turn ends after 10 minutes, or after --wait if
+    /// that is shorter.
     Turn {
         /// The node's id.
         node: u64,

@@ -432,6 +432,8 @@ mod tests {
             Request::Report(Report::Authority),
             Request::Report(Report::Findings),
             Request::Report(Report::Moves),
+            Request::Report(Report::Readiness),
+            Request::Report(Report::ClusterKey),
             Request::Report(Report::Replicas { round: 5 }),
             Request::Report(Report::Audit { since: TimestampMs(7), lines_max: 100 }),
             Request::Certify(CertifyRequest {

@@ -311,6 +311,11 @@ pub enum Report {
         /// Any number; 0 asks for nothing new.
         round: u64,
     },
+    /// How often the asked node has started (`starts`), and why it isn't ready (`notReady`, null when it is ready).
+    /// Nodes answer this if they know feature level 3.
+    Readiness,
+    /// The certificate and private key of the authority that signs now, as a string in the format of `cluster_key`.
+    ClusterKey,
 }
 
 /// Asks for a certificate of a client or an administrator.

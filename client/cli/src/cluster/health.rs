@@ -22,7 +22,7 @@ struct Told {
 pub(super) async fn run(admin: &Admin, as_json: bool) -> Result<(), CliError> {
     let status = gather(admin).await?;
     let mut told: Vec<Told> = verdict::findings(&status).into_iter().map(from_here).collect();
-    let mut answered = 0;
+    let (mut answered, mut unchecked) = (0, Vec::new());
     for (node, answer) in admin.report_all(Report::Findings, "findings").await? {
         let read = answer.map_err(|error| error.to_string());
         match read.and_then(|text| serde_json::from_str(&text).map_err(|error| error.to_string())) {
@@ -31,7 +31,10 @@ pub(super) async fn run(admin: &Admin, as_json: bool) -> Result<(), CliError> {
                 merge(&mut told, node.node, findings);
             }
             Err(_) if status.silent.contains(&node.node) => {}
-            Err(error) => eprintln!("node {} doesn't tell what it sees: {error}", node.node.0),
+            Err(error) => {
+                eprintln!("node {} doesn't tell what it sees: {error}", node.node.0);
+                unchecked.push(node.node.0);
+            }
         }
     }
     told.sort_by_key(|told| told.finding.state);
@@ -40,9 +43,9 @@ pub(super) async fn run(admin: &Admin, as_json: bool) -> Result<(), CliError> {
     if as_json {
         let findings: Vec<_> =
             told.iter().map(|told| json!({ "finding": told.finding, "by": told.by })).collect();
-        say!("{:#}", json!({ "state": state, "findings": findings }));
+        say!("{:#}", json!({ "state": state, "findings": findings, "unchecked": unchecked }));
     } else if findings.is_empty() {
-        say!("available: {answered} nodes see nothing that is wrong");
+        say!("available: {answered} nodes see nothing that is wrong{}", show_unchecked(&unchecked));
     } else {
         told.iter().for_each(|told| say!("{}", show(told, answered)));
     }
@@ -50,6 +53,11 @@ pub(super) async fn run(admin: &Admin, as_json: bool) -> Result<(), CliError> {
         true => Ok(()),
         false => Err(CliError::Failed(format!("the hub is {state}"))),
     }
+}
+
+/// Names the nodes that are running but gave no report, as a node of release 0.1.0 does.
+fn show_unchecked(nodes: &[u64]) -> String {
+    nodes.iter().map(|node| format!("; node {node} was not checked, because it gave no report")).collect()
 }
 
 fn from_here(finding: Finding) -> Told {
@@ -100,6 +108,12 @@ mod tests {
             r#"{{"id":"{id}","state":"degraded","what":"{id} is wrong","todo":"mend it","lasts_s":{lasts_s}}}"#
         );
         Finding { node, ..serde_json::from_str(&text).unwrap() }
+    }
+
+    #[test]
+    fn nodes_without_a_report_are_named() {
+        assert_eq!(show_unchecked(&[]), "");
+        assert!(show_unchecked(&[3]).starts_with("; node 3 was not checked"));
     }
 
     /// What several see is told once; what one node alone sees of the hub is told as its word.

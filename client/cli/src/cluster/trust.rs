@@ -103,7 +103,10 @@ fn progress(told: &Value) -> String {
             "Give clients and devices the files authority.pem and hub-authority.pem of a node's client folder, which \
              name both. Then"
         }
-        "finish" => "Give clients new certificates (`fleetline client create`). Then",
+        "finish" => {
+            "Give clients new certificates (`fleetline client create`). If nodes start with seeds, replace their \
+             cluster_key file with the output of `fleetline cluster key`. Then"
+        }
         _ => "To put another one in its place",
     };
     match waits.is_empty() {

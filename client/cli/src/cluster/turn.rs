@@ -2,15 +2,19 @@
 //!
 //! All machines may ask at the same minute, as unattended upgrades do: the cluster has one turn, and who has it waits until
 //! nothing is behind before it runs the command, and again until the node is back and has caught up.
+//!
+//! A command like `reboot` returns before the node stops, so the end of the command says nothing about the node. The turn
+//! is given back once the node's count of starts has changed.
 
 use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use fleetline_client::model::ClusterChange;
-use fleetline_client::{Admin, ClientError, HubError};
+use fleetline_client::{Admin, ClientError, HubError, NodeId};
 
-use super::{gather, upgrade};
+use super::spare::{Run, Survey};
 use crate::CliError;
+use crate::time::show_duration;
 
 /// How long the turn stays with a machine that says nothing any more.
 const VALID: Duration = Duration::from_secs(120);
@@ -18,8 +22,12 @@ const VALID: Duration = Duration::from_secs(120);
 const RENEW: Duration = Duration::from_secs(30);
 /// Between two looks at the cluster.
 const LOOK: Duration = Duration::from_secs(1);
-/// A node that was just stopped may still look alive.
-const NOTICED: Duration = Duration::from_secs(3);
+/// How long to wait for the node to stop after the command has succeeded. `shutdown -r` waits a minute.
+const STOP_WAIT: Duration = Duration::from_secs(90);
+/// The same after it has failed. `ssh node reboot` may fail because the reboot cuts its connection.
+const STOP_WAIT_AFTER_FAILURE: Duration = Duration::from_secs(10);
+/// How long after the command the turn stays reserved for a node that hasn't stopped. Nodes allow no more.
+const STOP_RESERVED: Duration = Duration::from_secs(10 * 60);
 
 /// The turn, as long as this lives.
 struct Turn<'a> {
@@ -45,6 +53,11 @@ impl Turn<'_> {
         Ok(self.renewed.is_some_and(|at| at.elapsed() < VALID))
     }
 
+    /// Leaves the turn with this holder for `time`, after which it ends by itself.
+    async fn reserve(self, time: Duration) -> Result<(), CliError> {
+        Ok(self.admin.change(ClusterChange::Turn { holder: self.holder, valid_for: time }).await?)
+    }
+
     async fn give_back(self) {
         let change = ClusterChange::Turn { holder: self.holder, valid_for: Duration::ZERO };
         if let Err(error) = self.admin.change(change).await {
@@ -53,26 +66,44 @@ impl Turn<'_> {
     }
 }
 
-/// Why the cluster can't spare a node now; `None` when it can.
-async fn busy(admin: &Admin) -> Option<String> {
-    match gather(admin).await {
-        Ok(status) => upgrade::busy(&status),
-        Err(error) => Some(error.to_string()),
+/// Watches for the restart of a node.
+struct Restart {
+    before: Run,
+    /// The node has stopped, or has already started again.
+    has_begun: bool,
+}
+
+impl Restart {
+    fn observe(&mut self, now: Run) {
+        self.has_begun |= match (self.before, now) {
+            // A node that misses one question may only be slow. Its count of starts will tell.
+            (Run::Numbered(_), Run::Unknown) => false,
+            (before, now) => before != now,
+        };
     }
 }
 
-/// Waits until the cluster can spare a node, with the turn in hand.
-async fn wait(turn: &mut Turn<'_>, deadline: Instant, before: bool) -> Result<(), CliError> {
-    let mut told = String::new();
+/// Waits, with the turn in hand, until the cluster can spare a node. The readiness of `except` doesn't matter.
+async fn wait_until_well(
+    turn: &mut Turn<'_>,
+    except: Option<NodeId>,
+    limit: Duration,
+) -> Result<Survey, CliError> {
+    let (begun, mut told) = (Instant::now(), String::new());
     loop {
-        let reason = match turn.hold().await? {
-            true => busy(turn.admin).await,
-            false => Some("another node has the turn".to_owned()),
+        let reason = if turn.hold().await? {
+            match Survey::take(turn.admin).await {
+                Ok(survey) => match survey.obstacle(except) {
+                    Some(obstacle) => obstacle,
+                    None => return Ok(survey),
+                },
+                Err(error) => error.to_string(),
+            }
+        } else {
+            "another node has the turn".to_owned()
         };
-        let Some(reason) = reason else { return Ok(()) };
-        if Instant::now() >= deadline {
-            let what = if before { "nothing was done" } else { "the command has run" };
-            return Err(CliError::Failed(format!("{what}, but the cluster isn't well: {reason}")));
+        if begun.elapsed() >= limit {
+            return Err(CliError::Failed(format!("the cluster isn't well: {reason}")));
         }
         if reason != told {
             eprintln!("waiting: {reason}");
@@ -82,8 +113,22 @@ async fn wait(turn: &mut Turn<'_>, deadline: Instant, before: bool) -> Result<()
     }
 }
 
-/// Runs the command and keeps the turn meanwhile.
-async fn execute(turn: &mut Turn<'_>, command: &[String]) -> Result<ExitStatus, CliError> {
+/// Keeps the turn and looks at the node once. Returns whether the node answered.
+async fn look(turn: &mut Turn<'_>, node: NodeId, restart: &mut Restart) -> bool {
+    // A renewal that fails is repeated with the next look.
+    drop(turn.hold().await);
+    let now = Survey::take(turn.admin).await.map_or(Run::Unknown, |survey| survey.run_of(node));
+    restart.observe(now);
+    now != Run::Unknown
+}
+
+/// Runs the command. Meanwhile it keeps the turn and watches the node.
+async fn execute(
+    turn: &mut Turn<'_>,
+    node: NodeId,
+    restart: &mut Restart,
+    command: &[String],
+) -> Result<ExitStatus, CliError> {
     let Some((program, arguments)) = command.split_first() else {
         return Err(CliError::Usage("say what to run, after --".to_owned()));
     };
@@ -92,8 +137,36 @@ async fn execute(turn: &mut Turn<'_>, command: &[String]) -> Result<ExitStatus, 
     loop {
         tokio::select! {
             ended = child.wait() => return ended.map_err(|error| CliError::Failed(format!("{program}: {error}"))),
-            () = tokio::time::sleep(RENEW) => drop(turn.hold().await),
+            () = async {
+                look(turn, node, restart).await;
+                tokio::time::sleep(LOOK).await;
+            } => {}
         }
+    }
+}
+
+/// Waits until the node has restarted. Gives up after `patience` if it still runs as before, and after `limit` if it
+/// doesn't answer.
+async fn wait_for_restart(
+    turn: &mut Turn<'_>,
+    node: NodeId,
+    restart: &mut Restart,
+    patience: Duration,
+    limit: Duration,
+) -> Result<(), CliError> {
+    let (begun, mut told) = (Instant::now(), false);
+    loop {
+        let answers = look(turn, node, restart).await;
+        if restart.has_begun || (answers && begun.elapsed() >= patience) {
+            return Ok(());
+        }
+        if begun.elapsed() >= limit {
+            return Err(CliError::Failed(format!("node {} is away", node.0)));
+        }
+        if !std::mem::replace(&mut told, true) {
+            eprintln!("waiting: node {} has not restarted yet", node.0);
+        }
+        tokio::time::sleep(LOOK).await;
     }
 }
 
@@ -108,20 +181,70 @@ pub(super) async fn run(
             "there is no node {node}; `fleetline cluster status` lists them"
         )));
     }
-    let mut turn = Turn { admin, holder: format!("node {node}"), renewed: None };
-    if let Err(error) = wait(&mut turn, Instant::now() + limit, true).await {
-        if turn.renewed.is_some() {
-            turn.give_back().await;
+    let (id, mut turn) = (NodeId(node), Turn { admin, holder: format!("node {node}"), renewed: None });
+    let before = match wait_until_well(&mut turn, Some(id), limit).await {
+        Ok(survey) => survey.run_of(id),
+        Err(error) => {
+            if turn.renewed.is_some() {
+                turn.give_back().await;
+            }
+            return Err(CliError::Failed(format!("nothing was done, but {error}")));
         }
-        return Err(error);
+    };
+    let mut restart = Restart { before, has_begun: false };
+    let status = match execute(&mut turn, id, &mut restart, command).await {
+        Ok(status) => status,
+        Err(error) => {
+            turn.give_back().await;
+            return Err(error);
+        }
+    };
+    let ended = Instant::now();
+    let patience = if status.success() { STOP_WAIT } else { STOP_WAIT_AFTER_FAILURE };
+    let mut well = wait_for_restart(&mut turn, id, &mut restart, limit.min(patience), limit).await;
+    let mut reserved = Duration::ZERO;
+    if well.is_ok() && restart.has_begun {
+        well = wait_until_well(&mut turn, None, limit.saturating_sub(ended.elapsed())).await.map(drop);
+    } else if well.is_ok() {
+        eprintln!("node {node} has not restarted");
+        if status.success() {
+            reserved = limit.min(STOP_RESERVED).saturating_sub(ended.elapsed());
+        }
     }
-    let ended = execute(&mut turn, command).await;
-    tokio::time::sleep(NOTICED).await;
-    let well = wait(&mut turn, Instant::now() + limit, false).await;
-    turn.give_back().await;
-    let ended = ended?;
-    match ended.success() {
-        true => well,
-        false => Err(CliError::Failed(format!("the command has failed: {ended}"))),
+    if reserved.is_zero() {
+        turn.give_back().await;
+    } else {
+        turn.reserve(reserved).await?;
+        let time = show_duration(reserved.as_secs() * 1000);
+        eprintln!("in case it stops later, no other node gets the turn for {time}");
+    }
+    if !status.success() {
+        return Err(CliError::Failed(format!("the command has failed: {status}")));
+    }
+    well.map_err(|error| CliError::Failed(format!("the command has run, but {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_new_start_counts_as_a_restart() {
+        use Run::{Numbered, Removed, Unknown, Unnumbered};
+        let table: [(Run, &[Run], bool); 7] = [
+            (Numbered(4), &[Numbered(4), Numbered(4)], false),
+            (Numbered(4), &[Unknown, Numbered(4)], false),
+            (Numbered(4), &[Numbered(5)], true),
+            (Numbered(4), &[Unknown, Removed], true),
+            // Releases up to 0.2.0 report no count.
+            (Unnumbered, &[Unnumbered], false),
+            (Unnumbered, &[Unknown, Unnumbered], true),
+            (Unnumbered, &[Numbered(5)], true),
+        ];
+        for (before, seen, expected) in table {
+            let mut restart = Restart { before, has_begun: false };
+            seen.iter().for_each(|now| restart.observe(*now));
+            assert_eq!(restart.has_begun, expected, "{before:?}, then {seen:?}");
+        }
     }
 }

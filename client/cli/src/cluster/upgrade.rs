@@ -2,16 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use fleetline_client::model::{ClusterChange, PartitionInfo, Release};
+use fleetline_client::model::{ClusterChange, Release};
 use fleetline_client::{Admin, NodeId, NodeRelease};
 
-use super::{Status, UpgradeStep, gather};
+use super::UpgradeStep;
+use super::spare::Survey;
 use crate::CliError;
 
 /// What a node of the first release is, which doesn't tell.
 const FIRST: &str = "0.1.0";
-/// Entries that a replica may be behind for another one to be stopped.
-const BEHIND_MAX: u64 = 1_000;
 
 pub(super) async fn run(admin: &Admin, step: Option<UpgradeStep>) -> Result<(), CliError> {
     let upgrade = Upgrade::of(admin.releases().await?);
@@ -22,8 +21,9 @@ pub(super) async fn run(admin: &Admin, step: Option<UpgradeStep>) -> Result<(), 
             say!("the cluster goes to level {to}; no node can go back to the release before");
             return Ok(());
         }
+        upgrade.check_complete()?;
     }
-    let busy = busy(&gather(admin).await?);
+    let busy = Survey::take(admin).await?.obstacle(None);
     say!("{}", upgrade.text(busy.as_deref()));
     Ok(())
 }
@@ -68,6 +68,24 @@ impl Upgrade {
         known.ok_or_else(|| CliError::Failed("no node is known yet".to_owned()))
     }
 
+    /// Fails if some nodes still have an older release than others. Nodes that don't answer count by their feature level.
+    fn check_complete(&self) -> Result<(), CliError> {
+        let newest = self.nodes.values().filter_map(Node::rank).max();
+        let highest = self.nodes.values().map(|node| node.knows).max().unwrap_or_default();
+        let is_old =
+            |node: &Node| node.knows < highest || node.rank().is_some_and(|rank| Some(rank) < newest);
+        let old = self.nodes.iter().filter(|(_, node)| is_old(node));
+        let old: Vec<String> = old.map(|(id, _)| format!("node {}", id.0)).collect();
+        if old.is_empty() {
+            return Ok(());
+        }
+        Err(CliError::Failed(format!(
+            "the upgrade can't be finished, and the cluster stays at level {}. Upgrade these nodes first: {}",
+            self.level,
+            old.join(", ")
+        )))
+    }
+
     /// The next node that lacks the newest release.
     fn next(&self) -> Option<NodeId> {
         let newest = self.nodes.values().filter_map(Node::rank).max()?;
@@ -109,19 +127,6 @@ impl Node {
     }
 }
 
-/// Why stopping another node could take a partition away, if it could.
-pub(super) fn busy(status: &Status) -> Option<String> {
-    let away = status.metadata.nodes.iter().find(|info| !info.alive || status.silent.contains(&info.node));
-    if let Some(info) = away {
-        return Some(format!("node {} is away", info.node.0));
-    }
-    let behind = |info: &&PartitionInfo| {
-        info.leader.is_none() || !info.learners.is_empty() || info.replication_lag > BEHIND_MAX
-    };
-    let partition = status.partitions.values().find(behind)?;
-    Some(format!("a replica of partition {} has to catch up", partition.partition.0))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -153,6 +158,16 @@ mod tests {
         }
         let text = upgrade(1, &[new, (None, 1)]).text(None);
         assert!(text.starts_with("node 1    0.10.0           knows level 2\nnode 2    does not answer  knows level 1\ncluster at"), "{text}");
+    }
+
+    #[test]
+    fn finishing_fails_while_an_old_node_is_left() {
+        let (old, new) = ((Some("0.9.1"), 1), (Some("0.10.0"), 2));
+        for nodes in [[new, old], [new, (None, 1)], [(Some("0.9.2"), 1), old]] {
+            let error = upgrade(1, &nodes).check_complete().unwrap_err().to_string();
+            assert!(error.ends_with("Upgrade these nodes first: node 2"), "{error}");
+        }
+        upgrade(2, &[new, new, (None, 2)]).check_complete().unwrap();
     }
 
     /// A node of the first release tells nothing of itself, and the others what it knows.

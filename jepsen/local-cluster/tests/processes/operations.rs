@@ -1,9 +1,13 @@
 //! What operators do, under load and with the real command line: drain, remove, transfer, replace, stop.
 
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use fleetline_client::PartitionId;
-use fleetline_local_cluster::{ClusterOptions, LocalCluster, SharedJournal, follow, http_get};
+use fleetline_local_cluster::{
+    ClusterOptions, LocalCluster, SharedJournal, fleetline_binary, follow, http_get,
+};
 use tokio::sync::watch;
 
 use crate::account::{SharedAccount, check, connect, produce};
@@ -54,11 +58,9 @@ async fn membership_changes_under_load() {
     let (code, metrics) = http_get(ops, "/metrics").unwrap();
     assert!(code == 200 && metrics.contains("fleetline_partition_end_offset"), "{metrics}");
 
-    // A command that would stop a node runs when the others can do without it; what is wrong and what moves is told.
-    let marker = cluster.root().join("ran");
-    let turn = ["cluster", "turn", "1", "--wait", "10m", "--", "touch", marker.to_str().unwrap()];
-    cluster.fleetline(&turn).unwrap();
-    assert!(marker.exists());
+    cluster.write_endpoints().unwrap();
+    tokio::task::block_in_place(|| restart_in_turn(&mut cluster));
+    // What is wrong and what moves is told.
     assert!(cluster.fleetline(&["cluster", "moves", "--json"]).unwrap().starts_with('['));
     // Replicas that were filled from others have the same rows.
     let compared = cluster.fleetline(&["cluster", "compare"]).unwrap();
@@ -75,6 +77,29 @@ async fn membership_changes_under_load() {
     }
     let account = std::mem::take(&mut *account.lock().unwrap());
     assert!(check(&client, &account, &journal, "operations").await.0 > 0);
+}
+
+/// The command returns before the node stops, as `reboot` does. The turn lasts until the node is back and ready.
+fn restart_in_turn(cluster: &mut LocalCluster) {
+    let marker = cluster.root().join("ran");
+    let mut turn = Command::new(fleetline_binary().unwrap())
+        .args(["cluster", "turn", "1", "--wait", "10m", "--", "touch", marker.to_str().unwrap()])
+        .env("FLEETLINE_CONTEXT", cluster.context())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut said = BufReader::new(turn.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(said.any(|line| line.contains("node 1 has not restarted yet")));
+    assert!(marker.exists());
+    let second = cluster.fleetline(&["cluster", "turn", "4", "--wait", "1s", "--", "true"]).unwrap_err();
+    assert!(second.to_string().contains("another node has the turn"), "{second}");
+
+    let place = cluster.place_of(1).unwrap();
+    cluster.node(place).stop().unwrap();
+    cluster.node(place).start(&[]).unwrap();
+    let rest: Vec<String> = said.collect();
+    assert!(turn.wait().unwrap().success(), "{rest:?}");
+    assert_eq!(http_get(cluster.node(place).addresses().ops, "/readyz").unwrap().0, 200, "{rest:?}");
 }
 
 /// As an operator does who is told to try again in a while: a replica that comes back to a node is filled first.

@@ -1,9 +1,41 @@
 //! Nodes that all start with the same arguments.
 
-use fleetline_local_cluster::{ClusterOptions, LocalCluster};
+use std::time::Duration;
+
+use fleetline_local_cluster::{ClusterOptions, LocalCluster, NodeProcess, http_get};
+use serde_json::Value;
+
+const PAUSE: Duration = Duration::from_millis(100);
+
+fn wait_for_log(node: &mut NodeProcess, text: &str, count: usize) {
+    while node.log().matches(text).count() < count {
+        node.check_alive().unwrap();
+        std::thread::sleep(PAUSE);
+    }
+}
+
+/// Takes all three steps. From then on, commands use the `client` folder of the node at `place`.
+fn replace_authority(cluster: &mut LocalCluster, place: usize) {
+    let written = cluster.node(place).folder().join("client");
+    std::fs::remove_dir_all(cluster.context()).unwrap();
+    std::os::unix::fs::symlink(&written, cluster.context()).unwrap();
+    let key = || std::fs::read_to_string(written.join("client.key")).unwrap();
+    let trusted = || std::fs::read_to_string(written.join("authority.pem")).unwrap().matches("BEGIN").count();
+    let former_key = key();
+    for (step, next) in [("begin", "authority use"), ("use", "authority finish")] {
+        cluster.fleetline(&["cluster", "authority", step]).unwrap();
+        while trusted() < 2 || (step == "use" && key() == former_key) {
+            std::thread::sleep(PAUSE);
+        }
+        while !cluster.fleetline(&["cluster", "authority"]).unwrap().contains(next) {
+            std::thread::sleep(PAUSE);
+        }
+    }
+    cluster.fleetline(&["cluster", "authority", "finish"]).unwrap();
+}
 
 /// Three empty nodes become one cluster, whichever starts first. One that comes back without its disk, with the same
-/// arguments, finds the others and takes its own place again.
+/// arguments, finds the others and takes its own place again, also after the cluster's authority was replaced.
 #[test]
 fn nodes_that_start_the_same_way() {
     let (mut cluster, arguments) =
@@ -17,13 +49,30 @@ fn nodes_that_start_the_same_way() {
 
     // The first seed, which would begin a cluster if the others were as empty.
     let place = cluster.place_of(1).unwrap();
+    replace_authority(&mut cluster, (place + 1) % 3);
+    let key = cluster.fleetline(&["cluster", "key"]).unwrap();
+    let key_file = cluster.root().join("cluster.key");
     let first = cluster.node(place);
     first.kill().unwrap();
     std::fs::remove_dir_all(first.folder()).unwrap();
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
+
+    // With the former key it waits and says why. SIGTERM ends the wait, and so does a new key in the file.
     first.start(&words).unwrap();
+    wait_for_log(first, "`fleetline cluster key`", 1);
+    first.stop().unwrap();
+    assert!(first.log().contains("stopped before the node had started"), "{}", first.log());
+    let earlier = first.log().matches("`fleetline cluster key`").count();
+    first.start(&words).unwrap();
+    wait_for_log(first, "`fleetline cluster key`", earlier + 1);
+    std::fs::write(key_file, key).unwrap();
+
     first.wait_ready().unwrap();
-    assert_eq!(cluster.place_of(4), Some(place));
+    let status: Value = serde_json::from_str(&http_get(first.addresses().ops, "/status").unwrap().1).unwrap();
+    let partitions = status["partitions"].as_array().unwrap();
+    let voters = partitions.iter().map(|partition| &partition["voters"]).chain([&status["control_voters"]]);
+    let votes: Vec<bool> = voters.map(|voters| voters.as_array().unwrap().contains(&4.into())).collect();
+    assert_eq!(votes, [true; 3], "a ready node votes in all groups: {status}");
     cluster.wait_status(|status| nodes(status) == [2, 3, 4]).unwrap();
     cluster.wait_replicated(3).unwrap();
     cluster.fleetline(&["device", "show", "pump-7"]).unwrap();

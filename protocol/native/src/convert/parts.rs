@@ -124,6 +124,8 @@ pub(super) fn report(wire: proto::Report) -> Result<Report, ProtocolError> {
         WireReport::Audit(w) => Report::Audit { since: TimestampMs(w.since_ms), lines_max: w.lines_max },
         WireReport::Findings(_) => Report::Findings,
         WireReport::Moves(_) => Report::Moves,
+        WireReport::Readiness(_) => Report::Readiness,
+        WireReport::ClusterKey(_) => Report::ClusterKey,
         WireReport::Replicas(round) => Report::Replicas { round },
     })
 }
@@ -137,6 +139,8 @@ impl From<Report> for proto::Report {
             Report::Authority => WireReport::Authority(nothing),
             Report::Findings => WireReport::Findings(nothing),
             Report::Moves => WireReport::Moves(nothing),
+            Report::Readiness => WireReport::Readiness(nothing),
+            Report::ClusterKey => WireReport::ClusterKey(nothing),
             Report::Replicas { round } => WireReport::Replicas(round),
             Report::Audit { since, lines_max } => {
                 WireReport::Audit(proto::report::Audit { since_ms: since.0, lines_max })

@@ -1,0 +1,124 @@
+//! Whether the cluster can spare a node right now. Used by `cluster turn` and `cluster upgrade`.
+
+use std::collections::BTreeMap;
+
+use fleetline_client::model::{PartitionInfo, Report};
+use fleetline_client::{Admin, NodeId};
+use serde::Deserialize;
+
+use super::{Status, gather};
+use crate::CliError;
+
+/// Entries that a replica may be behind for another one to be stopped.
+const BEHIND_MAX: u64 = 1_000;
+/// Nodes that know this feature level answer [`Report::Readiness`].
+const REPORTS_READINESS: u32 = 3;
+
+/// A node's answer to [`Report::Readiness`].
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Readiness {
+    starts: u64,
+    not_ready: Option<String>,
+}
+
+/// Which run of a node's process was seen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Run {
+    /// The node has started so many times.
+    Numbered(u64),
+    /// The node answers, but its release doesn't report its starts.
+    Unnumbered,
+    /// The node doesn't answer.
+    Unknown,
+    /// The node is no longer a member.
+    Removed,
+}
+
+/// The answers of all nodes at one moment.
+pub(super) struct Survey {
+    status: Status,
+    readiness: BTreeMap<NodeId, Readiness>,
+}
+
+impl Survey {
+    /// Asks all nodes.
+    pub(super) async fn take(admin: &Admin) -> Result<Survey, CliError> {
+        let (status, reports) = tokio::join!(gather(admin), admin.report_all(Report::Readiness, "readiness"));
+        let readiness = reports?
+            .into_iter()
+            .filter_map(|(info, report)| Some((info.node, serde_json::from_str(&report.ok()?).ok()?)));
+        Ok(Survey { status: status?, readiness: readiness.collect() })
+    }
+
+    pub(super) fn run_of(&self, node: NodeId) -> Run {
+        if let Some(readiness) = self.readiness.get(&node) {
+            return Run::Numbered(readiness.starts);
+        }
+        let metadata = &self.status.metadata;
+        let should_report =
+            metadata.release.known.iter().any(|(id, level)| *id == node && *level >= REPORTS_READINESS);
+        // A node that has just joined knows no members yet.
+        if !metadata.nodes.is_empty() && !metadata.nodes.iter().any(|info| info.node == node) {
+            Run::Removed
+        } else if should_report || metadata.nodes.is_empty() || self.status.silent.contains(&node) {
+            Run::Unknown
+        } else {
+            Run::Unnumbered
+        }
+    }
+
+    /// Why stopping a node could make a partition unavailable; `None` if it can't. The readiness of `except` is ignored,
+    /// because a restart may be what that node needs.
+    pub(super) fn obstacle(&self, except: Option<NodeId>) -> Option<String> {
+        for info in &self.status.metadata.nodes {
+            let node = info.node;
+            if !info.alive || self.status.silent.contains(&node) || self.run_of(node) == Run::Unknown {
+                return Some(format!("node {} is away", node.0));
+            }
+            let not_ready = self.readiness.get(&node).and_then(|readiness| readiness.not_ready.as_ref());
+            if let Some(reason) = not_ready.filter(|_| except != Some(node)) {
+                return Some(format!("node {} is not ready: {reason}", node.0));
+            }
+        }
+        let is_behind = |info: &&PartitionInfo| {
+            info.leader.is_none() || !info.learners.is_empty() || info.replication_lag > BEHIND_MAX
+        };
+        let partition = self.status.partitions.values().find(is_behind)?;
+        Some(format!("a replica of partition {} has to catch up", partition.partition.0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::summarize;
+    use super::super::tests::{info, metadata};
+    use super::*;
+
+    /// Four healthy nodes. Nodes 1 and 2 have a release that reports readiness.
+    fn survey(reports: &[(u64, Option<&str>)]) -> Survey {
+        let mut metadata = metadata(&[], &[1, 2, 3]);
+        metadata.release.known =
+            [(1, 3), (2, 3), (3, 2), (4, 2)].map(|(id, level)| (NodeId(id), level)).into();
+        let healthy =
+            PartitionInfo { learners: Vec::new(), replication_lag: 0, ..info(Some(1), 3, &[1, 2, 3]) };
+        let status = summarize(metadata, (1..=4).map(|id| (NodeId(id), Some(vec![healthy.clone()]))));
+        let readiness = reports
+            .iter()
+            .map(|(id, reason)| (NodeId(*id), Readiness { starts: 7, not_ready: reason.map(str::to_owned) }));
+        Survey { status, readiness: readiness.collect() }
+    }
+
+    #[test]
+    fn all_other_nodes_must_be_ready() {
+        assert_eq!(survey(&[(1, None), (2, None)]).obstacle(None), None);
+        let behind = survey(&[(1, None), (2, Some("catching up"))]);
+        assert_eq!(behind.obstacle(Some(NodeId(1))).unwrap(), "node 2 is not ready: catching up");
+        assert_eq!(behind.obstacle(Some(NodeId(2))), None);
+
+        let no_report = survey(&[(1, None)]);
+        assert_eq!(no_report.obstacle(None).unwrap(), "node 2 is away");
+        let runs = [1, 2, 3, 9].map(|id| no_report.run_of(NodeId(id)));
+        assert_eq!(runs, [Run::Numbered(7), Run::Unknown, Run::Unnumbered, Run::Removed]);
+    }
+}
