@@ -288,7 +288,9 @@ impl Admin {
         Ok(join_all(nodes.into_iter().map(|node| self.report_of(node, report, what))).await)
     }
 
-    async fn report_of(
+    /// The report of one node, as [`Admin::report_all`] gives it. A node whose release doesn't know the report closes the
+    /// connection, and other calls to that node fail with it.
+    pub async fn report_of(
         &self,
         node: NodeInfo,
         report: Report,

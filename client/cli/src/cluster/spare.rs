@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use fleetline_client::model::{PartitionInfo, Report};
+use fleetline_client::model::{Metadata, PartitionInfo, Report};
 use fleetline_client::{Admin, NodeId};
+use futures::future::join_all;
 use serde::Deserialize;
 
 use super::{Status, gather};
@@ -35,6 +36,11 @@ pub(super) enum Run {
     Removed,
 }
 
+/// Whether the node's release knows [`Report::Readiness`]. An older node closes the connection when it is asked.
+fn reports_readiness(metadata: &Metadata, node: NodeId) -> bool {
+    metadata.release.known.iter().any(|(id, level)| *id == node && *level >= REPORTS_READINESS)
+}
+
 /// The answers of all nodes at one moment.
 pub(super) struct Survey {
     status: Status,
@@ -44,11 +50,18 @@ pub(super) struct Survey {
 impl Survey {
     /// Asks all nodes.
     pub(super) async fn take(admin: &Admin) -> Result<Survey, CliError> {
-        let (status, reports) = tokio::join!(gather(admin), admin.report_all(Report::Readiness, "readiness"));
-        let readiness = reports?
+        let status = gather(admin).await?;
+        let metadata = &status.metadata;
+        let asked = metadata
+            .nodes
+            .iter()
+            .filter(|info| reports_readiness(metadata, info.node) && !status.silent.contains(&info.node));
+        let reports =
+            join_all(asked.map(|info| admin.report_of(info.clone(), Report::Readiness, "readiness"))).await;
+        let readiness = reports
             .into_iter()
             .filter_map(|(info, report)| Some((info.node, serde_json::from_str(&report.ok()?).ok()?)));
-        Ok(Survey { status: status?, readiness: readiness.collect() })
+        Ok(Survey { readiness: readiness.collect(), status })
     }
 
     pub(super) fn run_of(&self, node: NodeId) -> Run {
@@ -56,8 +69,7 @@ impl Survey {
             return Run::Numbered(readiness.starts);
         }
         let metadata = &self.status.metadata;
-        let should_report =
-            metadata.release.known.iter().any(|(id, level)| *id == node && *level >= REPORTS_READINESS);
+        let should_report = reports_readiness(metadata, node);
         // A node that has just joined knows no members yet.
         if !metadata.nodes.is_empty() && !metadata.nodes.iter().any(|info| info.node == node) {
             Run::Removed
