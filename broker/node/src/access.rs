@@ -19,6 +19,7 @@ use std::time::{Duration, SystemTime};
 use fleetline_auth::{Limits, Role, identity_of, is_trusted, limits_of, serial_of};
 use fleetline_cluster::ControlState;
 use fleetline_hub::devices::settings::{ACCESS, HubSettings};
+use fleetline_hub::outbound::PAUSED_SETTING;
 use fleetline_native_front::access::{Access, Authorizer, Caller, Rights as StreamRights};
 use fleetline_raft_driver::Driver;
 use fleetline_types::NodeId;
@@ -115,6 +116,14 @@ impl Rights {
         // Without its peers this node couldn't even be upgraded.
         let revoked = self.state().and_then(|state| self.is_revoked(&state, certificate));
         (revoked != Some(true)).then_some(node)
+    }
+
+    /// Whether this cluster has replaced its earlier eras. A restored hub has not until `fleetline cluster resume`.
+    pub(crate) fn is_era_final(&self) -> bool {
+        let is_paused = |state: &ControlState| {
+            state.hub.get(PAUSED_SETTING).is_some_and(|paused| !paused.value.is_empty())
+        };
+        self.state().is_some_and(|state| !is_paused(&state))
     }
 
     /// Whether nobody here speaks with this node any more.

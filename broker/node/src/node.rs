@@ -551,6 +551,8 @@ async fn start_driver(
         certs.live().peer_client().map_err(unusable)?,
         Arc::new(move |certificate| judge.node_of(certificate)),
     );
+    let restored = rights.clone();
+    tcp.is_era_final = Arc::new(move || restored.is_era_final());
     tcp.is_removed = Arc::new(move |node| rights.is_out(node));
     // As long as followers wait for a leader: both judge the same silence.
     tcp.silence = Silence { pulse: beat, limit: election_min + election_max };

@@ -59,6 +59,9 @@ pub type Admit = Arc<dyn Fn(NodeId, &str) -> bool + Send + Sync>;
 /// Whether the cluster has removed a node for good, so that nobody speaks with it any more.
 pub type IsRemoved = Arc<dyn Fn(NodeId) -> bool + Send + Sync>;
 
+/// Whether this node's era has replaced the earlier ones. A restored copy that is only being tried has not.
+pub type IsEraFinal = Arc<dyn Fn() -> bool + Send + Sync>;
+
 /// Where to listen for peers.
 #[derive(Debug)]
 pub enum Listen {
@@ -103,6 +106,8 @@ pub struct TcpOptions {
     pub admit: Admit,
     /// Knows the nodes that are out. Default: none.
     pub is_removed: IsRemoved,
+    /// Nodes of an earlier era are always refused, but they are told to stop for good only when this says so. Default: yes.
+    pub is_era_final: IsEraFinal,
     /// When a connected peer counts as gone. Default: as long as its connections stand.
     pub silence: Silence,
     /// The newest incarnation of each peer, as [`TcpOptions::remember`] was told before this start.
@@ -140,6 +145,7 @@ impl TcpOptions {
             identify,
             admit: Arc::new(|_, _| true),
             is_removed: Arc::new(|_| false),
+            is_era_final: Arc::new(|| true),
             silence: Silence { pulse: KEEP_ALIVE, limit: SILENCE_MAX },
             newest: BTreeMap::new(),
             remember: Arc::new(|_, _| {}),
@@ -171,6 +177,7 @@ pub(crate) struct Shared {
     identify: Identify,
     admit: Admit,
     is_removed: IsRemoved,
+    is_era_final: IsEraFinal,
     on_refused: Refused,
     handler: Arc<dyn PeerHandler>,
     presence: Arc<Presence>,
@@ -213,6 +220,7 @@ impl TcpTransport {
             identify: options.identify,
             admit: options.admit,
             is_removed: options.is_removed,
+            is_era_final: options.is_era_final,
             on_refused: options.on_refused,
             presence: Arc::new(Presence::new(
                 handler.clone(),

@@ -202,6 +202,20 @@ async fn a_removed_node() {
     door.refused(RefusedReason::Removed, 1).await;
 }
 
+/// A restored copy that is only being tried must not make the nodes of the live cluster stop for good.
+#[tokio::test]
+async fn a_node_of_an_earlier_era() {
+    for (is_final, reason) in [(false, RefusedReason::Cluster), (true, RefusedReason::GivenUp)] {
+        let door = Door::with(|options| {
+            options.era = 1;
+            options.is_era_final = Arc::new(move || is_final);
+        });
+        let answer = door.answer_to(&hello((1, 1), 2, 0, CLUSTER, "d")).await;
+        assert_eq!(String::from_utf8_lossy(&answer).contains("recovered without"), is_final, "{answer:?}");
+        door.refused(reason, 1).await;
+    }
+}
+
 /// After a good hello, bytes that break the protocol end the connection, and only that: an oversize
 /// frame before a byte of it is taken, garbage, an answer nobody asked for, a second hello.
 #[tokio::test]

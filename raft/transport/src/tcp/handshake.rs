@@ -191,6 +191,13 @@ fn check_cluster(shared: &Shared, told: &str, peer: NodeId) -> Result<(), Refusa
     let given_up = |node: NodeId| format!("cluster {cluster} was recovered without node {node}");
     match era {
         Some(era) if era == shared.era => Ok(()),
+        Some(era) if era < shared.era && !(shared.is_era_final)() => {
+            let text = format!(
+                "node {} is starting, or belongs to a restored copy of cluster {cluster}",
+                shared.node
+            );
+            Err(refusal(RefusedReason::Cluster, text))
+        }
         Some(era) if era < shared.era => Err(refusal(RefusedReason::GivenUp, given_up(peer))),
         Some(_) => {
             // Whoever is certified as a node of this cluster may say so.
