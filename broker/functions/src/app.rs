@@ -16,7 +16,7 @@
 
 mod place;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -63,7 +63,8 @@ pub(crate) struct AppParts {
     pub(crate) source: Source,
     pub(crate) settings: BTreeMap<String, String>,
     pub(crate) stored: StoredApp,
-    pub(crate) disabled: std::collections::BTreeSet<String>,
+    pub(crate) disabled: BTreeSet<String>,
+    pub(crate) private_groups: BTreeSet<String>,
     pub(crate) keys: Keys,
 }
 
@@ -135,6 +136,8 @@ pub(crate) struct App {
     /// See [`StoredApp::streams_http`].
     pub(crate) streams_http: bool,
     pub(crate) functions: Vec<Arc<FunctionSpec>>,
+    /// See [`crate::manifest::Manifest::private_groups`].
+    pub(crate) private_groups: BTreeSet<String>,
     pub(crate) keys: RwLock<Keys>,
     source: Source,
     settings: BTreeMap<String, String>,
@@ -193,7 +196,18 @@ impl LogSink for Sink {
 
 impl App {
     pub(crate) fn new(core: Arc<Core>, parts: AppParts) -> Arc<App> {
-        let AppParts { name, revision, version, kind, source, settings, stored, disabled, keys } = parts;
+        let AppParts {
+            name,
+            revision,
+            version,
+            kind,
+            source,
+            settings,
+            stored,
+            disabled,
+            private_groups,
+            keys,
+        } = parts;
         let host = HostJson::read(&stored.host, &core.options);
         let read = |(metadata, error): (fleetline_worker::FunctionMetadata, Option<String>)| {
             let is_off = disabled.contains(&metadata.name);
@@ -203,6 +217,7 @@ impl App {
         let concurrency = core.options.concurrency.max(1);
         Arc::new(App {
             functions,
+            private_groups,
             host,
             is_judged: stored.is_judged,
             is_held: stored.is_held,

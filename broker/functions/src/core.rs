@@ -16,6 +16,7 @@ use crate::logs::{AppLogs, KeptLine};
 use crate::options::FunctionsOptions;
 use crate::realtime::RealtimeOut;
 use crate::stats::FunctionStats;
+use crate::stream::PlainGroups;
 use crate::topics::TopicsOut;
 
 /// Shows lines as they come, for local development.
@@ -33,6 +34,7 @@ pub(crate) struct Core {
     /// This run of this node: tells its own work from that of an earlier run.
     pub(crate) run: String,
     pub(crate) printer: OnceLock<Printer>,
+    pub(crate) plain_groups: PlainGroups,
     stats: Mutex<BTreeMap<(String, String), Arc<FunctionStats>>>,
     logs: Mutex<BTreeMap<String, Arc<AppLogs>>>,
 }
@@ -49,8 +51,21 @@ impl Core {
         devices.random(&mut random);
         let run = hex(&random);
         let (printer, topics) = (OnceLock::new(), OnceLock::new());
-        let (stats, logs) = (Mutex::default(), Mutex::default());
-        Arc::new(Core { cluster, hub, devices, realtime, topics, kinds, options, run, printer, stats, logs })
+        let (plain_groups, stats, logs) = (PlainGroups::default(), Mutex::default(), Mutex::default());
+        Arc::new(Core {
+            cluster,
+            hub,
+            devices,
+            realtime,
+            topics,
+            kinds,
+            options,
+            run,
+            printer,
+            plain_groups,
+            stats,
+            logs,
+        })
     }
 
     pub(crate) fn now_ms(&self) -> u64 {
@@ -111,6 +126,7 @@ impl Core {
     pub(crate) fn keep_only(&self, is_there: impl Fn(&str, Option<&str>) -> bool) {
         self.stats.lock().retain(|(app, function), _| is_there(app, Some(function)));
         self.logs.lock().retain(|app, _| is_there(app, None));
+        self.plain_groups.retain(|app| is_there(app, None));
     }
 
     /// Keeps a line, and prints it where lines are printed.

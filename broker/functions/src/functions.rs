@@ -32,7 +32,7 @@ use crate::realtime::RealtimeOut;
 use crate::spec::Trigger;
 use crate::store;
 use crate::stored::StoredApp;
-use crate::stream::{Orders, Stop, StreamFunction, scale};
+use crate::stream::{GroupNames, Orders, Stop, StreamFunction, scale};
 use crate::timers;
 use crate::topics::TopicsOut;
 
@@ -287,6 +287,7 @@ impl Functions {
             settings: manifest.settings.clone(),
             stored,
             disabled: manifest.disabled.clone(),
+            private_groups: manifest.private_groups.clone(),
             keys: manifest.keys.clone(),
         })
     }
@@ -308,6 +309,9 @@ impl Functions {
                 stats.note_error(self.core.now_ms(), error);
             }
         }
+        let groups = app.functions.iter().filter_map(|spec| GroupNames::of(&name, spec));
+        let plain = groups.filter(|names| !app.private_groups.contains(&names.private));
+        self.core.plain_groups.set(&name, plain.map(|names| names.plain).collect());
         let mut all = self.hosted.write();
         let previous = all.remove(&name);
         all.insert(name, Hosted::new(app, self.orders.clone(), previous));

@@ -27,6 +27,7 @@ mod effects;
 mod error;
 mod expression;
 mod functions;
+mod groups;
 mod host_json;
 mod http;
 mod ids;

@@ -84,6 +84,7 @@ impl Functions {
         };
         let (worker, mut stored) = index(&self.core, app, folder, settings.clone(), is_held).await?;
         judge(&mut stored, &settings, &self.core.event_hub_names(), &self.core.topic_streams())?;
+        let private_groups = self.private_groups(app, &stored, &settings).await?;
         let devices = self.core.devices.as_ref();
         let metadata = store::put(devices, &stored.encode()?).await?;
         let blob = match store::put(devices, &archive).await {
@@ -109,6 +110,7 @@ impl Functions {
                 at_ms,
             });
             (manifest.active, manifest.last_version) = (version, version);
+            manifest.private_groups.clone_from(&private_groups);
             let surplus = manifest.versions.len().saturating_sub(kept);
             manifest.versions.drain(..surplus);
             self.complete_keys(&mut manifest.keys, &names);
@@ -188,6 +190,7 @@ impl Functions {
         if before.is_none_or(|before| before.is_judged) {
             judge(&mut stored, used, &self.core.event_hub_names(), &self.core.topic_streams())?;
         }
+        let private_groups = self.private_groups(app, &stored, used).await?;
         let metadata = store::put(devices, &stored.encode()?).await?;
         let names: Vec<String> = stored.functions().into_iter().map(|(metadata, _)| metadata.name).collect();
         let change = |before: Option<Manifest>| {
@@ -202,6 +205,7 @@ impl Functions {
             (version.metadata, version.worker) = (metadata.clone(), worker.clone());
             manifest.active = wanted;
             manifest.settings = used.clone();
+            manifest.private_groups.clone_from(&private_groups);
             self.complete_keys(&mut manifest.keys, &names);
             Ok(Some(manifest))
         };
@@ -209,7 +213,11 @@ impl Functions {
     }
 
     /// What is known of a version's functions; `None` when it is damaged, and has to be found out anew.
-    async fn stored(&self, app: &str, version: &Version) -> Result<Option<StoredApp>, FunctionsError> {
+    pub(crate) async fn stored(
+        &self,
+        app: &str,
+        version: &Version,
+    ) -> Result<Option<StoredApp>, FunctionsError> {
         let bytes = store::get(self.core.devices.as_ref(), app, &version.metadata).await;
         match bytes.and_then(|bytes| StoredApp::decode(app, &bytes)) {
             Ok(stored) => Ok(Some(stored)),

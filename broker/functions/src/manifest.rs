@@ -58,6 +58,10 @@ pub(crate) struct Manifest {
     pub(crate) settings: BTreeMap<String, String>,
     /// Functions that are turned off.
     pub(crate) disabled: BTreeSet<String>,
+    /// The private consumer groups that functions have used from their start (`stream/group.rs`). Written from feature
+    /// level 3 on.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) private_groups: BTreeSet<String>,
     pub(crate) keys: Keys,
 }
 

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! The setting goes first: from then on there is no such app. What can't be removed afterwards, because a partition
-//! doesn't answer, stays and harms nobody. A consumer group that a binding names is its user's and keeps its
-//! place, as other readers may share it.
+//! doesn't answer, stays and harms nobody. A consumer group under the plain name of a binding keeps its
+//! checkpoints, as clients may read with it too. A later app doesn't start from them (`groups`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use crate::manifest::{self, Manifest};
 use crate::peers::{PeerAnswer, PeerCall};
 use crate::store;
 use crate::stored::StoredApp;
-use crate::stream::group_of;
+use crate::stream::{group_of, private_prefix};
 use crate::timers::document_of;
 
 /// Documents that are removed at once.
@@ -95,8 +95,14 @@ impl Functions {
     async fn forget_functions(&self, app: &str, functions: &BTreeSet<String>) {
         for function in functions {
             self.remove_document(&document_of(app, function)).await;
-            self.forget_group(&group_of(app, function)).await;
         }
+        let is_gone = |group: &str| {
+            functions.iter().any(|function| {
+                group.starts_with(&private_prefix(app, function))
+                    || group == group_of(app, function) && !self.core.plain_groups.is_used_outside(app, group)
+            })
+        };
+        self.forget_groups(&is_gone).await;
     }
 
     /// Functions of all versions that are kept, as far as they can be read; `true` when all can.
@@ -134,22 +140,25 @@ impl Functions {
         }
     }
 
-    async fn forget_group(&self, group: &str) {
+    /// Removes the checkpoints of the groups that `is_gone` selects.
+    async fn forget_groups(&self, is_gone: &(impl Fn(&str) -> bool + Sync)) {
         let forget = |partition: PartitionId| async move {
-            let found = self.core.hub.checkpoint_read(partition, group).await?;
-            // Nobody has ever read there.
-            if found.epoch == 0 {
-                return Ok(());
+            for group in self.core.hub.group_list(partition).await? {
+                if !is_gone(&group) {
+                    continue;
+                }
+                let found = self.core.hub.checkpoint_read(partition, &group).await?;
+                let commit = Commit::forget(&group, found.epoch);
+                let answer = self.core.devices.ask(partition, Request::Commit(commit)).await?;
+                answered(answer).map_err(|error| HubError::Invalid(error.to_string()))?;
             }
-            let commit = Commit::forget(group, found.epoch);
-            let answer = self.core.devices.ask(partition, Request::Commit(commit)).await?;
-            answered(answer).map(drop).map_err(|error| HubError::Invalid(error.to_string()))
+            Ok::<_, HubError>(())
         };
         let mut all =
             futures::stream::iter(self.core.partitions().map(forget)).buffer_unordered(PARTITIONS_AT_ONCE);
         while let Some(forgotten) = all.next().await {
             if let Err(error) = forgotten {
-                tracing::warn!(group, %error, "a checkpoint of a removed function stays behind");
+                tracing::warn!(%error, "a checkpoint of a removed function stays behind");
             }
         }
     }

@@ -21,6 +21,7 @@
 mod attempt;
 mod batch;
 mod commit;
+mod group;
 mod member;
 mod poison;
 mod run;
@@ -28,6 +29,7 @@ mod scaler;
 mod size;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use tokio::sync::watch;
 
@@ -36,6 +38,7 @@ use crate::core::Core;
 use crate::spec::{FunctionSpec, StreamTrigger, Trigger, connect};
 use crate::stats::FunctionStats;
 
+pub(crate) use group::{GroupNames, PRIVATE_GROUPS_LEVEL, PlainGroups, group_of, private_prefix};
 pub(crate) use scaler::{Orders, rank, scale};
 
 /// A function that the stream starts, on this node.
@@ -45,8 +48,11 @@ pub(crate) struct StreamFunction {
     pub(crate) app: Arc<App>,
     pub(crate) spec: Arc<FunctionSpec>,
     pub(crate) trigger: StreamTrigger,
-    /// Its consumer group.
+    /// The consumer group that it reads with: one of `names`.
     pub(crate) group: String,
+    names: GroupNames,
+    /// A run has found that the function has moved to its private group.
+    has_moved: Arc<AtomicBool>,
     pub(crate) stats: Arc<FunctionStats>,
 }
 
@@ -54,13 +60,16 @@ impl StreamFunction {
     /// `None` when something else starts it, or nothing.
     pub(crate) fn new(app: &Arc<App>, spec: &Arc<FunctionSpec>) -> Option<Arc<StreamFunction>> {
         let Some(Trigger::Stream(trigger)) = spec.active() else { return None };
-        let group = trigger.group.clone().unwrap_or_else(|| group_of(&app.name, &spec.name));
+        let names = GroupNames::of(&app.name, spec)?;
+        let group = app.private_groups.get(&names.private).unwrap_or(&names.plain).clone();
         Some(Arc::new(StreamFunction {
             core: app.core.clone(),
             app: app.clone(),
             spec: spec.clone(),
             trigger: connect(trigger.clone(), &app.functions, &app.core.hub_name(), app.is_judged),
             group,
+            names,
+            has_moved: Arc::default(),
             stats: app.core.stats(&app.name, &spec.name),
         }))
     }
@@ -69,11 +78,6 @@ impl StreamFunction {
     pub(crate) fn origin(&self) -> String {
         format!("{}/{}", self.app.name, self.spec.name)
     }
-}
-
-/// The consumer group of a function whose binding names none.
-pub(crate) fn group_of(app: &str, function: &str) -> String {
-    format!("$fn-{app}-{function}")
 }
 
 /// Says that something has to stop, softly.

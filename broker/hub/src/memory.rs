@@ -28,6 +28,7 @@ use fleetline_devices::{
     Answers, Ask, Bulk, Commit, Connect, DeviceAnswer, DeviceCommand, DeviceKey, DeviceQuery, DeviceReply,
     DeviceView, Effect, EventRow, Op, OpenSession, PublishOnce, Request, Verify, Wake, endpoints,
 };
+use fleetline_native::model::Release;
 use fleetline_state::StateBatch;
 use fleetline_streams::{StreamCommand, StreamQuery};
 use fleetline_types::{MemberId, NodeId, Offset, PartitionId, Term, partition_of_key};
@@ -143,6 +144,8 @@ pub struct MemoryHub {
     pub cluster_changes: Mutex<Vec<ClusterChange>>,
     /// Where requests are written down; `None`: nowhere.
     pub audit: Mutex<Option<Arc<Audit>>>,
+    /// The feature levels that its metadata report. Its partitions stay at level 1.
+    pub release: Mutex<Release>,
     /// What was asked for so far.
     pub counts: Counts,
 }
@@ -197,6 +200,7 @@ impl MemoryHub {
             method_calls: Mutex::default(),
             cluster_changes: Mutex::default(),
             audit: Mutex::default(),
+            release: Mutex::default(),
             counts: Counts::default(),
         };
         hub.set(|found| *found = settings);

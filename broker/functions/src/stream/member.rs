@@ -17,6 +17,7 @@ use fleetline_types::{MemberId, PartitionId};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 
+use super::group::MEMBER_PREFIX;
 use super::run::{Ended, Run};
 use super::{Stop, StreamFunction};
 
@@ -100,7 +101,7 @@ impl Member {
 
     async fn join(&mut self) -> Result<(), HubError> {
         let core = self.function.core.clone();
-        let name = format!("functions@{}", core.cluster.node().0);
+        let name = format!("{MEMBER_PREFIX}{}", core.cluster.node().0);
         let timeout = core.options.session_timeout;
         let assignment = core.hub.group_join(&self.function.group, self.member, &name, timeout).await?;
         self.on_assignment(assignment);

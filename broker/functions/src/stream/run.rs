@@ -85,7 +85,7 @@ impl Run {
         };
         let origin = Origin {
             partition: partition.0,
-            group: function.group.as_str().into(),
+            group: function.names.plain.as_str().into(),
             hub: hub_name.into(),
             host: function.core.host_name().into(),
         };
@@ -116,8 +116,8 @@ impl Run {
         let mut backoff = self.function.core.backoff();
         loop {
             match self.try_take(member).await {
-                Ok(()) => return Ok(()),
-                Err(HubError::Fenced { .. }) => return Err(Ended::Fenced),
+                Ok(true) => return Ok(()),
+                Ok(false) | Err(HubError::Fenced { .. }) => return Err(Ended::Fenced),
                 Err(error) => {
                     tracing::debug!(partition = %self.partition, group = self.function.group, %error, "claim failed");
                 }
@@ -128,9 +128,13 @@ impl Run {
         }
     }
 
-    async fn try_take(&mut self, member: MemberId) -> Result<(), HubError> {
+    /// `false` when the function has left this group.
+    async fn try_take(&mut self, member: MemberId) -> Result<bool, HubError> {
         let StreamFunction { core, app, spec, group, .. } = self.function.as_ref();
         let found = core.hub.claim(self.partition, group, member, self.epoch).await?;
+        if self.function.has_left_group(self.partition).await? {
+            return Ok(false);
+        }
         self.position = match found.next {
             Some(next) => next.0,
             None => {
@@ -139,7 +143,10 @@ impl Run {
                     Initial::End => ReadFrom::Latest,
                     Initial::Time(ms) => ReadFrom::Time(TimestampMs(ms)),
                 };
-                let first = core.hub.resolve(self.partition, from).await?;
+                let first = match self.function.inherit(self.partition).await? {
+                    Some(next) => next,
+                    None => core.hub.resolve(self.partition, from).await?,
+                };
                 // Whoever comes next begins here too, not where the end is then.
                 core.hub.checkpoint(self.partition, group, self.epoch, first).await?;
                 first.0
@@ -149,7 +156,7 @@ impl Run {
             let state = KeyedState::read(core.devices.as_ref(), &app.name, &spec.name, self.partition).await;
             self.state = state.map_err(|error| HubError::Unavailable(error.to_string()))?;
         }
-        Ok(())
+        Ok(true)
     }
 
     async fn process(&mut self) -> Ended {

@@ -89,11 +89,22 @@ impl Drop for Working {
 }
 
 /// Works on a function, as many nodes as are wanted, until it has to stop.
-pub(crate) async fn scale(function: Arc<StreamFunction>, orders: Arc<Orders>, mut stop: Stop) {
+pub(crate) async fn scale(mut function: Arc<StreamFunction>, orders: Arc<Orders>, mut stop: Stop) {
     let mut working: Option<Working> = None;
     let mut recent = VecDeque::new();
     let key = function.origin();
     while !stop.is_set() {
+        if let Some(moved) = function.moved() {
+            if let Some(task) = working.take() {
+                end(task).await;
+            }
+            tracing::info!(
+                function = key,
+                group = moved.group,
+                "function reads with its private consumer group"
+            );
+            function = moved;
+        }
         let core = &function.core;
         let alive = core.cluster.alive();
         let place = rank(&key, core.cluster.node(), &alive);

@@ -3,6 +3,7 @@
 
 mod apps;
 mod fakes;
+mod groups;
 mod http;
 mod scaling;
 mod stream;

@@ -195,7 +195,7 @@ impl Hub for MemoryNode {
             nodes: known.iter().map(info).collect(),
             leaders: led.map(|(id, (leader, _))| (id, *leader, known.clone())).collect(),
             control_leader: nodes.alive.first().copied(),
-            release: Default::default(),
+            release: self.hub.release.lock().clone(),
             retention: None,
             era: 0,
             move_rate: 0,

@@ -1,0 +1,136 @@
+//! Functions whose bindings name the same consumer group, in new apps and in apps of earlier releases.
+
+use fleetline_hub::stream::{Hub, HubError};
+use fleetline_types::{NodeId, Offset, PartitionId};
+use serde_json::{Value as Json, json};
+
+use super::fakes::{Rig, bodies, handler, outputs};
+
+const P: PartitionId = PartitionId(0);
+
+fn rig(level: u32) -> Rig {
+    let rig = Rig::new(1, 1, handler(|_, _| outputs(&[])));
+    set_levels(&rig, level, level);
+    rig
+}
+
+/// The feature level of the cluster, and the highest one that some other node knows.
+fn set_levels(rig: &Rig, cluster: u32, other_node: u32) {
+    let mut release = rig.world.hub.release.lock();
+    (release.level, release.known) = (cluster, vec![(NodeId(2), other_node)]);
+}
+
+fn app(functions: &[&str], group: &str) -> Json {
+    let trigger = json!({ "type": "eventHubTrigger", "name": "e", "consumerGroup": group });
+    functions.iter().map(|name| json!({ "name": name, "bindings": [trigger] })).collect()
+}
+
+/// The epoch of a group's last claim.
+fn epoch(rig: &Rig, group: &str) -> u64 {
+    rig.world.hub.streams(P).checkpoint(group).unwrap().epoch
+}
+
+/// Waits until a function has been given `last`, and returns all that it has been given.
+async fn got(rig: &Rig, function: &str, last: &str) -> Vec<String> {
+    let all = || -> Vec<String> {
+        let seen = rig.workers.seen.lock();
+        let calls = seen.iter().filter(|(_, name, _)| name == function);
+        calls.flat_map(|(_, _, call)| bodies(&call.inputs[0].1)).collect()
+    };
+    rig.world.until(|| all().iter().any(|body| body == last)).await;
+    all()
+}
+
+/// In one app, in two apps, and after the app that had the name was deleted.
+#[tokio::test(flavor = "multi_thread")]
+async fn every_function_gets_every_record() {
+    for group in ["$Default", "alarms", &"x".repeat(256)] {
+        let rig = rig(3);
+        rig.deploy("one", app(&["a"], group)).await;
+        rig.world.send("d", "1");
+        assert_eq!(got(&rig, "a", "1").await, ["1"]);
+        rig.deploy("two", app(&["b", "c"], group)).await;
+        rig.world.send("d", "2");
+        for function in ["a", "b", "c"] {
+            assert_eq!(got(&rig, function, "2").await, ["1", "2"], "{function} in {group}");
+        }
+        for name in ["one", "two"] {
+            rig.tiers[0].delete(name).await.unwrap();
+        }
+        rig.deploy("two", app(&["d"], group)).await;
+        assert_eq!(got(&rig, "d", "2").await, ["1", "2"], "{group}");
+    }
+}
+
+/// Programs that watch the lag of a named group still find it, also after a rename. A private group goes with its app.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_only_user_of_a_name_keeps_it() {
+    let rig = rig(3);
+    rig.deploy("one", app(&["a"], "alarms")).await;
+    rig.deploy("two", app(&["b"], "alarms")).await;
+    rig.world.send("d", "1");
+    rig.until_processed("alarms", 1).await;
+    rig.until_processed("$fn-two/b/alarms", 1).await;
+    rig.tiers[0].delete("two").await.unwrap();
+    assert_eq!(rig.world.checkpoint(0, "$fn-two/b/alarms"), None);
+    let before = epoch(&rig, "alarms");
+    rig.deploy("one", app(&["renamed"], "alarms")).await;
+    rig.world.until(|| epoch(&rig, "alarms") > before).await;
+    rig.world.send("d", "2");
+    assert_eq!(got(&rig, "renamed", "2").await, ["2"]);
+}
+
+/// The function stays in the old group until the level rises. Then it goes on where it was, and the old owner is fenced.
+#[tokio::test(flavor = "multi_thread")]
+async fn checkpoints_carry_over() {
+    let rig = rig(2);
+    rig.deploy("one", app(&["a"], "$Default")).await;
+    rig.world.send("d", "1");
+    rig.until_processed("$Default", 1).await;
+    let hub = rig.world.node(1);
+    let old = hub.checkpoint_read(P, "$Default").await.unwrap();
+    set_levels(&rig, 3, 3);
+    rig.deploy_with("one", app(&["a"], "$Default"), json!({ "n": 2 })).await;
+    rig.until_processed("$fn-one/a/$Default", 1).await;
+    rig.world.send("d", "2");
+    assert_eq!(got(&rig, "a", "2").await, ["1", "2"]);
+    let late = hub.checkpoint(P, "$Default", old.epoch, Offset(2)).await;
+    assert!(matches!(late, Err(HubError::Fenced { .. })), "{late:?}");
+
+    // A node that starts with an old view of the level doesn't go back to the old group.
+    set_levels(&rig, 2, 2);
+    rig.tiers[0].set_settings("one", [("A".to_owned(), "b".to_owned())].into()).await.unwrap();
+    rig.world.until(|| epoch(&rig, "$Default") > old.epoch + 1).await;
+    rig.world.send("d", "3");
+    assert_eq!(got(&rig, "a", "3").await, ["1", "2", "3"]);
+    assert_eq!(rig.world.checkpoint(0, "$Default"), Some(1));
+}
+
+/// Functions that share a group part as soon as all nodes are upgraded, and not before.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shared_group_is_split_after_a_rolling_upgrade() {
+    let rig = rig(2);
+    rig.deploy("one", app(&["a", "b"], "alarms")).await;
+    rig.world.send("d", "1");
+    rig.until_processed("alarms", 1).await;
+    assert_eq!(rig.world.node(1).group_list(P).await.unwrap(), ["alarms"]);
+    set_levels(&rig, 2, 3);
+    rig.until_processed("$fn-one/a/alarms", 1).await;
+    rig.until_processed("$fn-one/b/alarms", 1).await;
+    rig.world.send("d", "2");
+    let all = [got(&rig, "a", "2").await, got(&rig, "b", "2").await].concat();
+    assert_eq!(all.iter().filter(|body| *body == "1").count(), 1, "{all:?}");
+}
+
+/// Dashes can make the generated group names of two functions equal.
+#[tokio::test(flavor = "multi_thread")]
+async fn generated_names_that_collide() {
+    let rig = rig(3);
+    rig.deploy("a-b", app(&["c"], "")).await;
+    rig.deploy("a", app(&["b-c"], "")).await;
+    for group in ["$fn-a-b/c/$fn-a-b-c", "$fn-a/b-c/$fn-a-b-c"] {
+        rig.world.until(|| rig.world.checkpoint(0, group).is_some()).await;
+    }
+    rig.world.send("d", "1");
+    assert_eq!([got(&rig, "c", "1").await, got(&rig, "b-c", "1").await], [["1"], ["1"]]);
+}
