@@ -117,7 +117,10 @@ impl Ends {
                 None => search(hub, of, start, known_from.min(from), &mut budget).await?,
             };
         }
-        let found = (info.start, last.or_else(|| (from > start).then(|| before(from))));
+        // A partition that retention has emptied still has a last sequence number.
+        let is_emptied = start == end && end > 0 && info.last_enqueued.0 > 0;
+        let found =
+            (info.start, last.or_else(|| (from > start || is_emptied).then(|| before(from.max(start)))));
         let known = Known { from, to: end.max(known_to), last, found, at: Instant::now() };
         self.partitions.lock().insert(whose, known);
         Ok(found)

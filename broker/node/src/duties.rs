@@ -7,7 +7,7 @@
 //! | place | control leader | who is away for too long; placement changes; voters of the control group; the feature level |
 //! | reconcile | each group's leader | membership → placement, one step at a time; feature level → the cluster's |
 //! | expire | each coordinator's leader | silent members of consumer groups |
-//! | retain | every node | trim streams, purge and release their logs |
+//! | retain | every node | trim streams, purge and release their logs and that of the control group |
 //! | flush | every node | state to disk |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,8 @@ use std::time::Duration;
 use fleetline_cluster::placement::{control_voters, plan};
 use fleetline_cluster::reconcile::{Observed, ReconcileStep, next_step};
 use fleetline_cluster::{ControlCommand, ControlState, Placement, Rising};
-use fleetline_partition::RetentionPolicy;
+use fleetline_env::Monotonic;
+use fleetline_partition::{LogRetention, RetentionPolicy};
 use fleetline_raft_driver::{Driver, Phase};
 use fleetline_raft_group::{Group, GroupStatus};
 use fleetline_types::{GroupId, NodeId, PartitionId, Term};
@@ -34,6 +35,8 @@ use crate::newcomers::Newcomers;
 const MOVES_MAX: (usize, usize) = (4, 64);
 /// Bytes that these may move together.
 const MOVED_BYTES: u64 = 256 << 20;
+/// Bytes of the control group's log that are kept at the most. It holds no records, and its state is small.
+const CONTROL_LOG_BYTES: u64 = 64 << 20;
 /// How long a peer may take to show that it lives. A frozen one holds up the loop for as long.
 const PROBE: Duration = Duration::from_secs(1);
 
@@ -381,6 +384,7 @@ impl Duties {
     }
 
     async fn retain(self) {
+        let (mut control_log, begun) = (LogRetention::default(), Instant::now());
         let mut ticks = ticks(Duration::from_secs(10));
         loop {
             ticks.tick().await;
@@ -396,6 +400,13 @@ impl Duties {
                 if let Err(error) = partition.release().await {
                     tracing::warn!(partition = %partition.id(), %error, "log was not released");
                 }
+            }
+            let Some(group) = self.driver.group(GroupId::CONTROL) else { continue };
+            let policy = RetentionPolicy { bytes: policy.bytes.min(CONTROL_LOG_BYTES), ..policy };
+            let first =
+                control_log.look(&group, self.driver.log().as_ref(), policy, Monotonic(begun.elapsed()));
+            if let Err(error) = LogRetention::release(&group, first).await {
+                tracing::warn!(%error, "log of the control group was not released");
             }
         }
     }

@@ -13,9 +13,11 @@
 //! So records may stay longer, by the time that all replicas were off together, and never shorter, but for two steps
 //! (a 64th of the time that they are kept) for each jump that was stamped into the stream before the start.
 //!
-//! Called by `retention` on every replica, as each may lead next. Not here: how many bytes are kept.
+//! Called by `retention` on every replica, as each may lead next. `log_retention` notes log indexes in the same way, without
+//! stamps. Not here: how many bytes are kept.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 
 use fleetline_env::Monotonic;
@@ -30,10 +32,10 @@ const GAP_STEPS: u32 = 2;
 /// Notes at the most; more than [`STEPS`] come of a time that was made shorter.
 const NOTES_MAX: usize = 1024;
 
-/// Records before `end` were there `age` before `noted`.
+/// Records, or log entries, before `end` were there `age` before `noted`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Note {
-    end: Offset,
+    end: u64,
     age: Duration,
     noted: Monotonic,
 }
@@ -47,20 +49,23 @@ pub(crate) struct Ages {
 impl Ages {
     /// Whether nothing is known of the stream as it is: at the start, and once a snapshot has replaced it.
     pub(crate) fn are_unknown(&self, head: &Head) -> bool {
-        self.notes.back().is_none_or(|last| last.end < head.start)
+        self.notes.back().is_none_or(|last| last.end < head.start.0)
     }
 
     /// Notes how long the stream is, at the least a step after the last note.
     pub(crate) fn note(&mut self, head: &Head, time: Duration, now: Monotonic) {
-        while self.notes.get(1).is_some_and(|second| second.end <= head.start) {
+        self.note_range(head.start.0..head.next.0, time, now);
+    }
+
+    /// The same for any range of positions that only moves forward.
+    pub(crate) fn note_range(&mut self, kept: Range<u64>, time: Duration, now: Monotonic) {
+        while self.notes.get(1).is_some_and(|second| second.end <= kept.start) {
             self.notes.pop_front();
         }
-        let is_due = self
-            .notes
-            .back()
-            .is_none_or(|last| last.end < head.next && now.since(last.noted) >= time / STEPS);
+        let is_due =
+            self.notes.back().is_none_or(|last| last.end < kept.end && now.since(last.noted) >= time / STEPS);
         if is_due {
-            self.notes.push_back(Note { end: head.next, age: Duration::ZERO, noted: now });
+            self.notes.push_back(Note { end: kept.end, age: Duration::ZERO, noted: now });
         }
         if self.notes.len() > NOTES_MAX {
             let mut keep = false;
@@ -73,8 +78,13 @@ impl Ages {
 
     /// Records before this offset are older than `time`.
     pub(crate) fn older_than(&self, time: Duration, now: Monotonic) -> Offset {
+        Offset(self.old_before(time, now))
+    }
+
+    /// Positions before this one are older than `time`.
+    pub(crate) fn old_before(&self, time: Duration, now: Monotonic) -> u64 {
         let is_old = |note: &&Note| note.age.saturating_add(now.since(note.noted)) >= time;
-        self.notes.iter().rev().find(is_old).map_or(Offset(0), |note| note.end)
+        self.notes.iter().rev().find(is_old).map_or(0, |note| note.end)
     }
 
     /// What the stamps of a stream tell at `now`, for records that are to be kept for `time`: a few hundred reads.
@@ -88,7 +98,7 @@ impl Ages {
     ) -> Result<Ages, StateError> {
         let head = query.head()?;
         let step = (time / STEPS).max(Duration::from_millis(1));
-        let mut notes = VecDeque::from([Note { end: head.next, age: Duration::ZERO, noted: now }]);
+        let mut notes = VecDeque::from([Note { end: head.next.0, age: Duration::ZERO, noted: now }]);
         let (mut newest, mut age) = (head.last_enqueued, Duration::ZERO);
         while age < time {
             let end = query.locate_time(newest.minus_ms(step.as_millis() as u64))?;
@@ -98,7 +108,7 @@ impl Ages {
             let Some(before) = query.locate(Offset(end.0 - 1))?.first().copied() else { break };
             // A longer gap says only that the hub was off meanwhile, or that its clock has jumped.
             age += Duration::from_millis(newest.0 - before.time.0).min(GAP_STEPS * step);
-            notes.push_front(Note { end, age, noted: now });
+            notes.push_front(Note { end: end.0, age, noted: now });
             newest = before.time;
         }
         Ok(Ages { notes })

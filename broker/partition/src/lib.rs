@@ -22,6 +22,7 @@ mod consumer_groups;
 mod devices;
 mod level;
 mod liveness;
+mod log_retention;
 mod machine;
 mod marks;
 mod partition;
@@ -35,6 +36,7 @@ mod topics;
 
 pub use consumer_groups::{assigned, claimed, described, joining};
 pub use level::{FEATURE_LEVEL, Levels};
+pub use log_retention::LogRetention;
 pub use machine::{Effects, PartitionMachine, Published};
 pub use marks::{Marks, RowsDigest};
 pub use partition::{Partition, PartitionParts, stream_error};

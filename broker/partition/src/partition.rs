@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use crate::ages::Ages;
 use crate::consumer_groups::KnownGroups;
 use crate::liveness::Liveness;
+use crate::log_retention::LogRetention;
 use crate::machine::Published;
 use crate::repairs::Repairs;
 use crate::time::stamp;
@@ -48,6 +49,7 @@ pub struct Partition {
     pub(crate) liveness: Mutex<Liveness>,
     pub(crate) repairs: Arc<Repairs>,
     pub(crate) ages: Mutex<Ages>,
+    pub(crate) log_retention: Mutex<LogRetention>,
     pub(crate) groups: Mutex<KnownGroups>,
 }
 
@@ -65,6 +67,7 @@ impl Partition {
             liveness: Mutex::default(),
             repairs: Arc::default(),
             ages: Mutex::default(),
+            log_retention: Mutex::default(),
             groups: Mutex::default(),
         })
     }

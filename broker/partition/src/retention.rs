@@ -4,6 +4,9 @@
 //! replica. Each replica then moves its logical purge point and lets the log forget the bytes, never
 //! beyond what its state store has flushed. None of it needs space: it is the way out of a full disk.
 //!
+//! Entries without records count too (`log_retention`). A log is freed only from its start, so records go when the
+//! entries around them expire.
+//!
 //! Invariant: a trim by time takes only what has been here for that time by the monotonic clock (`ages`). The wall
 //! clock has no say, so none that is wrong can delete a stream, nor keep it for ever.
 
@@ -14,15 +17,17 @@ use fleetline_streams::{StreamCommand, StreamQuery};
 use fleetline_types::{Offset, mutant};
 
 use crate::ages::Ages;
+use crate::log_retention::LogRetention;
 use crate::partition::{Partition, state_error};
 
-/// A partition keeps records until one of these is reached; the newest batch always stays.
+/// A partition keeps records and other log entries until one of these is reached. The newest batch stays for as long as
+/// little has been written behind it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetentionPolicy {
     /// How long a record is kept; it may stay for a hundredth longer, and for as long as all replicas were off
     /// together. Default one day.
     pub time: Duration,
-    /// How many bytes of batches are kept per partition. Default 10 GiB.
+    /// How many bytes of log are kept per partition. Default 10 GiB.
     pub bytes: u64,
 }
 
@@ -32,9 +37,6 @@ impl Default for RetentionPolicy {
     }
 }
 
-/// How long a purge may take before retention tries again later.
-const RELEASE_PATIENCE: Duration = Duration::from_secs(60);
-
 impl Partition {
     /// On the leader: trims the stream when the policy wants it. To be called on every replica, now and then: each
     /// learns how old records are, for the time when it leads.
@@ -43,10 +45,13 @@ impl Partition {
     /// Those of a proposal.
     pub async fn trim(&self, policy: RetentionPolicy) -> Result<(), HubError> {
         let old = self.older_than(policy.time).await?;
+        let (log, now) = (self.parts.log.as_ref(), self.parts.clock.monotonic());
+        let expired_before = self.log_retention.lock().look(&self.parts.group, log, policy, now);
         if !self.parts.group.is_leader() {
             return Ok(());
         }
-        let Some(point) = self.query().trim_point_up_to(old, policy.bytes).map_err(state_error)? else {
+        let point = self.query().trim_point_with_log(old, policy.bytes, expired_before);
+        let Some(point) = point.map_err(state_error)? else {
             return Ok(());
         };
         let command = StreamCommand::Trim {
@@ -78,8 +83,8 @@ impl Partition {
         Ok(ages.older_than(time, now))
     }
 
-    /// On every replica: lets go of what lies before the stream's start, but for entries whose effects
-    /// aren't flushed.
+    /// On every replica: lets go of what lies before the stream's start, and of expired entries when the stream is
+    /// empty. Entries whose effects aren't flushed stay.
     ///
     /// # Errors
     /// When the purge fails; the next call tries again.
@@ -87,7 +92,11 @@ impl Partition {
         if let Some(sweep) = self.query().sweep().map_err(state_error)? {
             self.parts.store.write(sweep).map_err(state_error)?;
         }
-        let released = self.parts.group.release(self.head().first_entry, RELEASE_PATIENCE).await;
-        released.map_err(|error| HubError::Internal(error.to_string()))
+        // In this order: expired entries are applied, so the head shows every batch among them.
+        let expired_before = self.log_retention.lock().expired_before();
+        let head = self.head();
+        let is_empty = head.start == head.next;
+        let first = if is_empty { head.first_entry.max(expired_before) } else { head.first_entry };
+        LogRetention::release(&self.parts.group, first).await
     }
 }

@@ -1,5 +1,5 @@
 //! A partition on one node. Its clock is wrong: nothing is deleted, and stamps come back. Its feature level rises: what
-//! an earlier release doesn't read is written only then.
+//! an earlier release doesn't read is written only then. Retention counts entries that hold no records.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
 use fleetline_devices::{
     CloseSession, Condition, ConnectionPlace, DeviceCommand, DeviceKey, DeviceReply, Op, OpenSession,
-    PutDevice,
+    PutDevice, PutDocument,
 };
 use fleetline_env::memory::{ManualClock, MemDisk};
 use fleetline_log::{LogOptions, NodeLog, SegLog, WriterMode};
@@ -24,7 +24,7 @@ use fleetline_snapshot::{SnapshotDir, SnapshotOptions};
 use fleetline_state::StateStore;
 use fleetline_state::memory::MemState;
 use fleetline_streams::StreamLimits;
-use fleetline_types::{GroupId, NodeId, PartitionId, TimestampMs};
+use fleetline_types::{GroupId, LogIndex, NodeId, Offset, PartitionId, TimestampMs};
 
 const START: u64 = 1_800_000_000_000;
 const MINUTE: Duration = Duration::from_secs(60);
@@ -37,6 +37,7 @@ struct World {
     disk: MemDisk,
     store: Arc<MemState>,
     network: MemNetwork,
+    log: Option<Arc<dyn NodeLog>>,
     running: Option<(Arc<Driver>, Arc<Partition>, tokio::task::AbortHandle)>,
 }
 
@@ -45,7 +46,7 @@ impl World {
         let clock = ManualClock::new(TimestampMs(START));
         let network = MemNetwork::new(MemOptions::default());
         let (disk, store) = (MemDisk::default(), Arc::new(MemState::new()));
-        let mut world = World { clock, disk, store, network, running: None };
+        let mut world = World { clock, disk, store, network, log: None, running: None };
         world.start().await;
         world.partition().group().initialize(&BTreeSet::from([NodeId(1)])).await.unwrap();
         world.leads().await;
@@ -65,6 +66,7 @@ impl World {
             }
         });
         let (log, store): (Arc<dyn NodeLog>, Arc<dyn StateStore>) = (log, self.store.clone());
+        self.log = Some(log.clone());
         let options = DriverOptions {
             node: NodeId(1),
             config: GroupConfig::default(),
@@ -133,6 +135,26 @@ impl World {
         self.trim().await
     }
 
+    /// Writes entries of 10 KB that hold no record, as sessions and twins do.
+    async fn write_documents(&self, count: usize) {
+        for _ in 0..count {
+            let (name, value) = ("session".to_owned(), vec![7; 10_000].into());
+            let put = PutDocument { name, value, condition: Condition::upsert(), delete: false };
+            let reply = self.partition().change_devices(DeviceCommand::new(Op::PutDocument(put))).await;
+            assert_eq!(reply.unwrap().error, None);
+        }
+    }
+
+    /// Does what a node does every few seconds. Gives the kilobytes that the log still holds.
+    async fn retain(&self, policy: RetentionPolicy) -> usize {
+        self.partition().trim(policy).await.unwrap();
+        self.running.as_ref().unwrap().0.flush_state().await.unwrap();
+        self.partition().release().await.unwrap();
+        let (log, group) = (self.log.as_ref().unwrap(), GroupId::of_partition(P));
+        let entries = log.read(group, log.state(group).first_retained..LogIndex(u64::MAX), u64::MAX).unwrap();
+        entries.iter().map(|entry| entry.payload.len()).sum::<usize>() / 1000
+    }
+
     fn jump(&self, by: Duration) {
         let wall = Duration::from_millis(fleetline_env::Clock::wall(&self.clock).0) + by;
         self.clock.set_wall(TimestampMs(wall.as_millis() as u64));
@@ -162,7 +184,7 @@ async fn no_clock_deletes_the_stream() {
         // Also once more, now that the wrong time may stand in the stream.
         world.restart().await;
         assert_eq!(world.pass(20 * 60 * MINUTE).await, 0, "{days} days ahead, restarts: {restarts}");
-        // The newest batch always stays.
+        // The newest batch stays.
         assert_eq!(world.pass(5 * 60 * MINUTE).await, 10, "retention by time goes on");
     }
 }
@@ -209,4 +231,53 @@ async fn sessions_expire_from_level_2_on() {
         let session = world.partition().devices().session(&key()).unwrap().unwrap();
         assert_eq!(session.expiry_secs, then, "level {level}");
     }
+}
+
+/// Entries without records go by size and by age, whether or not a record came before them, and their rows stay.
+#[tokio::test(start_paused = true)]
+async fn retention_counts_every_entry() {
+    for has_record in [false, true] {
+        let mut world = World::new().await;
+        world.partition().follow_level(3).await.unwrap();
+        if has_record {
+            world.append().await;
+        }
+        world.write_documents(100).await;
+        let kept = world.retain(RetentionPolicy { time: DAY, bytes: u64::MAX }).await;
+        assert!(kept >= 1000, "nothing is due yet: {kept}");
+        let policy = RetentionPolicy { time: DAY, bytes: 500_000 };
+        let kept = world.retain(policy).await;
+        assert!((490..=510).contains(&kept), "{kept}");
+        world.clock.advance(DAY - MINUTE);
+        assert_eq!(world.retain(policy).await, kept);
+        world.clock.advance(MINUTE);
+        let kept = world.retain(policy).await;
+        assert!((60..=80).contains(&kept), "{kept}");
+
+        world.restart().await;
+        assert!(world.partition().devices().document("session").unwrap().is_some());
+        let end = Offset(u64::from(has_record));
+        assert_eq!((world.partition().head().start, world.append().await.base_offset), (end, end));
+        world.retain(policy).await;
+        assert_eq!(world.partition().read(end, 1000, Duration::ZERO).await.unwrap().batches.len(), 1);
+    }
+}
+
+/// Release 0.2.0 refuses a trim of the newest batch, so that batch stays readable until the level has risen.
+#[tokio::test(start_paused = true)]
+async fn the_newest_batch_goes_from_level_3_on() {
+    let (world, policy) = (World::new().await, RetentionPolicy { time: DAY, bytes: 100_000 });
+    world.partition().follow_level(2).await.unwrap();
+    for _ in 0..2 {
+        world.append().await;
+        world.write_documents(30).await;
+    }
+    let kept = world.retain(policy).await;
+    assert!((300..=310).contains(&kept), "{kept}");
+    assert_eq!(world.partition().read(Offset(1), 1000, Duration::ZERO).await.unwrap().batches.len(), 1);
+    world.partition().follow_level(3).await.unwrap();
+    let kept = world.retain(policy).await;
+    assert!(kept <= 110, "{kept}");
+    let head = world.partition().head();
+    assert_eq!((head.start, head.next, head.bytes), (Offset(2), Offset(2), 0));
 }

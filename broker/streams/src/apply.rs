@@ -9,6 +9,7 @@ use fleetline_types::{LogId, LogIndex, MemberId, Offset, TimestampMs, mutant, si
 use crate::command::StreamCommand;
 use crate::consumer_group::{ConsumerGroup, Member};
 use crate::error::StreamError;
+use crate::limits::EMPTY_TRIM_LEVEL;
 use crate::producer::{StoredOnce, Verdict};
 use crate::reply::{Claimed, StreamReply};
 use crate::state::{CheckpointRow, StreamState, encode_checkpoint};
@@ -305,7 +306,10 @@ impl StreamState {
                 self.head.start
             )));
         }
-        if first_kept <= self.head.start || first_kept >= self.head.next || freed_bytes >= self.head.bytes {
+        let keeps_some = first_kept < self.head.next && freed_bytes < self.head.bytes;
+        let empties =
+            self.level >= EMPTY_TRIM_LEVEL && first_kept == self.head.next && freed_bytes == self.head.bytes;
+        if first_kept <= self.head.start || !(keeps_some || empties) {
             let text =
                 format!("trim to {first_kept} of a stream from {} to {}", self.head.start, self.head.next);
             return Err(StreamError::Invalid(text));

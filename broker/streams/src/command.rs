@@ -77,7 +77,7 @@ pub enum StreamCommand {
     Trim {
         /// Where the stream begins for the proposer; a trim from another place is stale.
         expected_start: Offset,
-        /// The first record that stays; the first of its batch.
+        /// The first record that stays; the first of its batch. From feature level 3 on it may be the end of the stream.
         first_kept: Offset,
         /// The entry that holds it.
         first_kept_entry: LogIndex,

@@ -33,6 +33,8 @@ impl StreamLimits {
     }
 }
 
+/// The feature level from which on a trim may remove the newest batch too, and so leave the stream empty.
+pub(crate) const EMPTY_TRIM_LEVEL: u32 = 3;
 /// Batches of a producer whose offsets are remembered: more than a producer has on its way.
 pub const PRODUCER_WINDOW: usize = 16;
 /// Partitions or members that one command names: a hub has no more partitions, a group fewer members.

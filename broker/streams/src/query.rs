@@ -6,6 +6,7 @@ use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
 use fleetline_types::{GroupId, LogIndex, MemberId, Offset, PartitionId, TimestampMs, mutant};
 
 use crate::consumer_group::ConsumerGroup;
+use crate::limits::EMPTY_TRIM_LEVEL;
 use crate::reply::Claimed;
 use crate::state::{Head, decode_checkpoint, decode_head, each_row, malformed, text_key};
 use crate::stream_index::{BatchPlace, Run};
@@ -113,20 +114,32 @@ impl<'a> StreamQuery<'a> {
     /// What retention wants to forget: whole batches from the start that are older than `before`, or
     /// that are over `bytes_max`. The newest batch always stays. `None` when there is nothing.
     pub fn trim_point(&self, before: TimestampMs, bytes_max: u64) -> Result<Option<TrimPoint>, StateError> {
-        self.trim_point_of(|place| place.time < before, bytes_max)
+        self.trim_point_of(|place| place.time < before, bytes_max, LogIndex(0))
     }
 
     /// The same with the batches that end at `old` or before it instead of those that are stamped before a time.
     pub fn trim_point_up_to(&self, old: Offset, bytes_max: u64) -> Result<Option<TrimPoint>, StateError> {
-        self.trim_point_of(|place| place.end() <= old, bytes_max)
+        self.trim_point_with_log(old, bytes_max, LogIndex(0))
+    }
+
+    /// The same, and the batches in log entries before `expired_before` go too. From feature level 3 on that includes the
+    /// newest batch, which would otherwise hold all later entries in the log.
+    pub fn trim_point_with_log(
+        &self,
+        old: Offset,
+        bytes_max: u64,
+        expired_before: LogIndex,
+    ) -> Result<Option<TrimPoint>, StateError> {
+        self.trim_point_of(|place| place.end() <= old, bytes_max, expired_before)
     }
 
     fn trim_point_of(
         &self,
         is_old: impl Fn(&BatchPlace) -> bool,
         bytes_max: u64,
+        expired_before: LogIndex,
     ) -> Result<Option<TrimPoint>, StateError> {
-        let head = self.head()?;
+        let (head, may_empty) = (self.head()?, self.level()? >= EMPTY_TRIM_LEVEL);
         let mut point = TrimPoint {
             expected_start: head.start,
             first_kept: head.start,
@@ -144,11 +157,18 @@ impl<'a> StreamQuery<'a> {
                 let too_much = head.bytes.saturating_sub(point.freed_bytes) > bytes_max;
                 point.first_kept = place.base_offset;
                 point.first_kept_entry = place.entry;
-                if place.end() == head.next || !(too_old || too_much) {
+                let (is_newest, is_expired) = (place.end() == head.next, place.entry < expired_before);
+                let goes =
+                    if is_newest { is_expired && may_empty } else { is_expired || too_old || too_much };
+                if !goes {
                     break 'stream;
                 }
                 point.freed_bytes += u64::from(place.bytes);
                 point.first_kept = place.end();
+                if is_newest {
+                    point.first_kept_entry = place.entry.next();
+                    break 'stream;
+                }
             }
         }
         Ok((point.first_kept > head.start).then_some(point))

@@ -161,7 +161,7 @@ pub enum ClusterCommand {
         /// The node's id; it holds a replica.
         to: u64,
     },
-    /// Shows how long and how much of each partition's stream is kept, or sets it.
+    /// Shows how long and how much of each partition's log is kept, or sets it.
     ///
     /// Example: `fleetline cluster retention 7d 50GiB`. What is older, or beyond that size, is removed within a
     /// minute.

@@ -190,6 +190,14 @@ pub trait NodeLog: Send + Sync + Debug + 'static {
         true
     }
 
+    /// Where the newest `bytes` of a group's log begin: the entries behind the returned one take less. It may be an
+    /// earlier entry of the same segment, never a later one. At most the first retained entry when the log is shorter, or
+    /// doesn't know its sizes.
+    fn start_of_newest(&self, group: GroupId, bytes: u64) -> LogIndex {
+        let _sizes_are_unknown = (group, bytes);
+        LogIndex(0)
+    }
+
     /// The id of the entry at `index`, without reading its bytes. `None` when not in the log.
     fn log_id(&self, group: GroupId, index: LogIndex) -> Option<LogId>;
 

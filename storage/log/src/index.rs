@@ -411,6 +411,11 @@ impl GroupIndex {
         self.places.held()
     }
 
+    /// See [`crate::NodeLog::start_of_newest`].
+    pub(crate) fn start_of_newest(&self, bytes: u64) -> u64 {
+        self.places.start_of_newest(bytes)
+    }
+
     /// The entries whose bytes stand in `segment`.
     pub(crate) fn in_segment(&self, segment: u32) -> Vec<Range<u64>> {
         self.places.in_segment(segment)

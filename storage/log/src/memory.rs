@@ -585,6 +585,21 @@ impl NodeLog for MemLog {
         self.with_group(group, |found| found.read(group, range, max_bytes)).unwrap_or(Ok(Vec::new()))
     }
 
+    fn start_of_newest(&self, group: GroupId, bytes: u64) -> LogIndex {
+        let start = |group: &Group| {
+            let mut sum = 0;
+            let found = group.slots.iter().rev().find(|(_, slot)| {
+                sum += slot
+                    .entry
+                    .as_ref()
+                    .map_or(0, |entry| (crate::frame::HEADER_BYTES + entry.payload.len()) as u64);
+                sum >= bytes
+            });
+            found.map_or(group.first, |(index, _)| *index)
+        };
+        LogIndex(self.with_group(group, start).unwrap_or(0))
+    }
+
     fn log_id(&self, group: GroupId, index: LogIndex) -> Option<LogId> {
         self.with_group(group, |group| group.id_at(index.0)).flatten()
     }

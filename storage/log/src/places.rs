@@ -207,6 +207,24 @@ impl Places {
         held
     }
 
+    /// The entry with which the newest `bytes` on disk begin. Of a filed run only the sum is known, so it counts whole.
+    pub(crate) fn start_of_newest(&self, bytes: u64) -> u64 {
+        let mut sum = 0;
+        for run in self.runs.iter().rev() {
+            if sum + run.bytes < bytes {
+                sum += run.bytes;
+                continue;
+            }
+            let Spots::Known(spots) = &run.spots else { return run.first };
+            let start = spots.iter().rposition(|spot| {
+                sum += spot.frame_bytes();
+                sum >= bytes
+            });
+            return run.first + start.unwrap_or(0) as u64;
+        }
+        self.first()
+    }
+
     pub(crate) fn get(&self, index: u64) -> Option<Loc> {
         Some(self.runs[self.find(index)?].loc(index))
     }
@@ -397,6 +415,17 @@ mod tests {
     use fleetline_env::memory::SeededEntropy;
 
     use super::*;
+
+    /// Sizes are exact where places are known, and a filed run is never split.
+    #[test]
+    fn the_newest_bytes() {
+        let (mut places, frame) = (Places::default(), HEADER_BYTES as u64 + 100);
+        (0..20).for_each(|index| places.push(Loc { segment: index / 10, pos: index, len: 100 }));
+        places.push(Loc::PENDING);
+        places.file(0..10, 0, Filed { start: 0, number: 0 }, 10 * frame);
+        let starts = [1, frame, frame + 1, 10 * frame, 10 * frame + 1, u64::MAX];
+        assert_eq!(starts.map(|bytes| places.start_of_newest(bytes)), [19, 19, 18, 10, 0, 0]);
+    }
 
     /// Whatever is done, each entry has the place that it was given last, and the sums are those of a walk over all.
     #[test]

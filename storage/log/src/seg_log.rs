@@ -356,6 +356,10 @@ impl NodeLog for SegLog {
             .unwrap_or(true)
     }
 
+    fn start_of_newest(&self, group: GroupId, bytes: u64) -> LogIndex {
+        LogIndex(self.with_cell(group, |state| state.index.start_of_newest(bytes)).unwrap_or(0))
+    }
+
     fn log_id(&self, group: GroupId, index: LogIndex) -> Option<LogId> {
         self.with_cell(group, |state| state.index.meta.id_at(index.0)).flatten()
     }

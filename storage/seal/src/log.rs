@@ -143,6 +143,10 @@ impl NodeLog for SealedLog {
         self.log.is_in_memory(group, index)
     }
 
+    fn start_of_newest(&self, group: GroupId, bytes: u64) -> LogIndex {
+        self.log.start_of_newest(group, bytes)
+    }
+
     fn log_id(&self, group: GroupId, index: LogIndex) -> Option<LogId> {
         self.log.log_id(group, index)
     }

@@ -245,6 +245,10 @@ impl NodeLog for WatchedLog {
         self.inner.read(group, range, max_bytes)
     }
 
+    fn start_of_newest(&self, group: GroupId, bytes: u64) -> LogIndex {
+        self.inner.start_of_newest(group, bytes)
+    }
+
     fn log_id(&self, group: GroupId, index: LogIndex) -> Option<LogId> {
         self.inner.log_id(group, index)
     }
