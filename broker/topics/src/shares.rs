@@ -42,6 +42,8 @@ const MEMBERS_MAX: usize = 200;
 const WAIT: Duration = Duration::from_secs(5);
 /// How much longer its answer may take.
 const SPARE: Duration = Duration::from_secs(5);
+/// How long a new member looks for the node that gives the messages: as long as other requests look for a leader.
+const JOIN_PATIENCE: Duration = Duration::from_secs(10);
 /// How often a member says that it is there, at least.
 pub const BEAT: Duration = Duration::from_secs(4);
 /// A member that wasn't heard for so long is gone, and others get what it had.
@@ -233,6 +235,10 @@ fn elsewhere() -> String {
     "another node gives the messages of this share".to_owned()
 }
 
+fn full() -> String {
+    format!("a shared subscription has {MEMBERS_MAX} members at the most")
+}
+
 fn places(rows: &[PlaceRow]) -> impl Iterator<Item = Place> {
     rows.iter().map(PlaceRow::place)
 }
@@ -261,6 +267,22 @@ async fn unfinished<'a>(
 }
 
 impl Topics {
+    /// Makes a member's first call, and repeats it while the share's leader changes.
+    ///
+    /// # Errors
+    /// When the share is full, or no leader answers in time.
+    pub async fn join_share(&self, call: &ShareCall) -> Result<(), TopicsError> {
+        let give_up = tokio::time::Instant::now() + JOIN_PATIENCE;
+        loop {
+            let Err(error) = self.share(call).await else { return Ok(()) };
+            // Between nodes a refusal is only a text.
+            if error.to_string().contains(&full()) || tokio::time::Instant::now() >= give_up {
+                return Err(error);
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
     /// Tells the giver of a share something, and gives what it has for this member.
     ///
     /// # Errors
@@ -409,7 +431,7 @@ impl Running {
                 return Err(elsewhere());
             }
             if state.members.len() >= MEMBERS_MAX && !state.members.contains_key(&call.client) {
-                return Err(format!("a shared subscription has {MEMBERS_MAX} members at the most"));
+                return Err(full());
             }
             state.is_changed |= !call.done.is_empty() || call.leaves;
             state.share.done(places(&call.done));

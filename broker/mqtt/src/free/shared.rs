@@ -119,7 +119,7 @@ impl Shared {
             done: taken.clone(),
             begun: taken,
         };
-        self.topics.share(&self.call(number, &member)).await?;
+        self.topics.join_share(&self.call(number, &member)).await?;
         self.members.insert(number, member);
         self.say(number, Kind::Beat);
         Ok(())
