@@ -204,8 +204,8 @@ impl Connection {
             let mut output = wire::buffer();
             let hands_over = self.look_at_link()?;
             self.inbound.failed()?;
-            while let Some(wait) = self.take_in(input, &mut output)? {
-                Box::pin(self.wait(wait, input, &mut output)).await?;
+            if let Some(wait) = self.take_in(input, &mut output)? {
+                Box::pin(self.wait_and_take_in(wait, hands_over, input, &mut output)).await?;
             }
             // What the client has said before it came again still counts.
             if hands_over {
@@ -429,17 +429,18 @@ impl Connection {
         if close.graceful {
             self.session.row.will = None;
         }
+        let Some(open) = self.topics.opened() else { return };
         if self.session.row.will.is_some() {
             // It is the client's last word: "offline" must not overtake "online".
             if self.inbound.is_away() {
                 self.topics.arrived().await;
             }
-            drop(timeout(LAST_BYTES, poll_fn(|cx| self.inbound.poll_stored(cx))).await);
+            let stored = poll_fn(|cx| self.inbound.poll_stored(&open.sessions, &self.session, cx));
+            drop(timeout(LAST_BYTES, stored).await);
         }
         if let Some(seconds) = close.expiry_secs {
             self.session.row.expiry_secs = seconds.min(connect::KEPT_SECS_MAX);
         }
-        let Some(open) = self.topics.opened() else { return };
         let client = self.session.client.clone();
         let later = open.sessions.close(self.session).await;
         if close.graceful {

@@ -11,6 +11,7 @@
 //! 1. A subscription stands once every node that is reached knows that its partition is wanted here.
 //! 2. A node that has never said what it wants may need the log: then everything is stored.
 //! 3. A connection that goes on with a message that is stored waits until what it has sent before has arrived.
+//! 4. A node gives out a message that isn't stored only after what its publisher has stored before it.
 //!
 //! A node that doesn't answer misses what was on its way: that is QoS 0. Once it isn't reached any more, nobody asks it.
 //!
@@ -24,19 +25,25 @@ use bytes::Bytes;
 use fleetline_batch::{BatchBuilder, BatchReader, Compression, Producer, RecordRef};
 use fleetline_hub::tiers::{Cluster, Tier};
 use fleetline_topics::Message as Published;
-use fleetline_types::{NodeId, PartitionId, TimestampMs};
+use fleetline_types::{NodeId, Offset, PartitionId, TimestampMs};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::mailbox::Mailbox;
 use crate::tier::{Open, call};
 
-/// How long a node may take to answer.
+/// How long a node may take to answer. After that, new messages are stored.
 const ANSWER: Duration = Duration::from_millis(500);
+/// How long a node that is slow but reachable may take for messages, before later ones may overtake them.
+const DELIVERY: Duration = Duration::from_secs(5);
+/// How long a node holds messages back until it has the stored ones before them. Then they are dropped.
+const CATCH_UP: Duration = Duration::from_secs(3);
+/// Between two looks at that.
+const CATCH_UP_LOOK: Duration = Duration::from_millis(5);
 /// How old the list of nodes may be that are reached.
 const LOOK: Duration = Duration::from_millis(100);
 /// For so long a node that wants nothing is believed. One that was silent when somebody came there may not know better.
@@ -73,10 +80,27 @@ struct Call {
     /// Messages; none when only that is to be said.
     #[prost(bytes = "bytes", tag = "2")]
     batch: Bytes,
+    /// By partition: subscribers get what is stored before this offset first. Release 0.2.0 ignores it.
+    #[prost(btree_map = "uint32, uint64", tag = "3")]
+    behind: BTreeMap<u32, u64>,
 }
 
 fn bit(partition: PartitionId) -> u64 {
     partition.number_of_topics().map_or(0, |number| 1 << (number % PARTITIONS_MAX))
+}
+
+/// Waits until the subscribers here have what is stored before these offsets. Returns the partitions that still lag.
+async fn catch_up(open: &Open, behind: &BTreeMap<u32, u64>) -> Vec<PartitionId> {
+    let lags = |partition: &PartitionId| {
+        behind.get(&partition.0).is_some_and(|place| open.tail(*partition).is_before(Offset(*place)))
+    };
+    let give_up = Instant::now() + CATCH_UP;
+    let mut lagging: Vec<PartitionId> = open.partitions().filter(lags).collect();
+    while !lagging.is_empty() && Instant::now() < give_up {
+        sleep(CATCH_UP_LOOK).await;
+        lagging.retain(lags);
+    }
+    lagging
 }
 
 /// What this node wants.
@@ -93,6 +117,8 @@ struct Waiting {
     known: Option<(Interest, Instant)>,
     /// Full ones come first.
     batches: VecDeque<BatchBuilder>,
+    /// [`Call::behind`] for all of the batches.
+    behind: BTreeMap<u32, u64>,
     /// Counts messages.
     given: u64,
     is_running: bool,
@@ -151,19 +177,30 @@ impl Lanes {
         (is_told_apart && view.stored & bit(partition) == 0).then_some(view)
     }
 
-    /// Gives a message to the nodes that want its partition; whether there are any.
+    /// Gives a message to the nodes that want its partition; whether there are any. It follows what is stored before `behind`.
     pub(crate) fn pass(
         self: &Arc<Self>,
         view: &View,
         partition: PartitionId,
+        behind: Offset,
         record: &RecordRef<'_>,
     ) -> bool {
         let wanted = view.wanted.iter().filter(|(wanted, _)| wanted & bit(partition) != 0);
-        wanted.map(|(_, lane)| self.push(lane, record)).count() > 0
+        wanted.map(|(_, lane)| self.push(lane, partition, behind, record)).count() > 0
     }
 
-    fn push(self: &Arc<Self>, lane: &Arc<Lane>, record: &RecordRef<'_>) {
+    fn push(
+        self: &Arc<Self>,
+        lane: &Arc<Lane>,
+        partition: PartitionId,
+        behind: Offset,
+        record: &RecordRef<'_>,
+    ) {
         let mut waiting = lane.waiting.lock();
+        if behind.0 > 0 {
+            let known = waiting.behind.entry(partition.0).or_default();
+            *known = behind.0.max(*known);
+        }
         let mut is_in = waiting.batches.back_mut().is_some_and(|last| last.push(record).is_ok());
         if !is_in && waiting.batches.len() < WAITING_MAX {
             let mut next = BatchBuilder::new(BATCH_BYTES);
@@ -192,15 +229,17 @@ impl Lanes {
     /// Sends what waits for a node, as long as there is something; at first also nothing.
     async fn run(self: Arc<Self>, lane: Arc<Lane>) {
         loop {
-            let (batch, given) = {
+            let (batch, behind, given) = {
                 let mut waiting = lane.waiting.lock();
                 let next = waiting.batches.pop_front();
                 let left: u64 = waiting.batches.iter().map(|batch| u64::from(batch.count())).sum();
                 let batch = next.and_then(|mut next| next.finish(Producer::default(), Compression::None));
-                (batch.unwrap_or_default(), waiting.given - left)
+                let behind =
+                    if left == 0 { std::mem::take(&mut waiting.behind) } else { waiting.behind.clone() };
+                (batch.unwrap_or_default(), behind, waiting.given - left)
             };
             let count = given - *lane.done.borrow();
-            if !self.tell(&lane, batch).await && count > 0 {
+            if !self.tell(&lane, batch, behind).await && count > 0 {
                 metrics::counter!("fleetline_topics_dropped_total").increment(count);
             }
             lane.done.send_replace(given);
@@ -213,25 +252,41 @@ impl Lanes {
     }
 
     /// Says to a node what is wanted here, with these messages; whether it has heard.
-    async fn tell(&self, lane: &Lane, batch: Bytes) -> bool {
+    async fn tell(&self, lane: &Lane, batch: Bytes, behind: BTreeMap<u32, u64>) -> bool {
+        let limit = if batch.is_empty() { ANSWER } else { DELIVERY };
         let interest = self.own.lock().interest;
         let mut body = vec![call::PASS];
         // A vector has room.
-        let _ = Call { interest, batch }.encode(&mut body);
-        let answer = self.cluster.call_tier(lane.node, Tier::Topics, body.into(), ANSWER).await;
-        let answer = answer.ok().and_then(|answer| Interest::decode(answer).ok());
+        let _ = Call { interest, batch, behind }.encode(&mut body);
+        let answer = tokio::select! {
+            biased;
+            answer = self.cluster.call_tier(lane.node, Tier::Topics, body.into(), limit) => answer.ok(),
+            () = self.until_unreachable(lane) => None,
+        };
+        let answer = answer.and_then(|answer| Interest::decode(answer).ok());
         match answer {
             Some(answer) => self.heard(lane, answer),
-            None => {
-                // Of an earlier release, or silent: perhaps it reads the log.
-                {
-                    let mut waiting = lane.waiting.lock();
-                    (waiting.known, waiting.failed) = (None, Some(Instant::now()));
-                }
-                self.forget_view();
-            }
+            None => self.unheard(lane),
         }
         answer.is_some()
+    }
+
+    /// Runs beside a call. Once the answer is late, it returns as soon as the node isn't reached any more.
+    async fn until_unreachable(&self, lane: &Lane) {
+        sleep(ANSWER).await;
+        self.unheard(lane);
+        while self.cluster.alive().contains(&lane.node) {
+            sleep(LOOK).await;
+        }
+    }
+
+    /// The node is of an earlier release, or silent: perhaps it reads the log.
+    fn unheard(&self, lane: &Lane) {
+        {
+            let mut waiting = lane.waiting.lock();
+            (waiting.known, waiting.failed) = (None, Some(Instant::now()));
+        }
+        self.forget_view();
     }
 
     fn heard(&self, lane: &Lane, interest: Interest) {
@@ -320,7 +375,7 @@ impl Lanes {
             own.interest
         };
         let others = self.others();
-        join_all(others.iter().map(|lane| self.tell(lane, Bytes::new()))).await;
+        join_all(others.iter().map(|lane| self.tell(lane, Bytes::new(), BTreeMap::new()))).await;
         let mut own = self.own.lock();
         // What was taken back meanwhile has to be said again.
         own.told.wanted = interest.wanted & own.interest.wanted;
@@ -338,15 +393,16 @@ impl Lanes {
     }
 
     /// Gives what has come from another node to its subscribers here; the answer says what is wanted by now.
-    pub(crate) fn on_call(
+    pub(crate) async fn on_call(
         &self,
         from: NodeId,
         body: Bytes,
         now: TimestampMs,
         open: &Open,
     ) -> Result<Bytes, String> {
-        let Call { interest, batch } = Call::decode(body).map_err(|error| error.to_string())?;
+        let Call { interest, batch, behind } = Call::decode(body).map_err(|error| error.to_string())?;
         self.heard(&self.lane(from), interest);
+        let lagging = catch_up(open, &behind).await;
         let mut unwanted = BTreeSet::new();
         if !batch.is_empty() {
             let records = BatchReader::new(batch).map_err(|error| error.to_string())?;
@@ -354,7 +410,9 @@ impl Lanes {
             for record in records.map_while(Result::ok) {
                 let message = Published::new(Published::NOWHERE, now, record);
                 let partition = open.partition_of(message.topic());
-                if !open.tail(partition).give(message, &mut woken) {
+                if lagging.contains(&partition) {
+                    metrics::counter!("fleetline_topics_dropped_total").increment(1);
+                } else if !open.tail(partition).give(message, &mut woken) {
                     unwanted.insert(partition);
                 }
             }
@@ -381,7 +439,7 @@ impl Lanes {
             drop(lane.done.subscribe().wait_for(|done| *done >= given).await);
         });
         // Beyond that a node is as good as gone.
-        drop(timeout(2 * ANSWER, join_all(all)).await);
+        drop(timeout(DELIVERY, join_all(all)).await);
     }
 }
 
@@ -469,6 +527,24 @@ mod tests {
         assert!(!pass(&one));
     }
 
+    /// A node whose tail lags holds a message back until it has the stored one before it, and the publisher waits for that.
+    #[tokio::test(start_paused = true)]
+    async fn nothing_overtakes_at_a_node_that_lags() {
+        let (hub, [one, other]) = hub();
+        hub.reads.held.send_replace(true);
+        let subscriber = subscribe(&other, Mailbox::default()).await;
+        one.publish("", &Outgoing { topic: TOPIC, ..Outgoing::default() }).await.unwrap();
+        let (partition, stored) = (PartitionId::of_topics(0), Before::Since(TimestampMs(1)));
+        assert!(one.needs_place(partition, stored, TOPIC, TimestampMs(5000)));
+        assert!(pass_behind(&one, one.place(partition).await.map(Before::Place)));
+        assert!(timeout(4 * ANSWER, one.arrived()).await.is_err());
+        assert!(subscriber.mailbox.take().is_none());
+        hub.reads.held.send_replace(false);
+        one.arrived().await;
+        let come = std::iter::from_fn(|| subscriber.mailbox.take()).map(|next| next.message.is_stored());
+        assert_eq!(come.collect::<Vec<_>>(), [true, false]);
+    }
+
     /// A message that is larger than what usually goes together arrives, too, in its turn.
     #[tokio::test(start_paused = true)]
     async fn large_messages_arrive() {
@@ -478,7 +554,12 @@ mod tests {
         for length in [1, 2 * BATCH_BYTES, 2] {
             let payload = vec![0; length];
             let message = Outgoing { topic: TOPIC, payload: &payload, ..Outgoing::default() };
-            assert!(lanes.pass(&lanes.view(), PartitionId::of_topics(0), &message.record(TimestampMs(1))));
+            assert!(lanes.pass(
+                &lanes.view(),
+                PartitionId::of_topics(0),
+                Offset(0),
+                &message.record(TimestampMs(1))
+            ));
             one.arrived().await;
             assert_eq!(subscriber.mailbox.take().map(|next| next.message.payload().len()), Some(length));
         }
@@ -493,7 +574,7 @@ mod tests {
         let (payload, lanes) = (vec![0; 100_000], &one.opened().unwrap().lanes);
         let message = Outgoing { topic: TOPIC, payload: &payload, ..Outgoing::default() };
         for _ in 0..100 {
-            lanes.pass(&lanes.view(), PartitionId::of_topics(0), &message.record(TimestampMs(1)));
+            lanes.pass(&lanes.view(), PartitionId::of_topics(0), Offset(0), &message.record(TimestampMs(1)));
         }
         assert!(lanes.lane(NodeId(2)).waiting.lock().given < 30);
         assert_eq!(come(&one, &subscriber).await, 0);

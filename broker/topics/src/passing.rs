@@ -17,8 +17,11 @@ use fleetline_types::{Offset, PartitionId, TimestampMs, situation};
 use crate::mailbox::Mailbox;
 use crate::tier::Topics;
 
-/// How long what is stored may take to the subscribers of all nodes: they hear of it with what comes next.
+/// For so long after a stored message, a client's messages are stored too: other nodes may not have it yet, and would hold
+/// back what passes.
 const SETTLED: Duration = Duration::from_secs(1);
+/// How long a message waits for the leader to say where a partition ends. Then it is stored.
+const PLACE_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Who got messages and hasn't looked yet.
 #[derive(Debug, Default)]
@@ -55,7 +58,29 @@ pub enum Before {
     Place(Offset),
 }
 
+impl Before {
+    /// A clock may have gone back since: then nobody knows, and it was most likely long ago.
+    fn is_recent(self, now: TimestampMs) -> bool {
+        matches!(self, Before::Since(since) if (since.0..since.0 + SETTLED.as_millis() as u64).contains(&now.0))
+    }
+}
+
 impl Topics {
+    /// Whether a message is about to pass, and `before` has to be replaced by [`Topics::place`] first. Otherwise it could
+    /// overtake the client's stored messages at a node that lags.
+    pub fn needs_place(&self, partition: PartitionId, before: Before, topic: &str, now: TimestampMs) -> bool {
+        matches!(before, Before::Since(_))
+            && !before.is_recent(now)
+            && self.cluster.end_if_alone(partition).is_none()
+            && self.opened().is_some_and(|open| open.lanes.open(partition).is_some())
+            && !self.is_followed(topic)
+    }
+
+    /// A place behind all acknowledged messages of a partition; `None` when its leader doesn't answer soon.
+    pub async fn place(&self, partition: PartitionId) -> Option<Offset> {
+        tokio::time::timeout(PLACE_PATIENCE, self.opened()?.tail(partition).end()).await.ok()?.ok()
+    }
+
     /// Gives a message to its subscribers now; `false` when it has to be stored. `before` is what subscribers must have first;
     /// its place is found once.
     pub fn pass(
@@ -69,17 +94,12 @@ impl Topics {
         let Some(open) = self.opened() else { return false };
         let end = self.cluster.end_if_alone(partition);
         let behind = match (end, *before) {
-            (Some(_), Some(Before::Place(place))) => place,
+            (_, Some(Before::Place(place))) => place,
             (Some(end), _) => {
                 *before = Some(Before::Place(end));
                 end
             }
-            // A clock may have gone back since: then nobody knows, and it was most likely long ago.
-            (None, Some(Before::Since(TimestampMs(since))))
-                if (since..since + SETTLED.as_millis() as u64).contains(&now.0) =>
-            {
-                return false;
-            }
+            (None, Some(before)) if before.is_recent(now) => return false,
             (None, _) => Offset(0),
         };
         let others = if end.is_none() { open.lanes.open(partition) } else { None };
@@ -93,7 +113,7 @@ impl Topics {
             false => situation("a message of QoS 0 can't pass the log"),
         }
         if let Some(others) = others.filter(|_| passes) {
-            woken.is_away |= open.lanes.pass(&others, partition, &message.record(now));
+            woken.is_away |= open.lanes.pass(&others, partition, behind, &message.record(now));
         }
         passes
     }

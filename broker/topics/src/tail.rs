@@ -155,6 +155,11 @@ impl Tail {
         self.state.lock().next.is_some_and(|next| next > place)
     }
 
+    /// Whether subscribers have yet to be given records that lie before this place.
+    pub(crate) fn is_before(&self, place: Offset) -> bool {
+        self.state.lock().next.is_some_and(|next| next < place)
+    }
+
     /// How many records it has had from this place on.
     pub(crate) fn since(&self, place: Offset) -> u64 {
         self.state.lock().next.map_or(0, |next| next.0.saturating_sub(place.0))

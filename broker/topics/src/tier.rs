@@ -207,7 +207,7 @@ impl TierService for Service {
             call::SLOW => Ok(topics.slow_here().encode_to_vec().into()),
             call::PASS => {
                 let open = topics.opened().ok_or("no topics here yet")?;
-                open.lanes.on_call(from, body, TimestampMs(topics.devices.now_ms()), open)
+                open.lanes.on_call(from, body, TimestampMs(topics.devices.now_ms()), open).await
             }
             call::GONE => Ok(to_bytes(&topics.connections.gone(&to_numbers(&body)))),
             call::HAND_OVER => {

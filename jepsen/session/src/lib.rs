@@ -81,6 +81,8 @@ pub struct Session<D: Door> {
     password: &'static str,
     door: D,
     io: Option<D::Io>,
+    /// How many connections it has had.
+    connections: u64,
     /// The next connection, whoever asks meanwhile.
     connecting: Option<JoinHandle<Option<Connected<D::Io>>>>,
     input: Vec<u8>,
@@ -107,6 +109,7 @@ impl<D: Door> Session<D> {
             password,
             door,
             io: None,
+            connections: 0,
             connecting: None,
             input: Vec::new(),
             output: Vec::new(),
@@ -130,6 +133,11 @@ impl<D: Door> Session<D> {
     /// Loses its connection. The server doesn't see that before what is given back is dropped.
     pub fn lose(&mut self) -> Option<D::Io> {
         self.io.take()
+    }
+
+    /// The number of its connection, while it has one.
+    pub fn connection(&self) -> Option<u64> {
+        self.io.as_ref().map(|_| self.connections)
     }
 
     /// Whether one more may be published.
@@ -197,6 +205,7 @@ impl<D: Door> Session<D> {
     /// Sends again what is open, in its order.
     fn begin(&mut self, io: D::Io, is_known: bool) {
         (self.io, self.heard) = (Some(io), Instant::now());
+        self.connections += 1;
         if !is_known {
             // [MQTT-3.2.2-2]: both begin anew.
             self.held.clear();

@@ -9,7 +9,7 @@
 //! it do: they take their time, fail, are done without an answer, and come when nobody expects them any more (`faults`).
 //!
 //! Judged by the history checkers (`seen`): all that was acknowledged reaches each session that had subscribed, with QoS 2
-//! once, in the order of its publisher; wills if they are due; and what topics retain is a register.
+//! once, in the order of its publisher whatever its QoS; wills if they are due; and what topics retain is a register.
 
 mod clients;
 mod cluster;

@@ -111,6 +111,7 @@ pub(crate) const OF_TOPICS: &[&str] = &[
     "a member gets a message of QoS 2 before its share has that written down",
     "a member forgets a message of QoS 2 before its share has it as done",
     "a session forgets what a share has given it",
+    "messages of different QoS don't wait for each other",
     "a message that isn't stored overtakes stored ones",
     "a message that isn't stored doesn't wait for stored ones",
 ];

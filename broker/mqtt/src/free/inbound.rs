@@ -2,6 +2,9 @@
 //!
 //! A client's topics lie in several partitions, each with numbers of its own: so each has a branch of the connection's
 //! link. Acknowledgements leave from the front, as long as the front one is stored ([MQTT-4.6.0-2], [MQTT-4.6.0-3]).
+//!
+//! Messages reach a partition's log on two [`Path`]s, each of which keeps its own order. Invariant: a client has messages
+//! on only one path to a partition at a time, so its messages are stored in the order in which it sent them.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -14,7 +17,7 @@ use fleetline_mqtt::{PacketId, Publish, QoS, Version, encode, reason};
 use fleetline_topics_tier::sessions::{Session, Sessions};
 use fleetline_topics_tier::wire::Stored;
 use fleetline_topics_tier::{Before, Topics, TopicsError, Woken};
-use fleetline_types::{PartitionId, TimestampMs, mutant};
+use fleetline_types::{Offset, PartitionId, TimestampMs, mutant};
 
 use super::calls::Calls;
 use super::connect::ALIASES_MAX;
@@ -28,6 +31,15 @@ const KEPT_MAX: usize = 64;
 const ONCE_BYTES_MAX: usize = 1 << 20;
 /// Names in one entry.
 const NAMES_MAX: usize = 200;
+
+/// How a message gets into the log.
+#[derive(Clone, Copy)]
+pub(super) enum Path {
+    /// QoS 0 and 1: in the batches that all clients of the node share.
+    Ingest,
+    /// QoS 2: in an entry that also stores its packet id.
+    Once,
+}
 
 /// An acknowledgement that waits for its turn.
 enum Slot {
@@ -53,6 +65,8 @@ struct Once {
     published: VecDeque<Together>,
     released: Vec<(PacketId, String)>,
     is_busy: bool,
+    /// Messages that wait here or are on their way.
+    unstored: usize,
 }
 
 /// What has come of these.
@@ -94,6 +108,8 @@ pub(super) struct Inbound {
     releasing: HashMap<PacketId, usize>,
     released: Vec<PacketId>,
     failed: Option<Close>,
+    /// The first packet of the input is a Sparkplug birth that waits, and whose certificate is published already.
+    pub(super) has_certificate: bool,
     /// Messages that aren't counted yet.
     pub(super) count: u64,
 }
@@ -139,6 +155,54 @@ impl Inbound {
         self.waiting.extend(publish.packet_id.map(slot));
     }
 
+    /// Whether a message may take `path` now: no earlier message of the client is on the other path to the partition.
+    pub(super) fn may_take(&self, partition: PartitionId, path: Path) -> bool {
+        let is_clear = match path {
+            Path::Ingest => self.once.get(&partition).is_none_or(|once| once.unstored == 0),
+            Path::Once => self.ways.get(&partition).is_none_or(|(way, sent)| way.acked() >= *sent),
+        };
+        is_clear || mutant("messages of different QoS don't wait for each other")
+    }
+
+    /// Ready when a message may take `path`, or the connection has failed.
+    pub(super) fn poll_may_take(
+        &mut self,
+        sessions: &Sessions,
+        session: &Session,
+        (partition, path): (PartitionId, Path),
+        cx: &mut Context<'_>,
+    ) -> Poll<()> {
+        self.take_answers(sessions, session, cx);
+        if let (Path::Once, Some((way, sent @ 1..))) = (path, self.ways.get(&partition)) {
+            let _wakes_when_stored = way.poll_changed(cx, sent - 1);
+        }
+        if self.failed.is_some() || self.may_take(partition, path) { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Whether a message of QoS 0 could pass the log if the position of the client's stored messages were known.
+    pub(super) fn needs_place(
+        &self,
+        topics: &Topics,
+        partition: PartitionId,
+        topic: &str,
+        now: TimestampMs,
+    ) -> bool {
+        self.before.get(&partition).is_some_and(|before| topics.needs_place(partition, *before, topic, now))
+            && !self.is_open(partition)
+    }
+
+    /// All that the client has stored in a partition lies before `place`. Without a place its next messages are stored too.
+    pub(super) fn set_place(&mut self, partition: PartitionId, place: Option<Offset>, now: TimestampMs) {
+        self.before.insert(partition, place.map_or(Before::Since(now), Before::Place));
+    }
+
+    /// Whether the client has unfinished messages in a partition.
+    fn is_open(&self, partition: PartitionId) -> bool {
+        !self.may_take(partition, Path::Once)
+            || !self.may_take(partition, Path::Ingest)
+            || self.open.values().any(|of| *of == partition)
+    }
+
     /// Gives a message of QoS 0 to its subscribers at once; `false` when it has to be stored.
     pub(super) fn pass(
         &mut self,
@@ -149,9 +213,8 @@ impl Inbound {
         now: TimestampMs,
     ) -> bool {
         // Nothing overtakes what the client has sent before it.
-        let is_open = self.ways.get(&partition).is_some_and(|(way, sent)| way.acked() < *sent)
-            || self.open.values().any(|of| *of == partition);
-        let may_pass = !is_open || mutant("a message that isn't stored doesn't wait for stored ones");
+        let may_pass =
+            !self.is_open(partition) || mutant("a message that isn't stored doesn't wait for stored ones");
         // Whoever may send nothing more, or not now, hears of it where messages are stored.
         if !may_pass || link.is_over() || link.pause().is_some() {
             return false;
@@ -232,6 +295,7 @@ impl Inbound {
             last.bytes += stored.bytes();
             self.once_bytes += stored.bytes();
         }
+        once.unstored += 1;
         self.open.insert(id, partition);
         self.waiting.push_back(Slot::Once { id, ready: false });
         self.begin(sessions, session, partition);
@@ -285,11 +349,8 @@ impl Inbound {
         session: &Session,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
-        let mut ready = Poll::Pending;
-        while let Some(event) = self.work.answered(cx) {
-            self.ended(sessions, session, event);
-            ready = Poll::Ready(());
-        }
+        let mut ready =
+            if self.take_answers(sessions, session, cx) { Poll::Ready(()) } else { Poll::Pending };
         // Only the front one can be next.
         if let Some(Slot::Stored { partition, number, .. }) = self.waiting.front()
             && let Some((way, _)) = self.ways.get(partition)
@@ -300,8 +361,27 @@ impl Inbound {
         ready
     }
 
-    /// Ready when all of QoS 0 and 1 is stored that was taken.
-    pub(super) fn poll_stored(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    /// Handles the answers to entries of QoS 2; whether there were any.
+    fn take_answers(&mut self, sessions: &Sessions, session: &Session, cx: &mut Context<'_>) -> bool {
+        let mut any = false;
+        while let Some(event) = self.work.answered(cx) {
+            self.ended(sessions, session, event);
+            any = true;
+        }
+        any
+    }
+
+    /// Ready when all messages that were taken are stored, or have failed.
+    pub(super) fn poll_stored(
+        &mut self,
+        sessions: &Sessions,
+        session: &Session,
+        cx: &mut Context<'_>,
+    ) -> Poll<()> {
+        self.take_answers(sessions, session, cx);
+        if self.failed.is_none() && self.once.values().any(|once| once.unstored > 0) {
+            return Poll::Pending;
+        }
         let mut ways = self.ways.values();
         let is_stored = ways.all(|(way, sent)| *sent == 0 || way.poll_changed(cx, sent - 1).is_ready());
         if is_stored { Poll::Ready(()) } else { Poll::Pending }
@@ -334,6 +414,7 @@ impl Inbound {
         }
         if let Some(once) = self.once.get_mut(&partition) {
             once.is_busy = false;
+            once.unstored -= published.len();
         }
         self.begin(sessions, session, partition);
     }

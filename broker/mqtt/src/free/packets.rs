@@ -6,6 +6,8 @@
 //! Not here: acknowledging (`inbound`), subscriptions (`subscribe`).
 
 use std::cell::OnceCell;
+use std::future::poll_fn;
+use std::time::Duration;
 
 use fleetline_mqtt::{
     DecodeError, Packet, PacketId, Publish, QoS, Version, decode, encode, frame_len, reason,
@@ -14,16 +16,26 @@ use fleetline_topics::message::TOPIC_BYTES_MAX;
 use fleetline_topics::sparkplug;
 use fleetline_topics_tier::wire::{Numbers, Stored};
 use fleetline_types::{PartitionId, TimestampMs};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
+use super::inbound::Path;
 use super::{Connection, OUTPUT_BYTES};
 use crate::session::Close;
+
+/// How long packets may wait for earlier messages before the connection sends its acknowledgements and deliveries.
+const TURN: Duration = Duration::from_millis(100);
+/// The same when another connection waits for the session: packets that aren't handled by then are dropped.
+const LAST_TURN: Duration = Duration::from_secs(1);
 
 /// What the first packet of the input waits for.
 #[derive(Clone, Copy)]
 pub(super) enum Wait {
     /// Messages before it, which have passed the log, to be at other nodes.
     Arrival,
+    /// Messages before it, which are on the other path to its partition, to be stored.
+    Earlier(PartitionId, Path),
+    /// The position in its partition of the messages before it.
+    Place(PartitionId),
     /// Room in its partition.
     Room(PartitionId),
     /// An answer of the cluster.
@@ -68,14 +80,63 @@ impl Connection {
         Ok(wait)
     }
 
-    /// Waits until the input can be gone on with.
-    pub(super) async fn wait(
+    /// Handles the rest of the input, whose first packet has to wait. What waits for earlier messages beyond its turn stays
+    /// in the input.
+    pub(super) async fn wait_and_take_in(
         &mut self,
-        wait: Wait,
+        first: Wait,
+        hands_over: bool,
         input: &mut Vec<u8>,
         output: &mut Vec<u8>,
     ) -> Result<(), Close> {
+        let turn_ends = Instant::now() + if hands_over { LAST_TURN } else { TURN };
+        let mut next = Some(first);
+        while let Some(wait) = next {
+            if !self.wait(wait, turn_ends, input, output).await? {
+                break;
+            }
+            next = self.take_in(input, output)?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the client's messages on the other path are stored; `false` when the turn ends first.
+    async fn wait_for_earlier(
+        &mut self,
+        wanted: (PartitionId, Path),
+        turn_ends: Instant,
+    ) -> Result<bool, Close> {
+        let sessions = self.open()?.sessions.clone();
+        let stored = poll_fn(|cx| self.inbound.poll_may_take(&sessions, &self.session, wanted, cx));
+        let is_stored = timeout_at(turn_ends, stored).await.is_ok();
+        self.inbound.failed()?;
+        if is_stored {
+            // The socket isn't read meanwhile, so progress counts as a sign of life.
+            self.heard = Instant::now();
+        } else if self.heard.elapsed() >= self.silence {
+            return Err(Close::error(reason::SERVER_BUSY, "unavailable"));
+        }
+        self.on_time()?;
+        Ok(is_stored)
+    }
+
+    /// Waits until the input can be gone on with; `false` when the turn ends first.
+    async fn wait(
+        &mut self,
+        wait: Wait,
+        turn_ends: Instant,
+        input: &mut Vec<u8>,
+        output: &mut Vec<u8>,
+    ) -> Result<bool, Close> {
         match wait {
+            Wait::Earlier(partition, path) => {
+                return self.wait_for_earlier((partition, path), turn_ends).await;
+            }
+            Wait::Place(partition) => {
+                let place = self.topics.place(partition).await;
+                let now = self.now();
+                self.inbound.set_place(partition, place, now);
+            }
             Wait::Arrival => self.topics.arrived().await,
             Wait::Room(partition) => {
                 // A full partition stops the reading of this socket.
@@ -86,17 +147,17 @@ impl Connection {
                 }
             }
             Wait::Answer => {
-                let Some(bytes) = self.first(input)? else { return Ok(()) };
+                let Some(bytes) = self.first(input)? else { return Ok(true) };
                 match self.decode(bytes)? {
                     Packet::Subscribe(subscribe) => self.on_subscribe(subscribe, output).await?,
                     Packet::Auth(auth) => Box::pin(self.on_auth(&auth, output)).await?,
-                    _ => return Ok(()),
+                    _ => return Ok(true),
                 }
                 let len = bytes.len();
                 input.drain(..len);
             }
         }
-        Ok(())
+        Ok(true)
     }
 
     /// `now` is the time of all that have come together.
@@ -110,6 +171,7 @@ impl Connection {
             Packet::Publish(publish) => {
                 let wait = self.on_publish(&publish, *now.get_or_init(|| self.now()))?;
                 self.inbound.count += u64::from(wait.is_none());
+                self.inbound.has_certificate &= wait.is_some();
                 return Ok(wait);
             }
             Packet::PubAck(ack) => self.done(ack.packet_id),
@@ -156,6 +218,7 @@ impl Connection {
             return Ok(None);
         }
         if let Some(certificate) = sparkplug::certificate_of(topic)
+            && !self.inbound.has_certificate
             && let Some(wait) = self.retain_birth(&certificate, publish, now)?
         {
             return Ok(Some(wait));
@@ -166,11 +229,18 @@ impl Connection {
         let partition = open.partition_of(topic);
         let link = &self.registered.link;
         let may_pass = publish.qos == QoS::AtMostOnce && !publish.retain;
+        if may_pass && self.inbound.needs_place(&self.topics, partition, topic, now) {
+            return Ok(Some(Wait::Place(partition)));
+        }
         if may_pass && self.inbound.pass(&self.topics, link, partition, &stored, now) {
             return Ok(None);
         }
         if self.inbound.is_away() {
             return Ok(Some(Wait::Arrival));
+        }
+        let path = if publish.qos == QoS::ExactlyOnce { Path::Once } else { Path::Ingest };
+        if !self.inbound.may_take(partition, path) {
+            return Ok(Some(Wait::Earlier(partition, path)));
         }
         if publish.qos == QoS::ExactlyOnce {
             self.inbound.publish_once(&open.sessions, &self.session, publish, partition, &stored, now)?;
@@ -200,8 +270,12 @@ impl Connection {
         let open = self.topics.opened().ok_or(Close::error(reason::SERVER_UNAVAILABLE, "topics"))?;
         let (partition, stored) =
             (open.partition_of(topic), Stored::new(topic, &publish, &self.session.client, &numbers));
+        if !self.inbound.may_take(partition, Path::Ingest) {
+            return Ok(Some(Wait::Earlier(partition, Path::Ingest)));
+        }
         let is_taken =
             self.inbound.publish(&open.ingest, &self.registered.link, None, partition, &stored, now)?;
+        self.inbound.has_certificate = is_taken;
         Ok((!is_taken).then_some(Wait::Room(partition)))
     }
 

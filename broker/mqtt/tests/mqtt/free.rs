@@ -1,12 +1,15 @@
 //! Clients of free topics, where it matters what is on its way when a connection ends or begins.
 
+use std::time::Duration;
+
 use fleetline_hub::memory::Fate;
-use fleetline_mqtt::{Connect, QoS, Version, Will};
+use fleetline_mqtt::{Connect, Publish, QoS, Version, Will, encode};
 use fleetline_topics::place::PARTITIONS_SETTING;
 use fleetline_topics_tier::clients::ClientRow;
 use fleetline_topics_tier::{Topics, TopicsOptions};
+use fleetline_types::PartitionId;
 
-use crate::client::{Client, settle};
+use crate::client::{Client, id, settle};
 use crate::world::World;
 
 /// A hub with one login, which may publish anything and have `site/1/#`.
@@ -108,6 +111,96 @@ async fn a_will_is_the_last_word() {
     settle().await;
     drop(held);
     assert_eq!(reader.take(2).await, ["publish 1 site/1/a online", "publish 2 site/1/a offline"]);
+}
+
+/// One PUBLISH for each of these levels, whose payloads count from 0.
+fn burst(topic: &str, levels: &[QoS], retain: bool) -> Vec<u8> {
+    let mut packets = Vec::new();
+    for (number, qos) in (0..).zip(levels.iter().copied()) {
+        let (payload, packet_id) = (format!("{number}"), (qos != QoS::AtMostOnce).then(|| id(number + 1)));
+        let publish =
+            Publish { topic, payload: payload.as_bytes(), qos, retain, packet_id, ..Publish::default() };
+        encode::publish(&mut packets, Version::V311, &publish).unwrap();
+    }
+    packets
+}
+
+async fn payloads(reader: &mut Client, count: usize) -> Vec<String> {
+    reader.take(count).await.iter().map(|line| line.rsplit(' ').next().unwrap().to_owned()).collect()
+}
+
+/// P23 and P24 for every sequence of three levels, whichever path into the log is the slow one.
+#[tokio::test(start_paused = true)]
+async fn order_holds_across_qos() {
+    let all = [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce];
+    let world = world().await;
+    for case in 0..27 * 4 {
+        let levels = [all[case % 3], all[case / 3 % 3], all[case / 9 % 3]];
+        let (retain, is_ingest_slow) = (case / 27 % 2 == 0, case / 54 == 0);
+        let topic = format!("site/1/{case}");
+        let mut reader = come(&world, &format!("reader{case}"), Some(&topic)).await;
+        let mut publisher = come(&world, &format!("publisher{case}"), None).await;
+        let slow = if is_ingest_slow { &world.hub.appends } else { &world.hub.asks };
+        slow.held.send_replace(true);
+        publisher.send(&burst(&topic, &levels, retain)).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        slow.held.send_replace(false);
+        assert_eq!(payloads(&mut reader, 3).await, ["0", "1", "2"], "{levels:?} in case {case}");
+        if retain {
+            let mut late = come(&world, &format!("late{case}"), Some(&topic)).await;
+            assert_eq!(payloads(&mut late, 1).await, ["2"], "{levels:?} in case {case}");
+        }
+    }
+}
+
+/// A message that waits for an earlier one doesn't hold up what its client is sent.
+#[tokio::test(start_paused = true)]
+async fn a_waiting_publisher_still_receives() {
+    let world = world().await;
+    let mut both = come(&world, "both", Some("site/1/b")).await;
+    let _held = world.hub.asks.hold(Fate::done());
+    both.send(&burst("site/1/a", &[QoS::ExactlyOnce, QoS::AtLeastOnce], false)).await;
+    settle().await;
+    publish(&world, &["site/1/b"]).await;
+    assert_eq!(both.next().await, "publish 1 site/1/b x");
+}
+
+/// The certificate of a birth takes the other path, and is published once although the birth waits for it.
+#[tokio::test(start_paused = true)]
+async fn a_sparkplug_birth_with_qos_2() {
+    let world = world().await;
+    let mut edge = come(&world, "edge", None).await;
+    edge.send(&burst("spBv1.0/plant/NBIRTH/edge", &[QoS::ExactlyOnce; 2], false)).await;
+    edge.take(2).await;
+    let records = world.hub.records_in(PartitionId::of_topics(0));
+    let are_certificates: Vec<bool> = records.iter().map(|record| record.device.starts_with(b"$")).collect();
+    assert_eq!(are_certificates, [true, false, true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_will_follows_messages_of_qos_2() {
+    let world = world().await;
+    let mut reader = come(&world, "reader", Some("site/1/a")).await;
+    let will = Will { topic: "site/1/a", payload: b"offline", qos: QoS::AtLeastOnce, ..Will::default() };
+    let mut pump = knock(&world, "pump", Some(will)).await;
+    pump.next().await;
+    let held = world.hub.asks.hold(Fate::done());
+    pump.send(&burst("site/1/a", &[QoS::ExactlyOnce], false)).await;
+    drop(pump);
+    settle().await;
+    drop(held);
+    assert_eq!(payloads(&mut reader, 2).await, ["0", "offline"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn joining_a_share_outlasts_an_election() {
+    let world = world().await;
+    let mut member = come(&world, "member", None).await;
+    world.hub.lead(PartitionId::of_topics(0), None);
+    member.send_subscribe(1, &[("$share/all/site/1/#", QoS::AtLeastOnce)]).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    world.hub.lead(PartitionId::of_topics(0), Some(1));
+    assert_eq!(member.next().await, "suback 1 [01]");
 }
 
 #[tokio::test(start_paused = true)]

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::cluster::Balancer;
-use super::seen::{FULL, Order, PUBLISHERS, STATES, Sent, full_topics, state_topic, states, stream_topic};
+use super::seen::{FULL, MIXED, Order, STATES, Sent, full_topics, state_topic, states, stream_topic};
 use super::{PATIENCE, Parts};
 use crate::rng::Rng;
 
@@ -104,7 +104,8 @@ pub(super) async fn readers(parts: &Parts) -> Result<Vec<JoinHandle<()>>, String
     let (share, exact) = (parts.seen.process(), parts.seen.process());
     let new = || parts.seen.process();
     // Where messages may pass the log, some are for nobody who needs it.
-    let shared = if parts.cluster.nodes == 1 { "$share/all/line/1/#" } else { "$share/all/line/#" };
+    let may_pass = parts.cluster.nodes == 1 || parts.seed.is_multiple_of(3);
+    let shared = if may_pass { "$share/all/line/1/#" } else { "$share/all/line/#" };
     let all = [
         ("once", "#", 2, new(), 0),
         ("often", "line/+/+", 1, new(), 0),
@@ -201,7 +202,8 @@ fn change_qos(number: u64) -> u64 {
 
 /// Who publishes, and who asks what topics retain.
 pub(super) fn writers(parts: &Parts) -> Vec<JoinHandle<()>> {
-    let streams = (0..PUBLISHERS).map(|number| tokio::spawn(publish(parts.clone(), number)));
+    let streams = (0..MIXED).map(|number| tokio::spawn(publish(parts.clone(), number)));
+    let streams = streams.chain([tokio::spawn(publish_mixed(parts.clone()))]);
     let states = (0..STATES).map(|number| tokio::spawn(change(parts.clone(), number)));
     streams.chain(states).chain([tokio::spawn(visit(parts.clone()))]).collect()
 }
@@ -238,6 +240,55 @@ async fn publish(parts: Parts, number: u64) {
         // Sometimes many at once.
         let pause = if client.rng.below(8) == 0 { 500 } else { 10 };
         due = Instant::now() + Duration::from_millis(client.rng.below(pause));
+    }
+}
+
+/// Publishes a stream in which each message has a QoS of its own.
+///
+/// A message of QoS 0 is never sent again, so it is owed its place only within a connection. It is recorded in the
+/// publisher's order when acknowledged messages of the same connection surround it, and else as a stranger's.
+async fn publish_mixed(parts: Parts) {
+    let (seen, process) = (&parts.seen, parts.seen.process());
+    let mut client = Client::new(&parts, &format!("publisher{MIXED}"), 100 + MIXED);
+    let mut sent: HashMap<String, Sent> = HashMap::new();
+    // Messages of QoS 0, each with its connection if that has carried a higher QoS before it.
+    let mut unconfirmed: Vec<(Sent, Option<u64>)> = Vec::new();
+    let (mut count, mut due, mut last_connection) = (0, Instant::now(), None);
+    while !parts.stopped() || !client.session.is_done() {
+        if let Some(Event::Done(text)) = client.next(due.max(Instant::now() + Duration::from_millis(1))).await
+            && let Some(done) = sent.remove(&text)
+        {
+            seen.was_published(&done, Outcome::Ok, seen.stamp());
+            let is_surrounded = |(earlier, connection): &mut (Sent, Option<u64>)| {
+                earlier.publish.invoke < done.publish.invoke
+                    && connection.is_some()
+                    && *connection == client.session.connection()
+            };
+            for (earlier, _) in unconfirmed.extract_if(.., is_surrounded) {
+                seen.was_published(&earlier, Outcome::Ok, earlier.publish.invoke);
+            }
+        }
+        if parts.stopped() || Instant::now() < due || !client.session.has_room() {
+            continue;
+        }
+        let (text, topic) = (format!("{MIXED} {count}"), stream_topic(MIXED, count));
+        let (qos, connection) = (client.rng.below(3), client.session.connection());
+        let publish = seen.publishes(process, &topic, &text, qos, false);
+        client.session.publish(&topic, qos_of(qos), false, text.clone());
+        if qos == 0 {
+            unconfirmed.push((publish, connection.filter(|_| connection == last_connection)));
+        } else {
+            sent.insert(text, publish);
+            last_connection = connection;
+        }
+        count += 1;
+        // After a long pause a message of QoS 0 may pass the log in a cluster too.
+        let pause = if client.rng.below(8) == 0 { 1500 } else { 10 };
+        due = Instant::now() + Duration::from_millis(client.rng.below(pause));
+    }
+    for (mut alone, _) in unconfirmed {
+        alone.publish.process = seen.process();
+        seen.was_published(&alone, Outcome::Ok, alone.publish.invoke);
     }
 }
 

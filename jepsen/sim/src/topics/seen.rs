@@ -7,10 +7,12 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Publishers of streams, topics of each; states and wills.
-pub(super) const PUBLISHERS: u64 = 3;
+const PUBLISHERS: u64 = 4;
 const TOPICS: u64 = 3;
 pub(super) const STATES: u64 = 2;
 pub(super) const WILLS: u64 = 2;
+/// The publisher that mixes all levels of QoS: the last one.
+pub(super) const MIXED: u64 = PUBLISHERS - 1;
 
 pub(super) fn stream_topic(publisher: u64, number: u64) -> String {
     format!("line/{publisher}/{}", number % TOPICS)
