@@ -25,6 +25,8 @@ const HALF_OPEN_MS: u64 = 3000;
 const FULL_BYTES: usize = 3000;
 /// A share whose members take QoS 2.
 const EXACT: &str = "$share/exact/line/1/#";
+/// How the texts of QoS 0 end that the mixing publisher sends.
+const UNACKNOWLEDGED: &str = " unacknowledged";
 /// So long a visitor listens.
 const VISIT: Duration = Duration::from_secs(2);
 
@@ -172,7 +174,9 @@ async fn read(
                 }
             }
             Some(Event::Came(message)) => {
-                seen.came(audience, &message, order);
+                // A share can't know when a message of QoS 0 has arrived, and may give the next one to another member.
+                let is_unordered = matches!(order, Order::OfTopic) && message.text.ends_with(UNACKNOWLEDGED);
+                seen.came(audience, &message, if is_unordered { Order::None } else { order });
                 view.insert(message.topic, message.text);
             }
             Some(Event::Kept(message)) => {
@@ -271,8 +275,9 @@ async fn publish_mixed(parts: Parts) {
         if parts.stopped() || Instant::now() < due || !client.session.has_room() {
             continue;
         }
-        let (text, topic) = (format!("{MIXED} {count}"), stream_topic(MIXED, count));
         let (qos, connection) = (client.rng.below(3), client.session.connection());
+        let ending = if qos == 0 { UNACKNOWLEDGED } else { "" };
+        let (text, topic) = (format!("{MIXED} {count}{ending}"), stream_topic(MIXED, count));
         let publish = seen.publishes(process, &topic, &text, qos, false);
         client.session.publish(&topic, qos_of(qos), false, text.clone());
         if qos == 0 {
