@@ -3,27 +3,28 @@
 //! A follower is asked first, so that leaders keep their time for clients; a node that fails is followed by the next one,
 //! which begins anew. Where none answers, all are asked again for a while: nodes may have just begun, or a group moves. Some
 //! groups travel at a time.
+//!
+//! A backup reuses the pieces of the previous one. They are checked first, and a group with a missing or damaged piece is
+//! copied in full. They are listed once more just before the manifest is written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
 use fleetline_native::model::{ArchivePiece, ArchiveRequest, Metadata, NodeInfo};
-use fleetline_types::{GroupId, LogId};
+use fleetline_types::{GroupId, LogId, PartitionId};
 use futures::{StreamExt, TryStreamExt, stream};
-use object_store::path::Path;
-use object_store::{MultipartUpload, ObjectStore};
-use ring::digest::{Context, SHA256};
 use tokio::time::{Instant, sleep};
 
-use crate::manifest::{Backup, Copy, GROUPS, Piece, proof_of};
-use crate::seal::Sealing;
-use crate::{ArchiveError, Nodes, Refusal, Sealer, Store, list};
+use crate::catalog::Catalog;
+use crate::check::{Check, Listing, check_group};
+use crate::manifest::{Backup, Copy, Piece, proof_of};
+use crate::names::{self, Name, RUNNING};
+use crate::running::Announcement;
+use crate::writer::{PART_BYTES_MIN, Writer, part_bytes};
+use crate::{ArchiveError, Nodes, Refusal, Sealer, Store};
 
 /// Groups that travel at a time.
 const AT_A_TIME: usize = 4;
-/// Bytes that are handed to the store at a time; some take no less than 5 MiB.
-const PART_BYTES: usize = 8 << 20;
 /// For so long nodes are asked again for a group that none gives, and what lies between.
 const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_secs(1);
@@ -39,18 +40,33 @@ pub struct Made {
     pub new_bytes: u64,
 }
 
-/// Where pieces go, and what seals them.
+/// How a backup is made.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct CreateOptions {
+    /// Copy everything, and reuse no piece of an earlier backup.
+    pub full: bool,
+    /// How pieces are examined before they are reused.
+    pub check: Check,
+    /// The store takes any number of parts for one file, as a folder does. Small parts need less memory.
+    pub unlimited_parts: bool,
+}
+
+/// Where pieces go, and what they build on.
 #[derive(Clone, Copy)]
 struct Target<'a> {
     store: &'a Store,
     key: Option<&'a Sealer>,
     made_ms: u64,
+    part_bytes: usize,
+    base: Option<&'a Backup>,
+    check: Check,
 }
 
-/// Backs up a hub, sealed with `key` if there is one. `now_ms`: milliseconds since 1970. `told` hears a line for each group.
+/// [`create_with`] with the default options.
 ///
 /// # Errors
-/// When no node gives a group, or the store doesn't take it. What was written until then is nothing, and goes with `prune`.
+/// See there.
 pub async fn create(
     nodes: &impl Nodes,
     store: &Store,
@@ -58,46 +74,179 @@ pub async fn create(
     now_ms: u64,
     told: impl Fn(String),
 ) -> Result<Made, ArchiveError> {
-    let metadata = nodes.metadata().await?;
-    let all = list(store).await?;
-    let newest_ms = all.last().map(|backup| backup.made_ms);
-    let is_former = |backup: &Backup| {
-        (&backup.cluster, backup.era) == (&metadata.cluster, metadata.era) && backup.goes_on_with(key)
-    };
-    let last = all.into_iter().rfind(is_former);
-    let made_ms = newest_ms.map_or(now_ms, |newest| now_ms.max(newest + 1));
-    let target = Target { store, key, made_ms };
-    let before: BTreeMap<u32, Copy> = last.map(|last| last.groups).unwrap_or_default();
-    // Those of topics are behind those of devices.
-    let groups: BTreeSet<GroupId> =
-        metadata.leaders.iter().map(|(id, ..)| GroupId::of_partition(*id)).collect();
-    // The control group first: settings speak of what lies in partitions.
-    let control = take(nodes, target, &metadata, GroupId::CONTROL, before.get(&0), &told).await?;
-    let others = groups.into_iter().map(|group| {
-        let (metadata, before, told) = (&metadata, before.get(&group.0), &told);
-        async move { take(nodes, target, metadata, group, before, told).await }
-    });
-    let mut taken: Vec<Taken> = stream::iter(others).buffer_unordered(AT_A_TIME).try_collect().await?;
-    taken.push(control);
-    let new_bytes = taken.iter().map(|taken| taken.new_bytes).sum();
+    create_with(nodes, store, key, now_ms, CreateOptions::default(), told).await
+}
+
+/// Backs up a hub, sealed with `key` if there is one. `now_ms`: milliseconds since 1970. `told` gets a line for each group
+/// and for each warning.
+///
+/// # Errors
+/// When the location belongs to another hub, no node gives a group, or the store doesn't take it. `prune` removes what was
+/// written until then.
+pub async fn create_with(
+    nodes: &impl Nodes,
+    store: &Store,
+    key: Option<&Sealer>,
+    now_ms: u64,
+    options: CreateOptions,
+    told: impl Fn(String),
+) -> Result<Made, ArchiveError> {
+    let metadata = patiently(|| nodes.metadata()).await?;
+    let origin = patiently(|| nodes.origin()).await?;
+    let catalog = Catalog::read(store).await?;
+    for unreadable in &catalog.unreadable {
+        told(format!("warning: {unreadable}"));
+    }
     let backup = Backup {
         cluster: metadata.cluster.clone(),
+        origin,
         release: metadata.release.version.clone(),
         level: metadata.release.level,
         era: metadata.era,
         key: key.map(proof_of).unwrap_or_default(),
         partitions: metadata.partitions,
-        groups: taken.into_iter().map(|taken| (taken.group.0, taken.copy)).collect(),
-        ..Backup::new(made_ms)
+        ..Backup::new(unused_time(store, &catalog, now_ms).await?)
     };
-    backup.write(store).await?;
+    refuse_other_hub(&catalog, &backup)?;
+    let is_base = |base: &&Backup| {
+        !options.full && base.is_of_same_hub(&backup) && base.era == backup.era && base.goes_on_with(key)
+    };
+    let base = catalog.backups.iter().rfind(is_base);
+    let announcement = Announcement::write(store, backup.made_ms, base).await?;
+    let part_bytes = match metadata.retention {
+        Some((_, bytes)) if !options.unlimited_parts => part_bytes(bytes),
+        _ => PART_BYTES_MIN,
+    };
+    let target = Target { store, key, made_ms: backup.made_ms, part_bytes, base, check: options.check };
+    let made = tokio::select! {
+        made = make(nodes, target, metadata, backup, &told) => made,
+        never = announcement.refresh() => match never {},
+    };
+    announcement.remove().await;
+    made
+}
+
+/// Repeats a question while the cluster gives no answer.
+async fn patiently<T, F>(ask: impl Fn() -> F) -> Result<T, Refusal>
+where
+    F: Future<Output = Result<T, Refusal>>,
+{
+    let given_up = Instant::now() + PATIENCE;
+    loop {
+        match ask().await {
+            Err(Refusal::Silent(_)) if Instant::now() < given_up => sleep(PAUSE).await,
+            answer => return answer,
+        }
+    }
+}
+
+/// The time of a new backup: later than all readable ones even if the clock was set back, and not the name of any other.
+async fn unused_time(store: &Store, catalog: &Catalog, now_ms: u64) -> Result<u64, ArchiveError> {
+    let running = names::files(store, RUNNING).await?;
+    let is_used = |time: u64| {
+        catalog.unreadable.iter().any(|unreadable| unreadable.made_ms == time)
+            || running.iter().any(|file| Name::of(&file.location) == Some(Name::Json(time)))
+    };
+    let mut time = catalog.backups.last().map_or(now_ms, |newest| now_ms.max(newest.made_ms + 1));
+    while is_used(time) {
+        time += 1;
+    }
+    Ok(time)
+}
+
+/// A location belongs to one hub. Hubs that already share a location may go on using it.
+fn refuse_other_hub(catalog: &Catalog, new: &Backup) -> Result<(), ArchiveError> {
+    if catalog.backups.iter().any(|backup| backup.is_of_same_hub(new)) {
+        return Ok(());
+    }
+    let Some(other) = catalog.backups.last() else { return Ok(()) };
+    Err(ArchiveError::Unusable(if other.cluster == new.cluster {
+        format!(
+            "this location has backups of an earlier hub with the same cluster id {}. The running hub was founded again, \
+             empty, as happens when all nodes lose their disks. To get the earlier hub back, use `fleetline restore`. To back \
+             up the new hub, name another location",
+            other.cluster
+        )
+    } else {
+        format!(
+            "this location has backups of another hub ({}): give hub {} a folder or prefix of its own",
+            other.cluster, new.cluster
+        )
+    }))
+}
+
+/// The groups of all partitions. Those of topics follow those of devices.
+fn partition_groups(metadata: &Metadata) -> BTreeSet<GroupId> {
+    let listed = metadata.leaders.iter().map(|(id, ..)| *id);
+    (0..metadata.partitions).map(PartitionId).chain(listed).map(GroupId::of_partition).collect()
+}
+
+/// Writes the pieces, and then the manifest.
+async fn make(
+    nodes: &impl Nodes,
+    mut target: Target<'_>,
+    mut metadata: Metadata,
+    mut backup: Backup,
+    told: &impl Fn(String),
+) -> Result<Made, ArchiveError> {
+    // If the manifest is gone, `prune` may have missed the announcement and be removing the pieces.
+    if let Some(base) = target.base
+        && !matches!(Backup::read(target.store, base.made_ms).await, Ok(Some(_)))
+    {
+        target.base = None;
+    }
+    // The control group comes first, because settings refer to what lies in partitions. It is taken again if the hub got more
+    // partitions meanwhile.
+    let control = loop {
+        let control = take(nodes, target, &metadata, GroupId::CONTROL, told).await?;
+        let now = patiently(|| nodes.metadata()).await?;
+        if partition_groups(&now).is_subset(&partition_groups(&metadata)) {
+            break control;
+        }
+        metadata = now;
+    };
+    let metadata = &metadata;
+    let others =
+        partition_groups(metadata).into_iter().map(|group| take(nodes, target, metadata, group, told));
+    let mut taken: Vec<Taken> = stream::iter(others).buffer_unordered(AT_A_TIME).try_collect().await?;
+    taken.push(control);
+    if nodes.metadata().await.is_ok_and(|now| (&now.cluster, now.era) != (&backup.cluster, backup.era)) {
+        let text = "the hub was restored or recovered while the backup was being made: make it again";
+        return Err(ArchiveError::Unusable(text.to_owned()));
+    }
+    let new_bytes = taken.iter().map(|taken| taken.new_bytes).sum();
+    for taken in taken {
+        backup.etags.extend(confirm(target, &taken).await?);
+        backup.groups.insert(taken.group.0, taken.copy);
+    }
+    backup.write(target.store).await?;
     Ok(Made { backup, new_bytes })
+}
+
+/// Confirms that the reused pieces of a group haven't changed since they were checked. Returns the ETags of all its pieces.
+async fn confirm(target: Target<'_>, taken: &Taken) -> Result<BTreeMap<String, String>, ArchiveError> {
+    let listing = Listing::read(target.store, taken.group.0).await?;
+    let mut etags = BTreeMap::new();
+    for piece in &taken.copy.pieces {
+        let etag = listing.etag(piece).ok();
+        let checked = taken.checked.as_ref().and_then(|checked| checked.etag(piece).ok());
+        if checked.is_some() && checked != etag {
+            return Err(ArchiveError::Unusable(format!(
+                "{} was changed or removed while the backup was being made: make it again",
+                piece.object
+            )));
+        }
+        etags.extend(etag.flatten().map(|etag| (piece.object.clone(), etag.clone())));
+    }
+    Ok(etags)
 }
 
 struct Taken {
     group: GroupId,
     copy: Copy,
     new_bytes: u64,
+    /// The files of the group at the time when its earlier pieces were checked.
+    checked: Option<Listing>,
 }
 
 /// Whom to ask for a group: those that have a copy and live, its leader last.
@@ -114,65 +263,96 @@ fn name(group: GroupId) -> String {
     group.partition().map_or("control group".to_owned(), |id| format!("partition {}", id.0))
 }
 
+/// The previous backup's copy of a group, if the new backup can build on it.
+async fn reusable<'a>(
+    target: Target<'a>,
+    group: GroupId,
+    told: &impl Fn(String),
+) -> Result<Option<(&'a Copy, Listing)>, ArchiveError> {
+    let Some(base) = target.base else { return Ok(None) };
+    let Some(copy) = base.groups.get(&group.0).filter(|copy| copy.pieces.len() < PIECES_MAX) else {
+        return Ok(None);
+    };
+    match check_group(target.store, base, group.0, target.check).await {
+        Ok(listing) => Ok(Some((copy, listing))),
+        Err(ArchiveError::Unusable(damage)) => {
+            told(format!(
+                "warning: {damage}, so {} can't be restored; {} is copied in full",
+                base.title(),
+                name(group)
+            ));
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
 async fn take(
     nodes: &impl Nodes,
     target: Target<'_>,
     metadata: &Metadata,
     group: GroupId,
-    before: Option<&Copy>,
     told: &impl Fn(String),
 ) -> Result<Taken, ArchiveError> {
-    let (given_up, mut newer) = (Instant::now() + PATIENCE, None);
+    let (before, checked) = reusable(target, group, told).await?.unzip();
+    let (mut given_up, mut newer) = (None, None);
     loop {
-        let mut failed = ArchiveError::Unusable(format!("{}: no node that has a copy answers", name(group)));
+        let (mut failed, mut may_pass) = (None, false);
         for node in holders(newer.as_ref().unwrap_or(metadata), group) {
             match take_from(nodes, target, node, group, before).await {
-                Ok(taken) => {
-                    let (first, last) =
-                        (taken.copy.pieces.first().map_or(0, |piece| piece.first), taken.copy.last);
-                    let bytes = taken.new_bytes;
+                Ok((copy, new_bytes)) => {
+                    let (first, last) = (copy.pieces.first().map_or(0, |piece| piece.first), copy.last);
                     told(format!(
-                        "{:<14} entries {first} to {last}, {bytes} bytes new, from node {}",
+                        "{:<14} entries {first} to {last}, {new_bytes} bytes new, from node {}",
                         name(group),
                         node.node.0
                     ));
-                    return Ok(taken);
+                    return Ok(Taken { group, copy, new_bytes, checked });
                 }
-                Err(error @ ArchiveError::Store(_)) => return Err(error),
-                Err(ArchiveError::Cluster(Refusal::Missing)) => {}
-                Err(error) => failed = error,
+                Err(ArchiveError::Cluster(Refusal::Missing)) => may_pass = true,
+                Err(ArchiveError::Cluster(refusal)) => {
+                    may_pass |= matches!(refusal, Refusal::Silent(_));
+                    failed = Some(refusal);
+                }
+                Err(error) => return Err(error),
             }
         }
-        let is_silent =
-            matches!(failed, ArchiveError::Unusable(_) | ArchiveError::Cluster(Refusal::Silent(_)));
-        if !is_silent || Instant::now() >= given_up {
-            return Err(failed);
-        }
-        if newer.is_none() {
+        if given_up.is_none() && (may_pass || failed.is_none()) {
             told(format!("{:<14} no node gives it yet; asking again", name(group)));
         }
-        sleep(PAUSE).await;
+        // Patience begins with the first failure: a transfer may break off after an hour.
+        let is_late = Instant::now() >= *given_up.get_or_insert_with(|| Instant::now() + PATIENCE);
+        match failed {
+            Some(refusal) if is_late || !may_pass => return Err(refusal.into()),
+            None if is_late => {
+                return Err(ArchiveError::Unusable(format!(
+                    "{}: no node that has a copy answers",
+                    name(group)
+                )));
+            }
+            _ => sleep(PAUSE).await,
+        }
         newer = nodes.metadata().await.ok().or(newer);
     }
 }
 
+/// The group's copy, and the bytes that were written for it.
 async fn take_from(
     nodes: &impl Nodes,
     target: Target<'_>,
     node: &NodeInfo,
     group: GroupId,
     before: Option<&Copy>,
-) -> Result<Taken, ArchiveError> {
-    let before = before.filter(|before| before.pieces.len() < PIECES_MAX);
+) -> Result<(Copy, u64), ArchiveError> {
     let after = before.map(Copy::last_id);
     let request = ArchiveRequest { group, after, ..ArchiveRequest::default() };
     let part = nodes.part(node, request.clone()).await?;
     if let Some(before) = before.filter(|_| after == Some(part.last)) {
-        return Ok(Taken { group, copy: before.clone(), new_bytes: 0 });
+        return Ok((before.clone(), 0));
     }
-    let object = format!("{GROUPS}/{}/{:014}-{}.fls", group.0, target.made_ms, node.node.0);
+    let object = names::piece(group.0, target.made_ms, node.node.0);
     let (first, last, kept_from) = (part.first, part.last, part.kept_from);
-    let mut writer = Writer::begin(target, &object).await?;
+    let mut writer = Writer::begin(target.store, &object, target.key, target.part_bytes).await?;
     if let Err(error) = copy(nodes, node, request, part, &mut writer).await {
         writer.give_up().await;
         return Err(error);
@@ -185,7 +365,7 @@ async fn take_from(
     pieces.retain(|piece| piece.last >= kept_from.0 && piece.last >= piece.first);
     pieces.push(Piece { object, first: first.0, last: last.index.0, bytes, sha256, sealed });
     let LogId { term, index } = last;
-    Ok(Taken { group, copy: Copy { term: term.0, last: index.0, pieces }, new_bytes: bytes })
+    Ok((Copy { term: term.0, last: index.0, pieces }, bytes))
 }
 
 /// Writes a part and all that follow it.
@@ -215,81 +395,13 @@ async fn next(nodes: &impl Nodes, node: &NodeInfo, request: ArchiveRequest) -> R
     }
 }
 
-/// Writes an object as its bytes come.
-struct Writer<'a> {
-    upload: Box<dyn MultipartUpload>,
-    sealing: Option<Sealing<'a>>,
-    buffer: BytesMut,
-    hash: Context,
-    bytes: u64,
-}
-
-impl<'a> Writer<'a> {
-    async fn begin(target: Target<'a>, object: &str) -> Result<Writer<'a>, ArchiveError> {
-        let upload = target.store.put_multipart_opts(&Path::from(object), Default::default()).await?;
-        let sealing = target.key.map(|key| Sealing::new(key, object));
-        Ok(Writer { upload, sealing, buffer: BytesMut::new(), hash: Context::new(&SHA256), bytes: 0 })
-    }
-
-    async fn write(&mut self, bytes: &Bytes) -> Result<(), ArchiveError> {
-        match &mut self.sealing {
-            Some(sealing) => {
-                let sealed = sealing.take(bytes);
-                self.put(&sealed).await
-            }
-            None => self.put(bytes).await,
-        }
-    }
-
-    async fn put(&mut self, bytes: &[u8]) -> Result<(), ArchiveError> {
-        self.hash.update(bytes);
-        self.bytes += bytes.len() as u64;
-        self.buffer.extend_from_slice(bytes);
-        if self.buffer.len() >= PART_BYTES {
-            self.upload.put_part(self.buffer.split().freeze().into()).await?;
-        }
-        Ok(())
-    }
-
-    /// Size and hash.
-    async fn end(mut self) -> Result<(u64, String), ArchiveError> {
-        if let Err(error) = self.finish().await {
-            self.give_up().await;
-            return Err(error);
-        }
-        Ok((self.bytes, hex(self.hash.finish().as_ref())))
-    }
-
-    async fn finish(&mut self) -> Result<(), ArchiveError> {
-        if let Some(sealing) = self.sealing.take() {
-            self.put(&sealing.end()).await?;
-        }
-        if !self.buffer.is_empty() {
-            self.upload.put_part(self.buffer.split().freeze().into()).await?;
-        }
-        self.upload.complete().await?;
-        Ok(())
-    }
-
-    /// Stores keep the parts of an upload, and ask money for them, until it is ended or given up.
-    async fn give_up(&mut self) {
-        if let Err(error) = self.upload.abort().await {
-            tracing::warn!(%error, "an upload that broke off is left in the store");
-        }
-    }
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    use fleetline_native::model::Release;
-    use fleetline_types::{LogIndex, NodeId, PartitionId, Term};
+    use bytes::Bytes;
+    use fleetline_types::{LogIndex, Term};
     use object_store::memory::InMemory;
 
     use super::*;
@@ -299,26 +411,7 @@ mod tests {
 
     impl Nodes for Young {
         async fn metadata(&self) -> Result<Metadata, Refusal> {
-            let node = NodeInfo {
-                node: NodeId(1),
-                client_address: String::new(),
-                peer_address: String::new(),
-                zone: String::new(),
-                draining: false,
-                alive: true,
-            };
-            Ok(Metadata {
-                cluster: "c".to_owned(),
-                node: NodeId(1),
-                partitions: 1,
-                nodes: vec![node],
-                leaders: vec![(PartitionId(0), None, vec![NodeId(1)])],
-                control_leader: Some(NodeId(1)),
-                release: Release::default(),
-                retention: None,
-                era: 0,
-                move_rate: 0,
-            })
+            Ok(crate::model_tests::metadata("c", 1, 0))
         }
 
         async fn part(&self, _node: &NodeInfo, request: ArchiveRequest) -> Result<ArchivePiece, Refusal> {

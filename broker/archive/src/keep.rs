@@ -1,61 +1,51 @@
-//! Looks after backups that are there: lists, checks and fetches them, and removes old ones.
+//! Reads the pieces of a backup: to verify them, or to fetch them for a restore.
 
-use std::collections::BTreeSet;
 use std::path::{Path as FilePath, PathBuf};
 
-use futures::{StreamExt, TryStreamExt};
+use futures::StreamExt;
+use object_store::ObjectStoreExt;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt};
 use ring::digest::{Context, SHA256};
 use tokio::io::AsyncWriteExt;
 
-use crate::create::hex;
-use crate::manifest::{BACKUPS, Backup, Copy, GROUPS, Piece};
+use crate::manifest::{Backup, Copy, Fault, Piece};
 use crate::seal::Opening;
-use crate::{ArchiveError, Sealer, Store};
+use crate::writer::hex;
+use crate::{ArchiveError, Sealer, Store, names};
 
-/// A piece that no backup names may belong to one that is being made, for so long.
-const UNNAMED_MS: u64 = 24 * 60 * 60 * 1000;
-
-/// What was removed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pruned {
-    /// Backups.
-    pub backups: usize,
-    /// Pieces that no other backup needs.
-    pub pieces: usize,
-}
-
-/// All backups, oldest first.
+/// Reads a whole backup and compares its hashes. If the location is writable, a note is left beside each damaged piece, so
+/// that the next backup doesn't build on the piece.
 ///
 /// # Errors
-/// When the store can't be read, or has a backup of a later release.
-pub async fn list(store: &Store) -> Result<Vec<Backup>, ArchiveError> {
-    let mut found: Vec<Path> =
-        store.list(Some(&Path::from(BACKUPS))).map_ok(|object| object.location).try_collect().await?;
-    found.sort();
-    let mut backups = Vec::new();
-    for object in found {
-        backups.extend(Backup::read(store, &object).await?);
-    }
-    Ok(backups)
-}
-
-/// Reads a whole backup and compares its hashes.
-///
-/// # Errors
-/// What is missing or damaged.
+/// [`ArchiveError::Unusable`] names the pieces that are missing or damaged.
 pub async fn verify(store: &Store, backup: &Backup) -> Result<(), ArchiveError> {
-    for piece in backup.groups.values().flat_map(|copy| &copy.pieces) {
-        read(store, piece, async |_| Ok(())).await?;
+    let mut problems = Vec::new();
+    for piece in backup.pieces() {
+        match read(store, piece, async |_| Ok(())).await {
+            Err(ArchiveError::Unusable(problem)) => {
+                note_damage(store, piece, &problem).await;
+                problems.push(problem);
+            }
+            read => read?,
+        }
     }
-    Ok(())
+    if problems.is_empty() { Ok(()) } else { Err(ArchiveError::Unusable(problems.join("; "))) }
+}
+
+async fn note_damage(store: &Store, piece: &Piece, problem: &str) {
+    // A missing piece needs no note: the next backup sees that it is missing.
+    if store.head(&Path::from(piece.object.as_str())).await.is_ok()
+        && let Err(error) =
+            store.put(&names::damage_note(&piece.object).into(), problem.to_owned().into()).await
+    {
+        tracing::debug!(%error, "no note could be left beside a damaged piece");
+    }
 }
 
 /// Copies the pieces of a group into a folder, in their order. `key` opens those that are sealed.
 ///
 /// # Errors
-/// What is missing or damaged, or can't be written.
+/// [`ArchiveError::Unusable`] names a piece that is missing or damaged. Other errors say nothing about the backup.
 pub async fn fetch(
     store: &Store,
     copy: &Copy,
@@ -91,55 +81,26 @@ pub async fn fetch(
 }
 
 /// Hands on the bytes of a piece, and says at the end whether they are those that were written.
-async fn read(
+pub(crate) async fn read(
     store: &Store,
     piece: &Piece,
     mut take: impl AsyncFnMut(&[u8]) -> Result<(), ArchiveError>,
 ) -> Result<(), ArchiveError> {
-    let mut bytes = store.get(&Path::from(piece.object.as_str())).await?.into_stream();
+    let failed = |error: object_store::Error| match Fault::from(error) {
+        Fault::File(reason) => ArchiveError::Unusable(format!("{} {reason}", piece.object)),
+        Fault::Store(error) => error.into(),
+    };
+    let mut bytes = store.get(&Path::from(piece.object.as_str())).await.map_err(failed)?.into_stream();
     let mut hash = Context::new(&SHA256);
     while let Some(some) = bytes.next().await {
-        let some = some?;
+        let some = some.map_err(failed)?;
         hash.update(&some);
         take(&some).await?;
     }
-    match hex(hash.finish().as_ref()) == piece.sha256 {
-        true => Ok(()),
-        false => Err(ArchiveError::Unusable(format!("{} is damaged: use an earlier backup", piece.object))),
+    if hex(hash.finish().as_ref()) != piece.sha256 {
+        return Err(ArchiveError::Unusable(format!("{} is damaged", piece.object)));
     }
-}
-
-/// Removes backups that were made before a time, but for the newest one, and pieces that none needs any more.
-///
-/// # Errors
-/// When the store doesn't do it.
-pub async fn prune(store: &Store, before_ms: u64, now_ms: u64) -> Result<Pruned, ArchiveError> {
-    let mut kept = list(store).await?;
-    let newest = kept.last().map(|backup| backup.made_ms);
-    let old: Vec<Backup> =
-        kept.extract_if(.., |backup| backup.made_ms < before_ms && Some(backup.made_ms) != newest).collect();
-    for backup in &old {
-        store.delete(&backup.object()).await?;
-    }
-    let named: BTreeSet<&str> = kept
-        .iter()
-        .flat_map(|backup| backup.groups.values())
-        .flat_map(|copy| copy.pieces.iter().map(|piece| piece.object.as_str()))
-        .collect();
-    let mut pieces = 0;
-    let found: Vec<_> = store.list(Some(&Path::from(GROUPS))).try_collect().await?;
-    for object in found {
-        let age = now_ms.saturating_sub(object.last_modified.timestamp_millis().max(0) as u64);
-        let was_named = old
-            .iter()
-            .flat_map(|backup| backup.groups.values())
-            .any(|copy| copy.pieces.iter().any(|piece| piece.object == object.location.as_ref()));
-        if !named.contains(object.location.as_ref()) && (was_named || age > UNNAMED_MS) {
-            store.delete(&object.location).await?;
-            pieces += 1;
-        }
-    }
-    Ok(Pruned { backups: old.len(), pieces })
+    Ok(())
 }
 
 #[cfg(test)]
@@ -150,6 +111,7 @@ mod tests {
     use object_store::memory::InMemory;
 
     use super::*;
+    use crate::{Check, Pruned, list, prune};
 
     async fn piece(store: &Store, object: &str) -> Piece {
         let bytes = object.as_bytes().to_vec();
@@ -197,5 +159,20 @@ mod tests {
         let backup = backup(&store, 10, vec![only]).await;
         store.put(&Path::from("groups/1/a.fls"), b"groups/1/a.flt".to_vec().into()).await.unwrap();
         assert!(verify(&store, &backup).await.unwrap_err().to_string().contains("damaged"));
+    }
+
+    /// A disk can damage a file without changing its size or its time.
+    #[tokio::test]
+    async fn silent_damage_is_found_by_reading_and_remembered() {
+        let store: Store = Arc::new(InMemory::new());
+        let only = Piece { sha256: "of other bytes".to_owned(), ..piece(&store, "groups/1/a.fls").await };
+        let etag = store.head(&Path::from("groups/1/a.fls")).await.unwrap().e_tag.unwrap();
+        let etags = BTreeMap::from([(only.object.clone(), etag)]);
+        let backup = Backup { etags, ..backup(&store, 10, vec![only]).await };
+        let passes = async |check| crate::check::check_group(&store, &backup, 1, check).await.is_ok();
+        assert!(!passes(Check::Content).await);
+        assert!(passes(Check::Metadata).await, "the piece isn't read");
+        verify(&store, &backup).await.unwrap_err();
+        assert!(!passes(Check::Metadata).await);
     }
 }

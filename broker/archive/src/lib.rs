@@ -1,8 +1,9 @@
 //! Backups of a hub, in a folder or an object store.
 //!
 //! ```text
-//! backups/<time>.json           written last: which pieces belong to a backup, and their hashes
+//! backups/<time>.json           the manifest, written last: which pieces belong to a backup, and their hashes
 //! groups/<group>/<time>.fls     a piece: rows as they were then, and the entries since the piece before
+//! running/<time>.json           exists while a backup is being made
 //! ```
 //!
 //! A piece is a snapshot as `storage/snapshot` writes it for replicas. A second backup to the same place takes rows and
@@ -13,20 +14,32 @@
 //!
 //! 1. Objects never change, and one that no backup names is nothing.
 //! 2. What was acknowledged before a backup began is in it.
-//! 3. A piece goes on only from one of the same era and key.
+//! 3. A backup builds only on pieces of the same hub, era and key, and only after it has checked them.
+//! 4. A damaged, missing or foreign file harms only the backups that need it.
 //!
 //! Not here: how a store is opened, and what becomes of rows at a restore. Files that devices have uploaded aren't in a
 //! backup: they lie in a store or folder of their own.
 #![deny(missing_docs)]
 
+mod catalog;
+mod check;
 mod create;
 mod keep;
 mod manifest;
+#[cfg(test)]
+mod model_tests;
+mod names;
+mod prune;
+mod running;
 mod seal;
+mod writer;
 
-pub use create::{Made, create};
-pub use keep::{Pruned, fetch, list, prune, verify};
-pub use manifest::{Backup, Copy, Piece};
+pub use catalog::{Catalog, Choice, Unreadable, list};
+pub use check::Check;
+pub use create::{CreateOptions, Made, create, create_with};
+pub use keep::{fetch, verify};
+pub use manifest::{Backup, Copy, ORIGIN_LEVEL, Piece};
+pub use prune::{Pruned, prune, prune_with};
 
 use std::future::Future;
 use std::sync::Arc;
@@ -44,6 +57,12 @@ pub trait Nodes: Sync {
     /// The cluster as any node knows it.
     fn metadata(&self) -> impl Future<Output = Result<Metadata, Refusal>> + Send;
 
+    /// The id that the hub drew when it was founded; empty if it was founded below [`ORIGIN_LEVEL`]. It tells apart two hubs
+    /// that have the same cluster id because they were founded with the same cluster key. `None`: not known.
+    fn origin(&self) -> impl Future<Output = Result<Option<String>, Refusal>> + Send {
+        async { Ok(None) }
+    }
+
     /// A part of a group, from this node and no other.
     fn part(
         &self,
@@ -58,7 +77,7 @@ pub enum Refusal {
     /// It has no copy.
     #[error("it has no copy")]
     Missing,
-    /// No answer came; asking again does no harm.
+    /// No answer came, or the node can't give one just now; asking again does no harm.
     #[error("{0}")]
     Silent(String),
     /// It can't.
@@ -73,7 +92,7 @@ pub enum ArchiveError {
     #[error(transparent)]
     Cluster(#[from] Refusal),
     /// The store doesn't take or give it.
-    #[error("the place of the backups: {0}")]
+    #[error("backup location: {0}")]
     Store(#[from] object_store::Error),
     /// A file of this machine.
     #[error("{path}: {reason}")]

@@ -1,21 +1,66 @@
-//! What a backup consists of: the file that is written last.
+//! The manifest: the file that says what a backup consists of, and is written last.
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use fleetline_types::LogId;
+use fleetline_types::utc::format_time;
 use object_store::path::Path;
 use object_store::{Error, ObjectStoreExt};
+use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-use crate::create::hex;
+use crate::names::{self, BACKUPS};
+use crate::writer::hex;
 use crate::{ArchiveError, Sealer, Store};
 
 /// Form of the file; this release writes and reads 1.
 const FORMAT: u32 = 1;
-/// Where these files are.
-pub(crate) const BACKUPS: &str = "backups";
-/// Where the pieces are.
-pub(crate) const GROUPS: &str = "groups";
+/// The field with the hash of all other fields. Manifests of release 0.2.0 lack it.
+const CHECKSUM: &str = "checksum";
+/// A larger file is no manifest, and isn't read into memory.
+const FILE_BYTES_MAX: u64 = 512 << 20;
+
+/// From this feature level on, a new hub draws an origin, and a hub records its last backup.
+pub const ORIGIN_LEVEL: u32 = 3;
+
+/// Why a file of a backup location can't be read.
+pub(crate) enum Fault {
+    /// Something is wrong with this file. The text continues a sentence that begins with the file's name.
+    File(String),
+    /// The store doesn't answer, which says nothing about the file.
+    Store(Error),
+}
+
+impl From<Error> for Fault {
+    fn from(error: Error) -> Fault {
+        match error {
+            Error::NotFound { .. } => Fault::File("is missing".to_owned()),
+            // In a folder, a bad sector or a wrong permission concerns one file. A bucket forbids reading an archived object.
+            Error::Generic { store: "LocalFileSystem", .. } | Error::PermissionDenied { .. } => {
+                Fault::File(format!("can't be read ({error})"))
+            }
+            error => Fault::Store(error),
+        }
+    }
+}
+
+/// Reads a small file; `None` when it doesn't exist.
+pub(crate) async fn read_file(store: &Store, path: &Path) -> Result<Option<Bytes>, Fault> {
+    match store.get(path).await {
+        Ok(file) if file.meta.size > FILE_BYTES_MAX => Err(Fault::File("is too large".to_owned())),
+        Ok(file) => Ok(Some(file.bytes().await?)),
+        Err(Error::NotFound { .. }) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// A hash that doesn't depend on white space or on the order of fields.
+fn checksum(manifest: &mut Value) -> String {
+    manifest.sort_all_objects();
+    hex(digest(&SHA256, manifest.to_string().as_bytes()).as_ref())
+}
 
 /// The place of what is sealed as a proof of the key.
 const PROOF: &[u8] = b"key of a backup";
@@ -67,6 +112,9 @@ pub struct Backup {
     pub(crate) format: u32,
     /// The cluster's id.
     pub cluster: String,
+    /// See [`crate::Nodes::origin`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) origin: Option<String>,
     /// When it began, in milliseconds since 1970: what was acknowledged before is in it.
     pub made_ms: u64,
     /// The release that gave it.
@@ -83,6 +131,9 @@ pub struct Backup {
     pub partitions: u32,
     /// By number: 0 is the control group, and then come the partitions.
     pub groups: BTreeMap<u32, Copy>,
+    /// The ETag that each piece had when the backup was made, by the piece's name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) etags: BTreeMap<String, String>,
 }
 
 impl Backup {
@@ -111,35 +162,88 @@ impl Backup {
         self.is_sealed() == key.is_some() && self.opens_with(key)
     }
 
+    /// Whether both backups are of one hub. A restored or recovered hub is still the same hub.
+    pub(crate) fn is_of_same_hub(&self, other: &Backup) -> bool {
+        let origins = self.known_origin().zip(other.known_origin());
+        self.cluster == other.cluster && origins.is_none_or(|(this, other)| this == other)
+    }
+
+    /// Release 0.2.0 wrote no origin, but a hub below [`ORIGIN_LEVEL`] can only have the empty one.
+    fn known_origin(&self) -> Option<&str> {
+        self.origin.as_deref().or((self.level < ORIGIN_LEVEL).then_some(""))
+    }
+
+    /// Whether this is a later backup of the same hub as `earlier`.
+    pub(crate) fn follows(&self, earlier: &Backup) -> bool {
+        // Without an origin, a hub that was founded again shows only by a log that has become shorter within an era.
+        let has_shrunk = || {
+            let is_shorter = |(group, copy): (&u32, &Copy)| {
+                self.groups.get(group).is_none_or(|later| later.last < copy.last)
+            };
+            self.known_origin() == Some("")
+                && self.era == earlier.era
+                && earlier.groups.iter().any(is_shorter)
+        };
+        self.made_ms > earlier.made_ms && self.is_of_same_hub(earlier) && !has_shrunk()
+    }
+
+    /// What messages call it: "the backup of" and its time.
+    pub fn title(&self) -> String {
+        format!("the backup of {}", format_time(self.made_ms))
+    }
+
+    pub(crate) fn pieces(&self) -> impl Iterator<Item = &Piece> {
+        self.groups.values().flat_map(|copy| &copy.pieces)
+    }
+
     /// Bytes of all its pieces.
     pub fn bytes(&self) -> u64 {
-        self.groups.values().flat_map(|copy| &copy.pieces).map(|piece| piece.bytes).sum()
+        self.pieces().fold(0, |sum, piece| sum.saturating_add(piece.bytes))
     }
 
     /// Its own name in the store.
     pub(crate) fn object(&self) -> Path {
-        Path::from(format!("{BACKUPS}/{:014}.json", self.made_ms))
+        names::json(BACKUPS, self.made_ms)
     }
 
     pub(crate) async fn write(&self, store: &Store) -> Result<(), ArchiveError> {
-        let text =
-            serde_json::to_vec_pretty(self).map_err(|error| ArchiveError::Unusable(error.to_string()))?;
-        store.put(&self.object(), text.into()).await?;
+        store.put(&self.object(), self.encode()?.into()).await?;
         Ok(())
     }
 
-    /// Reads one; `None` when it is gone meanwhile.
-    pub(crate) async fn read(store: &Store, object: &Path) -> Result<Option<Backup>, ArchiveError> {
-        let text = match store.get(object).await {
-            Ok(found) => found.bytes().await?,
-            Err(Error::NotFound { .. }) => return Ok(None),
-            Err(error) => return Err(error.into()),
-        };
-        let wrong = |reason: String| ArchiveError::Unusable(format!("{object}: {reason}"));
-        let backup: Backup = serde_json::from_slice(&text).map_err(|error| wrong(error.to_string()))?;
-        match backup.format {
-            FORMAT => Ok(Some(backup)),
-            format => Err(wrong(format!("format {format} is of a later release, upgrade this one"))),
+    fn encode(&self) -> Result<String, ArchiveError> {
+        let mut manifest =
+            serde_json::to_value(self).map_err(|error| ArchiveError::Unusable(error.to_string()))?;
+        let sum = checksum(&mut manifest);
+        manifest[CHECKSUM] = sum.into();
+        Ok(format!("{manifest:#}"))
+    }
+
+    /// Reads the manifest of the backup that began at `made_ms`; `None` when it has been removed.
+    pub(crate) async fn read(store: &Store, made_ms: u64) -> Result<Option<Backup>, Fault> {
+        let text = read_file(store, &names::json(BACKUPS, made_ms)).await?;
+        text.map(|text| Backup::decode(&text, made_ms)).transpose().map_err(Fault::File)
+    }
+
+    fn decode(text: &[u8], made_ms: u64) -> Result<Backup, String> {
+        let damaged = |error: serde_json::Error| format!("is damaged ({error})");
+        let mut manifest: Value = serde_json::from_slice(text).map_err(damaged)?;
+        if let Some(format) = manifest["format"].as_u64().filter(|format| *format > u64::from(FORMAT)) {
+            return Err(format!("has format {format} of a later release, upgrade this one"));
+        }
+        let written = manifest.as_object_mut().and_then(|fields| fields.remove(CHECKSUM));
+        if written.is_some_and(|written| written != checksum(&mut manifest)) {
+            return Err("is damaged (its checksum is wrong)".to_owned());
+        }
+        let backup: Backup = serde_json::from_value(manifest).map_err(damaged)?;
+        let is_whole = |copy: &Copy| copy.pieces.last().is_some_and(|piece| piece.last == copy.last);
+        let is_consistent = (backup.format, backup.made_ms) == (FORMAT, made_ms)
+            && (1..=backup.partitions).all(|group| backup.groups.contains_key(&group))
+            && backup.groups.values().all(is_whole);
+        if is_consistent {
+            Ok(backup)
+        } else {
+            Err("is damaged (it contradicts itself or its name)".to_owned())
         }
     }
 }
@@ -164,5 +268,47 @@ mod tests {
         assert_eq!(told(&sealed, None), (false, false));
         assert_eq!(told(&plain, None), (true, true));
         assert_eq!(told(&plain, Some(&one)), (true, false));
+    }
+
+    fn sample(made_ms: u64, last: u64) -> Backup {
+        let object = names::piece(1, made_ms, 1);
+        let piece = Piece { object, first: 1, last, bytes: 9, sha256: "00".to_owned(), sealed: false };
+        let groups = BTreeMap::from([(1, Copy { term: 1, last, pieces: vec![piece] })]);
+        Backup { cluster: "c".to_owned(), level: 2, partitions: 1, groups, ..Backup::new(made_ms) }
+    }
+
+    #[test]
+    fn no_flipped_bit_changes_what_a_manifest_says() {
+        let backup = sample(5, 40);
+        let text = backup.encode().unwrap().into_bytes();
+        assert_eq!(Backup::decode(&text, 5).as_ref(), Ok(&backup));
+        for bit in 0..text.len() * 8 {
+            let mut flipped = text.clone();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert!(Backup::decode(&flipped, 5).ok().is_none_or(|read| read == backup), "bit {bit}");
+        }
+        assert!(Backup::decode(&text, 6).is_err(), "a copy under another name");
+    }
+
+    #[test]
+    fn manifests_of_other_releases() {
+        let old = r#"{"format":1,"cluster":"c","made_ms":5,"release":"","level":2,"era":0,"partitions":1,"groups":{"1":
+            {"term":1,"last":40,"pieces":[{"object":"groups/1/00000000000005-1.fls","first":1,"last":40,"bytes":9,
+            "sha256":"00"}]}}}"#;
+        assert_eq!(Backup::decode(old.as_bytes(), 5), Ok(sample(5, 40)));
+        assert!(Backup::decode(br#"{"format":2}"#, 5).unwrap_err().contains("later release"));
+        assert!(Backup::decode(b"[]", 5).is_err());
+    }
+
+    #[test]
+    fn hubs_with_one_cluster_id_are_told_apart() {
+        let old = sample(5, 40);
+        let new = |origin: &str| Backup { level: 3, origin: Some(origin.to_owned()), ..sample(6, 50) };
+        assert!(new("").follows(&old), "the hub was upgraded");
+        assert!(!new("drawn").follows(&old), "the hub was founded again by this release");
+        assert!(!sample(6, 10).follows(&old), "the hub was founded again by release 0.2.0");
+        assert!(Backup { era: 9, ..sample(6, 10) }.follows(&old), "the hub was restored");
+        let by_old_command = Backup { level: 3, ..sample(5, 40) };
+        assert!(new("drawn").follows(&by_old_command));
     }
 }

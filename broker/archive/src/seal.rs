@@ -108,7 +108,10 @@ impl<'a> Opening<'a> {
     }
 
     fn wrong(&self) -> ArchiveError {
-        ArchiveError::Unusable(format!("{} doesn't open: it was sealed with another key", self.object))
+        ArchiveError::Unusable(format!(
+            "{} doesn't open: it is damaged, or was sealed with another key",
+            self.object
+        ))
     }
 }
 
