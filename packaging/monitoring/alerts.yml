@@ -97,6 +97,20 @@ groups:
         annotations:
           summary: "the disk of {{ $labels.instance }} is slower than what comes in"
           description: "A faster disk, or more nodes."
+      - alert: FleetlineBackupOld
+        expr: min by (job) (fleetline_backup_age_seconds) > max by (job) (fleetline_backup_age_limit_seconds > 0)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the last good backup is {{ $value | humanizeDuration }} old"
+          description: "Find out why `fleetline backup create` fails or doesn't run. Its flag --warn-after sets the limit."
+      - alert: FleetlineNoBackup
+        expr: count by (job) (fleetline_nodes) unless count by (job) (fleetline_backup_age_seconds)
+        for: 26h
+        labels: {severity: warning}
+        annotations:
+          summary: "the hub has never been backed up"
+          description: "Run `fleetline backup create` regularly; docs/backup.md has an example."
       - alert: FleetlineFunctionBehind
         expr: fleetline_function_lag > 10000 and deriv(fleetline_function_lag[10m]) > 0
         for: 10m

@@ -31,6 +31,7 @@ fn act(request: &Request) -> Option<(&'static str, String)> {
             ClusterChange::Resume => ("resume outbound activity", String::new()),
             ClusterChange::Expel(id) => ("expel node", node(id)),
             ClusterChange::RevokeCertificate(serial) => ("revoke certificate", serial.clone()),
+            ClusterChange::BackupMade { .. } => ("record backup", String::new()),
             ClusterChange::RevokeToken(id) => ("revoke join token", id.clone()),
             // It changes nothing, and is renewed all the time.
             ClusterChange::Turn { .. } => return None,

@@ -17,6 +17,7 @@
 //!                    hub.json (ports, connection strings), hub-authority.pem; with a data key a link out of here
 //!   objects/         files that devices upload
 //!   audit/           who has asked this node for what
+//!   restore/         only while a restore is unfinished (`restore_folder.rs`)
 //! ```
 //!
 //! Files here are small and written whole: to a temporary name, synced, renamed, folder synced.
@@ -43,6 +44,30 @@ use crate::error::NodeError;
 /// The administrator's certificate and key in `certs`, where `client` isn't on the disk.
 const ADMINISTRATOR: &str = "administrator.pem";
 const RESET_SECRET: &str = "reset-secret";
+
+/// The subfolders, with their modes. Keys of devices, policies and the authority lie in there. Workers of function apps, which
+/// run as another user, may go through to their own folder and see nothing.
+const FOLDERS: [(&str, u32); 8] = [
+    ("log", 0o700),
+    ("state", 0o700),
+    ("snapshots", 0o700),
+    ("certs", 0o700),
+    ("client", 0o700),
+    ("objects", 0o700),
+    ("audit", 0o700),
+    ("functions", 0o711),
+];
+
+/// Whether a node, a restore or a recovery writes a file or subfolder of this name into the data folder.
+pub(crate) fn is_node_file(name: &str) -> bool {
+    const FILES: [&str; 8] =
+        ["node", "life", "lives", "recovered", "recovering", "disk-id", "data-key", RESET_SECRET];
+    match name.split_once('.').unwrap_or((name, "")) {
+        ("state", rest) if rest.starts_with("damaged-") => true,
+        (stem, "" | "json" | "tmp" | "copy" | "whole") if FILES.contains(&stem) => true,
+        _ => FOLDERS.iter().any(|(folder, _)| *folder == name),
+    }
+}
 
 /// Who a node is: durable, and never changed after it was written.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,8 +153,15 @@ impl DataDir {
     /// Opens or creates the folder that the options name, with its data key if it has one.
     ///
     /// # Errors
-    /// The same, and when the data key can't be had or is another one. Nothing was changed then.
+    /// The same, and when the data key can't be had or is another one, or a restore is unfinished. Nothing was changed then.
     pub(crate) fn open_with(config: &NodeConfig) -> Result<DataDir, NodeError> {
+        crate::restore_folder::refuse_unfinished(&config.data)?;
+        crate::ownership::refuse_inaccessible(&config.data)?;
+        DataDir::open_for_restore(config)
+    }
+
+    /// [`DataDir::open_with`] for the restore that is filling the folder.
+    pub(crate) fn open_for_restore(config: &NodeConfig) -> Result<DataDir, NodeError> {
         let sealer = data_key::open(config)?;
         if sealer.is_some() {
             data_key::lead_away(&config.data, &config.client_folder)?;
@@ -145,23 +177,10 @@ impl DataDir {
         entropy: &dyn Entropy,
         sealer: Option<Arc<Sealer>>,
     ) -> Result<DataDir, NodeError> {
-        // Keys of devices, policies and the authority lie in there. Workers of function apps, which run as
-        // another user, may go through to their own folder and see nothing.
         // Below `/tmp` the workers of a running node rely on a closed directory, so a second process must not open it.
         let is_closed = fleetline_workers::shared_temp_directory_of(root).is_some()
             && root.metadata().is_ok_and(|found| found.permissions().mode() & 0o777 == 0o700);
-        let dirs = [
-            ("", if is_closed { 0o700 } else { 0o711 }),
-            ("log", 0o700),
-            ("state", 0o700),
-            ("snapshots", 0o700),
-            ("certs", 0o700),
-            ("client", 0o700),
-            ("objects", 0o700),
-            ("audit", 0o700),
-            ("functions", 0o711),
-        ];
-        for (dir, mode) in dirs {
+        for (dir, mode) in [("", if is_closed { 0o700 } else { 0o711 })].into_iter().chain(FOLDERS) {
             let path = root.join(dir);
             std::fs::create_dir_all(&path)
                 .and_then(|()| restrict(&path, mode))

@@ -6,7 +6,8 @@
 //!
 //! Invariants:
 //! 1. A file has its name once all of it is on disk. Only small ones may get theirs before.
-//! 2. One that is being written is called as `object_store` calls it, `name#1`, and so is listed nowhere.
+//! 2. One that is being written is called as `object_store` calls it, `name#1`, and so is listed nowhere, except in a
+//!    folder of backups (`backup_folder`).
 //!
 //! Opened by `objects`.
 
@@ -19,6 +20,7 @@ use async_trait::async_trait;
 use fleetline_env::real::RealDisk;
 use fleetline_env::{Disk, DiskFile, OpenMode, growing};
 use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{
@@ -28,26 +30,40 @@ use object_store::{
 };
 use tokio::runtime::Handle;
 
+use crate::backup_folder;
+
 /// See the head of the file.
 #[derive(Clone, Debug)]
 pub(crate) struct FolderStore {
     files: Arc<LocalFileSystem>,
     /// Files of fewer bytes are left to the kernel.
     synced_from: usize,
+    /// The folder, if it holds backups.
+    backups: Option<PathBuf>,
 }
 
 impl FolderStore {
     /// The files in `folder`, which is there. Small ones, of fewer than `synced_from` bytes, get their names before they
     /// are on disk: a sync of each would cost the log as much as it spares.
     pub(crate) fn open(folder: &FilePath, synced_from: usize) -> Result<FolderStore> {
-        Ok(FolderStore { files: Arc::new(LocalFileSystem::new_with_prefix(folder)?), synced_from })
+        Ok(FolderStore {
+            files: Arc::new(LocalFileSystem::new_with_prefix(folder)?),
+            synced_from,
+            backups: None,
+        })
+    }
+
+    /// The backups in `folder`, which is there.
+    pub(crate) fn of_backups(folder: &FilePath) -> Result<FolderStore> {
+        Ok(FolderStore { backups: Some(folder.to_owned()), ..FolderStore::open(folder, 0)? })
     }
 
     async fn begin(&self, location: &Path) -> Result<Upload> {
         let target = self.files.path_to_filesystem(location)?;
         let (files, location) = (self.files.clone(), location.clone());
+        let is_private = self.backups.is_some();
         blocking(move || {
-            let (staged, file) = stage(&target)?;
+            let (staged, file) = stage(&target, is_private)?;
             Ok(Upload { files, location, target, staged: Some(staged), file, bytes: 0 })
         })
         .await
@@ -55,13 +71,22 @@ impl FolderStore {
 }
 
 /// Opens a new file beside that of `target`.
-fn stage(target: &FilePath) -> io::Result<(PathBuf, Arc<dyn DiskFile>)> {
+fn stage(target: &FilePath, is_private: bool) -> io::Result<(PathBuf, Arc<dyn DiskFile>)> {
     let mut number = 1;
     loop {
         let mut name = target.as_os_str().to_owned();
         name.push(format!("#{number}"));
-        match RealDisk.open(name.as_ref(), OpenMode::CreateNew) {
+        let opened = if is_private {
+            backup_folder::create_file(name.as_ref())
+                .and_then(|()| RealDisk.open(name.as_ref(), OpenMode::ReadWrite))
+        } else {
+            RealDisk.open(name.as_ref(), OpenMode::CreateNew)
+        };
+        match opened {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
+            Err(error) if error.kind() == ErrorKind::NotFound && is_private => {
+                backup_folder::create_folder(folder_of(target))?
+            }
             Err(error) if error.kind() == ErrorKind::NotFound => std::fs::create_dir_all(folder_of(target))?,
             opened => return opened.map(|file| (name.into(), file)),
         }
@@ -174,7 +199,12 @@ impl ObjectStore for FolderStore {
     }
 
     fn delete_stream(&self, locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
-        self.files.delete_stream(locations)
+        let Some(root) = self.backups.clone() else { return self.files.delete_stream(locations) };
+        let remove = move |location: Path| {
+            let root = root.clone();
+            blocking(move || backup_folder::remove(&root, &location).map(|()| location))
+        };
+        locations.and_then(remove).boxed()
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
@@ -182,7 +212,9 @@ impl ObjectStore for FolderStore {
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.files.list_with_delimiter(prefix).await
+        let Some(root) = self.backups.clone() else { return self.files.list_with_delimiter(prefix).await };
+        let prefix = prefix.cloned().unwrap_or_default();
+        blocking(move || backup_folder::list(&root, &prefix)).await
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
@@ -196,8 +228,6 @@ impl ObjectStore for FolderStore {
 
 #[cfg(test)]
 mod tests {
-    use futures::TryStreamExt;
-
     use super::*;
 
     async fn names(store: &FolderStore) -> Vec<String> {

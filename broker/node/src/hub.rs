@@ -132,6 +132,7 @@ impl NodeHub {
             ClusterChange::Resume => self.resume_outbound().await,
             ClusterChange::Expel(node) => self.expel(node).await,
             ClusterChange::RevokeCertificate(serial) => self.revoke_certificate(&serial).await,
+            ClusterChange::BackupMade { took, warn_after } => self.record_backup(took, warn_after).await,
             ClusterChange::RevokeToken(id) => self.revoke_token(&id).await,
             ClusterChange::Turn { holder, valid_for } => {
                 self.turn(&holder, u64::try_from(valid_for.as_millis()).unwrap_or(u64::MAX)).await

@@ -302,6 +302,7 @@ impl NodeHub {
                 };
                 good.filter_map(token).collect()
             }
+            Report::Origin => crate::backup_record::origin(&state)?,
             Report::Authority => renewal::report(&state)?,
             Report::Moves => self.moves(),
             Report::Readiness => self.readiness_report(),

@@ -599,7 +599,8 @@ async fn bootstrap(
     }
     // A new cluster begins at the newest feature level: there is no release that it could go back to.
     let command = ControlCommand::RaiseFeatureLevel { to: FEATURE_LEVEL };
-    control.propose(&command).await.map(drop).map_err(|error| failed(&error))
+    control.propose(&command).await.map_err(|error| failed(&error))?;
+    control.propose(&crate::backup_record::draw_origin()).await.map(drop).map_err(|error| failed(&error))
 }
 
 fn start_front(

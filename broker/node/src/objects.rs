@@ -1,7 +1,8 @@
 //! Opens the place where files that devices upload are kept: a folder, or a bucket or container elsewhere.
 //!
 //! `node` calls [`open`] once, before it takes part in anything. Which place, says the option `objects`;
-//! endpoint, region and keys of a store come from the environment, under the names that its own tools use.
+//! endpoint, region and keys of a store come from the environment, under the names that its own tools use
+//! (`store_settings`). Backup locations are opened here too.
 //!
 //! Invariants:
 //! 1. A store that refuses this node (no such bucket, wrong keys) stops the start, and the error says what
@@ -29,6 +30,7 @@ use object_store::{ClientConfigKey as ClientKey, Error, ObjectStore, ObjectStore
 use crate::data_dir::DataDir;
 use crate::error::NodeError;
 use crate::folder_store::FolderStore;
+use crate::{backup_folder, store_settings};
 
 /// How long a store may take to answer at start.
 const CHECK: Duration = Duration::from_secs(5);
@@ -72,29 +74,26 @@ enum Finding {
 /// What is missing or refused, with option, value and fix.
 pub(crate) async fn open(config: &NodeConfig, data: &DataDir) -> Result<Arc<ObjectFront>, NodeError> {
     let place = &config.objects;
-    let vars =
-        || std::env::vars_os().filter_map(|(k, v)| Some((k.into_string().ok()?, v.into_string().ok()?)));
     let wrong = |fix: &'static str| {
         move |error: String| NodeError::Config(format!("objects = {place}: {error}; {fix}"))
     };
     let store = match place {
         ObjectPlace::Data => {
             let path = data.path("objects");
-            let store = folder(&path, SMALL_BYTES).map_err(|error| NodeError::data(&path, error))?;
+            let store = folder(&path).map_err(|error| NodeError::data(&path, error))?;
             return Ok(on_disk(store, &path, config, data));
         }
         ObjectPlace::Folder(path) => {
-            let store =
-                folder(path, SMALL_BYTES).map_err(wrong("name a folder that can be made or is writable"))?;
+            let store = folder(path).map_err(wrong("name a folder that can be made or is writable"))?;
             return Ok(on_disk(store, path, config, data));
         }
         ObjectPlace::S3 { bucket, prefix } => {
-            let store = s3(vars(), bucket, prefix).map_err(wrong(S3_FIX))?;
+            let store = s3(environment(), bucket, prefix).map_err(wrong(S3_FIX))?;
             known(check(&store).await, place).map_err(wrong(S3_FIX))?;
             store
         }
         ObjectPlace::Azure { container, prefix } => {
-            let store = azure(vars(), container, prefix).map_err(wrong(AZURE_FIX))?;
+            let store = azure(environment(), container, prefix).map_err(wrong(AZURE_FIX))?;
             known(check(&store).await, place).map_err(wrong(AZURE_FIX))?;
             store
         }
@@ -102,25 +101,49 @@ pub(crate) async fn open(config: &NodeConfig, data: &DataDir) -> Result<Arc<Obje
     Ok(ObjectFront::new(store, limits(config)))
 }
 
-/// Opens a place for something else than uploads.
+fn environment() -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+}
+
+/// Opens a backup location for writing: `file:///path`, `s3://bucket/prefix` or `azure://container/prefix`. A missing folder
+/// is created.
 ///
 /// # Errors
 /// What is missing or refused, with the fix.
-pub(crate) async fn open_store(place: &ObjectPlace) -> Result<Store, NodeError> {
-    let vars =
-        || std::env::vars_os().filter_map(|(k, v)| Some((k.into_string().ok()?, v.into_string().ok()?)));
+pub async fn open_backups(place: &ObjectPlace) -> Result<Store, NodeError> {
+    if let ObjectPlace::Folder(path) = place {
+        backup_folder::create_folder(path).and_then(|()| try_writing(path)).map_err(|error| {
+            NodeError::Config(format!("{place}: {error}; name a folder that can be made or is writable"))
+        })?;
+        backup_folder::close_to_others(path);
+    }
+    open_existing_backups(place).await
+}
+
+/// Opens a backup location without writing to it, so it may be read-only.
+///
+/// # Errors
+/// What is missing or refused, with the fix.
+pub async fn open_existing_backups(place: &ObjectPlace) -> Result<Store, NodeError> {
     let wrong =
         |fix: &'static str| move |error: String| NodeError::Config(format!("{place}: {error}; {fix}"));
     let (store, fix) = match place {
         ObjectPlace::Data => return Err(wrong("name it")("there is no place".to_owned())),
         ObjectPlace::Folder(path) => {
-            return folder(path, 0).map_err(wrong("name a folder that can be made or is writable"));
+            let wrong = wrong("name the folder that holds the backups, as a user who may read it");
+            std::fs::read_dir(path).map_err(|error| wrong(error.to_string()))?;
+            return Ok(Arc::new(FolderStore::of_backups(path).map_err(|error| wrong(error.to_string()))?));
         }
-        ObjectPlace::S3 { bucket, prefix } => (s3(vars(), bucket, prefix), S3_FIX),
-        ObjectPlace::Azure { container, prefix } => (azure(vars(), container, prefix), AZURE_FIX),
+        ObjectPlace::S3 { bucket, prefix } => (s3(environment(), bucket, prefix), S3_FIX),
+        ObjectPlace::Azure { container, prefix } => (azure(environment(), container, prefix), AZURE_FIX),
     };
     let store = store.map_err(wrong(fix))?;
-    known(check(&store).await, place).map_err(wrong(fix))?;
+    match check(&store).await {
+        Finding::Known => {}
+        Finding::Refused(why) => return Err(wrong(fix)(why)),
+        Finding::Silent(why) => tracing::warn!(why, "{place} doesn't answer; if this lasts, {fix}"),
+    }
     Ok(store)
 }
 
@@ -163,15 +186,16 @@ fn left(folder: &FilePath, reserve: u64) -> io::Result<u64> {
     Ok(bytes(disk.f_bavail).saturating_sub(kept))
 }
 
-/// A folder, made when missing. Each file of at least `synced_from` bytes is on disk when it is there.
-fn folder(path: &FilePath, synced_from: usize) -> Result<Store, String> {
-    std::fs::create_dir_all(path).map_err(|error| error.to_string())?;
+/// A folder of uploads, made when missing.
+fn folder(path: &FilePath) -> Result<Store, String> {
+    std::fs::create_dir_all(path).and_then(|()| try_writing(path)).map_err(|error| error.to_string())?;
+    Ok(Arc::new(FolderStore::open(path, SMALL_BYTES).map_err(|error| error.to_string())?))
+}
+
+fn try_writing(folder: &FilePath) -> io::Result<()> {
     // Nodes in containers that share a folder have the same process id.
-    let trial = path.join(format!(".fleetline-{:016x}", rand::random::<u64>()));
-    std::fs::write(&trial, [])
-        .and_then(|()| std::fs::remove_file(&trial))
-        .map_err(|error| error.to_string())?;
-    Ok(Arc::new(FolderStore::open(path, synced_from).map_err(|error| error.to_string())?))
+    let trial = folder.join(format!(".fleetline-{:016x}", rand::random::<u64>()));
+    std::fs::write(&trial, []).and_then(|()| std::fs::remove_file(&trial))
 }
 
 fn s3(vars: impl Iterator<Item = (String, String)>, bucket: &str, prefix: &str) -> Result<Store, String> {
@@ -179,8 +203,9 @@ fn s3(vars: impl Iterator<Item = (String, String)>, bucket: &str, prefix: &str) 
     for (key, value) in TIMES {
         builder = builder.with_config(S3Key::Client(key), value);
     }
-    for (name, value) in vars.filter(|(name, _)| name.starts_with("AWS_")) {
+    for (name, value) in store_settings::aws(vars)? {
         if let Ok(key) = name.to_ascii_lowercase().parse() {
+            store_settings::check_value(&name, &value)?;
             builder = builder.with_config(key, value);
         }
     }
@@ -201,9 +226,9 @@ fn azure(
     for (key, value) in TIMES {
         builder = builder.with_config(AzureKey::Client(key), value);
     }
-    // IDENTITY_ENDPOINT: where a machine in Azure asks for its own token.
-    for (name, value) in vars.filter(|(name, _)| name.starts_with("AZURE_") || name == "IDENTITY_ENDPOINT") {
+    for (name, value) in store_settings::azure(vars)? {
         if let Ok(key) = name.to_ascii_lowercase().parse() {
+            store_settings::check_value(&name, &value)?;
             builder = builder.with_config(key, value);
         }
     }
@@ -381,6 +406,24 @@ mod tests {
         let head = served.await.unwrap();
         assert!(head.starts_with("get /files/hub/blocks/- http/1.1"), "{head}");
         assert!(head.contains("authorization: sharedkey account:"), "{head}");
+    }
+
+    /// A key from `echo | base64` ends with a line break. Objects are deleted by a request that every store knows.
+    #[tokio::test]
+    async fn keys_are_trimmed_and_deletes_are_plain() {
+        let (address, served) = double("204 No Content", "").await;
+        let set = vars(&[
+            ("AWS_ACCESS_KEY_ID", "fleet-key\n"),
+            ("AWS_SECRET_ACCESS_KEY", "secret\n"),
+            ("AWS_ENDPOINT_URL", &address),
+            ("AWS_ALLOW_HTTP", "true\n"),
+        ]);
+        s3(set, "fleet", "").unwrap().delete(&Path::from("file")).await.unwrap();
+        let head = served.await.unwrap();
+        assert!(
+            head.starts_with("delete /fleet/file http/1.1") && head.contains("credential=fleet-key/"),
+            "{head}"
+        );
     }
 
     /// A bucket that isn't there and keys that aren't known are told apart from a file that isn't there.

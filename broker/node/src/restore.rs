@@ -11,20 +11,19 @@
 //! aren't spoken to, and never let in.
 //!
 //! Invariant: `node.json` comes last. Without it nobody takes the folder for a node, and a restore that was cut off begins
-//! anew in an empty one.
+//! anew (`restore_folder`). Which backups are read is decided in `restore_source`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fleetline_archive::{Backup, Copy, Sealer, Store, fetch, list};
+use fleetline_archive::{Backup, Catalog, Sealer, Store};
 use fleetline_auth::{Authority, DataCerts, Role};
 use fleetline_cluster::{ControlState, Member};
-use fleetline_config::{NodeConfig, ObjectPlace};
+use fleetline_config::NodeConfig;
 use fleetline_env::real::{RealClock, RealDisk};
 use fleetline_env::{Disk, OpenMode};
 use fleetline_log::Past;
-use fleetline_partition::FEATURE_LEVEL;
 use fleetline_snapshot::{Chunk, Part, Renew, SnapshotReader, Until};
 use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
@@ -36,11 +35,10 @@ use crate::data_dir::{DataDir, Identity};
 use crate::error::NodeError;
 use crate::life::Life;
 use crate::node::{Storage, open_storage};
-use crate::objects;
+use crate::ownership::FolderOwner;
+use crate::restore_folder::RestoreFolder;
+use crate::restore_source::Source;
 use crate::rewind::{next_piece, rewind};
-
-/// Where pieces lie meanwhile.
-const PIECES: &str = "restore";
 
 /// What is asked for.
 #[derive(Clone, Debug, Default)]
@@ -53,14 +51,6 @@ pub struct RestoreOptions {
     pub forgive: bool,
     /// What opens a sealed backup.
     pub key: Option<Arc<Sealer>>,
-}
-
-/// Opens a place of backups, `file:///path`, `s3://bucket/prefix` or `azure://container/prefix`.
-///
-/// # Errors
-/// What is missing or refused, with the fix.
-pub async fn open_backups(place: &ObjectPlace) -> Result<Store, NodeError> {
-    objects::open_store(place).await
 }
 
 fn refused(text: impl Into<String>) -> NodeError {
@@ -80,59 +70,43 @@ pub async fn restore(
     store: &Store,
     options: &RestoreOptions,
 ) -> Result<Vec<String>, NodeError> {
-    let has_files = std::fs::read_dir(&config.data).is_ok_and(|mut files| files.next().is_some());
-    if has_files {
-        return Err(NodeError::data(&config.data, "isn't empty: name a folder that doesn't exist yet"));
+    restore_hub(config, store, options, None).await
+}
+
+/// [`restore`] from a location that may hold backups of several hubs. `hub` is a cluster id.
+///
+/// # Errors
+/// Those of [`restore`].
+pub async fn restore_hub(
+    config: &NodeConfig,
+    store: &Store,
+    options: &RestoreOptions,
+    hub: Option<&str>,
+) -> Result<Vec<String>, NodeError> {
+    RestoreFolder::check(&config.data)?;
+    let catalog = Catalog::read(store).await.map_err(failed)?;
+    let source = Source::choose(store, &catalog, hub, options, &config.data)?;
+    let _owner = FolderOwner::of(config);
+    let folder = RestoreFolder::begin(&config.data)?;
+    let restored = Restored::new(options.keep_commands);
+    let work =
+        Work { config, source: &source, options, backup: source.backup, later: source.later, restored };
+    match work.run().await {
+        Ok(told) => folder.finish().map(|()| [told, source.warnings()].concat()),
+        Err(error) => {
+            folder.abandon();
+            Err(error)
+        }
     }
-    let backups = list(store).await.map_err(failed)?;
-    let is_until = |backup: &&Backup| options.at_ms.is_none_or(|at| backup.made_ms <= at);
-    let backup = backups.iter().rfind(is_until).ok_or_else(|| refused("there is no backup of that time"))?;
-    if backup.level > FEATURE_LEVEL {
-        return Err(refused("the backup is of a later release: upgrade this one"));
-    }
-    let key = options.key.as_deref();
-    if !backup.opens_with(key) {
-        return Err(refused("the backup is sealed: name its key with --key, the one that it was made with"));
-    }
-    let is_newer = |newest: &&Backup| newest.cluster == backup.cluster && newest.made_ms > backup.made_ms;
-    let newest = backups.iter().rfind(is_newer).filter(|_| !options.forgive);
-    if newest.is_some_and(|newest| !newest.opens_with(key)) {
-        return Err(refused(
-            "the newest backup, which knows who lost access since, has another key: restore that one, or let them in \
-             again with --revoked restore",
-        ));
-    }
-    let is_next = |later: &&Backup| {
-        (&later.cluster, later.era) == (&backup.cluster, backup.era)
-            && later.made_ms > backup.made_ms
-            && later.opens_with(key)
-    };
-    let later =
-        backups.iter().find(is_next).filter(|later| options.at_ms.is_some() && later.level <= FEATURE_LEVEL);
-    let work = Work {
-        config,
-        store,
-        options,
-        backup,
-        later,
-        newest,
-        restored: Restored::new(options.keep_commands),
-    };
-    let told = work.run().await?;
-    std::fs::remove_dir_all(config.data.join(PIECES))
-        .map_err(|error| NodeError::data(&config.data, error))?;
-    Ok(told)
 }
 
 struct Work<'a> {
     config: &'a NodeConfig,
-    store: &'a Store,
+    source: &'a Source<'a>,
     options: &'a RestoreOptions,
     backup: &'a Backup,
     /// The next one of its history, when a moment between them was asked for.
     later: Option<&'a Backup>,
-    /// The last one of the same hub, if that is another one.
-    newest: Option<&'a Backup>,
     restored: Restored,
 }
 
@@ -157,34 +131,23 @@ fn each_row(
 }
 
 impl Work<'_> {
-    async fn fetch(&self, backup: &Backup, group: GroupId) -> Result<Vec<PathBuf>, NodeError> {
-        let copy = backup
-            .groups
-            .get(&group.0)
-            .ok_or_else(|| refused(format!("the backup lacks group {}", group.0)))?;
-        let folder = self.config.data.join(PIECES).join(format!("{}-{}", backup.made_ms, group.0));
-        std::fs::create_dir_all(&folder).map_err(|error| NodeError::data(&folder, error))?;
-        fetch(self.store, copy, self.options.key.as_deref(), &folder).await.map_err(failed)
-    }
-
     async fn run(&self) -> Result<Vec<String>, NodeError> {
-        let files = self.fetch(self.backup, GroupId::CONTROL).await?;
+        let files = self.source.fetch(GroupId::CONTROL).await?;
         let mut state = control_of(&files)?;
         let (node, member) =
             state.nodes.first_key_value().ok_or_else(|| refused("the backup has no node"))?;
         let node = *node;
         self.write_disk_id(member)?;
-        let newer = match self.newest {
+        let newer = match self.source.fetch_newest_rows(GroupId::CONTROL).await? {
             None => None,
-            Some(newest) => {
-                let files = self.fetch(newest, GroupId::CONTROL).await?;
+            Some(files) => {
                 let later = control_of(&files)?;
                 remove(&files)?;
                 Some(later)
             }
         };
         let (mut rights, about_settings) = self.restored.settings(&mut state, newer.as_ref());
-        let data = DataDir::open_with(self.config)?;
+        let data = DataDir::open_for_restore(self.config)?;
         let storage = open_storage(self.config, &data, Arc::new(RealClock::new()), Past::Unknown)?;
         let mut told = vec![format!(
             "hub {} as of {}, {} partitions",
@@ -218,7 +181,8 @@ impl Work<'_> {
         }
         told.extend(self.restored.finish(&storage, node).await?);
         self.certify(&data, &state, node)?;
-        Life { era: self.restored.era(), ..Life::default() }.write(&data)?;
+        let era = self.restored.era().max(self.source.unused_era());
+        Life { era, ..Life::default() }.write(&data)?;
         data.write_identity(&Identity {
             format: 1,
             cluster: state.settings.cluster.clone(),
@@ -250,27 +214,31 @@ impl Work<'_> {
             return Ok(None);
         };
         let Some(piece) = next_piece(&copy, &later) else { return Ok(None) };
-        let folder = self.config.data.join(PIECES).join(format!("later-{}", group.0));
-        std::fs::create_dir_all(&folder).map_err(|error| NodeError::data(&folder, error))?;
-        let only = Copy { pieces: vec![piece.clone()], ..Copy::default() };
-        let fetched = fetch(self.store, &only, self.options.key.as_deref(), &folder).await.map_err(failed)?;
+        let Some(fetched) = self.source.fetch_later(group, piece).await? else { return Ok(None) };
+        let (rows, fetched) = (fetched.with_file_name("rows"), [fetched]);
+        let is_whole_span = piece.last == later.last;
         let ends = [&files[files.len().saturating_sub(1)..], &fetched].concat();
         let [earlier, later]: [SnapshotReader; 2] =
             open_pieces(&ends)?.try_into().map_err(|_| refused("the backup has nothing of a partition"))?;
         files.extend(fetched);
-        let (which, rows) = ((partition, self.backup.partitions), folder.join("rows"));
-        let until = tokio::task::block_in_place(|| rewind(which, earlier, later, TimestampMs(at), &rows));
-        until.map(Some)
+        let which = (partition, self.backup.partitions);
+        let until = tokio::task::block_in_place(|| rewind(which, earlier, later, TimestampMs(at), &rows))?;
+        if !is_whole_span && until.last.index.0 == piece.last {
+            self.source.warn(format!(
+                "partition {}: it may end before the requested moment, because a backup in between is missing",
+                partition.0
+            ));
+        }
+        Ok(Some(until))
     }
 
     async fn partition(&self, storage: &Storage, partition: PartitionId) -> Result<Vec<String>, NodeError> {
         let group = GroupId::of_partition(partition);
-        let mut files = self.fetch(self.backup, group).await?;
+        let mut files = self.source.fetch(group).await?;
         let until = self.until(partition, &mut files).await?;
-        let newer = match self.newest.filter(|newest| newest.groups.contains_key(&group.0)) {
+        let newer = match self.source.fetch_newest_rows(group).await? {
             None => None,
-            Some(newest) => {
-                let files = self.fetch(newest, group).await?;
+            Some(files) => {
                 let mut newer = NewerRights::new();
                 if let Some(mut last) = open_pieces(&files[files.len().saturating_sub(1)..])?.pop() {
                     each_row(&mut last, |kind, key, row| newer.note(kind, &key, &row))?;

@@ -61,6 +61,7 @@ pub(crate) fn record(hub: &NodeHub) {
     }
     record_cluster(hub);
     crate::descriptors::record();
+    hub.record_backup_metrics();
     hub.certificates.record_expiries();
     crate::majority::record(&hub.driver);
     metrics::gauge!("fleetline_device_connections").set(hub.connections.len() as f64);

@@ -5,12 +5,17 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand, ValueEnum};
-use fleetline_archive::{Backup, Nodes, Refusal, Sealer, Store, create, list, prune, verify};
+use fleetline_archive::{
+    ArchiveError, Backup, Catalog, Check, CreateOptions, Made, Nodes, ORIGIN_LEVEL, Refusal, Sealer, Store,
+    create_with, prune_with, verify,
+};
 use fleetline_cli::{CliError, ContextArgs, bytes, duration};
-use fleetline_client::model::{ArchivePiece, ArchiveRequest, Metadata, NodeInfo};
+use fleetline_client::model::{ArchivePiece, ArchiveRequest, ClusterChange, Metadata, NodeInfo, Report};
 use fleetline_client::{Admin, ClientError, HubError};
 use fleetline_config::{KeySource, ObjectPlace};
-use fleetline_node::{RestoreOptions, open_backups, restore, sealer_of};
+use fleetline_node::{
+    NodeError, RestoreOptions, open_backups, open_existing_backups, restore_hub, sealer_of,
+};
 use fleetline_types::utc::{format_time, parse_time};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
@@ -19,6 +24,12 @@ use crate::serve::ServeArgs;
 
 /// Bytes a second, below which a backup would only be held up.
 const RATE_MIN: u64 = 100 << 10;
+/// The shortest age limit that `--every` sets by itself.
+const WARN_AFTER_MIN: Duration = Duration::from_secs(10 * 60);
+/// The first feature level whose nodes can be backed up.
+const BACKUP_LEVEL: u32 = 2;
+/// How errors of an object store show that it had no credentials.
+const METADATA_SERVICE: &str = "169.254.169.254";
 
 /// What to do with backups.
 #[derive(Subcommand, Debug)]
@@ -27,18 +38,7 @@ pub enum BackupCommand {
     ///
     /// Example: `fleetline backup create s3://backups/hub`. Asks the nodes, wherever it runs. A second backup to the same
     /// place takes only what is new. Files that devices have uploaded aren't in it.
-    Create {
-        #[command(flatten)]
-        place: Place,
-        #[command(flatten)]
-        key: BackupKey,
-        /// Goes on, with a backup every so often.
-        #[arg(long, value_name = "TIME", value_parser = duration)]
-        every: Option<Duration>,
-        /// Bytes that are read in a second at the most, like 50MiB, so that devices notice nothing.
-        #[arg(long, value_name = "SIZE", value_parser = rate)]
-        rate: Option<u64>,
-    },
+    Create(CreateArgs),
     /// Shows which backups there are.
     List {
         #[command(flatten)]
@@ -48,18 +48,58 @@ pub enum BackupCommand {
     Verify {
         #[command(flatten)]
         place: Place,
-        /// The newest one until then; without it the newest.
+        /// Verify the newest backup up to that time, instead of the newest of all.
         #[arg(long, value_name = "2027-03-01T11:58:00Z", value_parser = time)]
         at: Option<u64>,
+        /// The hub's id as `backup list` shows it. Needed only if the location has backups of several hubs.
+        #[arg(long, value_name = "ID")]
+        hub: Option<String>,
     },
-    /// Removes old backups; the newest one stays.
+    /// Removes old backups, and the leftovers of backups that were killed. The newest intact backup always stays.
     Prune {
         #[command(flatten)]
         place: Place,
         /// How long they are kept.
         #[arg(long, value_name = "TIME", value_parser = duration)]
         keep: Duration,
+        /// How the newest backup is checked before older ones go. Default: content in a folder, metadata in a bucket.
+        #[arg(long, value_enum)]
+        check: Option<CheckArg>,
     },
+}
+
+/// Flags of `fleetline backup create`.
+#[derive(Args, Debug)]
+pub struct CreateArgs {
+    #[command(flatten)]
+    place: Place,
+    #[command(flatten)]
+    key: BackupKey,
+    /// Keep running, and make a backup at this interval.
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    every: Option<Duration>,
+    /// Read at most this many bytes a second from the nodes, like 50MiB, so that devices notice nothing.
+    #[arg(long, value_name = "SIZE", value_parser = rate)]
+    rate: Option<u64>,
+    /// Copy everything, and reuse no file of an earlier backup.
+    #[arg(long)]
+    full: bool,
+    /// How files of the previous backup are checked before they are reused. Default: content in a folder, metadata in a bucket.
+    #[arg(long, value_enum)]
+    check: Option<CheckArg>,
+    /// The hub reports a health issue once its last good backup is older than this; 0s: never. The hub remembers the value,
+    /// which is 26h at first. With --every the default is three intervals.
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    warn_after: Option<Duration>,
+}
+
+/// How stored files are checked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum CheckArg {
+    /// Read every file and compare its hash.
+    Content,
+    /// Compare sizes and modification marks, and read only the files that have changed.
+    Metadata,
 }
 
 /// Where backups are.
@@ -69,6 +109,25 @@ pub struct Place {
     /// `objects`.
     #[arg(value_name = "PLACE", value_parser = place)]
     place: ObjectPlace,
+}
+
+impl Place {
+    fn is_folder(&self) -> bool {
+        matches!(self.place, ObjectPlace::Folder(_))
+    }
+
+    /// A disk can damage a file silently. An object store checks its files itself, and charges for reading them.
+    fn check(&self, asked: Option<CheckArg>) -> Check {
+        match asked {
+            Some(CheckArg::Content) => Check::Content,
+            None if self.is_folder() => Check::Content,
+            Some(CheckArg::Metadata) | None => Check::Metadata,
+        }
+    }
+
+    async fn open_existing(&self) -> Result<Store, CliError> {
+        open_existing_backups(&self.place).await.map_err(failed)
+    }
 }
 
 /// What seals a backup, and opens it.
@@ -115,15 +174,19 @@ enum Revoked {
 pub struct RestoreArgs {
     #[command(flatten)]
     place: Place,
-    /// The data folder to make; it may not exist yet.
+    /// The data folder to restore into. It must be empty, or not exist yet.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// The file with the node's options, if it has one.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// As it was then, to the second where a later backup knows what came between; without it as of the newest backup.
+    /// Restore the hub as it was at that time, instead of the newest backup. The entries between two backups come from the
+    /// later backup.
     #[arg(long, value_name = "2027-03-01T11:58:00Z", value_parser = time)]
     at: Option<u64>,
+    /// The hub's id as `backup list` shows it. Needed only if the location has backups of several hubs.
+    #[arg(long, value_name = "ID")]
+    hub: Option<String>,
     /// What becomes of commands that wait for devices.
     #[arg(long, value_enum, default_value_t = Commands::Drop)]
     commands: Commands,
@@ -167,14 +230,34 @@ impl Pace {
 fn refusal(error: ClientError) -> Refusal {
     match error {
         ClientError::Hub(HubError::NotFound(_)) => Refusal::Missing,
-        ClientError::Unreachable { .. } | ClientError::Unknown { .. } => Refusal::Silent(error.to_string()),
+        ClientError::Unreachable { .. }
+        | ClientError::Unknown { .. }
+        | ClientError::Hub(
+            HubError::Unavailable(_)
+            | HubError::NotLeader { .. }
+            | HubError::Busy { .. }
+            | HubError::Unknown(_),
+        ) => Refusal::Silent(error.to_string()),
         error => Refusal::Failed(error.to_string()),
     }
 }
 
 impl Nodes for Cluster<'_> {
     async fn metadata(&self) -> Result<Metadata, Refusal> {
-        self.admin.metadata().await.map_err(refusal)
+        let metadata = self.admin.metadata().await.map_err(refusal)?;
+        if metadata.nodes.is_empty() {
+            return Err(Refusal::Silent("the node that answered doesn't know its cluster yet".to_owned()));
+        }
+        Ok(metadata)
+    }
+
+    async fn origin(&self) -> Result<Option<String>, Refusal> {
+        // Below that level the hub has no origin, and its nodes may not know the question.
+        if self.metadata().await?.release.level < ORIGIN_LEVEL {
+            return Ok(Some(String::new()));
+        }
+        let text = self.admin.report(Report::Origin).await.map_err(refusal)?;
+        serde_json::from_str(&text).map_err(|error| Refusal::Failed(format!("the hub's origin: {error}")))
     }
 
     async fn part(&self, node: &NodeInfo, request: ArchiveRequest) -> Result<ArchivePiece, Refusal> {
@@ -185,7 +268,22 @@ impl Nodes for Cluster<'_> {
 }
 
 fn failed(error: impl std::fmt::Display) -> CliError {
-    CliError::Failed(error.to_string())
+    let mut text = error.to_string();
+    if text.contains(METADATA_SERVICE) {
+        text.push_str(
+            "\nhint: no credentials were found, so the cloud's metadata service was asked: set AWS_ACCESS_KEY_ID and \
+             AWS_SECRET_ACCESS_KEY, or AZURE_STORAGE_CONNECTION_STRING",
+        );
+    }
+    CliError::Failed(text)
+}
+
+/// The error of a command that works on a data folder. No node runs, so the text doesn't say that one stops.
+pub fn without_node(error: NodeError) -> CliError {
+    match error {
+        NodeError::Stopped(reason) => CliError::Failed(reason),
+        error => failed(error),
+    }
 }
 
 fn place(text: &str) -> Result<ObjectPlace, String> {
@@ -222,39 +320,38 @@ fn mebibytes(bytes: u64) -> String {
 /// What failed, and what to do next.
 pub async fn run(context: &ContextArgs, command: BackupCommand) -> Result<(), CliError> {
     match command {
-        BackupCommand::Create { place, key, every, rate } => {
-            let key = key.sealer()?;
-            let store = open_backups(&place.place).await.map_err(failed)?;
-            if key.is_none() {
-                eprintln!(
-                    "keys of devices and of the hub's authority are in a backup: let nobody else read {}, or seal it with \
-                     --key",
-                    place.place
-                );
-            }
-            make(context, &store, key.as_deref(), every, &Pace::new(rate)).await
-        }
+        BackupCommand::Create(args) => create(context, &args).await,
         BackupCommand::List { place } => {
-            for backup in list(&open_backups(&place.place).await.map_err(failed)?).await.map_err(failed)? {
-                println!("{}", line(&backup));
+            let catalog = Catalog::read(&place.open_existing().await?).await.map_err(failed)?;
+            catalog.backups.iter().for_each(|backup| println!("{}", line(backup)));
+            catalog.unreadable.iter().for_each(|unreadable| eprintln!("warning: {unreadable}"));
+            if catalog.backups.is_empty() {
+                eprintln!("there is no usable backup in {}", place.place);
             }
             Ok(())
         }
-        BackupCommand::Verify { place, at } => {
-            let store = open_backups(&place.place).await.map_err(failed)?;
-            let all = list(&store).await.map_err(failed)?;
-            let chosen = all.iter().rfind(|backup| at.is_none_or(|at| backup.made_ms <= at));
-            let backup =
-                chosen.ok_or_else(|| CliError::Failed("there is no backup of that time".to_owned()))?;
-            verify(&store, backup).await.map_err(failed)?;
+        BackupCommand::Verify { place, at, hub } => {
+            let store = place.open_existing().await?;
+            let catalog = Catalog::read(&store).await.map_err(failed)?;
+            let choice = catalog.choose(hub.as_deref(), at).map_err(failed)?;
+            let backup = choice.backup;
+            if let Some(skipped) = choice.skipped {
+                let earlier = format_time(backup.made_ms);
+                return Err(failed(format!("{skipped}: use an earlier backup, such as --at {earlier}")));
+            }
+            catalog.unreadable.iter().for_each(|unreadable| eprintln!("warning: {unreadable}"));
+            verify(&store, backup).await.map_err(|error| match error {
+                ArchiveError::Unusable(damage) => failed(catalog.explain_damage(backup, &damage)),
+                error => failed(error),
+            })?;
             println!("whole: {}", line(backup));
             Ok(())
         }
-        BackupCommand::Prune { place, keep } => {
-            let store = open_backups(&place.place).await.map_err(failed)?;
-            let now = now_ms();
-            let pruned =
-                prune(&store, now.saturating_sub(keep.as_millis() as u64), now).await.map_err(failed)?;
+        BackupCommand::Prune { place, keep, check } => {
+            let (store, now) = (place.open_existing().await?, now_ms());
+            let before = now.saturating_sub(keep.as_millis() as u64);
+            let warn = |warning: String| eprintln!("warning: {warning}");
+            let pruned = prune_with(&store, before, now, place.check(check), warn).await.map_err(failed)?;
             println!("removed {} backups and {} pieces", pruned.backups, pruned.pieces);
             Ok(())
         }
@@ -267,30 +364,74 @@ fn line(backup: &Backup) -> String {
     format!("{}  hub {}  {groups} groups  {size}{sealed}", format_time(backup.made_ms), backup.cluster)
 }
 
-async fn make(
-    context: &ContextArgs,
-    store: &Store,
-    key: Option<&Sealer>,
-    every: Option<Duration>,
-    pace: &Pace,
-) -> Result<(), CliError> {
+async fn create(context: &ContextArgs, args: &CreateArgs) -> Result<(), CliError> {
+    let key = args.key.sealer()?;
+    let store = open_backups(&args.place.place).await.map_err(failed)?;
+    if key.is_none() {
+        eprintln!(
+            "keys of devices and of the hub's authority are in a backup: let nobody else read {}, or seal it with --key",
+            args.place.place
+        );
+    }
+    let pace = Pace::new(args.rate);
     loop {
         let begun = Instant::now();
-        let made = async {
-            let nodes = Cluster { admin: context.admin().await?, pace };
-            create(&nodes, store, key, now_ms(), |line| eprintln!("{line}")).await.map_err(failed)
-        };
-        match (made.await, every) {
+        match (create_one(context, args, &store, key.as_deref(), &pace).await, args.every) {
             (Ok(made), _) => println!("{}, {} of it new", line(&made.backup), mebibytes(made.new_bytes)),
-            // The next one may succeed: nodes come back.
+            // The next one may succeed: nodes come back. If none does, the hub reports the age of its last backup.
             (Err(error), Some(_)) => eprintln!("error: {error}"),
             (Err(error), None) => return Err(error),
         }
-        match every {
-            Some(every) => tokio::time::sleep_until(begun + every).await,
+        match args.every {
+            Some(every) => tokio::time::sleep(every.saturating_sub(begun.elapsed())).await,
             None => return Ok(()),
         }
     }
+}
+
+/// Makes one backup, and tells the hub that it has succeeded.
+async fn create_one(
+    context: &ContextArgs,
+    args: &CreateArgs,
+    store: &Store,
+    key: Option<&Sealer>,
+    pace: &Pace,
+) -> Result<Made, CliError> {
+    let nodes = Cluster { admin: context.admin().await?, pace };
+    let mut options = CreateOptions::default();
+    options.full = args.full;
+    options.check = args.place.check(args.check);
+    options.unlimited_parts = args.place.is_folder();
+    let begun = Instant::now();
+    let made = match create_with(&nodes, store, key, now_ms(), options, |line| eprintln!("{line}")).await {
+        Ok(made) => made,
+        Err(ArchiveError::Cluster(refusal)) if has_nodes_without_backups(&nodes.admin).await => {
+            return Err(failed(format!(
+                "{refusal}\nhint: nodes of release 0.1.0 can't be backed up while they run: stop a node and copy its data \
+                 folder"
+            )));
+        }
+        Err(error) => return Err(failed(error)),
+    };
+    if made.backup.level >= ORIGIN_LEVEL {
+        let of_interval = args.every.map(|every| every.saturating_mul(3).max(WARN_AFTER_MIN));
+        let change =
+            ClusterChange::BackupMade { took: begun.elapsed(), warn_after: args.warn_after.or(of_interval) };
+        if let Err(error) = nodes.admin.change(change).await {
+            eprintln!("warning: the backup is good, but the hub may not have recorded its time: {error}");
+        }
+    } else if args.warn_after.is_some() {
+        eprintln!("warning: --warn-after has no effect until `fleetline cluster upgrade finish`");
+    }
+    Ok(made)
+}
+
+async fn has_nodes_without_backups(admin: &Admin) -> bool {
+    admin.metadata().await.is_ok_and(|metadata| {
+        let known = &metadata.release.known;
+        metadata.release.level < BACKUP_LEVEL
+            && (known.is_empty() || known.iter().any(|(_, level)| *level < BACKUP_LEVEL))
+    })
 }
 
 /// Runs `fleetline restore`.
@@ -306,8 +447,8 @@ pub async fn put_back(args: RestoreArgs) -> Result<(), CliError> {
         forgive: args.revoked == Revoked::Restore,
         key: args.key.sealer()?,
     };
-    let store = open_backups(&args.place.place).await.map_err(failed)?;
-    for line in restore(&config, &store, &options).await.map_err(failed)? {
+    let store = args.place.open_existing().await?;
+    for line in restore_hub(&config, &store, &options, args.hub.as_deref()).await.map_err(without_node)? {
         println!("{line}");
     }
     println!(
@@ -330,6 +471,17 @@ mod tests {
         Pace::new(None).spend(1 << 30).await;
         assert_eq!(begun.elapsed().as_secs(), 6);
         assert_eq!((rate("50MiB"), rate("1KiB").is_err()), (Ok(50 << 20), true));
+    }
+
+    #[test]
+    fn a_moment_without_a_quorum_is_waited_out() {
+        let of = |error: HubError| refusal(error.into());
+        assert!(matches!(of(HubError::Unavailable("group 1".to_owned())), Refusal::Silent(_)));
+        assert!(matches!(
+            of(HubError::Busy { reason: String::new(), retry_after_ms: 1 }),
+            Refusal::Silent(_)
+        ));
+        assert!(matches!(of(HubError::Forbidden("no".to_owned())), Refusal::Failed(_)));
     }
 
     /// Folders are named as people type them.

@@ -5,8 +5,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use fleetline_cli::CliError;
-use fleetline_node::Recovery;
+use fleetline_node::{FolderOwner, Recovery};
 
+use crate::backup::without_node;
 use crate::serve::ServeArgs;
 
 /// Flags of `fleetline recover`.
@@ -38,9 +39,10 @@ pub async fn run(args: RecoverArgs) -> Result<(), CliError> {
     let options = ServeArgs { data: args.data, config: args.config, ..ServeArgs::default() };
     let config = options.to_config()?;
     let data = config.data.display().to_string();
+    let _owner = FolderOwner::of(&config);
     if let Some(file) = args.survey {
         let survey = tokio::task::spawn_blocking(move || Recovery::survey(&config)).await.map_err(failed)?;
-        std::fs::write(&file, survey.map_err(failed)?)?;
+        std::fs::write(&file, survey.map_err(without_node)?)?;
         println!(
             "Nothing was changed. Bring {} and those of the other survivors to each of them, and there: `fleetline recover \
              --data DIR --with FILE FILE ...`",
@@ -53,7 +55,7 @@ pub async fn run(args: RecoverArgs) -> Result<(), CliError> {
         surveys => Recovery::plan_with(&config, surveys),
     };
     let recovery = tokio::task::spawn_blocking(plan).await.map_err(failed)?;
-    let recovery = recovery.map_err(failed)?;
+    let recovery = recovery.map_err(without_node)?;
     println!("{}", recovery.report());
     if !args.yes {
         print!("Type the cluster's id to go on ({}): ", recovery.cluster());
@@ -64,7 +66,7 @@ pub async fn run(args: RecoverArgs) -> Result<(), CliError> {
             return Err(CliError::Failed("that is not its id: nothing was changed".to_owned()));
         }
     }
-    recovery.run().await.map_err(failed)?;
+    recovery.run().await.map_err(without_node)?;
     println!(
         "Done. Start the node: `fleetline serve --data {data}`, then add others: `fleetline cluster token`."
     );

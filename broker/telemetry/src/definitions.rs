@@ -53,6 +53,8 @@ pub const DEFINITIONS: &[Definition] = &[
     counter("fleetline_amqp_stopped_total", Unit::Count, "How often an AMQP connection wasn't read because a bound was reached, by bound"),
     counter("fleetline_amqp_undeliverable_total", Unit::Count, "Answers that an AMQP link could not be given"),
     counter("fleetline_audit_lost_total", Unit::Count, "Lines of the audit log that were not written, because the disk failed or was too slow"),
+    gauge("fleetline_backup_age_limit_seconds", Unit::Seconds, "The age from which the last good backup is a health issue; 0 if there is no limit"),
+    gauge("fleetline_backup_age_seconds", Unit::Seconds, "Time since the last good backup began; absent until the hub has been backed up"),
     gauge("fleetline_certificate_expiry_timestamp_seconds", Unit::Seconds, "When a certificate expires, in seconds since 1970, by certificate: node, authority, front or administrator"),
     gauge("fleetline_clock_ahead_seconds", Unit::Seconds, "How far this machine's clock is ahead of the hub's time; not 0 while it isn't believed"),
     counter("fleetline_clock_jumps_total", Unit::Count, "Times that this machine's clock left the hub's time"),

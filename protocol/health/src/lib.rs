@@ -11,6 +11,7 @@
 //! Not here: looking (callers do), and alarms on rates, which need a history (`packaging/monitoring`).
 #![deny(missing_docs)]
 
+mod backup;
 mod certificate;
 mod cluster;
 mod majority;
@@ -20,6 +21,7 @@ mod watch;
 
 use serde::{Deserialize, Serialize};
 
+pub use backup::backup;
 pub use certificate::Certificate;
 pub use cluster::{Cluster, cluster, no_changes};
 pub use majority::leader_without_majority;

@@ -419,6 +419,12 @@ mod tests {
             Request::Change(ClusterChange::Resume),
             Request::Change(ClusterChange::Expel(NodeId(1))),
             Request::Change(ClusterChange::RevokeCertificate("4a0b".into())),
+            Request::Change(ClusterChange::BackupMade { took: Duration::from_secs(3), warn_after: None }),
+            Request::Change(ClusterChange::BackupMade {
+                took: Duration::ZERO,
+                warn_after: Some(Duration::ZERO),
+            }),
+            Request::Report(Report::Origin),
             Request::Change(ClusterChange::RevokeToken("0012".into())),
             Request::Change(ClusterChange::Turn {
                 holder: "node 2".into(),

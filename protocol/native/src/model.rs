@@ -267,6 +267,13 @@ pub enum ClusterChange {
         /// For how long, unless it is renewed; zero gives it back.
         valid_for: Duration,
     },
+    /// Record that a backup has succeeded. Needs feature level 3.
+    BackupMade {
+        /// How long ago the backup began.
+        took: Duration,
+        /// The age from which the last backup is a health issue. Zero: never. `None`: the limit stays as it is.
+        warn_after: Option<Duration>,
+    },
 }
 
 /// A step of the renewal of the cluster's authority. In between clients get to know the next one.
@@ -316,6 +323,8 @@ pub enum Report {
     Readiness,
     /// The certificate and private key of the authority that signs now, as a string in the format of `cluster_key`.
     ClusterKey,
+    /// The id that the hub drew when it was founded; empty if that was below feature level 3.
+    Origin,
 }
 
 /// Asks for a certificate of a client or an administrator.

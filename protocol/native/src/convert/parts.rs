@@ -104,6 +104,10 @@ pub(super) fn change(wire: proto::Change) -> Result<ClusterChange, ProtocolError
         WireChange::RevokeCertificate(serial) => {
             ClusterChange::RevokeCertificate(name(serial, "serial number")?)
         }
+        WireChange::BackupMade(w) => ClusterChange::BackupMade {
+            took: Duration::from_millis(w.took_ms),
+            warn_after: w.warn_after_ms.map(Duration::from_millis),
+        },
         WireChange::RevokeToken(id) => ClusterChange::RevokeToken(name(id, "token id")?),
         WireChange::Turn(w) => ClusterChange::Turn {
             holder: name(w.holder, "holder of a turn")?,
@@ -120,6 +124,7 @@ pub(super) fn report(wire: proto::Report) -> Result<Report, ProtocolError> {
     Ok(match wire.of.ok_or(ProtocolError::Missing { what: "report" })? {
         WireReport::Certificates(_) => Report::Certificates,
         WireReport::JoinTokens(_) => Report::JoinTokens,
+        WireReport::Origin(_) => Report::Origin,
         WireReport::Authority(_) => Report::Authority,
         WireReport::Audit(w) => Report::Audit { since: TimestampMs(w.since_ms), lines_max: w.lines_max },
         WireReport::Findings(_) => Report::Findings,
@@ -136,6 +141,7 @@ impl From<Report> for proto::Report {
         let of = match report {
             Report::Certificates => WireReport::Certificates(nothing),
             Report::JoinTokens => WireReport::JoinTokens(nothing),
+            Report::Origin => WireReport::Origin(nothing),
             Report::Authority => WireReport::Authority(nothing),
             Report::Findings => WireReport::Findings(nothing),
             Report::Moves => WireReport::Moves(nothing),
@@ -185,6 +191,12 @@ impl From<ClusterChange> for proto::Change {
             ClusterChange::Resume => WireChange::Resume(proto::change::Resume {}),
             ClusterChange::Expel(node) => WireChange::Expel(node.0),
             ClusterChange::RevokeCertificate(serial) => WireChange::RevokeCertificate(serial),
+            ClusterChange::BackupMade { took, warn_after } => {
+                WireChange::BackupMade(proto::change::BackupMade {
+                    took_ms: millis(took),
+                    warn_after_ms: warn_after.map(millis),
+                })
+            }
             ClusterChange::RevokeToken(id) => WireChange::RevokeToken(id),
             ClusterChange::Turn { holder, valid_for } => {
                 WireChange::Turn(proto::change::Turn { holder, valid_for_ms: millis(valid_for) })

@@ -1,0 +1,176 @@
+//! The backups that a restore reads: which ones, and how their pieces are fetched.
+//!
+//! Only the chosen backup must be intact. Later backups add to it: the next one has the entries up to the requested moment,
+//! and the newest one knows who has lost access since. If a later backup is damaged, the restore goes on without it and warns
+//! about what is then unknown.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use fleetline_archive::{ArchiveError, Backup, Catalog, Copy, Piece, Sealer, Store, fetch};
+use fleetline_partition::FEATURE_LEVEL;
+use fleetline_types::GroupId;
+use fleetline_types::utc::format_time;
+use parking_lot::Mutex;
+
+use crate::error::NodeError;
+use crate::restore::RestoreOptions;
+use crate::restore_folder::PIECES;
+
+/// The backups of one restore.
+pub(crate) struct Source<'a> {
+    store: &'a Store,
+    catalog: &'a Catalog,
+    key: Option<&'a Sealer>,
+    /// Where fetched pieces are kept.
+    folder: PathBuf,
+    /// The backup that is restored.
+    pub(crate) backup: &'a Backup,
+    /// The next backup of the same era, if a moment between the two was requested.
+    pub(crate) later: Option<&'a Backup>,
+    /// The later backups that may know who has lost access, oldest first.
+    newer: Vec<&'a Backup>,
+    warnings: Mutex<BTreeSet<String>>,
+}
+
+fn refused(text: impl ToString) -> NodeError {
+    NodeError::Stopped(text.to_string())
+}
+
+impl<'a> Source<'a> {
+    /// Chooses the backups for a restore into the data folder `data`. Writes nothing.
+    ///
+    /// # Errors
+    /// When there is no such backup, or it needs another key or a later release.
+    pub(crate) fn choose(
+        store: &'a Store,
+        catalog: &'a Catalog,
+        hub: Option<&str>,
+        options: &'a RestoreOptions,
+        data: &Path,
+    ) -> Result<Source<'a>, NodeError> {
+        let choice = catalog.choose(hub, options.at_ms).map_err(refused)?;
+        let (backup, key) = (choice.backup, options.key.as_deref());
+        if backup.level > FEATURE_LEVEL {
+            return Err(refused("the backup is of a later release: upgrade this one"));
+        }
+        if !backup.opens_with(key) {
+            return Err(refused(
+                "the backup is sealed: name its key with --key, the one that it was made with",
+            ));
+        }
+        let is_between = options.at_ms.is_some_and(|at| at > backup.made_ms);
+        let is_next = |later: &&Backup| is_between && later.era == backup.era && later.opens_with(key);
+        let later = choice.later.iter().copied().find(is_next).filter(|later| later.level <= FEATURE_LEVEL);
+        let newer = if options.forgive { Vec::new() } else { choice.later };
+        if newer.last().is_some_and(|newest| !newest.opens_with(key)) {
+            return Err(refused(
+                "the newest backup, which knows who lost access since, has another key: restore that one, or let them in \
+                 again with --revoked restore",
+            ));
+        }
+        let mut warnings = BTreeSet::new();
+        if let Some(skipped) = choice.skipped {
+            warnings.insert(format!("{skipped}; {} is restored instead", backup.title()));
+        }
+        let known_ms = newer.last().map_or(backup.made_ms, |newest| newest.made_ms);
+        if let Some(newest) = catalog.unreadable.last().filter(|newest| newest.made_ms > known_ms)
+            && !options.forgive
+        {
+            warnings.insert(format!("{newest}. {}", revocations_unknown(known_ms)));
+        }
+        let (folder, warnings) = (data.join(PIECES), Mutex::new(warnings));
+        Ok(Source { store, catalog, key, folder, backup, later, newer, warnings })
+    }
+
+    /// The lowest era that no backup of this cluster has. Backups of one era share pieces, so a restored hub needs a new era
+    /// even if this machine's clock is behind.
+    pub(crate) fn unused_era(&self) -> u32 {
+        let of_cluster = self.catalog.backups.iter().filter(|other| other.cluster == self.backup.cluster);
+        of_cluster.map(|other| other.era.saturating_add(1)).max().unwrap_or_default()
+    }
+
+    /// What the operator should know about backups that could not be used.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        self.warnings.lock().iter().map(|warning| format!("warning: {warning}")).collect()
+    }
+
+    pub(crate) fn warn(&self, warning: String) {
+        self.warnings.lock().insert(warning);
+    }
+
+    /// Fetches pieces into a subfolder. The inner error describes a piece that is missing or damaged.
+    async fn fetch_into(
+        &self,
+        name: &str,
+        pieces: &[Piece],
+    ) -> Result<Result<Vec<PathBuf>, String>, NodeError> {
+        let folder = self.folder.join(name);
+        std::fs::create_dir_all(&folder).map_err(|error| NodeError::data(&folder, error))?;
+        let copy = Copy { pieces: pieces.to_vec(), ..Copy::default() };
+        match fetch(self.store, &copy, self.key, &folder).await {
+            Ok(files) => Ok(Ok(files)),
+            Err(ArchiveError::Unusable(damage)) => Ok(Err(damage)),
+            Err(error) => Err(refused(error)),
+        }
+    }
+
+    /// Fetches all pieces that the chosen backup has of a group.
+    pub(crate) async fn fetch(&self, group: GroupId) -> Result<Vec<PathBuf>, NodeError> {
+        let fetched = match self.backup.groups.get(&group.0) {
+            Some(copy) => self.fetch_into(&format!("chosen-{}", group.0), &copy.pieces).await?,
+            None => Err(format!("group {} is missing", group.0)),
+        };
+        fetched.map_err(|damage| refused(self.catalog.explain_damage(self.backup, &damage)))
+    }
+
+    /// Fetches a piece of the next backup; `None` when the piece is missing or damaged.
+    pub(crate) async fn fetch_later(
+        &self,
+        group: GroupId,
+        piece: &Piece,
+    ) -> Result<Option<PathBuf>, NodeError> {
+        match self.fetch_into(&format!("later-{}", group.0), std::slice::from_ref(piece)).await? {
+            Ok(mut files) => Ok(files.pop()),
+            Err(damage) => {
+                self.warn(format!("{damage}, so its entries up to the requested moment are not restored"));
+                Ok(None)
+            }
+        }
+    }
+
+    /// Fetches the newest readable rows of a group from a later backup. They say who has lost access since the chosen one.
+    pub(crate) async fn fetch_newest_rows(&self, group: GroupId) -> Result<Option<Vec<PathBuf>>, NodeError> {
+        let (mut problem, mut found) = (None, None);
+        for newer in self.newer.iter().rev().filter(|newer| newer.opens_with(self.key)) {
+            // The last piece of a group has all its rows.
+            let Some(piece) = newer.groups.get(&group.0).and_then(|copy| copy.pieces.last()) else {
+                continue;
+            };
+            let fetched = if newer.level > FEATURE_LEVEL {
+                Err(format!("{} is of a later release", newer.title()))
+            } else {
+                self.fetch_into(&format!("newest-{}", group.0), std::slice::from_ref(piece)).await?
+            };
+            match fetched {
+                Ok(files) => {
+                    found = Some((newer.made_ms, files));
+                    break;
+                }
+                Err(damage) => problem = problem.or(Some(damage)),
+            }
+        }
+        let (known_ms, files) = found.unzip();
+        if let Some(problem) = problem {
+            self.warn(format!("{problem}. {}", revocations_unknown(known_ms.unwrap_or(self.backup.made_ms))));
+        }
+        Ok(files)
+    }
+}
+
+fn revocations_unknown(since_ms: u64) -> String {
+    format!(
+        "Devices, services and clients that lost their access after {} may get in again: revoke their access once more",
+        format_time(since_ms)
+    )
+}

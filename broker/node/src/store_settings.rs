@@ -1,0 +1,244 @@
+//! The settings of an object store, from the variables and files that the cloud's own tools read.
+//!
+//! The result is a map of variables, which `objects` hands to `object_store`. That library reads neither AWS profiles nor
+//! Azure connection strings. Without credentials it asks the machine's metadata service, which is right only when the user
+//! has named no credentials at all.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+/// Values by the name of their variable.
+pub(crate) type Variables = BTreeMap<String, String>;
+
+/// The variables by which the library gets AWS credentials without the metadata service.
+const AWS_CREDENTIALS: [&str; 6] = [
+    "AWS_ACCESS_KEY_ID",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_WEB_IDENTITY_TOKEN_FILE",
+    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+    "AWS_SKIP_SIGNATURE",
+];
+
+/// Keys of an AWS profile that get credentials in a way that isn't supported.
+const UNSUPPORTED: [&str; 4] = ["role_arn", "sso_session", "sso_start_url", "credential_process"];
+
+/// Removes what editors and `echo` add around a value: white space, a byte order mark, quotes.
+fn clean(value: &str) -> &str {
+    let value = value.trim_start_matches('\u{feff}').trim();
+    let unquoted = ['"', '\''].iter().find_map(|quote| value.strip_prefix(*quote)?.strip_suffix(*quote));
+    unquoted.unwrap_or(value)
+}
+
+/// The wanted variables with clean values. An empty variable counts as not set.
+fn cleaned(vars: impl Iterator<Item = (String, String)>, is_wanted: impl Fn(&str) -> bool) -> Variables {
+    let wanted = vars.filter(|(name, _)| is_wanted(name));
+    wanted
+        .map(|(name, value)| (name, clean(&value).to_owned()))
+        .filter(|(_, value)| !value.is_empty())
+        .collect()
+}
+
+/// Refuses a value that can't go into an HTTP header, where the library would panic. The value itself may be a secret.
+pub(crate) fn check_value(name: &str, value: &str) -> Result<(), String> {
+    if !name.ends_with("_CERTIFICATE") && value.contains(char::is_control) {
+        return Err(format!("{name} has a line break or another control character inside"));
+    }
+    Ok(())
+}
+
+/// The settings of an S3 store. Variables take precedence over the profile.
+///
+/// # Errors
+/// When `AWS_PROFILE` names a profile that is missing or can't be used.
+pub(crate) fn aws(vars: impl Iterator<Item = (String, String)>) -> Result<Variables, String> {
+    let mut vars = cleaned(vars, |name| name.starts_with("AWS_") || name == "HOME");
+    if !AWS_CREDENTIALS.iter().any(|name| vars.contains_key(*name)) {
+        add_profile(&mut vars)?;
+    }
+    vars.remove("HOME");
+    // Google's and Alibaba's S3 interfaces lack the request that deletes many objects. Every store can delete one.
+    vars.entry("AWS_DISABLE_BULK_DELETE".to_owned()).or_insert_with(|| "true".to_owned());
+    Ok(vars)
+}
+
+fn add_profile(vars: &mut Variables) -> Result<(), String> {
+    let named = vars.get("AWS_PROFILE").cloned();
+    let name = named.as_deref().unwrap_or("default");
+    let mut profile: Option<Variables> = None;
+    for (variable, file) in [("AWS_CONFIG_FILE", "config"), ("AWS_SHARED_CREDENTIALS_FILE", "credentials")] {
+        let in_home = || vars.get("HOME").map(|home| PathBuf::from(home).join(".aws").join(file));
+        let Some(path) = vars.get(variable).map(PathBuf::from).or_else(in_home) else { continue };
+        match std::fs::read_to_string(&path) {
+            Ok(text) => {
+                if let Some(found) = section(&text, name) {
+                    profile.get_or_insert_default().extend(found);
+                }
+            }
+            // A service often may not look into its home directory.
+            Err(error) if error.kind() == ErrorKind::NotFound || named.is_none() => {}
+            Err(error) => return Err(format!("{}: {error}", path.display())),
+        }
+    }
+    let Some(profile) = profile else {
+        let missing =
+            |name| Err(format!("AWS_PROFILE = {name}: neither ~/.aws/credentials nor ~/.aws/config has it"));
+        return named.map_or(Ok(()), missing);
+    };
+    if let Some(key) = UNSUPPORTED.iter().find(|key| profile.contains_key(**key)) {
+        let text = format!(
+            "the AWS profile {name} uses {key}, which isn't supported: `aws configure export-credentials --format env` \
+             prints its keys"
+        );
+        if named.is_some() {
+            return Err(text);
+        }
+        tracing::warn!("{text}");
+        return Ok(());
+    }
+    let has_endpoint = vars.contains_key("AWS_ENDPOINT");
+    for (key, variable) in [
+        ("aws_access_key_id", "AWS_ACCESS_KEY_ID"),
+        ("aws_secret_access_key", "AWS_SECRET_ACCESS_KEY"),
+        ("aws_session_token", "AWS_SESSION_TOKEN"),
+        ("region", "AWS_DEFAULT_REGION"),
+        ("endpoint_url", "AWS_ENDPOINT_URL"),
+    ] {
+        if let Some(value) = profile.get(key).filter(|_| !(has_endpoint && key == "endpoint_url")) {
+            vars.entry(variable.to_owned()).or_insert_with(|| value.clone());
+        }
+    }
+    Ok(())
+}
+
+/// The keys of `[name]` or `[profile name]` in one of the two AWS files.
+fn section(text: &str, name: &str) -> Option<Variables> {
+    let (mut found, mut is_inside) = (None::<Variables>, false);
+    for line in text.lines().map(clean) {
+        if let Some((title, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            is_inside = title.trim().strip_prefix("profile ").unwrap_or(title).trim() == name;
+            if is_inside {
+                found.get_or_insert_default();
+            }
+        } else if let Some((key, value)) = line.split_once('=').filter(|_| is_inside)
+            && !clean(value).is_empty()
+        {
+            found.get_or_insert_default().insert(key.trim().to_ascii_lowercase(), clean(value).to_owned());
+        }
+    }
+    found
+}
+
+/// The settings of an Azure store. The connection string is used unless `AZURE_STORAGE_ACCOUNT_NAME` is set.
+///
+/// # Errors
+/// When the connection string has no credentials.
+pub(crate) fn azure(vars: impl Iterator<Item = (String, String)>) -> Result<Variables, String> {
+    // IDENTITY_ENDPOINT: where a machine in Azure asks for its own token.
+    let mut vars = cleaned(vars, |name| name.starts_with("AZURE_") || name == "IDENTITY_ENDPOINT");
+    let text = vars.remove("AZURE_STORAGE_CONNECTION_STRING");
+    let Some(text) = text.filter(|_| !vars.contains_key("AZURE_STORAGE_ACCOUNT_NAME")) else {
+        return Ok(vars);
+    };
+    let fields = text.split(';').filter_map(|field| field.split_once('='));
+    let fields: BTreeMap<String, &str> =
+        fields.map(|(key, value)| (key.trim().to_ascii_lowercase(), value.trim())).collect();
+    let field = |key: &str| fields.get(key).copied().filter(|value| !value.is_empty());
+    let (key, signature, emulator) =
+        (field("accountkey"), field("sharedaccesssignature"), field("usedevelopmentstorage"));
+    if key.or(signature).or(emulator).is_none() {
+        return Err(
+            "AZURE_STORAGE_CONNECTION_STRING has neither AccountKey nor SharedAccessSignature".to_owned()
+        );
+    }
+    // A connection string with a signature names the account only in its endpoint.
+    let in_endpoint = || field("blobendpoint")?.split_once("://")?.1.split(['.', '/', ':']).next();
+    let account = field("accountname").or_else(in_endpoint);
+    let of_suffix = || {
+        let protocol = field("defaultendpointsprotocol").unwrap_or("https");
+        Some(format!("{protocol}://{}.blob.{}", account?, field("endpointsuffix")?))
+    };
+    let endpoint = field("blobendpoint").map(str::to_owned).or_else(of_suffix);
+    for (variable, value) in [
+        ("AZURE_STORAGE_ACCOUNT_NAME", account),
+        ("AZURE_STORAGE_ACCOUNT_KEY", key),
+        ("AZURE_STORAGE_SAS_TOKEN", signature),
+        ("AZURE_STORAGE_USE_EMULATOR", emulator),
+        ("AZURE_STORAGE_ENDPOINT", endpoint.as_deref().map(|endpoint| endpoint.trim_end_matches('/'))),
+    ] {
+        if let Some(value) = value {
+            vars.entry(variable.to_owned()).or_insert_with(|| value.to_owned());
+        }
+    }
+    Ok(vars)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn vars(pairs: &[(&str, &str)]) -> std::collections::btree_map::IntoIter<String, String> {
+        pairs
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect::<Variables>()
+            .into_iter()
+    }
+
+    #[test]
+    fn values_are_taken_as_people_supply_them() {
+        let set = [
+            ("AWS_ACCESS_KEY_ID", "id\n"),
+            ("AWS_SECRET_ACCESS_KEY", "\u{feff}\"s\"\r\n"),
+            ("AWS_REGION", ""),
+        ];
+        let found = aws(vars(&set)).unwrap();
+        let expected = [
+            ("AWS_ACCESS_KEY_ID", "id"),
+            ("AWS_SECRET_ACCESS_KEY", "s"),
+            ("AWS_DISABLE_BULK_DELETE", "true"),
+        ];
+        assert_eq!(found, vars(&expected).collect());
+        let refused = check_value("AWS_SESSION_TOKEN", "two\nlines").unwrap_err();
+        assert!(refused.contains("AWS_SESSION_TOKEN") && !refused.contains("two"), "{refused}");
+    }
+
+    #[test]
+    fn profiles() {
+        let home = tempfile::tempdir().unwrap();
+        std::fs::create_dir(home.path().join(".aws")).unwrap();
+        let credentials = "[default]\naws_access_key_id = a\naws_secret_access_key = b\n\n[backup]\r\n\
+                           # aws_access_key_id = old\naws_access_key_id=c\r\naws_secret_access_key=d==\n";
+        std::fs::write(home.path().join(".aws/credentials"), credentials).unwrap();
+        let config = "[profile backup]\nregion = eu-north-1\n[profile staff]\nsso_session = work\n";
+        std::fs::write(home.path().join(".aws/config"), config).unwrap();
+        let home = ("HOME", home.path().to_str().unwrap());
+        assert_eq!(aws(vars(&[home])).unwrap()["AWS_ACCESS_KEY_ID"], "a");
+        let found = aws(vars(&[home, ("AWS_PROFILE", "backup")])).unwrap();
+        let values =
+            ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_DEFAULT_REGION"].map(|name| &*found[name]);
+        assert_eq!(values, ["c", "d==", "eu-north-1"]);
+        let own = aws(vars(&[home, ("AWS_PROFILE", "typo"), ("AWS_ACCESS_KEY_ID", "e")])).unwrap();
+        assert!(own["AWS_ACCESS_KEY_ID"] == "e" && !own.contains_key("AWS_SECRET_ACCESS_KEY"));
+        assert!(aws(vars(&[home, ("AWS_PROFILE", "typo")])).unwrap_err().contains("typo"));
+        assert!(aws(vars(&[home, ("AWS_PROFILE", "staff")])).unwrap_err().contains("sso_session"));
+    }
+
+    #[test]
+    fn connection_strings() {
+        let read = |text| azure(vars(&[("AZURE_STORAGE_CONNECTION_STRING", text)]));
+        let found =
+            read("DefaultEndpointsProtocol=https;AccountName=a;AccountKey=a2V5==;EndpointSuffix=example\n");
+        let expected = [
+            ("AZURE_STORAGE_ACCOUNT_NAME", "a"),
+            ("AZURE_STORAGE_ACCOUNT_KEY", "a2V5=="),
+            ("AZURE_STORAGE_ENDPOINT", "https://a.blob.example"),
+        ];
+        assert_eq!(found.unwrap(), vars(&expected).collect());
+        let found = read("BlobEndpoint=https://b.blob.example/;SharedAccessSignature=sv=1&sig=x").unwrap();
+        let names = ["AZURE_STORAGE_ACCOUNT_NAME", "AZURE_STORAGE_SAS_TOKEN", "AZURE_STORAGE_ENDPOINT"];
+        assert_eq!(names.map(|name| &*found[name]), ["b", "sv=1&sig=x", "https://b.blob.example"]);
+        assert!(read("AccountName=a").unwrap_err().contains("AccountKey"));
+    }
+}
