@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use fleetline_local_cluster::{ClusterOptions, Device, LocalCluster, SharedJournal};
+use fleetline_local_cluster::{ClusterOptions, Device, LocalCluster, SharedJournal, http_get};
 use fleetline_types::utc::format_time;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -93,6 +93,45 @@ fn a_hub_comes_back() {
     }
     cluster.write_endpoints().unwrap();
     cluster.wait_replicated(3).unwrap();
+}
+
+/// The hub knows the age of its last backup. A failed restore starts no empty hub, and a hub that was founded again with the
+/// same key doesn't get into the backups of the former one.
+#[test]
+fn an_old_backup_is_reported_and_an_empty_hub_cannot_replace_it() {
+    let (mut cluster, arguments) =
+        LocalCluster::start_together(&ClusterOptions { nodes: 1, partitions: 1 }).unwrap();
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let place = cluster.root().join("backups");
+    let create = ["backup", "create", place.to_str().unwrap()];
+    let ops = cluster.node(0).addresses().ops;
+    let has_age = || http_get(ops, "/metrics").unwrap().1.contains("\nfleetline_backup_age_seconds ");
+    assert!(!has_age());
+    cluster.fleetline(&[&create[..], &["--warn-after", "1ms"]].concat()).unwrap();
+    assert!(has_age());
+    let health = cluster.fleetline(&["cluster", "health", "--json"]).unwrap_err().to_string();
+    assert!(health.contains("backup-old"), "{health}");
+    cluster.fleetline(&[&create[..], &["--warn-after", "1d", "--full"]].concat()).unwrap();
+    let health =
+        cluster.fleetline(&["cluster", "health", "--json"]).unwrap_or_else(|error| error.to_string());
+    assert!(!health.contains("backup-old"), "{health}");
+
+    cluster.node(0).kill().unwrap();
+    let data = cluster.node(0).folder().to_owned();
+    std::fs::remove_dir_all(&data).unwrap();
+    std::fs::remove_dir_all(place.join("groups/1")).unwrap();
+    let failed =
+        cluster.fleetline(&["restore", create[2], "--data", data.to_str().unwrap()]).unwrap_err().to_string();
+    assert!(failed.contains("is missing") && !failed.contains("node stops"), "{failed}");
+    cluster.node(0).start(&arguments).unwrap();
+    let refused = cluster.node(0).wait_ready().unwrap_err().to_string();
+    assert!(refused.contains("has not finished"), "{refused}");
+
+    std::fs::remove_dir_all(&data).unwrap();
+    cluster.node(0).start(&arguments).unwrap();
+    cluster.node(0).wait_ready().unwrap();
+    let refused = cluster.fleetline(&create).unwrap_err().to_string();
+    assert!(refused.contains("founded again"), "{refused}");
 }
 
 /// Producers go on while the backup is made, then all nodes are lost. What was acknowledged before it began is there, and in

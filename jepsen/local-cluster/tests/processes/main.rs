@@ -4,6 +4,7 @@
 mod account;
 mod after_restore;
 mod backup;
+mod backup_model;
 mod examples;
 mod folder;
 mod kill;
