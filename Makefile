@@ -11,7 +11,7 @@ SEED ?= 1
 MINUTES ?= 10
 TARGET ?= all
 PART ?= all
-FROM ?= 0.1.0
+FROM ?= 0.2.0
 
 .PHONY: help run test setup binary provers fmt lint loom sim zoo chaos fuzz interop bench deny package upgrade
 # Dependencies have the features that the whole workspace wants, whatever is built: each is compiled once.
@@ -41,16 +41,11 @@ test: setup ## Runs every test, or one part: make test PART=core|devices|amqp|re
 	@.ci/test $(PART)
 
 deny: ## Checks licences, bans, sources and advisories of all dependencies (needs cargo-deny; FLEETLINE_DENY=1 installs it).
-	@if [ "$${FLEETLINE_DENY:-0}" = 1 ] && ! command -v cargo-deny >/dev/null; then cargo install --locked cargo-deny; fi; \
-	if ! command -v cargo-deny >/dev/null; then \
-	  echo "cargo-deny is not installed: skipped (FLEETLINE_DENY=1 make deny installs it, some minutes)"; exit 0; fi; \
-	cargo deny --log-level error check licenses bans sources; \
-	if cargo deny --log-level off fetch db 2>/dev/null; then cargo deny --log-level error check advisories; \
-	else echo "the advisory database can't be fetched: advisories skipped"; fi
+	@.ci/deny
 
 loom: setup ## Explores the interleavings of what is synchronised by hand.
 	@. .ci/env.sh && RUSTFLAGS="--cfg loom" CARGO_TARGET_DIR=target/loom \
-	  cargo test --quiet -p fleetline-log --lib queue
+	  .ci/run-tests.py --filter queue -- -p fleetline-log --lib
 
 sim: setup ## Simulates a cluster from a seed: make sim SEED=7
 	@$(CARGO) run --quiet -p fleetline-sim --features zoo --bin fleetline-sim -- --seed $(SEED) $(ARGS)
@@ -65,11 +60,11 @@ chaos: provers ## Real nodes under faults, with a verdict and a report: make cha
 fuzz: provers ## Feeds decoders, disk formats and sessions with what they don't expect, and draws new cases for the property tests: make fuzz TARGET=all SECONDS=60
 	@target/debug/fleetline-fuzz run $(TARGET) --seconds $(SECONDS)
 	@export PROPTEST_RNG_SEED=$${PROPTEST_RNG_SEED:-$$(od -An -N6 -tu8 /dev/urandom | tr -d ' ')}; \
-	  echo "property tests with PROPTEST_RNG_SEED=$$PROPTEST_RNG_SEED"; . .ci/env.sh; .ci/run-tests.py --only protocol --only storage --only broker -- $(WHOLE)
+	  . .ci/env.sh; .ci/supervise.py .ci/run-tests.py --only protocol --only storage --only broker -- $(WHOLE)
 
 interop: binary ## Runs the public SDKs and clients (Python, Node, Java, Go, mosquitto) against real nodes, over TLS.
 	@jepsen/interop/setup.sh
-	@jepsen/interop/run.py --no-setup
+	@.ci/supervise.py jepsen/interop/run.py --no-setup
 
 bench: setup ## Measures: make bench WHAT=core|mqtt|topics|live|amqp|fair|operations SECONDS=5 PEERS=1; JSON lines on standard output.
 	@. .ci/env.sh && cargo build --quiet --release -p fleetline -p fleetline-load >&2
@@ -79,8 +74,8 @@ package: setup ## Makes the release for x86-64 and ARM64, Debian packages and a 
 	@.ci/setup.sh jq:jq ip:iproute2 setpriv:util-linux
 	@. .ci/env.sh && packaging/package.sh $(BINARY)
 
-upgrade: setup ## Upgrades three nodes of an earlier release under load, with its real binary: make upgrade FROM=0.1.0
-	@packaging/upgrade.sh "$(FROM)"
+upgrade: setup ## Upgrades three nodes of an earlier release under load, with its real binary: make upgrade FROM=0.2.0
+	@.ci/supervise.py packaging/upgrade.sh "$(FROM)"
 
 fmt: ## Formats the source.
 	@$(CARGO) fmt --all

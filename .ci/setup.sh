@@ -5,11 +5,15 @@
 #   libclang-dev      RocksDB's bindings are made at build time
 #   ccache            keeps RocksDB's objects outside the checkout: the second build is quick
 #   pkg-config        used by build scripts
+#   git               tells the checks which files are ignored, also in a source archive
+#   python3           runs the tests
 set -euo pipefail
 
 missing=()
 command -v g++ >/dev/null || missing+=(build-essential)
 command -v pkg-config >/dev/null || missing+=(pkg-config)
+command -v git >/dev/null || missing+=(git)
+command -v python3 >/dev/null || missing+=(python3)
 command -v ccache >/dev/null || missing+=(ccache)
 # Not libclang-cpp, which is something else.
 compgen -G '/usr/lib/llvm-*/lib/libclang.so*' >/dev/null || compgen -G '/usr/lib/*/libclang[.-][s0-9]*so*' >/dev/null ||

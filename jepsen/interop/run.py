@@ -31,11 +31,13 @@ from typing import IO
 
 # The source tree stays as it is.
 sys.dont_write_bytecode = True
+sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), os.pardir, os.pardir, ".ci"))
 
 from harness import compatibility, namespace  # noqa: E402
 from harness.catalog import GO, HERE, HOME, PARTS, ROOT, Case, all_cases  # noqa: E402
 from harness.schedule import Load, Schedule  # noqa: E402
 from harness.site import Over, Ready, Result, environment  # noqa: E402
+from results import FAILED, PASSED, SKIPPED, Outcome, report  # noqa: E402
 
 # Cases in Rust are a program with dependencies of its own, outside the workspace.
 RUST = os.path.join(HERE, "rust", "Cargo.toml")
@@ -118,8 +120,14 @@ def known_seconds() -> dict[str, float]:
     return {}
 
 
-def run(cases: list[Case], binary: str, apart: bool) -> int:
-    """Runs them and prints a line for each. Gives the exit code."""
+def outcome_of(result: Result) -> Outcome:
+    if result.skipped:
+        return Outcome(SKIPPED, result.case.name, result.skipped)
+    return Outcome(FAILED if result.reason else PASSED, result.case.name, result.reason or "")
+
+
+def run(cases: list[Case], binary: str, apart: bool, outcomes: list[Outcome]) -> int:
+    """Runs them, prints a line for each and adds it to `outcomes`. Gives the exit code."""
     known, results, used = known_seconds(), [], 0.0
     begun, load = time.monotonic(), Load()
     schedule = Schedule(cases, binary, apart, known)
@@ -130,13 +138,18 @@ def run(cases: list[Case], binary: str, apart: bool) -> int:
                     print(f"-- {site.name}: a hub, ready after {told.seconds:.1f} s", flush=True)
                 case Over() if told.failure:
                     print(f"the hub ({site.name}) failed: {told.failure}", file=sys.stderr)
+                    outcomes.append(Outcome(FAILED, f"the hub {site.name}", told.failure))
+                    left = {case.name for case in cases} - {result.case.name for result in results}
+                    outcomes += [Outcome(SKIPPED, name, "a hub has failed") for name in sorted(left)]
                     return 2
                 case Over():
                     used += told.cpu_s
                     print(f"-- {site.name}: over, cpu {told.cpu_s:.0f} s, of which nodes {told.nodes_cpu_s:.0f} s")
                 case Result():
                     line = f"{told.case.name} ({told.seconds:.1f} s, cpu {told.cpu_s:.1f} s)"
-                    print(f"ok {line}" if told.reason is None else f"FAIL {line} {told.reason}", flush=True)
+                    outcomes.append(outcome := outcome_of(told))
+                    word = {PASSED: "ok", FAILED: "FAIL", SKIPPED: "skipped"}[outcome.status]
+                    print(f"{word} {line} {outcome.reason}".rstrip(), flush=True)
                     results.append(told)
     finally:
         schedule.close()
@@ -144,10 +157,9 @@ def run(cases: list[Case], binary: str, apart: bool) -> int:
     with open(SECONDS, "w", encoding="utf-8") as file:
         json.dump(known, file, indent=0, sort_keys=True)
     with open(RESULTS, "w", encoding="utf-8") as file:
-        json.dump({one.case.name: one.reason or "passed" for one in results}, file, indent=0, sort_keys=True)
+        json.dump({one.case.name: one.reason or outcome_of(one).status for one in results}, file, indent=0, sort_keys=True)
     failed = sum(result.reason is not None for result in results)
     print(f"{time.monotonic() - begun:.0f} s, cpu {used:.0f} s; the machine was {load.busy():.0%} busy")
-    print(f"{len(results) - failed} passed, {failed} failed of {len(cases)}")
     return 1 if failed else 0
 
 
@@ -170,10 +182,10 @@ def main() -> int:
     if not options.no_setup:
         subprocess.run([os.path.join(HERE, "setup.sh")], check=True)
     lacks_go = without_go()
+    if lacks_go and options.write_page:
+        sys.exit(f"the page needs the cases in Go: {lacks_go}")
     programs = [*([] if lacks_go else [GO]), *([build_rust()] if options.rust else [])]
     every = all_cases(environment(), programs)
-    if lacks_go:
-        print(f"CASES IN GO ARE SKIPPED, and docs/compatibility.md isn't checked: {lacks_go}", file=sys.stderr)
     is_current = bool(lacks_go) or page_is_current(every, options.write_page)
     if options.write_page:
         return 0
@@ -181,21 +193,34 @@ def main() -> int:
     if options.list:
         print("\n".join(f"{case.name}  {case.kind}  {case.part}" for case in cases))
         return 0
-    if not cases:
+    # These programs list their cases themselves, so one line stands for all cases of a program that isn't there.
+    absent = {"events.go.*": lacks_go, "events.rust.*": None if options.rust else "it runs only with --rust"}
+    outcomes = [
+        Outcome(SKIPPED, name, reason)
+        for name, reason in absent.items()
+        if reason and chosen([Case(name, "", "")], options.only, options.skip, options.part)
+    ]
+    if not cases and not outcomes:
         print("no case fits", file=sys.stderr)
         return 2
     os.makedirs(os.path.join(HOME, "logs"), exist_ok=True)
     with alone():
         keep_data_out_of_tmp()
         apart = not options.shared_network and namespace.is_allowed()
-        if not apart:
+        if not apart and not options.shared_network and (problem := namespace.shared_ports_problem()):
+            outcomes.append(Outcome(SKIPPED, f"all {len(cases)} interop cases", problem))
+            cases = []
+        elif not apart:
             print("one hub at a time, on ports 8883 and 443 of this machine", file=sys.stderr)
-        code = run(cases, options.binary, apart)
+        code = run(cases, options.binary, apart, outcomes)
     # Who tries single cases isn't done yet.
-    if is_current or options.only:
-        return code
-    print("docs/compatibility.md is old: jepsen/interop/run.py --write-page", file=sys.stderr)
-    return code or 1
+    if not options.only and lacks_go:
+        outcomes.append(Outcome(SKIPPED, "tables of docs/compatibility.md", lacks_go))
+    elif not options.only and not is_current:
+        outcomes.append(Outcome(FAILED, "tables of docs/compatibility.md", "jepsen/interop/run.py --write-page renews them"))
+        code = code or 1
+    report(outcomes)
+    return code
 
 
 if __name__ == "__main__":

@@ -51,10 +51,13 @@ system_packages() {
     printf '#!/bin/sh\nexit 101\n' | "${as_root[@]}" tee "$policy" >/dev/null
     "${as_root[@]}" chmod +x "$policy"
     made=1
+    # Also when this script is stopped.
+    trap "${as_root[*]} rm -f $policy" EXIT
   fi
   local code=0
   install 2>/dev/null || { "${as_root[@]}" apt-get update >/dev/null && install; } || code=$?
   [ "$made" = 0 ] || "${as_root[@]}" rm -f "$policy"
+  trap - EXIT
   return "$code"
 }
 system_packages

@@ -14,12 +14,14 @@ import queue
 import signal
 import subprocess
 import threading
+import time
 
 from .catalog import Case, folder_of, program_of, warm
 
 # A case that hangs ends here; every wait inside a case is shorter and says what it waited for. On a new machine
 # the first case of a component waits while a test build compiles it beside all others: a quarter of an hour.
 CASE_S_MAX = 2400
+HUNG = f"hangs: stopped after {CASE_S_MAX} s"
 END_S_MAX = 5
 OWN_PROCESS = ("browser", "functions")
 
@@ -63,7 +65,7 @@ class Warm:
             return told.get(timeout=CASE_S_MAX)
         except queue.Empty:
             self._ask(name=case.name, end=True)
-            return Ended(f"hung for {CASE_S_MAX} s", 0, again=False)
+            return Ended(HUNG, 0, again=False)
 
     def close(self) -> None:
         """Ends it, with all that it has started."""
@@ -165,6 +167,7 @@ class Interpreters:
                 env=self._environment,
                 start_new_session=True,
             )
+        begun = time.monotonic()
         end = threading.Timer(CASE_S_MAX, os.killpg, (process.pid, signal.SIGKILL))
         end.daemon = True
         end.start()
@@ -177,4 +180,5 @@ class Interpreters:
                 os.killpg(process.pid, signal.SIGKILL)
         _, status, used = os.wait4(process.pid, 0)
         process.returncode = os.waitstatus_to_exitcode(status)
-        return Ended(process.returncode, used.ru_utime + used.ru_stime)
+        has_hung = process.returncode != 0 and time.monotonic() - begun >= CASE_S_MAX
+        return Ended(HUNG if has_hung else process.returncode, used.ru_utime + used.ru_stime)

@@ -38,3 +38,13 @@ def is_allowed() -> bool:
         code = 0 if enter() else 1
     finally:
         os._exit(code)
+
+
+def shared_ports_problem() -> str | None:
+    """Why the ports that SDKs insist on can't be used in this machine's own network, if they can't."""
+    for port in (8883, 443, 5671):
+        try:
+            socket.create_server(("127.0.0.1", port)).close()
+        except OSError as error:
+            return f"network namespaces aren't allowed, and port {port} can't be opened: {os.strerror(error.errno or 0)}"
+    return None

@@ -35,6 +35,8 @@ class Result:
     reason: str | None
     seconds: float
     cpu_s: float
+    # Why it couldn't run, if it couldn't.
+    skipped: str | None = None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -149,10 +151,14 @@ def _run(interpreters: Interpreters, case: Case) -> Result:
     begun = time.monotonic()
     ended = interpreters.run(case, log_path)
     seconds = time.monotonic() - begun
-    if ended.code == 0:
-        return Result(case, None, seconds, ended.cpu_s)
-    with open(log_path, encoding="utf-8", errors="replace") as log:
+    with open(log_path, "a+", encoding="utf-8", errors="replace") as log:
+        # A case that hangs before its start has no log yet.
+        log.seek(0)
         lines = [line.strip() for line in log if line.strip()]
+    if ended.code == 0:
+        skipped = next((line.removeprefix("SKIPPED ") for line in lines if line.startswith("SKIPPED ")), None)
+        return Result(case, None, seconds, ended.cpu_s, skipped)
     told = [line.removeprefix("REASON ") for line in lines if line.startswith("REASON ")]
-    reason = told[-1] if told else f"ended with {ended.code}: {lines[-1] if lines else 'no output'}"
+    end = ended.code if isinstance(ended.code, str) else f"ended with {ended.code}"
+    reason = told[-1] if told else f"{end}: {lines[-1] if lines else 'no output'}"
     return Result(case, reason, seconds, ended.cpu_s)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import paho.mqtt.client as mqtt
 
-from kit import WAIT_S, Inbox, case, equal, hub, main, runner
+from kit import WAIT_S, Inbox, case, equal, hub, main, runner, skip
 from kit_topics import PASSWORD, make_client, named
 
 # Installed by setup.sh, where it can be.
@@ -113,11 +113,14 @@ class Room:
 
 
 def new_room() -> Room:
+    if not PROGRAM.exists():
+        skip("Home Assistant isn't installed; jepsen/interop/setup.sh says why")
     root = named("home")
     make_client(root)
     return Room(root)
 
 
+@case("topics.home_assistant")
 def discovery() -> None:
     """What was announced before it started is found, and works."""
     room = new_room()
@@ -127,6 +130,7 @@ def discovery() -> None:
         room.measure(22.5)
 
 
+@case("cluster.topics.home_assistant", "cluster")
 def failover() -> None:
     """Its node is killed: it goes on at another one."""
     runner.target(node=0)
@@ -139,9 +143,5 @@ def failover() -> None:
         room.measure(22.5)
         runner.start(node=0)
 
-
-if PROGRAM.exists():
-    case("topics.home_assistant")(discovery)
-    case("cluster.topics.home_assistant", "cluster")(failover)
 
 main()

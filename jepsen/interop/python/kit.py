@@ -34,6 +34,12 @@ def case(name, kind="single"):
     return register
 
 
+def skip(reason: str) -> None:
+    """Ends a case that can't run on this machine. The runner reports it as skipped, with the reason."""
+    print(f"SKIPPED {reason}", flush=True)
+    os._exit(0)
+
+
 def kinds():
     """The kind of hub of each case that was read so far, by its name."""
     return {name: kind for name, (kind, _) in _cases.items()}
