@@ -182,19 +182,16 @@ test('service.node.methods', async () => {
   };
   const { result } = await within('invoke', service.invokeDeviceMethod(identity.deviceId, call));
   assert.deepStrictEqual([result.status, result.payload], [201, { got: { a: 1 } }]);
-  // The SDK gives the HTTP call exactly the sum of both timeouts: the hub must answer before that. It does so by a part of
-  // a second, which a busy machine can lose once or twice.
+  // The SDK gives the HTTP call exactly the sum of both timeouts. The device is connected, so the hub uses only the first.
+  // That the hub also answers in time without a connect timeout is tested in virtual time, in `broker/http`.
   const hanging = {
     methodName: 'hang',
     payload: null,
     responseTimeoutInSeconds: 5,
-    connectTimeoutInSeconds: 0,
+    connectTimeoutInSeconds: 120,
   };
-  await until('the hub says 504', async () => {
-    const error = await service.invokeDeviceMethod(identity.deviceId, hanging).then(assert.fail, (found) => found);
-    console.log(String(error));
-    return error.response && error.response.statusCode === 504;
-  });
+  const late = await service.invokeDeviceMethod(identity.deviceId, hanging).then(assert.fail, (found) => found);
+  assert(late.response && late.response.statusCode === 504, `${late}`);
   await within('close', device.close());
 });
 

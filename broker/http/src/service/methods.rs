@@ -2,7 +2,8 @@
 //!
 //! A device is online for methods if it is connected and subscribes to them. While it isn't, it is
 //! waited for as long as the caller asks. "Node gives HTTP a total timeout equal to the sum with no
-//! slack", so a time-out is answered a little before the caller's own.
+//! slack", so a time-out is answered a little before the caller's own. That deadline counts from the request's
+//! arrival: the time that other nodes take to answer is part of it.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use fleetline_iothub::names::check_method_name;
 use fleetline_iothub::topics::METHODS_FILTER;
 use fleetline_types::Backoff;
 use serde_json::value::RawValue;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::super::call::Call;
 use super::super::errors::HttpError;
@@ -43,10 +44,12 @@ pub(super) async fn invoke(call: &mut Call, key: DeviceKey) -> Answer {
         let text = format!("payload is larger than {METHOD_PAYLOAD_BYTES_MAX} bytes");
         return Err(HttpError::new(ErrorCode::MessageTooLarge, text));
     }
-    let connect_until = Instant::now() + times.connect;
+    let arrived = Instant::now();
+    let (connect_until, deadline) = (arrived + times.connect, arrived + times.total);
     let mut backoff = LOOK;
     loop {
-        let session = super::view(call, &key).await?.session.filter(is_callable);
+        let view = timeout_at(deadline, super::view(call, &key)).await.map_err(|_| not_looked_up())?;
+        let session = view?.session.filter(is_callable);
         if let Some(session) = session {
             let method = MethodCall {
                 key: key.clone(),
@@ -56,7 +59,8 @@ pub(super) async fn invoke(call: &mut Call, key: DeviceKey) -> Answer {
                 payload: payload.clone(),
                 timeout_ms: u64::try_from(times.response.as_millis()).unwrap_or(u64::MAX),
             };
-            let answer = call_device(call, method).await?;
+            let answer = timeout_at(deadline, call_device(call, method)).await;
+            let answer = answer.unwrap_or_else(|_| Ok(MethodAnswer::without(MethodAnswer::TIMED_OUT)))?;
             // It has left, or has come again elsewhere: it was not called.
             if answer.outcome != MethodAnswer::NOT_ONLINE {
                 return result(answer);
@@ -74,6 +78,8 @@ pub(super) async fn invoke(call: &mut Call, key: DeviceKey) -> Answer {
 struct Times {
     connect: Duration,
     response: Duration,
+    /// Until the caller gets an answer.
+    total: Duration,
 }
 
 impl Times {
@@ -91,6 +97,7 @@ impl Times {
         Ok(Times {
             connect: secs(connect).saturating_sub(SLACK),
             response: secs(response).saturating_sub(SLACK),
+            total: secs(connect + response).saturating_sub(SLACK),
         })
     }
 }
@@ -103,6 +110,11 @@ fn is_callable(session: &SessionRow) -> bool {
 fn not_online(key: &DeviceKey) -> HttpError {
     let text = format!("device {} is not connected, or does not listen for methods", key.text());
     HttpError::new(ErrorCode::DeviceNotOnline, text)
+}
+
+fn not_looked_up() -> HttpError {
+    let text = "the device's partition did not answer in time, the method was not called";
+    HubError::Unavailable(text.to_owned()).into()
 }
 
 async fn call_device(call: &Call, method: MethodCall) -> Result<MethodAnswer, HttpError> {

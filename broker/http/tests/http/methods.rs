@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_hub::devices::hub::MethodAnswer;
+use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -112,4 +113,28 @@ async fn a_device_is_waited_for() {
     };
     let (reply, ()) = tokio::join!(world.owner("POST", "/twins/d/methods", &[], &body), comes);
     assert_eq!((reply.status, reply.json()), (200, json!({"status": 200, "payload": 7})));
+}
+
+/// The Node SDK waits exactly as long as it has asked the hub to wait. The hub answers before that, also when the
+/// partition's leader is slow or silent.
+#[tokio::test(start_paused = true)]
+async fn the_answer_comes_before_the_caller_gives_up() {
+    let world = World::new();
+    world.add_device("d").await;
+    let _connection = world.connect_silent_device("d");
+    let body = json!({"methodName": "m", "responseTimeoutInSeconds": 5}).to_string();
+    for (lookup_ms, status, calls) in [(0, 504, 1), (600, 504, 2), (4_000, 504, 3), (8_000, 503, 3)] {
+        let lookup = world.hub.questions.hold_answer(Fate::done());
+        let leader_answers = async move {
+            sleep(Duration::from_millis(lookup_ms)).await;
+            drop(lookup);
+        };
+        let timed = async {
+            let begun = Instant::now();
+            (world.owner("POST", "/twins/d/methods", &[], &body).await.status, begun.elapsed().as_millis())
+        };
+        let (answer, ()) = tokio::join!(timed, leader_answers);
+        assert_eq!(answer, (status, 4_700), "after a lookup of {lookup_ms} ms");
+        assert_eq!(world.hub.method_calls.lock().len(), calls);
+    }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use fleetline_devices::{CertificateProof, ConnectionPlace, DeviceKey, Op, OpenSession, SubscriptionRow};
 use fleetline_http_front::{HttpContext, HttpLimits, ObjectFront, ObjectLimits, WebSocketStream, serve};
 use fleetline_hub::devices::DeviceGateway;
-use fleetline_hub::devices::connections::Connections;
+use fleetline_hub::devices::connections::{Connections, Registered};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::devices::ingest::{Ingest, IngestOptions};
 use fleetline_hub::devices::login::ShownCertificate;
@@ -152,9 +152,21 @@ impl World {
 
     /// Gives a device a connected session that listens for methods.
     pub async fn connect_device(&self, device: &str) {
+        self.open_session(device, 7);
+    }
+
+    /// The same with a connection that takes calls and never answers them.
+    pub fn connect_silent_device(&self, device: &str) -> Registered {
+        let connection = self.connections.register(DeviceKey::device(device));
+        connection.link.opened(self.open_session(device, connection.link.id));
+        connection
+    }
+
+    /// Returns the session's epoch.
+    fn open_session(&self, device: &str, connection: u64) -> u64 {
         let key = DeviceKey::device(device);
         let auth_version = self.hub.view(&key).device.auth_version;
-        let place = ConnectionPlace { node: 1, incarnation: 1, connection: 7 };
+        let place = ConnectionPlace { node: 1, incarnation: 1, connection };
         let open = OpenSession { key: key.clone(), auth_version, place, ..OpenSession::default() };
         let opened = self.hub.apply_to(&key, Op::OpenSession(open)).opened.unwrap();
         let filter = SubscriptionRow { filter: "$iothub/methods/POST/#".into(), qos: 0 };
@@ -165,6 +177,7 @@ impl World {
             remove: Vec::new(),
         };
         self.hub.apply_to(&key, Op::Subscribe(subscribe));
+        opened.session.epoch
     }
 
     /// Disables or enables a device behind the front's back.
