@@ -32,8 +32,8 @@ use crate::{CliError, ContextArgs, service};
 pub(crate) use show::now_secs;
 
 /// The hub stores the archive and starts a worker to find out what functions there are: seconds. A component with an
-/// engine in it is compiled first, which keeps a small machine that has other work busy for minutes.
-const DEPLOY_MAX: Duration = Duration::from_secs(900);
+/// engine in it is compiled first, which keeps a small machine that has other work busy for a quarter of an hour.
+const DEPLOY_MAX: Duration = Duration::from_secs(3600);
 /// The header of a deployment that brings settings.
 const SETTINGS_HEADER: HeaderName = HeaderName::from_static("x-fleetline-settings");
 /// Bytes of it; a request's head has 32 KiB at the most.
@@ -359,8 +359,14 @@ pub async fn deploy(
     if !set.is_empty() {
         call = call.header(SETTINGS_HEADER, &settings_header(set)?)?;
     }
-    let answer = rest.call(call).await?.json()?;
-    let version = answer["version"].as_u64().unwrap_or_default();
+    let version = match rest.call(call).await {
+        // With `force`, the same archive may have been active before, so finding it would prove nothing.
+        Err(unknown @ CliError::Unknown(_)) if !force => {
+            say(format!("{app}: the answer is lost, asking whether the hub has stored it"));
+            wait_until_stored(rest, app, &packed.sha256).await.ok_or(unknown)?
+        }
+        answer => answer?.json()?["version"].as_u64().unwrap_or_default(),
+    };
     say(format!("{app}: version {version} is stored, waiting until it runs"));
     wait_until_active(rest, app, version).await?;
     Ok(Deployed::Version(version))
@@ -395,6 +401,18 @@ async fn active(rest: &mut Rest, app: &str, sha256: &str) -> Result<Option<u64>,
     Ok(same
         .find(|version| version["version"] == found["activeVersion"])
         .and_then(|it| it["version"].as_u64()))
+}
+
+/// The version that a deployment with an unknown outcome has made, if it appears within [`ACTIVE_MAX`].
+async fn wait_until_stored(rest: &mut Rest, app: &str, sha256: &str) -> Option<u64> {
+    let give_up = Instant::now() + ACTIVE_MAX;
+    while Instant::now() < give_up {
+        if let Ok(Some(version)) = active(rest, app, sha256).await {
+            return Some(version);
+        }
+        sleep(LOOK).await;
+    }
+    None
 }
 
 async fn wait_until_active(rest: &mut Rest, app: &str, version: u64) -> Result<(), CliError> {

@@ -215,14 +215,9 @@ class Hub:
     def deploy(self, folder, app, settings):
         """Deploys a function app as its user does, and waits until it runs. Once is enough for all cases."""
         given = [word for name, value in settings.items() for word in ("--setting", f"{name}={value}")]
-        while self.deployed.get(app) != [folder, *given]:
-            try:
-                self.functions("deploy", folder, "--app", app, *given)
-                self.deployed[app] = [folder, *given]
-            except RuntimeError as error:
-                # On a busy machine a component is compiled for longer than the tool waits: it may ask again.
-                if "outcome unknown" not in str(error):
-                    raise
+        if self.deployed.get(app) != [folder, *given]:
+            self.functions("deploy", folder, "--app", app, *given)
+            self.deployed[app] = [folder, *given]
 
     def functions(self, *arguments):
         """Runs `fleetline functions`. Gives what it prints."""

@@ -68,6 +68,27 @@ async fn deploys_once() {
     assert_eq!(hub.asked().await.line, "POST /functions/apps/a?api-version=2021-04-12");
 }
 
+/// When the answer to a deployment is lost, the command finds out that it has taken effect. It sends the archive once.
+#[tokio::test]
+async fn a_lost_answer_is_looked_up() {
+    let app = pack::tests::folder(&[("host.json", "{}")]);
+    let same = RUNS.replace("SUM", &pack::pack(app.path()).unwrap().sha256);
+    let line = format!("deploy {} --app a", app.path().display());
+    for lost in [said(0, ""), said(504, "{}")] {
+        let mut answers = vec![said(404, "{}"), lost, said(200, RUNS)];
+        answers.extend((0..3).map(|_| said(200, &same)));
+        let mut hub = FakeHub::start(answers).await;
+        let shown = done(&mut hub.rest(), &line).await.unwrap();
+        assert!(shown.starts_with("a is deployed as version 7"), "{shown}");
+        for method in ["GET", "POST", "GET", "GET", "GET", "GET"] {
+            assert!(hub.asked().await.line.starts_with(method));
+        }
+    }
+    let hub = FakeHub::start(vec![said(0, ""), said(200, &same)]).await;
+    let forced = done(&mut hub.rest(), &format!("{line} --force")).await;
+    assert!(matches!(forced, Err(CliError::Unknown(_))), "{forced:?}");
+}
+
 /// An older version with the same archive isn't the active one: it is deployed anew.
 #[tokio::test]
 async fn an_older_version_is_not_active() {
