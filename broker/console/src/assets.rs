@@ -120,22 +120,12 @@ impl Asset {
 mod tests {
     use std::collections::BTreeSet;
     use std::path::{Path, PathBuf};
+    use std::process::Command;
 
     use super::*;
 
     fn folder() -> PathBuf {
         Path::new(env!("CARGO_MANIFEST_DIR")).join("assets")
-    }
-
-    fn files(folder: &Path, under: &str, found: &mut BTreeSet<String>) {
-        for entry in std::fs::read_dir(folder).unwrap() {
-            let entry = entry.unwrap();
-            let name = format!("{under}{}", entry.file_name().to_str().unwrap());
-            match entry.file_type().unwrap().is_dir() {
-                true => files(&entry.path(), &format!("{name}/"), found),
-                false => drop(found.insert(name)),
-            }
-        }
     }
 
     fn text(name: &str) -> &'static str {
@@ -166,8 +156,11 @@ mod tests {
     /// The table has every file of the folder that the page is made of, and no other.
     #[test]
     fn the_table_is_the_folder() {
-        let mut found = BTreeSet::new();
-        files(&folder(), "", &mut found);
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../.ci/files");
+        let listed = Command::new("bash").arg(script).arg(folder()).output().unwrap();
+        assert!(listed.status.success(), "{listed:?}");
+        let mut found: BTreeSet<String> =
+            String::from_utf8_lossy(&listed.stdout).lines().map(str::to_owned).collect();
         found.retain(|name| !name.ends_with("/LICENSE") && name != "vendor/SHA256SUMS");
         let table: BTreeSet<String> = ALL.iter().map(|asset| asset.name.to_owned()).collect();
         assert_eq!(found, table);

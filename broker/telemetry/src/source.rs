@@ -14,17 +14,15 @@ pub(crate) fn read(path: &str) -> String {
     std::fs::read_to_string(root().join(path)).unwrap()
 }
 
-/// The texts of all Rust files below a directory of the repository.
+/// The texts of all Rust files below a directory of the repository, except those that git ignores.
 pub(crate) fn rust_files(directory: &str) -> Vec<String> {
-    let (mut texts, mut directories) = (Vec::new(), vec![root().join(directory)]);
-    while let Some(directory) = directories.pop() {
-        for path in std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
-            if path.is_dir() {
-                directories.push(path);
-            } else if path.extension().is_some_and(|extension| extension == "rs") {
-                texts.push(std::fs::read_to_string(&path).unwrap());
-            }
-        }
-    }
-    texts
+    let mut list = std::process::Command::new("bash");
+    let listed = list.args([".ci/files", directory]).current_dir(root()).output().unwrap();
+    assert!(listed.status.success(), "{listed:?}");
+    let paths = String::from_utf8_lossy(&listed.stdout);
+    paths
+        .lines()
+        .filter(|path| path.ends_with(".rs"))
+        .map(|path| read(&format!("{directory}/{path}")))
+        .collect()
 }

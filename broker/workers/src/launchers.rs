@@ -65,19 +65,10 @@ mod tests {
     #[test]
     fn every_launcher_is_embedded() {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("launchers");
-        let mut found = Vec::new();
-        let mut folders = vec![source.clone()];
-        while let Some(folder) = folders.pop() {
-            for entry in fs::read_dir(folder).unwrap() {
-                let path = entry.unwrap().path();
-                if path.is_dir() {
-                    folders.extend((!path.ends_with("__pycache__")).then_some(path));
-                } else {
-                    found.push(path.strip_prefix(&source).unwrap().to_str().unwrap().to_owned());
-                }
-            }
-        }
-        found.sort();
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../.ci/files");
+        let listed = std::process::Command::new("bash").arg(script).arg(source).output().unwrap();
+        assert!(listed.status.success(), "{listed:?}");
+        let found: Vec<&str> = str::from_utf8(&listed.stdout).unwrap().lines().collect();
         let mut embedded: Vec<_> = FILES.iter().map(|(path, _)| (*path).to_owned()).collect();
         embedded.sort();
         assert_eq!(embedded, found);
