@@ -347,6 +347,7 @@ mod tests {
     #[tokio::test]
     async fn ports_are_closed() {
         if !Kernel::ask().network {
+            eprintln!("skipped: this kernel's Landlock can't restrict ports");
             return;
         }
         let listener = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -22,6 +22,9 @@ fn a_short_campaign_is_valid() {
     let faults = line["faults"].as_object().unwrap().len();
     let not_run = line["not_run"].as_array().unwrap().len();
     assert!(faults >= 2 && faults + not_run >= 4, "{line:#}");
+    if not_run > 0 {
+        eprintln!("skipped: these faults can't run on this machine: {}", line["not_run"]);
+    }
     for file in ["report.html", "summary.json"] {
         assert!(report.path().join(file).metadata().unwrap().len() > 1000, "{file}");
     }

@@ -115,9 +115,12 @@ async fn other_nodes() {
     let rig = Rig::new(3, 4, handler(|_, _| outputs(&[])));
     rig.deploy("app", app()).await;
     for tier in &rig.tiers {
-        while tier.list()["apps"][0]["functions"] != 1 {
-            tokio::task::yield_now().await;
-        }
+        let hosted = rig.world.until(|| tier.list()["apps"][0]["functions"] == 1);
+        // A bound for hangs.
+        let hosted = tokio::time::timeout(std::time::Duration::from_secs(300), hosted).await;
+        assert!(hosted.is_ok(), "a node doesn't host the app: {}", tier.list());
+        let app = &tier.list()["apps"][0];
+        assert_eq!((&app["name"], &app["activeVersion"]), (&json!("app"), &json!(1)));
     }
 }
 

@@ -94,6 +94,7 @@ async fn without_an_answer() {
 #[tokio::test]
 async fn python_s_web_extensions() {
     if has_official_runtime() {
+        eprintln!("skipped: the stand-in for the web extension needs Python 3.12 or earlier");
         return;
     }
     let node = Node::start().await;
