@@ -40,7 +40,9 @@ async fn only_while_somebody_watches() {
     // What came a little before is shown at once, so that the page isn't empty.
     let positions = next(&mut world, "positions").await;
     assert_eq!(positions["rows"][0][0], "plane");
-    assert_eq!(world.get("positions").await["rows"], positions["rows"]);
+    let all = world.get("positions").await;
+    assert_eq!((&all["rows"][0], &all["rows"][1][0]), (&positions["rows"][0], &json!("far")));
+    assert_eq!(all["rows"].as_array().unwrap().len(), 2);
     world.live.watchers.store(0, Ordering::SeqCst);
     tokio::time::sleep(Duration::from_secs(5)).await;
     let reads = world.hub.counts.reads.load(Ordering::SeqCst);
@@ -79,7 +81,9 @@ async fn rates_and_records() {
     );
     let tick = next(&mut world, "tick").await;
     assert_eq!(tick["in"], 0.0);
-    world.store(PartitionId(1), &[("meter", b"22")]);
+    // The other node leads partition 1, and tells of its records itself.
+    world.store(PartitionId(1), &[("meter", b"23")]);
+    world.store(PartitionId(0), &[("meter", b"22")]);
     assert_eq!(next(&mut world, "records").await["rows"].as_array().unwrap().len(), 1);
     feed.abort();
 }
@@ -169,18 +173,29 @@ async fn what_it_leads() {
     feed.abort();
 }
 
+/// A feed that reaches only its own node's watchers tells of every partition that the node holds.
+#[tokio::test(start_paused = true)]
+async fn what_it_holds() {
+    let mut world = World::with(5, FeedScope::Held, true);
+    let feed = start(&world);
+    let tick = next(&mut world, "tick").await;
+    let partitions: Vec<&Value> = tick["partitions"].as_array().unwrap().iter().map(|row| &row[0]).collect();
+    assert_eq!(partitions, [0, 1, 2, 3]);
+    feed.abort();
+}
+
 /// Partitions that flood take nothing away from the others for long.
 #[tokio::test(start_paused = true)]
 async fn every_partition_has_its_turn() {
-    let mut world = World::with(65, FeedScope::Held, true);
+    let mut world = World::with(129, FeedScope::Led, true);
     let feed = start(&world);
     next(&mut world, "tick").await;
-    world.store(PartitionId(63), &[("quiet", b"1")]);
+    world.store(PartitionId(126), &[("quiet", b"1")]);
     // Each tick brings more than a tick may read, all of it in partitions that come before.
     let large = vec![b'x'; 200_000];
     let mut seen = false;
     for _ in 0..20 {
-        (0..32).for_each(|number| world.store(PartitionId(number), &[("loud", &large)]));
+        (0..32).for_each(|number| world.store(PartitionId(2 * number), &[("loud", &large)]));
         let records = next(&mut world, "records").await;
         seen = seen || records["rows"].as_array().unwrap().iter().any(|row| row["device"] == "quiet");
     }

@@ -79,7 +79,7 @@ async fn groups() {
 /// What was not asked is not known: no lag instead of none.
 #[tokio::test]
 async fn groups_beyond_the_bound() {
-    let world = World::with(300, FeedScope::Held, true);
+    let world = World::with(300, FeedScope::Led, true);
     read(&world).await;
     let answer = world.get("groups").await;
     let groups = answer["groups"].as_array().unwrap();

@@ -86,7 +86,7 @@ pub struct World {
 
 impl World {
     pub fn new() -> World {
-        World::with(3, FeedScope::Held, true)
+        World::with(3, FeedScope::Led, true)
     }
 
     /// `whole`: with all tiers.
