@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use fleetline_checker::Verdict as Judged;
 use fleetline_client::model::{ClusterChange, ReadFrom};
-use fleetline_client::{Client, ClientOptions, ConsumerOptions, NodeId, Offset, PartitionId};
+use fleetline_client::{Client, ClientOptions, ConsumerOptions, NodeId, PartitionId};
 use fleetline_local_cluster::SharedJournal;
 use tokio::time::{sleep, timeout};
 
@@ -17,8 +17,6 @@ use crate::verdict::Reasons;
 
 /// Without any progress for this long, what is awaited doesn't come.
 pub const PATIENCE: Duration = Duration::from_secs(90);
-/// A reader that is given nothing for this long, although there is more, asks anew.
-const STALLED: Duration = Duration::from_secs(10);
 
 /// Connects, however long the cluster takes.
 pub async fn connect(context: &Path) -> io::Result<Client> {
@@ -124,22 +122,19 @@ async fn read_replica(
             sleep(Duration::from_millis(200)).await;
         }
     };
-    let mut consumer = client.consumer(partition, ReadFrom::Earliest, ConsumerOptions::default());
+    // After half of this time-out a consumer turns to another replica, which would hide a stall of this one.
+    let options = ConsumerOptions { unreachable_timeout: 4 * PATIENCE, ..ConsumerOptions::default() };
+    let mut consumer = client.consumer(partition, ReadFrom::Earliest, options);
     let (mut reading, mut last) = (Reading::default(), Instant::now());
     while reading.next < end {
-        let Ok(next) = timeout(STALLED, consumer.next_batch()).await else {
-            if last.elapsed() > PATIENCE {
-                // A replica that has lost the rest gives nothing either.
-                let info = client.admin().partition(partition).await;
-                let own = info.map_or_else(|error| error.to_string(), |info| info.high_watermark.to_string());
-                let next = reading.next;
-                return Err(format!(
-                    "it gives nothing from offset {next} on; its end is {own}, that of others {end}"
-                ));
-            }
-            timeline.error("read: nothing came although there is more");
-            consumer.seek(ReadFrom::Offset(Offset(reading.next)));
-            continue;
+        let Ok(next) = timeout(PATIENCE, consumer.next_batch()).await else {
+            // A replica that has lost the rest gives nothing either.
+            let info = client.admin().partition(partition).await;
+            let own = info.map_or_else(|error| error.to_string(), |info| info.high_watermark.to_string());
+            let next = reading.next;
+            return Err(format!(
+                "it gives nothing from offset {next} on; its end is {own}, that of others {end}"
+            ));
         };
         match next {
             Ok(batch) => {
