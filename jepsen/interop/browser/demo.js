@@ -60,7 +60,7 @@ test(
       await page.locator('.pill.live').waitFor();
       const moving = () =>
         known(page, (store) => [...store.places.values()].filter((place) => place.trail.length > 3).length);
-      await until('aircraft move', async () => (await moving()) > 5);
+      await until('aircraft move', async () => (await moving()) > 20, 4 * WAIT_MS);
       await page.locator('.alarm').first().waitFor();
       // What is shown is of now: the newest record is near the end of its partition.
       await until('the page is with the present', () =>

@@ -4,6 +4,7 @@
 // `azure-iothub` 1.16.6 overflows its stack when a connection breaks with a command on its way: `translateError` of
 // `dist/amqp_service_errors.js` makes such an error its own cause, and `getErrorName` of `dist/common-amqp` follows
 // causes to their end. So its connection lives on while the leader dies, or breaks when no command is on its way.
+// The case `failover_while_sending` replaces `getErrorName`, which only formats the SDK's debug output.
 'use strict';
 
 const { randomUUID } = require('node:crypto');
@@ -183,6 +184,33 @@ test(
     for (let n = 0; n < 3; n += 1) await round();
     await within('close', device.close());
     await within('close', client.close());
+  },
+  'cluster',
+);
+
+test(
+  'cluster.service.amqp.node.failover_while_sending',
+  async () => {
+    const errors = require('azure-iothub/dist/common-amqp/amqp_common_errors');
+    const { getErrorName } = errors;
+    errors.getErrorName = String;
+    // Service and device are both at the node that leads, and neither client is made anew.
+    const { identity, leader, other } = await led('js-svc-sending');
+    await runner('target', { node: leader });
+    const { device, found } = await obedient(identity);
+    const client = Client.fromConnectionString(hub().connectionStrings.service, Amqp);
+    await within('open', client.open());
+    const sent = over((id) => client.send(identity.deviceId, new Message(id)));
+    const lists = { sent: sent.done, found };
+    await goOn('commands are sent and found', lists);
+    await runner('target', { node: other });
+    await runner('kill', { node: leader });
+    await goOn('both go on', lists);
+    await sent.stop();
+    await arrived('every acknowledged command has arrived', sent.done, found);
+    await within('close', device.close());
+    await within('close', client.close());
+    errors.getErrorName = getErrorName;
   },
   'cluster',
 );

@@ -239,20 +239,28 @@ both('properties_desired', async (transport) => {
 });
 
 both('token_renewal', async (transport) => {
-  // DISCONNECT, CONNECT and no SUBSCRIBE. Tokens are short only while nothing is asked: the SDK never repeats a
-  // request for the twin whose answer it has hung up on.
+  // DISCONNECT, CONNECT and no SUBSCRIBE, while a method call is open and commands keep coming. The twin is read before:
+  // the SDK never repeats a request for it whose answer it has hung up on.
   const identity = await newDevice('js-renew');
   const provider = SharedAccessKeyAuthenticationProvider.fromConnectionString(identity.connectionString);
   const device = Client.fromAuthenticationProvider(provider, transport);
   await within('open', device.open());
   const inboxes = await listen(device);
   await checkReachable(identity, inboxes, 'before');
-  const renewed = new Inbox();
-  provider.on('newTokenAvailable', renewed.put);
-  // Each setting renews at once. A life of 20 s with a margin of 15 s does so again after 5 s.
+  const held = new Inbox();
+  device.onDeviceMethod('hold', held.put);
+  const call = invoke(identity.deviceId, 'hold', null);
+  await held.next('the open method call');
+  let renewals = 0;
+  provider.on('newTokenAvailable', () => (renewals += 1));
+  // Each setting renews at once. A life of 20 s with a margin of 15 s does so again every 5 s.
   provider.setTokenRenewalValues(20, 15);
-  await renewed.next('renewal');
-  await renewed.next('renewal by the clock');
+  for (let number = 0; renewals < 2; number += 1) {
+    await sendCommand(identity.deviceId, `during ${number}`);
+    // The one before may come again, when its acknowledgement was lost with the connection.
+    await until(`command ${number}`, async () => `${(await inboxes.commands.next('a command')).data}` === `during ${number}`);
+  }
+  assert.strictEqual((await call).status, 502, 'the caller hears that the connection has ended');
   provider.setTokenRenewalValues(3600, 900);
   // This waits for the last connection.
   await within('send', device.sendEvent(new Message('after')));

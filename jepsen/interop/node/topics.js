@@ -78,9 +78,10 @@ test(
     const come = /** @type {string[]} */ ([]);
     client.on('message', (/** @type {string} */ _topic, /** @type {Buffer} */ payload) => come.push(`${payload}`));
     await done(client, 'subscribe', `${root}/#`, { qos: 2 });
-    // Few: behind a reconnection the package sends one at a time, and waits for its end.
+    // After a reconnection the package sends one message at a time, and Nagle's algorithm would delay each by 40 ms.
+    client.on('connect', () => client.stream.setNoDelay(true));
     const publish = () => {
-      for (let number = 0; number < 16; number += 1) {
+      for (let number = 0; number < 200; number += 1) {
         const qos = 1 + (number % 2);
         sent.push(`${qos}:${sent.length}`);
         client.publish(`${root}/${qos}`, sent.at(-1), { qos });
@@ -90,9 +91,10 @@ test(
     publish();
     await runner('kill', { node: 0 });
     publish();
-    await until('everything has come', () => new Set(come).size === sent.length).finally(() =>
-      console.error(`missing: ${sent.filter((text) => !come.includes(text))}`),
-    );
+    const missing = () => sent.filter((text) => !come.includes(text));
+    // The time limit is for each next message: a slow machine may take long for all of them.
+    for (let left = missing().length; left > 0; left = missing().length)
+      await until(`one more of ${missing()}`, () => missing().length < left);
     const once = (/** @type {string[]} */ texts) => texts.filter((text) => text.startsWith('2:')).sort();
     assert.deepStrictEqual(once(come), once(sent));
     await done(client, 'end', true, {});

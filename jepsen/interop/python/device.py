@@ -7,6 +7,7 @@ Ways to make a client and refused credentials are in `credentials.py`, modules i
 
 import asyncio
 import json
+import threading
 import time
 import uuid
 
@@ -43,6 +44,7 @@ from kit_device import (
     client,
     listen,
     new_device,
+    next_command,
     transfer,
     within,
 )
@@ -301,7 +303,14 @@ def takes_a_new_token(options):
     within("connect", device.connect)
     inboxes = listen(device)
     check_reachable(identity, inboxes, "before")
+    # A method call is open when the connection ends: its caller hears so, and doesn't wait for its time-out.
+    answer, held, called = device.on_method_request_received, Inbox(), Inbox()
+    device.on_method_request_received = held.put
+    threading.Thread(target=lambda: called.put(invoke(device_id, "hold")), daemon=True).start()
+    held.next("the open method call")
+    device.on_method_request_received = answer
     within("update_sastoken", lambda: device.update_sastoken(token(device_id, key, 900)))
+    equal(called.next("the end of the open call")[0], 502, "status of the open call")
     until("connected again", lambda: device.connected)
     check_reachable(identity, inboxes, "after")
     within("shutdown", device.shutdown)
@@ -319,6 +328,12 @@ def renews_by_itself(options):
     within("connect", device.connect)
     inboxes = listen(device)
     equal(states.next("connected"), True, "state")
+    # Commands keep coming until the renewal has begun.
+    sent = []
+    while states.empty():
+        sent.append(f"during {len(sent)}")
+        send_command(identity["deviceId"], sent[-1])
+        until(sent[-1], lambda: next_command(inboxes[0], sent[-1], sent))
     equal(states.next("renewal drops the connection"), False, "state")
     equal(states.next("renewed"), True, "state")
     check_reachable(identity, inboxes, "renewed")

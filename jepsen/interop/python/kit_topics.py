@@ -1,14 +1,10 @@
 """Clients of free topics, for every package that speaks MQTT."""
 
-import contextlib
 import secrets
 import ssl
-from collections.abc import Callable
 
-from clauses.client import Client
-from clauses.stage import Server, Stage, TooSlow
-from clauses.wire import V5
-from kit import expect, hub, runner, until
+from clauses.stage import Server
+from kit import expect, hub, runner
 
 PASSWORD = "a secret"
 
@@ -32,19 +28,3 @@ def new_server() -> Server:
     make_client(user, f"{user}/#", f"{user}/#")
     tls = ssl.create_default_context(cafile=hub()["authority"])
     return Server([one["mqtt"] for one in ports], [one["https"] for one in ports], tls, user, wide_user, PASSWORD)
-
-
-def wait_for_nodes(server: Server, log_in: Callable[[Stage], Client]) -> None:
-    """Each node learns by itself that there are topics now, or an issuer."""
-
-    def all_let_in() -> bool:
-        with contextlib.closing(Stage(server, V5, 0, 1)) as stage:
-            try:
-                for _ in server.mqtt:
-                    log_in(stage).leave()
-            except (AssertionError, TooSlow) as error:
-                print(f"not yet: {error}")
-                return False
-        return True
-
-    until("every node lets the client in", all_let_in)

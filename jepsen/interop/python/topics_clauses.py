@@ -4,6 +4,7 @@ A case's output has a line for each scenario with its ids, and the packets of th
 environment plays only those whose line has that text. `broker/mqtt` and `protocol/mqtt` name the same clauses.
 """
 
+import contextlib
 import dataclasses
 import os
 
@@ -12,17 +13,17 @@ from clauses.issuer import issuer
 from clauses.quic import Quic
 from clauses.stage import SCENARIOS, Server, Stage, run
 from clauses.wire import V5, V311
-from kit import case, expect, hub, main
-from kit_topics import named, new_server, wait_for_nodes
+from kit import case, expect, hub, main, until
+from kit_topics import named, new_server
 
 AUDIENCE = "topics"
+BAD_LOGIN = 0x86
 
 
 def play(server: Server, version: int) -> None:
     """The scenarios of a version: with a token those that need one, else the others."""
     wanted = [one for one in SCENARIOS if os.environ.get("CLAUSES", "") in str(one)]
     assert wanted, "CLAUSES fits no scenario"
-    wait_for_nodes(server, auth.by_token if server.token else Stage.connect)
     run(server, [one for one in wanted if one.version == version and one.needs_token == bool(server.token)])
 
 
@@ -42,8 +43,17 @@ def clauses_of_5() -> None:
 
 @case("topics.clauses.quic", "lone")
 def clauses_over_quic() -> None:
-    """Those of MQTT 5 again, over QUIC. Few at once: their handshakes are Python's, and share one core."""
-    play(dataclasses.replace(new_server(), carrier=lambda port: Quic(port, hub()["authority"]), at_once=6), V5)
+    """Those of MQTT 5 again, over QUIC."""
+    play(dataclasses.replace(new_server(), carrier=lambda port: Quic(port, hub()["authority"])), V5)
+
+
+def knows_issuer(server: Server, node: int) -> bool:
+    """Whether a node has applied the new setting. Until then the token is a bad login; any other refusal is a fault."""
+    with contextlib.closing(Stage(server, V5, node, 1)) as stage:
+        client = stage.open()
+        client.send(stage.hello(user=None, password=None, more=auth.proof(server.token)))
+        assert client.connack.code in (0, BAD_LOGIN), f"node {node + 1} answers {client.connack}"
+        return client.connack.code == 0
 
 
 @case("cluster.topics.clauses.auth", "cluster")
@@ -56,7 +66,9 @@ def clauses_of_auth() -> None:
         setting = {"issuer": address, "clients": {"audiences": [AUDIENCE]}}
         expect("PUT", "/hub/settings/sign-in", body=setting, headers={"If-Match": "*"})
         try:
-            play(dataclasses.replace(server, token=token), V5)
+            server = dataclasses.replace(server, token=token)
+            until("every node knows the issuer", lambda: all(knows_issuer(server, n) for n in range(len(server.mqtt))))
+            play(server, V5)
         finally:
             expect("PUT", "/hub/settings/sign-in", body={}, headers={"If-Match": "*"})
 

@@ -6,7 +6,7 @@ import re
 from clauses.stage import Stage
 from clauses.wire import V5, P
 from kit import case, equal, main, runner, until
-from kit_topics import new_server, wait_for_nodes
+from kit_topics import new_server
 
 
 def line_of(command: str, client: str) -> str:
@@ -16,8 +16,7 @@ def line_of(command: str, client: str) -> str:
 
 
 def new_stage() -> contextlib.closing[Stage]:
-    wait_for_nodes(server := new_server(), Stage.connect)
-    return contextlib.closing(Stage(server, V5, 0, 1))
+    return contextlib.closing(Stage(new_server(), V5, 0, 1))
 
 
 @case("cluster.topics.operators.slow", "cluster")

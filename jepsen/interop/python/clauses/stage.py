@@ -3,12 +3,10 @@
 Invariants: a scenario has client ids and topics of its own, and each of its connections goes to the node after that of
 the one before. Its topics share their first two levels, so what is published later comes later: that something doesn't
 come is shown by a marker behind it. Time decides only from below; where a scenario needs to be quick and wasn't, it is
-played again more slowly (`Stage.in_time`). So is one that failed after a node had said that it is unavailable, which is
-printed; there is no other reason.
+played again more slowly (`Stage.in_time`), and for no other reason.
 """
 
 import itertools
-import re
 import secrets
 import ssl
 import time
@@ -26,9 +24,8 @@ from .wire import V5, V311, P, Properties, Writer
 PREFIXES = {V311: "MQTT-", V5: "MQTT5-"}
 # Seconds that no run lasts.
 LONG_S = 3600
+AT_ONCE = 24
 PACES = (1, 3, 9, 27)
-# What a node of MQTT 5, or of 3.1.1, says when partitions haven't answered it in time.
-UNAVAILABLE = re.compile(r"< ((CONNACK|SUBACK|DISCONNECT)\(.*codes=\[(128|136|137)\]|CONNACK\(.*codes=\[3\])")
 # Of a failed scenario so many packets are printed.
 LOG_LINES = 60
 
@@ -47,8 +44,6 @@ class Server:
     token: str = ""
     # What carries bytes to a port, in place of TCP.
     carrier: Callable[[int], Link] | None = None
-    # So many scenarios play side by side.
-    at_once: int = 24
 
 
 class TooSlow(Exception):
@@ -170,9 +165,6 @@ def _judge(server: Server, scenario: Scenario, first_node: int) -> str | None:
         except TooSlow:
             continue
         except Exception as error:  # whatever it is, the other scenarios go on
-            if pace != PACES[-1] and any(UNAVAILABLE.search(line) for line in stage.log):
-                print(f"again, as the hub was unavailable: {scenario}: {error}")
-                continue
             return "\n    ".join([str(error), *stage.log[-LOG_LINES:], *traceback.format_exc().splitlines()])
         finally:
             stage.close()
@@ -182,7 +174,7 @@ def _judge(server: Server, scenario: Scenario, first_node: int) -> str | None:
 def run(server: Server, scenarios: list[Scenario]) -> None:
     """Plays them, prints a line for each, and fails with the ids of those that failed."""
     failed = []
-    with ThreadPoolExecutor(server.at_once) as pool:
+    with ThreadPoolExecutor(AT_ONCE) as pool:
         judged = [pool.submit(_judge, server, scenario, place) for place, scenario in enumerate(scenarios)]
         for scenario, future in zip(scenarios, judged, strict=True):
             wrong = future.result()
