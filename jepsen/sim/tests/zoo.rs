@@ -2,30 +2,24 @@
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use fleetline_sim::mutants;
+use fleetline_tidy::tree;
 
 /// Names of planted bugs in the files of a folder.
-fn planted(folder: &Path, names: &mut Vec<String>) {
-    for entry in std::fs::read_dir(folder).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            planted(&path, names);
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
-            let text = std::fs::read_to_string(&path).unwrap();
-            let calls = text.split("mutant(").skip(1).filter_map(|call| call.trim_start().strip_prefix('"'));
-            names.extend(calls.filter_map(|call| Some(call.split_once('"')?.0.to_owned())));
-        }
+fn planted(folder: &str, names: &mut Vec<String>) {
+    for (_, text) in tree::read(&tree::root().join(folder), ".rs").unwrap() {
+        let calls = text.split("mutant(").skip(1).filter_map(|call| call.trim_start().strip_prefix('"'));
+        names.extend(calls.filter_map(|call| Some(call.split_once('"')?.0.to_owned())));
     }
 }
 
 /// Every planted bug is in the zoo, under its name, once.
 #[test]
 fn the_zoo_is_complete() {
-    let (root, mut names) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."), Vec::new());
+    let mut names = Vec::new();
     for layer in ["storage", "raft", "broker"] {
-        planted(&root.join(layer), &mut names);
+        planted(layer, &mut names);
     }
     let (all, zoo): (BTreeSet<_>, BTreeSet<_>) =
         (names.iter().map(String::as_str).collect(), mutants().collect());
@@ -42,6 +36,7 @@ fn find(names: &[&str]) {
         let mutant = mutants().find(|mutant| mutant == name);
         let found = (1..=10).any(|seed| {
             let options = Options::hunting(seed, 10, mutant);
+            eprintln!("{name}: seed {seed}");
             run(&options).is_err() && run(&Options { mutant: None, ..options }).is_ok()
         });
         assert!(mutant.is_some() && found, "{name}");
@@ -60,5 +55,20 @@ fn a_sample_is_found() {
         "a living node may be given up",
         "a message of QoS 2 that comes again is stored again",
         "a will is sent although its client is back",
+    ]);
+}
+
+/// Clocks that are far off, damaged state, frozen nodes, the largest twin, an operator: what a cluster meets beside
+/// crashes.
+#[cfg(feature = "zoo")]
+#[test]
+fn what_befalls_a_cluster_is_found() {
+    find(&[
+        "retention goes by the leader's wall clock",
+        "a clock that jumps is believed at once",
+        "a damaged state is opened as empty",
+        "a silent leader is never replaced",
+        "an event that fits no record stops the partition",
+        "a node may be given up although a majority needs it",
     ]);
 }
