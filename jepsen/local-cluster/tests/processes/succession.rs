@@ -5,21 +5,21 @@ use std::time::Duration;
 
 use fleetline_local_cluster::{Layout, LeaderFault, Place, Succession, fleetline_binary};
 
-/// A killed leader is succeeded because its connections break: nobody waits for the election time-out, which is long
-/// here. One round of three may lose a race on a starved machine.
+/// A killed leader is succeeded because its connections break, in every round. The election time-out is far longer here
+/// than the device waits for an acknowledgement, so a round that needs the time-out fails.
 #[test]
 fn a_killed_leader_is_succeeded_at_once() {
-    let options = ["FLEETLINE_ELECTION_MIN=30s", "FLEETLINE_ELECTION_MAX=45s", "FLEETLINE_DEAD_AFTER=600s"];
+    let options =
+        ["FLEETLINE_ELECTION_MIN=600s", "FLEETLINE_ELECTION_MAX=900s", "FLEETLINE_DEAD_AFTER=7200s"];
     let enter: Vec<String> = std::iter::once("env").chain(options).map(str::to_owned).collect();
     let root = tempfile::tempdir().unwrap();
     let place = |n: usize| Place { enter: enter.clone(), ..Place::plain(root.path().join(format!("n{n}"))) };
     let places = (1..=3).map(place).collect();
     let mut scene =
         Succession::start(Layout { places, ..Layout::plain(fleetline_binary().unwrap()) }).unwrap();
-    let mut times = Vec::new();
-    while times.iter().all(|time| *time > Duration::from_secs(20)) {
-        assert!(times.len() < 3, "{times:?}");
-        times.push(scene.strike(LeaderFault::Killed).unwrap());
+    for round in 1..=3 {
+        let took = scene.strike(LeaderFault::Killed);
+        assert!(took.is_ok(), "round {round}: {took:?}");
     }
 }
 
