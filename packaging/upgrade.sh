@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A rolling upgrade from an earlier release, with its real binary: packaging/upgrade.sh 0.1.0. `make upgrade FROM=…`
+# A rolling upgrade from an earlier release, with its real binary: packaging/upgrade.sh 0.2.0. `make upgrade FROM=…`
 # calls it.
 #
 # The release's commit is built once for a machine, outside the checkout. FLEETLINE_OLD_BIN names a binary that is there.
@@ -22,5 +22,7 @@ if [ -z "${FLEETLINE_OLD_BIN:-}" ]; then
   fi
   export FLEETLINE_OLD_BIN=$kept/fleetline
 fi
-cargo test --workspace --features fleetline-state/rocks --test cli --test processes --no-run
-cargo test --workspace --features fleetline-state/rocks --test processes -- --nocapture upgrade::
+# The test runs in the folder of its package.
+FLEETLINE_OLD_BIN=$(realpath -e "$FLEETLINE_OLD_BIN")
+.ci/run-tests.py --only jepsen/local-cluster --filter upgrade:: --ignored --verbose -- \
+  --workspace --features fleetline-state/rocks --test cli --test processes

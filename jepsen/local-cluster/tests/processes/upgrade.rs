@@ -20,11 +20,10 @@ const CALM: Duration = Duration::from_secs(3);
 /// One node after the other becomes new, one goes back and comes again, the feature level rises, and from then on the old
 /// release is refused. Nothing acknowledged is lost or doubled.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the binary of an earlier release: `make upgrade` builds it and runs this test"]
 async fn from_an_earlier_release() {
-    let Some(old) = std::env::var_os("FLEETLINE_OLD_BIN").map(PathBuf::from) else {
-        eprintln!("skipped: `make upgrade FROM=0.1.0` builds the binary that it takes");
-        return;
-    };
+    let old =
+        PathBuf::from(std::env::var_os("FLEETLINE_OLD_BIN").expect("FLEETLINE_OLD_BIN names the old binary"));
     let new = fleetline_binary().unwrap();
     let options = ClusterOptions { nodes: 3, partitions: 4 };
     let mut cluster = LocalCluster::start_at(&options, Layout::plain(old.clone())).unwrap();
@@ -89,4 +88,16 @@ async fn from_an_earlier_release() {
     let account = std::mem::take(&mut *account.lock().unwrap());
     let (acknowledged, _) = check(&client, &account, &journal, "upgrade").await;
     eprintln!("{:.0} records a second, over all", acknowledged as f64 / seconds);
+
+    let node = cluster.node(1);
+    node.stop().unwrap();
+    node.set_binary(&old);
+    node.start(&[]).unwrap();
+    let refusal = loop {
+        match node.check_alive() {
+            Ok(()) => tokio::time::sleep(Duration::from_millis(100)).await,
+            Err(ended) => break ended.to_string(),
+        }
+    };
+    eprintln!("{refusal}");
 }
