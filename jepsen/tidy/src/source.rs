@@ -51,9 +51,9 @@ const LEFTOVERS: &[(&str, &str)] = &[
     (concat!("todo", "!("), "write it"),
 ];
 
-/// A test that doesn't run; only one that another test starts may be marked so.
+/// A test that doesn't run; it may be marked so only if another test starts it, or if it needs something and says what.
 const SKIPPED: &str = concat!("#[ign", "ore");
-const SKIPPED_ALLOWED: &str = concat!("#[ign", "ore = \"started by ");
+const SKIPPED_ALLOWED: [&str; 2] = ["= \"started by ", "= \"needs "];
 
 /// All problems of the Rust file at `path`.
 pub fn check(path: &str, text: &str) -> Vec<Problem> {
@@ -91,7 +91,7 @@ fn leftovers(path: &str, number: usize, line: &str, problems: &mut Vec<Problem>)
             problems.push(Problem::new(path, number, format!("`{word}` was left over: {advice}")));
         }
     }
-    if line.contains(SKIPPED) && !line.contains(SKIPPED_ALLOWED) {
+    if line.contains(SKIPPED) && !SKIPPED_ALLOWED.iter().any(|reason| line.contains(reason)) {
         problems.push(Problem::new(
             path,
             number,
@@ -186,7 +186,9 @@ mod tests {
         }
         assert_eq!(lines("a.rs", &format!("{SKIPPED}]\n")), [2]);
         assert_eq!(lines("a.rs", &format!("{SKIPPED} = \"slow\"]\n")), [2]);
-        assert_eq!(lines("a.rs", &format!("{SKIPPED_ALLOWED}another\"]\n")), [0; 0]);
+        for reason in SKIPPED_ALLOWED {
+            assert_eq!(lines("a.rs", &format!("{SKIPPED} {reason}another\"]\n")), [0; 0]);
+        }
     }
 
     /// Examples are for crates that run them; what is no Rust may stand anywhere.

@@ -99,5 +99,5 @@ async fn from_an_earlier_release() {
             Err(ended) => break ended.to_string(),
         }
     };
-    eprintln!("{refusal}");
+    assert!(refusal.contains("upgrade this node"), "{refusal}");
 }
