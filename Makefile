@@ -45,7 +45,7 @@ deny: ## Checks licences, bans, sources and advisories of all dependencies (need
 
 loom: setup ## Explores the interleavings of what is synchronised by hand.
 	@. .ci/env.sh && RUSTFLAGS="--cfg loom" CARGO_TARGET_DIR=target/loom \
-	  .ci/run-tests.py --filter queue -- -p fleetline-log --lib
+	  .ci/run-tests.py --limit 3600 --filter queue -- -p fleetline-log --lib
 
 sim: setup ## Simulates a cluster from a seed: make sim SEED=7
 	@$(CARGO) run --quiet -p fleetline-sim --features zoo --bin fleetline-sim -- --seed $(SEED) $(ARGS)
