@@ -223,14 +223,15 @@ async fn make(
     Ok(Made { backup, new_bytes })
 }
 
-/// Confirms that the reused pieces of a group haven't changed since they were checked. Returns the ETags of all its pieces.
+/// Confirms that all pieces of a group are there, and that the reused ones haven't changed since they were checked. Returns
+/// their ETags.
 async fn confirm(target: Target<'_>, taken: &Taken) -> Result<BTreeMap<String, String>, ArchiveError> {
     let listing = Listing::read(target.store, taken.group.0).await?;
     let mut etags = BTreeMap::new();
     for piece in &taken.copy.pieces {
         let etag = listing.etag(piece).ok();
         let checked = taken.checked.as_ref().and_then(|checked| checked.etag(piece).ok());
-        if checked.is_some() && checked != etag {
+        if etag.is_none() || checked.is_some() && checked != etag {
             return Err(ArchiveError::Unusable(format!(
                 "{} was changed or removed while the backup was being made: make it again",
                 piece.object
