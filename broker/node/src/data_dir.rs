@@ -60,8 +60,17 @@ const FOLDERS: [(&str, u32); 8] = [
 
 /// Whether a node, a restore or a recovery writes a file or subfolder of this name into the data folder.
 pub(crate) fn is_node_file(name: &str) -> bool {
-    const FILES: [&str; 8] =
-        ["node", "life", "lives", "recovered", "recovering", "disk-id", "data-key", RESET_SECRET];
+    const FILES: [&str; 9] = [
+        "addresses",
+        "node",
+        "life",
+        "lives",
+        "recovered",
+        "recovering",
+        "disk-id",
+        "data-key",
+        RESET_SECRET,
+    ];
     match name.split_once('.').unwrap_or((name, "")) {
         ("state", rest) if rest.starts_with("damaged-") => true,
         (stem, "" | "json" | "tmp" | "copy" | "whole") if FILES.contains(&stem) => true,

@@ -52,9 +52,10 @@ fn names(folder: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// What a fresh volume, the package or a home directory brings along.
+/// What a fresh volume, the package or a home directory brings along, and what an operator puts there because backups don't
+/// contain it: uploaded files and the audit log. A restore neither writes nor removes these.
 fn is_harmless(name: &str) -> bool {
-    matches!(name, LOST | "workers") || name.starts_with('.')
+    matches!(name, LOST | "workers" | "objects" | "audit") || name.starts_with('.')
 }
 
 /// Whether a restore has made this subfolder of `restore/`. Release 0.2.0 used a backup's time as the first part.
@@ -131,7 +132,8 @@ impl RestoreFolder {
     }
 
     fn clear(&self) -> io::Result<()> {
-        let mut ours = names(&self.root)?.into_iter().filter(|name| name == PIECES || is_node_file(name));
+        let is_ours = |name: &String| name == PIECES || is_node_file(name) && !is_harmless(name);
+        let mut ours = names(&self.root)?.into_iter().filter(is_ours);
         ours.try_for_each(|name| empty(&self.root.join(name)))
     }
 
@@ -167,6 +169,14 @@ mod tests {
         let root = folder(&["lost+found/1", "workers/python/worker", ".snapshot/hourly", "log/lost+found/1"]);
         RestoreFolder::begin(root.path()).unwrap().finish().unwrap();
         assert_eq!(names(root.path()).unwrap(), [".snapshot", "log", "lost+found", "workers"]);
+    }
+
+    #[test]
+    fn uploads_and_the_audit_log_outlast_a_repeated_restore() {
+        let kept = ["objects/device/photo", "audit/1.log"];
+        let root = folder(&["restore/later-1/0.fls", "log/1", kept[0], kept[1]]);
+        RestoreFolder::begin(root.path()).unwrap().abandon();
+        assert!(kept.iter().all(|file| root.path().join(file).exists()));
     }
 
     #[test]
