@@ -231,7 +231,9 @@ async fn confirm(target: Target<'_>, taken: &Taken) -> Result<BTreeMap<String, S
     for piece in &taken.copy.pieces {
         let etag = listing.etag(piece).ok();
         let checked = taken.checked.as_ref().and_then(|checked| checked.etag(piece).ok());
-        if etag.is_none() || checked.is_some() && checked != etag {
+        // Some object stores list a new object late. There, the answer to its upload has to do.
+        let is_missing = etag.is_none() && target.check == Check::Content;
+        if is_missing || checked.is_some() && checked != etag {
             return Err(ArchiveError::Unusable(format!(
                 "{} was changed or removed while the backup was being made: make it again",
                 piece.object
