@@ -223,10 +223,15 @@ impl Connection {
             if self.is_kept && (self.must_save || self.is_changed && self.saved.elapsed() >= SAVE_EVERY) {
                 Box::pin(self.save()).await?;
             }
-            if !output.is_empty()
-                && let Some(rest) = poll_fn(|cx| Poll::Ready(write_now(io, &output, cx))).await?
-            {
-                Box::pin(self.write_rest(io, &output[rest..])).await?;
+            if !output.is_empty() {
+                match poll_fn(|cx| Poll::Ready(write_now(io, &output, cx))).await {
+                    Ok(None) => {}
+                    Ok(Some(rest)) => Box::pin(self.write_rest(io, &output[rest..])).await?,
+                    Err(broken) => {
+                        Box::pin(self.take_in_rest(input)).await?;
+                        return Err(broken);
+                    }
+                }
             }
             wire::give_back(output);
             self.shared.begin(self.outbound.room());

@@ -100,6 +100,19 @@ impl Connection {
         Ok(())
     }
 
+    /// Handles the packets that were read before the client closed its socket, and discards the answers. One of these packets
+    /// may be a DISCONNECT, which cancels the will.
+    pub(super) async fn take_in_rest(&mut self, input: &mut Vec<u8>) -> Result<(), Close> {
+        while self.inbound.has_room() && self.first(input)?.is_some() && !self.look_at_link()? {
+            let mut discarded = Vec::new();
+            if let Some(wait) = self.take_in(input, &mut discarded)? {
+                self.wait_and_take_in(wait, false, input, &mut discarded).await?;
+            }
+            self.inbound.flush(self.version, &mut discarded);
+        }
+        Ok(())
+    }
+
     /// Waits until the client's messages on the other path are stored; `false` when the turn ends first.
     async fn wait_for_earlier(
         &mut self,

@@ -192,6 +192,26 @@ async fn a_will_follows_messages_of_qos_2() {
     assert_eq!(payloads(&mut reader, 2).await, ["0", "offline"]);
 }
 
+/// The client has closed its socket when the first acknowledgement is written, and its DISCONNECT is still in the input.
+#[tokio::test(start_paused = true)]
+async fn a_disconnect_behind_waiting_messages_cancels_the_will() {
+    let world = world().await;
+    let mut reader = come(&world, "reader", Some("site/1/a")).await;
+    let will = Will { topic: "site/1/a", payload: b"offline", qos: QoS::AtLeastOnce, ..Will::default() };
+    let mut pump = knock(&world, "pump", Some(will)).await;
+    pump.next().await;
+    world.hub.appends.held.send_replace(true);
+    let messages = burst("site/1/a", &[QoS::ExactlyOnce, QoS::AtLeastOnce, QoS::ExactlyOnce], false);
+    let disconnect = [0xe0, 0];
+    pump.send(&[&messages[..], &disconnect].concat()).await;
+    drop(pump);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    world.hub.appends.held.send_replace(false);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    publish(&world, &["site/1/a"]).await;
+    assert_eq!(payloads(&mut reader, 4).await, ["0", "1", "2", "x"]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn joining_a_share_outlasts_an_election() {
     let world = world().await;
