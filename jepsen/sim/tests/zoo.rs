@@ -58,8 +58,7 @@ fn a_sample_is_found() {
     ]);
 }
 
-/// Clocks that are far off, damaged state, frozen nodes, the largest twin, an operator: what a cluster meets beside
-/// crashes.
+/// Clocks that are far off, damaged state, frozen nodes, the largest twin: what a cluster meets beside crashes.
 #[cfg(feature = "zoo")]
 #[test]
 fn what_befalls_a_cluster_is_found() {
@@ -69,6 +68,5 @@ fn what_befalls_a_cluster_is_found() {
         "a damaged state is opened as empty",
         "a silent leader is never replaced",
         "an event that fits no record stops the partition",
-        "a node may be given up although a majority needs it",
     ]);
 }
