@@ -201,7 +201,7 @@ async fn a_disconnect_behind_waiting_messages_cancels_the_will() {
     let mut pump = knock(&world, "pump", Some(will)).await;
     pump.next().await;
     world.hub.appends.held.send_replace(true);
-    let messages = burst("site/1/a", &[QoS::ExactlyOnce, QoS::AtLeastOnce, QoS::ExactlyOnce], false);
+    let messages = burst("site/1/a", &[QoS::ExactlyOnce, QoS::AtLeastOnce].repeat(2), false);
     let disconnect = [0xe0, 0];
     pump.send(&[&messages[..], &disconnect].concat()).await;
     drop(pump);
@@ -209,7 +209,7 @@ async fn a_disconnect_behind_waiting_messages_cancels_the_will() {
     world.hub.appends.held.send_replace(false);
     tokio::time::sleep(Duration::from_secs(1)).await;
     publish(&world, &["site/1/a"]).await;
-    assert_eq!(payloads(&mut reader, 4).await, ["0", "1", "2", "x"]);
+    assert_eq!(payloads(&mut reader, 5).await, ["0", "1", "2", "3", "x"]);
 }
 
 #[tokio::test(start_paused = true)]
