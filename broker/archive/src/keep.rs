@@ -60,7 +60,11 @@ pub async fn fetch(
             reason: error.to_string(),
         };
         let mut file = tokio::fs::File::create(&path).await.map_err(failed)?;
-        if piece.sealed {
+        let copied = async {
+            if !piece.sealed {
+                return read(store, piece, async |bytes: &[u8]| file.write_all(bytes).await.map_err(failed))
+                    .await;
+            }
             let needs = || ArchiveError::Unusable("the backup is sealed: name its key with --key".to_owned());
             let mut opening = Opening::new(key.ok_or_else(needs)?, &piece.object);
             read(store, piece, async |bytes: &[u8]| {
@@ -70,11 +74,12 @@ pub async fn fetch(
                 Ok(())
             })
             .await?;
-            file.write_all(&opening.end()?).await.map_err(failed)?;
-        } else {
-            read(store, piece, async |bytes: &[u8]| file.write_all(bytes).await.map_err(failed)).await?;
-        }
-        file.flush().await.map_err(failed)?;
+            file.write_all(&opening.end()?).await.map_err(failed)
+        };
+        let copied = copied.await;
+        // tokio writes in the background. Also after an error no write may be left, or it could land in the next file of this name.
+        let flushed = file.flush().await.map_err(failed);
+        copied.and(flushed)?;
         files.push(path);
     }
     Ok(files)
