@@ -55,9 +55,11 @@ impl<'a> Source<'a> {
             return Err(refused("the backup is of a later release: upgrade this one"));
         }
         if !backup.opens_with(key) {
-            return Err(refused(
-                "the backup is sealed: name its key with --key, the one that it was made with",
-            ));
+            return Err(refused(if key.is_some() {
+                "the backup was sealed with another key: name its key with --key"
+            } else {
+                "the backup is sealed: name its key with --key, the one that it was made with"
+            }));
         }
         let is_between = options.at_ms.is_some_and(|at| at > backup.made_ms);
         let is_next = |later: &&Backup| is_between && later.era == backup.era && later.opens_with(key);
