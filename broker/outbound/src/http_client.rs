@@ -67,9 +67,7 @@ impl HttpClient {
     /// Trusts only the CA certificates in this PEM text, instead of the system's CAs.
     #[must_use]
     pub fn trusting(self, pem: &str) -> HttpClient {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
-        HttpClient { roots: Some(Arc::new(roots)), clients: Mutex::default(), ..self }
+        HttpClient { roots: Some(roots_in(pem)), clients: Mutex::default(), ..self }
     }
 
     /// Sends a request and reads the whole response, whatever its status is.
@@ -141,7 +139,7 @@ impl HttpClient {
 
     fn build(&self, route: &Route, proxy: Option<&Intercept>) -> Result<Client, OutboundError> {
         let mut builder = Client::builder()
-            .tls_backend_preconfigured(tls_config(self.roots.clone().unwrap_or_else(system_roots))?)
+            .tls_backend_preconfigured(config_trusting(self.roots.clone().unwrap_or_else(system_roots))?)
             .redirect(redirect::Policy::none())
             .no_proxy()
             .timeout(self.options.timeout)
@@ -173,7 +171,22 @@ fn system_roots() -> Arc<RootCertStore> {
     roots.clone()
 }
 
-fn tls_config(roots: Arc<RootCertStore>) -> Result<ClientConfig, OutboundError> {
+fn roots_in(pem: &str) -> Arc<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
+    Arc::new(roots)
+}
+
+/// The TLS configuration for a protocol other than HTTP. It trusts only the CA certificates in the PEM text `authority`,
+/// or the system's CAs if there is none.
+///
+/// # Errors
+/// When the TLS provider supports no protocol version.
+pub fn tls_config(authority: Option<&str>) -> Result<ClientConfig, OutboundError> {
+    config_trusting(authority.map_or_else(system_roots, roots_in))
+}
+
+fn config_trusting(roots: Arc<RootCertStore>) -> Result<ClientConfig, OutboundError> {
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| OutboundError::Failed(error.to_string()))?;

@@ -17,5 +17,5 @@ mod http_client;
 
 pub use address_rule::{AddressRule, Refusal, Scope};
 pub use error::OutboundError;
-pub use http_client::{HttpClient, HttpOptions};
+pub use http_client::{HttpClient, HttpOptions, tls_config};
 pub use reqwest::Url;
