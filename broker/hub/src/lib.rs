@@ -15,6 +15,7 @@
 //! | [`cluster`] | [`cluster::Cluster`]: stored settings, and calls between the services of nodes |
 //! | [`http`](mod@http) | [`http::mount::HttpMount`]: how a service answers HTTP requests |
 //! | [`provisioning`] | [`provisioning::Registrar`]: how front ends register devices |
+//! | [`visible`], [`grid`] | which records readers see, and the hub's events in Event Grid's schema |
 //! | [`search`] | queries across partitions |
 //! | [`settings`] | a node's snapshot of the hub settings |
 //! | [`session`], [`socket_io`] | a device's session and socket, for MQTT and AMQP |
@@ -30,6 +31,7 @@ pub mod cluster;
 #[allow(missing_docs)]
 mod compat;
 pub mod devices;
+pub mod grid;
 pub mod http;
 pub mod log_limit;
 #[cfg(feature = "testkit")]
@@ -44,6 +46,7 @@ pub mod settings;
 pub mod socket_io;
 pub mod stream;
 pub mod traces;
+pub mod visible;
 
 #[doc(hidden)]
 pub use compat::*;

@@ -8,16 +8,14 @@ use std::time::Duration;
 
 use fleetline_amqp::{Error, condition};
 use fleetline_batch::{BatchReader, RecordView};
-use fleetline_devices::endpoints;
 use fleetline_hub::devices::hub::DeviceHub;
-use fleetline_hub::devices::record_origin::{event_hubs, is_for};
 use fleetline_hub::stream::{Hub, HubError, ReadFrom, ReadReply, StoredBatch};
+use fleetline_hub::visible::{Last, LastEnqueuedCache, is_shown};
 use fleetline_types::{Backoff, Offset, PartitionId};
 use futures::future::AbortHandle;
 use tokio::time::Instant;
 
 use crate::epoch_receivers::{self, Claim, Held, Unclaimed};
-use crate::last_enqueued::{Last, LastEnqueuedCache};
 use crate::outgoing::Metric;
 
 /// The long-poll time of a read. The read is then repeated, which limits the cost of a lost read.
@@ -54,19 +52,6 @@ struct Current {
     records: BatchReader,
     offset: u64,
     enqueued_ms: u64,
-}
-
-/// Whether a record is one of the hub's own events, which most receivers do not get.
-pub(crate) fn is_hub_event(record: &RecordView) -> bool {
-    record.endpoints & endpoints::EVENTS != 0 && record.endpoints & endpoints::TELEMETRY == 0
-}
-
-/// Whether a reader gets a record: of the whole stream, or of one event hub.
-pub(crate) fn is_shown(record: &RecordView, event_hub: Option<&str>, shows_hub_events: bool) -> bool {
-    match event_hub {
-        Some(name) => event_hubs(record).is_some_and(|hubs| is_for(&hubs, name)),
-        None => shows_hub_events || !is_hub_event(record),
-    }
 }
 
 /// A record with its place.

@@ -14,7 +14,7 @@
 //!                                   ├─ stream       partitions to consumers: credit, epochs
 //!                                   ├─ events       senders to the stream
 //!                                   ├─ provisioning registration of devices
-//!                                   └─ management   what the endpoint consists of; ends: how far readers get
+//!                                   └─ management   what the endpoint consists of
 //! ```
 //!
 //! Invariants:
@@ -46,7 +46,6 @@ mod event_sender;
 mod file_notifications;
 mod incoming;
 mod io_loop;
-mod last_enqueued;
 mod limits;
 mod management;
 mod original_message;
@@ -67,6 +66,7 @@ use fleetline_hub::devices::DeviceGateway;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::provisioning::Registrar;
 use fleetline_hub::stream::Hub;
+use fleetline_hub::visible::LastEnqueuedCache;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
@@ -103,7 +103,7 @@ pub struct AmqpContext {
     /// Bounds.
     pub limits: AmqpLimits,
     owners: Arc<epoch_receivers::Local>,
-    ends: Arc<last_enqueued::LastEnqueuedCache>,
+    ends: Arc<LastEnqueuedCache>,
     registrar: OnceLock<Arc<dyn Registrar>>,
     count: AtomicUsize,
     stop: watch::Sender<bool>,
@@ -119,7 +119,7 @@ impl AmqpContext {
     ) -> Arc<AmqpContext> {
         metrics::gauge!("fleetline_amqp_connections_max").set(limits.connections_max as f64);
         let owners = Arc::default();
-        let ends = Arc::new(last_enqueued::LastEnqueuedCache::new(identity.shows_hub_events));
+        let ends = Arc::new(LastEnqueuedCache::new(identity.shows_hub_events));
         let stop = watch::channel(false).0;
         Arc::new(AmqpContext {
             gateway,

@@ -7,10 +7,10 @@ use fleetline_amqp::message::{Message, MessageWriter, Properties};
 use fleetline_amqp::value::Value;
 use fleetline_amqp::{Error, Writer, condition};
 use fleetline_hub::stream::HubError;
+use fleetline_hub::visible::Last;
 use fleetline_types::{Offset, PartitionId};
 
 use crate::address::number;
-use crate::last_enqueued::Last;
 use crate::{AmqpContext, errors, refusal_log};
 
 /// .NET's `DateTime.MinValue`, which means "none".

@@ -7,10 +7,10 @@ use fleetline_amqp::value::Value;
 use fleetline_batch::RecordView;
 use fleetline_devices::{AckMode, CommandRow};
 use fleetline_hub::devices::record_origin::{auth_method, sender};
+use fleetline_hub::visible::Last;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_iothub::time::parse_time;
 
-use crate::last_enqueued::Last;
 use crate::original_message::Original;
 
 /// A stored record, where it is, and when its leader took it.

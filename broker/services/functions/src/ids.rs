@@ -1,23 +1,8 @@
 //! Deterministic IDs, which stay the same when an operation is repeated.
 
 use data_encoding::HEXLOWER;
+pub(crate) use fleetline_hub::grid::guid_of;
 use ring::digest::{SHA256, digest};
-
-/// A GUID derived from these strings (RFC 9562, version 8).
-pub(crate) fn guid_of(words: &[&str]) -> String {
-    let mut text = Vec::new();
-    for word in words {
-        text.extend((word.len() as u64).to_le_bytes());
-        text.extend(word.as_bytes());
-    }
-    let hash = digest(&SHA256, &text);
-    let mut bytes = [0; 16];
-    bytes.copy_from_slice(&hash.as_ref()[..16]);
-    bytes[6] = (bytes[6] & 0x0f) | 0x80;
-    bytes[8] = (bytes[8] & 0x3f) | 0x80;
-    let hex = hex(&bytes);
-    [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
-}
 
 /// A number derived from these bytes.
 pub(crate) fn number_of(bytes: &[u8]) -> u64 {

@@ -25,17 +25,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_batch::RecordView;
-use fleetline_devices::endpoints;
 use fleetline_hub::devices::record_origin::{OUTPUT_SOURCE, TOPICS_SOURCE, event_hubs, is_for, sender};
+use fleetline_hub::grid::{self, GridSource};
+use fleetline_hub::visible::is_hub_event;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_worker::{Events, Value};
+use serde_json::Value as Json;
 use serde_json::value::RawValue;
-use serde_json::{Map, Value as Json, json};
 
 use crate::bindings::record_metadata;
 use crate::config::expression::Fields;
 use crate::config::spec::{DataType, StreamKind, StreamTrigger};
-use crate::time_format::iso;
 
 /// Message source of records that a function could not process.
 pub(crate) const POISON_SOURCE: &str = "functionPoison";
@@ -106,8 +106,6 @@ pub(crate) fn wanted(trigger: &StreamTrigger, origin: &str, record: &StreamRecor
         }
         StreamKind::HubEvents => named() && type_is_wanted(trigger, record),
         StreamKind::Events => {
-            let bits = record.view.endpoints;
-            let is_hub_event = bits & endpoints::EVENTS != 0 && bits & endpoints::TELEMETRY == 0;
             let is_topic = is_source(TOPICS_SOURCE);
             let is_for_it = match event_hubs(&record.view) {
                 Some(hubs) => {
@@ -116,7 +114,7 @@ pub(crate) fn wanted(trigger: &StreamTrigger, origin: &str, record: &StreamRecor
                 }
                 None => !trigger.is_fed,
             };
-            (!is_hub_event && is_for_it) || named()
+            (!is_hub_event(&record.view) && is_for_it) || named()
         }
     }
 }
@@ -130,7 +128,7 @@ fn is_of_app(record: &StreamRecord, origin: &str) -> bool {
 fn type_is_wanted(trigger: &StreamTrigger, record: &StreamRecord) -> bool {
     let is_wanted =
         |kind: &str| trigger.types.is_empty() || trigger.types.contains(&kind.to_ascii_lowercase());
-    event_type(record).is_some_and(is_wanted)
+    grid::event_type(&record.view).is_some_and(is_wanted)
 }
 
 /// Where records come from, for metadata.
@@ -159,8 +157,10 @@ pub(crate) struct TriggerData {
 pub(crate) fn one(trigger: &StreamTrigger, origin: &Origin, record: &StreamRecord) -> TriggerData {
     let (value, metadata) = match trigger.kind {
         StreamKind::HubEvents => {
-            let data = ("data".to_owned(), Value::json(&grid_data(origin, record)));
-            (Value::json(&grid_event(origin, record)), vec![data])
+            let data = ("data".to_owned(), Value::json(&grid::event_data(&origin.host, &record.view)));
+            let source =
+                GridSource { host: &origin.host, partition: origin.partition, offset: record.offset };
+            (Value::json(&grid::grid_event(source, &record.view)), vec![data])
         }
         StreamKind::Twins => (Value::json(&twin_change(record)), record_metadata::of_one(origin, record)),
         _ => (single_value(trigger.data_type, &record.view.body), record_metadata::of_one(origin, record)),
@@ -275,57 +275,6 @@ fn many_values(data_type: DataType, records: &[StreamRecord]) -> Value {
             }
         }
     }
-}
-
-/// The type of a hub event in Event Grid's names.
-fn event_type(record: &StreamRecord) -> Option<&'static str> {
-    let operation = record.property("opType")?;
-    Some(match operation.as_ref() {
-        b"createDeviceIdentity" => "Microsoft.Devices.DeviceCreated",
-        b"deleteDeviceIdentity" => "Microsoft.Devices.DeviceDeleted",
-        b"deviceConnected" => "Microsoft.Devices.DeviceConnected",
-        b"deviceDisconnected" => "Microsoft.Devices.DeviceDisconnected",
-        b"createModuleIdentity" => "Microsoft.Devices.ModuleCreated",
-        b"deleteModuleIdentity" => "Microsoft.Devices.ModuleDeleted",
-        b"moduleConnected" => "Microsoft.Devices.ModuleConnected",
-        b"moduleDisconnected" => "Microsoft.Devices.ModuleDisconnected",
-        b"updateTwin" => "Microsoft.Devices.TwinUpdated",
-        b"replaceTwin" => "Microsoft.Devices.TwinReplaced",
-        _ => return None,
-    })
-}
-
-fn grid_data(origin: &Origin, record: &StreamRecord) -> Json {
-    let mut data = Map::new();
-    data.insert("hubName".to_owned(), origin.host.split('.').next().unwrap_or_default().into());
-    data.insert("deviceId".to_owned(), record.device().into());
-    if let Some(module) = record.system(SystemProperty::ConnectionModuleId) {
-        data.insert("moduleId".to_owned(), module.into());
-    }
-    let body: Json = serde_json::from_slice(&record.view.body).unwrap_or(Json::Null);
-    let is_connection = event_type(record).is_some_and(|kind| kind.ends_with("onnected"));
-    let name = if is_connection { "deviceConnectionStateEventInfo" } else { "twin" };
-    data.insert(name.to_owned(), body);
-    Json::Object(data)
-}
-
-/// A hub event in Event Grid's schema.
-fn grid_event(origin: &Origin, record: &StreamRecord) -> Json {
-    let device = record.device().unwrap_or_default();
-    let subject = match record.system(SystemProperty::ConnectionModuleId) {
-        Some(module) => format!("devices/{device}/modules/{module}"),
-        None => format!("devices/{device}"),
-    };
-    json!({
-        "id": crate::ids::guid_of(&["event", &origin.host, &origin.partition.to_string(), &record.offset.to_string()]),
-        "topic": format!("/hubs/{}", origin.host),
-        "subject": subject,
-        "eventType": event_type(record).unwrap_or("Microsoft.Devices.Event"),
-        "eventTime": iso(record.view.time.0),
-        "data": grid_data(origin, record),
-        "dataVersion": "",
-        "metadataVersion": "1",
-    })
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::sync::LazyLock;
 
 use fleetline_batch::{BatchBuilder, BatchReader, Compression, Producer, RecordRef};
+use fleetline_devices::endpoints;
 use fleetline_types::TimestampMs;
 use fleetline_worker::Event;
 use serde_json::json;

@@ -1,26 +1,26 @@
-//! Finds each partition's last enqueued record that receivers can see.
+//! Decides which records Event Hubs and Kafka clients see, and finds the last of these records in each partition.
 //!
 //! The hub's own events are mixed with the other records, and most receivers do not get them. The reported last
 //! record must be a record that a receiver can reach. Otherwise a client that compares it with its checkpoint would
 //! wait forever.
 //!
-//! Used by `management` and `event_receiver`. The search runs backwards from the end. For batches from clients and
+//! The search runs backwards from the end. For batches from clients and
 //! gateways the header is enough, so the search usually stops at the last batch. Searched ranges are cached. After a
-//! long run of hub events, one query searches at most [`SEARCH_BYTES`], and assumes that the unsearched range has a
+//! long run of hub events, one query searches at most 16 MiB, and assumes that the unsearched range has a
 //! visible record.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_batch::{BatchHeader, BatchReader};
-use fleetline_devices::OUTBOX_PRODUCER;
-use fleetline_hub::stream::{Hub, HubError, ReadReply, StoredBatch};
+use fleetline_batch::{BatchHeader, BatchReader, RecordView};
+use fleetline_devices::{OUTBOX_PRODUCER, endpoints};
 use fleetline_types::{Offset, PartitionId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::event_receiver::is_shown;
+use crate::devices::record_origin::{event_hubs, is_for};
+use crate::stream::{Hub, HubError, ReadReply, StoredBatch};
 
 /// The maximum bytes that one query searches.
 const SEARCH_BYTES: u64 = 16 << 20;
@@ -34,16 +34,31 @@ const CACHE_VALIDITY: Duration = Duration::from_secs(1);
 const ATTEMPTS: usize = 10;
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Whether a record is one of the hub's own events, which most receivers do not get.
+pub fn is_hub_event(record: &RecordView) -> bool {
+    record.endpoints & endpoints::EVENTS != 0 && record.endpoints & endpoints::TELEMETRY == 0
+}
+
+/// Whether a reader gets a record: of the whole stream, or of one event hub.
+pub fn is_shown(record: &RecordView, event_hub: Option<&str>, shows_hub_events: bool) -> bool {
+    match event_hub {
+        Some(name) => event_hubs(record).is_some_and(|hubs| is_for(&hubs, name)),
+        None => shows_hub_events || !is_hub_event(record),
+    }
+}
+
 /// The last record that readers are shown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Last {
-    pub(crate) offset: u64,
-    pub(crate) enqueued_ms: u64,
+pub struct Last {
+    /// Its offset.
+    pub offset: u64,
+    /// When it was enqueued, in milliseconds since 1970.
+    pub enqueued_ms: u64,
 }
 
 /// The first retained offset, and the last visible record. The latter is `None` if no such record is known to have
 /// existed.
-pub(crate) type Found = (Offset, Option<Last>);
+pub type Found = (Offset, Option<Last>);
 
 /// A searched range. Nothing in `from..to` is visible except `last`, which is then at `from`.
 #[derive(Clone, Copy, Debug)]
@@ -59,7 +74,7 @@ type Whose = (PartitionId, Option<Arc<str>>);
 
 /// This node's cache of the partitions' last enqueued records.
 #[derive(Debug)]
-pub(crate) struct LastEnqueuedCache {
+pub struct LastEnqueuedCache {
     shows_hub_events: bool,
     search_bytes: u64,
     /// By partition and event hub: `None` is the whole stream.
@@ -67,7 +82,8 @@ pub(crate) struct LastEnqueuedCache {
 }
 
 impl LastEnqueuedCache {
-    pub(crate) fn new(shows_hub_events: bool) -> LastEnqueuedCache {
+    /// An empty cache. `shows_hub_events` is as in [`is_shown`].
+    pub fn new(shows_hub_events: bool) -> LastEnqueuedCache {
         LastEnqueuedCache { shows_hub_events, search_bytes: SEARCH_BYTES, partitions: Mutex::default() }
     }
 
@@ -76,7 +92,10 @@ impl LastEnqueuedCache {
     }
 
     /// As [`LastEnqueuedCache::find`], or what was found a moment ago.
-    pub(crate) async fn recent(
+    ///
+    /// # Errors
+    /// Those of reading.
+    pub async fn recent(
         &self,
         hub: &Arc<dyn Hub>,
         partition: PartitionId,
@@ -93,7 +112,7 @@ impl LastEnqueuedCache {
     ///
     /// # Errors
     /// Those of reading.
-    pub(crate) async fn find(
+    pub async fn find(
         &self,
         hub: &Arc<dyn Hub>,
         partition: PartitionId,
@@ -110,7 +129,9 @@ impl LastEnqueuedCache {
         };
         let mut budget = self.search_bytes;
         let of = (partition, event_hub.map(|name| &**name));
-        let (mut from, mut last) = if self.shows_hub_events && event_hub.is_none() {
+        // Only the partitions of devices have hidden records.
+        let shows_all = self.shows_hub_events || partition.0 >= PartitionId::TOPICS;
+        let (mut from, mut last) = if shows_all && event_hub.is_none() {
             (end, (end > 0).then(|| before(end)))
         } else {
             search(hub, of, known_to.max(start), end, &mut budget).await?
@@ -200,16 +221,16 @@ fn last_shown(stored: &StoredBatch, event_hub: Option<&str>) -> Option<Last> {
     Some(Last { offset: stored.base_offset.0 + index, enqueued_ms: stored.enqueued.0 })
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "testkit"))]
 mod tests {
     use fleetline_devices::{DeviceCommand, Emit, EventRow, Op, Request, endpoints};
-    use fleetline_hub::devices::outbox::events_batch;
-    use fleetline_hub::memory::{MemoryHub, MemoryOptions};
 
     use super::*;
+    use crate::devices::outbox::events_batch;
+    use crate::memory::{MemoryHub, MemoryOptions};
 
     /// A long run of hub events is looked at over several questions; until then something is told to be before it.
-    #[tokio::test(start_paused = true)]
+    #[tokio::test]
     async fn bit_by_bit() {
         let hub = MemoryHub::new(MemoryOptions::default());
         for _ in 0..20 {
