@@ -5,7 +5,8 @@
 
 use fleetline_devices::{CertificateProof, DeviceKey, Proof, Shown};
 use fleetline_iothub::names::Identity;
-use fleetline_iothub::sas::{ResourcePath, SasToken};
+use fleetline_iothub::sas::{ResourcePath, SasKey, SasToken};
+use ring::hmac;
 
 use crate::action::Action;
 pub use crate::error::LoginError;
@@ -63,7 +64,7 @@ pub fn device_login(
         Some(name) => {
             let policy = signer(settings, name, &token)?;
             authorize(
-                &Principal::of_policy(name, policy),
+                &Principal::of_policy(settings, name, policy),
                 Action::ConnectDevice,
                 Resource::Device(&key.device),
             )?;
@@ -104,7 +105,71 @@ pub fn verify_service(
         return oidc::validate(settings, now_secs, text).map(Principal::from);
     }
     let device = if let Resource::Device(id) = resource { Some(id) } else { None };
-    service_policy(settings, now_secs, text, device).map(|(name, policy)| Principal::of_policy(&name, policy))
+    service_policy(settings, now_secs, text, device)
+        .map(|(name, policy)| Principal::of_policy(settings, &name, policy))
+}
+
+/// Authenticates a policy's token for the address `path`, as Event Hubs clients sign it.
+///
+/// # Errors
+/// [`LoginError`].
+pub fn verify_for_path(
+    settings: &dyn AccessSettings,
+    now_secs: u64,
+    token: &SasToken,
+    path: &str,
+) -> Result<Principal, LoginError> {
+    if now_secs > token.taken_until() {
+        return Err(LoginError::Expired);
+    }
+    if !token.covers(&|host| settings.is_host(host), &ResourcePath::Path(path)) {
+        return Err(LoginError::OtherResource);
+    }
+    let name = token.policy.as_deref().ok_or(LoginError::Policy)?;
+    let policy = settings.policies().get(name).filter(|policy| signed_in_any_form(policy, token));
+    Ok(Principal::of_policy(settings, name, policy.ok_or(LoginError::Policy)?))
+}
+
+/// Whether one of a policy's keys has signed the token. Event Hubs SDKs sign with the bytes of the key's text instead
+/// of the decoded key, so both forms are tried.
+pub fn signed_in_any_form(policy: &Policy, token: &SasToken) -> bool {
+    policy.signed(token)
+        || [&policy.primary_key, &policy.secondary_key]
+            .into_iter()
+            .any(|key| SasKey::new(key.as_bytes()).is_ok_and(|key| token.verify(&key)))
+}
+
+/// Authenticates a caller that presents a policy's key itself. Without `name`, the first policy with that key counts.
+///
+/// # Errors
+/// [`LoginError::Policy`].
+pub fn verify_key(
+    settings: &dyn AccessSettings,
+    name: Option<&str>,
+    key: &str,
+) -> Result<Principal, LoginError> {
+    // Comparing signatures takes the same time wherever two keys differ.
+    let comparison = hmac::Key::new(hmac::HMAC_SHA256, &[]);
+    let shown = hmac::sign(&comparison, key.as_bytes());
+    let is_same = |known: &str| hmac::verify(&comparison, known.as_bytes(), shown.as_ref()).is_ok();
+    policy_with_key(settings, |policy, known| name.is_none_or(|name| name == policy) && is_same(known))
+}
+
+/// The first policy for which `matches` accepts the policy's name and one of its keys.
+///
+/// # Errors
+/// [`LoginError::Policy`].
+pub fn policy_with_key(
+    settings: &dyn AccessSettings,
+    matches: impl Fn(&str, &str) -> bool,
+) -> Result<Principal, LoginError> {
+    for (name, policy) in settings.policies() {
+        let keys = [&policy.primary_key, &policy.secondary_key];
+        if keys.into_iter().any(|key| !key.is_empty() && matches(name, key)) {
+            return Ok(Principal::of_policy(settings, name, policy));
+        }
+    }
+    Err(LoginError::Policy)
 }
 
 /// The interface of release 0.2.0 for [`verify_service`] and [`authorize`]. It returns the policy or the role's policy.
@@ -124,8 +189,9 @@ pub fn service_login<'a>(
     if oidc::jwt(text).is_some() {
         return oidc::validate(settings, now_secs, text)?.policy(rights, action, device);
     }
-    let (_, policy) = service_policy(settings, now_secs, text, device)?;
-    permits(policy, rights, action, device).then_some(policy).ok_or(LoginError::Forbidden)
+    let (name, policy) = service_policy(settings, now_secs, text, device)?;
+    let is_allowed = settings.policy_streams(&name).is_empty() && permits(policy, rights, action, device);
+    is_allowed.then_some(policy).ok_or(LoginError::Forbidden)
 }
 
 /// The identity that a caller claims, for the audit log. Nothing is verified.
@@ -184,7 +250,7 @@ fn signer<'a>(
 
 #[cfg(test)]
 mod tests {
-    use fleetline_iothub::sas::{SasKey, generate_token};
+    use fleetline_iothub::sas::generate_token;
 
     use super::*;
     use crate::policy::default_policies;
@@ -227,6 +293,19 @@ mod tests {
             });
         assert_eq!(late, Err(LoginError::Expired));
         assert_eq!(device(""), Err(LoginError::Missing));
+    }
+
+    #[test]
+    fn a_key_identifies_its_policy() {
+        let mut settings = settings();
+        settings.policies.get_mut("service").unwrap().secondary_key = "b3RoZXI=".to_owned();
+        settings.policies.get_mut("device").unwrap().primary_key.clear();
+        let service = Principal::of_policy(&settings, "service", &settings.policies["service"]);
+        assert_eq!(verify_key(&settings, None, "b3RoZXI="), Ok(service.clone()));
+        assert_eq!(verify_key(&settings, Some("service"), KEY), Ok(service));
+        for (name, key) in [(Some("device"), "b3RoZXI="), (None, "b3RoZXI"), (None, "")] {
+            assert_eq!(verify_key(&settings, name, key), Err(LoginError::Policy), "{name:?} {key}");
+        }
     }
 
     /// Services need a policy, its right, and a token for the hub.

@@ -21,7 +21,8 @@ pub enum Right {
     DeviceConnect,
 }
 
-/// A shared access policy.
+/// A shared access policy. Its restriction to named streams is in
+/// [`AccessSettings::policy_streams`](crate::settings::AccessSettings::policy_streams).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Policy {
@@ -89,6 +90,14 @@ pub(crate) fn covers(patterns: &[String], device: &str) -> bool {
         None => device == pattern,
     };
     patterns.is_empty() || patterns.iter().any(fits)
+}
+
+/// Whether a stream's name matches one of the patterns, ignoring case.
+pub(crate) fn lists_stream(patterns: &[String], stream: &str) -> bool {
+    patterns.iter().any(|pattern| match pattern.strip_suffix('*') {
+        Some(prefix) => stream.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix)),
+        None => stream.eq_ignore_ascii_case(pattern),
+    })
 }
 
 /// The policies that every new hub has, with these keys (primary and secondary each).

@@ -9,7 +9,8 @@
 use crate::action::{Action, Rule};
 use crate::error::LoginError;
 use crate::oidc::{Identity, Role};
-use crate::policy::Policy;
+use crate::policy::{Policy, lists_stream};
+use crate::settings::AccessSettings;
 
 /// A caller whose credential has been verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +24,8 @@ pub enum Principal {
         name: String,
         /// Its permissions. The keys are empty.
         policy: Policy,
+        /// If it is not empty, the policy covers only these named streams.
+        streams: Vec<String>,
     },
     /// A user or a service with a token of the OIDC provider, or a user's console session.
     Oidc {
@@ -50,7 +53,7 @@ pub enum Principal {
 
 impl Principal {
     /// The holder of a key of this policy.
-    pub fn of_policy(name: &str, policy: &Policy) -> Principal {
+    pub fn of_policy(settings: &dyn AccessSettings, name: &str, policy: &Policy) -> Principal {
         let policy = Policy {
             rights: policy.rights.clone(),
             primary_key: String::new(),
@@ -58,7 +61,7 @@ impl Principal {
             devices: policy.devices.clone(),
             actions: policy.actions.clone(),
         };
-        Principal::Policy { name: name.to_owned(), policy }
+        Principal::Policy { name: name.to_owned(), policy, streams: settings.policy_streams(name).to_vec() }
     }
 
     /// Whether [`authorize`] succeeds.
@@ -85,6 +88,10 @@ pub enum Resource<'a> {
     AnyDevice,
     /// The consumer group with this name.
     ConsumerGroup(&'a str),
+    /// The named stream with this name. The device stream is part of [`Resource::Hub`].
+    Stream(&'a str),
+    /// Whichever streams the caller may access. The operation must authorize each stream that it touches.
+    AnyStream,
 }
 
 /// Decides whether a principal may perform an action on a resource.
@@ -94,7 +101,9 @@ pub enum Resource<'a> {
 pub fn authorize(principal: &Principal, action: Action, resource: Resource<'_>) -> Result<(), LoginError> {
     let is_allowed = match principal {
         Principal::Anonymous => action == Action::JoinCluster,
-        Principal::Policy { policy, .. } => policy_allows(policy, action, resource),
+        Principal::Policy { policy, streams, .. } => {
+            policy_allows(policy, action, resource) && streams_cover(streams, resource)
+        }
         Principal::Oidc { roles, .. } => {
             roles.iter().any(|role| policy_allows(role.policy(), action, resource))
         }
@@ -122,9 +131,20 @@ pub fn authorize(principal: &Principal, action: Action, resource: Resource<'_>) 
     if is_allowed { Ok(()) } else { Err(LoginError::Forbidden) }
 }
 
+/// A policy that is restricted to streams covers nothing else.
+fn streams_cover(streams: &[String], resource: Resource<'_>) -> bool {
+    match resource {
+        _ if streams.is_empty() => true,
+        Resource::Stream(name) => lists_stream(streams, name),
+        other => other == Resource::AnyStream,
+    }
+}
+
 fn policy_allows(policy: &Policy, action: Action, resource: Resource<'_>) -> bool {
     let covers_resource = match resource {
-        Resource::Hub | Resource::ConsumerGroup(_) => policy.devices.is_empty(),
+        Resource::Hub | Resource::ConsumerGroup(_) | Resource::Stream(_) | Resource::AnyStream => {
+            policy.devices.is_empty()
+        }
         Resource::Device(id) => policy.covers_device(id),
         Resource::AnyDevice => true,
     };
@@ -139,11 +159,12 @@ fn policy_allows(policy: &Policy, action: Action, resource: Resource<'_>) -> boo
 mod tests {
     use super::*;
     use crate::policy::default_policies;
+    use crate::settings::TestSettings;
 
     fn policy(name: &str, change: impl FnOnce(&mut Policy)) -> Principal {
         let mut policy = default_policies(|| "a2V5".to_owned()).remove(name).unwrap();
         change(&mut policy);
-        Principal::of_policy(name, &policy)
+        Principal::of_policy(&TestSettings::default(), name, &policy)
     }
 
     fn allowed(principal: &Principal, resource: Resource<'_>) -> String {
@@ -199,11 +220,29 @@ mod tests {
     #[test]
     fn a_policy_for_some_devices_has_no_access_to_the_whole_hub() {
         let limited = policy("iothubowner", |policy| policy.devices = vec!["plant-*".into()]);
-        for resource in [Resource::Hub, Resource::Device("other"), Resource::ConsumerGroup("g")] {
+        for resource in
+            [Resource::Hub, Resource::Device("other"), Resource::ConsumerGroup("g"), Resource::Stream("s")]
+        {
             assert_eq!(allowed(&limited, resource), "", "{resource:?}");
         }
         assert!(limited.may(Action::WriteTwins, Resource::Device("plant-1")));
         assert!(limited.may(Action::SendToDevices, Resource::AnyDevice));
+    }
+
+    #[test]
+    fn a_policy_for_some_streams_has_no_access_to_anything_else() {
+        let mut settings = TestSettings::default();
+        settings.policy_streams.insert("service".into(), vec!["Alarms".into(), "plant-*".into()]);
+        let service = default_policies(String::new).remove("service").unwrap();
+        let limited = Principal::of_policy(&settings, "service", &service);
+        for resource in [Resource::Stream("alarms"), Resource::Stream("PLANT-7"), Resource::AnyStream] {
+            assert!(limited.may(Action::SendEvents, resource), "{resource:?}");
+        }
+        let others = [Resource::Stream("alarms2"), Resource::Stream("plant"), Resource::Device("alarms")];
+        for resource in others.into_iter().chain([Resource::Hub, Resource::AnyDevice]) {
+            assert_eq!(allowed(&limited, resource), "", "{resource:?}");
+        }
+        assert!(policy("service", |_| ()).may(Action::ReadEvents, Resource::Stream("any")));
     }
 
     #[test]

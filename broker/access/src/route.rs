@@ -38,7 +38,7 @@ pub struct Route {
     pub auth: Auth,
     /// What it does, in one line.
     pub summary: &'static str,
-    /// Which devices the caller's policy must cover.
+    /// Which devices or streams the caller's policy must cover.
     pub scope: Scope,
     /// Its entry in the audit log, if it has one.
     pub audit: Option<Audited>,
@@ -55,7 +55,7 @@ pub enum Auth {
     Handler(&'static str),
 }
 
-/// Which devices the caller's policy must cover.
+/// Which devices or streams the caller's policy must cover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
     /// The device in the parameter `{device}`, or all devices if the path has no such parameter.
@@ -64,6 +64,10 @@ pub enum Scope {
     DevicePrefix(&'static str),
     /// Any device. The handler must not reveal or change devices that the policy doesn't cover.
     AnyDevice,
+    /// The named stream in the parameter `{stream}`.
+    Stream,
+    /// Any stream. The handler must not reveal or change streams that the policy doesn't cover.
+    AnyStream,
 }
 
 /// How the audit log records a route.
@@ -142,6 +146,8 @@ impl Route {
                 Resource::Device(params.get(name).split('/').next().unwrap_or_default())
             }
             Scope::AnyDevice => Resource::AnyDevice,
+            Scope::Stream => Resource::Stream(params.get("stream")),
+            Scope::AnyStream => Resource::AnyStream,
         }
     }
 

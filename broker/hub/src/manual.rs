@@ -32,6 +32,8 @@ pub fn check_routes<'a>(name: &str, routes: impl IntoIterator<Item = &'a Route>)
             (Auth::Handler(credential), _) => credential.to_owned(),
             (Auth::Action(action), Scope::Path) if !route.path.contains("{device}") => permission(action, ""),
             (Auth::Action(action), Scope::AnyDevice) => permission(action, "any device"),
+            (Auth::Action(action), Scope::Stream) => permission(action, "the stream"),
+            (Auth::Action(action), Scope::AnyStream) => permission(action, "any stream"),
             (Auth::Action(action), _) => permission(action, "the device"),
         };
         let audit = route.audit.map_or("", |audited| audited.action);

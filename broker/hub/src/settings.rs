@@ -101,13 +101,17 @@ impl HubSettings {
         host_names: &[String],
         stored: impl Fn(&str) -> Option<(u64, Bytes)>,
     ) -> HubSettings {
-        let cache = SettingsCache::new(stored);
+        let mut cache = SettingsCache::new(stored);
+        let policy_streams = parse(POLICIES.name, &cache.entry(POLICIES.name).bytes);
+        // A policy must not apply without its restriction.
+        let policies = if policy_streams.is_some() { cache.parse(POLICIES.name) } else { BTreeMap::new() };
+        cache.policy_streams = Arc::new(policy_streams.unwrap_or_default());
         let version = |name| cache.entry(name).version;
         let access = cache.entry(ACCESS.name);
         HubSettings {
             host_name: host_name.to_owned(),
             host_names: host_names.to_vec(),
-            policies: cache.parse(POLICIES.name),
+            policies,
             policies_version: version(POLICIES.name),
             access: parse(ACCESS.name, &access.bytes).unwrap_or_else(Access::nobody),
             access_version: access.version,
@@ -181,6 +185,10 @@ impl AccessSettings for HubSettings {
         &self.policies
     }
 
+    fn policy_streams(&self, name: &str) -> &[String] {
+        self.judges.policy_streams.get(name).map(|policy| policy.streams.as_slice()).unwrap_or_default()
+    }
+
     fn access(&self) -> &Access {
         &self.access
     }
@@ -221,8 +229,17 @@ pub fn parse<T: DeserializeOwned + Default>(name: &str, stored: &[u8]) -> Option
 pub struct SettingsCache {
     /// One entry for each of [`SETTINGS`].
     entries: Arc<[Entry]>,
+    /// By the name of the policy.
+    policy_streams: Arc<BTreeMap<String, PolicyStreams>>,
     /// The TLS listener owns the verifiers' type, and it is in a higher crate.
     verifiers: OnceLock<Arc<dyn Any + Send + Sync>>,
+}
+
+/// The field of a stored policy that [`Policy`] lacks.
+#[derive(Deserialize)]
+struct PolicyStreams {
+    #[serde(default)]
+    streams: Vec<String>,
 }
 
 struct Entry {
@@ -238,7 +255,11 @@ impl SettingsCache {
             let (version, bytes) = stored(setting.name).unwrap_or_default();
             Entry { name: setting.name, version, bytes, parsed: OnceLock::new() }
         };
-        SettingsCache { entries: SETTINGS.iter().map(entry).collect(), verifiers: OnceLock::new() }
+        SettingsCache {
+            entries: SETTINGS.iter().map(entry).collect(),
+            policy_streams: Arc::default(),
+            verifiers: OnceLock::new(),
+        }
     }
 
     fn entry(&self, name: &str) -> &Entry {
@@ -267,7 +288,11 @@ impl Default for SettingsCache {
 impl Clone for SettingsCache {
     /// Drops the verifiers, because the caller may change the CAs of the copy.
     fn clone(&self) -> SettingsCache {
-        SettingsCache { entries: self.entries.clone(), verifiers: OnceLock::new() }
+        SettingsCache {
+            entries: self.entries.clone(),
+            policy_streams: self.policy_streams.clone(),
+            verifiers: OnceLock::new(),
+        }
     }
 }
 
@@ -331,6 +356,19 @@ mod tests {
         }
         assert!(with(POLICIES.name, r#"{"owner":1}"#).policies.is_empty());
         assert!(with(AUTHORITIES.name, r#"{"one":1}"#).authorities.is_empty());
+    }
+
+    #[test]
+    fn a_policy_applies_only_with_its_streams() {
+        let stored = |streams: Value| {
+            let policy = json!({ "rights": [], "primaryKey": "", "secondaryKey": "", "streams": streams });
+            with(POLICIES.name, json!({ "app": policy }).to_string())
+        };
+        let settings = stored(json!(["alarms"]));
+        let copy = HubSettings { host_name: "other".to_owned(), ..settings.clone() };
+        assert_eq!((copy.policies.len(), copy.policy_streams("app")), (1, &["alarms".to_owned()][..]));
+        assert!(settings.policy_streams("other").is_empty());
+        assert!(stored(json!("alarms")).policies.is_empty());
     }
 
     /// These types are declared apart from their schemas. A field that a schema lacked would be dropped by every `PUT`.

@@ -9,15 +9,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use fleetline_access::login::{Presented, claimed_name, device_login};
+use fleetline_access::login::{Presented, claimed_name, device_login, signed_in_any_form, verify_for_path};
 use fleetline_access::oidc::{self, Claims};
-use fleetline_access::policy::Policy;
 use fleetline_access::{LoginError, Principal, authorize};
 use fleetline_devices::DeviceKey;
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::limits::SAS_EXPIRY_SECS_MAX;
 use fleetline_iothub::names::{check_device_id, check_module_id};
-use fleetline_iothub::sas::{ResourcePath, SasKey, SasToken, generate_token};
+use fleetline_iothub::sas::{SasKey, SasToken, generate_token};
 use fleetline_types::percent;
 
 use crate::permissions::Permission;
@@ -243,7 +242,7 @@ impl Tokens {
         for id in &self.general {
             let Some(token) = self.by_id.get(id) else { continue };
             let principal = match &token.shown {
-                Shown::Signed(sas) => policy_principal(settings, now_secs, sas, path),
+                Shown::Signed(sas) => verify_for_path(settings, now_secs, sas, path),
                 Shown::Issued(bearer) => bearer.who(settings, now_secs).map(Principal::from),
             };
             match principal.and_then(|principal| authorized(principal, needed)) {
@@ -279,40 +278,13 @@ pub(crate) fn covers(
         oidc::validate(settings, now_secs, text)?.into()
     } else {
         let sas = SasToken::parse(text).map_err(|error| LoginError::Malformed(error.to_string()))?;
-        policy_principal(settings, now_secs, &sas, path)?
+        verify_for_path(settings, now_secs, &sas, path)?
     };
     authorized(principal, needed).map(drop)
 }
 
 fn authorized(principal: Principal, needed: Permission) -> Result<Principal, LoginError> {
     authorize(&principal, needed.action, needed.resource).map(|()| principal)
-}
-
-/// Authenticates a policy's token for the address `path`.
-fn policy_principal(
-    settings: &HubSettings,
-    now_secs: u64,
-    sas: &SasToken,
-    path: &str,
-) -> Result<Principal, LoginError> {
-    if now_secs > sas.taken_until() {
-        return Err(LoginError::Expired);
-    }
-    if !sas.covers(&|host| settings.is_host(host), &ResourcePath::Path(path)) {
-        return Err(LoginError::OtherResource);
-    }
-    let name = sas.policy.as_deref().ok_or(LoginError::Policy)?;
-    let policy =
-        settings.policies.get(name).filter(|policy| signed(policy, sas)).ok_or(LoginError::Policy)?;
-    Ok(Principal::of_policy(name, policy))
-}
-
-/// Event Hubs SDKs sign with the bytes of the key's text instead of the decoded key: both are tried.
-fn signed(policy: &Policy, sas: &SasToken) -> bool {
-    policy.signed(sas)
-        || [&policy.primary_key, &policy.secondary_key]
-            .into_iter()
-            .any(|key| SasKey::new(key.as_bytes()).is_ok_and(|key| sas.verify(&key)))
 }
 
 /// Judges a token as far as that is possible without its device's leader.
@@ -331,7 +303,7 @@ pub(crate) fn judge(settings: &HubSettings, now_secs: u64, text: &str) -> Result
     match &sas.policy {
         Some(name) => {
             let policy = settings.policies.get(name).ok_or(LoginError::Policy)?;
-            if signed(policy, &sas) { Ok(Judged::Policy) } else { Err(LoginError::Policy) }
+            if signed_in_any_form(policy, &sas) { Ok(Judged::Policy) } else { Err(LoginError::Policy) }
         }
         None => {
             // The .NET SDK escapes ids once more than the other SDKs.
@@ -462,7 +434,7 @@ mod tests {
         let service = |tokens: &Tokens, path: &str| {
             tokens.service(&settings, 900, path, READ_EVENTS).map(|found| found.0)
         };
-        let policy = Principal::of_policy("service", &settings.policies["service"]);
+        let policy = Principal::of_policy(&settings, "service", &settings.policies["service"]);
         assert_eq!(service(&tokens, "h/consumergroups/g/partitions/1"), Ok(policy));
         assert_eq!(service(&tokens, "h/consumergroupsX"), Err(LoginError::OtherResource));
         // A policy of devices is for all of them, and not for services.

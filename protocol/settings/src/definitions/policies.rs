@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::{Problem, Property, Schema, Setting, checks, object, one_of};
+use crate::{LevelRequirement, Problem, Property, Schema, Setting, checks, object, one_of};
 
 /// Shared access policies by name.
 pub const POLICIES: Setting = Setting::new(
@@ -23,6 +23,12 @@ pub const POLICIES: Setting = Setting::new(
 .with_check(|policies, out| {
     check_owner_remains(policies, out);
     check_text_keys(policies, out);
+    check_streams(policies, out);
+})
+.needs_level(LevelRequirement {
+    level: 3,
+    feature: "policies that are restricted to streams",
+    applies_to: |policies| policies.as_object().is_some_and(|all| all.values().any(has_streams)),
 });
 
 const RIGHT: Schema = one_of![
@@ -55,8 +61,39 @@ const POLICY: Schema = object![
          `!functions/write` forbids deploying functions. If empty, all actions that its permissions cover are allowed.",
         Schema::list(&Schema::text(crate::actions::check), Schema::UNLIMITED),
     ),
+    Property::new(
+        "streams",
+        "Restricts the policy to these named streams, or prefixes that end in `*`. Such a policy has no access to devices \
+         or to the device stream.",
+        Schema::list(&Schema::text(stream_pattern), Schema::UNLIMITED),
+    ),
 ]
 .with_defaults(|| json!({ "devices": [], "actions": [] }));
+
+fn stream_pattern(text: &str) -> Result<(), String> {
+    let name = text.strip_suffix('*').unwrap_or(text);
+    if !text.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
+        Ok(())
+    } else {
+        Err(format!("{text:?} is not the name of a stream, or a prefix that ends in *"))
+    }
+}
+
+fn has_streams(policy: &Value) -> bool {
+    policy["streams"].as_array().is_some_and(|streams| !streams.is_empty())
+}
+
+/// Other permissions would have no effect in a policy for streams, so they are a mistake.
+fn check_streams(policies: &Value, out: &mut Vec<Problem>) {
+    for (name, policy) in policies.as_object().into_iter().flatten().filter(|(_, policy)| has_streams(policy))
+    {
+        let has_devices = policy["devices"].as_array().is_some_and(|devices| !devices.is_empty());
+        if has_devices || policy["rights"].as_array().is_none_or(|rights| *rights != ["serviceConnect"]) {
+            let text = "a policy that is restricted to streams must have serviceConnect as its only permission, and no devices";
+            out.push(Problem::new(&format!("{name}.streams"), text));
+        }
+    }
+}
 
 /// Only Event Hubs clients sign with a key's text. In a policy with other permissions, such a key would lock its users out.
 fn check_text_keys(policies: &Value, out: &mut Vec<Problem>) {
@@ -86,5 +123,27 @@ fn check_owner_remains(policies: &Value, out: &mut Vec<Problem>) {
         let text = "no policy would be left that can change settings: at least one policy needs registryWrite and \
                     serviceConnect for all devices";
         out.push(Problem::new("", text));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with(rights: &[&str], streams: &[&str]) -> Value {
+        let owner = json!({ "rights": ["registryWrite", "serviceConnect"], "primaryKey": "a2V5", "secondaryKey": "a2V5" });
+        let app =
+            json!({ "rights": rights, "primaryKey": "a2V5", "secondaryKey": "a2V5", "streams": streams });
+        json!({ "owner": owner, "app": app })
+    }
+
+    #[test]
+    fn a_policy_for_streams_needs_level_3_and_has_no_other_permission() {
+        let valid = with(&["serviceConnect"], &["alarms", "plant-*", "*"]);
+        assert!(POLICIES.problems(&valid).is_empty());
+        assert!(POLICIES.unmet_level(&valid, 2).is_some() && POLICIES.unmet_level(&valid, 3).is_none());
+        assert!(POLICIES.unmet_level(&with(&["serviceConnect"], &[]), 2).is_none());
+        assert_eq!(POLICIES.problems(&with(&["registryWrite", "serviceConnect"], &["alarms"])).len(), 1);
+        assert_eq!(POLICIES.problems(&with(&["serviceConnect"], &["a/b", "", "*a"])).len(), 3);
     }
 }

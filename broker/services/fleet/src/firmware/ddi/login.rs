@@ -44,7 +44,7 @@ fn check(context: &Context, request: &RestRequest, identity: &DeviceRow) -> Resu
         Some(("GatewayToken", shown)) => {
             let allows = |(name, policy): (&String, &Policy)| {
                 is_token_of(&policy.primary_key, &policy.secondary_key, shown)
-                    && Principal::of_policy(name, policy)
+                    && Principal::of_policy(&settings, name, policy)
                         .may(Action::ConnectDevice, Resource::Device(&identity.key.device))
             };
             if settings.policies.iter().any(allows) {
