@@ -120,6 +120,16 @@ actions! {
     ResetTwins: "make registrations reset twins", [RegistryWrite] ["twins/write"];
     WriteEnrollments: "manage enrollments and registrations", [RegistryWrite] ["enrollments/write", "devices/write"];
 
+    // Changing the routes themselves is a change of the setting `routing`.
+    ReadRoutes: "see routes and the health of their endpoints", [ServiceConnect] ["routes/read"];
+    WriteRoutes: "control endpoints and their dead letters", [RegistryWrite, ServiceConnect] ["routes/write"];
+    ReadDeadLetters: "read dead letters", [ServiceConnect] ["routes/read", "events/read"];
+    // A tested route can select any part of a message or of its sender's twin.
+    TestRoutes: "test routes on stored messages", [ServiceConnect] ["routes/read", "events/read", "twins/read"];
+    ReadStreams: "see named streams",
+        [ServiceConnect] ["events/read"] or [ServiceConnect] ["events/send/action"] or [ServiceConnect] ["statistics/read"];
+    WriteStreams: "create, change and delete named streams", [RegistryWrite, ServiceConnect] ["streams/write"];
+
     CallUnsupported: "call an unsupported Azure IoT Hub API",
         [RegistryRead] ["unsupported"] or [ServiceConnect] ["unsupported"];
 

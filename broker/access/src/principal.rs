@@ -195,13 +195,13 @@ mod tests {
                  ReceiveFeedback ReadFiles DeleteFiles ReceiveFileNotifications ReadEvents SendEvents \
                  DescribeEventHubs ReadServiceStatistics ReadStatus PublishMqtt ListenMqtt ReadJobs WriteJobs \
                  CancelJobs ReadConfigurations WriteConfigurations DeleteConfigurations ApplyConfiguration \
-                 TestConfigurationQueries ReadRollouts CallUnsupported",
+                 TestConfigurationQueries ReadRollouts ReadRoutes ReadDeadLetters TestRoutes ReadStreams CallUnsupported",
             ),
             (
                 reader,
                 "SignIn ViewDevices ReadTwins QueryTwins ReadEvents DescribeEventHubs ReadRegistryStatistics \
                  ReadServiceStatistics ReadStatus ReadFunctions ReadJobs ReadConfigurations ReadRollouts \
-                 ReadEnrollments",
+                 ReadEnrollments ReadRoutes ReadDeadLetters TestRoutes ReadStreams",
             ),
             (
                 Principal::ClusterClient { read: false, produce: true, group: None },

@@ -65,6 +65,10 @@ impl ServiceId {
     pub const PROVISIONING: ServiceId = ServiceId(8);
     /// The files of firmware updates.
     pub const UPDATES: ServiceId = ServiceId(9);
+    /// The delivery of routed messages.
+    pub const DELIVERY: ServiceId = ServiceId(10);
+    /// The coordinators of Kafka consumer groups.
+    pub const KAFKA: ServiceId = ServiceId(11);
 }
 
 /// A hub setting as it is stored.

@@ -39,7 +39,7 @@ USER_ROLES = {
         "rights": [READ, SERVICE],
         "actions": [
             *("twins/read", "statistics/read", "events/read", "functions/read"),
-            *("jobs/read", "configurations/read", "rollouts/read", "enrollments/read"),
+            *("jobs/read", "configurations/read", "rollouts/read", "enrollments/read", "routes/read"),
         ],
     },
     "operator": {"rights": [WRITE, SERVICE], "actions": ["!settings/read", "!settings/write"]},

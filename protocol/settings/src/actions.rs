@@ -38,6 +38,9 @@ pub const ACTIONS: &[(&str, &str)] = &[
     ("rollouts/write", "Add and remove firmware updates, and control rollouts."),
     ("enrollments/read", "See enrollments and registrations. Their keys also need devices/read."),
     ("enrollments/write", "Change enrollments and delete registrations."),
+    ("routes/read", "See routes, their counts and the health of their endpoints."),
+    ("routes/write", "Replay and resume endpoints, and skip, resend or delete their messages."),
+    ("streams/write", "Create, change and delete named streams."),
 ];
 
 /// Checks an entry of `actions`. A misspelled exclusion would exclude nothing, so an unknown name is an error.

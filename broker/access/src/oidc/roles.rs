@@ -55,6 +55,7 @@ const ROWS: [Row; 10] = [
             "configurations/read",
             "rollouts/read",
             "enrollments/read",
+            "routes/read",
         ],
     },
     Row {
@@ -200,7 +201,7 @@ mod tests {
     /// The permissions of each role. The columns are the roles in their order.
     #[test]
     fn rights() {
-        let rows: [(Right, &str, &str); 18] = [
+        let rows: [(Right, &str, &str); 21] = [
             (ServiceConnect, "twins/read", "+++++-+---"),
             (ServiceConnect, "twins/write", "-++-+-+---"),
             (RegistryRead, "devices/read", "-+++++----"),
@@ -217,6 +218,9 @@ mod tests {
             (ServiceConnect, "configurations/write", "-++-+-----"),
             (RegistryWrite, "rollouts/write", "-++-------"),
             (RegistryRead, "enrollments/read", "+++-------"),
+            (ServiceConnect, "routes/read", "+++-------"),
+            (RegistryWrite, "routes/write", "-++-------"),
+            (RegistryWrite, "streams/write", "-++-------"),
             (RegistryWrite, "settings/read", "--+-------"),
             (RegistryWrite, "settings/write", "--+-------"),
         ];

@@ -31,7 +31,16 @@ pub const RESERVED: [&str; 16] = [
 ];
 
 /// The segments that later releases have added, in lower case.
-const RESERVED_LATER: &[&str] = &["enrollmentgroups", "enrollments", "registrations", "updates"];
+const RESERVED_LATER: &[&str] = &[
+    "enrollmentgroups",
+    "enrollments",
+    "registrations",
+    "routing",
+    "routingendpointshealth",
+    "streams",
+    "subscriptions",
+    "updates",
+];
 
 /// Whether a path or path prefix starts with a reserved segment, ignoring case and percent-encoding.
 pub fn is_reserved(path: &str) -> bool {
