@@ -27,7 +27,7 @@ id! {
     NodeId(u64), "n"
 }
 id! {
-    /// A partition of the hub's stream: a shard of devices.
+    /// A partition of devices, of MQTT topics or of a named stream. [`PartitionId::kind`] tells which.
     PartitionId(u32), "p"
 }
 id! {
@@ -71,18 +71,81 @@ impl GroupId {
     }
 }
 
+/// What a partition holds, and its position among the partitions of its kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PartitionKind {
+    /// Devices and their messages.
+    Devices(u32),
+    /// MQTT topics.
+    Topics(u32),
+    /// A part of a named stream.
+    Stream {
+        /// The stream's number.
+        number: u32,
+        /// The partition's index within the stream.
+        index: u32,
+    },
+}
+
 impl PartitionId {
     /// The first id of the topic partitions. Device partitions have lower ids.
     pub const TOPICS: u32 = 4096;
+    /// The first id of the partitions of named streams. Topic partitions have lower ids.
+    pub const STREAMS: u32 = 65_536;
+    /// The ids that are reserved for each named stream.
+    pub const IDS_PER_STREAM: u32 = 64;
+
+    /// A partition of the named stream with this number.
+    pub fn of_stream(number: u32, index: u32) -> PartitionId {
+        PartitionId(PartitionId::STREAMS + PartitionId::IDS_PER_STREAM * number + index)
+    }
+
+    /// What the partition holds.
+    pub fn kind(self) -> PartitionKind {
+        match (self.0.checked_sub(PartitionId::STREAMS), self.0.checked_sub(PartitionId::TOPICS)) {
+            (Some(position), _) => PartitionKind::Stream {
+                number: position / PartitionId::IDS_PER_STREAM,
+                index: position % PartitionId::IDS_PER_STREAM,
+            },
+            (None, Some(number)) => PartitionKind::Topics(number),
+            (None, None) => PartitionKind::Devices(self.0),
+        }
+    }
+
+    /// Whether the partition holds devices.
+    pub fn is_of_devices(self) -> bool {
+        matches!(self.kind(), PartitionKind::Devices(_))
+    }
+
+    /// The number of the named stream that the partition belongs to.
+    pub fn stream_number(self) -> Option<u32> {
+        match self.kind() {
+            PartitionKind::Stream { number, .. } => Some(number),
+            _ => None,
+        }
+    }
+
+    /// The position among the device partitions, the topic partitions, or the partitions of its stream.
+    pub fn index(self) -> u32 {
+        match self.kind() {
+            PartitionKind::Devices(index)
+            | PartitionKind::Topics(index)
+            | PartitionKind::Stream { index, .. } => index,
+        }
+    }
 
     /// The partition of topics with this number, from 0 on.
     pub fn of_topics(number: u32) -> PartitionId {
         PartitionId(PartitionId::TOPICS + number)
     }
 
-    /// Its number among those of topics; `None` for one of devices.
+    /// Its number among the topic partitions; `None` for a partition of devices or of a named stream.
     pub fn number_of_topics(self) -> Option<u32> {
-        self.0.checked_sub(PartitionId::TOPICS)
+        match self.kind() {
+            PartitionKind::Topics(number) => Some(number),
+            _ => None,
+        }
     }
 }
 
@@ -119,5 +182,27 @@ impl LogId {
 impl fmt::Display for LogId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.index, self.term)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Partition ids are stored, so these ranges never change.
+    #[test]
+    fn each_kind_of_partition_has_its_range() {
+        let kinds = [
+            (4095, PartitionKind::Devices(4095)),
+            (4096, PartitionKind::Topics(0)),
+            (65_536, PartitionKind::Stream { number: 0, index: 0 }),
+            (65_536 + 2 * 64 + 63, PartitionKind::Stream { number: 2, index: 63 }),
+        ];
+        for (id, kind) in kinds {
+            assert_eq!(PartitionId(id).kind(), kind);
+        }
+        let partition = PartitionId::of_stream(2, 63);
+        assert_eq!((partition.stream_number(), partition.index()), (Some(2), 63));
+        assert!(partition.number_of_topics().is_none() && !partition.is_of_devices());
     }
 }

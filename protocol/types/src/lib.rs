@@ -1,7 +1,7 @@
 //! Ids and small values that all layers share.
 //!
-//! Everything here is a plain value without I/O, clock or wire format. Besides ids, the crate has the small text
-//! formats that all layers use: dates ([`utc`]) and URL escapes ([`percent`]). A position in the Raft log
+//! Everything here is a plain value without I/O or clock. Besides ids, the crate has the small formats that all layers
+//! use: dates ([`utc`]), URL escapes ([`percent`]) and the catalog of named streams ([`streams`]). A position in the Raft log
 //! ([`LogIndex`]) and a position in a stream ([`Offset`]) are separate types. A partition's stream index
 //! (`fleetline-streams`) maps between them.
 #![deny(missing_docs)]
@@ -10,12 +10,15 @@ mod backoff;
 pub mod batch_delay;
 mod ids;
 pub mod percent;
+pub mod streams;
 mod time;
 pub mod utc;
 pub mod zoo;
 
 pub use backoff::Backoff;
-pub use ids::{GroupId, LogId, LogIndex, MemberId, NodeId, Offset, PartitionId, ProducerId, Term};
+pub use ids::{
+    GroupId, LogId, LogIndex, MemberId, NodeId, Offset, PartitionId, PartitionKind, ProducerId, Term,
+};
 pub use time::TimestampMs;
 pub use zoo::{mutant, situation};
 

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use fleetline_codec::DecodeError;
 use fleetline_state::KeyKind;
-use fleetline_types::NodeId;
+use fleetline_types::{NodeId, PartitionId};
 
 use crate::ControlState;
 use crate::state::{
@@ -52,6 +52,12 @@ pub fn replace_setting(state: &mut ControlState, name: &str, value: Bytes) -> (V
     row
 }
 
+/// The partition that a row places, if it is a placement.
+pub fn placed_partition(kind: KeyKind, key: &[u8]) -> Option<PartitionId> {
+    let id = key_u64(key).ok().filter(|_| kind == KeyKind::Placement)?;
+    u32::try_from(id).ok().map(PartitionId)
+}
+
 /// Returns the row to keep after a restore, or `None` to delete it. Rows of other kinds are unchanged.
 ///
 /// # Errors
@@ -81,7 +87,7 @@ pub fn renew(kind: KeyKind, key: &[u8], row: &Bytes, node: NodeId) -> Result<Opt
 mod tests {
     use fleetline_state::memory::MemState;
     use fleetline_state::{StateBatch, StateStore};
-    use fleetline_types::{GroupId, PartitionId, TimestampMs};
+    use fleetline_types::{GroupId, TimestampMs};
 
     use super::*;
     use crate::{ControlCommand, ControlState};

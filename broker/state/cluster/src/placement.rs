@@ -178,9 +178,15 @@ impl<'a> Layout<'a> {
         let ids: Vec<PartitionId> = self.partitions.keys().copied().collect();
         for id in ids {
             let mut replicas = self.partitions.remove(&id).unwrap_or_default();
+            let is_new_stream = replicas.is_empty() && id.stream_number().is_some();
             self.shrink(&mut replicas, &mut loads);
             self.substitute(&mut replicas, &mut loads);
             self.grow(&mut replicas, &mut loads);
+            if is_new_stream {
+                // Otherwise one node would lead the whole stream, and balancing would move the leaders of other partitions.
+                let led = self.led();
+                replicas.sort_by_key(|node| led.get(node).copied());
+            }
             self.partitions.insert(id, replicas);
         }
     }

@@ -6,6 +6,7 @@
 mod hub_settings;
 mod move_rate;
 mod partitions;
+mod streams;
 
 use std::collections::{BTreeMap, BTreeSet};
 

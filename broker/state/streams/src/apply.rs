@@ -1,10 +1,13 @@
 //! Applies stream commands one at a time. A command and the state produce new state, rows and a reply.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use fleetline_batch::{BatchError, BatchHeader, Producer};
 use fleetline_codec::DecodeError;
 use fleetline_state::{KeyKind, StateBatch};
-use fleetline_types::{LogId, LogIndex, MemberId, Offset, TimestampMs, mutant, situation};
+use fleetline_types::streams::group_partitions;
+use fleetline_types::{LogId, LogIndex, MemberId, Offset, PartitionId, TimestampMs, mutant, situation};
 
 use crate::command::StreamCommand;
 use crate::consumer_group::{ConsumerGroup, Member};
@@ -45,14 +48,14 @@ impl StreamState {
                 self.group_join(id.index, group, *member, info, out)
             }
             StreamCommand::GroupRelease { group, member, released } => {
-                let partitions = self.partitions;
+                let partitions = self.partitions_of(group);
                 self.with_group(group, out, |state| {
                     state.release(*member, released, partitions)?;
                     Ok(StreamReply::Assigned(state.assignment(*member)?))
                 })
             }
             StreamCommand::GroupRemove { group, members } => {
-                let partitions = self.partitions;
+                let partitions = self.partitions_of(group);
                 self.with_group(group, out, |state| {
                     state.remove(members, partitions);
                     Ok(StreamReply::Done)
@@ -180,12 +183,23 @@ impl StreamState {
             self.make_room_for_group(out)?;
             self.groups.insert(group.to_owned(), ConsumerGroup::new(at));
         }
-        let partitions = self.partitions;
+        let partitions = self.partitions_of(group);
         let limits = self.limits;
         self.with_group(group, out, |state| {
             let id = state.join(at, member, info, partitions, &limits)?;
             Ok(StreamReply::Assigned(state.assignment(id)?))
         })
+    }
+
+    /// The partitions that a consumer group shares among its members.
+    ///
+    /// A group of a named stream has their number in its name. So a replica needs nothing but its own log to apply entries.
+    fn partitions_of(&self, group: &str) -> Range<u32> {
+        let Some(number) = self.group.partition().and_then(PartitionId::stream_number) else {
+            return 0..self.partitions;
+        };
+        let first = PartitionId::of_stream(number, 0).0;
+        first..first + group_partitions(group).unwrap_or(0)
     }
 
     /// Beyond the bound, the first group without members (by name) is forgotten.

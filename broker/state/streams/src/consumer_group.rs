@@ -21,6 +21,7 @@
 //! Not here: fetching, checkpoints (each partition keeps its own, see `apply`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use bytes::Bytes;
 use fleetline_codec::{DecodeError, Reader, Writer};
@@ -96,7 +97,7 @@ impl ConsumerGroup {
         at: LogIndex,
         member: Option<MemberId>,
         info: Member,
-        partitions: u32,
+        partitions: Range<u32>,
         limits: &StreamLimits,
     ) -> Result<MemberId, StreamError> {
         if let Some(id) = member.filter(|id| self.members.contains_key(id)) {
@@ -121,7 +122,7 @@ impl ConsumerGroup {
         &mut self,
         member: MemberId,
         released: &[PartitionId],
-        partitions: u32,
+        partitions: Range<u32>,
     ) -> Result<(), StreamError> {
         if !self.members.contains_key(&member) {
             return Err(StreamError::NotFound(format!("member {}", member.0)));
@@ -142,7 +143,7 @@ impl ConsumerGroup {
     }
 
     /// Removes members that left or expired, and frees their partitions. Returns whether anything changed.
-    pub(crate) fn remove(&mut self, members: &[MemberId], partitions: u32) -> bool {
+    pub(crate) fn remove(&mut self, members: &[MemberId], partitions: Range<u32>) -> bool {
         let gone: BTreeSet<MemberId> =
             members.iter().copied().filter(|id| self.members.remove(id).is_some()).collect();
         if gone.is_empty() {
@@ -174,7 +175,7 @@ impl ConsumerGroup {
     }
 
     /// Computes targets and grants what is free, in a new generation.
-    fn rebalance(&mut self, partitions: u32) {
+    fn rebalance(&mut self, partitions: Range<u32>) {
         self.generation += u64::from(!mutant("new owners get the epoch of the last ones"));
         self.targets = self.plan(partitions);
         for (partition, member) in &self.targets {
@@ -188,12 +189,13 @@ impl ConsumerGroup {
 
     /// Computes the target owner of each partition. Shares differ by at most one, and members keep their partitions
     /// where possible.
-    fn plan(&self, partitions: u32) -> BTreeMap<PartitionId, MemberId> {
+    fn plan(&self, partitions: Range<u32>) -> BTreeMap<PartitionId, MemberId> {
         let members: Vec<MemberId> = self.members.keys().copied().collect();
         if members.is_empty() {
             return BTreeMap::new();
         }
-        let all = (0..partitions).map(PartitionId);
+        let count = partitions.len();
+        let all = partitions.map(PartitionId);
         let mut kept: BTreeMap<MemberId, Vec<PartitionId>> =
             members.iter().map(|id| (*id, Vec::new())).collect();
         let mut free = Vec::new();
@@ -206,8 +208,8 @@ impl ConsumerGroup {
         // The larger shares go to those that have most already, so that the least is moved.
         let mut by_load = members.clone();
         by_load.sort_by_key(|id| std::cmp::Reverse(kept.get(id).map_or(0, Vec::len)));
-        let share = partitions as usize / members.len();
-        let larger = partitions as usize % members.len();
+        let share = count / members.len();
+        let larger = count % members.len();
         let mut targets = BTreeMap::new();
         let mut wanting = Vec::new();
         for (rank, id) in by_load.into_iter().enumerate() {
@@ -290,7 +292,7 @@ mod tests {
     }
 
     fn join(group: &mut ConsumerGroup, at: u64, partitions: u32) -> MemberId {
-        group.join(LogIndex(at), None, member(), partitions, &StreamLimits::default()).unwrap()
+        group.join(LogIndex(at), None, member(), 0..partitions, &StreamLimits::default()).unwrap()
     }
 
     fn owned(group: &ConsumerGroup, id: MemberId) -> Vec<u32> {
@@ -310,12 +312,12 @@ mod tests {
         let epochs = |group: &ConsumerGroup, id| -> Vec<u64> {
             group.assignment(id).unwrap().owned.iter().map(|(_, epoch)| *epoch).collect()
         };
-        group.release(first, &asked.revoking, 4).unwrap();
+        group.release(first, &asked.revoking, 0..4).unwrap();
         assert_eq!(owned(&group, second), [2, 3]);
         assert!(epochs(&group, second).iter().all(|epoch| *epoch > epochs(&group, first)[0]));
-        assert!(group.remove(&[first], 4));
+        assert!(group.remove(&[first], 0..4));
         assert_eq!(owned(&group, second), [0, 1, 2, 3]);
-        assert!(group.release(first, &[], 4).is_err());
+        assert!(group.release(first, &[], 0..4).is_err());
     }
 
     /// Releasing what is kept, or what another owns, changes nothing.
@@ -324,7 +326,7 @@ mod tests {
         let mut group = ConsumerGroup::default();
         let first = join(&mut group, 1, 3);
         let before = group.clone();
-        group.release(first, &[PartitionId(0), PartitionId(9)], 3).unwrap();
+        group.release(first, &[PartitionId(0), PartitionId(9)], 0..3).unwrap();
         assert_eq!(group, before);
     }
 
@@ -371,7 +373,7 @@ mod tests {
                     group.owners.insert(PartitionId(partition as u32), grant);
                 }
             }
-            let plan = group.plan(owners.len() as u32);
+            let plan = group.plan(0..owners.len() as u32);
             prop_assert_eq!(plan.len(), owners.len());
             let counts: Vec<usize> = (0..members as u64)
                 .map(|id| plan.values().filter(|to| **to == MemberId(id)).count())
@@ -381,7 +383,7 @@ mod tests {
                 owner.is_some_and(|owner| plan[&PartitionId(*partition as u32)] != MemberId(owner as u64))
             });
             prop_assert_eq!(moves.count(), fewest_moves(&owners, members));
-            prop_assert_eq!(group.plan(owners.len() as u32), plan);
+            prop_assert_eq!(group.plan(0..owners.len() as u32), plan);
         }
     }
 
@@ -417,13 +419,13 @@ mod tests {
                     Step::Join => { join(&mut group, at as u64 + 1, partitions); }
                     Step::Leave(i) if !ids.is_empty() => {
                         giving_up = Some(ids[i % ids.len()]);
-                        group.remove(&[ids[i % ids.len()]], partitions);
+                        group.remove(&[ids[i % ids.len()]], 0..partitions);
                     }
                     Step::ReleaseAll(i) if !ids.is_empty() => {
                         let id = ids[i % ids.len()];
                         giving_up = Some(id);
                         let asked = group.assignment(id).unwrap().revoking;
-                        group.release(id, &asked, partitions).unwrap();
+                        group.release(id, &asked, 0..partitions).unwrap();
                     }
                     _ => {}
                 }
@@ -443,7 +445,7 @@ mod tests {
             for _ in 0..2 {
                 for id in &ids {
                     let asked = group.assignment(*id).unwrap().revoking;
-                    group.release(*id, &asked, partitions).unwrap();
+                    group.release(*id, &asked, 0..partitions).unwrap();
                 }
             }
             if !ids.is_empty() {

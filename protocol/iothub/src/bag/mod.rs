@@ -17,6 +17,7 @@
 //!
 //! Not here: the size of a message, the meaning of a value (dates, ids).
 
+pub mod internal;
 mod property;
 
 use std::borrow::Cow;

@@ -1,7 +1,7 @@
 //! System properties: a stable number each, and what they are called on every wire.
 //!
 //! Numbers are stored in records. A number is never reused; a retired one stays in the table with the
-//! release that retired it. New ones go to the end.
+//! release that retired it. New ones go to the end, after the numbers in `internal`.
 //!
 //! `mqtt` is the decoded key of a property bag, `http` the header (any case), `routed` the name that
 //! readers of the built-in endpoint see. `None` where that wire doesn't have it.

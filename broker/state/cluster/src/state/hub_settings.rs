@@ -1,11 +1,12 @@
 //! Named hub settings, changed by compare-and-set: policies, function apps, SignalR hubs and others.
 //!
-//! The values are opaque here. A removed setting remains as an empty tombstone that keeps its version, until its slot
-//! is needed.
+//! The values are opaque here, except for the catalog of named streams. A removed setting remains as an empty tombstone
+//! that keeps its version, until its slot is needed.
 
 use bytes::Bytes;
 use fleetline_state::{KeyKind, StateBatch};
 use fleetline_types::GroupId;
+use fleetline_types::streams::{CATALOG_SETTING, STREAMS_LEVEL};
 
 use super::{Applied, ControlState, HUB_PREFIX, HubSetting, encode_hub_setting, refused};
 use crate::command::{HUB_SETTING_BYTES_MAX, LARGE_LEVEL, LARGE_SETTING_BYTES_MAX};
@@ -48,6 +49,10 @@ impl ControlState {
                 )));
             }
         }
+        let is_catalog = name == CATALOG_SETTING && self.settings.feature_level >= STREAMS_LEVEL;
+        if is_catalog {
+            self.check_catalog(value)?;
+        }
         if !self.hub.contains_key(name) && self.hub.len() >= HUB_SETTINGS_MAX {
             self.forget_hub_setting(out)?;
         }
@@ -55,6 +60,9 @@ impl ControlState {
         let key = [HUB_PREFIX, name.as_bytes()].concat();
         out.put(GroupId::CONTROL, KeyKind::Setting, key, encode_hub_setting(&setting));
         self.hub.insert(name.to_owned(), setting);
+        if is_catalog {
+            self.unplace_deleted_streams(out);
+        }
         Ok(ControlReply::Done)
     }
 

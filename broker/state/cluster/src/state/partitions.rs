@@ -1,7 +1,8 @@
-//! Lists the cluster's partitions: the device partitions, and the topic partitions once they have been created.
+//! Lists the cluster's partitions: the device partitions, the topic partitions once they have been created, and the
+//! partitions of named streams.
 
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
-use fleetline_types::PartitionId;
+use fleetline_types::{PartitionId, PartitionKind};
 
 use super::ControlState;
 
@@ -16,17 +17,19 @@ impl ControlState {
         setting.and_then(|text| text.parse().ok()).unwrap_or(0).min(TOPIC_PARTITIONS_MAX)
     }
 
-    /// All partitions: those of devices, then those of topics.
+    /// All partitions: those of devices, then those of topics, then those of named streams.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
         let devices = (0..self.settings.partitions).map(PartitionId);
-        devices.chain((0..self.topic_partitions()).map(PartitionId::of_topics))
+        let streams: Vec<PartitionId> = self.streams().partitions().collect();
+        devices.chain((0..self.topic_partitions()).map(PartitionId::of_topics)).chain(streams)
     }
 
     /// Whether there is such a partition.
     pub fn has_partition(&self, partition: PartitionId) -> bool {
-        match partition.number_of_topics() {
-            Some(number) => number < self.topic_partitions(),
-            None => partition.0 < self.settings.partitions,
+        match partition.kind() {
+            PartitionKind::Devices(number) => number < self.settings.partitions,
+            PartitionKind::Topics(number) => number < self.topic_partitions(),
+            _ => self.streams().of_partition(partition).is_some(),
         }
     }
 }

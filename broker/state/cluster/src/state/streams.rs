@@ -1,0 +1,141 @@
+//! Named streams in the control state. Their catalog is a hub setting, and their partitions are placed like all others.
+//!
+//! Invariant: only the partitions of a stream in the catalog have a placement.
+
+use bytes::Bytes;
+use fleetline_state::{KeyKind, StateBatch};
+use fleetline_types::streams::{CATALOG_SETTING, StreamCatalog};
+use fleetline_types::{GroupId, PartitionId};
+
+use super::{ControlState, refused};
+use crate::reply::ControlError;
+
+impl ControlState {
+    /// The named streams. This decodes the catalog, so keep the result instead of calling it for each request.
+    pub fn streams(&self) -> StreamCatalog {
+        let stored = self.hub.get(CATALOG_SETTING);
+        stored.and_then(|setting| StreamCatalog::decode(&setting.value)).unwrap_or_default()
+    }
+
+    /// The version of the catalog of named streams. It is 0 until the first stream is created.
+    pub fn streams_version(&self) -> u64 {
+        self.hub.get(CATALOG_SETTING).map_or(0, |setting| setting.version)
+    }
+
+    /// Refuses a new catalog that would reuse a stream's number or change a stream's partitions.
+    pub(super) fn check_catalog(&self, value: &Bytes) -> Result<(), ControlError> {
+        match StreamCatalog::decode(value) {
+            Some(catalog) if catalog.may_follow(&self.streams()) => Ok(()),
+            _ => {
+                Err(refused("the catalog of named streams is malformed, or contradicts the current catalog"))
+            }
+        }
+    }
+
+    /// Removes the placements of streams that the catalog no longer lists.
+    pub(super) fn unplace_deleted_streams(&mut self, out: &mut StateBatch) {
+        let catalog = self.streams();
+        let is_deleted = |id: PartitionId| id.stream_number().is_some() && catalog.of_partition(id).is_none();
+        for partition in self.placements.keys().copied().filter(|id| is_deleted(*id)) {
+            out.delete(GroupId::CONTROL, KeyKind::Placement, u64::from(partition.0).to_be_bytes().to_vec());
+        }
+        self.placements.retain(|id, _| !is_deleted(*id));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use fleetline_state::StateStore;
+    use fleetline_state::memory::MemState;
+    use fleetline_types::NodeId;
+    use fleetline_types::streams::{STREAMS_LEVEL, StreamRetention};
+
+    use super::*;
+    use crate::command::ControlCommand;
+    use crate::command::tests::{add, bootstrap};
+    use crate::placement::{PlacementChange, plan};
+    use crate::reply::ControlReply;
+
+    struct Hub {
+        state: ControlState,
+        store: MemState,
+    }
+
+    impl Hub {
+        /// Three nodes with three placed device partitions.
+        fn new() -> Hub {
+            let mut hub = Hub { state: ControlState::default(), store: MemState::new() };
+            for command in [bootstrap(3, 3), add("a"), add("b"), add("c")] {
+                hub.apply(&command);
+            }
+            hub.state.settings.feature_level = STREAMS_LEVEL;
+            hub.place();
+            hub
+        }
+
+        fn apply(&mut self, command: &ControlCommand) -> ControlReply {
+            let mut out = StateBatch::default();
+            let reply = self.state.apply(command, &mut out);
+            self.store.write(out).unwrap();
+            reply
+        }
+
+        fn put(&mut self, catalog: &StreamCatalog) -> bool {
+            let name = CATALOG_SETTING.to_owned();
+            let expected_version = self.state.streams_version();
+            let value = catalog.encode().into();
+            self.apply(&ControlCommand::PutHubSetting { name, value, expected_version }) == ControlReply::Done
+        }
+
+        /// Carries out one plan, and returns its changes.
+        fn place(&mut self) -> Vec<PlacementChange> {
+            let changes = plan(&self.state, &BTreeSet::new(), 100);
+            for PlacementChange { partition, replicas, expected_epoch } in changes.iter().cloned() {
+                let placed =
+                    self.apply(&ControlCommand::SetPlacement { partition, replicas, expected_epoch });
+                assert_eq!(placed, ControlReply::Done);
+                self.apply(&ControlCommand::PlacementReached { partition, epoch: expected_epoch + 1 });
+            }
+            changes
+        }
+    }
+
+    fn with_stream(partitions: u32) -> StreamCatalog {
+        let mut catalog = StreamCatalog::default();
+        catalog.add("alarms", partitions, StreamRetention::default()).unwrap();
+        catalog
+    }
+
+    #[test]
+    fn a_new_stream_spreads_its_leaders_and_moves_no_other_partition() {
+        let mut hub = Hub::new();
+        let catalog = with_stream(6);
+        assert!(hub.put(&catalog));
+        let changes = hub.place();
+        assert!(changes.iter().map(|change| change.partition).eq(catalog.partitions()));
+        for node in [1, 2, 3].map(NodeId) {
+            assert_eq!(changes.iter().filter(|change| change.replicas[0] == node).count(), 2);
+        }
+    }
+
+    #[test]
+    fn a_deleted_stream_loses_its_placements_and_never_comes_back() {
+        let mut hub = Hub::new();
+        let created = with_stream(2);
+        assert!(hub.put(&created));
+        hub.place();
+        assert_eq!(hub.state.placements.len(), 5);
+        let mut deleted = created.clone();
+        deleted.remove("alarms").unwrap();
+        assert!(hub.put(&deleted));
+        assert_eq!(hub.state.placements.len(), 3);
+        assert_eq!(ControlState::load(&hub.store).unwrap().placements, hub.state.placements);
+
+        let partition = PartitionId::of_stream(0, 0);
+        let late = ControlCommand::SetPlacement { partition, replicas: vec![NodeId(1)], expected_epoch: 0 };
+        assert!(matches!(hub.apply(&late), ControlReply::Refused(ControlError::NotFound(_))));
+        assert!(!hub.put(&created) && !hub.put(&StreamCatalog::default()));
+    }
+}

@@ -1,0 +1,100 @@
+use super::*;
+
+const DEFAULT: StreamRetention = StreamRetention { time_ms: None, bytes: None, keep_all: false };
+
+/// The stream 0 is deleted.
+fn catalog() -> StreamCatalog {
+    let mut catalog = StreamCatalog::default();
+    catalog.add("old", 1, DEFAULT).unwrap();
+    let retention = StreamRetention { time_ms: Some(0x1234), bytes: Some(1 << 24), keep_all: true };
+    catalog.add("Ab", 3, retention).unwrap();
+    catalog.add("c", 64, DEFAULT).unwrap();
+    catalog.remove("OLD").unwrap();
+    catalog
+}
+
+#[test]
+fn the_stored_form_is_pinned() {
+    let parts: [&[u8]; 7] = [
+        &[1, 3, 0, 0, 0],
+        &[1, 0, 0, 0, 3, 1],
+        &[0x34, 0x12, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0],
+        b"\x02Ab",
+        &[2, 0, 0, 0, 64, 0],
+        &[0; 16],
+        b"\x01c",
+    ];
+    let stored = parts.concat();
+    assert_eq!(catalog().encode(), stored);
+    assert_eq!(StreamCatalog::decode(&stored), Some(catalog()));
+    assert_eq!(StreamCatalog::decode(b""), Some(StreamCatalog::default()));
+    assert_eq!(StreamCatalog::decode(&stored[..stored.len() - 1]), None);
+    // A later version, a number that wasn't issued, numbers out of order, and impossible partition counts.
+    for (position, value) in [(0, 2), (1, 2), (5, 2), (9, 0), (9, 65)] {
+        let mut changed = stored.clone();
+        changed[position] = value;
+        assert_eq!(StreamCatalog::decode(&changed), None, "byte {position}");
+    }
+}
+
+#[test]
+fn a_number_is_never_reused() {
+    let before = catalog();
+    assert_eq!([0, 1, 3].map(|number| before.is_deleted(number)), [true, false, false]);
+    let mut after = before.clone();
+    after.remove("c").unwrap();
+    assert_eq!(after.add("c", 1, DEFAULT).unwrap().number, 3);
+    assert!(after.may_follow(&before) && !before.may_follow(&after));
+
+    let mut resized = before.clone();
+    resized.streams[0].partitions = 4;
+    assert!(!resized.may_follow(&before));
+    let mut revived = before.clone();
+    revived.streams[0].number = 0;
+    assert!(!revived.may_follow(&before));
+}
+
+#[test]
+fn invalid_streams_change_nothing() {
+    let mut catalog = catalog();
+    for name in ["", ".", "..", "a b", "a/b", "é", "n".repeat(NAME_BYTES_MAX + 1).as_str()] {
+        assert!(matches!(catalog.add(name, 1, DEFAULT), Err(StreamError::InvalidName(_))), "{name}");
+    }
+    assert!(matches!(catalog.add("aB", 1, DEFAULT), Err(StreamError::Exists(_))));
+    for partitions in [0, 65] {
+        assert!(matches!(catalog.add("d", partitions, DEFAULT), Err(StreamError::InvalidPartitions(_))));
+    }
+    for retention in
+        [StreamRetention { time_ms: Some(999), ..DEFAULT }, StreamRetention { bytes: Some(0), ..DEFAULT }]
+    {
+        assert!(matches!(catalog.add("d", 1, retention), Err(StreamError::InvalidRetention(_))));
+        assert!(matches!(catalog.set_retention("c", retention), Err(StreamError::InvalidRetention(_))));
+    }
+    assert!(matches!(catalog.remove("old"), Err(StreamError::NotFound(_))));
+    assert_eq!(catalog, self::catalog());
+}
+
+#[test]
+fn the_hub_limits_the_sum_of_partitions() {
+    let mut catalog = StreamCatalog::default();
+    for number in 0..HUB_PARTITIONS_MAX / 64 {
+        catalog.add(&format!("s{number}"), 64, DEFAULT).unwrap();
+    }
+    assert!(matches!(catalog.add("more", 1, DEFAULT), Err(StreamError::Limit(_))));
+    catalog.remove("s0").unwrap();
+    assert!(catalog.add("more", 1, DEFAULT).is_ok());
+}
+
+#[test]
+fn partitions_and_groups_lead_back_to_their_stream() {
+    let catalog = catalog();
+    let stream = catalog.get("ab").unwrap();
+    assert_eq!(catalog.of_partition(stream.partition(2).unwrap()), Some(stream));
+    assert_eq!((stream.partition(3), catalog.of_partition(PartitionId::of_stream(1, 3))), (None, None));
+    let group = stream.group_name("a/b");
+    assert_eq!((split_group(&group), group_partitions(&group)), (Some((1, "a/b")), Some(3)));
+    assert_eq!(group_coordinator(&group, 16), PartitionId::of_stream(1, 0));
+    for other in ["$Default", "$stream/1/g", "$stream/4000000000/1/g", "$stream/1/65/g"] {
+        assert!(group_coordinator(other, 16).is_of_devices(), "{other}");
+    }
+}
