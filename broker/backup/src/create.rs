@@ -175,7 +175,8 @@ fn refuse_other_hub(catalog: &Catalog, new: &Backup) -> Result<(), ArchiveError>
     }))
 }
 
-/// The groups of all partitions. Those of topics follow those of devices.
+/// The groups of all partitions. Devices come first, then topics, then named streams, so that the destination of a route
+/// is rarely older than its source.
 fn partition_groups(metadata: &Metadata) -> BTreeSet<GroupId> {
     let listed = metadata.leaders.iter().map(|(id, ..)| *id);
     (0..metadata.partitions).map(PartitionId).chain(listed).map(GroupId::of_partition).collect()
@@ -208,9 +209,9 @@ async fn make(
     let metadata = &metadata;
     let others =
         partition_groups(metadata).into_iter().map(|group| take(nodes, target, metadata, group, told));
-    let mut taken: Vec<Taken> =
+    let others: Vec<Option<Taken>> =
         stream::iter(others).buffer_unordered(CONCURRENT_GROUPS).try_collect().await?;
-    taken.push(control);
+    let taken: Vec<Taken> = others.into_iter().chain([control]).flatten().collect();
     if nodes.metadata().await.is_ok_and(|now| (&now.cluster, now.era) != (&backup.cluster, backup.era)) {
         let text = "the hub was restored or recovered while the backup was being made: make it again";
         return Err(ArchiveError::Unusable(text.to_owned()));
@@ -291,13 +292,22 @@ async fn reusable<'a>(
     }
 }
 
+/// Whether a group belongs to a named stream that the cluster no longer lists.
+fn is_deleted(metadata: Option<&Metadata>, group: GroupId) -> bool {
+    let of_stream = group.partition().filter(|id| id.stream_number().is_some());
+    metadata
+        .zip(of_stream)
+        .is_some_and(|(metadata, id)| metadata.leaders.iter().all(|(listed, ..)| *listed != id))
+}
+
+/// Copies a group. Returns `None` for a partition of a named stream that was deleted meanwhile.
 async fn take(
     nodes: &impl Nodes,
     target: Target<'_>,
     metadata: &Metadata,
     group: GroupId,
     told: &impl Fn(String),
-) -> Result<Taken, ArchiveError> {
+) -> Result<Option<Taken>, ArchiveError> {
     let (before, checked) = reusable(target, group, told).await?.unzip();
     let mut given_up = None;
     let mut newer = None;
@@ -314,7 +324,7 @@ async fn take(
                         name(group),
                         node.node.0
                     ));
-                    return Ok(Taken { group, copy, new_bytes, checked });
+                    return Ok(Some(Taken { group, copy, new_bytes, checked }));
                 }
                 Err(ArchiveError::Cluster(Refusal::Missing)) => may_pass = true,
                 Err(ArchiveError::Cluster(refusal)) => {
@@ -323,6 +333,15 @@ async fn take(
                 }
                 Err(error) => return Err(error),
             }
+        }
+        // The metadata can be outdated, so a group is given up only after all nodes were asked for it.
+        if failed.is_none() && is_deleted(newer.as_ref(), group) {
+            told(format!("{:<14} left out, because its stream was deleted", name(group)));
+            return Ok(None);
+        }
+        if failed.is_some() && !may_pass {
+            // Deleting a stream breaks the transfers of its partitions.
+            may_pass = is_deleted(nodes.metadata().await.ok().as_ref(), group);
         }
         if given_up.is_none() && (may_pass || failed.is_none()) {
             told(format!("{:<14} no node can supply it yet; retrying", name(group)));
@@ -434,6 +453,37 @@ mod tests {
             let kept_from = LogIndex(1);
             Ok(ArchivePiece { id, last, first, kept_from, bytes: Bytes::from_static(b"rows"), is_last: true })
         }
+    }
+
+    /// A hub whose only stream is deleted when the backup asks for it.
+    struct Deleting(AtomicU32);
+
+    impl Nodes for Deleting {
+        async fn metadata(&self) -> Result<Metadata, Refusal> {
+            let mut metadata = crate::model_tests::metadata("c", 1, 0);
+            if self.0.load(Ordering::Relaxed) == 0 {
+                let node = metadata.nodes[0].node;
+                metadata.leaders.push((PartitionId::of_stream(0, 0), Some(node), vec![node]));
+            }
+            Ok(metadata)
+        }
+
+        async fn part(&self, node: &NodeInfo, request: ArchiveRequest) -> Result<ArchivePiece, Refusal> {
+            if request.group == GroupId::of_partition(PartitionId::of_stream(0, 0)) {
+                self.0.fetch_add(1, Ordering::Relaxed);
+                return Err(Refusal::Missing);
+            }
+            Young(AtomicU32::new(3)).part(node, request).await
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stream_that_is_deleted_meanwhile_is_left_out() {
+        let store: Store = Arc::new(InMemory::new());
+        let nodes = Deleting(AtomicU32::new(0));
+        let made = create(&nodes, &store, None, 5, drop).await.unwrap();
+        assert!(nodes.0.load(Ordering::Relaxed) > 0);
+        assert!(made.backup.groups.keys().eq(&[0, 1]));
     }
 
     /// A backup waits for nodes that have just started.

@@ -11,6 +11,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`stream`] | [`stream::Hub`]: partitions, consumer groups and cluster administration |
+//! | [`named_streams`] | finding, creating and deleting named streams |
 //! | [`devices`] | [`devices::hub::DeviceHub`]: the leaders of devices. Also open connections, rate limits and the ingest |
 //! | [`cluster`] | [`cluster::Cluster`]: stored settings, and calls between the services of nodes |
 //! | [`http`](mod@http) | [`http::mount::HttpMount`]: how a service answers HTTP requests |
@@ -38,6 +39,7 @@ pub mod log_limit;
 pub mod manual;
 #[cfg(feature = "testkit")]
 pub mod memory;
+pub mod named_streams;
 pub mod outbound;
 pub mod provisioning;
 pub mod search;

@@ -17,6 +17,7 @@ mod faults;
 mod node;
 mod partition;
 mod restore;
+mod streams;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,6 +35,7 @@ use fleetline_native::model::Release;
 use fleetline_settings::definitions::{access, authorities, limits, oidc, policies, signalr};
 use fleetline_state::StateBatch;
 use fleetline_streams::{StreamCommand, StreamQuery};
+use fleetline_types::streams::{CATALOG_SETTING, group_coordinator};
 use fleetline_types::{MemberId, NodeId, Offset, PartitionId, Term, partition_of_key};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
@@ -43,6 +45,7 @@ use crate::cluster::ServiceCallHandler;
 use crate::devices::connections::Connections;
 use crate::devices::hub::{Leaders, MethodAnswer, MethodCall, WakeCall};
 use crate::devices::outbox::{events_batch, push_event};
+use crate::named_streams::check_room;
 use crate::settings::HubSettings;
 use crate::stream::{Appended, ClusterChange, HubError};
 
@@ -50,6 +53,7 @@ pub use faults::{Fate, Faults};
 pub use node::MemoryNode;
 use partition::Partition;
 pub use restore::PartitionBackup;
+use streams::StreamPartitions;
 
 /// The initial wall time, in milliseconds since 1970.
 const START_MS: u64 = 1_795_500_938_000;
@@ -112,6 +116,7 @@ pub struct MemoryHub {
     /// The `count` device partitions, followed by the partitions of MQTT topics.
     partitions: Vec<Partition>,
     count: u32,
+    named: StreamPartitions,
     control: Mutex<ControlState>,
     settings: RwLock<Arc<HubSettings>>,
     /// Counts changes of settings.
@@ -183,6 +188,7 @@ impl MemoryHub {
         let hub = MemoryHub {
             partitions: all.map(|id| Partition::new(id, partitions, &steps)).collect(),
             count: partitions,
+            named: StreamPartitions::new(),
             steps,
             control: Mutex::default(),
             settings: RwLock::default(),
@@ -225,8 +231,8 @@ impl MemoryHub {
 
     /// Raises the feature level of the cluster and of all partitions.
     pub fn raise_level(&self, to: u32) {
-        for partition in &self.partitions {
-            partition
+        for id in self.partition_ids() {
+            self.existing(id)
                 .stream(&StreamCommand::RaiseLevel { to }, Bytes::new())
                 .expect("this release has the level");
         }
@@ -305,14 +311,24 @@ impl MemoryHub {
         let stored = |name: &str| control.hub.get(name).map(|found| (found.version, found.value.clone()));
         let known = self.settings();
         let settings = HubSettings::read(&known.host_name, &known.host_names, stored).after(&known);
+        self.follow_catalog(settings.streams());
         *self.settings.write() = Arc::new(settings);
         drop(control);
+        if name == CATALOG_SETTING {
+            self.leaders.send_modify(|_| {});
+        }
         self.changes.send_modify(|changes| *changes += 1);
         Ok(())
     }
 
     /// Makes a node the leader of a partition, in a new term.
     pub fn lead(&self, partition: PartitionId, node: Option<u64>) {
+        if partition.stream_number().is_some() {
+            if let Some((leader, term)) = self.named.leaders.lock().get_mut(&partition) {
+                (*leader, *term) = (node.map(NodeId), Term(term.0 + 1));
+            }
+            return self.leaders.send_modify(|_| {});
+        }
         self.leaders.send_modify(|leaders| {
             let mut new = (**leaders).clone();
             let (leader, term) = &mut new[self.place(partition)];
@@ -323,7 +339,15 @@ impl MemoryHub {
 
     /// Who leads a partition.
     pub fn leader(&self, partition: PartitionId) -> Option<NodeId> {
-        self.leaders.borrow()[self.place(partition)].0
+        self.leader_and_term(partition)?.0
+    }
+
+    /// `None` if the partition doesn't exist.
+    fn leader_and_term(&self, partition: PartitionId) -> Option<(Option<NodeId>, Term)> {
+        match partition.stream_number() {
+            Some(_) => self.named.leaders.lock().get(&partition).copied(),
+            None => self.leaders.borrow().get(self.place(partition)).copied(),
+        }
     }
 
     /// The node starts, for the first time or again.
@@ -391,14 +415,25 @@ impl MemoryHub {
     }
 
     fn partition(&self, partition: PartitionId) -> Result<&Partition, HubError> {
-        let found = self.partitions.get(self.place(partition));
+        let found = self.named.get(partition).or_else(|| self.partitions.get(self.place(partition)));
         found.ok_or_else(|| HubError::NotFound(format!("partition {}", partition.0)))
+    }
+
+    fn existing(&self, partition: PartitionId) -> &Partition {
+        self.partition(partition).expect("the partition exists")
+    }
+
+    /// A partition that has room for an append.
+    fn with_room(&self, id: PartitionId) -> Result<&Partition, HubError> {
+        let partition = self.partition(id)?;
+        let hub_bytes = self.control.lock().settings.retention_bytes;
+        check_room(self.settings().streams(), id, partition.head().bytes, hub_bytes)?;
+        Ok(partition)
     }
 
     /// Fails if the partition has no leader.
     fn led(&self, partition: PartitionId) -> Result<(), HubError> {
-        let leaders = self.leaders.borrow();
-        match leaders.get(self.place(partition)) {
+        match self.leader_and_term(partition) {
             Some((None, _)) => Err(HubError::Unavailable(format!("partition {}", partition.0))),
             _ => Ok(()),
         }
@@ -411,12 +446,12 @@ impl MemoryHub {
 
     /// Reads of a partition's devices.
     pub fn devices(&self, partition: PartitionId) -> DeviceQuery<'_> {
-        self.partitions[self.place(partition)].devices()
+        self.existing(partition).devices()
     }
 
     /// Reads of a partition's stream and its consumer groups.
     pub fn streams(&self, partition: PartitionId) -> StreamQuery<'_> {
-        self.partitions[self.place(partition)].streams()
+        self.existing(partition).streams()
     }
 
     /// Answers as the leader of a partition does.
@@ -469,6 +504,9 @@ impl MemoryHub {
             }
             Request::PublishOnce(PublishOnce { once, batch }) => {
                 DeviceAnswer::changed(partition.publish_once(once, batch, self.now_ms())?)
+            }
+            Request::GuardedAppend(append) => {
+                DeviceAnswer::changed(self.with_room(number)?.append_guarded(append, self.now_ms())?)
             }
             question => {
                 let mut answer = answers.answer(&question).map_err(state)?.expect("the others are above");
@@ -554,7 +592,7 @@ impl MemoryHub {
     /// Removes a member from a consumer group, as its session timeout would.
     pub fn expire_member(&self, group: &str, member: MemberId) {
         let remove = StreamCommand::GroupRemove { group: group.to_owned(), members: vec![member] };
-        let coordinator = &self.partitions[self.partition_of(group).0 as usize];
+        let coordinator = self.existing(group_coordinator(group, self.count));
         coordinator.stream(&remove, Bytes::new()).expect("the group is there");
     }
 
@@ -563,7 +601,7 @@ impl MemoryHub {
     /// # Errors
     /// As a leader's.
     pub fn store(&self, partition: PartitionId, batch: Bytes) -> Result<(Appended, u32), HubError> {
-        self.partition(partition)?.append(batch, self.now_ms())
+        self.with_room(partition)?.append(batch, self.now_ms())
     }
 
     /// Stores records in one batch.
@@ -578,7 +616,7 @@ impl MemoryHub {
 
     /// All stored records of a partition.
     pub fn records_in(&self, partition: PartitionId) -> Vec<RecordView> {
-        let partition = &self.partitions[self.place(partition)];
+        let partition = self.existing(partition);
         let head = partition.head();
         let batches = partition.all(head.start, head.next).expect("rows can be read");
         let records =
@@ -600,11 +638,13 @@ impl MemoryHub {
 
     /// Deletes the batches before the batch that holds `first_kept`, as retention would.
     pub fn trim(&self, partition: u32, first_kept: u64) {
-        self.partitions[partition as usize].trim(Offset(first_kept)).expect("the record is there");
+        self.existing(PartitionId(partition)).trim(Offset(first_kept)).expect("the record is there");
     }
 
     /// Forgets all producers, as a partition does with long-idle producers.
     pub fn forget_producers(&self) {
-        self.partitions.iter().for_each(|partition| partition.forget_producers().expect("rows can be read"));
+        for id in self.partition_ids() {
+            self.existing(id).forget_producers().expect("rows can be read");
+        }
     }
 }

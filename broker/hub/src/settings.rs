@@ -27,6 +27,7 @@ use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_settings::definitions::signalr::SIGNALR;
 use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
 use fleetline_settings::{SETTINGS, Setting};
+use fleetline_types::streams::{CATALOG_SETTING, StreamCatalog};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -161,6 +162,11 @@ impl HubSettings {
         setting.to_json(&self.judges.entry(setting.name).bytes)
     }
 
+    /// The named streams.
+    pub fn streams(&self) -> &Arc<StreamCatalog> {
+        &self.judges.streams
+    }
+
     /// Carries the cache of the OIDC provider over from the previous snapshot.
     pub fn after(self, former: &HubSettings) -> HubSettings {
         HubSettings { issuer: former.issuer.clone(), ..self }
@@ -229,6 +235,7 @@ pub fn parse<T: DeserializeOwned + Default>(name: &str, stored: &[u8]) -> Option
 pub struct SettingsCache {
     /// One entry for each of [`SETTINGS`].
     entries: Arc<[Entry]>,
+    streams: Arc<StreamCatalog>,
     /// By the name of the policy.
     policy_streams: Arc<BTreeMap<String, PolicyStreams>>,
     /// The TLS listener owns the verifiers' type, and it is in a higher crate.
@@ -255,8 +262,11 @@ impl SettingsCache {
             let (version, bytes) = stored(setting.name).unwrap_or_default();
             Entry { name: setting.name, version, bytes, parsed: OnceLock::new() }
         };
+        let catalog = stored(CATALOG_SETTING).and_then(|(_, bytes)| StreamCatalog::decode(&bytes));
+        let streams = Arc::new(catalog.unwrap_or_default());
         SettingsCache {
             entries: SETTINGS.iter().map(entry).collect(),
+            streams,
             policy_streams: Arc::default(),
             verifiers: OnceLock::new(),
         }
@@ -290,6 +300,7 @@ impl Clone for SettingsCache {
     fn clone(&self) -> SettingsCache {
         SettingsCache {
             entries: self.entries.clone(),
+            streams: self.streams.clone(),
             policy_streams: self.policy_streams.clone(),
             verifiers: OnceLock::new(),
         }

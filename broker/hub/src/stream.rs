@@ -1,7 +1,7 @@
 //! [`Hub`], the interface to the stream, its consumer groups and the cluster's administration.
 //!
 //! A request names a partition or a consumer group. A group's coordinator is the partition that
-//! [`fleetline_types::partition_of_key`] selects for its name. A node that doesn't lead the partition returns
+//! [`group_coordinator`] selects for its name. A node that doesn't lead the partition returns
 //! [`HubError::NotLeader`] with a hint. Every replica serves reads of committed records.
 //!
 //! The request and response types are defined in `protocol/native`, so that the client crate can use them without the
@@ -13,7 +13,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_access::audit::Audit;
-use fleetline_types::{MemberId, Offset, PartitionId, partition_of_key};
+use fleetline_types::streams::{StreamCatalog, group_coordinator};
+use fleetline_types::{MemberId, Offset, PartitionId};
 
 pub use fleetline_native::model::{
     Appended, CheckpointInfo, ClusterChange, GroupAssignment, GroupDescription, JoinReply, JoinRequest,
@@ -51,6 +52,11 @@ pub trait Hub: Send + Sync + 'static {
 
     /// The cluster as this node knows it.
     fn metadata(&self) -> Metadata;
+
+    /// The named streams as this node knows them.
+    fn streams(&self) -> Arc<StreamCatalog> {
+        Arc::default()
+    }
 
     /// Executes a request, and returns the matching variant of [`Reply`].
     async fn call(&self, request: Request) -> Result<Reply, HubError>;
@@ -181,7 +187,7 @@ pub fn leading(request: &Request, partitions: u32) -> Option<PartitionId> {
         Request::GroupJoin { group, .. }
         | Request::GroupHeartbeat { group, .. }
         | Request::GroupLeave { group, .. }
-        | Request::GroupDescribe { group } => Some(partition_of_key(group.as_bytes(), partitions)),
+        | Request::GroupDescribe { group } => Some(group_coordinator(group, partitions)),
         Request::Metadata
         | Request::LocalPartitions
         | Request::Change(_)

@@ -6,12 +6,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_cluster::{ControlCommand, ControlError, ControlReply, ControlState};
+use fleetline_hub::named_streams;
 use fleetline_hub::stream::NodeInfo;
 use fleetline_native::HubError;
+use fleetline_partition::Partition;
 use fleetline_raft_driver::{Driver, ForwardError};
 use fleetline_raft_group::{Command, Group, Machine, MachineError, Reply};
 use fleetline_state::{StateBatch, StateStore};
-use fleetline_types::{GroupId, LogId, NodeId};
+use fleetline_types::streams::StreamCatalog;
+use fleetline_types::{GroupId, LogId, NodeId, PartitionId};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::error::NodeError;
@@ -76,6 +80,8 @@ impl Machine for ControlMachine {
 pub(crate) struct Control {
     driver: Arc<Driver>,
     view: watch::Receiver<Arc<ControlState>>,
+    /// The decoded catalog of named streams, and its version.
+    streams: Arc<Mutex<(u64, Arc<StreamCatalog>)>>,
 }
 
 impl Control {
@@ -88,7 +94,7 @@ impl Control {
         loop {
             let (machine, view) = ControlMachine::new();
             match hosting.start_group(GroupId::CONTROL, Box::new(machine)).await {
-                Ok(group) => return Ok((Control { driver, view }, group)),
+                Ok(group) => return Ok((Control { driver, view, streams: Arc::default() }, group)),
                 Err(NodeError::Group(error)) if error.waits_for_peers() => {
                     tracing::error!(%error, "waiting for the peers to start");
                     tokio::time::sleep(REPAIR_RETRY_INTERVAL).await;
@@ -101,6 +107,38 @@ impl Control {
     /// The control state as this node has applied it.
     pub(crate) fn view(&self) -> Arc<ControlState> {
         self.view.borrow().clone()
+    }
+
+    /// The named streams as this node has applied them.
+    pub(crate) fn streams(&self) -> Arc<StreamCatalog> {
+        let mut decoded = self.streams.lock();
+        let state = self.view();
+        if decoded.0 != state.streams_version() {
+            *decoded = (state.streams_version(), Arc::new(state.streams()));
+        }
+        decoded.1.clone()
+    }
+
+    /// Whether the hub has this partition, as far as this node knows.
+    pub(crate) fn has_partition(&self, partition: PartitionId) -> bool {
+        match partition.stream_number() {
+            Some(_) => self.streams().of_partition(partition).is_some(),
+            None => self.view().has_partition(partition),
+        }
+    }
+
+    /// Whether a partition may belong to a stream that was just created, and that this node doesn't know yet.
+    pub(crate) fn may_be_new(&self, partition: PartitionId) -> bool {
+        partition.stream_number().is_some_and(|number| number >= self.streams().next_number())
+    }
+
+    /// Refuses an append to a full partition of a stream that keeps all records.
+    pub(crate) fn check_room(&self, partition: &Partition) -> Result<(), HubError> {
+        if partition.id().stream_number().is_none() {
+            return Ok(());
+        }
+        let hub_bytes = self.view().settings.retention_bytes;
+        named_streams::check_room(&self.streams(), partition.id(), partition.head().bytes, hub_bytes)
     }
 
     /// A receiver that is notified when the state changes.

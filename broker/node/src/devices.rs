@@ -14,6 +14,7 @@ pub(crate) mod shared_barrier;
 mod stale_sessions;
 mod wire_format;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,7 +34,7 @@ use fleetline_outbound::AddressRule;
 use fleetline_partition::HubTime;
 use fleetline_raft_driver::{CallError, Driver};
 use fleetline_raft_transport::Lane;
-use fleetline_types::{GroupId, NodeId, PartitionId};
+use fleetline_types::{GroupId, NodeId, PartitionId, Term};
 use parking_lot::RwLock;
 use prost::Message;
 use tokio::sync::watch;
@@ -68,6 +69,8 @@ pub(crate) struct NodeDevices {
     pub(crate) address_rule: Arc<AddressRule>,
     settings: RwLock<Arc<HubSettings>>,
     leaders: watch::Sender<Leaders>,
+    /// The leaders and terms of the partitions of named streams. A change also notifies the receivers of `leaders`.
+    stream_leaders: RwLock<BTreeMap<PartitionId, (Option<NodeId>, Term)>>,
     /// The device connections of this node.
     connections: Arc<Connections>,
     late: notifications::DeferredWakes,
@@ -110,6 +113,7 @@ impl NodeDevices {
                 ..HubSettings::default()
             })),
             leaders: watch::channel(Leaders::default()).0,
+            stream_leaders: RwLock::default(),
             late: notifications::DeferredWakes::default(),
             refusals: shared_barrier::SharedBarriers::default(),
             searches: searches::Searches::new(),
@@ -165,7 +169,7 @@ impl NodeDevices {
     /// Records the current leaders. Connections of a partition with a new leader check for notifications that they missed.
     fn read_leaders(&self) {
         let state = self.control.view();
-        let leader = |partition| match self.hosting.partition(partition) {
+        let leader = |partition: PartitionId| match self.hosting.partition(partition) {
             Some(hosted) => hosted.group().leader(),
             None => {
                 // The local replica may be unable to start. Then any other reachable replica can name the leader.
@@ -173,9 +177,16 @@ impl NodeDevices {
                 let others =
                     || placed.into_iter().flatten().copied().filter(|node| *node != self.driver.node());
                 let up = others().find(|node| self.driver.transport().is_up(*node));
-                (up.or_else(|| others().next()), fleetline_types::Term(0))
+                (up.or_else(|| others().next()), Term(0))
             }
         };
+        let streams = self.control.streams();
+        let of_streams: BTreeMap<_, _> =
+            streams.partitions().map(|partition| (partition, leader(partition))).collect();
+        if *self.stream_leaders.read() != of_streams {
+            *self.stream_leaders.write() = of_streams;
+            self.leaders.send_modify(|_| {});
+        }
         let topics = (0..state.topic_partitions()).map(PartitionId::of_topics);
         let all = (0..self.partitions).map(PartitionId).chain(topics);
         let now: Leaders = Arc::new(all.map(leader).collect());
@@ -198,15 +209,28 @@ impl NodeDevices {
         });
     }
 
-    /// The partition's index in [`Leaders`].
-    fn place_of(&self, partition: PartitionId) -> usize {
+    /// The recorded leader and term of a partition.
+    fn recorded(&self, leaders: &Leaders, partition: PartitionId) -> (Option<NodeId>, Term) {
+        if partition.stream_number().is_some() {
+            return self.stream_leaders.read().get(&partition).copied().unwrap_or_default();
+        }
         let number = partition.number_of_topics().map(|number| self.partitions + number);
-        number.unwrap_or(partition.0) as usize
+        leaders.get(number.unwrap_or(partition.0) as usize).copied().unwrap_or_default()
+    }
+
+    /// Fails for a partition of a named stream that has been deleted.
+    fn check_not_deleted(&self, partition: PartitionId) -> Result<(), HubError> {
+        match partition.stream_number() {
+            Some(number) if self.control.streams().is_deleted(number) => {
+                Err(HubError::NotFound(format!("partition {} of a named stream", partition.0)))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// The node to ask first.
     pub(crate) fn leader_of(&self, partition: PartitionId) -> Option<NodeId> {
-        let known = self.leaders.borrow().get(self.place_of(partition)).and_then(|(leader, _)| *leader);
+        let (known, _) = self.recorded(&self.leaders.borrow(), partition);
         let hosted = self.hosting.partition(partition).and_then(|hosted| hosted.group().leader().0);
         hosted.or(known)
     }
@@ -221,6 +245,7 @@ impl NodeDevices {
     where
         F: Future<Output = Result<T, HubError>>,
     {
+        self.check_not_deleted(partition)?;
         let what = format!("partition {}", partition.0);
         let ask = |node| {
             let asked = ask(node);
@@ -233,14 +258,14 @@ impl NodeDevices {
                 }
             }
         };
-        find_leader(&what, once, || self.leader_of(partition), ask).await
+        let answer = find_leader(&what, once, || self.leader_of(partition), ask).await;
+        answer.map_err(|error| self.check_not_deleted(partition).err().unwrap_or(error))
     }
 
     /// Returns when waiting for `node` is pointless: another node leads, or `node` is silent and there is no local replica
     /// that would notice a new leader. A frozen process keeps its connections open, so a request to it never ends.
     async fn is_lost(&self, partition: PartitionId, node: NodeId) {
-        let place = self.place_of(partition);
-        let term = |leaders: &Leaders| leaders.get(place).copied().unwrap_or_default();
+        let term = |leaders: &Leaders| self.recorded(leaders, partition);
         let mut leaders = self.leaders.subscribe();
         let (_, asked_in) = term(&leaders.borrow_and_update());
         let succeeded = leaders.wait_for(|now| {
@@ -292,11 +317,13 @@ impl NodeDevices {
 
     async fn append_here(&self, partition: PartitionId, batch: Bytes) -> Result<(Appended, u32), HubError> {
         let hosted = self.hosted(partition)?;
+        self.control.check_room(&hosted)?;
         let appended = hosted.append(batch).await?;
         Ok((appended, hosted.device_head().fence))
     }
 
     fn hosted(&self, partition: PartitionId) -> Result<Arc<fleetline_partition::Partition>, HubError> {
+        self.check_not_deleted(partition)?;
         self.hosting
             .partition(partition)
             .ok_or_else(|| HubError::NotLeader { what: format!("partition {}", partition.0), leader: None })
@@ -379,9 +406,10 @@ impl DeviceHub for NodeDevices {
     }
 
     async fn ask(&self, partition: PartitionId, request: Request) -> Result<DeviceAnswer, HubError> {
-        let once = matches!(request, Request::Change(_) | Request::Commit(_));
+        let once = matches!(request, Request::Change(_) | Request::Commit(_) | Request::GuardedAppend(_));
         // Large responses must not delay heartbeats and wake-ups.
-        let is_long = requests::is_long(&request) || matches!(request, Request::Commit(_));
+        let is_long =
+            requests::is_long(&request) || matches!(request, Request::Commit(_) | Request::GuardedAppend(_));
         let lane = if is_long { Lane::Bulk } else { Lane::Control };
         let this = self.driver.node();
         let span = if once {
@@ -424,6 +452,11 @@ impl DeviceHub for NodeDevices {
 
     fn leaders(&self) -> watch::Receiver<Leaders> {
         self.leaders.subscribe()
+    }
+
+    fn stream_leader(&self, partition: PartitionId) -> Option<(NodeId, Term)> {
+        let (leader, term) = *self.stream_leaders.read().get(&partition)?;
+        Some((leader?, term))
     }
 }
 

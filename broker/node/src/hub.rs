@@ -13,11 +13,13 @@ use bytes::Bytes;
 use fleetline_access::audit::Audit;
 use fleetline_batch::BatchHeader;
 use fleetline_devices::OUTBOX_PRODUCER;
+use fleetline_hub::named_streams;
 use fleetline_hub::stream::{Appended, Hub, HubError, Metadata, ReadReply, Reply, Request};
 use fleetline_native::model::Release;
 use fleetline_partition::Partition;
 use fleetline_raft_driver::Driver;
-use fleetline_types::{Offset, PartitionId, partition_of_key};
+use fleetline_types::streams::{StreamCatalog, group_coordinator};
+use fleetline_types::{Offset, PartitionId};
 
 use crate::backup::export::Exports;
 use crate::control_group::Control;
@@ -39,11 +41,21 @@ pub(crate) struct NodeHub {
 }
 
 impl NodeHub {
+    /// Whether the hub certainly has no such partition.
+    fn lacks(&self, partition: PartitionId) -> bool {
+        // In this order, a stream that this node learns of between the two checks is found by the second.
+        partition.0 >= self.partitions
+            && !self.control.may_be_new(partition)
+            && !self.control.has_partition(partition)
+    }
+
     /// The local replica of a partition. Without one, the error names a node that may have it.
     fn partition(&self, partition: PartitionId) -> Result<Arc<Partition>, HubError> {
-        if partition.0 >= self.partitions && !self.control.view().has_partition(partition) {
-            let text = format!("partition {} (the hub has {})", partition.0, self.partitions);
-            return Err(HubError::NotFound(text));
+        if self.lacks(partition) {
+            return Err(HubError::NotFound(match partition.stream_number() {
+                Some(_) => format!("partition {} of a named stream", partition.0),
+                None => format!("partition {} (the hub has {})", partition.0, self.partitions),
+            }));
         }
         self.hosting.partition(partition).ok_or_else(|| {
             let placed = self.control.view().placements.get(&partition).cloned().unwrap_or_default();
@@ -54,7 +66,9 @@ impl NodeHub {
 
     /// The coordinator of a consumer group.
     fn coordinator(&self, group: &str) -> Result<Arc<Partition>, HubError> {
-        self.partition(partition_of_key(group.as_bytes(), self.partitions))
+        let coordinator = self.partition(group_coordinator(group, self.partitions))?;
+        named_streams::check_group(&self.control.streams(), group)?;
+        Ok(coordinator)
     }
 }
 
@@ -74,7 +88,9 @@ fn check_client_batch(batch: &[u8]) -> Result<(), HubError> {
 impl Hub for NodeHub {
     async fn append(&self, partition: PartitionId, batch: Bytes) -> Result<Appended, HubError> {
         check_client_batch(&batch)?;
-        self.partition(partition)?.append(batch).await
+        let hosted = self.partition(partition)?;
+        self.control.check_room(&hosted)?;
+        hosted.append(batch).await
     }
 
     async fn read(
@@ -110,6 +126,10 @@ impl Hub for NodeHub {
             era: self.era,
             move_rate: state.move_rate(),
         }
+    }
+
+    fn streams(&self) -> Arc<StreamCatalog> {
+        self.control.streams()
     }
 
     fn audit(&self) -> Arc<Audit> {

@@ -2,7 +2,8 @@
 //!
 //! This module follows the control state: it passes the peers' addresses to the transport, and starts each partition that is
 //! placed on this node. Partitions that are already in the log start first and wait for no other node, so that a cluster
-//! recovers from a power failure by itself. `removal` deletes the replicas that have moved away.
+//! recovers from a power failure by itself. `removal` deletes the replicas that have moved away, and `deleted_streams` those of
+//! deleted named streams.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use tokio::task::JoinSet;
 use crate::error::NodeError;
 
 mod damaged;
+mod deleted_streams;
 mod lost_log_tail;
 mod removal;
 #[cfg(test)]

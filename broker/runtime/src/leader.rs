@@ -15,8 +15,11 @@ use tokio::task::{AbortHandle, JoinSet};
 /// The delay before a task that has panicked is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// The leader of a partition of devices or of MQTT topics and its term, as far as this node knows.
+/// The leader of a partition and its term, as far as this node knows.
 pub fn leader_of(devices: &dyn DeviceHub, partition: PartitionId) -> Option<(NodeId, Term)> {
+    if partition.stream_number().is_some() {
+        return devices.stream_leader(partition);
+    }
     let index = match partition.number_of_topics() {
         Some(number) => devices.partitions() + number,
         None if partition.0 < devices.partitions() => partition.0,

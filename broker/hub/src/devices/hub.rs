@@ -66,8 +66,13 @@ pub trait DeviceHub: Send + Sync + 'static {
     /// Calls the gateway of another node, or this node's own.
     async fn call_gateway(&self, node: NodeId, call: GatewayCall) -> Result<GatewayAnswer, HubError>;
 
-    /// Watches the leaders of all partitions.
+    /// Watches the leaders of all partitions. It also reports a change when [`DeviceHub::stream_leader`] changes.
     fn leaders(&self) -> watch::Receiver<Leaders>;
+
+    /// The leader of a partition of a named stream and its term, as far as this node knows.
+    fn stream_leader(&self, _partition: PartitionId) -> Option<(NodeId, Term)> {
+        None
+    }
 
     /// Proposes a change and returns its reply. A refusal is an error.
     async fn change(&self, partition: PartitionId, op: Op) -> Result<DeviceReply, AskError> {

@@ -12,7 +12,8 @@ use fleetline_batch::BatchHeader;
 use fleetline_devices::{ConnectionPlace, DeviceAnswer};
 use fleetline_partition::{assigned, claimed, described, joining};
 use fleetline_streams::{StreamCommand, StreamReply};
-use fleetline_types::{MemberId, NodeId, Offset, PartitionId};
+use fleetline_types::streams::StreamCatalog;
+use fleetline_types::{MemberId, NodeId, Offset, PartitionId, Term};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -83,7 +84,7 @@ impl MemoryNode {
 
     fn info(&self, id: PartitionId) -> Result<PartitionInfo, HubError> {
         let head = self.hub.partition(id)?.head();
-        let (leader, term) = self.hub.leaders.borrow()[self.hub.place(id)];
+        let (leader, term) = self.hub.leader_and_term(id).unwrap_or_default();
         Ok(PartitionInfo {
             partition: id,
             leader,
@@ -203,19 +204,24 @@ impl Hub for MemoryNode {
             alive: nodes.alive.contains(node),
         };
         let leaders = self.hub.leaders.borrow();
-        let led = (0..).map(PartitionId).zip(leaders.iter());
+        let named = self.hub.named.leaders.lock().clone();
+        let led = (0..).map(PartitionId).zip(leaders.iter().copied()).chain(named);
         Metadata {
             cluster: "memory".to_owned(),
             node: self.node,
             partitions: self.hub.count,
             nodes: known.iter().map(info).collect(),
-            leaders: led.map(|(id, (leader, _))| (id, *leader, known.clone())).collect(),
+            leaders: led.map(|(id, (leader, _))| (id, leader, known.clone())).collect(),
             control_leader: nodes.alive.first().copied(),
             release: self.hub.release.lock().clone(),
             retention: None,
             era: self.hub.era.load(Ordering::SeqCst),
             move_rate: 0,
         }
+    }
+
+    fn streams(&self) -> Arc<StreamCatalog> {
+        self.hub.settings().streams().clone()
     }
 
     async fn call(&self, request: Request) -> Result<Reply, HubError> {
@@ -289,11 +295,11 @@ impl DeviceHub for MemoryNode {
         partition: PartitionId,
         request: fleetline_devices::Request,
     ) -> Result<DeviceAnswer, HubError> {
-        use fleetline_devices::Request::{Change, Commit, PublishOnce};
+        use fleetline_devices::Request::{Change, Commit, GuardedAppend, PublishOnce};
         self.reaches().await?;
         self.hub.led(partition)?;
         let is_change = match &request {
-            Change(_) | PublishOnce(_) => true,
+            Change(_) | PublishOnce(_) | GuardedAppend(_) => true,
             // Faults don't apply to a commit that only moves a checkpoint.
             Commit(commit) => !commit.changes.ops.is_empty(),
             _ => false,
@@ -329,6 +335,11 @@ impl DeviceHub for MemoryNode {
 
     fn leaders(&self) -> watch::Receiver<Leaders> {
         self.hub.leaders.subscribe()
+    }
+
+    fn stream_leader(&self, partition: PartitionId) -> Option<(NodeId, Term)> {
+        let (leader, term) = *self.hub.named.leaders.lock().get(&partition)?;
+        Some((leader?, term))
     }
 }
 

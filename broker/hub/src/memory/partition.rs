@@ -9,9 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_batch::BatchHeader;
 use fleetline_devices::{
-    Commit, CommitReply, DeviceCommand, DeviceQuery, DeviceReply, Effect, FLEET_LEVEL, Once,
+    Commit, CommitReply, DeviceCommand, DeviceQuery, DeviceReply, Effect, FLEET_LEVEL, GuardedAppend, Once,
 };
-use fleetline_partition::{PartitionMachine, Published, stream_error};
+use fleetline_partition::{PartitionMachine, Published, guarded_entry, stream_error};
 use fleetline_raft_group::{Command, Machine};
 use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
@@ -142,6 +142,13 @@ impl Partition {
     ) -> Result<DeviceReply, HubError> {
         let head = Once { now_ms, ..once }.encode_head();
         DeviceReply::decode(self.apply(head, batch)?).map_err(broken)
+    }
+
+    /// Appends a batch if its guard's change succeeds; a refusal is in the reply.
+    pub(super) fn append_guarded(&self, append: GuardedAppend, now_ms: u64) -> Result<DeviceReply, HubError> {
+        let level = self.streams().level().map_err(broken)?;
+        let Command { head, body } = guarded_entry(GuardedAppend { now_ms, ..append }, level)?;
+        DeviceReply::decode(self.apply(head, body)?).map_err(broken)
     }
 
     /// Commits records of a function with the changes that it makes.

@@ -56,14 +56,15 @@ impl Offsets for Shifts {
 }
 
 impl MemoryHub {
-    /// All partitions: those of devices, and then those of MQTT topics.
+    /// All partitions: those of devices, then those of MQTT topics, then those of named streams.
     pub fn partition_ids(&self) -> Vec<PartitionId> {
-        self.partitions.iter().map(|partition| partition.id).collect()
+        let named = self.named.leaders.lock();
+        self.partitions.iter().map(|partition| partition.id).chain(named.keys().copied()).collect()
     }
 
     /// Backs up a partition.
     pub fn back_up(&self, partition: PartitionId) -> PartitionBackup {
-        self.partitions[self.place(partition)].back_up()
+        self.existing(partition).back_up()
     }
 
     /// A new hub with this hub's settings and time, and the partitions of a backup. It has no nodes and no leaders yet.
@@ -100,11 +101,13 @@ impl MemoryHub {
         hub.advance(self.now_ms().saturating_sub(hub.now_ms()));
         hub.era.store(self.era.load(Ordering::SeqCst) + 1, Ordering::SeqCst);
         *hub.release.lock() = self.release.lock().clone();
+        hub.control.lock().settings.feature_level = self.control.lock().settings.feature_level;
         for (name, setting) in &self.control.lock().hub {
             hub.put(name, setting.value.clone());
         }
         // Terms go on rising, as they do after a real restore.
         hub.leaders.send_replace(self.leaders.borrow().clone());
+        hub.named.leaders.lock().clone_from(&self.named.leaders.lock());
         hub.partition_ids().into_iter().for_each(|partition| hub.lead(partition, None));
         hub
     }

@@ -14,6 +14,7 @@
 mod documents;
 mod settings;
 mod shifts;
+mod streams;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -32,6 +33,7 @@ use crate::error::NodeError;
 use crate::storage::stores::Storage;
 
 pub(crate) use self::shifts::Shifts;
+pub(crate) use self::streams::renew_streams;
 
 /// The era of a restore is the number of seconds since this Unix time.
 const ERAS_SINCE: u64 = 1_600_000_000;

@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use fleetline_archive::{Copy, Piece};
-use fleetline_devices::{Commit, DeviceCommand};
+use fleetline_devices::{Commit, DeviceCommand, GuardedAppend, Once};
 use fleetline_log::{LogEntry, Payload};
 use fleetline_partition::PartitionMachine;
 use fleetline_raft_group::Replay;
@@ -48,6 +48,10 @@ fn time_of(payload: &Payload) -> Option<TimestampMs> {
         DeviceCommand::decode_entry(head, body).ok().and_then(|command| stamped(command.now_ms))
     } else if Commit::is_head(head) {
         Commit::decode_entry(head, body).ok().and_then(|commit| stamped(commit.now_ms))
+    } else if GuardedAppend::is_head(head) {
+        GuardedAppend::decode_entry(head, body).ok().and_then(|append| stamped(append.now_ms))
+    } else if Once::is_head(head) {
+        Once::decode_head(head).ok().and_then(|once| stamped(once.now_ms))
     } else {
         match StreamCommand::decode(head) {
             Ok(StreamCommand::Append { time }) => Some(time),
@@ -128,5 +132,14 @@ mod tests {
         assert_eq!(time_of(&payload(&StreamCommand::Append { time: TimestampMs(7) })), Some(TimestampMs(7)));
         assert_eq!(time_of(&payload(&StreamCommand::RaiseLevel { to: 2 })), None);
         assert_eq!(time_of(&Payload { head: Bytes::new(), body: Bytes::new() }), None);
+    }
+
+    /// A partition that only routes or QoS 2 clients write to has no other entries at which it could be cut.
+    #[test]
+    fn guarded_and_deduplicated_appends_have_a_time() {
+        let (head, body) = GuardedAppend { now_ms: 7, ..GuardedAppend::default() }.into_entry();
+        assert_eq!(time_of(&Payload { head, body }), Some(TimestampMs(7)));
+        let head = Once { now_ms: 8, ..Once::default() }.encode_head();
+        assert_eq!(time_of(&Payload { head, body: Bytes::new() }), Some(TimestampMs(8)));
     }
 }

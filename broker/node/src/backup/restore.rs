@@ -32,7 +32,7 @@ use fleetline_types::utc::format_time;
 use fleetline_types::{GroupId, NodeId, PartitionId, TimestampMs};
 
 use crate::addresses::peer_address;
-use crate::backup::after_restore::{NewerAccess, Restored, copy_rows};
+use crate::backup::after_restore::{NewerAccess, Restored, copy_rows, renew_streams};
 use crate::backup::point_in_time::{next_piece, rewind};
 use crate::error::NodeError;
 use crate::storage::data_dir::{DataDir, Identity};
@@ -127,18 +127,15 @@ impl RestoreJob<'_> {
             state.nodes.first_key_value().ok_or_else(|| refused("the backup has no node"))?;
         let node = *node;
         let member = member.clone();
-        let topic_rules = self.topic_rules(&mut state).await?;
+        let later = self.later_control().await?;
+        let topic_rules = self.topic_rules(&mut state, later.as_ref())?;
         self.write_disk_id(&member)?;
-        let newer = match self.source.fetch_newest_rows(GroupId::CONTROL).await? {
-            None => None,
-            Some(files) => {
-                let later = control_of(&files)?;
-                remove(&files)?;
-                Some(later)
-            }
-        };
+        let newer = self.newest_control().await?;
         let (mut rights, about_settings) = self.restored.settings(&mut state, newer.as_ref());
-        rights.extend(topic_rules);
+        let is_in_backup = |partition| self.backup.groups.contains_key(&GroupId::of_partition(partition).0);
+        let (streams, about_streams) =
+            renew_streams(&mut state, newer.as_ref().or(later.as_ref()), is_in_backup);
+        rights.extend(topic_rules.into_iter().chain(streams));
         let data = DataDir::open_for_restore(self.config)?;
         let storage = open_storage(self.config, &data, Arc::new(RealClock::new()), Past::Unknown)?;
         let mut told = vec![format!(
@@ -147,27 +144,13 @@ impl RestoreJob<'_> {
             format_time(self.later.and(self.options.at_ms).unwrap_or(self.backup.made_ms)),
             self.backup.partitions
         )];
-        told.extend(about_settings);
-        let control = |kind, key: &Bytes, row: &Bytes| {
-            let renewed = fleetline_cluster::after_restore::renew(kind, key, row, node);
-            renewed.map_err(|error| StateError::Malformed { kind: kind as u8, reason: error.to_string() })
-        };
-        let mut renew = |rows: Vec<(KeyKind, Bytes, Bytes)>, out: &mut StateBatch| {
-            if rows.is_empty() {
-                for (key, row) in rights.drain(..) {
-                    out.put(GroupId::CONTROL, KeyKind::Setting, key, row);
-                }
-            }
-            for (kind, key, row) in rows {
-                if let Some(row) = control(kind, &key, &row)? {
-                    out.put(GroupId::CONTROL, kind, key, row);
-                }
-            }
-            Ok(())
-        };
-        put_back(&storage, &files, None, &mut renew)?;
-        let partitions: Vec<PartitionId> =
-            self.backup.groups.keys().filter_map(|group| GroupId(*group).partition()).collect();
+        told.extend(about_settings.into_iter().chain(about_streams));
+        let catalog = state.streams();
+        let is_restored =
+            |id: &PartitionId| id.stream_number().is_none() || catalog.of_partition(*id).is_some();
+        put_back_control(&storage, &files, node, rights, &is_restored)?;
+        let in_backup = self.backup.groups.keys().filter_map(|group| GroupId(*group).partition());
+        let partitions: Vec<PartitionId> = in_backup.filter(is_restored).collect();
         for partition in &partitions {
             told.extend(self.partition(&storage, *partition).await?);
         }
@@ -185,19 +168,32 @@ impl RestoreJob<'_> {
         Ok(told)
     }
 
+    /// The control state of the next backup, for a point-in-time restore.
+    async fn later_control(&self) -> Result<Option<ControlState>, NodeError> {
+        let piece = self.later.and_then(|later| later.groups.get(&GroupId::CONTROL.0)?.pieces.last());
+        let Some(piece) = piece else { return Ok(None) };
+        let file = self.source.fetch_later(GroupId::CONTROL, piece).await?;
+        file.map(|file| take_control(&[file])).transpose()
+    }
+
+    /// The control state of the newest backup, if that is newer than the restored backup.
+    async fn newest_control(&self) -> Result<Option<ControlState>, NodeError> {
+        let files = self.source.fetch_newest_rows(GroupId::CONTROL).await?;
+        files.as_deref().map(take_control).transpose()
+    }
+
     /// Gives `state` the topic rules of the requested moment, if they changed after the backup. Returns the setting's new
     /// row.
-    async fn topic_rules(&self, state: &mut ControlState) -> Result<Option<(Vec<u8>, Bytes)>, NodeError> {
-        let piece = self.later.and_then(|later| later.groups.get(&GroupId::CONTROL.0)?.pieces.last());
-        let Some((piece, at_ms)) = piece.zip(self.options.at_ms) else { return Ok(None) };
-        let Some(file) = self.source.fetch_later(GroupId::CONTROL, piece).await? else { return Ok(None) };
-        let files = [file];
-        let later = control_of(&files)?;
-        remove(&files)?;
+    fn topic_rules(
+        &self,
+        state: &mut ControlState,
+        later: Option<&ControlState>,
+    ) -> Result<Option<(Vec<u8>, Bytes)>, NodeError> {
+        let Some((later, at_ms)) = later.zip(self.options.at_ms) else { return Ok(None) };
         let value = |state: &ControlState| {
             state.hub.get(RULES_SETTING).map(|setting| setting.value.clone()).unwrap_or_default()
         };
-        let rules = rules_at(&value(state), &value(&later), at_ms).map_err(|reason| refused(&reason))?;
+        let rules = rules_at(&value(state), &value(later), at_ms).map_err(|reason| refused(&reason))?;
         Ok(rules.map(|rules| fleetline_cluster::after_restore::replace_setting(state, RULES_SETTING, rules)))
     }
 
@@ -302,6 +298,43 @@ fn control_of(files: &[PathBuf]) -> Result<ControlState, NodeError> {
     })?;
     rows.write(out)?;
     Ok(ControlState::load(&rows)?)
+}
+
+/// Reads the control state from a backup, and deletes the files.
+fn take_control(files: &[PathBuf]) -> Result<ControlState, NodeError> {
+    let state = control_of(files)?;
+    remove(files)?;
+    Ok(state)
+}
+
+/// Restores the control group for `node` alone. `settings` replace the backup's rows of these settings.
+fn put_back_control(
+    storage: &Storage,
+    files: &[PathBuf],
+    node: NodeId,
+    mut settings: Vec<(Vec<u8>, Bytes)>,
+    is_restored: &dyn Fn(&PartitionId) -> bool,
+) -> Result<(), NodeError> {
+    let control = |kind, key: &Bytes, row: &Bytes| {
+        let renewed = fleetline_cluster::after_restore::renew(kind, key, row, node);
+        renewed.map_err(|error| StateError::Malformed { kind: kind as u8, reason: error.to_string() })
+    };
+    let mut renew = |rows: Vec<(KeyKind, Bytes, Bytes)>, out: &mut StateBatch| {
+        if rows.is_empty() {
+            for (key, row) in settings.drain(..) {
+                out.put(GroupId::CONTROL, KeyKind::Setting, key, row);
+            }
+        }
+        for (kind, key, row) in rows {
+            let placed = fleetline_cluster::after_restore::placed_partition(kind, &key);
+            if let Some(row) = control(kind, &key, &row)?.filter(|_| placed.as_ref().is_none_or(is_restored))
+            {
+                out.put(GroupId::CONTROL, kind, key, row);
+            }
+        }
+        Ok(())
+    };
+    put_back(storage, files, None, &mut renew)
 }
 
 fn put_back(

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use fleetline_devices::search::{self, Search};
 use fleetline_devices::{
     Answers, Bulk, Connect, ConnectionPlace, DeviceAnswer, DeviceCommand, DeviceKey, ErrorReply, FLEET_LEVEL,
-    Op, Proof, Request, Verified, Verify,
+    GuardedAppend, Op, Proof, Request, Verified, Verify,
 };
 use fleetline_env::Clock;
 use fleetline_hub::stream::HubError;
@@ -52,6 +52,10 @@ impl NodeDevices {
                 let reply = hosted.publish_once(publish.once, publish.batch).await?;
                 Ok(DeviceAnswer::changed(reply))
             }
+            Request::GuardedAppend(append) => {
+                self.control.check_room(&hosted)?;
+                Ok(DeviceAnswer::changed(Box::pin(hosted.append_guarded(append)).await?))
+            }
             Request::Search(search) => self.search(hosted, search).await,
             question => self.read(&hosted, question).await,
         }
@@ -62,6 +66,7 @@ impl NodeDevices {
         let needed = match request {
             Request::Change(command) => command.level(),
             Request::Commit(commit) => commit.changes.level(),
+            Request::GuardedAppend(_) => GuardedAppend::LEVEL,
             _ => 1,
         };
         if needed < FLEET_LEVEL {

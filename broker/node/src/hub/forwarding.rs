@@ -24,6 +24,7 @@ use fleetline_hub::stream::{
 use fleetline_native::{error_map, proto};
 use fleetline_raft_driver::CallError;
 use fleetline_raft_transport::Lane;
+use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{GroupId, NodeId, Offset, PartitionId, TimestampMs};
 use futures::FutureExt;
 use parking_lot::RwLock;
@@ -153,7 +154,7 @@ impl ForwardingHub {
         once: bool,
         request: Request,
     ) -> Result<Reply, HubError> {
-        if partition.0 >= self.hub.partitions && !self.hub.control.view().has_partition(partition) {
+        if self.hub.lacks(partition) {
             return Err(HubError::NotFound(format!("partition {}", partition.0)));
         }
         let this = self.hub.driver.node();
@@ -338,6 +339,10 @@ impl Hub for ForwardingHub {
 
     fn metadata(&self) -> Metadata {
         self.hub.metadata()
+    }
+
+    fn streams(&self) -> Arc<StreamCatalog> {
+        self.hub.streams()
     }
 
     async fn call(&self, request: Request) -> Result<Reply, HubError> {

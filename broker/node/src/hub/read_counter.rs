@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_access::audit::Audit;
 use fleetline_hub::stream::{Appended, Hub, HubError, Metadata, ReadReply, Reply, Request};
+use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{Offset, PartitionId};
 
 /// The totals since the node's start.
@@ -60,6 +61,10 @@ impl Hub for CountingHub {
 
     fn metadata(&self) -> Metadata {
         self.hub.metadata()
+    }
+
+    fn streams(&self) -> Arc<StreamCatalog> {
+        self.hub.streams()
     }
 
     fn audit(&self) -> Arc<Audit> {

@@ -6,7 +6,8 @@ use std::time::Duration;
 use fleetline_env::Monotonic;
 use fleetline_partition::{LogRetention, RetentionPolicy};
 use fleetline_raft_driver::Driver;
-use fleetline_types::GroupId;
+use fleetline_types::streams::StreamCatalog;
+use fleetline_types::{GroupId, PartitionId};
 use tokio::time::Instant;
 
 use crate::control_group::Control;
@@ -15,6 +16,21 @@ use crate::replicas::LocalReplicas;
 
 /// The maximum size of the control group's log. It holds no records, and its state is small.
 const CONTROL_LOG_BYTES: u64 = 64 << 20;
+
+/// The policy of a partition, given that of the hub. `None` if its records must not be deleted.
+fn policy_of(
+    partition: PartitionId,
+    streams: &StreamCatalog,
+    hub: RetentionPolicy,
+) -> Option<RetentionPolicy> {
+    if partition.stream_number().is_none() {
+        return Some(hub);
+    }
+    // A stream that this node doesn't know yet may have a longer retention than the hub.
+    let own = streams.of_partition(partition)?.retention;
+    let time = own.time_ms.map_or(hub.time, Duration::from_millis);
+    (!own.keep_all).then_some(RetentionPolicy { time, bytes: own.bytes.unwrap_or(hub.bytes) })
+}
 
 /// Runs until the node stops.
 pub(crate) async fn run(driver: Arc<Driver>, control: Control, hosting: Arc<LocalReplicas>) {
@@ -29,7 +45,9 @@ pub(crate) async fn run(driver: Arc<Driver>, control: Control, hosting: Arc<Loca
             bytes: settings.retention_bytes,
         };
         for partition in hosting.all() {
-            if let Err(error) = partition.trim(policy).await {
+            if let Some(policy) = policy_of(partition.id(), &control.streams(), policy)
+                && let Err(error) = partition.trim(policy).await
+            {
                 tracing::warn!(partition = %partition.id(), %error, "stream was not trimmed");
             }
             if let Err(error) = partition.release().await {
@@ -42,5 +60,29 @@ pub(crate) async fn run(driver: Arc<Driver>, control: Control, hosting: Arc<Loca
         if let Err(error) = LogRetention::release(&group, first).await {
             tracing::warn!(%error, "log of the control group was not released");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetline_types::streams::StreamRetention;
+
+    use super::*;
+
+    #[test]
+    fn each_stream_is_trimmed_by_its_own_retention() {
+        let hub = RetentionPolicy::default();
+        let mut streams = StreamCatalog::default();
+        let default = StreamRetention::default();
+        streams.add("default", 1, default).unwrap();
+        streams.add("short", 1, StreamRetention { time_ms: Some(5000), ..default }).unwrap();
+        streams.add("small", 1, StreamRetention { bytes: Some(1 << 20), ..default }).unwrap();
+        streams.add("all", 1, StreamRetention { keep_all: true, ..default }).unwrap();
+        let short = RetentionPolicy { time: Duration::from_secs(5), ..hub };
+        let small = RetentionPolicy { bytes: 1 << 20, ..hub };
+        let policies =
+            [0, 1, 2, 3, 4].map(|number| policy_of(PartitionId::of_stream(number, 0), &streams, hub));
+        assert_eq!(policies, [Some(hub), Some(short), Some(small), None, None]);
+        assert_eq!(policy_of(PartitionId::of_topics(0), &streams, hub), Some(hub));
     }
 }

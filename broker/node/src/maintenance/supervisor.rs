@@ -35,11 +35,19 @@ impl Supervisor {
         let mut changes = self.control.watch();
         let mut known = BTreeSet::new();
         let mut ticks = ticks(Duration::from_secs(5));
+        if let Err(error) = self.hosting.finish_stream_removals(&self.control.streams()).await {
+            self.fail(format!("the remains of a removed replica can't be deleted: {error}"));
+            return;
+        }
         loop {
             let state = changes.borrow_and_update().clone();
             self.driver.fill_replicas_at(state.move_rate());
             if let Err(error) = self.hosting.follow(&state, &mut known).await {
                 self.fail(format!("a partition can't be started: {error}"));
+                return;
+            }
+            if let Err(error) = self.hosting.remove_deleted_streams(&state.streams()).await {
+                self.fail(format!("a replica of a deleted stream can't be removed: {error}"));
                 return;
             }
             tokio::select! {

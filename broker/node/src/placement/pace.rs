@@ -1,7 +1,8 @@
 //! The timing of the planner and the reconciler.
 //!
 //! They normally take a step about every second. The partitions for MQTT topics are created while the hub's first MQTT
-//! client waits. So both tasks start as soon as those partitions appear, and take their next steps quickly.
+//! client waits, and those of a named stream while its creator waits. So both tasks start as soon as such partitions appear,
+//! and take their next steps quickly.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,15 +20,21 @@ const QUICK_FOR: Duration = Duration::from_secs(3);
 pub(crate) struct Pace {
     ticks: Interval,
     control: watch::Receiver<Arc<ControlState>>,
-    has_topics: bool,
+    /// The last seen value of [`added_partitions`].
+    seen: (u32, u64),
     quick_until: Instant,
 }
 
+/// Changes when the hub may have got partitions.
+fn added_partitions(state: &ControlState) -> (u32, u64) {
+    (state.topic_partitions(), state.streams_version())
+}
+
 impl Pace {
-    /// A step at each tick, and quick steps for a while once the topic partitions appear.
+    /// A step at each tick, and quick steps for a while once new partitions appear.
     pub(crate) fn new(ticks: Interval, control: watch::Receiver<Arc<ControlState>>) -> Pace {
-        let has_topics = control.borrow().topic_partitions() > 0;
-        Pace { ticks, control, has_topics, quick_until: Instant::now() }
+        let seen = added_partitions(&control.borrow());
+        Pace { ticks, control, seen, quick_until: Instant::now() }
     }
 
     /// Waits until the next step is due.
@@ -36,11 +43,15 @@ impl Pace {
             return sleep(QUICK_STEP).await;
         }
         let control = &mut self.control;
-        let appear = async { control.wait_for(|state| state.topic_partitions() > 0).await.is_ok() };
+        let seen = self.seen;
+        let appear = async {
+            let state = control.wait_for(|state| added_partitions(state) != seen).await.ok()?;
+            Some(added_partitions(&state))
+        };
         tokio::select! {
             biased;
-            true = appear, if !self.has_topics => {
-                self.has_topics = true;
+            Some(seen) = appear => {
+                self.seen = seen;
                 self.quick_until = Instant::now() + QUICK_FOR;
             }
             _ = self.ticks.tick() => {}

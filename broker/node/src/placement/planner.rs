@@ -108,7 +108,11 @@ impl Planner {
 
     /// Returns whether the control group has accepted the change.
     async fn propose_change(&self, change: PlacementChange) -> bool {
-        let PlacementChange { partition, replicas, expected_epoch } = change;
+        let PlacementChange { partition, mut replicas, expected_epoch } = change;
+        if expected_epoch == 0 && partition.stream_number().is_some() {
+            // The first node creates the partition's group, so a node that is down would keep the stream unusable.
+            replicas.sort_by_key(|node| *node != self.driver.node() && !self.driver.transport().is_up(*node));
+        }
         let command = ControlCommand::SetPlacement { partition, replicas, expected_epoch };
         let Err(error) = self.control.propose(&command).await else { return true };
         // The node that creates the cluster also places every partition for the first time, and may be faster.

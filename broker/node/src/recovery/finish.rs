@@ -7,6 +7,7 @@ use std::time::Duration;
 use fleetline_cluster::ControlCommand;
 use fleetline_hub::stream::HubError;
 use fleetline_raft_driver::Driver;
+use fleetline_types::streams::CATALOG_SETTING;
 use fleetline_types::{GroupId, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -62,6 +63,7 @@ async fn settle(driver: &Driver, control: &Control, done: &Recovered) -> Result<
     let this = driver.node();
     let group = driver.group(GroupId::CONTROL).ok_or("the control group has stopped")?;
     group.read_barrier().await.map_err(|error| error.to_string())?;
+    retire_unknown_streams(driver, control).await?;
     let state = control.view();
     // A node with the only placement of a partition can't be removed.
     let elsewhere = state.placements.iter().filter(|(_, placement)| !placement.replicas.contains(&this));
@@ -91,6 +93,27 @@ async fn settle(driver: &Driver, control: &Control, done: &Recovered) -> Result<
             .await?;
     }
     Ok(())
+}
+
+/// Marks the streams as deleted that have replicas here, but whose creation the control group has lost. A new stream would
+/// otherwise get the number of such a stream, and its records.
+async fn retire_unknown_streams(driver: &Driver, control: &Control) -> Result<(), String> {
+    let numbers = driver.log().groups().into_iter().filter_map(|group| group.partition()?.stream_number());
+    let Some(highest) = numbers.max() else { return Ok(()) };
+    let state = control.view();
+    let mut catalog = state.streams();
+    if highest < catalog.next_number() {
+        return Ok(());
+    }
+    tracing::error!(
+        highest,
+        "the definitions of the newest named streams are lost, so their replicas are deleted"
+    );
+    catalog.skip_to(highest + 1);
+    let name = CATALOG_SETTING.to_owned();
+    let expected_version = state.streams_version();
+    propose(control, ControlCommand::PutHubSetting { name, value: catalog.encode().into(), expected_version })
+        .await
 }
 
 async fn propose(control: &Control, command: ControlCommand) -> Result<(), String> {

@@ -1,8 +1,10 @@
 //! Encryption at rest for the log, the state store and snapshots of a node that has a data key.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use fleetline_cluster::TOPIC_PARTITIONS_MAX;
+use fleetline_devices::GuardedAppend;
 use fleetline_env::Disk;
 use fleetline_log::{LogEntry, NodeLog};
 use fleetline_seal::{SealedDisk, SealedLog, SealedState, reseal};
@@ -19,7 +21,8 @@ use crate::storage::files::write_atomically;
 /// Record batches contain no credentials, and make up nearly all of the log.
 pub(super) fn is_batch(group: GroupId, entry: &LogEntry) -> bool {
     let command = || StreamCommand::decode(&entry.payload.head);
-    group != GroupId::CONTROL && matches!(command(), Ok(StreamCommand::Append { .. }))
+    let is_append = || matches!(command(), Ok(StreamCommand::Append { .. }));
+    group != GroupId::CONTROL && (GuardedAppend::is_head(&entry.payload.head) || is_append())
 }
 
 /// The log, the state store, and the disk for snapshots.
@@ -39,25 +42,32 @@ pub(crate) fn encrypt_stores(
     let Some(sealer) = data.sealer() else { return Ok((log, rows, disk)) };
     let state = SealedState::new(rows.clone(), sealer.clone());
     let disk = SealedDisk::new(disk, sealer.clone());
-    if !data.path(WHOLE).exists() && seal_stored(data, partitions, &rows, &state, &disk)? {
+    if !data.path(WHOLE).exists()
+        && seal_stored(data, stored_groups(partitions, log.as_ref()), &rows, &state, &disk)?
+    {
         write_atomically(&data.path(WHOLE), b"", 0o600)?;
     }
     let log = SealedLog::new(log, sealer.clone(), is_batch);
     Ok((Arc::new(log), Arc::new(state), Arc::new(disk)))
 }
 
+/// All groups that may have rows on this node.
+fn stored_groups(partitions: u32, log: &dyn NodeLog) -> BTreeSet<GroupId> {
+    let topics = (0..TOPIC_PARTITIONS_MAX).map(PartitionId::of_topics);
+    let fixed = (0..partitions).map(PartitionId).chain(topics).map(GroupId::of_partition);
+    fixed.chain([GroupId::CONTROL]).chain(log.groups()).collect()
+}
+
 /// Returns `false` if some data is left for the next start.
 fn seal_stored(
     data: &DataDir,
-    partitions: u32,
+    groups: BTreeSet<GroupId>,
     rows: &RocksState,
     state: &SealedState,
     disk: &SealedDisk,
 ) -> Result<bool, NodeError> {
     let mut left = None;
-    let topics = (0..TOPIC_PARTITIONS_MAX).map(PartitionId::of_topics);
-    let groups = (0..partitions).map(PartitionId).chain(topics).map(GroupId::of_partition);
-    for group in std::iter::once(GroupId::CONTROL).chain(groups) {
+    for group in groups {
         match reseal(rows, state, group) {
             // The replica will be rebuilt.
             Err(StateError::Damaged(reason)) if group != GroupId::CONTROL => left = Some(reason),

@@ -72,3 +72,28 @@ async fn a_task_that_panics_is_started_again() {
         () = settle() => assert_eq!(starts.load(Ordering::Relaxed), 2),
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn tasks_follow_the_partitions_of_named_streams() {
+    let hub = hub();
+    hub.raise_level(3);
+    let (started, mut tasks) = mpsc::unbounded_channel();
+    let node = hub.node(2);
+    tokio::spawn(async move {
+        let partitions = || node.hub().streams().partitions().collect::<Vec<_>>();
+        let task = |partition, _| {
+            let (handle, guard) = oneshot::channel::<()>();
+            started.send((partition, handle)).unwrap();
+            async move { drop(guard.await) }
+        };
+        while_leading(&*node, partitions, task).await;
+    });
+    let second = hub.create_stream("alarms", 2).partition(1).unwrap();
+    settle().await;
+    assert!(tasks.is_empty());
+    hub.lead(second, Some(2));
+    let (partition, mut handle) = tasks.recv().await.unwrap();
+    assert_eq!(partition, second);
+    fleetline_hub::named_streams::delete(&*hub.node(1), "alarms").await.unwrap();
+    handle.closed().await;
+}

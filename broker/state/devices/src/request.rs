@@ -179,7 +179,7 @@ pub struct NamedDocument {
 #[derive(Clone, PartialEq, Message)]
 pub struct DeviceRequest {
     /// What.
-    #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15")]
+    #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16")]
     pub request: Option<Request>,
 }
 
@@ -232,6 +232,9 @@ pub enum Request {
     /// Answered by `fleet`. From feature level 3 on.
     #[prost(message, tag = "15")]
     Fleet(FleetAsk),
+    /// Answered by `reply`, which has the guard's new version or its refusal. From feature level 3 on.
+    #[prost(message, tag = "16")]
+    GuardedAppend(crate::GuardedAppend),
 }
 
 /// An identity with all that belongs to it.

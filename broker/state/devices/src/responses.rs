@@ -69,6 +69,7 @@ impl Answers<'_> {
             | Request::Verify(_)
             | Request::Sync(_)
             | Request::Commit(_)
+            | Request::GuardedAppend(_)
             | Request::PublishOnce(_) => return Ok(None),
         }
         .map(Some)

@@ -20,6 +20,7 @@
 mod after_restore;
 mod consumer_groups;
 mod devices;
+mod guarded_append;
 mod level;
 mod log_retention;
 mod machine;
@@ -39,6 +40,7 @@ mod topics;
 
 pub use after_restore::{PartitionRenewal, renew_numbers};
 pub use consumer_groups::{assigned, claimed, described, joining};
+pub use guarded_append::guarded_entry;
 pub use level::{FEATURE_LEVEL, Levels};
 pub use log_retention::LogRetention;
 pub use machine::PartitionMachine;

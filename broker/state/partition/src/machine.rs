@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use fleetline_batch::BatchHeader;
 use fleetline_codec::DecodeError;
 use fleetline_devices::{
-    Commit, CommitReply, DeviceCommand, DeviceHead, DeviceState, FLEET_LEVEL, OUTBOX_PRODUCER, Once,
+    Commit, CommitReply, DeviceCommand, DeviceHead, DeviceState, FLEET_LEVEL, GuardedAppend, OUTBOX_PRODUCER,
+    Once,
 };
 use fleetline_raft_group::{Command, Machine, MachineError, Reply};
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
@@ -19,7 +20,7 @@ use crate::published::{Effects, Published};
 use crate::quota::{self, Documents, Quota, Upkeep};
 use crate::recent_batches::Recent;
 use crate::replica_digest::Marks;
-use crate::topics;
+use crate::{guarded_append, topics};
 
 /// Hands a group's commands to `broker/state/streams` and `broker/state/devices`, and publishes the ends of the
 /// stream that readers may see: those of a whole round.
@@ -140,6 +141,13 @@ impl PartitionMachine {
                 let (streams, devices) = self.state();
                 let reply =
                     topics::publish_once(streams, &mut Documents { devices, id, out }, quota, command)?;
+                Ok(Reply(prost::Message::encode_to_vec(&reply).into()))
+            }
+            head if GuardedAppend::is_head(head) => {
+                let partition = self.partition;
+                let (streams, devices) = self.state();
+                let mut documents = Documents { devices, id, out };
+                let reply = guarded_append::apply(partition, streams, &mut documents, quota, command)?;
                 Ok(Reply(prost::Message::encode_to_vec(&reply).into()))
             }
             head if Upkeep::is_head(head) => {

@@ -1,0 +1,304 @@
+//! Finds, creates, changes and deletes named streams, for all front ends and services.
+//!
+//! The catalog is one hub setting, which is changed by compare-and-set. The nodes follow it: they place the partitions of a
+//! new stream, and delete the replicas of a deleted stream. A stream's partitions are read and written like all others.
+//!
+//! Not here: authorization and the audit log, which are the caller's job.
+
+use std::time::Duration;
+
+use fleetline_settings::definitions::routing::{BUILT_IN, BuiltIn, ROUTING};
+use fleetline_types::PartitionId;
+pub use fleetline_types::streams::*;
+use futures::future::join_all;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::Cluster;
+use crate::settings::HubSettings;
+use crate::stream::{Hub, HubError};
+
+#[cfg(all(test, feature = "testkit"))]
+mod tests;
+
+/// The named stream that replaces the device stream for readers of the built-in endpoint, if `builtIn` is `routed`.
+pub const BUILT_IN_STREAM: &str = BUILT_IN;
+
+/// How often a change is tried. Each conflict means that another change has succeeded.
+const ATTEMPTS_MAX: usize = 100;
+/// How often [`wait_until_ready`] checks a partition.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The records that a client gets under a name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// The device stream.
+    Devices,
+    /// A named stream.
+    Named(NamedStream),
+}
+
+impl Source {
+    /// The number of its partitions.
+    pub fn partition_count(&self, device_partitions: u32) -> u32 {
+        match self {
+            Source::Devices => device_partitions,
+            Source::Named(stream) => stream.partitions,
+        }
+    }
+
+    /// Its partition with this index, if it has that partition.
+    pub fn partition(&self, index: u32, device_partitions: u32) -> Option<PartitionId> {
+        match self {
+            Source::Devices => (index < device_partitions).then_some(PartitionId(index)),
+            Source::Named(stream) => stream.partition(index),
+        }
+    }
+}
+
+/// Whether `name` is the first label of one of the hub's host names, ignoring case.
+pub fn is_hub_name(settings: &HubSettings, name: &str) -> bool {
+    let others = settings.host_names.iter().chain(&settings.access.host_names);
+    let mut labels =
+        std::iter::once(&settings.host_name).chain(others).filter_map(|host| host.split('.').next());
+    !name.is_empty() && labels.any(|label| label.eq_ignore_ascii_case(name))
+}
+
+fn is_routed(settings: &HubSettings) -> bool {
+    settings.get(&ROUTING).built_in == BuiltIn::Routed
+}
+
+/// What readers of the built-in endpoint get. With `"builtIn": "routed"`, this is `None` until its stream has been created.
+pub fn built_in(settings: &HubSettings) -> Option<Source> {
+    if is_routed(settings) {
+        settings.streams().get(BUILT_IN_STREAM).cloned().map(Source::Named)
+    } else {
+        Some(Source::Devices)
+    }
+}
+
+/// What a reader gets under the hub's name or the name of a stream. The names of `topic-streams` are left to the caller.
+pub fn resolve(settings: &HubSettings, name: &str) -> Option<Source> {
+    if is_hub_name(settings, name) {
+        built_in(settings)
+    } else {
+        settings.streams().get(name).cloned().map(Source::Named)
+    }
+}
+
+/// The stream with this name. It is also found if it was just created on another node.
+///
+/// # Errors
+/// This node doesn't know the name, and can't reach the control group.
+pub async fn find(cluster: &dyn Cluster, name: &str) -> Result<Option<NamedStream>, HubError> {
+    if cluster.hub().streams().get(name).is_none() {
+        cluster.refresh_settings().await?;
+    }
+    Ok(cluster.hub().streams().get(name).cloned())
+}
+
+/// Refuses an append to a partition that holds `bytes`, if its stream keeps all records and is full. `hub_bytes` is the
+/// hub's retention size.
+///
+/// # Errors
+/// `DiskFull`.
+pub fn check_room(
+    streams: &StreamCatalog,
+    partition: PartitionId,
+    bytes: u64,
+    hub_bytes: u64,
+) -> Result<(), HubError> {
+    let Some(stream) = streams.of_partition(partition) else { return Ok(()) };
+    let limit = stream.retention.bytes.unwrap_or(hub_bytes);
+    if !stream.retention.keep_all || bytes < limit {
+        return Ok(());
+    }
+    Err(HubError::DiskFull(format!(
+        "the stream {:?} keeps all records, and its partition {} has reached the limit of {limit} bytes: raise the \
+         stream's retention size",
+        stream.name,
+        partition.index()
+    )))
+}
+
+/// Refuses the name of a stream's consumer group if it has another partition count than the stream.
+///
+/// # Errors
+/// `Invalid`.
+pub fn check_group(streams: &StreamCatalog, group: &str) -> Result<(), HubError> {
+    match split_group(group).and_then(|(number, _)| streams.by_number(number)) {
+        Some(stream) if group_partitions(group) != Some(stream.partitions) => {
+            Err(HubError::Invalid(format!(
+                "the consumer group {group:?} doesn't match the {} partitions of the stream {:?}",
+                stream.partitions, stream.name
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Why a stream wasn't created, changed or deleted.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ChangeError {
+    /// The request is wrong.
+    #[error(transparent)]
+    Stream(#[from] StreamError),
+    /// The cluster's feature level is too low.
+    #[error(
+        "named streams need feature level 3: upgrade all nodes, and then run `fleetline cluster upgrade finish`"
+    )]
+    NeedsUpgrade,
+    /// The control group wasn't reached, or the outcome is unknown.
+    #[error(transparent)]
+    Hub(#[from] HubError),
+}
+
+fn check_level(cluster: &dyn Cluster) -> Result<(), ChangeError> {
+    if cluster.devices().feature_level() < STREAMS_LEVEL { Err(ChangeError::NeedsUpgrade) } else { Ok(()) }
+}
+
+/// Refuses a name under which clients already get other records.
+fn check_not_reserved(settings: &HubSettings, name: &str) -> Result<(), StreamError> {
+    let owner = if is_hub_name(settings, name) && !(name == BUILT_IN_STREAM && is_routed(settings)) {
+        "the hub itself"
+    } else if settings.topic_streams.keys().any(|taken| taken.eq_ignore_ascii_case(name)) {
+        "an event hub in the setting topic-streams"
+    } else {
+        return Ok(());
+    };
+    Err(StreamError::InvalidName(format!(
+        "{name:?} is the name of {owner}: choose another name for the stream"
+    )))
+}
+
+/// Checks what [`create`] would check, and changes nothing.
+///
+/// # Errors
+/// Those of [`create`].
+pub fn check_new(
+    cluster: &dyn Cluster,
+    name: &str,
+    partitions: u32,
+    retention: StreamRetention,
+) -> Result<(), ChangeError> {
+    check_level(cluster)?;
+    check_not_reserved(&cluster.devices().settings(), name)?;
+    StreamCatalog::clone(&cluster.hub().streams()).add(name, partitions, retention)?;
+    Ok(())
+}
+
+/// Creates a stream. Its partitions get leaders shortly afterwards: see [`wait_until_ready`].
+///
+/// # Errors
+/// The name is taken or reserved, a value is invalid, or the control group fails.
+pub async fn create(
+    cluster: &dyn Cluster,
+    name: &str,
+    partitions: u32,
+    retention: StreamRetention,
+) -> Result<NamedStream, ChangeError> {
+    let add = |catalog: &mut StreamCatalog| {
+        check_not_reserved(&cluster.devices().settings(), name)?;
+        catalog.add(name, partitions, retention)
+    };
+    let stream = change(cluster, add).await?;
+    tracing::info!(stream = name, number = stream.number, partitions, "a stream was created");
+    Ok(stream)
+}
+
+/// Replaces the retention of a stream.
+///
+/// # Errors
+/// The stream doesn't exist, a value is invalid, or the control group fails.
+pub async fn set_retention(
+    cluster: &dyn Cluster,
+    name: &str,
+    retention: StreamRetention,
+) -> Result<NamedStream, ChangeError> {
+    change_retention(cluster, name, move |_| retention).await
+}
+
+/// Computes the new retention of a stream from its current retention. `edit` is called again after a concurrent change.
+///
+/// # Errors
+/// Those of [`set_retention`].
+pub async fn change_retention(
+    cluster: &dyn Cluster,
+    name: &str,
+    edit: impl Fn(StreamRetention) -> StreamRetention + Send + Sync,
+) -> Result<NamedStream, ChangeError> {
+    let replace = |catalog: &mut StreamCatalog| {
+        let current = catalog.get(name).ok_or_else(|| StreamError::not_found(name))?.retention;
+        catalog.set_retention(name, edit(current))
+    };
+    change(cluster, replace).await
+}
+
+/// Deletes a stream with its records and consumer groups.
+///
+/// # Errors
+/// The stream doesn't exist, or the control group fails.
+pub async fn delete(cluster: &dyn Cluster, name: &str) -> Result<NamedStream, ChangeError> {
+    let stream = change(cluster, |catalog| catalog.remove(name)).await?;
+    tracing::info!(stream = name, number = stream.number, "a stream was deleted");
+    Ok(stream)
+}
+
+/// Applies `edit` to the current catalog, and stores the result.
+async fn change(
+    cluster: &dyn Cluster,
+    edit: impl Fn(&mut StreamCatalog) -> Result<NamedStream, StreamError> + Send + Sync,
+) -> Result<NamedStream, ChangeError> {
+    cluster.refresh_settings().await?;
+    check_level(cluster)?;
+    for _ in 0..ATTEMPTS_MAX {
+        let stored = cluster.setting(CATALOG_SETTING);
+        let unreadable =
+            || HubError::Invalid("this release can't read the catalog of named streams".to_owned());
+        let mut catalog = StreamCatalog::decode(&stored.value).ok_or_else(unreadable)?;
+        let stream = edit(&mut catalog)?;
+        let value = catalog.encode();
+        if stored.value == value {
+            return Ok(stream);
+        }
+        let Err(error) = cluster.devices().put_setting(CATALOG_SETTING, value.into(), stored.version).await
+        else {
+            return Ok(stream);
+        };
+        // The control group reports an outdated version like any other refusal.
+        if !matches!(error, HubError::Invalid(_)) {
+            return Err(error.into());
+        }
+        cluster.refresh_settings().await?;
+        if cluster.setting(CATALOG_SETTING).version == stored.version {
+            return Err(error.into());
+        }
+    }
+    let reason = "too many streams are being changed at the same time".to_owned();
+    Err(HubError::Busy { reason, retry_after_ms: 1000 }.into())
+}
+
+/// Waits until each partition of a stream has a leader and all its replicas. Returns `false` if that takes longer than
+/// `limit`, as it does while a node is down.
+pub async fn wait_until_ready(cluster: &dyn Cluster, stream: &NamedStream, limit: Duration) -> bool {
+    let hub = cluster.hub();
+    let all = join_all(stream.partition_ids().map(|partition| until_replicated(hub.as_ref(), partition)));
+    timeout(limit, all).await.is_ok_and(|ready| !ready.contains(&false))
+}
+
+/// Returns `false` if the stream has been deleted.
+async fn until_replicated(hub: &dyn Hub, partition: PartitionId) -> bool {
+    loop {
+        match hub.partition_info(partition).await {
+            Ok(info) if info.leader.is_some() && info.voters.len() >= wanted_replicas(hub, partition) => {
+                return true;
+            }
+            Err(HubError::NotFound(_)) => return false,
+            _ => sleep(READY_POLL_INTERVAL).await,
+        }
+    }
+}
+
+fn wanted_replicas(hub: &dyn Hub, partition: PartitionId) -> usize {
+    let placed = hub.metadata().leaders.into_iter().find(|(id, ..)| *id == partition);
+    placed.map_or(0, |(.., replicas)| replicas.len())
+}

@@ -1,0 +1,72 @@
+//! The named streams of a restored hub: those that the restored control state lists, and whose partitions the backup has.
+
+use bytes::Bytes;
+use fleetline_cluster::ControlState;
+use fleetline_cluster::after_restore::replace_setting;
+use fleetline_types::PartitionId;
+use fleetline_types::streams::{CATALOG_SETTING, StreamCatalog};
+
+/// Updates the catalog in `state`. `later` is the control state of a later backup. Returns the catalog's new row, and notes
+/// for the operator.
+pub(crate) fn renew_streams(
+    state: &mut ControlState,
+    later: Option<&ControlState>,
+    is_in_backup: impl Fn(PartitionId) -> bool,
+) -> (Option<(Vec<u8>, Bytes)>, Vec<String>) {
+    let before = state.streams();
+    let mut catalog = before.clone();
+    let mut notes = Vec::new();
+    for stream in before.iter().filter(|stream| !stream.partition_ids().all(&is_in_backup)) {
+        if catalog.remove(&stream.name).is_ok() {
+            notes.push(format!(
+                "stream {}: not restored, because it was deleted during the backup",
+                stream.name
+            ));
+        }
+    }
+    let later: StreamCatalog = later.map(ControlState::streams).unwrap_or_default();
+    for stream in later.iter().filter(|stream| stream.number >= before.next_number()) {
+        notes.push(format!(
+            "stream {}: not restored, because it was created after the restored backup",
+            stream.name
+        ));
+    }
+    // Documents in other partitions can be newer than the catalog, and refer to those streams by number.
+    catalog.skip_to(later.next_number());
+    let row = (catalog != before).then(|| replace_setting(state, CATALOG_SETTING, catalog.encode().into()));
+    (row, notes)
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetline_types::streams::StreamRetention;
+
+    use super::*;
+
+    fn with_streams(names: &[&str]) -> ControlState {
+        let mut catalog = StreamCatalog::default();
+        for name in names {
+            catalog.add(name, 2, StreamRetention::default()).unwrap();
+        }
+        let mut state = ControlState::default();
+        replace_setting(&mut state, CATALOG_SETTING, catalog.encode().into());
+        state
+    }
+
+    #[test]
+    fn streams_that_the_backup_lacks_are_named_and_their_numbers_stay_unused() {
+        let mut state = with_streams(&["whole", "partial"]);
+        let later = with_streams(&["whole", "partial", "new"]);
+        let (row, notes) = renew_streams(&mut state, Some(&later), |id| id != PartitionId::of_stream(1, 1));
+        let catalog = state.streams();
+        assert!(row.is_some() && catalog.iter().map(|stream| stream.name.as_str()).eq(["whole"]));
+        assert_eq!((catalog.next_number(), notes.len()), (3, 2));
+        assert!(notes[0].starts_with("stream partial:") && notes[1].starts_with("stream new:"), "{notes:?}");
+    }
+
+    #[test]
+    fn a_hub_without_streams_gets_no_catalog() {
+        let mut state = ControlState::default();
+        assert_eq!(renew_streams(&mut state, None, |_| false), (None, Vec::new()));
+    }
+}
