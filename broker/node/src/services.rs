@@ -111,6 +111,7 @@ impl NodeServices {
         all.add(console);
         all.add(provisioning.clone());
         all.add(fleetline_http_front::NodeQueries::new(cluster.clone()));
+        all.add(fleetline_http_front::StreamsApi::new(cluster.clone()));
         all.add(topics.clone());
         fleetline_fleet::services(cluster.clone(), Some(firmware))
             .into_iter()

@@ -205,6 +205,8 @@ pub const DEFINITIONS: &[Definition] = &[
     counter("fleetline_sessions_left_open_total", Unit::Count, "Closed device sessions that could not be reported to the partition leader in time"),
     gauge("fleetline_state_bytes", Unit::Bytes, "Size of the state store on disk"),
     gauge("fleetline_state_unflushed_bytes", Unit::Bytes, "Bytes written to the state store since its last flush"),
+    gauge("fleetline_stream_partitions", Unit::Count, "Partitions of all named streams"),
+    gauge("fleetline_stream_partitions_max", Unit::Count, "Limit on the partitions of all named streams; further streams are refused"),
     counter("fleetline_topics_abandoned_total", Unit::Count, "QoS 2 messages of shared subscriptions that were dropped because the assigned member's session ended"),
     counter("fleetline_topics_behind_total", Unit::Count, "Times that a slow MQTT subscriber overflowed its buffer and continued from the log"),
     counter("fleetline_topics_contested_total", Unit::Count, "MQTT connections that were delayed because several clients keep using the same client ID"),

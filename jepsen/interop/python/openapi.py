@@ -119,6 +119,19 @@ def registry(api: Api) -> None:
     assert api.call("GET /hub/audit", 200, query={"limit": 50}).body["entries"], "the changes are audited"
 
 
+def streams(api: Api) -> None:
+    """Manages a named stream."""
+    one = "/hub/streams/{stream}"
+    api.call(f"PUT {one}", 201, "described", body={"partitions": 1})
+    api.call(f"PUT {one}", 200, "described", body={"retentionMs": 60000})
+    api.call(f"PUT {one}", 409, "described", body={}, headers={"If-None-Match": "*"})
+    api.call(f"PATCH {one}", 200, "described", body={"retentionMs": None, "keepAll": True})
+    api.call(f"GET {one}", 200, "described")
+    api.call("GET /hub/streams", 200)
+    api.call(f"DELETE {one}", 204, "described")
+    api.call(f"GET {one}", 404, "described")
+
+
 def configurations(api: Api) -> None:
     """Manages a configuration, deploys to an Edge device, and reads that device's scope."""
     one = "/configurations/{id}"
@@ -335,6 +348,7 @@ def responses_match_the_description() -> None:
     identity(api, "/devices/{device}/modules/{module}", "d1", "m1")
     digital_twin(api, device)
     registry(api)
+    streams(api)
     configurations(api)
     jobs(api)
     transfer(api)

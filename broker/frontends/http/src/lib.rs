@@ -35,6 +35,7 @@ mod response_header_case;
 mod router;
 mod service;
 mod storage;
+mod streams_api;
 mod timeouts;
 mod websocket;
 
@@ -64,6 +65,7 @@ pub use fleetline_hub::http::mount::{Body, Chained, HttpMount, PeerInfo};
 pub use node_queries::NodeQueries;
 pub use router::routes;
 pub use storage::{BytesLeft, ObjectFront, ObjectLimits};
+pub use streams_api::StreamsApi;
 pub use websocket::WebSocketStream;
 
 /// Takes over a WebSocket.

@@ -1,5 +1,7 @@
 //! Sets the gauges that are read from the node's state just before metrics are rendered.
 
+use fleetline_types::streams::HUB_PARTITIONS_MAX;
+
 use crate::backup::last_backup;
 use crate::health::issues::Health;
 
@@ -39,6 +41,9 @@ impl Health {
         let away = view.nodes.keys().filter(|node| **node != this && !self.driver.transport().is_up(**node));
         metrics::gauge!("fleetline_nodes").set(view.nodes.len() as f64);
         metrics::gauge!("fleetline_nodes_away").set(away.count() as f64);
+        metrics::gauge!("fleetline_stream_partitions")
+            .set(self.control.streams().partitions().count() as f64);
+        metrics::gauge!("fleetline_stream_partitions_max").set(f64::from(HUB_PARTITIONS_MAX));
         let mut orphans = 0_usize;
         let mut missing = 0_usize;
         for partition in self.hosting.all() {

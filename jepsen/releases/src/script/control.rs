@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use fleetline_cluster::ControlCommand;
 use fleetline_devices::FLEET_LEVEL;
+use fleetline_types::streams::{CATALOG_SETTING, StreamCatalog, StreamRetention};
 use fleetline_types::{NodeId, PartitionId, TimestampMs};
 
 use super::{START, Script};
@@ -49,6 +50,28 @@ pub(super) async fn of_level_3(script: &mut Script<'_>) {
     for (name, value) in samples::settings() {
         script.control(setting(name, value.as_bytes(), 0), true).await;
     }
+    named_streams(script).await;
+}
+
+/// Creates and places two streams, and deletes the first.
+async fn named_streams(script: &mut Script<'_>) {
+    let put = |catalog: &StreamCatalog, expected_version| ControlCommand::PutHubSetting {
+        name: CATALOG_SETTING.to_owned(),
+        value: catalog.encode().into(),
+        expected_version,
+    };
+    let mut created = StreamCatalog::default();
+    created.add("deleted", 1, StreamRetention::default()).unwrap();
+    let retention = StreamRetention { time_ms: Some(60_000), bytes: Some(1 << 20), keep_all: true };
+    created.add("kept", 1, retention).unwrap();
+    script.control(put(&created, 0), true).await;
+    for partition in created.partitions() {
+        script.control(place(partition.0, &[1], 0), true).await;
+    }
+    let mut remaining = created.clone();
+    remaining.remove("deleted").unwrap();
+    script.control(put(&remaining, 1), true).await;
+    script.control(put(&created, 2), false).await;
 }
 
 pub(super) async fn run(script: &mut Script<'_>) {

@@ -3,11 +3,13 @@
 use bytes::Bytes;
 use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
 use fleetline_devices::{
-    Bulk, BulkItem, Commit, Condition, DeviceKey, DeviceQuery, OUTBOX_PRODUCER, Op, PatchTwin, PutDocument,
+    Bulk, BulkItem, Commit, Condition, DeviceKey, DeviceQuery, DeviceReply, GuardedAppend, OUTBOX_PRODUCER,
+    Op, PatchTwin, PutDocument,
 };
 use fleetline_partition::FEATURE_LEVEL;
 use fleetline_streams::{Assignment, StreamCommand, StreamQuery, StreamReply};
-use fleetline_types::{MemberId, Offset, PartitionId, ProducerId, TimestampMs};
+use fleetline_types::{GroupId, MemberId, Offset, PartitionId, ProducerId, TimestampMs};
+use prost::Message;
 
 use super::{MAIN, START, Script};
 
@@ -159,6 +161,21 @@ async fn function(script: &mut Script<'_>) {
     assert_eq!(StreamReply::decode(&reply.stream).unwrap(), StreamReply::Done);
 }
 
+/// The second append repeats the first, so its guard refuses it.
+async fn guarded_appends(script: &mut Script<'_>) {
+    let value = Bytes::from_static(b"1");
+    let guard =
+        PutDocument { name: "guard".to_owned(), value, condition: Condition::absent(), delete: false };
+    let batch = batch(&["x"], Producer::default(), 0, Compression::None);
+    for is_stored in [true, false] {
+        script.now += 7;
+        let (head, body) =
+            GuardedAppend { guard: guard.clone(), now_ms: script.now, batch: batch.clone() }.into_entry();
+        let reply = script.node.propose(GroupId::of_partition(MAIN), head, body).await;
+        assert_eq!(DeviceReply::decode(reply).unwrap().error.is_none(), is_stored);
+    }
+}
+
 pub(super) async fn run(script: &mut Script<'_>) {
     batches(script).await;
     readers(script).await;
@@ -171,6 +188,7 @@ pub(super) async fn run(script: &mut Script<'_>) {
     super::devices::of_level_2(script).await;
     super::control::of_level_3(script).await;
     super::fleet::run(script).await;
+    guarded_appends(script).await;
     // Last, so that the log is whole.
     let point = StreamQuery::new(store.as_ref(), MAIN).trim_point(TimestampMs(0), 4_000).unwrap().unwrap();
     let trim = StreamCommand::Trim {

@@ -8,6 +8,7 @@ use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{IfMatch, from_object, parse_if_match};
 use fleetline_settings::definitions::access::ACCESS;
+use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
 use fleetline_settings::{LevelRequirement, SETTINGS, Setting};
 use http::{StatusCode, header};
 use serde::{Deserialize, Serialize};
@@ -45,6 +46,9 @@ pub(crate) async fn put(call: &mut Call) -> Answer {
     check_feature_level(call, setting, &value)?;
     if setting.name == ACCESS.name {
         check_caller_stays_allowed(call, &value)?;
+    }
+    if setting.name == TOPIC_STREAMS.name {
+        check_no_stream_is_hidden(call, &value, &current)?;
     }
     let expected = expected_version(call, call.settings.version(setting))?;
     store(call, setting, &value, expected).await
@@ -93,6 +97,19 @@ fn check_caller_stays_allowed(call: &Call, access: &Value) -> Result<(), HttpErr
         Ok(())
     } else {
         Err(HttpError::invalid("these IP rules would block the address that this request comes from"))
+    }
+}
+
+/// Clients would get the copied topics under the name, and could no longer reach the named stream.
+fn check_no_stream_is_hidden(call: &Call, event_hubs: &Value, current: &Value) -> Result<(), HttpError> {
+    let mut names = event_hubs.as_object().into_iter().flat_map(Map::keys);
+    match names
+        .find(|name| current.get(name.as_str()).is_none() && call.settings.streams().get(name).is_some())
+    {
+        Some(name) => {
+            Err(HttpError::invalid(format!("{name:?} is the name of a named stream: choose another name")))
+        }
+        None => Ok(()),
     }
 }
 

@@ -16,6 +16,7 @@ mod registry;
 mod rest_api;
 mod sdks;
 mod settings;
+mod streams;
 mod twins;
 mod upload_bounds;
 mod uploads;

@@ -1,0 +1,104 @@
+//! The REST API for named streams.
+
+use std::sync::Arc;
+
+use fleetline_devices::EventRow;
+use fleetline_http_front::StreamsApi;
+use serde_json::json;
+
+use crate::world::{POLICY_KEY, World};
+
+const ALARMS: &str = "/hub/streams/alarms";
+
+fn old_world() -> World {
+    let mut world = World::new();
+    Arc::get_mut(&mut world.context).unwrap().mounts.push(StreamsApi::new(world.hub.node(1)));
+    world
+}
+
+fn world() -> World {
+    let world = old_world();
+    world.hub.raise_level(3);
+    world
+}
+
+#[tokio::test]
+async fn a_stream_is_created_changed_and_deleted() {
+    let world = world();
+    let created = world.owner("PUT", ALARMS, &[], r#"{"partitions":2,"retentionMs":60000}"#).await;
+    assert_eq!((created.status, &created.json()["effectiveRetentionMs"]), (201, &json!(60_000)));
+    let partition = world.hub.settings().streams().get("alarms").unwrap().partition(1).unwrap();
+    world.hub.store_records(partition, &[EventRow::default()]);
+    let shown = world.owner("GET", "/hub/streams/ALARMS", &[], "").await.json();
+    let details = shown["partitionDetails"].as_array().unwrap();
+    assert_eq!((&details[0]["nextOffset"], &details[1]["nextOffset"]), (&json!(0), &json!(1)));
+
+    let retention = async |method: &str, body: &str| {
+        let stream = world.owner(method, ALARMS, &[], body).await.json();
+        json!([stream["retentionMs"], stream["retentionBytes"], stream["keepAll"]])
+    };
+    assert_eq!(retention("PATCH", r#"{"retentionBytes":2000000}"#).await, json!([60_000, 2_000_000, false]));
+    assert_eq!(retention("PATCH", r#"{"retentionMs":null}"#).await, json!([null, 2_000_000, false]));
+    assert_eq!(retention("PUT", "\u{feff}{\"keepAll\":true}\r\n").await, json!([null, null, true]));
+
+    assert_eq!(world.owner("DELETE", ALARMS, &[], "").await.status, 204);
+    for method in ["GET", "PATCH", "DELETE"] {
+        assert_eq!(world.owner(method, ALARMS, &[], "").await.status, 404, "{method}");
+    }
+    assert_eq!(world.owner("GET", "/hub/streams", &[], "").await.json(), json!([]));
+}
+
+#[tokio::test]
+async fn a_wrong_request_names_its_cause_and_changes_nothing() {
+    let world = world();
+    assert_eq!(world.owner("PUT", ALARMS, &[], "").await.json()["partitions"], 4);
+    let before = world.hub.settings().streams().clone();
+    let cases: [(&str, &[&str], &str, u16, &str); 8] = [
+        (ALARMS, &["If-None-Match: *"], "", 409, "already exists"),
+        (ALARMS, &["If-Match: \"1\""], "", 412, "no ETag"),
+        (ALARMS, &[], r#"{"partitions":5,"keepAll":true}"#, 409, "4 partitions"),
+        (ALARMS, &[], r#"{"retentionMs":5}"#, 400, "1 second"),
+        (ALARMS, &[], r#"{"retention":5}"#, 400, "unknown field"),
+        ("/hub/streams/new", &[], r#"{"partitions":65}"#, 400, "1 to 64"),
+        ("/hub/streams/a%20b", &[], "", 400, "not a stream name"),
+        ("/hub/streams/hub", &[], "", 400, "the hub itself"),
+    ];
+    for (path, headers, body, status, cause) in cases {
+        let reply = world.owner("PUT", path, headers, body).await;
+        assert_eq!(reply.status, status, "{cause}");
+        assert!(reply.json()["Message"].as_str().unwrap().contains(cause), "{}", reply.json());
+    }
+    assert_eq!(world.hub.settings().streams(), &before);
+    let shadowing = r#"{"alarms":["a/+"]}"#;
+    assert_eq!(
+        world.owner("PUT", "/hub/settings/topic-streams", &["If-Match: *"], shadowing).await.status,
+        400
+    );
+}
+
+#[tokio::test]
+async fn an_unfinished_upgrade_is_explained() {
+    let world = old_world();
+    let reply = world.owner("PUT", ALARMS, &[], "").await;
+    assert_eq!(reply.status, 400);
+    assert!(reply.json()["Message"].as_str().unwrap().contains("fleetline cluster upgrade finish"));
+}
+
+#[tokio::test]
+async fn a_policy_for_some_streams_sees_only_those() {
+    let world = world();
+    world.hub.create_stream("alarms", 1);
+    world.hub.create_stream("secret", 1);
+    let policy = json!({
+        "rights": ["serviceConnect"], "streams": ["alarms"], "primaryKey": POLICY_KEY, "secondaryKey": POLICY_KEY,
+    });
+    world.hub.put("policies", json!({ "limited": policy }).to_string());
+    let token = world.policy("limited");
+    let listed = world.request(&token, "GET", "/hub/streams", &[], b"").await.json();
+    assert_eq!((listed.as_array().unwrap().len(), &listed[0]["name"]), (1, &json!("alarms")));
+    for (method, path, status) in
+        [("GET", ALARMS, 200), ("GET", "/hub/streams/secret", 401), ("DELETE", ALARMS, 401)]
+    {
+        assert_eq!(world.request(&token, method, path, &[], b"").await.status, status, "{method} {path}");
+    }
+}
