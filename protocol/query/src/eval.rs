@@ -13,6 +13,11 @@ use crate::{Condition, Operand, Path, Query};
 pub trait Row {
     /// The value at `path`, or `None` if it is undefined.
     fn field(&self, path: &Path) -> Option<Cow<'_, Value>>;
+
+    /// The value at `path` when an array index follows it. A row can offer a field both as a string and as an array.
+    fn indexed_field(&self, path: &Path) -> Option<Cow<'_, Value>> {
+        self.field(path)
+    }
 }
 
 impl Row for Value {
@@ -32,7 +37,7 @@ impl Expr {
             Expr::Constant(literal) => return literal.0.as_ref().map(Cow::Borrowed),
             Expr::Field(path) => return row.field(path),
             Expr::Element(path, steps) => {
-                return match row.field(path)? {
+                return match row.indexed_field(path)? {
                     Cow::Borrowed(value) => follow(value, steps).map(Cow::Borrowed),
                     Cow::Owned(value) => follow(&value, steps).cloned().map(Cow::Owned),
                 };

@@ -28,11 +28,13 @@ pub(super) struct Lexer<'a> {
     text: &'a str,
     /// Behind the word that was read last.
     at: usize,
+    /// Whether a hyphen that a letter follows continues a name, as in `$dt-subject`.
+    joins_hyphens: bool,
 }
 
 impl<'a> Lexer<'a> {
-    pub fn new(text: &'a str) -> Lexer<'a> {
-        Lexer { text, at: 0 }
+    pub fn new(text: &'a str, joins_hyphens: bool) -> Lexer<'a> {
+        Lexer { text, at: 0, joins_hyphens }
     }
 
     /// Skips a byte order mark at the current position.
@@ -48,7 +50,7 @@ impl<'a> Lexer<'a> {
         let token = match first {
             '\'' | '"' => Token::Text(self.string(first)?),
             '0'..='9' => Token::Number(self.number()?),
-            c if in_word(c) => Token::Word(self.take_while(in_word).to_owned()),
+            c if in_word(c) => Token::Word(self.word().to_owned()),
             _ => Token::Sign(self.sign()?),
         };
         Ok((token, start))
@@ -73,6 +75,18 @@ impl<'a> Lexer<'a> {
         let len = rest.find(|c| !wanted(c)).unwrap_or(rest.len());
         self.at += len;
         &rest[..len]
+    }
+
+    fn word(&mut self) -> &'a str {
+        let start = self.at;
+        self.take_while(in_word);
+        while self.joins_hyphens
+            && self.rest().strip_prefix('-').is_some_and(|rest| rest.starts_with(char::is_alphabetic))
+        {
+            self.at += 1;
+            self.take_while(in_word);
+        }
+        &self.text[start..self.at]
     }
 
     fn skip_blank(&mut self) -> Result<(), QueryError> {

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | run a query | [`Statement`], and [`Groups`] for its aggregates |
 //! | select the devices of a job or configuration | [`Filter`] |
+//! | test and reshape messages in routes | [`Expression`], [`Projection`] and [`TextTemplate`] |
 //! | find out which indexes can answer a condition | [`Requirement`] |
 //! | test documents other than twins, such as MQTT clients | [`parse_condition`], which accepts a basic subset |
 //!
@@ -54,6 +55,7 @@ mod fields;
 mod filter;
 mod functions;
 mod lexer;
+mod message;
 mod number;
 mod parser;
 mod requirement;
@@ -68,6 +70,7 @@ pub use eval::Row;
 pub use fields::{DEVICE_OF_MODULE, TWIN_FIELDS, Table};
 pub use filter::Filter;
 pub use lexer::quote;
+pub use message::{Expression, Paths, Projection, TemplatePart, TextTemplate};
 pub use parser::{parse, parse_condition};
 pub use requirement::Requirement;
 pub use statement::Statement;

@@ -1,7 +1,7 @@
 //! A recursive descent parser, with one function for each line of the grammar in `lib.rs`. Recursion passes through
 //! [`Parser::nested`], which counts it.
 //!
-//! The parser has two dialects. The basic dialect is the subset that [`parse`] and [`parse_condition`] accept. It must not
+//! The parser has three dialects. The basic dialect is the subset that [`parse`] and [`parse_condition`] accept. It must not
 //! grow, because settings that nodes of earlier releases read contain such conditions.
 
 mod select;
@@ -50,6 +50,8 @@ const MULTIPLICATIVE: [(&str, Operator); 3] =
 pub(crate) enum Dialect {
     Basic,
     Full,
+    /// The full language over messages: names keep their spelling and can contain hyphens, and there are no aggregates.
+    Message,
 }
 
 /// A function that parses one line of the grammar.
@@ -73,8 +75,8 @@ impl<'a> Parser<'a> {
         if text.len() > TEXT_BYTES_MAX {
             return Err(QueryError::TooLong { found: text.len(), limit: TEXT_BYTES_MAX });
         }
-        let mut lexer = Lexer::new(text);
-        if dialect == Dialect::Full {
+        let mut lexer = Lexer::new(text, dialect == Dialect::Message);
+        if dialect != Dialect::Basic {
             lexer.skip_byte_order_mark();
         }
         let (token, at) = lexer.next()?;
@@ -330,6 +332,12 @@ impl<'a> Parser<'a> {
                 let name = self.quoted_name("a value")?;
                 self.path(name, at)
             }
+            Token::Sign("{") if self.dialect == Dialect::Message => {
+                self.advance()?;
+                let name = self.name()?;
+                self.require_sign("}", "}")?;
+                self.path(name, at)
+            }
             _ => Err(self.unexpected("a value")),
         }
     }
@@ -399,7 +407,8 @@ impl<'a> Parser<'a> {
                 step => steps.push(step),
             }
         }
-        let path = canonical(names, !self.is_basic());
+        let path =
+            if self.dialect == Dialect::Message { Path(names) } else { canonical(names, !self.is_basic()) };
         self.paths.push((path.clone(), at));
         Ok(if steps.is_empty() { Expr::Field(path) } else { Expr::Element(path, steps) })
     }

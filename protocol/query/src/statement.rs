@@ -146,7 +146,7 @@ fn check_grouping(text: &str, select: &Select) -> Result<(), InvalidQuery> {
 }
 
 /// Names the columns. Without an alias, a path has its last name, and other values are numbered `$1`, `$2` and so on.
-fn columns(text: &str, items: Vec<Item>) -> Result<Vec<Column>, InvalidQuery> {
+pub(crate) fn columns(text: &str, items: Vec<Item>) -> Result<Vec<Column>, InvalidQuery> {
     let mut columns: Vec<Column> = Vec::new();
     let mut unnamed = 0;
     for Item { at, aggregate, expr, alias } in items {
@@ -167,7 +167,7 @@ fn columns(text: &str, items: Vec<Item>) -> Result<Vec<Column>, InvalidQuery> {
     Ok(columns)
 }
 
-fn last_name(expr: &Expr) -> Option<&String> {
+pub(crate) fn last_name(expr: &Expr) -> Option<&String> {
     match expr {
         Expr::Field(path) => path.0.last(),
         Expr::Element(_, steps) => match steps.last() {

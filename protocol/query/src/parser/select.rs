@@ -1,6 +1,6 @@
 //! Parses the clauses of a `SELECT` statement. `statement` checks that they fit together.
 
-use super::{Parser, is_keyword};
+use super::{Dialect, Parser, is_keyword};
 use crate::expr::{Aggregate, Expr};
 use crate::lexer::Token;
 use crate::{QueryError, Table};
@@ -58,6 +58,13 @@ impl Parser<'_> {
         Ok(Select { top, items, table, condition, group_by, group_by_at })
     }
 
+    /// Parses the whole text as a select list.
+    pub(crate) fn select_list(&mut self) -> Result<Vec<Item>, QueryError> {
+        let items = self.item_list()?;
+        self.expect(self.token == Token::End, "a comma or the end")?;
+        Ok(items)
+    }
+
     fn top(&mut self) -> Result<Option<usize>, QueryError> {
         if !self.is_word("TOP") {
             return Ok(None);
@@ -80,6 +87,10 @@ impl Parser<'_> {
             self.extension("a list of what to select")?;
         }
         self.expect(!self.is_basic(), "*")?;
+        self.item_list()
+    }
+
+    fn item_list(&mut self) -> Result<Vec<Item>, QueryError> {
         let mut items = vec![self.item()?];
         while self.take_sign(",")? {
             items.push(self.item()?);
@@ -88,7 +99,10 @@ impl Parser<'_> {
     }
 
     fn next_aggregate(&self) -> Option<Aggregate> {
-        if let Token::Word(word) = &self.token { aggregate(word) } else { None }
+        match &self.token {
+            Token::Word(word) if self.dialect != Dialect::Message => aggregate(word),
+            _ => None,
+        }
     }
 
     fn item(&mut self) -> Result<Item, QueryError> {

@@ -1,0 +1,246 @@
+//! The language over messages, for routes: single expressions, select lists and text templates.
+//!
+//! The grammar is that of queries, with three differences. Names keep their spelling, because the [`Row`] decides what they
+//! mean. A hyphen that a letter follows belongs to the name, as in `$dt-subject`. A name can stand in braces, as Azure IoT
+//! Hub writes system properties: `{$contentType}`.
+
+use std::borrow::Cow;
+use std::fmt::Write as _;
+
+use serde_json::Value;
+
+use crate::expr::Expr;
+use crate::parser::{Dialect, Parser};
+use crate::statement::{Column, columns, last_name};
+use crate::{InvalidQuery, Path, QueryError, Row, cost};
+
+/// The length of an expression, a select list or a template in bytes.
+const BYTES_MAX: usize = 8 << 10;
+
+/// The paths that a text reads, each up to its first array index.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Paths {
+    text: String,
+    /// Each path with its byte offset in `text`.
+    found: Vec<(Path, usize)>,
+}
+
+impl Paths {
+    /// Whether a path begins with this name, in any case.
+    pub fn has_root(&self, name: &str) -> bool {
+        self.found.iter().any(|(path, _)| path.0.first().is_some_and(|root| root.eq_ignore_ascii_case(name)))
+    }
+
+    /// Applies `check` to every path.
+    ///
+    /// # Errors
+    /// The first error of `check`, with the position of its path.
+    pub fn check(&self, check: impl Fn(&Path) -> Result<(), String>) -> Result<(), InvalidQuery> {
+        let mut paths = self.found.iter();
+        paths.try_for_each(|(path, at)| check(path).map_err(|error| InvalidQuery::at(&self.text, *at, error)))
+    }
+}
+
+fn check_length(text: &str) -> Result<(), InvalidQuery> {
+    if text.len() > BYTES_MAX {
+        let message = format!("the text has {} bytes, and at most {BYTES_MAX} are allowed", text.len());
+        return Err(InvalidQuery::at(text, 0, message));
+    }
+    Ok(())
+}
+
+fn parse<'a, T>(
+    text: &'a str,
+    rule: impl FnOnce(&mut Parser<'a>) -> Result<T, QueryError>,
+) -> Result<(T, Paths), InvalidQuery> {
+    check_length(text)?;
+    let invalid = |error| InvalidQuery::from_parser(text, &error);
+    let mut parser = Parser::new(text, Dialect::Message).map_err(invalid)?;
+    let parsed = rule(&mut parser).map_err(invalid)?;
+    cost::total(text, &parser.costs)?;
+    Ok((parsed, Paths { text: text.to_owned(), found: parser.paths }))
+}
+
+/// A condition or another expression over a message.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Expression {
+    expr: Expr,
+    paths: Paths,
+}
+
+impl Expression {
+    /// Parses an expression.
+    ///
+    /// # Errors
+    /// For invalid syntax, a text over 8 KiB, and functions that cost too much for one message.
+    pub fn parse(text: &str) -> Result<Expression, InvalidQuery> {
+        let (expr, paths) = parse(text, Parser::condition)?;
+        Ok(Expression { expr, paths })
+    }
+
+    /// The paths that the expression reads.
+    pub fn paths(&self) -> &Paths {
+        &self.paths
+    }
+
+    /// The text that was parsed.
+    pub fn text(&self) -> &str {
+        &self.paths.text
+    }
+
+    /// The value for a row, or `None` if it is undefined.
+    pub fn value<'a>(&'a self, row: &'a dyn Row) -> Option<Cow<'a, Value>> {
+        self.expr.value(row)
+    }
+
+    /// Whether the value is `true`.
+    pub fn holds(&self, row: &dyn Row) -> bool {
+        self.expr.holds(row)
+    }
+}
+
+/// A select list, such as `$body.temp AS celsius, $connectionDeviceId`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Projection {
+    /// The names are JSON strings with their quotes.
+    columns: Vec<Column>,
+    paths: Paths,
+}
+
+impl Projection {
+    /// Parses a select list. Without `AS`, a path is named after its last name without a leading `$`.
+    ///
+    /// # Errors
+    /// As [`Expression::parse`], and for a value without a name or a name that is used twice.
+    pub fn parse(text: &str) -> Result<Projection, InvalidQuery> {
+        let (mut items, paths) = parse(text, Parser::select_list)?;
+        for item in items.iter_mut().filter(|item| item.alias.is_none()) {
+            let Some(name) = last_name(&item.expr) else {
+                return Err(InvalidQuery::at(text, item.at, "this value needs a name: add AS and a name"));
+            };
+            item.alias = Some(name.strip_prefix('$').unwrap_or(name).to_owned());
+        }
+        let mut columns = columns(text, items)?;
+        for column in &mut columns {
+            column.name = Value::from(column.name.as_str()).to_string();
+        }
+        Ok(Projection { columns, paths })
+    }
+
+    /// The paths that the list reads.
+    pub fn paths(&self) -> &Paths {
+        &self.paths
+    }
+
+    /// The selected values as a JSON object, in the order of the list and without undefined values. Returns `None` if the
+    /// object has more than `bytes_max` bytes.
+    pub fn project(&self, row: &dyn Row, bytes_max: usize) -> Option<String> {
+        let mut object = String::from("{");
+        for column in &self.columns {
+            let Some(value) = column.expr.value(row) else { continue };
+            if object.len() > 1 {
+                object.push(',');
+            }
+            write!(object, "{}:{value}", column.name).ok()?;
+            if object.len() >= bytes_max {
+                return None;
+            }
+        }
+        object.push('}');
+        (object.len() <= bytes_max).then_some(object)
+    }
+}
+
+/// A text with expressions in `${…}`, such as `alarms/${site}`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct TextTemplate {
+    parts: Vec<TemplatePart>,
+    paths: Paths,
+}
+
+/// A piece of a [`TextTemplate`].
+#[derive(Clone, Debug, PartialEq)]
+pub enum TemplatePart {
+    /// Text that is copied.
+    Text(String),
+    /// An expression whose value is inserted.
+    Value(Expression),
+}
+
+impl TextTemplate {
+    /// Parses a template. An expression ends at the first `}`.
+    ///
+    /// # Errors
+    /// As [`Expression::parse`], and for a `${` without a `}`.
+    pub fn parse(text: &str) -> Result<TextTemplate, InvalidQuery> {
+        check_length(text)?;
+        let mut parts = Vec::new();
+        let mut found = Vec::new();
+        let mut rest = text;
+        while let Some((before, inside)) = rest.split_once("${") {
+            let start = text.len() - inside.len();
+            let Some((source, after)) = inside.split_once('}') else {
+                return Err(InvalidQuery::at(text, start - 2, "this ${ has no closing }"));
+            };
+            let expression = Expression::parse(source).map_err(|error| moved(error, text, start))?;
+            found.extend(expression.paths.found.iter().map(|(path, at)| (path.clone(), start + at)));
+            parts.extend([TemplatePart::Text(before.to_owned()), TemplatePart::Value(expression)]);
+            rest = after;
+        }
+        parts.push(TemplatePart::Text(rest.to_owned()));
+        Ok(TextTemplate { parts, paths: Paths { text: text.to_owned(), found } })
+    }
+
+    /// The pieces in their order.
+    pub fn parts(&self) -> &[TemplatePart] {
+        &self.parts
+    }
+
+    /// The paths that the expressions read.
+    pub fn paths(&self) -> &Paths {
+        &self.paths
+    }
+}
+
+/// Converts the position of an error in an expression that begins at the byte offset `start` of `text`.
+fn moved(error: InvalidQuery, text: &str, start: usize) -> InvalidQuery {
+    let origin = InvalidQuery::at(text, start, error.message);
+    let column = if error.line == 1 { origin.column + error.column - 1 } else { error.column };
+    InvalidQuery { line: origin.line + error.line - 1, column, message: origin.message }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn names_keep_their_spelling_and_their_hyphens() {
+        let row = json!({ "id": "a", "Status": "b", "$dt-subject": "c", "n": 3, "$m": 1 });
+        for text in ["id = 'a'", "Status = 'b'", "$dt-subject = 'c'", "n-1 = 2", "n-{$m} = 2", "n - n = 0"] {
+            assert!(Expression::parse(text).unwrap().holds(&row), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_projection_names_its_values_and_respects_the_size_limit() {
+        let row = json!({ "$a": { "b": 1 }, "count": "x\"y" });
+        let projection = Projection::parse("$a.b, missing, count, $a.b + 1 AS [[n\"]], $a").unwrap();
+        let expected = r#"{"b":1,"count":"x\"y","n\"":2,"a":{"b":1}}"#;
+        assert_eq!(projection.project(&row, expected.len()).as_deref(), Some(expected));
+        assert_eq!(projection.project(&row, expected.len() - 1), None);
+    }
+
+    #[test]
+    fn errors_have_their_position() {
+        let projection = |text| Projection::parse(text).unwrap_err().to_string();
+        assert_eq!(projection("a,\n 1 + 2"), "line 2, column 2: this value needs a name: add AS and a name");
+        assert!(projection("a, b.a").starts_with("line 1, column 4: the name a is selected twice"));
+        assert!(projection("COUNT(a) AS n").starts_with("line 1, column 1: the function COUNT"));
+        let template = |text| TextTemplate::parse(text).unwrap_err().to_string();
+        assert_eq!(template("ab/${c"), "line 1, column 4: this ${ has no closing }");
+        assert_eq!(template("${a}/${b +}"), "line 1, column 11: expected a value, found the end");
+        assert!(Expression::parse(&"a".repeat(BYTES_MAX + 1)).is_err());
+    }
+}
