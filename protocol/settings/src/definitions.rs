@@ -14,6 +14,7 @@ pub mod mqtt_groups;
 pub mod oidc;
 pub mod policies;
 pub mod provisioning;
+pub mod routing;
 pub mod signalr;
 pub mod topic_streams;
 
@@ -29,6 +30,7 @@ pub const SETTINGS: &[Setting] = &[
     signalr::SIGNALR.untyped(),
     limits::LIMITS.untyped(),
     fleet::FLEET.untyped(),
+    routing::ROUTING.untyped(),
     event_hubs::EVENT_HUBS.untyped(),
     topic_streams::TOPIC_STREAMS.untyped(),
     mqtt::MQTT.untyped(),

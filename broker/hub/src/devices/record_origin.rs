@@ -10,8 +10,8 @@ use fleetline_iothub::bag::SystemProperty;
 
 use crate::stream::HubError;
 
-/// The message source of records that were copied from MQTT topics. Their key is the topic.
-pub const TOPICS_SOURCE: &str = "Topics";
+pub use fleetline_routes::stamps::{TOPICS_SOURCE, auth_method, sender};
+
 /// The message source of records that functions have written.
 pub const OUTPUT_SOURCE: &str = "functionOutput";
 /// The application property that lists a record's event hubs, separated by commas. Without it, the record belongs to
@@ -29,37 +29,6 @@ const STAMPS: [SystemProperty; 8] = [
     SystemProperty::DeliveryCount,
     SystemProperty::SequenceNumber,
 ];
-
-/// The device that sent a record, or that a record of the hub or of a function is about. Returns `None` for other
-/// producers, whatever the key is.
-///
-/// Everything that shows a sender uses this: functions, the console, bridges and AMQP readers.
-pub fn sender(record: &RecordView) -> Option<Bytes> {
-    let mut is_stamped = false;
-    for (number, value) in record.system() {
-        match SystemProperty::from_number(number) {
-            Some(SystemProperty::ConnectionDeviceId) => return Some(value).filter(|id| !id.is_empty()),
-            Some(SystemProperty::MessageSource) if value.as_ref() == TOPICS_SOURCE.as_bytes() => return None,
-            Some(SystemProperty::ConnectionAuthMethod | SystemProperty::MessageSource) => is_stamped = true,
-            _ => {}
-        }
-    }
-    // A function's record about no device has the function's path as its key. No device ID contains a slash.
-    let is_id = !record.device.is_empty() && !record.device.contains(&b'/');
-    (is_stamped && is_id).then(|| record.device.clone())
-}
-
-/// Expands the stored authentication method into the JSON that Azure IoT Hub reports.
-pub fn auth_method(stored: &str, is_module: bool) -> String {
-    let scope = if is_module { "module" } else { "device" };
-    let (scope, kind, issuer) = match stored {
-        "s" => (scope, "sas", "iothub"),
-        "p" => ("hub", "sas", "iothub"),
-        "x" => (scope, "x509Certificate", "external"),
-        other => return other.to_owned(),
-    };
-    format!(r#"{{"scope":"{scope}","type":"{kind}","issuer":"{issuer}","acceptingIpFilterRule":null}}"#)
-}
 
 /// A record's event hubs, separated by commas. They come from the setting `topic-streams` or from a function's output.
 /// Returns `None` for a record of the whole stream.

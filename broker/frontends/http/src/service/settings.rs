@@ -8,6 +8,7 @@ use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{IfMatch, from_object, parse_if_match};
 use fleetline_settings::definitions::access::ACCESS;
+use fleetline_settings::definitions::routing::{self, ROUTING};
 use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
 use fleetline_settings::{LevelRequirement, SETTINGS, Setting};
 use http::{StatusCode, header};
@@ -42,7 +43,10 @@ pub(crate) async fn put(call: &mut Call) -> Answer {
     let value = from_object(&body).map_err(|error| HttpError::malformed("setting", &error))?;
     let current = call.settings.json(setting);
     validate(setting, &value, &current)?;
-    let value = setting.to_stored(value, &current);
+    let mut value = setting.to_stored(value, &current);
+    if setting.name == ROUTING.name {
+        routing::stamp(&mut value, &current, call.hub().now_ms());
+    }
     check_feature_level(call, setting, &value)?;
     if setting.name == ACCESS.name {
         check_caller_stays_allowed(call, &value)?;

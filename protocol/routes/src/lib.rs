@@ -1,0 +1,39 @@
+//! Evaluates message routes. The delivery service calls this crate for every record that an endpoint reads.
+//!
+//! ```text
+//! setting ──► Rules ──┐
+//! record ──► Message ─┴─► Output, … ──► Template
+//! ```
+//!
+//! - [`Rules`] holds the routes and enrichments of one endpoint, and turns a [`Message`] into [`Output`]s.
+//! - [`Template`] makes a topic or a measurement name from an output.
+//! - [`testing`] answers the route tests of Azure's management API.
+//! - [`import`] converts the routing configuration of an Azure IoT Hub.
+//!
+//! Invariants:
+//! 1. The outputs depend only on the rules, the record and the twin, so a repeated read gives the same outputs.
+//! 2. A message that matches always has an output. If the output can't be made, it has a [`defect`](Output::defect).
+//! 3. A body is parsed only if an expression reads it, and then once for each endpoint.
+//!
+//! Not here: I/O, and the declaration and validation of the setting, which are in `protocol/settings`.
+#![deny(missing_docs)]
+
+mod body;
+pub mod import;
+mod message;
+mod output;
+mod row;
+mod rule;
+mod rules;
+pub mod stamps;
+mod stored;
+mod template;
+pub mod testing;
+#[cfg(test)]
+mod tests;
+
+pub use fleetline_settings::definitions::routing as setting;
+pub use message::{Message, Origin};
+pub use output::Output;
+pub use rules::{Counts, FALLBACK_ROUTE, InvalidRule, RouteCount, Rules};
+pub use template::Template;

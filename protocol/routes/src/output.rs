@@ -1,0 +1,148 @@
+//! [`Output`], a message as one endpoint gets it, and its plain JSON form.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use fleetline_types::utc::format_time;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use crate::stored::StoredOutput;
+use crate::{Message, Origin, body};
+
+/// What a route sends to an endpoint. Its serde form is the stored form of a parked message.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(into = "StoredOutput", try_from = "StoredOutput")]
+pub struct Output {
+    /// The message that it was made from.
+    pub message: Message,
+    /// Its position among the outputs of this message for this endpoint, from 0.
+    pub index: u32,
+    /// The name of the route that made it.
+    pub route: Arc<str>,
+    /// The JSON object that replaces the body, if the route has `select`.
+    pub selected: Option<Bytes>,
+    /// Added application properties. They replace the message's properties of the same name.
+    pub enrichments: Vec<(String, String)>,
+    /// Why the output can't be delivered. It must then become a dead letter.
+    pub defect: Option<String>,
+}
+
+impl Output {
+    /// The unchanged message, from a route without a name.
+    pub fn new(message: Message) -> Output {
+        Output { message, index: 0, route: "".into(), selected: None, enrichments: Vec::new(), defect: None }
+    }
+
+    /// The selected object, or else the message's body.
+    pub fn body(&self) -> &Bytes {
+        self.selected.as_ref().unwrap_or(&self.message.record.body)
+    }
+
+    /// The body, if it is JSON in UTF-8 and the message declares no other content type. It can contain line breaks.
+    pub fn json_body(&self) -> Option<&RawValue> {
+        match &self.selected {
+            Some(selected) => serde_json::from_slice(selected).ok(),
+            None => body::raw(&self.message),
+        }
+    }
+
+    /// The application properties, followed by the enrichments.
+    pub fn properties(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let added = self.enrichments.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes()));
+        let own = self.message.record.property_slices();
+        own.filter(|(name, _)| !self.is_enrichment(name)).chain(added)
+    }
+
+    fn is_enrichment(&self, name: &[u8]) -> bool {
+        self.enrichments.iter().any(|(key, _)| key.as_bytes().eq_ignore_ascii_case(name))
+    }
+
+    /// The application properties and enrichments as text. Of two properties with the same name, the first counts.
+    pub fn text_properties(&self) -> BTreeMap<Cow<'_, str>, Cow<'_, str>> {
+        let mut properties = BTreeMap::new();
+        for (name, value) in self.properties() {
+            properties.entry(String::from_utf8_lossy(name)).or_insert_with(|| String::from_utf8_lossy(value));
+        }
+        properties
+    }
+
+    /// [`Message::system`], with the content type and encoding of a selected object.
+    pub fn system(&self) -> Vec<(&'static str, String)> {
+        let mut system = self.message.system();
+        if self.selected.is_some() {
+            system.retain(|(name, _)| !matches!(*name, "contentType" | "contentEncoding"));
+            system.extend([
+                ("contentType", "application/json".to_owned()),
+                ("contentEncoding", "utf-8".to_owned()),
+            ]);
+        }
+        system
+    }
+
+    /// An ID that is the same for every attempt, and unique among the outputs for one endpoint.
+    pub fn id(&self) -> String {
+        format!("{}-{}-{}", self.message.partition.0, self.message.offset.0, self.index)
+    }
+
+    /// The bytes of its key, body and application properties.
+    pub fn size(&self) -> usize {
+        let properties: usize = self.properties().map(|(name, value)| name.len() + value.len()).sum();
+        self.message.key().len() + self.body().len() + properties
+    }
+
+    /// The plain JSON form that webhooks get. Serializing it copies a JSON body unchanged.
+    pub fn json_form(&self) -> impl Serialize {
+        let (device_id, module_id) = self.message.sender().unzip();
+        let body = self.json_body();
+        let body_text = if body.is_none() { std::str::from_utf8(self.body()).ok() } else { None };
+        JsonForm {
+            id: self.id(),
+            route: &self.route,
+            enqueued_time: format_time(self.message.enqueued.0),
+            device_id,
+            module_id: module_id.filter(|module| !module.is_empty()),
+            topic: self.message.topic(),
+            stream: if let Origin::Stream(name) = &self.message.origin { Some(&**name) } else { None },
+            system_properties: self.system().into_iter().collect(),
+            properties: self.text_properties(),
+            body,
+            body_text,
+            body_base64: (body.is_none() && body_text.is_none()).then(|| STANDARD.encode(self.body())),
+        }
+    }
+
+    /// [`Output::json_form`] as a value. It is null for a body that is nested too deeply to be parsed.
+    pub fn to_json(&self) -> Value {
+        serde_json::to_value(self.json_form()).unwrap_or_default()
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct JsonForm<'a> {
+    id: String,
+    route: &'a str,
+    enqueued_time: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    device_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    module_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    topic: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stream: Option<&'a str>,
+    system_properties: BTreeMap<&'static str, String>,
+    properties: BTreeMap<Cow<'a, str>, Cow<'a, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    body: Option<&'a RawValue>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    body_text: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    body_base64: Option<String>,
+}

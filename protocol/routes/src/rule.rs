@@ -1,0 +1,138 @@
+//! One parsed route: whether it reads a message, whether the message matches, and what the route selects.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use fleetline_query::{Projection, Row};
+use fleetline_topics::matching;
+use serde_json::Value;
+
+use crate::row::{ItemRow, MessageRow};
+use crate::setting::{InvalidField, ParsedRoute, Route, Source};
+use crate::{Message, Origin};
+
+/// The most outputs that a route makes from one message.
+const OUTPUTS_MAX: usize = 1000;
+/// The most bytes that a route selects from one message.
+const SELECTED_BYTES_MAX: usize = 1 << 20;
+
+#[derive(Debug)]
+pub(crate) struct Rule {
+    pub(crate) name: Arc<str>,
+    pub(crate) source: Source,
+    pub(crate) filter: String,
+    /// In lower case.
+    stream: Arc<str>,
+    parsed: ParsedRoute,
+    pub(crate) reads_twin: bool,
+    /// Whether the condition is evaluated for each element instead of once.
+    filters_items: bool,
+}
+
+/// What a route makes of a message.
+pub(crate) enum Outcome {
+    NoMatch,
+    /// The message matches a route without `select`.
+    Unchanged,
+    /// One JSON object for each output. There is at least one.
+    Selected(Vec<Bytes>),
+    /// The message matches, but its outputs exceed a limit.
+    Defect(String),
+}
+
+impl Rule {
+    pub(crate) fn new(route: &Route) -> Result<Rule, InvalidField> {
+        let parsed = ParsedRoute::new(route)?;
+        let expressions = [&parsed.condition, &parsed.each].into_iter().flatten().map(|found| found.paths());
+        let reads_twin = expressions
+            .chain(parsed.select.as_ref().map(Projection::paths))
+            .any(|paths| paths.has_root("$twin"));
+        let filters_items = parsed.condition.as_ref().is_some_and(|found| found.paths().has_root("$item"));
+        Ok(Rule {
+            name: route.name.as_str().into(),
+            source: route.source,
+            filter: route.filter.clone(),
+            stream: route.stream.to_ascii_lowercase().into(),
+            parsed,
+            reads_twin,
+            filters_items,
+        })
+    }
+
+    pub(crate) fn origin(&self) -> Origin {
+        match self.source {
+            Source::Topics => Origin::Topics,
+            Source::Stream => Origin::Stream(self.stream.clone()),
+            _ => Origin::Devices,
+        }
+    }
+
+    pub(crate) fn has_select(&self) -> bool {
+        self.parsed.select.is_some()
+    }
+
+    /// Whether the route reads a message whose [`Message::source`] is `source`.
+    pub(crate) fn reads(&self, source: Source, message: &Message) -> bool {
+        source == self.source
+            && match &message.origin {
+                Origin::Devices => true,
+                Origin::Topics => message.topic().is_some_and(|topic| matching::matches(&self.filter, topic)),
+                Origin::Stream(name) => name.eq_ignore_ascii_case(&self.stream),
+            }
+    }
+
+    /// Whether the route makes any output from a message that it reads.
+    pub(crate) fn matches(&self, row: &MessageRow<'_>) -> bool {
+        match self.parsed.each {
+            Some(_) => !matches!(self.apply(row), Outcome::NoMatch),
+            None => self.holds(row),
+        }
+    }
+
+    /// Evaluates the route for a message that it reads.
+    pub(crate) fn apply(&self, row: &MessageRow<'_>) -> Outcome {
+        if !self.filters_items && !self.holds(row) {
+            return Outcome::NoMatch;
+        }
+        let Some(select) = &self.parsed.select else { return Outcome::Unchanged };
+        let Some(each) = &self.parsed.each else {
+            let selected = select.project(row, SELECTED_BYTES_MAX);
+            return selected
+                .map_or_else(|| self.too_large(), |object| Outcome::Selected(vec![object.into()]));
+        };
+        if let Some(Value::Array(items)) = each.value(row).as_deref() {
+            return self.select_items(select, row, items);
+        }
+        row.set_error();
+        Outcome::NoMatch
+    }
+
+    fn holds(&self, row: &dyn Row) -> bool {
+        self.parsed.condition.as_ref().is_none_or(|condition| condition.holds(row))
+    }
+
+    fn select_items(&self, select: &Projection, message: &MessageRow<'_>, items: &[Value]) -> Outcome {
+        let mut objects: Vec<Bytes> = Vec::new();
+        let mut room = SELECTED_BYTES_MAX;
+        let rows = items.iter().map(|item| ItemRow { message, item });
+        for row in rows.filter(|row| !self.filters_items || self.holds(row)) {
+            if objects.len() == OUTPUTS_MAX {
+                return Outcome::Defect(format!(
+                    "the route {} makes more than {OUTPUTS_MAX} outputs from this message",
+                    self.name
+                ));
+            }
+            let Some(object) = select.project(&row, room) else { return self.too_large() };
+            room -= object.len();
+            objects.push(object.into());
+        }
+        if objects.is_empty() { Outcome::NoMatch } else { Outcome::Selected(objects) }
+    }
+
+    fn too_large(&self) -> Outcome {
+        Outcome::Defect(format!(
+            "the route {} selects more than {SELECTED_BYTES_MAX} bytes from this message",
+            self.name
+        ))
+    }
+}

@@ -1,0 +1,229 @@
+//! [`Rules`], the routes and enrichments of one endpoint.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde_json::Value;
+
+use crate::message::into_text;
+use crate::row::MessageRow;
+use crate::rule::{Outcome, Rule};
+use crate::setting::{BUILT_IN, BuiltIn, Enrichment, EnrichmentValue, Route, Routing, Source};
+use crate::{Message, Origin, Output};
+
+/// The name under which the fallback route is counted.
+pub const FALLBACK_ROUTE: &str = "$fallback";
+
+/// The size of a device message with its enrichments, as in Azure IoT Hub.
+const ENRICHED_BYTES_MAX: usize = 256 << 10;
+
+/// A route, enrichment or template can't be parsed. The text names it and the position of the mistake.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidRule(pub(crate) String);
+
+/// What a route has done.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RouteCount {
+    /// Messages that matched.
+    pub matched: u64,
+    /// Messages whose body wasn't JSON although the route reads it, or that had no array for `each`.
+    pub errors: u64,
+}
+
+/// The counts of routes. A route without a match or an error has no entry.
+#[derive(Clone, Debug, Default)]
+pub struct Counts(BTreeMap<Arc<str>, RouteCount>);
+
+impl Counts {
+    /// The counts by route name.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, RouteCount)> {
+        self.0.iter().map(|(name, count)| (&**name, *count))
+    }
+
+    /// Forgets all counts.
+    pub fn clear(&mut self) {
+        self.0.clear();
+    }
+
+    fn add(&mut self, route: &Arc<str>, is_match: bool, is_error: bool) {
+        if is_match || is_error {
+            let count = self.0.entry(route.clone()).or_default();
+            count.matched += u64::from(is_match);
+            count.errors += u64::from(is_error);
+        }
+    }
+}
+
+/// The enabled routes and the enrichments of one endpoint.
+#[derive(Debug)]
+pub struct Rules {
+    routes: Vec<Rule>,
+    fallback: Option<Fallback>,
+    enrichments: Vec<(Enrichment, EnrichmentValue)>,
+    hub_name: String,
+}
+
+#[derive(Debug)]
+struct Fallback {
+    rule: Rule,
+    /// The routes of device messages to other endpoints. A message that matches one of them doesn't fall back.
+    others: Vec<Rule>,
+}
+
+impl Rules {
+    /// Parses the rules of an endpoint. `hub_name` is the value of `$iothubname`.
+    ///
+    /// # Errors
+    /// For an expression that can't be parsed. A setting that has passed validation has none.
+    pub fn new(routing: &Routing, endpoint: &str, hub_name: &str) -> Result<Rules, InvalidRule> {
+        let has_endpoint = |names: &[String]| names.iter().any(|name| name == endpoint);
+        let enabled = routing.routes.iter().filter(|route| route.is_enabled);
+        let (own, others): (Vec<&Route>, Vec<&Route>) =
+            enabled.partition(|route| has_endpoint(&route.endpoint_names));
+        let mut fallback = None;
+        if endpoint == BUILT_IN && routing.built_in == BuiltIn::Routed && routing.fallback_route.is_enabled {
+            let condition = routing.fallback_route.condition.clone();
+            let rule = parse(&Route { name: FALLBACK_ROUTE.to_owned(), condition, ..Route::default() })?;
+            let others = others.into_iter().filter(|route| route.source == Source::DeviceMessages);
+            fallback = Some(Fallback { rule, others: others.map(parse).collect::<Result<_, _>>()? });
+        }
+        let mut enrichments = Vec::new();
+        for enrichment in routing.enrichments.iter().filter(|found| has_endpoint(&found.endpoint_names)) {
+            let value = EnrichmentValue::parse(&enrichment.value)
+                .map_err(|error| InvalidRule(format!("enrichment {}: {error}", enrichment.key)))?;
+            enrichments.push((enrichment.clone(), value));
+        }
+        let routes = own.into_iter().map(parse).collect::<Result<_, _>>()?;
+        Ok(Rules { routes, fallback, enrichments, hub_name: hub_name.to_owned() })
+    }
+
+    /// The kinds of partitions that the routes read. The names of streams are in lower case.
+    pub fn origins(&self) -> Vec<Origin> {
+        let mut origins = Vec::new();
+        for origin in self.delivering().map(Rule::origin) {
+            if !origins.contains(&origin) {
+                origins.push(origin);
+            }
+        }
+        origins
+    }
+
+    /// The filters of the routes that read MQTT topics.
+    pub fn topic_filters(&self) -> impl Iterator<Item = &str> {
+        self.routes.iter().filter(|rule| rule.source == Source::Topics).map(|rule| rule.filter.as_str())
+    }
+
+    /// Whether a route has `select`.
+    pub fn has_select(&self) -> bool {
+        self.routes.iter().any(Rule::has_select)
+    }
+
+    /// Whether [`Rules::evaluate`] can read the twin of the message's sender.
+    pub fn needs_twin(&self, message: &Message) -> bool {
+        let is_enriched = self.enrichments.iter().any(|(_, value)| matches!(value, EnrichmentValue::Twin(_)));
+        let others = self.fallback.iter().flat_map(|fallback| &fallback.others);
+        let mut rules = self.delivering().chain(others).filter(|rule| rule.reads_twin || is_enriched);
+        message.origin == Origin::Devices && rules.any(|rule| message.source() == Some(rule.source))
+    }
+
+    /// Appends the outputs of a message. `twin` has the sender's `tags` and `properties`.
+    ///
+    /// All matching routes without `select` share one output. Each route with `select` makes its own outputs.
+    pub fn evaluate(
+        &self,
+        message: &Message,
+        twin: Option<&Value>,
+        outputs: &mut Vec<Output>,
+        counts: &mut Counts,
+    ) {
+        let Some(source) = message.source() else { return };
+        let row = MessageRow::new(message, twin);
+        let mut sink = Sink { rules: self, row: &row, first: outputs.len(), outputs, has_unchanged: false };
+        for rule in self.routes.iter().filter(|rule| rule.reads(source, message)) {
+            sink.apply(rule, counts);
+        }
+        if let Some(Fallback { rule, others }) = &self.fallback
+            && source == Source::DeviceMessages
+            && sink.outputs.len() == sink.first
+            && !others.iter().any(|other| other.matches(&row))
+        {
+            // The endpoints of the other routes count their errors.
+            row.take_error();
+            sink.apply(rule, counts);
+        }
+    }
+
+    /// The routes that make outputs.
+    fn delivering(&self) -> impl Iterator<Item = &Rule> {
+        self.routes.iter().chain(self.fallback.iter().map(|fallback| &fallback.rule))
+    }
+
+    /// A path that the twin doesn't have is stamped as it was written, as in Azure IoT Hub.
+    fn enrich(&self, twin: Option<&Value>) -> Vec<(String, String)> {
+        let resolve = |(enrichment, value): &(Enrichment, EnrichmentValue)| {
+            let resolved = match value {
+                EnrichmentValue::Text => None,
+                EnrichmentValue::HubName => Some(self.hub_name.clone()),
+                EnrichmentValue::Twin(path) => twin.and_then(|twin| path.find(twin)).cloned().map(into_text),
+            };
+            (enrichment.key.clone(), resolved.unwrap_or_else(|| enrichment.value.clone()))
+        };
+        self.enrichments.iter().map(resolve).collect()
+    }
+}
+
+fn parse(route: &Route) -> Result<Rule, InvalidRule> {
+    Rule::new(route).map_err(|error| InvalidRule(format!("route {}: {error}", route.name)))
+}
+
+/// Collects the outputs of one message.
+struct Sink<'a> {
+    rules: &'a Rules,
+    row: &'a MessageRow<'a>,
+    /// The position of the message's first output in `outputs`.
+    first: usize,
+    outputs: &'a mut Vec<Output>,
+    has_unchanged: bool,
+}
+
+impl Sink<'_> {
+    fn apply(&mut self, rule: &Rule, counts: &mut Counts) {
+        let outcome = rule.apply(self.row);
+        counts.add(&rule.name, !matches!(outcome, Outcome::NoMatch), self.row.take_error());
+        match outcome {
+            Outcome::Unchanged if !self.has_unchanged => {
+                self.has_unchanged = true;
+                self.push(rule, None, None);
+            }
+            Outcome::NoMatch | Outcome::Unchanged => {}
+            Outcome::Selected(objects) => {
+                for object in objects {
+                    self.push(rule, Some(object), None);
+                }
+            }
+            Outcome::Defect(reason) => self.push(rule, None, Some(reason)),
+        }
+    }
+
+    fn push(&mut self, rule: &Rule, selected: Option<Bytes>, defect: Option<String>) {
+        let mut output = Output {
+            message: self.row.message.clone(),
+            index: (self.outputs.len() - self.first) as u32,
+            route: rule.name.clone(),
+            selected,
+            enrichments: self.rules.enrich(self.row.twin),
+            defect,
+        };
+        if !output.enrichments.is_empty()
+            && rule.source == Source::DeviceMessages
+            && output.size() > ENRICHED_BYTES_MAX
+            && output.message.device().is_some()
+        {
+            let reason = format!("the message has more than {ENRICHED_BYTES_MAX} bytes with its enrichments");
+            output.defect.get_or_insert(reason);
+        }
+        self.outputs.push(output);
+    }
+}

@@ -1,0 +1,133 @@
+//! [`Template`], which makes a name such as a topic from an output.
+
+use std::borrow::Cow;
+use std::cell::OnceCell;
+
+use fleetline_query::{Expression, Path, Row, TemplatePart, TextTemplate, shown};
+use fleetline_topics::message::TOPIC_BYTES_MAX;
+use serde_json::Value;
+
+use crate::message::into_text;
+use crate::row::MessageRow;
+use crate::setting::parse_template;
+use crate::{InvalidRule, Output};
+
+/// The longest result of a template, in bytes.
+const RENDERED_BYTES_MAX: usize = 4096;
+
+/// A text with values of an output, such as `alarms/${site}/${$connectionDeviceId}`.
+///
+/// A plain name is a selected field, an enrichment or an application property, in that order. Names with `$` are those of
+/// conditions.
+#[derive(Clone, Debug)]
+pub struct Template(TextTemplate);
+
+impl Template {
+    /// Parses a template.
+    ///
+    /// # Errors
+    /// For invalid syntax, with its position.
+    pub fn parse(text: &str) -> Result<Template, InvalidRule> {
+        parse_template(text).map(Template).map_err(|error| InvalidRule(error.to_string()))
+    }
+
+    /// The text for an output. The caller must escape it for its destination.
+    ///
+    /// # Errors
+    /// A value is not a string, number or boolean, or the result is too long.
+    pub fn render(&self, output: &Output) -> Result<String, String> {
+        self.fill(output, |_, _| Ok(()))
+    }
+
+    /// The MQTT topic for an output. A value stays within its topic level, so a sender can't choose another subtree. Only
+    /// `${$topic}` inserts several levels.
+    ///
+    /// # Errors
+    /// As [`Template::render`], and if the result isn't a topic that clients may publish to.
+    pub fn render_topic(&self, output: &Output) -> Result<String, String> {
+        let topic = self.fill(output, |expression, value| {
+            let is_topic = expression.text().trim().eq_ignore_ascii_case("$topic");
+            let is_forbidden = |c: char| c == '+' || c == '#' || c.is_control() || (c == '/' && !is_topic);
+            if value.contains(is_forbidden) {
+                return Err(format!(
+                    "{} contains / + # or a control character, so it can't be a topic level",
+                    named(expression)
+                ));
+            }
+            Ok(())
+        })?;
+        if topic.is_empty() || topic.len() > TOPIC_BYTES_MAX || topic.starts_with('$') {
+            return Err(format!(
+                "the topic \"{}\" must have 1 to {TOPIC_BYTES_MAX} bytes and must not begin with $",
+                shown(&topic)
+            ));
+        }
+        Ok(topic)
+    }
+
+    fn fill(
+        &self,
+        output: &Output,
+        check: impl Fn(&Expression, &str) -> Result<(), String>,
+    ) -> Result<String, String> {
+        let row =
+            OutputRow { output, message: MessageRow::new(&output.message, None), selected: OnceCell::new() };
+        let mut rendered = String::new();
+        for part in self.0.parts() {
+            match part {
+                TemplatePart::Text(text) => rendered.push_str(text),
+                TemplatePart::Value(expression) => {
+                    let value = expression
+                        .value(&row)
+                        .filter(|value| value.is_string() || value.is_number() || value.is_boolean());
+                    let value = value
+                        .ok_or_else(|| format!("{} is not a string, number or boolean", named(expression)))?;
+                    let value = into_text(value.into_owned());
+                    check(expression, &value)?;
+                    rendered.push_str(&value);
+                }
+            }
+            if rendered.len() > RENDERED_BYTES_MAX {
+                return Err(format!("the template's result has more than {RENDERED_BYTES_MAX} bytes"));
+            }
+        }
+        Ok(rendered)
+    }
+}
+
+fn named(expression: &Expression) -> String {
+    format!("the value of ${{{}}}", shown(expression.text()))
+}
+
+struct OutputRow<'a> {
+    output: &'a Output,
+    message: MessageRow<'a>,
+    selected: OnceCell<Option<Value>>,
+}
+
+impl OutputRow<'_> {
+    /// A selected field or an enrichment.
+    fn own_field(&self, path: &Path) -> Option<Cow<'_, Value>> {
+        if path.0.first()?.starts_with('$') {
+            return None;
+        }
+        let selected =
+            self.selected.get_or_init(|| serde_json::from_slice(self.output.selected.as_ref()?).ok());
+        if let Some(value) = selected.as_ref().and_then(|selected| path.find(selected)) {
+            return Some(Cow::Borrowed(value));
+        }
+        let name = path.to_string();
+        let (_, value) = self.output.enrichments.iter().find(|(key, _)| key.eq_ignore_ascii_case(&name))?;
+        Some(Cow::Owned(value.as_str().into()))
+    }
+}
+
+impl Row for OutputRow<'_> {
+    fn field(&self, path: &Path) -> Option<Cow<'_, Value>> {
+        self.own_field(path).or_else(|| self.message.field(path))
+    }
+
+    fn indexed_field(&self, path: &Path) -> Option<Cow<'_, Value>> {
+        self.own_field(path).or_else(|| self.message.indexed_field(path))
+    }
+}

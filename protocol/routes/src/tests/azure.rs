@@ -1,0 +1,117 @@
+//! The import of Azure's routing configuration, and Azure's route tests.
+
+use fleetline_types::TimestampMs;
+use serde_json::{Value, json};
+
+use crate::import::from_azure;
+use crate::setting::Routing;
+use crate::testing::{test_all, test_new};
+
+fn azure_routing() -> Value {
+    json!({
+        "endpoints": {
+            "serviceBusQueues": [{ "name": "orders", "connectionString": "Endpoint=sb://a/;SharedAccessKey=****;EntityPath=q" }],
+            "serviceBusTopics": [],
+            "eventHubs": [{ "name": "hot", "connectionString": "Endpoint=sb://a/;SharedAccessKey=****;EntityPath=alarms" }],
+            "storageContainers": [{
+                "name": "archive", "connectionString": "AccountName=a;AccountKey=****", "containerName": "[parameters('container')]",
+                "encoding": "JSON", "batchFrequencyInSeconds": 100, "fileNameFormat": null,
+            }],
+        },
+        "routes": [
+            { "name": "jobs", "source": "DeviceJobLifecycleEvents", "condition": "true", "endpointNames": ["events"], "isEnabled": true },
+            { "name": "hot", "source": "DeviceMessages", "condition": "level=\"critical\"", "endpointNames": ["Hot"], "isEnabled": true },
+            { "name": "twins", "source": "TwinChangeEvents", "condition": null, "endpointNames": ["archive"], "isEnabled": false },
+            { "name": "RouteToEventGrid", "source": "DeviceMessages", "condition": "true", "endpointNames": ["eventgrid"] },
+        ],
+        "enrichments": [{ "key": "site", "value": "$twin.tags.site", "endpointNames": ["events", "hot"] }],
+        "fallbackRoute": { "name": "$fallback", "source": "DeviceMessages", "condition": "true", "endpointNames": ["events"], "isEnabled": false },
+    })
+}
+
+#[test]
+fn a_template_is_imported_with_a_note_for_every_change() {
+    let template = json!({
+        "parameters": { "container": { "defaultValue": "telemetry" } },
+        "resources": [{ "type": "Microsoft.Devices/IotHubs", "properties": { "routing": azure_routing() } }],
+    });
+    let imported = from_azure(&format!("\u{feff}{template:#}\r\n")).unwrap();
+    let expected = json!({
+        "builtIn": "routed",
+        "endpoints": {
+            "orders": { "kind": "stream", "stream": "orders" },
+            "hot": { "kind": "stream", "stream": "alarms" },
+            "archive": { "kind": "files", "folder": "telemetry", "encoding": "json", "batchFrequencyInSeconds": 100 },
+        },
+        "routes": [
+            { "name": "hot", "source": "DeviceMessages", "condition": "level=\"critical\"", "endpointNames": ["hot"], "isEnabled": true },
+            { "name": "twins", "source": "TwinChangeEvents", "condition": "", "endpointNames": ["archive"], "isEnabled": false },
+        ],
+        "enrichments": [{ "key": "site", "value": "$twin.tags.site", "endpointNames": ["events", "hot"] }],
+        "fallbackRoute": { "isEnabled": false, "condition": "true" },
+    });
+    assert_eq!(imported.setting, expected);
+    assert_eq!(imported.streams, ["alarms", "orders"]);
+    for name in ["orders", "hot", "archive", "jobs", "RouteToEventGrid"] {
+        assert!(imported.notes.iter().any(|note| note.contains(&format!("{name:?}"))), "{name}");
+    }
+}
+
+#[test]
+fn an_import_names_what_is_wrong() {
+    let mut routing = azure_routing();
+    routing["routes"][1]["condition"] = "level = ".into();
+    let error = from_azure(&routing.to_string()).unwrap_err();
+    assert!(error.starts_with("route \"hot\": condition: line 1, column 9"), "{error}");
+    assert!(from_azure("{\n,").unwrap_err().contains("line 2 column 1"));
+    assert!(from_azure("[]").unwrap_err().contains("no routing configuration"));
+    let two = json!([{ "routing": routing }, { "routing": routing }]);
+    assert!(from_azure(&two.to_string()).unwrap_err().contains("of 2 hubs"));
+}
+
+#[test]
+fn testall_lists_the_matching_routes_or_the_fallback_route() {
+    let routing: Routing = serde_json::from_value(json!({
+        "builtIn": "routed",
+        "routes": [
+            { "name": "hot", "condition": "$body.t > 80 AND $twin.tags.site = level", "endpointNames": ["e"] },
+            { "name": "twins", "source": "TwinChangeEvents", "endpointNames": ["e"] },
+        ],
+    }))
+    .unwrap();
+    let matched = |body: &str| -> Vec<Value> {
+        let message = json!({ "body": body, "appProperties": { "level": "b" }, "systemProperties": null });
+        let request = json!({ "routingSource": "DeviceMessages", "message": message, "twin": { "tags": { "site": "b" } } });
+        let response = test_all(&routing, request.to_string().as_bytes(), TimestampMs(0)).unwrap();
+        response["routes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|route| route["properties"]["name"].clone())
+            .collect()
+    };
+    assert_eq!(matched(r#"{"t":81}"#), ["hot"]);
+    assert_eq!(matched(r#"{"t":80}"#), ["$fallback"]);
+    assert!(test_all(&routing, b"{", TimestampMs(0)).is_err());
+}
+
+#[test]
+fn testnew_evaluates_a_route_or_locates_its_mistake() {
+    let test = |route: Value, system: Value| {
+        let request = json!({ "route": route, "message": { "systemProperties": system } });
+        test_new(request.to_string().as_bytes(), TimestampMs(0)).unwrap()
+    };
+    let of_pump = json!({ "condition": "$connectionDeviceId = 'pump'" });
+    assert_eq!(test(of_pump.clone(), json!({ "connectionDeviceId": "pump" })), json!({ "result": "true" }));
+    assert_eq!(test(of_pump, json!({})), json!({ "result": "false" }));
+    let on_topic =
+        json!({ "source": "Topics", "filter": "a/+", "condition": "$topic[1] = 'b' AND $qos = 1" });
+    assert_eq!(test(on_topic.clone(), json!({ "topic": "a/b", "qos": "1" }))["result"], "true");
+    assert_eq!(test(on_topic, json!({ "topic": "c/b", "qos": "1" }))["result"], "false");
+    let invalid = test(json!({ "condition": "a = 1 AND\nb ==" }), json!({}));
+    assert_eq!(invalid["result"], "undefined");
+    assert_eq!(
+        invalid["details"]["compilationErrors"][0]["location"]["start"],
+        json!({ "line": 2, "column": 4 })
+    );
+}

@@ -1,0 +1,193 @@
+//! The setting `routing`: routes, their endpoints and enrichments. They are one setting, so a change is atomic.
+//!
+//! Field names follow `properties.routing` of Azure IoT Hub. `protocol/routes` evaluates the routes, and the delivery
+//! service sends their outputs.
+
+mod endpoints;
+mod expressions;
+#[cfg(test)]
+mod tests;
+mod validation;
+
+use std::collections::BTreeMap;
+
+use fleetline_types::utc::parse_time;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+pub use endpoints::{
+    Encoding, Endpoint, EndpointKind, Files, Influxdb, Kafka, OnConflict, Postgres, SaslMechanism,
+    StreamTarget, TopicTarget, Webhook, WebhookFormat, signing_key,
+};
+pub use expressions::{EnrichmentValue, InvalidField, ParsedRoute, parse_template};
+
+use crate::{LevelRequirement, Schema, Setting, checks, one_of, setting_enum, setting_struct};
+
+/// The name of the built-in endpoint, and of the named stream behind it.
+pub const BUILT_IN: &str = "events";
+
+/// A new endpoint starts this long before its creation, which covers differences between the clocks of nodes.
+const START_MARGIN_MS: u64 = 5_000;
+
+/// Routes, endpoints and enrichments.
+pub const ROUTING: Setting<Routing> =
+    Setting::new("routing", "message routes, their endpoints and enrichments", Routing::SCHEMA)
+        .with_remarks("A changed route applies to all messages that its endpoints have not read yet.")
+        .with_example(
+            r#"{
+  "routes": [
+    { "name": "hot", "source": "DeviceMessages", "endpointNames": ["pager"],
+      "condition": "$body.temp > 80 AND $twin.tags.site = 'b'" },
+    { "name": "meters", "source": "Topics", "filter": "site/+/meter", "endpointNames": ["db"],
+      "each": "$body.readings", "select": "$enqueuedTime AS time, $topic[1] AS site, $item.kw AS kw" }
+  ],
+  "endpoints": {
+    "pager": { "kind": "webhook", "url": "https://pager.example/hook" },
+    "db": { "kind": "postgres", "url": "postgres://hub@db.example/plant", "table": "power" }
+  }
+}"#,
+        )
+        .with_check(validation::check)
+        .on_write(update_built_in_endpoint)
+        .needs_level(LevelRequirement { level: 3, feature: "message routes", applies_to: |_| true });
+
+setting_struct! {
+    /// The value of [`ROUTING`].
+    pub struct Routing {
+        /// The routes. Each route selects messages and sends them to endpoints.
+        pub routes: Vec<Route> => Schema::list(&Route::SCHEMA, 1000),
+        /// The destinations of routes.
+        pub endpoints: BTreeMap<String, Endpoint> => Schema::map("ENDPOINT", checks::name, &endpoints::ENDPOINT, 64),
+        /// Application properties that are added to messages at delivery.
+        pub enrichments: Vec<Enrichment> => Schema::list(&Enrichment::SCHEMA, 100),
+        /// What Event Hubs and Kafka clients read from the built-in endpoint.
+        pub built_in: BuiltIn => BuiltIn::SCHEMA,
+        /// Sends device messages that match no route to the built-in endpoint, if `builtIn` is `routed`.
+        pub fallback_route: FallbackRoute => FallbackRoute::SCHEMA,
+    }
+}
+
+impl Routing {
+    /// The filters of the enabled routes that read MQTT topics.
+    pub fn topic_filters(&self) -> impl Iterator<Item = &str> {
+        let routes = self.routes.iter().filter(|route| route.is_enabled && route.source == Source::Topics);
+        routes.map(|route| route.filter.as_str())
+    }
+}
+
+setting_enum! {
+    /// What the built-in endpoint contains.
+    pub enum BuiltIn {
+        /// All telemetry, whatever the routes do.
+        All,
+        /// Only the messages that routes send to the endpoint `events`, as in Azure IoT Hub.
+        Routed,
+    }
+}
+
+setting_struct! {
+    /// The route for device messages that match no other route.
+    pub struct FallbackRoute {
+        /// Whether the fallback route is used.
+        pub is_enabled: bool = true => Schema::BOOLEAN,
+        /// A condition that these messages must also fulfill.
+        pub condition: String => Schema::text(checks::any),
+    }
+}
+
+setting_struct! {
+    /// Selects messages, optionally reshapes them, and sends them to endpoints.
+    pub struct Route {
+        /// A unique name.
+        pub name: String => Schema::text(checks::name).required(),
+        /// The messages that the route reads.
+        pub source: Source => Source::SCHEMA,
+        /// The topic filter, for the source `Topics`.
+        pub filter: String => Schema::text(checks::any),
+        /// The name of the stream, for the source `Stream`.
+        pub stream: String => Schema::text(checks::any),
+        /// The condition. If empty, every message matches.
+        pub condition: String => Schema::text(checks::any),
+        /// An array, such as `$body.readings`. The route makes one output for each element, which is `$item`.
+        pub each: String => Schema::text(checks::any),
+        /// The fields of a JSON object that replaces the body, such as `$body.temp AS celsius`.
+        pub select: String => Schema::text(checks::any),
+        /// The endpoints that get the messages.
+        pub endpoint_names: Vec<String> => Schema::list(&Schema::text(checks::name), 64).required(),
+        /// Whether the route is used.
+        pub is_enabled: bool = true => Schema::BOOLEAN,
+    }
+}
+
+/// The messages that a route reads.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Source {
+    /// Telemetry.
+    #[default]
+    DeviceMessages,
+    /// Changes of twins.
+    TwinChangeEvents,
+    /// Creation and deletion of devices and modules.
+    DeviceLifecycleEvents,
+    /// Connections and disconnections.
+    DeviceConnectionStateEvents,
+    /// Messages on MQTT topics.
+    Topics,
+    /// Records of a named stream.
+    Stream,
+}
+
+impl Source {
+    const SCHEMA: Schema = one_of![
+        "DeviceMessages",
+        "TwinChangeEvents",
+        "DeviceLifecycleEvents",
+        "DeviceConnectionStateEvents",
+        "Topics",
+        "Stream",
+    ];
+}
+
+setting_struct! {
+    /// An application property that is added to the messages for some endpoints.
+    pub struct Enrichment {
+        /// The name of the property.
+        pub key: String => Schema::text(validation::enrichment_key).required(),
+        /// A text, `$iothubname`, or a path in the sender's twin such as `$twin.tags.site`.
+        pub value: String => Schema::text(validation::enrichment_value).required(),
+        /// The endpoints whose messages get the property.
+        pub endpoint_names: Vec<String> => Schema::list(&Schema::text(checks::name), 64).required(),
+    }
+}
+
+/// The endpoint `events` exists exactly while `builtIn` is `routed`, so it is delivered like any other endpoint.
+fn update_built_in_endpoint(routing: &mut Value, _current: &Value) {
+    let is_routed = routing["builtIn"] == "routed";
+    let Some(endpoints) = routing.get_mut("endpoints").and_then(Value::as_object_mut) else { return };
+    if is_routed {
+        endpoints.entry(BUILT_IN).or_insert_with(|| json!({ "kind": "stream", "stream": BUILT_IN }));
+    } else {
+        endpoints.remove(BUILT_IN);
+    }
+}
+
+/// Sets `generation` and `startMs` of every endpoint in a value that is about to be stored. An endpoint that `current`
+/// has keeps both, whatever the user wrote.
+pub fn stamp(routing: &mut Value, current: &Value, now_ms: u64) {
+    let Some(endpoints) = routing.get_mut("endpoints").and_then(Value::as_object_mut) else { return };
+    for (name, endpoint) in endpoints {
+        let Some(endpoint) = endpoint.as_object_mut() else { continue };
+        let (generation, start_ms) = match current["endpoints"].get(name) {
+            Some(known) => (
+                known["generation"].as_u64().unwrap_or_default(),
+                known["startMs"].as_u64().unwrap_or_default(),
+            ),
+            None => {
+                let start_time = endpoint.get("startTime").and_then(Value::as_str).and_then(parse_time);
+                (now_ms, start_time.unwrap_or(now_ms.saturating_sub(START_MARGIN_MS)))
+            }
+        };
+        endpoint.insert("generation".to_owned(), generation.into());
+        endpoint.insert("startMs".to_owned(), start_ms.into());
+    }
+}

@@ -1,0 +1,143 @@
+//! Parses the expressions in the setting `routing`, and checks the names that they use.
+//!
+//! Validation and evaluation both call these functions, so a stored route can always be evaluated.
+
+use std::fmt;
+
+use fleetline_query::{Expression, InvalidQuery, Path, Projection, TextTemplate, shown};
+
+use super::{Route, Source};
+
+/// The parts of a twin that routes can read.
+const TWIN_PARTS: [&str; 3] = ["tags", "properties.desired", "properties.reported"];
+
+/// A mistake in an expression of a route.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InvalidField {
+    /// `condition`, `each` or `select`.
+    pub field: &'static str,
+    /// The mistake and its position.
+    pub error: InvalidQuery,
+}
+
+impl fmt::Display for InvalidField {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.field, self.error)
+    }
+}
+
+/// The expressions of a route. A field that is blank in the route is `None`.
+#[derive(Clone, Debug)]
+pub struct ParsedRoute {
+    /// See [`Route::condition`].
+    pub condition: Option<Expression>,
+    /// See [`Route::each`].
+    pub each: Option<Expression>,
+    /// See [`Route::select`].
+    pub select: Option<Projection>,
+}
+
+impl ParsedRoute {
+    /// Parses the expressions of a route.
+    ///
+    /// # Errors
+    /// For the first expression with invalid syntax, or with a name that the route can't have.
+    pub fn new(route: &Route) -> Result<ParsedRoute, InvalidField> {
+        let has_twin = !matches!(route.source, Source::Topics | Source::Stream);
+        let has_item = !route.each.trim().is_empty();
+        let expression = |text: &str, has_item: bool| -> Result<Expression, InvalidQuery> {
+            let parsed = Expression::parse(text)?;
+            parsed.paths().check(|path| check_path(path, has_twin, has_item))?;
+            Ok(parsed)
+        };
+        let projection = |text: &str| -> Result<Projection, InvalidQuery> {
+            let parsed = Projection::parse(text)?;
+            parsed.paths().check(|path| check_path(path, has_twin, has_item))?;
+            Ok(parsed)
+        };
+        Ok(ParsedRoute {
+            condition: unless_blank("condition", &route.condition, |text| expression(text, has_item))?,
+            each: unless_blank("each", &route.each, |text| expression(text, false))?,
+            select: unless_blank("select", &route.select, projection)?,
+        })
+    }
+}
+
+fn unless_blank<T>(
+    field: &'static str,
+    text: &str,
+    parse: impl FnOnce(&str) -> Result<T, InvalidQuery>,
+) -> Result<Option<T>, InvalidField> {
+    if text.trim().is_empty() {
+        return Ok(None);
+    }
+    parse(text).map(Some).map_err(|error| InvalidField { field, error })
+}
+
+/// Parses the template of an endpoint.
+///
+/// # Errors
+/// For invalid syntax, and for `$twin` and `$item`, which are no longer available at delivery.
+pub fn parse_template(text: &str) -> Result<TextTemplate, InvalidQuery> {
+    let template = TextTemplate::parse(text)?;
+    template.paths().check(|path| match path.0.first().map(|root| root.to_ascii_lowercase()).as_deref() {
+        Some(root @ ("$twin" | "$item")) => {
+            Err(format!("a template can't read {root}: select the value in the route, and use its name"))
+        }
+        _ => check_path(path, false, false),
+    })?;
+    Ok(template)
+}
+
+fn check_path(path: &Path, has_twin: bool, has_item: bool) -> Result<(), String> {
+    let Some((root, rest)) = path.0.split_first() else { return Ok(()) };
+    match root.to_ascii_lowercase().as_str() {
+        "$twin" if !has_twin => Err("$twin is available only for messages and events of devices".to_owned()),
+        "$twin" if !is_twin_path(rest) => Err(twin_path_error()),
+        "$item" if !has_item => {
+            Err("$item is available only in the condition and select of a route with each".to_owned())
+        }
+        "$body" | "$twin" | "$item" => Ok(()),
+        other if other.starts_with('$') && !rest.is_empty() => {
+            Err(format!("{} has no fields: use $body, $twin or $item", shown(root)))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn is_twin_path(names: &[String]) -> bool {
+    TWIN_PARTS.iter().any(|part| {
+        let mut names = names.iter();
+        part.split('.').all(|name| names.next().is_some_and(|found| found == name))
+    })
+}
+
+fn twin_path_error() -> String {
+    format!("a path in the twin must begin with $twin.{}", TWIN_PARTS.join(" or $twin."))
+}
+
+/// The meaning of [`super::Enrichment::value`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum EnrichmentValue {
+    /// The text itself.
+    Text,
+    /// The name of the hub.
+    HubName,
+    /// The value at this path in the sender's twin.
+    Twin(Path),
+}
+
+impl EnrichmentValue {
+    /// Parses a value.
+    ///
+    /// # Errors
+    /// For a path outside the tags and properties of the twin.
+    pub fn parse(text: &str) -> Result<EnrichmentValue, String> {
+        if text.eq_ignore_ascii_case("$iothubname") {
+            return Ok(EnrichmentValue::HubName);
+        }
+        let Some(path) = text.strip_prefix("$twin.") else { return Ok(EnrichmentValue::Text) };
+        let names: Vec<String> = path.split('.').map(str::to_owned).collect();
+        if is_twin_path(&names) { Ok(EnrichmentValue::Twin(Path(names))) } else { Err(twin_path_error()) }
+    }
+}

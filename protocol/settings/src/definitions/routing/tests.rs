@@ -1,0 +1,135 @@
+//! Validation of the setting `routing`, and the fields that the hub sets.
+
+use serde_json::{Value, json};
+
+use super::*;
+
+fn problems(value: &Value) -> Vec<String> {
+    ROUTING.problems(value).iter().map(ToString::to_string).collect()
+}
+
+fn assert_one_problem(value: &Value, expected: &str) {
+    let found = problems(value);
+    assert!(matches!(&found[..], [problem] if problem.starts_with(expected)), "{expected}: {found:?}");
+}
+
+fn with_route(fields: &Value) -> Value {
+    let mut route = json!({ "name": "r", "endpointNames": ["e"] });
+    route.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+    json!({ "routes": [route], "endpoints": { "e": { "kind": "stream", "stream": "s" } } })
+}
+
+#[test]
+fn invalid_routes_name_their_field_and_position() {
+    for (fields, expected) in [
+        (json!({ "condition": "a = 1 AND\n  b =" }), "condition: line 2, column 6: expected a value"),
+        (json!({ "condition": "$twin.site = 1" }), "condition: line 1, column 1: a path in the twin must"),
+        (json!({ "condition": "a OR $bdy.t > 1" }), "condition: line 1, column 6: $bdy has no fields"),
+        (json!({ "select": "$item.a" }), "select: line 1, column 1: $item is available only"),
+        (
+            json!({ "source": "Topics", "filter": "#", "select": "$twin.tags.a" }),
+            "select: line 1, column 1: $twin",
+        ),
+        (json!({ "each": "$body.list" }), "select: is missing"),
+        (json!({ "source": "Topics" }), "filter: is missing"),
+        (json!({ "source": "Topics", "filter": "a/#/b" }), "filter: \"a/#/b\" is not a topic filter"),
+        (json!({ "filter": "a" }), "filter: only a route with the source Topics"),
+        (json!({ "source": "Stream" }), "stream: is missing"),
+        (json!({ "source": "Telemetry" }), "source: \"Telemetry\" is unknown"),
+        (json!({ "endpointNames": ["x"] }), "endpointNames: there is no endpoint \"x\""),
+        (json!({ "endpointNames": ["events"] }), "endpointNames: the built-in endpoint events already has"),
+    ] {
+        assert_one_problem(&with_route(&fields), &format!("routes[0].{expected}"));
+    }
+    let mut twice = with_route(&json!({ "condition": null }));
+    twice["routes"].as_array_mut().unwrap().push(json!({ "name": "R", "endpointNames": ["e"] }));
+    assert_one_problem(&twice, "routes[1].name: another route has the same name");
+}
+
+#[test]
+fn invalid_endpoints_name_their_field() {
+    for (endpoint, expected) in [
+        (json!({ "kind": "webhook" }), "url: is missing"),
+        (json!({ "kind": "webhook", "url": "ftp://a" }), "url: use a URL that begins"),
+        (json!({ "kind": "webhook", "url": "https://u:p@a" }), "url: remove the user name"),
+        (
+            json!({ "kind": "webhook", "url": "https://a", "table": "t" }),
+            "table: an endpoint of the kind webhook",
+        ),
+        (json!({ "kind": "webhook", "url": "https://a", "secret": "short" }), "secret: this is not a key"),
+        (json!({ "kind": "webhook", "url": "https://a", "token": "a\r\nb" }), "token: use at most"),
+        (
+            json!({ "kind": "webhook", "url": "https://a", "headers": { "Webhook-Id": "1" } }),
+            "headers.Webhook-Id: the hub",
+        ),
+        (
+            json!({ "kind": "postgres", "url": "postgres://u:p@a/d", "table": "t" }),
+            "url: remove the password",
+        ),
+        (json!({ "kind": "postgres", "url": "postgres://u@a/d", "table": "a.b.c" }), "table: use NAME"),
+        (json!({ "kind": "files" }), "kind: an endpoint for files needs exactly one"),
+        (json!({ "kind": "files", "folder": "a/../b" }), "folder: use a relative path"),
+        (
+            json!({ "kind": "files", "folder": "a", "fileNameFormat": "{iothub}" }),
+            "fileNameFormat: {partition} is",
+        ),
+        (json!({ "kind": "kafka", "brokers": ["a"], "topic": "t" }), "brokers[0]: use HOST:PORT"),
+        (json!({ "kind": "topic", "topic": "a/+" }), "topic: a topic can't contain"),
+        (
+            json!({ "kind": "topic", "topic": "a/${$twin.tags.b}" }),
+            "topic: line 1, column 5: a template can't",
+        ),
+        (
+            json!({ "kind": "stream", "stream": "s", "startTime": "yesterday" }),
+            "startTime: use a time in UTC",
+        ),
+    ] {
+        assert_one_problem(&json!({ "endpoints": { "e": endpoint } }), &format!("endpoints.e.{expected}"));
+    }
+}
+
+/// The schema and the Rust types are declared separately. A field that the schema lacked would be dropped by every write.
+#[test]
+fn the_schema_has_every_field_of_every_kind() {
+    for kind in ["webhook", "postgres", "influxdb", "files", "kafka", "stream", "topic"] {
+        let endpoint: Endpoint = serde_json::from_value(json!({ "kind": kind })).unwrap();
+        assert_eq!(endpoint.kind.name(), kind);
+        let stored = ROUTING.to_stored(json!({ "endpoints": { "e": endpoint } }), &Value::Null);
+        assert_eq!(stored["endpoints"]["e"], json!(endpoint));
+    }
+}
+
+#[test]
+fn only_new_endpoints_get_a_generation_and_a_start() {
+    let write = |endpoints: Value, current: &Value, now_ms| {
+        let mut value = ROUTING.to_stored(json!({ "endpoints": endpoints }), current);
+        stamp(&mut value, current, now_ms);
+        value
+    };
+    let first = write(json!({ "a": { "kind": "stream", "stream": "s" } }), &Value::Null, 60_000);
+    let changed = json!({
+        "a": { "kind": "stream", "stream": "t", "generation": 1, "startMs": 2 },
+        "b": { "kind": "stream", "stream": "s", "startTime": "1970-01-01T00:00:01Z" },
+    });
+    let mut routing = ROUTING.decode(write(changed, &first, 90_000).to_string().as_bytes()).unwrap();
+    let stamps = |endpoint: &Endpoint| (endpoint.generation, endpoint.start_ms);
+    assert_eq!(
+        routing.endpoints.values().map(stamps).collect::<Vec<_>>(),
+        [(60_000, 55_000), (90_000, 1000)]
+    );
+    let endpoint = routing.endpoints.get_mut("b").unwrap();
+    // The clock of this node is behind.
+    endpoint.replay(7, 80_000);
+    assert_eq!(stamps(endpoint), (90_001, 7));
+}
+
+#[test]
+fn the_built_in_endpoint_exists_only_while_it_is_routed() {
+    let mut routed = ROUTING.to_stored(json!({ "builtIn": "routed" }), &Value::Null);
+    assert_eq!(routed["endpoints"], json!({ "events": { "kind": "stream", "stream": "events" } }));
+    routed["builtIn"] = "all".into();
+    assert_eq!(problems(&routed), [""; 0]);
+    assert_eq!(ROUTING.to_stored(routed, &Value::Null)["endpoints"], json!({}));
+    let taken = json!({ "endpoints": { "events": { "kind": "topic", "topic": "a" } } });
+    assert_one_problem(&taken, "endpoints.events: this is the name of the built-in endpoint");
+}

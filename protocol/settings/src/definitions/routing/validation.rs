@@ -1,0 +1,325 @@
+//! Validates the setting `routing`: single strings, the fields of each endpoint kind, and the references between its parts.
+//!
+//! Errors don't repeat URLs, because a URL can contain a secret.
+
+use std::collections::BTreeSet;
+
+use fleetline_query::TemplatePart;
+use fleetline_types::utc::parse_time;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::endpoints::ENDPOINT;
+use super::{
+    BUILT_IN, Endpoint, EndpointKind, Enrichment, EnrichmentValue, Files, ParsedRoute, Route, Source,
+    parse_template, signing_key,
+};
+use crate::{Form, Problem, checks};
+
+type Checked = Result<(), String>;
+
+const FILE_NAME_TOKENS: [&str; 7] = ["{iothub}", "{partition}", "{YYYY}", "{MM}", "{DD}", "{HH}", "{mm}"];
+/// Headers that the HTTP client or the webhook's format sets. A name that ends in `-` is a prefix.
+const RESERVED_HEADERS: [&str; 7] = [
+    "host",
+    "connection",
+    "content-length",
+    "content-type",
+    "transfer-encoding",
+    "webhook-",
+    "aeg-event-type",
+];
+
+fn require(is_valid: bool, error: &str) -> Checked {
+    if is_valid { Ok(()) } else { Err(error.to_owned()) }
+}
+
+fn optional(text: &str, check: impl FnOnce(&str) -> Checked) -> Checked {
+    if text.is_empty() { Ok(()) } else { check(text) }
+}
+
+fn present(text: &str) -> Checked {
+    require(!text.is_empty(), "is missing")
+}
+
+pub(super) fn secret(text: &str) -> Checked {
+    optional(text, |text| signing_key(text).map(drop))
+}
+
+pub(super) fn authority(text: &str) -> Checked {
+    optional(text, checks::certificate)
+}
+
+pub(super) fn time(text: &str) -> Checked {
+    require(text.is_empty() || parse_time(text).is_some(), "use a time in UTC, such as 2026-01-31T08:00:00Z")
+}
+
+pub(super) fn header_name(text: &str) -> Checked {
+    checks::name(text)?;
+    let name = text.to_ascii_lowercase();
+    let is_it =
+        |reserved: &&str| name == *reserved || (reserved.ends_with('-') && name.starts_with(*reserved));
+    require(!RESERVED_HEADERS.iter().any(is_it), "the hub sets this header itself")
+}
+
+pub(super) fn header_value(text: &str) -> Checked {
+    let is_printable = text.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic());
+    require(
+        is_printable && text.len() <= 8192,
+        "use at most 8192 printable ASCII characters, without line breaks",
+    )
+}
+
+pub(super) fn host_and_port(text: &str) -> Checked {
+    let is_valid = text.rsplit_once(':').is_some_and(|(host, port)| {
+        !host.is_empty()
+            && !host.contains(['/', ' ', ',', '@'])
+            && port.parse::<u16>().is_ok_and(|port| port > 0)
+    });
+    require(is_valid, "use HOST:PORT, such as kafka.example.com:9093")
+}
+
+pub(super) fn enrichment_key(text: &str) -> Checked {
+    checks::name(text)?;
+    require(!fleetline_iothub::bag::is_stamped_name(text), "only the hub can set this property")
+}
+
+pub(super) fn enrichment_value(text: &str) -> Checked {
+    require(text.len() <= 4096, "use at most 4096 bytes")?;
+    EnrichmentValue::parse(text).map(drop)
+}
+
+/// The name of a named stream or of a Kafka topic.
+fn stream_name(text: &str) -> Checked {
+    present(text)?;
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    require(text.len() <= 249 && text.bytes().all(is_plain), "use 1 to 249 letters, digits and - _ .")
+}
+
+/// The part of a URL between `//` and the path, if the URL has one of these schemes.
+fn url_authority<'a>(text: &'a str, schemes: [&str; 2]) -> Option<&'a str> {
+    let rest = schemes.iter().find_map(|scheme| text.strip_prefix(*scheme))?;
+    let authority = rest.split(['/', '?', '#']).next()?;
+    let has_host = !authority.is_empty() && !authority.starts_with(':') && !authority.ends_with('@');
+    (has_host && text.bytes().all(|byte| byte.is_ascii_graphic())).then_some(authority)
+}
+
+fn http_url(text: &str) -> Checked {
+    present(text)?;
+    let authority = url_authority(text, ["https://", "http://"])
+        .ok_or("use a URL that begins with https:// or http://, and percent-encode spaces and other special characters")?;
+    require(
+        !authority.contains('@'),
+        "remove the user name and password from the URL, and use the endpoint's fields",
+    )
+}
+
+fn postgres_url(text: &str) -> Checked {
+    present(text)?;
+    let authority = url_authority(text, ["postgres://", "postgresql://"])
+        .ok_or("use a URL such as postgres://hub@db.example.com:5432/plant")?;
+    let has_password = authority.rsplit_once('@').is_some_and(|(user, _)| user.contains(':'))
+        || text.split(['?', '&']).any(|parameter| parameter.starts_with("password="));
+    require(!has_password, "remove the password from the URL, and use the field password")
+}
+
+fn table(text: &str) -> Checked {
+    present(text)?;
+    let is_name = |name: &str| (1..=63).contains(&name.len()) && !name.contains('\0');
+    require(
+        text.split('.').count() <= 2 && text.split('.').all(is_name),
+        "use NAME or SCHEMA.NAME, each with 1 to 63 bytes",
+    )
+}
+
+fn template(text: &str) -> Checked {
+    present(text)?;
+    parse_template(text).map(drop).map_err(|error| error.to_string())
+}
+
+fn topic_template(text: &str) -> Checked {
+    present(text)?;
+    let template = parse_template(text).map_err(|error| error.to_string())?;
+    let has_wildcard =
+        |part: &TemplatePart| matches!(part, TemplatePart::Text(text) if text.contains(['+', '#', '\0']));
+    require(!template.parts().iter().any(has_wildcard), "a topic can't contain + or #")?;
+    require(
+        !text.starts_with('$') || text.starts_with("${"),
+        "topics that begin with $ are reserved for the hub",
+    )
+}
+
+fn relative_path(text: &str) -> Checked {
+    let is_name = |name: &str| {
+        !["", ".", ".."].contains(&name) && !name.contains(|c: char| c == '\\' || c.is_control())
+    };
+    require(text.trim_end_matches('/').split('/').all(is_name), "use a relative path without . or .. in it")
+}
+
+fn file_name_format(text: &str) -> Checked {
+    relative_path(text)?;
+    match FILE_NAME_TOKENS.iter().find(|token| !text.contains(**token)) {
+        Some(token) => Err(format!("{token} is missing: use each of {}", FILE_NAME_TOKENS.join(" "))),
+        None => Ok(()),
+    }
+}
+
+/// The checks of an endpoint that depend on its kind, each with its field.
+fn kind_checks(kind: &EndpointKind) -> Vec<(&'static str, Checked)> {
+    match kind {
+        EndpointKind::Webhook(webhook) => {
+            vec![
+                ("url", http_url(&webhook.url)),
+                ("tokenHeader", optional(&webhook.token_header, header_name)),
+            ]
+        }
+        EndpointKind::Postgres(postgres) => {
+            vec![("url", postgres_url(&postgres.url)), ("table", table(&postgres.table))]
+        }
+        EndpointKind::Influxdb(influx) => {
+            vec![("url", http_url(&influx.url)), ("measurement", template(&influx.measurement))]
+        }
+        EndpointKind::Files(files) => files_checks(files),
+        EndpointKind::Kafka(kafka) => {
+            vec![
+                ("brokers", require(!kafka.brokers.is_empty(), "is missing")),
+                ("topic", stream_name(&kafka.topic)),
+            ]
+        }
+        EndpointKind::Stream(target) => vec![("stream", stream_name(&target.stream))],
+        EndpointKind::Topic(target) => vec![("topic", topic_template(&target.topic))],
+    }
+}
+
+fn files_checks(files: &Files) -> Vec<(&'static str, Checked)> {
+    let places = [&files.folder, &files.bucket, &files.container_name];
+    let has_one_place = places.iter().filter(|place| !place.is_empty()).count() == 1;
+    vec![
+        (
+            "kind",
+            require(
+                has_one_place,
+                "an endpoint for files needs exactly one of folder, bucket and containerName",
+            ),
+        ),
+        ("folder", optional(&files.folder, relative_path)),
+        ("url", optional(&files.url, http_url)),
+        ("connectionString", optional(&files.container_name, |_| present(&files.connection_string))),
+        ("fileNameFormat", file_name_format(&files.file_name_format)),
+    ]
+}
+
+/// Deserializes the known fields of a part. Returns `None` if the schema has already reported the part's types.
+fn typed<T: DeserializeOwned>(value: &Value) -> Option<T> {
+    let mut fields = value.as_object()?.clone();
+    fields.retain(|_, value| !value.is_null());
+    serde_json::from_value(fields.into()).ok()
+}
+
+/// Forms send the fields of other kinds with such values.
+fn is_unset(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Bool(flag) => !flag,
+        Value::Number(_) => false,
+        Value::String(text) => text.is_empty(),
+        Value::Array(items) => items.is_empty(),
+        Value::Object(entries) => entries.is_empty(),
+    }
+}
+
+fn report(place: &str, checks: Vec<(&str, Checked)>, out: &mut Vec<Problem>) {
+    for (field, checked) in checks {
+        out.extend(checked.err().map(|error| Problem::new(&format!("{place}.{field}"), error)));
+    }
+}
+
+fn check_endpoint(name: &str, value: &Value, out: &mut Vec<Problem>) {
+    let Some(endpoint) = typed::<Endpoint>(value) else { return };
+    let place = format!("endpoints.{name}");
+    let is_built_in = matches!(&endpoint.kind, EndpointKind::Stream(target) if target.stream == BUILT_IN);
+    if name == BUILT_IN && !is_built_in {
+        out.push(Problem::new(&place, "this is the name of the built-in endpoint: choose another name"));
+    }
+    report(&place, kind_checks(&endpoint.kind), out);
+    let own = serde_json::to_value(&endpoint).unwrap_or_default();
+    for (field, given) in value.as_object().into_iter().flatten() {
+        // A secret is exempt, because tools copy a stored secret into an endpoint whose kind has changed.
+        let is_plain_field =
+            ENDPOINT.form.at(field).is_some_and(|(_, form)| !matches!(form, Form::Secret(_)));
+        if is_plain_field && own.get(field).is_none() && !is_unset(given) {
+            let text = format!("an endpoint of the kind {} doesn't have this field", endpoint.kind.name());
+            out.push(Problem::new(&format!("{place}.{field}"), text));
+        }
+    }
+}
+
+fn endpoint_names(names: &[String], routing: &Value) -> Checked {
+    require(!names.is_empty(), "is empty: name at least one endpoint")?;
+    for name in names {
+        if name == BUILT_IN {
+            require(
+                routing["builtIn"] == "routed",
+                "the built-in endpoint events already has all telemetry. To fill it with routes, set builtIn to routed",
+            )?;
+        } else if routing["endpoints"].get(name).is_none() {
+            return Err(format!("there is no endpoint {name:?}"));
+        }
+    }
+    Ok(())
+}
+
+fn route_checks(route: &Route, routing: &Value) -> Vec<(&'static str, Checked)> {
+    let filter = if route.source == Source::Topics {
+        present(&route.filter).and_then(|()| checks::topic_filter(&route.filter))
+    } else {
+        require(route.filter.is_empty(), "only a route with the source Topics has a filter")
+    };
+    let stream = if route.source == Source::Stream {
+        stream_name(&route.stream)
+    } else {
+        require(route.stream.is_empty(), "only a route with the source Stream has a stream")
+    };
+    let has_select = route.each.trim().is_empty() || !route.select.trim().is_empty();
+    let mut checks = vec![
+        ("filter", filter),
+        ("stream", stream),
+        ("select", require(has_select, "is missing. A route with each needs select, such as $item.kw AS kw")),
+        ("endpointNames", endpoint_names(&route.endpoint_names, routing)),
+    ];
+    checks
+        .extend(ParsedRoute::new(route).err().map(|invalid| (invalid.field, Err(invalid.error.to_string()))));
+    checks
+}
+
+/// The checks across fields.
+pub(super) fn check(routing: &Value, out: &mut Vec<Problem>) {
+    let items = |name: &str| routing[name].as_array().into_iter().flatten().enumerate();
+    let mut names = BTreeSet::new();
+    for (index, value) in items("routes") {
+        let Some(route) = typed::<Route>(value) else { continue };
+        let mut checks = route_checks(&route, routing);
+        let is_new = route.name.is_empty() || names.insert(route.name.to_ascii_lowercase());
+        checks.push(("name", require(is_new, "another route has the same name")));
+        report(&format!("routes[{index}]"), checks, out);
+    }
+    for (name, value) in routing["endpoints"].as_object().into_iter().flatten() {
+        check_endpoint(name, value, out);
+    }
+    let mut keys = BTreeSet::new();
+    for (index, value) in items("enrichments") {
+        let Some(Enrichment { key, endpoint_names: names, .. }) = typed::<Enrichment>(value) else {
+            continue;
+        };
+        let is_new = names.iter().all(|name| keys.insert((name.clone(), key.to_ascii_lowercase())));
+        let checks = vec![
+            ("endpointNames", endpoint_names(&names, routing)),
+            ("key", require(is_new, "an endpoint already has an enrichment with this key")),
+        ];
+        report(&format!("enrichments[{index}]"), checks, out);
+    }
+    let condition = routing["fallbackRoute"]["condition"].as_str().unwrap_or_default().to_owned();
+    if let Err(invalid) = ParsedRoute::new(&Route { condition, ..Route::default() }) {
+        out.push(Problem::new("fallbackRoute.condition", invalid.error.to_string()));
+    }
+}
