@@ -130,7 +130,7 @@ impl LastEnqueuedCache {
         let mut budget = self.search_bytes;
         let of = (partition, event_hub.map(|name| &**name));
         // Only the partitions of devices have hidden records.
-        let shows_all = self.shows_hub_events || partition.0 >= PartitionId::TOPICS;
+        let shows_all = self.shows_hub_events || !partition.is_of_devices();
         let (mut from, mut last) = if shows_all && event_hub.is_none() {
             (end, (end > 0).then(|| before(end)))
         } else {

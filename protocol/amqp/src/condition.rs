@@ -66,3 +66,7 @@ pub const LINK_CREATION_CONFLICT: &str = "com.microsoft:link-creation-conflict";
 pub const MS_PRECONDITION_FAILED: &str = "com.microsoft:precondition-failed";
 /// A quota is used up.
 pub const QUOTA_EXCEEDED: &str = "com.microsoft:quota-exceeded";
+/// An idempotent producer with a higher epoch has replaced this producer.
+pub const PRODUCER_EPOCH_STOLEN: &str = "com.microsoft:producer-epoch-stolen";
+/// An idempotent producer's sequence number doesn't follow its previous one.
+pub const OUT_OF_ORDER_SEQUENCE: &str = "com.microsoft:out-of-order-sequence";

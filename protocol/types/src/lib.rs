@@ -9,6 +9,7 @@
 mod backoff;
 pub mod batch_delay;
 mod ids;
+pub mod key_hash;
 pub mod percent;
 pub mod streams;
 mod time;

@@ -86,11 +86,16 @@ pub(crate) fn parse(address: &str) -> Option<Address> {
     }
     let is = |at: usize, word: &str| segments.get(at).is_some_and(|found| found.eq_ignore_ascii_case(word));
     let text = |at: usize| segments[at].clone().into_owned();
-    if is(0, "devices") && segments.len() >= 3 {
-        return device(&segments);
-    }
-    if is(0, "messages") {
-        return messages(&segments);
+    let of_hub = if is(0, "devices") && segments.len() >= 3 {
+        device(&segments)
+    } else if is(0, "messages") {
+        messages(&segments)
+    } else {
+        None
+    };
+    // A named stream may be called `devices` or `messages`.
+    if of_hub.is_some() {
+        return of_hub;
     }
     match segments.len() {
         1 if is(0, "$cbs") => Some(Address::Cbs),
@@ -197,6 +202,8 @@ mod tests {
             ("amqps://h/messages/events/$management", Some(Address::Redirect)),
             ("/messages/events/", Some(Address::Redirect)),
             ("hub", Some(Address::Send { hub: "hub".into(), partition: None })),
+            ("messages", Some(Address::Send { hub: "messages".into(), partition: None })),
+            ("devices/Partitions/1", Some(Address::Send { hub: "devices".into(), partition: Some(1) })),
             ("amqps://h/hub/Partitions/3", Some(Address::Send { hub: "hub".into(), partition: Some(3) })),
             (
                 "amqps://h/hub/ConsumerGroups/$Default/Partitions/12",

@@ -95,7 +95,9 @@ enum ReplyKind {
 struct Grant {
     auth: Auth,
     path: String,
-    needed: Permission,
+    needed: Permission<'static>,
+    /// The named stream that the link uses.
+    stream: Option<String>,
 }
 
 /// The end of a request.
@@ -541,14 +543,19 @@ impl Front {
         let settings = self.context.gateway.hub.settings();
         let now_secs = self.now_secs();
         let mut refusal = LoginError::Missing;
-        let mut names = self.context.names();
+        // An unknown name is authorized as a named stream, so that a policy for streams learns that it doesn't exist.
+        let is_of_hub = self.context.is_built_in(&ask.name)
+            || settings.topic_streams.contains_key(&ask.name.to_ascii_lowercase());
+        let needed = MANAGEMENT.on_stream((!is_of_hub).then_some(ask.name.as_str()));
+        let is_stream = !is_of_hub && settings.streams().get(&ask.name).is_some();
+        let mut names = if is_stream { Vec::new() } else { self.context.names() };
         // A token for another name counts only for that name. If no such event hub exists, the answer says so.
         names.push(ask.name.clone());
         for name in &names {
             let path = format!("{name}/$management");
-            let put = self.tokens.service(&settings, now_secs, &path, MANAGEMENT).map(drop);
+            let put = self.tokens.service(&settings, now_secs, &path, needed).map(drop);
             let judged = match &ask.token {
-                Some(own) if put.is_err() => covers(&settings, now_secs, own, &path, MANAGEMENT),
+                Some(own) if put.is_err() => covers(&settings, now_secs, own, &path, needed),
                 _ => put,
             };
             match judged {
@@ -614,7 +621,8 @@ impl Front {
             self.grants.iter().filter(|(_, grant)| is_over(grant.auth)).map(|(link, _)| *link).collect();
         for link in grants {
             let Some(grant) = self.grants.get_mut(&link) else { continue };
-            match self.tokens.service(&settings, now_secs, &grant.path, grant.needed) {
+            let needed = grant.needed.on_stream(grant.stream.as_deref());
+            match self.tokens.service(&settings, now_secs, &grant.path, needed) {
                 Ok((_, auth)) => grant.auth = auth,
                 Err(_) => self.end_link(link, &lapsed),
             }
@@ -635,7 +643,8 @@ impl Front {
         let grants: Vec<LinkId> = self.grants.keys().copied().collect();
         for link in grants {
             let Some(grant) = self.grants.get_mut(&link) else { continue };
-            match self.tokens.service(&settings, now_secs, &grant.path, grant.needed) {
+            let needed = grant.needed.on_stream(grant.stream.as_deref());
+            match self.tokens.service(&settings, now_secs, &grant.path, needed) {
                 Ok((_, auth)) => grant.auth = auth,
                 Err(_) => self.end_link(link, &lapsed),
             }

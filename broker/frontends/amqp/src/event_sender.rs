@@ -2,7 +2,7 @@
 //! partition.
 //!
 //! Deliveries that arrive while an append is in flight are appended together next. A delivery goes to one partition,
-//! and its messages are stored consecutively.
+//! and its messages are stored consecutively. Each delivery of an idempotent producer is a batch of its own.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,8 +19,10 @@ use fleetline_settings::definitions::event_hubs::KeyHash;
 use fleetline_types::{PartitionId, TimestampMs};
 
 use crate::cloud_to_device::invalid;
+use crate::entity::Entity;
+use crate::idempotent::{self, Progress};
 use crate::incoming::{Incoming, MessageError};
-use crate::original_message::Texts;
+use crate::original_message::{StampNames, Texts};
 use crate::{errors, original_message};
 
 /// The maximum bytes of a sender's message or batch, as announced in the attach.
@@ -38,13 +40,17 @@ struct Waiting {
     partition: PartitionId,
     format: u32,
     payload: Vec<u8>,
+    /// The default, unless the producer is idempotent.
+    producer: Producer,
 }
 
 /// A sender's link.
 #[derive(Debug)]
 pub(crate) struct EventSender {
+    entity: Entity,
     partition: Option<PartitionId>,
-    partitions: u32,
+    /// Set for an idempotent producer.
+    progress: Option<Progress>,
     /// Where the next delivery without a key goes.
     turn: u32,
     queue: VecDeque<Waiting>,
@@ -56,6 +62,8 @@ pub(crate) struct EventSender {
 pub(crate) struct Append {
     pub(crate) partition: PartitionId,
     pub(crate) batch: Bytes,
+    /// Set for an idempotent producer.
+    pub(crate) sequenced: Option<(Progress, Producer)>,
     pub(crate) receipts: Vec<Receipt>,
     /// Bytes of the deliveries.
     pub(crate) bytes: usize,
@@ -70,11 +78,17 @@ pub(crate) struct Refused {
 }
 
 impl EventSender {
-    pub(crate) fn new(partition: Option<PartitionId>, partitions: u32, turn: u32) -> EventSender {
-        EventSender { partition, partitions, turn, queue: VecDeque::new(), sending: false }
+    pub(crate) fn new(
+        entity: Entity,
+        partition: Option<PartitionId>,
+        turn: u32,
+        is_idempotent: bool,
+    ) -> EventSender {
+        let progress = is_idempotent.then(Progress::default);
+        EventSender { entity, partition, progress, turn, queue: VecDeque::new(), sending: false }
     }
 
-    /// Takes a delivery.
+    /// Takes a delivery. `key_hash` applies to the device stream.
     ///
     /// # Errors
     /// The error with which the delivery is rejected.
@@ -86,16 +100,22 @@ impl EventSender {
         key_hash: KeyHash,
     ) -> Result<(), Error> {
         let key = check(format, payload, self.partition.is_some())?;
+        let producer = if self.progress.is_some() {
+            idempotent::producer_of(format, payload)?
+        } else {
+            Producer::default()
+        };
+        let key_hash = if self.entity.is_named() { KeyHash::Azure } else { key_hash };
         let partition = match (self.partition, key) {
             // Buffered producers choose the partition from the key themselves, and send both.
             (Some(partition), _) => partition,
-            (None, Some(key)) => key_hash.partition(&key, self.partitions),
+            (None, Some(key)) => self.entity.partition(key_hash.partition(&key, self.entity.partitions).0)?,
             (None, None) => {
                 self.turn = self.turn.wrapping_add(1);
-                PartitionId(self.turn % self.partitions.max(1))
+                self.entity.partition(self.turn % self.entity.partitions.max(1))?
             }
         };
-        self.queue.push_back(Waiting { receipt, partition, format, payload: payload.to_vec() });
+        self.queue.push_back(Waiting { receipt, partition, format, payload: payload.to_vec(), producer });
         Ok(())
     }
 
@@ -112,6 +132,8 @@ impl EventSender {
         }
         let first = self.queue.pop_front()?;
         let partition = first.partition;
+        let sequenced =
+            self.progress.as_ref().map(|progress| (progress.clone(), progress.widen(first.producer)));
         let mut builder = match begin_batch(&first, now) {
             Ok(builder) => builder,
             Err(error) => {
@@ -119,9 +141,11 @@ impl EventSender {
             }
         };
         let mut taken = vec![first];
-        while self.queue.front().is_some_and(|next| {
-            next.partition == partition && builder.len() + 2 * next.payload.len() + 4096 < APPEND_BYTES
-        }) {
+        while sequenced.is_none()
+            && self.queue.front().is_some_and(|next| {
+                next.partition == partition && builder.len() + 2 * next.payload.len() + 4096 < APPEND_BYTES
+            })
+        {
             let Some(next) = self.queue.pop_front() else { break };
             let pushed = push(&mut builder, &next, now, Texts::All);
             taken.push(next);
@@ -133,11 +157,12 @@ impl EventSender {
                 break;
             }
         }
-        let batch = builder.finish(Producer::default(), Compression::None)?;
+        let producer = sequenced.as_ref().map(|(_, producer)| *producer).unwrap_or_default();
+        let batch = builder.finish(producer, Compression::None)?;
         self.sending = true;
         let receipts = taken.iter().map(|waiting| waiting.receipt).collect();
         let bytes = taken.iter().map(|waiting| waiting.payload.len()).sum();
-        Some(Ok(Append { partition, batch, receipts, bytes }))
+        Some(Ok(Append { partition, batch, sequenced, receipts, bytes }))
     }
 }
 
@@ -146,19 +171,22 @@ fn each(
     format: u32,
     payload: &[u8],
     texts: Texts,
+    stamps: StampNames,
     mut with: impl FnMut(&Incoming<'_>, &[u8], &Message<'_>) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let parse = |bytes| Message::parse(bytes).map_err(|error| invalid(&MessageError::from(error)));
     let message = parse(payload)?;
     if format != FORMAT_BATCH {
-        let incoming = Incoming::of_event(payload, &message, texts).map_err(|error| invalid(&error))?;
+        let incoming =
+            Incoming::of_event(payload, &message, texts, stamps).map_err(|error| invalid(&error))?;
         return with(&incoming, payload, &message);
     }
     let key = message.message_annotations.get("x-opt-partition-key").and_then(|key| key.as_text());
     let messages = batch_messages(&message).map_err(|error| invalid(&MessageError::from(error)))?;
     for bytes in messages {
         let inner = parse(bytes)?;
-        let mut incoming = Incoming::of_event(bytes, &inner, texts).map_err(|error| invalid(&error))?;
+        let mut incoming =
+            Incoming::of_event(bytes, &inner, texts, stamps).map_err(|error| invalid(&error))?;
         incoming.partition_key = incoming.partition_key.or(key);
         with(&incoming, bytes, &inner)?;
     }
@@ -168,7 +196,7 @@ fn each(
 /// Checks a delivery; its partition key. Its messages may have several when its partition is known without them.
 fn check(format: u32, payload: &[u8], is_placed: bool) -> Result<Option<String>, Error> {
     let mut key: Option<Option<String>> = None;
-    each(format, payload, Texts::Given, |incoming, _, _| {
+    each(format, payload, Texts::Given, StampNames::Dropped, |incoming, _, _| {
         let found = incoming.partition_key.map(str::to_owned);
         if found.as_ref().is_some_and(|key| key.chars().count() > KEY_CHARS_MAX) {
             let text = format!("a partition key has at most {KEY_CHARS_MAX} characters");
@@ -197,9 +225,10 @@ fn begin_batch(waiting: &Waiting, now: TimestampMs) -> Result<BatchBuilder, Erro
 }
 
 fn push(builder: &mut BatchBuilder, waiting: &Waiting, now: TimestampMs, texts: Texts) -> Result<(), Error> {
-    each(waiting.format, &waiting.payload, texts, |incoming, payload, message| {
-        let original =
-            original_message::keep(payload, message, texts).map_err(|error| invalid(&error.into()))?;
+    let stamps = if waiting.partition.is_of_devices() { StampNames::Dropped } else { StampNames::Kept };
+    each(waiting.format, &waiting.payload, texts, stamps, |incoming, payload, message| {
+        let original = original_message::keep(payload, message, texts, stamps)
+            .map_err(|error| invalid(&error.into()))?;
         let original =
             original.chunks(PROPERTY_BYTES_MAX).map(|part| (SystemProperty::Original.number(), part));
         let named = incoming.system.iter().map(|(id, value)| (id.number(), value.as_bytes()));
@@ -219,7 +248,15 @@ fn push(builder: &mut BatchBuilder, waiting: &Waiting, now: TimestampMs, texts: 
 }
 
 /// Appends; the outcome of all deliveries in it.
-pub(crate) async fn append(hub: Arc<dyn DeviceHub>, partition: PartitionId, batch: Bytes) -> Outcome {
+pub(crate) async fn append(
+    hub: Arc<dyn DeviceHub>,
+    partition: PartitionId,
+    batch: Bytes,
+    sequenced: Option<(Progress, Producer)>,
+) -> Outcome {
+    if let Some((progress, producer)) = sequenced {
+        return progress.append(hub.as_ref(), partition, batch, producer).await;
+    }
     match hub.append(partition, batch).await {
         Ok(_) => Outcome::Accepted,
         Err(error) => Outcome::Rejected(errors::of_hub(&error)),

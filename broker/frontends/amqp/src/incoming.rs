@@ -12,7 +12,7 @@ use fleetline_iothub::limits::PROPERTIES_MAX;
 use fleetline_iothub::names::check_message_id;
 use fleetline_iothub::time::parse_time;
 
-use crate::original_message::{self, Texts};
+use crate::original_message::{self, StampNames, Texts};
 use crate::value_text;
 
 /// Why a message isn't taken.
@@ -89,6 +89,7 @@ impl<'a> Incoming<'a> {
         payload: &'a [u8],
         message: &Message<'a>,
         wanted: Texts,
+        stamps: StampNames,
     ) -> Result<Incoming<'a>, MessageError> {
         let mut incoming = Incoming::with(message, original_message::body(payload, message, wanted))?;
         for (name, value) in message.application_properties.iter() {
@@ -102,7 +103,7 @@ impl<'a> Incoming<'a> {
             };
             match known_property(name) {
                 Some(property) => incoming.put(property, Some(text)),
-                None if is_stamped_name(name) || incoming.properties.len() == RECORD_PROPERTIES_MAX => {}
+                None if stamps.drops(name) || incoming.properties.len() == RECORD_PROPERTIES_MAX => {}
                 None => incoming.properties.push((name, text)),
             }
         }

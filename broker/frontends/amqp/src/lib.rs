@@ -12,7 +12,7 @@
 //!                                   ├─ service      commands of services, feedback
 //!                                   ├─ files        file notifications
 //!                                   ├─ stream       partitions to consumers: credit, epochs
-//!                                   ├─ events       senders to the stream
+//!                                   ├─ events       senders to the streams, also idempotent producers
 //!                                   ├─ provisioning registration of devices
 //!                                   └─ management   what the endpoint consists of
 //! ```
@@ -39,11 +39,13 @@ mod cloud_to_device;
 mod connection;
 mod device;
 mod documents;
+mod entity;
 mod epoch_receivers;
 mod errors;
 mod event_receiver;
 mod event_sender;
 mod file_notifications;
+mod idempotent;
 mod incoming;
 mod io_loop;
 mod limits;
@@ -154,20 +156,9 @@ impl AmqpContext {
         self.names().iter().any(|known| known.eq_ignore_ascii_case(name))
     }
 
-    /// Resolves the event hub that a receiver names: the whole stream, or a stream of MQTT topics.
-    ///
-    /// # Errors
-    /// When there is none.
-    pub(crate) fn event_hub(&self, name: &str) -> Result<Option<Arc<str>>, fleetline_amqp::Error> {
-        if self.is_hub(name) || name.eq_ignore_ascii_case("messages/events") {
-            return Ok(None);
-        }
-        let name = name.to_ascii_lowercase();
-        if self.gateway.hub.settings().topic_streams.contains_key(&name) {
-            Ok(Some(name.into()))
-        } else {
-            Err(errors::no_entity(&name))
-        }
+    /// Whether a receiver means the built-in endpoint by this name.
+    fn is_built_in(&self, name: &str) -> bool {
+        self.is_hub(name) || name.eq_ignore_ascii_case("messages/events")
     }
 
     /// The hub's accepted names: its event hub name, and the first labels of its host names.

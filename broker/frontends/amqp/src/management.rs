@@ -8,9 +8,10 @@ use fleetline_amqp::value::Value;
 use fleetline_amqp::{Error, Writer, condition};
 use fleetline_hub::stream::HubError;
 use fleetline_hub::visible::Last;
-use fleetline_types::{Offset, PartitionId};
+use fleetline_types::Offset;
 
 use crate::address::number;
+use crate::entity::Entity;
 use crate::{AmqpContext, errors, refusal_log};
 
 /// .NET's `DateTime.MinValue`, which means "none".
@@ -96,6 +97,7 @@ pub(crate) fn refused(ask: &Ask, error: &Error) -> Vec<u8> {
     let status = match error.condition.as_ref() {
         condition::UNAUTHORIZED_ACCESS => 401,
         condition::NOT_FOUND => 404,
+        condition::SERVER_BUSY => 503,
         _ => 400,
     };
     failed(ask, status, &error.condition, &error.description)
@@ -106,22 +108,21 @@ pub(crate) async fn answer(context: Arc<AmqpContext>, client: SocketAddr, ask: A
     if !ask.operation.eq_ignore_ascii_case("READ") {
         return failed(&ask, 501, "amqp:not-implemented", "only the operation READ is supported");
     }
-    let event_hub = match context.event_hub(&ask.name) {
-        Ok(event_hub) => event_hub,
+    let entity = match Entity::to_read(&context, &ask.name) {
+        Ok(entity) => entity,
         Err(error) => {
             refusal_log::refused(client, "management request", &error);
             return refused(&ask, &error);
         }
     };
     match ask.kind.to_ascii_lowercase().as_str() {
-        "com.microsoft:eventhub" => hub(&context, &ask),
-        "com.microsoft:partition" => partition(&context, &ask, event_hub.as_ref()).await,
+        "com.microsoft:eventhub" => hub(&context, &ask, entity.partitions),
+        "com.microsoft:partition" => partition(&context, &ask, &entity).await,
         _ => failed(&ask, 400, "com.microsoft:argument-error", "type must be an event hub or a partition"),
     }
 }
 
-fn hub(context: &AmqpContext, ask: &Ask) -> Vec<u8> {
-    let count = context.gateway.hub.partitions();
+fn hub(context: &AmqpContext, ask: &Ask, count: u32) -> Vec<u8> {
     let ids: Vec<String> = (0..count).map(|partition| partition.to_string()).collect();
     let ids: Vec<&str> = ids.iter().map(String::as_str).collect();
     let mut out = Vec::new();
@@ -144,13 +145,12 @@ fn hub(context: &AmqpContext, ask: &Ask) -> Vec<u8> {
     out
 }
 
-async fn partition(context: &AmqpContext, ask: &Ask, event_hub: Option<&Arc<str>>) -> Vec<u8> {
-    let wanted = ask.partition.as_deref().and_then(number);
-    let partitions = context.gateway.hub.partitions();
-    let Some(partition) = wanted.filter(|partition| *partition < partitions) else {
-        return refused(ask, &errors::no_partition(partitions));
+async fn partition(context: &AmqpContext, ask: &Ask, entity: &Entity) -> Vec<u8> {
+    let partition = ask.partition.as_deref().and_then(number).unwrap_or(u32::MAX);
+    let found = match entity.partition(partition) {
+        Ok(id) => context.ends.find(&context.hub, id, entity.topics.as_ref()).await,
+        Err(error) => return refused(ask, &error),
     };
-    let found = context.ends.find(&context.hub, PartitionId(partition), event_hub).await;
     let (start, last) = match found {
         Ok(found) => found,
         Err(error @ HubError::NotFound(_)) => {

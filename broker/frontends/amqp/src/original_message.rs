@@ -26,7 +26,7 @@ use fleetline_batch::limits::{PROPERTIES_MAX, PROPERTY_BYTES_MAX};
 use fleetline_iothub::bag::is_stamped_name;
 
 use crate::incoming::known_property;
-use crate::value_text;
+use crate::{idempotent, value_text};
 
 const VERSION: u8 = 1;
 
@@ -39,10 +39,28 @@ pub(crate) enum Texts {
     Given,
 }
 
-/// Whether only the hub may set an annotation, so that a producer's value is ignored.
+/// What happens to application properties that have the name of a stamp, such as `iothub-connection-device-id`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StampNames {
+    /// They are dropped, so that no event in the device stream seems to come from a device.
+    Dropped,
+    /// They are kept. Programs that forward telemetry to a named stream copy them.
+    Kept,
+}
+
+impl StampNames {
+    /// Whether the application property with this name is dropped.
+    pub(crate) fn drops(self, name: &str) -> bool {
+        self == StampNames::Dropped && is_stamped_name(name)
+    }
+}
+
+/// Whether an annotation belongs to the hub or to the protocol, so that a producer's value isn't stored.
 fn is_of_hub(name: &Value<'_>) -> bool {
     let own = ["x-opt-sequence-number", "x-opt-offset", "x-opt-enqueued-time", "x-opt-partition-key"];
-    name.as_text().is_some_and(|name| own.contains(&name) || is_stamped_name(name))
+    name.as_text().is_some_and(|name| {
+        own.contains(&name) || idempotent::FIELDS.contains(&name) || is_stamped_name(name)
+    })
 }
 
 /// Whether readers get the same event from the record's texts.
@@ -91,7 +109,12 @@ fn is_one_piece(message: &Message<'_>) -> bool {
 ///
 /// # Errors
 /// [`DecodeError`] when a property of AMQP has a wrong type.
-pub(crate) fn keep(payload: &[u8], message: &Message<'_>, texts: Texts) -> Result<Vec<u8>, DecodeError> {
+pub(crate) fn keep(
+    payload: &[u8],
+    message: &Message<'_>,
+    texts: Texts,
+    stamps: StampNames,
+) -> Result<Vec<u8>, DecodeError> {
     if is_told(message)? {
         return Ok(Vec::new());
     }
@@ -110,7 +133,7 @@ pub(crate) fn keep(payload: &[u8], message: &Message<'_>, texts: Texts) -> Resul
                 MessageWriter::new(&mut head).properties(&message.properties()?);
             }
             SectionKind::ApplicationProperties => {
-                let is_own = |name: &Value<'_>| !name.as_text().is_some_and(is_stamped_name);
+                let is_own = |name: &Value<'_>| !name.as_text().is_some_and(|name| stamps.drops(name));
                 let pairs = message.application_properties;
                 MessageWriter::new(&mut head).application_properties(|w| write_pairs(w, pairs, is_own));
             }
@@ -268,7 +291,7 @@ mod tests {
             let mut out = Vec::new();
             write(&mut MessageWriter::new(&mut out));
             let message = Message::parse(&out).unwrap();
-            keep(&out, &message, Texts::All).unwrap()
+            keep(&out, &message, Texts::All, StampNames::Dropped).unwrap()
         };
         let plain = written(&|w| {
             w.message_annotations(|w| {

@@ -7,12 +7,19 @@ use fleetline_access::{Action, Resource};
 
 /// What a link or a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Permission {
+pub(crate) struct Permission<'a> {
     pub(crate) action: Action,
-    pub(crate) resource: Resource<'static>,
+    pub(crate) resource: Resource<'a>,
 }
 
-const fn on_hub(action: Action) -> Permission {
+impl Permission<'static> {
+    /// The same action on a named stream. Without a stream, the permission stays as it is.
+    pub(crate) fn on_stream(self, stream: Option<&str>) -> Permission<'_> {
+        Permission { action: self.action, resource: stream.map_or(self.resource, Resource::Stream) }
+    }
+}
+
+const fn on_hub(action: Action) -> Permission<'static> {
     Permission { action, resource: Resource::Hub }
 }
 

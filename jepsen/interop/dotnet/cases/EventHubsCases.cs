@@ -191,16 +191,23 @@ internal static class EventHubsCases
         Equal(byKey.Where(partitions => partitions.Distinct().Count() > 1).Select(partitions => partitions.Key), [], "keys in two partitions");
     }
 
-    /// <summary>Idempotent producers aren't supported, and the error must say so.</summary>
+    /// <summary>The second batch continues the sequence numbers of the first.</summary>
     private static async Task IdempotentProducer()
     {
-        var options = new EventHubBufferedProducerClientOptions { EnableIdempotentRetries = true, RetryOptions = NoRetries };
+        var options = new EventHubBufferedProducerClientOptions { EnableIdempotentRetries = true };
+        await using var producer = Producer();
         await using var buffered = new EventHubBufferedProducerClient(ConnectionString(), options);
-        var outcomes = new Inbox<string>();
-        buffered.SendEventBatchSucceededAsync += _ => Task.Run(() => outcomes.Put("the event was accepted"));
-        buffered.SendEventBatchFailedAsync += failed => Task.Run(() => outcomes.Put(failed.Exception.Message));
-        await buffered.EnqueueEventAsync(new EventData("once"), new EnqueueEventOptions { PartitionId = "0" });
-        Contains(await outcomes.Next("the outcome of the send"), "idempoten", "the error");
+        buffered.SendEventBatchFailedAsync += failed => Console.Out.WriteLineAsync(failed.Exception.ToString());
+        string[][] batches = [["one", "two"], ["three"]];
+        var added = await AddedBy(producer, async () =>
+        {
+            foreach (var bodies in batches)
+            {
+                await buffered.EnqueueEventsAsync(Events(bodies), new EnqueueEventOptions { PartitionId = "0" });
+                await buffered.FlushAsync();
+            }
+        });
+        Equal(added.Select(one => one.Event.EventBody.ToString()), ["one", "two", "three"], "events");
     }
 
     /// <summary>Each mistake gives the exception that programs written for Azure catch.</summary>

@@ -17,6 +17,11 @@ impl Engine {
     /// Accepts a link; source and target are answered as they were asked for. `false` when the peer has
     /// given it up meanwhile.
     pub fn accept(&mut self, id: LinkId, accept: &Accept<'_>) -> bool {
+        self.accept_with_properties(id, accept, &[])
+    }
+
+    /// Like [`Engine::accept`]. `properties` is an encoded map for the answer's link properties, or empty.
+    pub fn accept_with_properties(&mut self, id: LinkId, accept: &Accept<'_>, properties: &[u8]) -> bool {
         let Some(link) = self.link(id) else { return false };
         let state = std::mem::replace(&mut link.state, LinkState::Attached);
         let LinkState::Asked(wanted) = state else {
@@ -37,7 +42,7 @@ impl Engine {
                 (sender, if accept.second { wanted.receiver } else { ReceiverSettle::First })
             }
         };
-        self.write_attach(id, &wanted, (sender, receiver), Some(accept));
+        self.write_attach(id, &wanted, (sender, receiver), Some(accept), properties);
         self.top_up(id);
         if has_credit {
             self.events.push_back(Event::Credit(id));
@@ -255,6 +260,7 @@ impl Engine {
         wanted: &Wanted,
         (sender, receiver): (SenderSettle, ReceiverSettle),
         accept: Option<&Accept<'_>>,
+        properties: &[u8],
     ) {
         let start = self.begin(id.channel);
         let we_send = wanted.peer == Role::Receiver;
@@ -285,13 +291,18 @@ impl Engine {
             w.opt_ulong(accept.filter(|_| !we_send).map(|accept| accept.message_bytes_max));
             if let Some(accept) = accept.filter(|accept| !accept.capabilities.is_empty()) {
                 w.symbols(accept.capabilities);
+            } else {
+                w.skip();
             }
+            // The desired capabilities.
+            w.skip();
+            w.raw_or_skip(properties);
         });
         self.finish(start);
     }
 
     pub(super) fn write_refusal(&mut self, id: LinkId, wanted: &Wanted) {
-        self.write_attach(id, wanted, (wanted.sender, wanted.receiver), None);
+        self.write_attach(id, wanted, (wanted.sender, wanted.receiver), None, &[]);
     }
 
     pub(super) fn write_detach(&mut self, id: LinkId, closed: bool, error: Option<&Error>) {

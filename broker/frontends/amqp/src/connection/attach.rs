@@ -11,20 +11,20 @@ use fleetline_amqp::{Accept, Error, Info, LinkId, condition};
 use fleetline_devices::{ConnectionPlace, DeviceKey, OpenSession};
 use fleetline_hub::devices::record_origin::Stamps;
 use fleetline_hub::session;
-use fleetline_types::PartitionId;
 use futures::future::abortable;
 
 use super::{Done, Front, Grant, Node, Replies, ReplyKind};
 use crate::address::{Address, DeviceNode, parse, path_of};
 use crate::cloud_to_device::Commands;
 use crate::device::{Device, DeviceLink};
+use crate::entity::Entity;
 use crate::event_sender::{EVENT_BYTES_MAX, EventSender};
 use crate::permissions::{
     Permission, READ_EVENTS, RECEIVE_FEEDBACK, RECEIVE_FILE_NOTIFICATIONS, SEND_EVENTS, SEND_TO_DEVICES,
 };
 use crate::tokens::Auth;
 use crate::wakers::WakeTarget;
-use crate::{epoch_receivers, errors, event_receiver, start_position};
+use crate::{epoch_receivers, errors, event_receiver, idempotent, start_position};
 
 /// The maximum message size on device links. SDKs expect four times the logical limit.
 const DEVICE_BYTES_MAX: u64 = 1 << 20;
@@ -32,8 +32,6 @@ const DEVICE_BYTES_MAX: u64 = 1 << 20;
 const REQUEST_BYTES_MAX: u64 = 256 << 10;
 /// The capability with which receivers request the partition's last enqueued record.
 const RUNTIME_METRIC: &str = "com.microsoft:enable-receiver-runtime-metric";
-/// The capability of producers that want the hub to drop their repeated events.
-const IDEMPOTENT_PRODUCER: &str = "com.microsoft:idempotent-producer";
 /// How long the redirect follows its attach. Microsoft's samples for Node listen for it only after the link has opened.
 const REDIRECT_DELAY_MS: u64 = 100;
 
@@ -95,7 +93,7 @@ impl Front {
             Address::Cbs => self.attach_replies(link, attach, ReplyKind::Cbs),
             // .NET and Java have no token yet at this point, so each request is authorized separately.
             Address::Management(hub) => {
-                hub.map_or(Ok(None), |hub| self.context.event_hub(&hub))?;
+                hub.map(|hub| Entity::to_read(&self.context, &hub)).transpose()?;
                 self.attach_replies(link, attach, ReplyKind::Management);
             }
             Address::Device(key, node) => self.attach_device(link, attach, key, node)?,
@@ -151,11 +149,22 @@ impl Front {
     }
 
     /// Whether a token lets a service do this; whose it is.
-    fn grant(&mut self, link: LinkId, path: String, needed: Permission) -> Result<(), Error> {
+    fn grant(&mut self, link: LinkId, path: String, needed: Permission<'static>) -> Result<(), Error> {
+        self.grant_on(link, path, needed, None)
+    }
+
+    /// Like [`Front::grant`], for a link that may use a named stream.
+    fn grant_on(
+        &mut self,
+        link: LinkId,
+        path: String,
+        needed: Permission<'static>,
+        stream: Option<&str>,
+    ) -> Result<(), Error> {
         let settings = self.context.gateway.hub.settings();
-        let granted = self.tokens.service(&settings, self.now_secs(), &path, needed);
+        let granted = self.tokens.service(&settings, self.now_secs(), &path, needed.on_stream(stream));
         let (_, auth) = granted.map_err(|error| errors::of_login(&error))?;
-        self.grants.insert(link, Grant { auth, path, needed });
+        self.grants.insert(link, Grant { auth, path, needed, stream: stream.map(str::to_owned) });
         Ok(())
     }
 
@@ -169,13 +178,6 @@ impl Front {
             Ok(())
         } else {
             Err(Error::new(condition::RESOURCE_LIMIT_EXCEEDED, "too many service links"))
-        }
-    }
-
-    fn check_hub(&self, hub: Option<&str>) -> Result<(), Error> {
-        match hub {
-            Some(hub) if !self.context.is_hub(hub) => Err(errors::no_entity(hub)),
-            _ => Ok(()),
         }
     }
 
@@ -339,15 +341,6 @@ impl Front {
 
     // ---- the stream
 
-    fn partition(&self, partition: u32) -> Result<PartitionId, Error> {
-        let partitions = self.context.gateway.hub.partitions();
-        if partition < partitions {
-            Ok(PartitionId(partition))
-        } else {
-            Err(errors::no_partition(partitions))
-        }
-    }
-
     fn attach_reader(
         &mut self,
         link: LinkId,
@@ -355,12 +348,15 @@ impl Front {
         (hub, group, partition): (Option<&str>, &str, u32),
         address: String,
     ) -> Result<(), Error> {
-        let event_hub = hub.map_or(Ok(None), |hub| self.context.event_hub(hub))?;
-        let partition = self.partition(partition)?;
         let name = hub.unwrap_or(&self.context.identity.hub_name);
-        let path = format!("{name}/consumergroups/{group}/partitions/{}", partition.0);
+        let entity = Entity::to_read(&self.context, name)?;
+        let path = format!("{name}/consumergroups/{group}/partitions/{partition}");
+        let partition = entity.partition(partition)?;
+        let event_hub = entity.topics;
+        let stream = entity.stream.as_deref();
         // A token may be for the endpoint's old name, which the address then has.
-        self.grant(link, path, READ_EVENTS).or_else(|_| self.grant(link, address, READ_EVENTS))?;
+        self.grant_on(link, path, READ_EVENTS, stream)
+            .or_else(|_| self.grant_on(link, address, READ_EVENTS, stream))?;
         if self.readers >= self.each_partition(self.context.limits.readers_max) {
             return Err(Error::new(
                 condition::RESOURCE_LIMIT_EXCEEDED,
@@ -427,7 +423,7 @@ impl Front {
             }
         };
         let partition = held.claim().partition();
-        let shown = self.context.identity.shows_hub_events;
+        let shown = self.context.identity.shows_hub_events || !partition.is_of_devices();
         let reader = event_receiver::Reader::new(partition, next, held, metrics, shown, event_hub);
         self.nodes.insert(link, Node::Reader(Box::new(reader)));
         self.accept_outgoing(link, true, if metrics { &[RUNTIME_METRIC] } else { &[] });
@@ -459,23 +455,36 @@ impl Front {
         partition: Option<u32>,
         path: String,
     ) -> Result<(), Error> {
-        self.check_hub(Some(hub))?;
-        let partition = partition.map(|partition| self.partition(partition)).transpose()?;
+        let entity = Entity::to_send(&self.context, hub)?;
+        let partition = partition.map(|partition| entity.partition(partition)).transpose()?;
         self.check_services()?;
-        self.grant(link, path, SEND_EVENTS)?;
+        self.grant_on(link, path, SEND_EVENTS, entity.stream.as_deref())?;
+        let mut random = [0; 8];
+        self.context.gateway.hub.random(&mut random);
+        let random = u64::from_le_bytes(random);
         // Idempotent producers send only to partitions. They open a link without a partition just to learn the size limit.
-        // If that link is refused, .NET's buffered producer reports nothing and tries again in a tight loop.
-        if partition.is_some() && attach.desired_capabilities.contains(IDEMPOTENT_PRODUCER) {
-            let text = "idempotent producers aren't supported: turn off EnableIdempotentRetries";
-            return Err(Error::new(condition::NOT_IMPLEMENTED, text));
-        }
+        let is_idempotent =
+            partition.is_some() && attach.desired_capabilities.contains(idempotent::CAPABILITY);
+        let (capabilities, properties): (&[&str], Vec<u8>) = if is_idempotent {
+            (
+                &[idempotent::CAPABILITY],
+                idempotent::link_properties(attach.properties.unwrap_or_default(), random)?,
+            )
+        } else {
+            (&[], Vec::new())
+        };
         self.services += 1;
-        let mut turn = [0; 4];
-        self.context.gateway.hub.random(&mut turn);
-        let partitions = self.context.gateway.hub.partitions();
-        let sender = EventSender::new(partition, partitions, u32::from_le_bytes(turn));
+        let sender = EventSender::new(entity, partition, random as u32, is_idempotent);
         self.nodes.insert(link, Node::Events(Box::new(sender)));
-        self.accept_incoming(link, self.context.limits.events_window, EVENT_BYTES_MAX);
+        let window = self.context.limits.events_window;
+        let accept = Accept {
+            window,
+            message_bytes_max: EVENT_BYTES_MAX,
+            settled: false,
+            second: false,
+            capabilities,
+        };
+        self.engine.accept_with_properties(link, &accept, &properties);
         Ok(())
     }
 }

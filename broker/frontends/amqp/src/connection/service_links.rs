@@ -268,7 +268,8 @@ impl Front {
                     let bytes = append.bytes;
                     self.request_begun(link);
                     self.jobs.push(Box::pin(async move {
-                        let outcome = event_sender::append(hub, append.partition, append.batch).await;
+                        let outcome =
+                            event_sender::append(hub, append.partition, append.batch, append.sequenced).await;
                         Done::Appended { link, receipts, bytes, outcome }
                     }));
                 }

@@ -41,6 +41,8 @@ pub struct Client {
     kept: Vec<Seen>,
     /// All bytes that were sent.
     pub sent: Vec<u8>,
+    /// The link properties in the server's last attach.
+    pub link_properties: Map<'static>,
 }
 
 fn leak(bytes: Vec<u8>) -> &'static [u8] {
@@ -80,6 +82,7 @@ impl Client {
             next_delivery: 0,
             kept: Vec::new(),
             sent: Vec::new(),
+            link_properties: Map::default(),
         }
     }
 
@@ -208,15 +211,19 @@ impl Client {
         }
         Performative::Attach(Box::new(attach.clone())).write(&mut raw);
         self.send(channel, &Performative::Attach(Box::new(attach)), &[]).await;
-        let is_refused = self
+        let (is_refused, properties) = self
             .find(|seen| match &seen.performative {
-                Performative::Attach(answer) if answer.handle == handle => Some(match role {
-                    Role::Receiver => answer.source.is_none(),
-                    Role::Sender => answer.target.is_none(),
-                }),
+                Performative::Attach(answer) if answer.handle == handle => {
+                    let is_refused = match role {
+                        Role::Receiver => answer.source.is_none(),
+                        Role::Sender => answer.target.is_none(),
+                    };
+                    Some((is_refused, answer.properties))
+                }
                 _ => None,
             })
             .await;
+        self.link_properties = properties.unwrap_or_default();
         if is_refused { Err(self.detached(handle).await) } else { Ok(handle) }
     }
 

@@ -276,7 +276,7 @@ async fn unavailable() {
 }
 
 /// Requests of a client of `$management`, in both forms of the SDKs.
-async fn ask(
+pub async fn ask(
     client: &mut Client,
     links: (u32, u32),
     write: impl FnOnce(&mut MessageWriter<'_>),
@@ -286,7 +286,10 @@ async fn ask(
     Box::leak(client.delivery(links.1).await.2.into_boxed_slice())
 }
 
-fn read_request<'b, 'w>(w: &'w mut MessageWriter<'b>, rows: &[(&str, &str)]) -> &'w mut MessageWriter<'b> {
+pub fn read_request<'b, 'w>(
+    w: &'w mut MessageWriter<'b>,
+    rows: &[(&str, &str)],
+) -> &'w mut MessageWriter<'b> {
     w.properties(&Properties {
         message_id: Value::Uuid([9; 16]),
         reply_to: Some("here"),
@@ -302,7 +305,7 @@ fn read_request<'b, 'w>(w: &'w mut MessageWriter<'b>, rows: &[(&str, &str)]) -> 
     })
 }
 
-fn status(answer: &[u8]) -> i64 {
+pub fn status(answer: &[u8]) -> i64 {
     Message::parse(answer).unwrap().application_properties.get("status-code").unwrap().as_i64().unwrap()
 }
 

@@ -10,10 +10,12 @@ mod devices;
 mod epoch_receivers;
 mod graceful_close;
 mod hostile;
+mod idempotent;
 mod logins;
 #[path = "../../../mqtt/tests/mqtt/client.rs"]
 #[allow(dead_code, reason = "the tests of MQTT say more")]
 mod mqtt_client;
+mod named_streams;
 mod original_message;
 mod people;
 mod protocols;

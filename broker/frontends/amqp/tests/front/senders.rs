@@ -10,7 +10,7 @@ use fleetline_types::partition_of_key;
 use crate::client::{Client, Wish, data, message};
 use crate::world::World;
 
-fn keyed(key: &str, body: &str) -> Vec<u8> {
+pub fn keyed(key: &str, body: &str) -> Vec<u8> {
     message(|w| {
         w.message_annotations(|w| {
             w.symbol("x-opt-partition-key");
@@ -20,7 +20,7 @@ fn keyed(key: &str, body: &str) -> Vec<u8> {
     })
 }
 
-fn batch(key: Option<&str>, messages: &[Vec<u8>]) -> Vec<u8> {
+pub fn batch(key: Option<&str>, messages: &[Vec<u8>]) -> Vec<u8> {
     message(|w: &mut MessageWriter<'_>| {
         if let Some(key) = key {
             w.message_annotations(|w| {
@@ -192,17 +192,6 @@ async fn refused() {
         let refused = client.try_attach(0, Role::Sender, address, Wish::default()).await;
         assert_eq!(refused.unwrap_err(), condition);
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn idempotent_producers_are_refused() {
-    let world = World::new().await;
-    let mut client = world.service().await;
-    let wish = Wish { capabilities: &["com.microsoft:idempotent-producer"], ..Wish::default() };
-    let refused = client.try_attach(0, Role::Sender, "telemetry/Partitions/0", wish).await;
-    assert_eq!(refused.unwrap_err(), "amqp:not-implemented");
-    // The link that only asks for the size limit is accepted.
-    client.try_attach(0, Role::Sender, "telemetry", wish).await.unwrap();
 }
 
 /// The setting applies to links that are already open. The partitions are those of .NET's buffered producer.
