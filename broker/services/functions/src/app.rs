@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use fleetline_hub::named_streams::NamedStream;
 use fleetline_hub::traces;
 use fleetline_worker::{Events, Invocation, InvocationResult, LogLine};
 use fleetline_workers::{AppFolder, HttpStream, LogSink, Worker, WorkerError, WorkerKind};
@@ -135,6 +136,8 @@ pub(crate) struct App {
     is_held: bool,
     /// See [`StoredApp::streams_http`].
     pub(crate) streams_http: bool,
+    /// See [`StoredApp::named_streams`].
+    pub(crate) named_streams: BTreeSet<String>,
     pub(crate) functions: Vec<Arc<FunctionSpec>>,
     /// See [`crate::storage::manifest::Manifest::private_groups`].
     pub(crate) private_groups: BTreeSet<String>,
@@ -222,6 +225,7 @@ impl App {
             is_judged: stored.is_judged,
             is_held: stored.is_held,
             streams_http: stored.streams_http,
+            named_streams: stored.named_streams,
             revision,
             version,
             kind,
@@ -241,6 +245,11 @@ impl App {
             name,
             core,
         })
+    }
+
+    /// The named streams that the app uses, each with its current definition. A deleted stream has none.
+    pub(crate) fn current_streams(&self) -> Vec<(&str, Option<NamedStream>)> {
+        self.named_streams.iter().map(|name| (name.as_str(), self.core.stream(name))).collect()
     }
 
     pub(crate) fn function(&self, name: &str) -> Option<&Arc<FunctionSpec>> {

@@ -1,10 +1,11 @@
 //! The state that all parts of the functions service share on one node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::named_streams::NamedStream;
 use fleetline_hub::stream::Hub;
 use fleetline_types::{Backoff, PartitionId};
 use fleetline_worker::{LogLevel, LogLine};
@@ -78,6 +79,21 @@ impl Core {
 
     pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
         (0..self.devices.partitions()).map(PartitionId)
+    }
+
+    /// The partitions of devices and of named streams. Functions keep checkpoints and state in both.
+    pub(crate) fn all_partitions(&self) -> Vec<PartitionId> {
+        self.partitions().chain(self.hub.streams().partitions()).collect()
+    }
+
+    /// The names of the named streams, in lower case.
+    pub(crate) fn stream_names(&self) -> BTreeSet<String> {
+        self.hub.streams().iter().map(|stream| stream.name.to_ascii_lowercase()).collect()
+    }
+
+    /// The named stream with this name, if it exists now.
+    pub(crate) fn stream(&self, name: &str) -> Option<NamedStream> {
+        self.hub.streams().get(name).cloned()
     }
 
     /// A random GUID.

@@ -25,7 +25,7 @@ use crate::stats::FunctionStats;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 /// The attempts to send to a busy SignalR hub.
 const REALTIME_TRIES: u32 = 5;
-/// The size of a batch with one record: its body, its properties and the framing.
+/// The size of a batch: its bodies, their properties and the framing.
 const BATCH_BYTES: usize = 1 << 20;
 
 /// The epoch of all producers. A producer ID is never reused.
@@ -76,7 +76,10 @@ impl Delivery<'_> {
                         self.refused(&error.to_string());
                     }
                 }
-                Outside::Append(partition, row) => self.append(partition, &row).await?,
+                Outside::Append(partition, row) => {
+                    self.append(partition, std::slice::from_ref(row.as_ref())).await?
+                }
+                Outside::Batch { partition, rows, .. } => self.append(partition, &rows).await?,
                 Outside::Message { hub, destination, target, arguments } => {
                     self.realtime(|| {
                         self.core.realtime.send(&hub, destination.clone(), &target, arguments.clone())
@@ -104,20 +107,20 @@ impl Delivery<'_> {
         Ok(())
     }
 
-    async fn append(&self, partition: PartitionId, row: &EventRow) -> Result<(), DeliveryError> {
+    async fn append(&self, partition: PartitionId, rows: &[EventRow]) -> Result<(), DeliveryError> {
         // The lock is held during the append, because a producer's batches must be sequential.
         let mut producers = self.appender.producers.lock().await;
         // Remove the producer meanwhile. After a cancellation the record may be stored, and the next record would
         // count as its duplicate.
         let mut producer = producers.remove(&partition).unwrap_or_else(|| self.new_producer());
         loop {
-            let Some(batch) = batch_of(row, producer) else {
+            let Some(batch) = batch_of(rows, producer) else {
                 self.refused("the record is too large for a batch");
                 break;
             };
             let ask = || async { self.core.hub.append(partition, batch.clone()).await.map(drop) };
             match self.until_answered(ask).await? {
-                Ok(()) => producer.first_sequence += 1,
+                Ok(()) => producer.first_sequence += rows.len() as u64,
                 // The partition forgets producers that have been idle for long.
                 Err(HubError::OutOfSequence { .. }) if producer.first_sequence > 0 => {
                     producer = self.new_producer();
@@ -180,7 +183,13 @@ impl Delivery<'_> {
     }
 }
 
-fn batch_of(row: &EventRow, producer: Producer) -> Option<bytes::Bytes> {
+fn batch_of(rows: &[EventRow], producer: Producer) -> Option<bytes::Bytes> {
+    let mut builder = BatchBuilder::new(BATCH_BYTES);
+    rows.iter().try_for_each(|row| push(&mut builder, row))?;
+    builder.finish(producer, Compression::None)
+}
+
+fn push(builder: &mut BatchBuilder, row: &EventRow) -> Option<()> {
     let system: Vec<(u8, &[u8])> = row
         .system
         .iter()
@@ -188,7 +197,6 @@ fn batch_of(row: &EventRow, producer: Producer) -> Option<bytes::Bytes> {
         .collect();
     let properties: Vec<(&[u8], &[u8])> =
         row.properties.iter().map(|property| (property.name.as_bytes(), property.value.as_bytes())).collect();
-    let mut builder = BatchBuilder::new(BATCH_BYTES);
     let record = RecordRef {
         device: row.device.as_bytes(),
         time: TimestampMs(row.time_ms),
@@ -197,6 +205,5 @@ fn batch_of(row: &EventRow, producer: Producer) -> Option<bytes::Bytes> {
         properties: &properties,
         body: &row.body,
     };
-    builder.push(&record).ok()?;
-    builder.finish(producer, Compression::None)
+    builder.push(&record).ok()
 }

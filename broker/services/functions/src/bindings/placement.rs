@@ -5,20 +5,23 @@
 //! |---|---|---|
 //! | twin, command | in the commit: exactly once | before the commit: at least once |
 //! | record of the stream | in the commit, by the outbox | appended by a producer of its own |
+//! | record of a named stream | appended by a producer of its own | |
 //! | realtime | before the commit | |
 //! | MQTT message | before the commit, once by the invocation's id | |
 //!
 //! An output that is delivered before the commit carries the invocation's ID. The ID is the same when the batch is
 //! repeated, so receivers can discard duplicates. A record without a device or a partition key stays in the function's
-//! partition.
+//! partition, or goes to one partition of a named stream.
 
 use fleetline_devices::{
     AckMode, CommandRow, Commit, Condition, DeviceCommand, DeviceKey, Emit, EventRow, Op, PatchTwin,
     Property, SendCommand, SystemPropertyRow, endpoints, limits,
 };
 use fleetline_hub::devices::record_origin::{EVENT_HUB_PROPERTY, OUTPUT_SOURCE};
+use fleetline_hub::named_streams::NamedStream;
 use fleetline_iothub::bag::{SystemProperty, is_stamped_name};
 use fleetline_settings::definitions::event_hubs::KeyHash;
+use fleetline_types::key_hash::azure_partition;
 use fleetline_types::{PartitionId, partition_of_key};
 
 use crate::bindings::outputs::{CommandEffect, Effect, EventEffect, TwinEffect};
@@ -29,12 +32,20 @@ use crate::signalr_api::{Destination, GroupAction};
 
 /// The bytes that are reserved for a commit's own fields.
 const COMMIT_SPARE: usize = 4 << 10;
+/// The bytes up to which records for one partition of a named stream share a batch.
+const SHARED_BATCH_BYTES: usize = 512 << 10;
 
 /// An output that is delivered outside the commit.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Outside {
     Change(PartitionId, Box<Op>),
     Append(PartitionId, Box<EventRow>),
+    /// Records for a partition of a named stream, which are appended as one batch.
+    Batch {
+        partition: PartitionId,
+        rows: Vec<EventRow>,
+        bytes: usize,
+    },
     Message {
         hub: String,
         destination: Destination,
@@ -61,8 +72,12 @@ pub(crate) struct Placed {
 pub(crate) struct Cause<'a> {
     pub(crate) partitions: u32,
     pub(crate) key_hash: KeyHash,
-    /// The partition that will commit, if any.
+    /// The device partition that will commit, if any.
     pub(crate) own: Option<PartitionId>,
+    /// The app's named streams by their names in lower case. A deleted stream has no definition.
+    pub(crate) streams: &'a [(&'a str, Option<NamedStream>)],
+    /// Selects the partition of a named stream for records without a key.
+    pub(crate) spread: u32,
     pub(crate) app: &'a str,
     pub(crate) function: &'a str,
     pub(crate) invocation: &'a str,
@@ -122,6 +137,12 @@ impl Cause<'_> {
     }
 
     fn put_event(&self, placed: &mut Placed, event: EventEffect, number: usize) -> Result<(), String> {
+        if let Some((name, stream)) =
+            self.streams.iter().find(|(name, _)| name.eq_ignore_ascii_case(event.hub.trim()))
+        {
+            let stream = stream.as_ref().ok_or_else(|| format!("the stream {name:?} doesn't exist"))?;
+            return self.put_in_stream(placed, stream, event, number);
+        }
         let at = match (&event.device, &event.partition_key) {
             (Some(device), _) => Some(self.of_device(device)),
             (None, Some(key)) => Some(self.key_hash.partition(key, self.partitions)),
@@ -129,7 +150,7 @@ impl Cause<'_> {
         };
         let named =
             event.device.as_deref().or(event.partition_key.as_deref()).or(self.device).map(str::to_owned);
-        let row = self.event_row(event, named, number);
+        let row = self.event_row(event, named, number, false);
         let op = DeviceCommand::new(Op::Emit(Emit { event: row.clone() }));
         op.check().map_err(|error| error.to_string())?;
         let at = at.unwrap_or_else(|| self.of_device(&row.device));
@@ -141,7 +162,49 @@ impl Cause<'_> {
         Ok(())
     }
 
-    fn event_row(&self, event: EventEffect, device: Option<String>, number: usize) -> EventRow {
+    fn put_in_stream(
+        &self,
+        placed: &mut Placed,
+        stream: &NamedStream,
+        event: EventEffect,
+        number: usize,
+    ) -> Result<(), String> {
+        let key =
+            event.device.as_deref().or(event.partition_key.as_deref()).or(self.device).map(str::to_owned);
+        let index = match &key {
+            Some(key) => azure_partition(key, stream.partitions),
+            None => self.spread % stream.partitions.max(1),
+        };
+        let at = PartitionId::of_stream(stream.number, index);
+        let row = self.event_row(event, key, number, true);
+        DeviceCommand::new(Op::Emit(Emit { event: row.clone() }))
+            .check()
+            .map_err(|error| error.to_string())?;
+        let size = prost::Message::encoded_len(&row);
+        // A record may overtake records for other partitions, but no other kind of output.
+        for output in placed.outside.iter_mut().rev() {
+            match output {
+                Outside::Batch { partition, .. } if *partition != at => {}
+                Outside::Batch { rows, bytes, .. } if *bytes + size <= SHARED_BATCH_BYTES => {
+                    rows.push(row);
+                    *bytes += size;
+                    return Ok(());
+                }
+                _ => break,
+            }
+        }
+        placed.outside.push(Outside::Batch { partition: at, rows: vec![row], bytes: size });
+        Ok(())
+    }
+
+    /// A record for a named stream keeps properties that have the names of stamps, because forwarded telemetry has them.
+    fn event_row(
+        &self,
+        event: EventEffect,
+        device: Option<String>,
+        number: usize,
+        is_for_stream: bool,
+    ) -> EventRow {
         // No device has a slash in its id.
         let device = device.unwrap_or_else(|| format!("functions/{}/{}", self.app, self.function));
         let system = |id: SystemProperty, value: String| SystemPropertyRow { id: id.number().into(), value };
@@ -155,8 +218,9 @@ impl Cause<'_> {
             }
             rows.push(system(SystemProperty::ContentType, content_type));
         }
-        let is_own =
-            |name: &str| [ORIGIN_PROPERTY, EVENT_HUB_PROPERTY].contains(&name) || is_stamped_name(name);
+        let is_own = |name: &str| {
+            [ORIGIN_PROPERTY, EVENT_HUB_PROPERTY].contains(&name) || (!is_for_stream && is_stamped_name(name))
+        };
         let mut properties: Vec<Property> = event
             .properties
             .into_iter()
@@ -167,7 +231,7 @@ impl Cause<'_> {
             name: ORIGIN_PROPERTY.to_owned(),
             value: format!("{}/{}", self.app, self.function),
         });
-        let hub = event_hub(&event.hub, self.hub);
+        let hub = event_hub(&event.hub, self.hub).filter(|_| !is_for_stream);
         properties.extend(hub.map(|value| Property { name: EVENT_HUB_PROPERTY.to_owned(), value }));
         EventRow {
             device,
@@ -264,6 +328,8 @@ mod tests {
         partitions: 4,
         key_hash: KeyHash::Azure,
         own: None,
+        streams: &[],
+        spread: 0,
         app: "a",
         function: "f",
         invocation: "id",
@@ -347,6 +413,42 @@ mod tests {
             let next = Cause { key_hash, own: Some(expected), device: Some(key), ..CAUSE };
             assert_eq!(next.place(vec![event(None)]).unwrap().own.len(), 1);
         }
+    }
+
+    #[test]
+    fn records_for_a_named_stream_share_batches() {
+        let stream =
+            NamedStream { number: 1, name: "Alarms".into(), partitions: 4, retention: Default::default() };
+        let streams = [("alarms", Some(stream)), ("deleted", None)];
+        let cause = Cause { own: Some(PartitionId(0)), streams: &streams, spread: 6, ..CAUSE };
+        let to = |hub: &str, key: Option<&str>| {
+            let properties = vec![("iothub-connection-device-id".to_owned(), "pump".to_owned())];
+            let partition_key = key.map(str::to_owned);
+            Effect::Event(EventEffect {
+                hub: hub.into(),
+                partition_key,
+                properties,
+                ..EventEffect::default()
+            })
+        };
+        let effects =
+            vec![to("ALARMS", Some("machine-2")), to("alarms", None), to("alarms", Some("machine-2"))];
+        let placed = cause.place(effects).unwrap();
+        let [Outside::Batch { partition: keyed, rows, .. }, Outside::Batch { partition: other, .. }] =
+            &placed.outside[..]
+        else {
+            panic!("{placed:?}")
+        };
+        assert_eq!(
+            (*keyed, rows.len(), *other),
+            (PartitionId::of_stream(1, 3), 2, PartitionId::of_stream(1, 2))
+        );
+        let names: Vec<&str> = rows[0].properties.iter().map(|property| property.name.as_str()).collect();
+        assert_eq!(names, ["iothub-connection-device-id", ORIGIN_PROPERTY]);
+        assert_eq!(
+            cause.place(vec![to("deleted", None)]).unwrap_err(),
+            "the stream \"deleted\" doesn't exist"
+        );
     }
 
     /// What the server says, a function can't say.

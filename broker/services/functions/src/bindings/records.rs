@@ -19,7 +19,8 @@
 //!
 //! No trigger gets poison records (`functionPoison`). A function doesn't get the records that it wrote itself, unless
 //! its binding has `own`. Records written to an event hub of another name go only to functions that read that name.
-//! Otherwise two chained functions would trigger each other for ever.
+//! Otherwise two chained functions would trigger each other for ever. A trigger on a named stream gets all other
+//! records of that stream.
 
 use std::sync::Arc;
 
@@ -105,6 +106,7 @@ pub(crate) fn wanted(trigger: &StreamTrigger, origin: &str, record: &StreamRecor
             HUB_SOURCES.iter().any(|source| is_source(source)) && type_is_wanted(trigger, record)
         }
         StreamKind::HubEvents => named() && type_is_wanted(trigger, record),
+        StreamKind::Events if trigger.named_stream.is_some() => true,
         StreamKind::Events => {
             let is_topic = is_source(TOPICS_SOURCE);
             let is_for_it = match event_hubs(&record.view) {

@@ -57,6 +57,8 @@ pub(crate) struct StreamTrigger {
     pub(crate) is_fed: bool,
     /// Only records from functions of the same app count, because other apps may use the same event hub name.
     pub(crate) is_apart: bool,
+    /// The named stream that it reads instead of the device stream, in lower case.
+    pub(crate) named_stream: Option<String>,
 }
 
 /// Who may call a function over HTTP.
@@ -226,11 +228,12 @@ fn stream(binding: &Binding, kind: StreamKind) -> StreamTrigger {
         event_hub: None,
         is_fed: false,
         is_apart: false,
+        named_stream: None,
     }
 }
 
-/// The event hub that a binding names, or `None` for the hub's own stream, whose name is `own`. All records are in one
-/// stream; the name only separates what functions write for each other.
+/// The event hub that a binding names, or `None` for the hub's own stream, whose name is `own`. Unless it is a named
+/// stream, its records are in the device stream, and the name only separates what functions write for each other.
 pub(crate) fn event_hub(name: &str, own: &str) -> Option<String> {
     let name = name.trim().to_ascii_lowercase();
     let is_stream = name.is_empty()

@@ -56,7 +56,7 @@ impl Functions {
             // A renamed function continues at its predecessor's position.
             let has_predecessor =
                 earlier.iter().any(|other| other.plain == names.plain && !private.contains(&other.private));
-            if is_shared || !has_predecessor && self.has_checkpoints(&names.plain).await? {
+            if is_shared || !has_predecessor && self.has_checkpoints(stored, &names.plain).await? {
                 private.insert(names.private.clone());
             }
         }
@@ -88,10 +88,15 @@ impl Functions {
         Ok(false)
     }
 
-    async fn has_checkpoints(&self, group: &str) -> Result<bool, FunctionsError> {
+    /// Whether the group has a checkpoint in the device stream or in a named stream of the app.
+    async fn has_checkpoints(&self, stored: &StoredApp, group: &str) -> Result<bool, FunctionsError> {
+        let mut partitions: Vec<_> = self.core.partitions().collect();
+        for stream in stored.named_streams.iter().filter_map(|name| self.core.stream(name)) {
+            partitions.extend(stream.partition_ids());
+        }
         let read =
             |partition| retry(REQUEST_RETRIES, move || self.core.hub.checkpoint_read(partition, group));
-        let found = futures::future::try_join_all(self.core.partitions().map(read)).await?;
+        let found = futures::future::try_join_all(partitions.into_iter().map(read)).await?;
         Ok(found.iter().any(|checkpoint| checkpoint.next.is_some()))
     }
 }

@@ -79,7 +79,13 @@ impl Functions {
         let settings = local_settings(folder).await?;
         check_prefix(&HostJson::read(&host_json(folder).await?, &self.core.options))?;
         let (worker, mut stored) = index(&self.core, name, folder.to_owned(), settings.clone(), true).await?;
-        judge(&mut stored, &settings, &self.core.event_hub_names(), &self.core.topic_streams())?;
+        judge(
+            &mut stored,
+            &settings,
+            &self.core.event_hub_names(),
+            &self.core.topic_streams(),
+            &self.core.stream_names(),
+        )?;
         let names: Vec<String> = stored.functions().into_iter().map(|(metadata, _)| metadata.name).collect();
         let version = Version {
             version: 1,

@@ -14,7 +14,7 @@ use serde_json::{Value as Json, json};
 use crate::app::{host_json, index, unpack};
 use crate::config::host_json::HostJson;
 use crate::config::spec::Trigger;
-use crate::deploy::validate::{check_prefix, judge};
+use crate::deploy::validate::{check_prefix, judge, private_names};
 use crate::error::FunctionsError;
 use crate::ids::sha256_hex;
 use crate::logs::KeptLine;
@@ -80,7 +80,13 @@ impl Functions {
             None => true,
         };
         let (worker, mut stored) = index(&self.core, app, folder, settings.clone(), is_held).await?;
-        judge(&mut stored, &settings, &self.core.event_hub_names(), &self.core.topic_streams())?;
+        judge(
+            &mut stored,
+            &settings,
+            &self.core.event_hub_names(),
+            &self.core.topic_streams(),
+            &self.core.stream_names(),
+        )?;
         let private_groups = self.private_groups(app, &stored, &settings).await?;
         let devices = self.core.devices.as_ref();
         let metadata = blobs::put(devices, &stored.encode()?).await?;
@@ -184,8 +190,10 @@ impl Functions {
         let before = self.stored(app, &version).await?;
         let is_held = before.as_ref().is_none_or(|before| before.is_held);
         let (worker, mut stored) = index(&self.core, app, folder, used.clone(), is_held).await?;
-        if before.is_none_or(|before| before.is_judged) {
-            judge(&mut stored, used, &self.core.event_hub_names(), &self.core.topic_streams())?;
+        if before.as_ref().is_none_or(|before| before.is_judged) {
+            let private = before.map(|before| private_names(&before, &found.settings)).unwrap_or_default();
+            let streams = &self.core.stream_names() - &private;
+            judge(&mut stored, used, &self.core.event_hub_names(), &self.core.topic_streams(), &streams)?;
         }
         let private_groups = self.private_groups(app, &stored, used).await?;
         let metadata = blobs::put(devices, &stored.encode()?).await?;

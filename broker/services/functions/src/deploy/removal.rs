@@ -52,7 +52,7 @@ impl Functions {
         self.change(app, |_| Ok(None), &[]).await?;
         self.until_run(app, "").await;
         self.forget_functions(app, &functions).await;
-        for partition in self.core.partitions() {
+        for partition in self.core.all_partitions() {
             self.remove_below(STATE, partition, &format!("{app}/")).await;
         }
         Ok(())
@@ -83,7 +83,7 @@ impl Functions {
                     this.functions_ever(&app, &this.manifest(&app).unwrap_or_default()).await;
                 gone.retain(|function| is_whole && !back.contains(function));
                 this.forget_functions(&app, &gone).await;
-                for partition in this.core.partitions() {
+                for partition in this.core.all_partitions() {
                     for function in &gone {
                         this.remove_below(STATE, partition, &format!("{app}/{function}/")).await;
                     }
@@ -158,8 +158,8 @@ impl Functions {
             }
             Ok::<_, HubError>(())
         };
-        let mut all =
-            futures::stream::iter(self.core.partitions().map(forget)).buffer_unordered(PARTITIONS_AT_ONCE);
+        let mut all = futures::stream::iter(self.core.all_partitions().into_iter().map(forget))
+            .buffer_unordered(PARTITIONS_AT_ONCE);
         while let Some(forgotten) = all.next().await {
             if let Err(error) = forgotten {
                 tracing::warn!(%error, "a checkpoint of a removed function couldn't be deleted");

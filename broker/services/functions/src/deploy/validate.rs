@@ -3,14 +3,15 @@
 //! A function with an unsupported trigger, input or output is left out. An unknown event hub rejects the whole app,
 //! because its functions would process data that they weren't written for.
 //!
-//! The known event hubs are: the hub itself under each of its names, those of `topic-streams`, and each name that one
-//! function of the app writes and another reads. A trigger with an unknown name reads the event hub that its
-//! connection string names.
+//! The known event hubs are: the hub itself under each of its names, those of `topic-streams`, the named streams, and each
+//! name that one function of the app writes and another reads (a private step). The first match counts. A trigger with
+//! an unknown name reads the event hub that its connection string names. If that is a named stream, the same holds for
+//! outputs and for bindings without a name.
 //!
 //! Invariant: an app that was stored before validation existed keeps running unchanged, also with new settings and
 //! after a rollback ([`StoredApp::is_judged`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fleetline_hub::http::reserved_paths::is_reserved;
 use fleetline_worker::Binding;
@@ -29,7 +30,7 @@ pub(crate) const OUTPUTS: [&str; 6] = ["twin", "command", "eventHub", "mqtt", "s
 const STREAM: &str = "messages/events";
 
 /// Validates an app with its settings. `names` are the hub's names, and `topics` are the event hubs of
-/// `topic-streams`.
+/// `topic-streams`. `streams` are the named streams that the app may use, in lower case.
 ///
 /// # Errors
 /// When the app names an unknown event hub. The message lists the known event hubs.
@@ -38,6 +39,7 @@ pub(crate) fn judge(
     settings: &BTreeMap<String, String>,
     names: &[String],
     topics: &[String],
+    streams: &BTreeSet<String>,
 ) -> Result<(), FunctionsError> {
     stored.is_judged = true;
     let read = |(metadata, error)| FunctionSpec::read(metadata, error, settings, false);
@@ -57,7 +59,18 @@ pub(crate) fn judge(
     let own = names.first().map_or("", String::as_str);
     let mut wrong = Vec::new();
     let is_of_topics = |one: &Use<'_>| !one.is_output && topics.contains(&one.name);
-    for one in uses.iter().filter(|one| one.name == STREAM || !is_between(&one.name) && !is_of_topics(one)) {
+    for one in uses.iter().filter(|one| !is_of_topics(one)) {
+        let is_step = one.name != STREAM && is_between(&one.name);
+        if let Some(stream) = named_stream(one, is_step, settings, streams) {
+            if stream != one.name {
+                stored.set_event_hub(one.function, &one.binding.name, &stream);
+            }
+            stored.named_streams.insert(stream);
+            continue;
+        }
+        if is_step {
+            continue;
+        }
         let by_connection =
             || entity_path(one.binding, settings).is_some_and(|name| known(&name, names) == STREAM);
         if one.name == STREAM || (!one.is_output && by_connection()) {
@@ -76,13 +89,45 @@ pub(crate) fn judge(
         Ok(())
     } else {
         Err(FunctionsError::Invalid(format!(
-            "{}, which isn't there: the hub has one event hub, {STREAM:?}, also called {own:?}; other names are only for \
-             what one function of the app writes and another one reads, or for topics (hub setting topic-streams). \
+            "{}, which isn't there: the hub's telemetry is in {STREAM:?}, also called {own:?}; any other name must be a named \
+             stream (`fleetline stream create NAME`), an event hub of the hub setting topic-streams, or a name that one \
+             function of the app writes and another function reads. \
              To read the hub's telemetry under another name, set the app setting that the trigger's `connection` names to \
              the output of `fleetline connection-string --policy service --event-hubs`",
             wrong.join("; ")
         )))
     }
+}
+
+/// The named stream that a binding means, by its own name or by its connection string.
+fn named_stream(
+    one: &Use<'_>,
+    is_step: bool,
+    settings: &BTreeMap<String, String>,
+    streams: &BTreeSet<String>,
+) -> Option<String> {
+    if streams.contains(&one.name) {
+        return Some(one.name.clone());
+    }
+    let is_unnamed = one.binding.text("eventHubName").unwrap_or_default().trim().is_empty();
+    let is_unknown = one.name != STREAM && !is_step;
+    let path = entity_path(one.binding, settings)?.to_ascii_lowercase();
+    ((is_unnamed || is_unknown) && streams.contains(&path)).then_some(path)
+}
+
+/// The event hub names of a deployed app that didn't mean named streams. They keep their meaning when the app gets new
+/// settings or is rolled back, even if a stream has such a name by then.
+pub(crate) fn private_names(stored: &StoredApp, settings: &BTreeMap<String, String>) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for (metadata, error) in stored.functions() {
+        let spec = FunctionSpec::read(metadata, error, settings, false);
+        for one in uses(&spec, &[]) {
+            names.extend(entity_path(one.binding, settings).map(|path| path.to_ascii_lowercase()));
+            names.insert(one.name);
+        }
+    }
+    names.retain(|name| !stored.named_streams.contains(name));
+    names
 }
 
 /// Rejects an app whose HTTP routes would collide with the hub's own paths.
@@ -175,7 +220,10 @@ mod tests {
             settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let names = ["hub".to_owned(), "other".to_owned()];
         let topics = ["machines".to_owned()];
-        judge(&mut stored, &settings, &names, &topics).map(|()| stored).map_err(|error| error.to_string())
+        let streams = BTreeSet::from(["alarms".to_owned()]);
+        judge(&mut stored, &settings, &names, &topics, &streams)
+            .map(|()| stored)
+            .map_err(|error| error.to_string())
     }
 
     fn loaded(name: &str, bindings: impl Iterator<Item = Json>) -> LoadedFunction {
@@ -201,6 +249,26 @@ mod tests {
         ] {
             judged(functions, settings).unwrap();
         }
+    }
+
+    #[test]
+    fn named_streams_are_stored_with_the_app() {
+        let connection = [("Hub", "Endpoint=sb://hub.example/;EntityPath=Alarms")];
+        for (functions, settings) in [
+            (&[("f", "ALARMS", "-")][..], &[][..]),
+            (&[("f", "hub", "alarms")], &[]),
+            // A named stream takes precedence over a private step.
+            (&[("f", "hub", "alarms"), ("g", "alarms", "-")], &[]),
+            (&[("f", "", "-")], &connection),
+            (&[("f", "src", "-")], &connection),
+        ] {
+            let stored = judged(functions, settings).unwrap();
+            let text = String::from_utf8(stored.encode().unwrap().to_vec()).unwrap();
+            assert!(text.contains(r#""namedStreams":["alarms"]"#), "{text}");
+            assert!(text.to_lowercase().contains(r#""eventhubname":"alarms""#), "{text}");
+        }
+        let steps = judged(&[("f", "hub", "mid"), ("g", "mid", "-")], &connection).unwrap();
+        assert!(steps.named_streams.is_empty() && private_names(&steps, &BTreeMap::new()).contains("mid"));
     }
 
     #[test]
@@ -244,7 +312,7 @@ mod tests {
             loaded("reads", [http, json!({ "type": "blob", "direction": "in", "name": "b" })].into_iter()),
         ];
         let mut stored = StoredApp::new(json!({}), &functions, false).unwrap();
-        judge(&mut stored, &BTreeMap::new(), &[], &[]).unwrap();
+        judge(&mut stored, &BTreeMap::new(), &[], &[], &BTreeSet::new()).unwrap();
         let again = StoredApp::decode("a", &stored.encode().unwrap()).unwrap();
         let errors: Vec<Option<String>> = again.functions().into_iter().map(|(_, error)| error).collect();
         let text = |text: &str| Some(text.to_owned());

@@ -1,6 +1,7 @@
 //! The stored metadata of an app's functions, as its worker reported them. With it, every node knows the app's
 //! triggers and routes without starting a worker.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -53,6 +54,10 @@ pub(crate) struct StoredApp {
     /// Its worker takes HTTP requests as streams.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) streams_http: bool,
+    /// The event hub names, in lower case, that meant named streams when the app was deployed. Named streams exist from
+    /// feature level 3 on, so the field isn't written before.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) named_streams: BTreeSet<String>,
     functions: Vec<StoredFunction>,
 }
 
@@ -89,7 +94,14 @@ impl StoredApp {
             }
         };
         let functions = functions.iter().map(stored).collect();
-        Ok(StoredApp { host, is_judged: false, is_held: false, streams_http, functions })
+        Ok(StoredApp {
+            host,
+            is_judged: false,
+            is_held: false,
+            streams_http,
+            named_streams: BTreeSet::new(),
+            functions,
+        })
     }
 
     /// Marks a function as unable to run.

@@ -98,10 +98,13 @@ async fn invoke(app: &Arc<App>, spec: &FunctionSpec, call: Call) -> Result<Produ
     }
     let mut all = produced(spec, &scope, result).map_err(wrong)?;
     let hub = core.hub_name();
+    let streams = app.current_streams();
     let cause = Cause {
         partitions: core.devices.partitions(),
         key_hash: core.devices.settings().get(&EVENT_HUBS).partition_key_hash,
         own: None,
+        streams: &streams,
+        spread: core.random_number() as u32,
         app: &app.name,
         function: &spec.name,
         invocation: &call.id,

@@ -16,6 +16,9 @@
 //!    once (P15). A fenced run changes nothing.
 //! 3. The checkpoint passes a record only if its function succeeded, or if the same entry appends it as a poison
 //!    record.
+//!
+//! A function on a named stream has no device in its partition. Its checkpoint's entry holds only its state, and all
+//! outputs and poison records are delivered before that entry, at least once.
 
 mod attempt;
 mod batch;
@@ -30,10 +33,12 @@ mod scaler;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use fleetline_hub::named_streams::NamedStream;
+use fleetline_types::PartitionId;
 use tokio::sync::watch;
 
 use crate::app::App;
-use crate::config::spec::{FunctionSpec, StreamTrigger, Trigger, connect};
+use crate::config::spec::{FunctionSpec, StreamKind, StreamTrigger, Trigger, connect};
 use crate::context::Core;
 use crate::stats::FunctionStats;
 
@@ -47,6 +52,8 @@ pub(crate) struct StreamFunction {
     pub(crate) app: Arc<App>,
     pub(crate) spec: Arc<FunctionSpec>,
     pub(crate) trigger: StreamTrigger,
+    /// The trigger's named stream, while that stream exists.
+    stream: Option<NamedStream>,
     /// The consumer group that it reads with: one of `names`.
     pub(crate) group: String,
     names: GroupNames,
@@ -61,16 +68,48 @@ impl StreamFunction {
         let Some(Trigger::Stream(trigger)) = spec.active() else { return None };
         let names = GroupNames::of(&app.name, spec)?;
         let group = app.private_groups.get(&names.private).unwrap_or(&names.plain).clone();
+        let mut trigger = connect(trigger.clone(), &app.functions, &app.core.hub_name(), app.is_judged);
+        let is_named = |name: &String| trigger.kind == StreamKind::Events && app.named_streams.contains(name);
+        let named_stream = trigger.event_hub.clone().filter(is_named);
+        let stream = named_stream.as_deref().and_then(|name| app.core.stream(name));
+        trigger.named_stream = named_stream;
         Some(Arc::new(StreamFunction {
             core: app.core.clone(),
             app: app.clone(),
             spec: spec.clone(),
-            trigger: connect(trigger.clone(), &app.functions, &app.core.hub_name(), app.is_judged),
+            trigger,
+            stream,
             group,
             names,
             has_moved: Arc::default(),
             stats: app.core.stats(&app.name, &spec.name),
         }))
+    }
+
+    /// The same function with the current definition of its named stream, if the stream was deleted or created again.
+    fn rebound(&self) -> Option<Arc<StreamFunction>> {
+        let stream = self.core.stream(self.trigger.named_stream.as_deref()?);
+        let number = |stream: Option<&NamedStream>| stream.map(|stream| stream.number);
+        let has_changed = number(stream.as_ref()) != number(self.stream.as_ref());
+        has_changed.then(|| Arc::new(StreamFunction { stream, ..self.clone() }))
+    }
+
+    /// The name of the trigger's named stream, while that stream doesn't exist.
+    fn missing_stream(&self) -> Option<&str> {
+        self.trigger.named_stream.as_deref().filter(|_| self.stream.is_none())
+    }
+
+    /// The partitions that the function reads.
+    fn partitions(&self) -> Vec<PartitionId> {
+        match self.trigger.named_stream {
+            Some(_) => self.stream.iter().flat_map(NamedStream::partition_ids).collect(),
+            None => self.core.partitions().collect(),
+        }
+    }
+
+    /// The name of a consumer group at its coordinator. Claims and checkpoints use the plain name.
+    fn coordinated(&self, group: &str) -> String {
+        self.stream.as_ref().map_or_else(|| group.to_owned(), |stream| stream.group_name(group))
     }
 
     /// The name that marks the records that this function wrote.

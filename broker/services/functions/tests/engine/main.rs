@@ -5,6 +5,7 @@ mod apps;
 mod fakes;
 mod groups;
 mod http;
+mod named_streams;
 mod scaling;
 mod stream;
 mod timers;

@@ -73,6 +73,7 @@ fn trigger(kind: StreamKind, data_type: DataType) -> StreamTrigger {
         event_hub: None,
         is_apart: false,
         is_fed: false,
+        named_stream: None,
     }
 }
 

@@ -160,10 +160,13 @@ async fn once(
     let result = function.app.invoke(spec, invocation, terms).await.map_err(failed)?;
     let all = succeeded(function, &scope, result)?;
     let hub = core.hub_name();
+    let streams = function.app.current_streams();
     let cause = Cause {
         partitions: core.devices.partitions(),
         key_hash: core.devices.settings().get(&EVENT_HUBS).partition_key_hash,
-        own: Some(job.partition),
+        own: job.partition.is_of_devices().then_some(job.partition),
+        streams: &streams,
+        spread: job.partition.index(),
         app: &function.app.name,
         function: &spec.name,
         invocation: &job.id,

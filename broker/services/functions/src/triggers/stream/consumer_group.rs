@@ -126,7 +126,7 @@ impl StreamFunction {
     }
 
     async fn plain_group_has_clients(&self) -> Result<bool, HubError> {
-        match self.core.hub.group_describe(&self.names.plain).await {
+        match self.core.hub.group_describe(&self.coordinated(&self.names.plain)).await {
             Ok(group) => Ok(group.members.iter().any(|(_, name, _)| !name.starts_with(MEMBER_PREFIX))),
             Err(HubError::NotFound(_)) => Ok(false),
             Err(error) => Err(error),

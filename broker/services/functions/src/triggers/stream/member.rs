@@ -34,6 +34,8 @@ struct Slot {
 
 struct Member {
     function: Arc<StreamFunction>,
+    /// The group's name at its coordinator.
+    group: String,
     member: Option<MemberId>,
     generation: u64,
     session_timeout: Duration,
@@ -46,6 +48,7 @@ pub(crate) async fn member(function: Arc<StreamFunction>, mut stop: Stop) {
     let session_timeout = function.core.options.session_timeout;
     let mut member = Member {
         function: function.clone(),
+        group: function.coordinated(&function.group),
         member: None,
         generation: 0,
         session_timeout,
@@ -104,7 +107,7 @@ impl Member {
         let core = self.function.core.clone();
         let name = format!("{MEMBER_PREFIX}{}", core.cluster.node().0);
         let timeout = core.options.session_timeout;
-        let assignment = core.hub.group_join(&self.function.group, self.member, &name, timeout).await?;
+        let assignment = core.hub.group_join(&self.group, self.member, &name, timeout).await?;
         self.on_assignment(assignment);
         Ok(())
     }
@@ -121,7 +124,7 @@ impl Member {
         }
         let released: Vec<PartitionId> = self.released().collect();
         let hub = self.function.core.hub.clone();
-        let asking = hub.group_heartbeat(&self.function.group, member, self.generation, &released);
+        let asking = hub.group_heartbeat(&self.group, member, self.generation, &released);
         let assignment = match tokio::time::timeout(self.session_timeout, asking).await {
             Ok(answer) => answer?,
             Err(_) => return Err(HubError::Unavailable("the coordinator did not answer in time".to_owned())),
@@ -217,7 +220,7 @@ impl Member {
         self.runs.shutdown().await;
         if let Some(member) = self.member.take() {
             let hub = self.function.core.hub.clone();
-            let leaving = hub.group_leave(&self.function.group, member);
+            let leaving = hub.group_leave(&self.group, member);
             // If this fails, the member's session expires.
             drop(tokio::time::timeout(Duration::from_secs(2), leaving).await);
         }

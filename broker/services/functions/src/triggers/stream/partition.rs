@@ -25,7 +25,7 @@ use super::batch_size::BatchSize;
 use super::commit::{Committed, Owner};
 use super::{Stop, StreamFunction, poison};
 use crate::bindings::delivery::{Appender, Delivery};
-use crate::bindings::placement::{self, Placed};
+use crate::bindings::placement::{self, Outside, Placed};
 use crate::bindings::records::{self, Origin, StreamRecord, TriggerData};
 use crate::bindings::state::KeyedState;
 use crate::config::host_json::Initial;
@@ -86,7 +86,7 @@ impl Run {
             function.trigger.hub_name.clone()
         };
         let origin = Origin {
-            partition: partition.0,
+            partition: partition.index(),
             group: function.names.plain.as_str().into(),
             hub: hub_name.into(),
             host: function.core.host_name().into(),
@@ -226,13 +226,38 @@ impl Run {
         })
     }
 
-    fn poison(&self, records: &[StreamRecord], reason: &str) -> Settled {
+    async fn poison(&self, records: &[StreamRecord], reason: &str) -> Result<Settled, Ended> {
         let text =
             format!("{} records from offset {} on are given up: {reason}", records.len(), records[0].offset);
         let function = &self.function;
         function.core.say(&function.app.name, &function.spec.name, LogLevel::Error, text);
-        let own = poison::emits(&function.origin(), self.partition, records, reason, function.core.now_ms());
-        Settled { share: 0.0, own, state: BTreeMap::new(), poisoned: records.len() as u64 }
+        let mut own =
+            poison::emits(&function.origin(), self.partition, records, reason, function.core.now_ms());
+        if let Some(stream) = &function.trigger.named_stream {
+            // Readers of a named stream see every record, so poison records go to the device stream.
+            let at = PartitionId(self.partition.index() % function.core.devices.partitions().max(1));
+            let change = |op| Outside::Change(at, Box::new(poison::of_stream(op, stream)));
+            let changes = std::mem::take(&mut own).into_iter().map(change).collect();
+            self.deliver(changes).await?;
+        }
+        Ok(Settled { share: 0.0, own, state: BTreeMap::new(), poisoned: records.len() as u64 })
+    }
+
+    /// Delivers the outputs that can't be part of the commit.
+    async fn deliver(&self, outside: Vec<Outside>) -> Result<(), Ended> {
+        let stop = self.stop.clone();
+        let delivery = Delivery {
+            core: &self.function.core,
+            app: &self.function.app.name,
+            function: &self.function.spec.name,
+            stats: &self.function.stats,
+            appender: &self.appender,
+            must_stop: &move || stop.is_set(),
+        };
+        delivery.all(outside).await.map_err(|error| {
+            tracing::debug!(%error, "the function's outputs are left for the partition's next owner");
+            Ended::Released
+        })
     }
 
     /// All records in one invocation. When their effects don't fit into one entry, they are in the cursor again.
@@ -265,7 +290,9 @@ impl Run {
                 cursor.give_back(records);
                 return Ok(());
             }
-            Err(GivenUp::Poison(reason) | GivenUp::TooLarge { reason, .. }) => self.poison(&records, &reason),
+            Err(GivenUp::Poison(reason) | GivenUp::TooLarge { reason, .. }) => {
+                self.poison(&records, &reason).await?
+            }
         };
         size.fitted(records.len(), result.share);
         self.store(vec![(result, next)], &mut stop).await
@@ -293,19 +320,7 @@ impl Run {
         if let Err(reason) = placement::check(&commit) {
             return Ok(Err(GivenUp::TooLarge { reason, share }));
         }
-        let stop = self.stop.clone();
-        let doer = Delivery {
-            core: &self.function.core,
-            app: &self.function.app.name,
-            function: &self.function.spec.name,
-            stats: &self.function.stats,
-            appender: &self.appender,
-            must_stop: &move || stop.is_set(),
-        };
-        if let Err(error) = doer.all(outside).await {
-            tracing::debug!(%error, "the function's outputs are left for the partition's next owner");
-            return Err(Ended::Released);
-        }
+        self.deliver(outside).await?;
         let own = commit.changes.ops.into_iter().filter_map(|item| item.op).collect();
         Ok(Ok(Settled { share, own, state: changes, poisoned: 0 }))
     }
@@ -378,7 +393,7 @@ impl Run {
         match self.settle(outcome, state, next).await? {
             Ok(result) => Ok(result),
             Err(GivenUp::Poison(reason) | GivenUp::TooLarge { reason, .. }) => {
-                Ok(self.poison(std::slice::from_ref(record), &reason))
+                self.poison(std::slice::from_ref(record), &reason).await
             }
         }
     }

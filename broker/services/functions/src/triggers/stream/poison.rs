@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! message source  functionPoison
-//! properties      iothub-poison-function, -reason, -offset, -partition, -count, -enqueued; -key of no device's record
+//! properties      iothub-poison-function, -reason, -offset, -partition, -count, -enqueued; -key of no device's record;
+//!                 -stream of a record from a named stream
 //! body            the record's own, cut to what fits (then iothub-poison-cut is set)
 //! ```
 //!
@@ -43,6 +44,14 @@ pub(crate) fn emits(
     records.iter().map(|record| event(origin, partition, record, 1, reason, body_max, now_ms)).collect()
 }
 
+/// Adds the name of the named stream that the record of a poison record is in.
+pub(crate) fn of_stream(mut op: Op, stream: &str) -> Op {
+    if let Op::Emit(Emit { event }) = &mut op {
+        event.properties.push(Property { name: "iothub-poison-stream".to_owned(), value: stream.to_owned() });
+    }
+    op
+}
+
 fn event(
     origin: &str,
     partition: PartitionId,
@@ -57,7 +66,7 @@ fn event(
         ("iothub-poison-function", origin.to_owned()),
         ("iothub-poison-reason", cut(reason)),
         ("iothub-poison-offset", record.offset.to_string()),
-        ("iothub-poison-partition", partition.0.to_string()),
+        ("iothub-poison-partition", partition.index().to_string()),
         ("iothub-poison-count", count.to_string()),
         ("iothub-poison-enqueued", iso(record.enqueued_ms)),
     ];

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use fleetline_types::{NodeId, PartitionId};
+use fleetline_worker::LogLevel;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -93,7 +94,15 @@ pub(crate) async fn scale(mut function: Arc<StreamFunction>, orders: Arc<Scaling
     let mut working: Option<Working> = None;
     let mut recent = VecDeque::new();
     let key = function.origin();
+    report_missing_stream(&function);
     while !stop.is_set() {
+        if let Some(rebound) = function.rebound() {
+            if let Some(task) = working.take() {
+                end(task).await;
+            }
+            function = rebound;
+            report_missing_stream(&function);
+        }
         if let Some(moved) = function.moved() {
             if let Some(task) = working.take() {
                 end(task).await;
@@ -116,7 +125,7 @@ pub(crate) async fn scale(mut function: Arc<StreamFunction>, orders: Arc<Scaling
                 orders.wanted(&key)
             }
         };
-        let works = (place == 0 || place < wanted) && !is_unable;
+        let works = (place == 0 || place < wanted) && !is_unable && function.missing_stream().is_none();
         match (works, working.take()) {
             (true, Some(task)) if !task.task.is_finished() => working = Some(task),
             (true, _) => working = Some(start(&function)),
@@ -132,6 +141,13 @@ pub(crate) async fn scale(mut function: Arc<StreamFunction>, orders: Arc<Scaling
     }
     if let Some(task) = working.take() {
         end(task).await;
+    }
+}
+
+fn report_missing_stream(function: &StreamFunction) {
+    if let Some(name) = function.missing_stream() {
+        let text = format!("the stream {name:?} doesn't exist: the function waits until it is created");
+        function.core.say(&function.app.name, &function.spec.name, LogLevel::Error, text);
     }
 }
 
@@ -154,7 +170,7 @@ async fn lead(
     is_unable: bool,
 ) -> usize {
     let core = &function.core;
-    let partitions = core.devices.partitions() as usize;
+    let partitions = function.partitions().len();
     let lag = lag(function, partitions).await;
     let idle = u64::try_from(core.options.idle_stop.as_millis()).unwrap_or(u64::MAX);
     let is_recent = core.now_ms().saturating_sub(function.stats.last_work_ms()) < idle;
@@ -194,7 +210,8 @@ async fn lag(function: &StreamFunction, partitions: usize) -> u64 {
             Err(_) => 0,
         }
     };
-    let all = futures::stream::iter(function.core.partitions().map(read)).buffer_unordered(READS_AT_ONCE);
+    let all =
+        futures::stream::iter(function.partitions().into_iter().map(read)).buffer_unordered(READS_AT_ONCE);
     all.fold(0, |sum, lag| async move { sum + lag }).await
 }
 

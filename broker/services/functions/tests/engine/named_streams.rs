@@ -1,0 +1,90 @@
+//! Functions that read and write named streams.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use fleetline_devices::EventRow;
+use fleetline_hub::named_streams::{self, NamedStream, StreamRetention};
+use serde_json::{Value as Json, json};
+
+use super::fakes::{Rig, bodies, handler, outputs, throws};
+
+/// Each function passes its record on with its own name in front, and fails for the record `bad`.
+fn rig() -> Rig {
+    let forward = handler(|function, invocation| match bodies(&invocation.inputs[0].1).remove(0) {
+        body if body.contains("bad") => throws("can't be"),
+        body => outputs(&[("out", json!(format!("{function}:{body}")))]),
+    });
+    let rig = Rig::new(1, 2, forward);
+    rig.world.hub.raise_level(3);
+    rig
+}
+
+fn function(name: &str, from: &str, to: &str) -> Json {
+    json!({ "name": name, "bindings": [
+        { "type": "eventHubTrigger", "direction": "in", "name": "e", "eventHubName": from, "dataType": "string" },
+        { "type": "eventHub", "direction": "out", "name": "out", "eventHubName": to },
+    ] })
+}
+
+async fn create(rig: &Rig, name: &str, partitions: u32) -> NamedStream {
+    named_streams::create(rig.world.node(1).as_ref(), name, partitions, StreamRetention::default())
+        .await
+        .unwrap()
+}
+
+fn send(rig: &Rig, stream: &NamedStream, index: u32, body: &'static str) {
+    let event = EventRow { body: Bytes::from_static(body.as_bytes()), ..EventRow::default() };
+    rig.world.hub.store_records(stream.partition(index).unwrap(), &[event]);
+}
+
+fn stored(rig: &Rig, stream: &NamedStream) -> Vec<String> {
+    let records = stream.partition_ids().flat_map(|partition| rig.world.hub.records_in(partition));
+    records.map(|record| String::from_utf8_lossy(&record.body).into_owned()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_function_moves_records_between_streams_and_poison_goes_to_the_device_stream() {
+    let rig = rig();
+    let (input, output) = (create(&rig, "input", 3).await, create(&rig, "Output", 1).await);
+    rig.world.send("pump", "telemetry");
+    ["one", "bad", "two"].into_iter().for_each(|body| send(&rig, &input, 2, body));
+    let mut forward = function("f", "INPUT", "output");
+    forward["retry"] = json!({ "max": 0 });
+    rig.deploy("app", json!([forward])).await;
+    rig.world
+        .until(|| stored(&rig, &output).len() == 2 && !rig.world.records_from("functionPoison").is_empty())
+        .await;
+    assert_eq!(stored(&rig, &output), ["f:one", "f:two"]);
+    assert_eq!(stored(&rig, &input), ["one", "bad", "two"]);
+    let (body, properties) = rig.world.records_from("functionPoison").remove(0);
+    let place =
+        ["stream", "partition", "offset"].map(|name| properties[&format!("iothub-poison-{name}")].clone());
+    assert_eq!((body.as_str(), place), ("bad", ["input", "2", "1"].map(str::to_owned)));
+
+    // The function follows the name to a stream that is created again.
+    named_streams::delete(rig.world.node(1).as_ref(), "input").await.unwrap();
+    let input = create(&rig, "input", 1).await;
+    send(&rig, &input, 0, "three");
+    rig.world.until(|| stored(&rig, &output).contains(&"f:three".to_owned())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_stream_does_not_replace_a_private_step() {
+    let rig = rig();
+    let output = create(&rig, "output", 1).await;
+    let marker = json!({ "name": "marker", "bindings": [{ "type": "httpTrigger", "name": "r" }] });
+    rig.deploy("app", json!([marker, function("f", "hub", "step"), function("g", "step", "output")])).await;
+    let step = create(&rig, "step", 1).await;
+    let settings = BTreeMap::from([("AzureWebJobs.marker.Disabled".to_owned(), "true".to_owned())]);
+    rig.tiers[0].set_settings("app", settings).await.unwrap();
+    // The marker shows that the app runs with its new settings.
+    while !rig.tiers[0].status("app").await.is_ok_and(|status| status["functions"][0]["state"] == "disabled")
+    {
+        tokio::task::yield_now().await;
+    }
+    rig.world.send("pump", "x");
+    rig.world.until(|| !stored(&rig, &output).is_empty()).await;
+    assert_eq!(stored(&rig, &output)[0], "g:f:x");
+    assert!(stored(&rig, &step).is_empty());
+}
