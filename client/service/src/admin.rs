@@ -7,7 +7,8 @@ use fleetline_native::model::{
     ArchivePiece, ArchiveRequest, CertifyReply, CertifyRequest, CheckpointInfo, ClusterChange,
     GroupDescription, JoinReply, JoinRequest, Metadata, NodeInfo, PartitionInfo, ReadFrom, Release, Report,
 };
-use fleetline_native::{HubError, Reply, Request};
+use fleetline_native::{HubError, Reply, Request, stream_catalog};
+use fleetline_types::streams::{NamedStream, STREAMS_LEVEL};
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use futures::future::join_all;
 
@@ -15,6 +16,7 @@ use crate::cluster::{Cluster, Repeat, Target, wrong_reply};
 use crate::error::ClientError;
 use crate::node_connection::CallError;
 use crate::options::ClientOptions;
+use crate::scope::Scope;
 
 /// How long a node may take to write down the rows of a partition.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -37,18 +39,20 @@ pub struct NodeRelease {
     pub release: Result<Release, ClientError>,
 }
 
-/// Looks at a cluster and changes it. Cheap to clone.
+/// Looks at a cluster and changes it. Cheap to clone. Methods about consumer groups and single partitions work on the
+/// stream of the [`Client`](crate::Client) that created it.
 ///
 /// Each method takes up to [`ClientOptions::request_timeout`]. Dropped before it is done, a change
 /// may have happened or not; the others change nothing.
 #[derive(Clone)]
 pub struct Admin {
     cluster: Arc<Cluster>,
+    scope: Scope,
 }
 
 impl Admin {
-    pub(crate) fn new(cluster: Arc<Cluster>) -> Admin {
-        Admin { cluster }
+    pub(crate) fn new(cluster: Arc<Cluster>, scope: Scope) -> Admin {
+        Admin { cluster, scope }
     }
 
     async fn call(&self, target: Target, repeat: Repeat, request: Request) -> Result<Reply, ClientError> {
@@ -64,6 +68,23 @@ impl Admin {
             Reply::Metadata(metadata) => Ok(metadata),
             _ => Err(wrong_reply().into()),
         }
+    }
+
+    /// The hub's named streams.
+    ///
+    /// # Errors
+    /// [`ClientError`] when no node answers.
+    pub async fn streams(&self) -> Result<Vec<NamedStream>, ClientError> {
+        // A node of an earlier release would close the connection. A cluster with such a node has no streams.
+        let Release { level, known, .. } = self.metadata().await?.release;
+        if level < STREAMS_LEVEL
+            && (known.is_empty() || known.iter().any(|(_, known)| *known < STREAMS_LEVEL))
+        {
+            return Ok(Vec::new());
+        }
+        let catalog =
+            stream_catalog::from_report(&self.report(Report::Streams).await?).ok_or_else(wrong_reply)?;
+        Ok(catalog.iter().cloned().collect())
     }
 
     /// Queries all nodes concurrently for their partitions. A node that does not respond is listed with its error.
@@ -146,6 +167,7 @@ impl Admin {
     /// # Errors
     /// [`ClientError`] when it can't be asked.
     pub async fn partition(&self, partition: PartitionId) -> Result<PartitionInfo, ClientError> {
+        let partition = self.scope.resolve(partition);
         let target = Target::Leader(partition);
         let asked = self.cluster.leader(partition);
         let info = self.partition_at(target, partition).await?;
@@ -173,6 +195,7 @@ impl Admin {
     /// # Errors
     /// [`ClientError`] if the position cannot be resolved.
     pub async fn resolve(&self, partition: PartitionId, from: ReadFrom) -> Result<Offset, ClientError> {
+        let partition = self.scope.resolve(partition);
         let request = Request::Resolve { partition, from };
         match self.call(Target::Leader(partition), Repeat::Safe, request).await? {
             Reply::Offset(offset) => Ok(offset),
@@ -185,10 +208,9 @@ impl Admin {
     /// # Errors
     /// [`ClientError`] when a partition can't be asked.
     pub async fn groups(&self) -> Result<Vec<String>, ClientError> {
-        let ask =
-            |p| self.call(Target::Leader(PartitionId(p)), Repeat::Safe, Request::GroupList(PartitionId(p)));
+        let ask = |p| self.call(Target::Leader(p), Repeat::Safe, Request::GroupList(p));
         let mut names = Vec::new();
-        for reply in join_all((0..self.cluster.partitions()).map(ask)).await {
+        for reply in join_all(self.scope.partitions(&self.cluster).into_iter().map(ask)).await {
             match reply? {
                 Reply::GroupNames(more) => names.extend(more),
                 _ => return Err(wrong_reply().into()),
@@ -204,10 +226,11 @@ impl Admin {
     /// # Errors
     /// [`ClientError`]; [`HubError::NotFound`] when there is no such group.
     pub async fn group(&self, group: &str) -> Result<GroupDescription, ClientError> {
-        let request = Request::GroupDescribe { group: group.to_owned() };
-        let target = Target::Leader(self.cluster.coordinator(group));
+        let coordinated = self.scope.coordinated_group(group);
+        let target = Target::Leader(self.cluster.coordinator(&coordinated));
+        let request = Request::GroupDescribe { group: coordinated };
         match self.call(target, Repeat::Safe, request).await? {
-            Reply::Group(group) => Ok(group),
+            Reply::Group(found) => Ok(GroupDescription { group: group.to_owned(), ..found }),
             _ => Err(wrong_reply().into()),
         }
     }
@@ -221,6 +244,7 @@ impl Admin {
         partition: PartitionId,
         group: &str,
     ) -> Result<CheckpointInfo, ClientError> {
+        let partition = self.scope.resolve(partition);
         let request = Request::CheckpointRead { partition, group: group.to_owned() };
         match self.call(Target::Leader(partition), Repeat::Safe, request).await? {
             Reply::Checkpoint(checkpoint) => Ok(checkpoint),

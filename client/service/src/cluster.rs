@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use fleetline_native::model::{Metadata, NodeInfo, Release};
 use fleetline_native::{HubError, ProtocolError, Reply, Request};
-use fleetline_types::{NodeId, PartitionId, partition_of_key};
+use fleetline_types::streams::group_coordinator;
+use fleetline_types::{NodeId, PartitionId};
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::{Mutex, RwLock};
 
@@ -127,7 +128,7 @@ impl Cluster {
 
     /// The partition that coordinates a consumer group.
     pub(crate) fn coordinator(&self, group: &str) -> PartitionId {
-        partition_of_key(group.as_bytes(), self.partitions())
+        group_coordinator(group, self.partitions())
     }
 
     pub(crate) fn backoff(&self) -> Backoff {

@@ -1,4 +1,4 @@
-//! Consumer groups. Members share the hub's partitions, each partition is read by one member at a time, and reading
+//! Consumer groups. Members share a stream's partitions, each partition is read by one member at a time, and reading
 //! resumes from checkpoints.
 //!
 //! [`GroupConsumer`] is the application's handle. One background task (`member`) talks to the group's coordinator,
@@ -34,6 +34,7 @@ use tokio::time::Instant;
 use crate::cluster::{Cluster, Repeat, Target, wrong_reply};
 use crate::consumer::{ConsumerOptions, ReceivedBatch};
 use crate::error::ClientError;
+use crate::scope::Scope;
 
 /// How a member of a group behaves.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -115,6 +116,7 @@ pub enum GroupError {
 /// A member of a consumer group.
 pub struct GroupConsumer {
     cluster: Arc<Cluster>,
+    scope: Scope,
     group: String,
     ownership: Arc<Ownership>,
     batches: mpsc::Receiver<Item>,
@@ -176,6 +178,7 @@ pub(crate) enum Phase {
 impl GroupConsumer {
     pub(crate) async fn join(
         cluster: Arc<Cluster>,
+        scope: Scope,
         group: String,
         options: GroupOptions,
     ) -> Result<GroupConsumer, GroupError> {
@@ -183,10 +186,10 @@ impl GroupConsumer {
             Arc::new(Ownership { state: Mutex::default(), announce: Notify::new(), poke: Notify::new() });
         let (sender, batches) = mpsc::channel(options.batches_waiting.max(1));
         let mut member =
-            member::Member::new(cluster.clone(), group.clone(), options, ownership.clone(), sender);
+            member::Member::new(cluster.clone(), &scope, group.clone(), options, ownership.clone(), sender);
         member.join().await?;
         let member = tokio::spawn(member.run());
-        Ok(GroupConsumer { cluster, group, ownership, batches, member })
+        Ok(GroupConsumer { cluster, scope, group, ownership, batches, member })
     }
 
     /// The group's name.
@@ -239,6 +242,7 @@ impl GroupConsumer {
     /// [`GroupError::NotOwned`] and [`GroupError::Fenced`] when the partition belongs to another
     /// member; then [`GroupEvent::Lost`] follows. [`GroupError::Client`] when it can't be stored now.
     pub async fn checkpoint(&self, partition: PartitionId, next: Offset) -> Result<(), GroupError> {
+        let partition = self.scope.resolve(partition);
         let epoch = self.ownership.epoch(partition).ok_or(GroupError::NotOwned(partition))?;
         let request = Request::Checkpoint { partition, group: self.group.clone(), epoch, next };
         match self.cluster.call(Target::Leader(partition), Repeat::Safe, request).await {
@@ -262,8 +266,9 @@ impl GroupConsumer {
         self.member.abort();
         self.ownership.lose_all();
         let member = self.member();
-        let target = Target::Leader(self.cluster.coordinator(&self.group));
-        let request = Request::GroupLeave { group: self.group.clone(), member };
+        let group = self.scope.coordinated_group(&self.group);
+        let target = Target::Leader(self.cluster.coordinator(&group));
+        let request = Request::GroupLeave { group, member };
         match self.cluster.call(target, Repeat::Safe, request).await {
             // Gone already, which is as good.
             Ok(_) | Err(ClientError::Hub(HubError::NotFound(_))) => Ok(()),

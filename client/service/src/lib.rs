@@ -16,6 +16,7 @@
 //! - [`Producer`]: an idempotent producer with automatic batching and pipelining.
 //! - [`Consumer`]: reads one partition from any position. [`GroupConsumer`]: shares partitions with other members and
 //!   resumes from checkpoints.
+//! - [`Client::stream`]: the same on a named stream.
 //! - [`Admin`]: metadata, partitions, groups, changes of the cluster; [`join`] for new nodes.
 //!
 //! Every request has one of three outcomes: ok, failed (it had no effect), or unknown (the response was lost, and it
@@ -35,12 +36,14 @@ mod node_connection;
 mod options;
 mod producer;
 mod record;
+mod scope;
 mod stall_detection;
 
 use std::sync::Arc;
 
 pub use fleetline_native::HubError;
 pub use fleetline_native::model;
+pub use fleetline_types::streams::{NamedStream, StreamRetention};
 pub use fleetline_types::{MemberId, NodeId, Offset, PartitionId, TimestampMs, partition_of_key};
 
 pub use admin::{Admin, NodePartitions, NodeRelease, join};
@@ -53,11 +56,13 @@ pub use record::{ReceivedRecord, Record, Records};
 
 use cluster::Cluster;
 use fleetline_native::model::{Metadata, ReadFrom};
+use scope::Scope;
 
 /// A connected client. Cheap to clone; clones share connections. Needs a tokio runtime.
 #[derive(Clone)]
 pub struct Client {
     cluster: Arc<Cluster>,
+    scope: Scope,
 }
 
 impl Client {
@@ -69,7 +74,29 @@ impl Client {
     /// [`ClientError`] when the options can't work or no endpoint answers within
     /// [`ClientOptions::request_timeout`].
     pub async fn connect(options: ClientOptions) -> Result<Client, ClientError> {
-        Ok(Client { cluster: Cluster::connect(options).await? })
+        Ok(Client { cluster: Cluster::connect(options).await?, scope: Scope::Devices })
+    }
+
+    /// A client for a named stream, which shares this client's connections. Its producers, consumers, consumer groups
+    /// and [`Admin`] work on that stream instead of the device stream.
+    ///
+    /// The new client also accepts a partition's index, such as `PartitionId(0)`. Results have the partition's ID in the
+    /// hub, and [`PartitionId::index`] returns the index. If the stream is deleted and created again, call this again.
+    ///
+    /// # Errors
+    /// [`HubError::NotFound`] if there is no such stream, or another [`ClientError`] if no node answers.
+    pub async fn stream(&self, name: &str) -> Result<Client, ClientError> {
+        let streams = self.admin().streams().await?;
+        let stream = streams.into_iter().find(|stream| stream.name.eq_ignore_ascii_case(name));
+        let stream = stream.ok_or_else(|| HubError::NotFound(format!("stream {name:?}")))?;
+        // The cached metadata may be older than the stream.
+        self.cluster.refresh().await;
+        Ok(Client { cluster: self.cluster.clone(), scope: Scope::Named(Arc::new(stream)) })
+    }
+
+    /// The partitions of this client's stream, in order.
+    pub fn partitions(&self) -> Vec<PartitionId> {
+        self.scope.partitions(&self.cluster)
     }
 
     /// The cached metadata. [`Admin::metadata`] fetches it again.
@@ -82,12 +109,12 @@ impl Client {
     /// # Errors
     /// [`ClientError::Options`] when the options can't work.
     pub fn producer(&self, options: ProducerOptions) -> Result<Producer, ClientError> {
-        Producer::new(self.cluster.clone(), options)
+        Producer::new(self.cluster.clone(), self.scope.clone(), options)
     }
 
     /// A reader of one partition.
     pub fn consumer(&self, partition: PartitionId, from: ReadFrom, options: ConsumerOptions) -> Consumer {
-        Consumer::new(self.cluster.clone(), partition, from, options)
+        Consumer::new(self.cluster.clone(), self.scope.resolve(partition), from, options)
     }
 
     /// Joins a consumer group.
@@ -97,11 +124,11 @@ impl Client {
     /// # Errors
     /// [`GroupError::Client`] when the group's coordinator can't be reached.
     pub async fn group(&self, group: &str, options: GroupOptions) -> Result<GroupConsumer, GroupError> {
-        GroupConsumer::join(self.cluster.clone(), group.to_owned(), options).await
+        GroupConsumer::join(self.cluster.clone(), self.scope.clone(), group.to_owned(), options).await
     }
 
     /// The operator's view.
     pub fn admin(&self) -> Admin {
-        Admin::new(self.cluster.clone())
+        Admin::new(self.cluster.clone(), self.scope.clone())
     }
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_types::{PartitionId, ProducerId, partition_of_key};
+use fleetline_types::{PartitionId, ProducerId};
 
 use crate::batching;
 pub use crate::batching::Compression;
@@ -23,6 +23,7 @@ use crate::cluster::Cluster;
 use crate::error::{ClientError, SendError};
 use crate::options::OptionsError;
 use crate::record::Record;
+use crate::scope::Scope;
 pub use outcome::{BatchReceipt, Position, Positions, SendReceipt};
 use pipeline::Pipeline;
 use queue::Queue;
@@ -87,26 +88,32 @@ pub struct Producer {
 
 struct Inner {
     cluster: Arc<Cluster>,
+    scope: Scope,
     options: Arc<ProducerOptions>,
     producer: ProducerId,
-    /// One per partition, by number.
+    /// One per partition, by index.
     queues: Vec<Arc<Queue>>,
     /// Room of each queue, in bytes.
     room: usize,
 }
 
 impl Producer {
-    pub(crate) fn new(cluster: Arc<Cluster>, options: ProducerOptions) -> Result<Producer, ClientError> {
+    pub(crate) fn new(
+        cluster: Arc<Cluster>,
+        scope: Scope,
+        options: ProducerOptions,
+    ) -> Result<Producer, ClientError> {
         options.check()?;
-        let partitions = cluster.partitions().max(1);
-        let room =
-            (options.buffer_bytes / partitions as usize).max(2 * options.batch_bytes).min(u32::MAX as usize);
+        let partitions = scope.partitions(&cluster);
+        let room = (options.buffer_bytes / partitions.len().max(1))
+            .max(2 * options.batch_bytes)
+            .min(u32::MAX as usize);
         let options = Arc::new(options);
-        let queue = |p| Queue::new(PartitionId(p), room, options.batch_bytes, options.clone());
-        let queues = (0..partitions).map(|p| Arc::new(queue(p))).collect();
+        let queue = |p| Queue::new(p, room, options.batch_bytes, options.clone());
+        let queues = partitions.into_iter().map(|p| Arc::new(queue(p))).collect();
         // Zero means "not idempotent".
         let producer = ProducerId(rand::random::<u64>().max(1));
-        Ok(Producer { inner: Arc::new(Inner { cluster, options, producer, queues, room }) })
+        Ok(Producer { inner: Arc::new(Inner { cluster, scope, options, producer, queues, room }) })
     }
 
     /// The id by which partitions recognise this producer's batches.
@@ -114,9 +121,9 @@ impl Producer {
         self.inner.producer
     }
 
-    /// The partition that a device's records go to.
+    /// The partition that the records of a device, or with this key, go to.
     pub fn partition_of(&self, device: &str) -> PartitionId {
-        partition_of_key(device.as_bytes(), self.inner.queues.len() as u32)
+        self.inner.scope.partition_of(device, self.inner.queues.len() as u32)
     }
 
     /// Waits for buffer space and queues a record. The receipt resolves to the record's position.
@@ -160,7 +167,7 @@ impl Producer {
         let mut last = vec![0usize; self.inner.queues.len()];
         for record in records {
             let SendReceipt { outcome, partition, index, .. } = self.send(record).await?;
-            let at = &mut last[partition.0 as usize];
+            let at = &mut last[partition.index() as usize];
             match at.checked_sub(1).map(|at| &mut receipts[at]) {
                 Some(run) if Arc::ptr_eq(&run.outcome, &outcome) && run.index + run.count == index => {
                     run.count += 1;
@@ -182,7 +189,7 @@ impl Producer {
     /// # Errors
     /// [`SendError::Failed`] when it is no batch, too large, or the partition does not exist.
     pub async fn send_batch(&self, partition: PartitionId, batch: Bytes) -> Result<BatchReceipt, SendError> {
-        let queue = self.queue(partition)?;
+        let queue = self.queue(self.inner.scope.resolve(partition))?;
         let count = batching::count_of(&batch).map_err(SendError::Failed)?;
         let room = batch.len();
         self.take_room(queue, room).await?;
@@ -203,7 +210,8 @@ impl Producer {
         let inner = &self.inner;
         let queue = inner
             .queues
-            .get(partition.0 as usize)
+            .get(partition.index() as usize)
+            .filter(|queue| queue.partition == partition)
             .ok_or_else(|| SendError::Failed(format!("{partition} does not exist")))?;
         if queue.start() {
             let cluster = inner.cluster.clone();

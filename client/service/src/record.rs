@@ -15,7 +15,7 @@ pub struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    /// A record of a device. The device id decides the partition.
+    /// A record of a device, or with any key on a named stream. That text decides the partition.
     pub fn new(device: &'a str, body: &'a (impl AsRef<[u8]> + ?Sized)) -> Record<'a> {
         Record { device, body: body.as_ref(), time: None, properties: &[] }
     }

@@ -426,6 +426,7 @@ mod tests {
                 warn_after: Some(Duration::ZERO),
             }),
             Request::Report(Report::Origin),
+            Request::Report(Report::Streams),
             Request::Change(ClusterChange::RevokeToken("0012".into())),
             Request::Change(ClusterChange::Turn {
                 holder: "node 2".into(),

@@ -28,6 +28,7 @@
 //! - [`proto`]: the heads, from `proto/native.proto`; [`model`]: the values they stand for.
 //! - [`error_map`]: the one table between [`HubError`] and its wire form.
 //! - [`connection`]: ALPN name, versions, close and reset codes.
+//! - [`stream_catalog`]: how clients learn the named streams.
 //! - [`limits`]: the limits of the protocol, with their reasons.
 #![deny(missing_docs)]
 
@@ -38,6 +39,7 @@ pub mod error_map;
 pub mod frame;
 pub mod limits;
 pub mod model;
+pub mod stream_catalog;
 
 /// Heads of frames as prost types, generated from `proto/native.proto`.
 #[allow(missing_docs, clippy::all)]

@@ -325,6 +325,9 @@ pub enum Report {
     ClusterKey,
     /// The id that the hub drew when it was founded; empty if that was below feature level 3.
     Origin,
+    /// The named streams, in the form of [`crate::stream_catalog`]. Every client may ask for this report. Nodes answer
+    /// it if they know feature level 3.
+    Streams,
 }
 
 /// Asks for a certificate of a client or an administrator.

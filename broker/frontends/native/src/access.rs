@@ -9,7 +9,9 @@
 use std::net::IpAddr;
 
 use fleetline_access::{Action, Principal, Resource};
+use fleetline_native::model::Report;
 use fleetline_native::{HubError, Request};
+use fleetline_types::streams::split_group;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
 
@@ -104,14 +106,19 @@ pub trait Authorizer: Send + Sync + 'static {
 pub(crate) fn operation(request: &Request) -> (Action, Resource<'_>) {
     match request {
         Request::Join(_) => (Action::JoinCluster, Resource::Hub),
-        Request::Metadata | Request::Resolve { .. } | Request::PartitionInfo(_) => {
-            (Action::ReadClusterMetadata, Resource::Hub)
-        }
+        Request::Metadata
+        | Request::Resolve { .. }
+        | Request::PartitionInfo(_)
+        | Request::Report(Report::Streams) => (Action::ReadClusterMetadata, Resource::Hub),
         Request::GroupJoin { group, .. }
         | Request::GroupHeartbeat { group, .. }
         | Request::GroupLeave { group, .. }
-        | Request::GroupDescribe { group }
-        | Request::Claim { group, .. }
+        | Request::GroupDescribe { group } => {
+            // A certificate for a consumer group covers that group on every stream.
+            let name = split_group(group).map_or(group.as_str(), |(_, name)| name);
+            (Action::UseConsumerGroups, Resource::ConsumerGroup(name))
+        }
+        Request::Claim { group, .. }
         | Request::Checkpoint { group, .. }
         | Request::CheckpointRead { group, .. } => {
             (Action::UseConsumerGroups, Resource::ConsumerGroup(group))
@@ -231,6 +238,11 @@ mod tests {
         let all = [&reader, &producer, &both, &admin];
         let may = |request: &Request| all.map(|caller| check(caller, request).is_ok());
         assert_eq!(may(&Request::Metadata), [true; 4]);
+        assert_eq!(may(&Request::Report(Report::Streams)), [true; 4]);
+        assert_eq!(may(&Request::Report(Report::ClusterKey)), [false, false, false, true]);
+        let describe = |group: &str| Request::GroupDescribe { group: format!("$stream/0/4/{group}") };
+        assert_eq!(may(&describe("g")), [true, false, true, true]);
+        assert_eq!(may(&describe("other")), [false, false, true, true]);
         assert_eq!(may(&join), [true, false, true, true]);
         assert_eq!(may(&checkpoint("other")), [false, false, true, true]);
         assert_eq!(may(&Request::GroupList(PartitionId(0))), [false, false, true, true]);

@@ -231,6 +231,9 @@ impl Hub for MemoryNode {
         }
         match request {
             Request::Metadata => Ok(Reply::Metadata(self.metadata())),
+            Request::Report(crate::stream::Report::Streams) => {
+                Ok(Reply::Report(fleetline_native::stream_catalog::to_report(&Hub::streams(self))))
+            }
             Request::LocalPartitions => {
                 let without = self.hub.nodes.lock().without.clone();
                 let all = (0..self.hub.count).map(PartitionId);

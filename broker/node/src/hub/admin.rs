@@ -120,6 +120,7 @@ impl Admin {
             Report::JoinTokens => self.join_tokens.report()?,
             Report::Origin => last_backup::origin(&state)?,
             Report::Authority => ca_rotation::report(&state)?,
+            Report::Streams => return Ok(fleetline_native::stream_catalog::to_report(&hub.streams())),
             Report::Moves => self.moves.report(),
             Report::Readiness => self.readiness.report(),
             Report::ClusterKey => seeds::current_key(&state)?.into(),

@@ -13,6 +13,7 @@ use super::{GroupOptions, Item, Ownership, Phase, Slot, What};
 use crate::cluster::{Cluster, Repeat, Target, wrong_reply};
 use crate::consumer::{ConsumeError, Consumer};
 use crate::error::ClientError;
+use crate::scope::Scope;
 
 /// Heartbeats in one session time-out: two may be lost.
 const HEARTBEATS_PER_SESSION: u32 = 3;
@@ -21,6 +22,8 @@ const HEARTBEATS_PER_SESSION: u32 = 3;
 pub(super) struct Member {
     cluster: Arc<Cluster>,
     group: String,
+    /// The group's name at its coordinator.
+    coordinated: String,
     options: GroupOptions,
     ownership: Arc<Ownership>,
     batches: mpsc::Sender<Item>,
@@ -35,6 +38,7 @@ pub(super) struct Member {
 impl Member {
     pub(super) fn new(
         cluster: Arc<Cluster>,
+        scope: &Scope,
         group: String,
         options: GroupOptions,
         ownership: Arc<Ownership>,
@@ -42,13 +46,24 @@ impl Member {
     ) -> Member {
         let session_timeout = options.session_timeout;
         let alive = Instant::now();
-        Member { cluster, group, options, ownership, batches, member: None, session_timeout, alive }
+        let coordinated = scope.coordinated_group(&group);
+        Member {
+            cluster,
+            group,
+            coordinated,
+            options,
+            ownership,
+            batches,
+            member: None,
+            session_timeout,
+            alive,
+        }
     }
 
     /// Joins (again), and takes up the assignment.
     pub(super) async fn join(&mut self) -> Result<(), ClientError> {
         let request = Request::GroupJoin {
-            group: self.group.clone(),
+            group: self.coordinated.clone(),
             member: self.member,
             client_name: self.cluster.options.client_name.clone(),
             session_timeout: self.options.session_timeout,
@@ -115,7 +130,7 @@ impl Member {
     async fn heartbeat(&mut self) -> Result<(), ClientError> {
         let (member, generation, released) = self.released();
         let request = Request::GroupHeartbeat {
-            group: self.group.clone(),
+            group: self.coordinated.clone(),
             member,
             generation,
             released: released.clone(),
@@ -151,7 +166,7 @@ impl Member {
     }
 
     async fn call(&mut self, request: Request) -> Result<GroupAssignment, ClientError> {
-        let target = Target::Leader(self.cluster.coordinator(&self.group));
+        let target = Target::Leader(self.cluster.coordinator(&self.coordinated));
         match self.cluster.call(target, Repeat::Safe, request).await? {
             Reply::Assignment(assignment) => {
                 self.alive = Instant::now();

@@ -11,5 +11,6 @@ mod admin;
 mod consume;
 mod faults;
 mod group;
+mod named_streams;
 mod produce;
 mod wire;

@@ -117,7 +117,18 @@ impl Nodes {
         nodes
     }
 
+    /// Starts one node in front of another hub than the store.
+    pub fn in_front_of(hub: Arc<dyn Hub>) -> Nodes {
+        let mut nodes = Nodes { store: Store::new(1), authority: Authority::new(), nodes: Vec::new() };
+        nodes.launch_with(NodeId(1), "127.0.0.1:0".parse().unwrap(), hub);
+        nodes
+    }
+
     fn launch(&mut self, id: NodeId, listen: SocketAddr) {
+        self.launch_with(id, listen, Arc::new(FakeNode { node: id, store: self.store.clone() }));
+    }
+
+    fn launch_with(&mut self, id: NodeId, listen: SocketAddr, hub: Arc<dyn Hub>) {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let options = QuicOptions {
@@ -130,7 +141,6 @@ impl Nodes {
                 ..QuicLimits::default()
             },
         };
-        let hub: Arc<dyn Hub> = Arc::new(FakeNode { node: id, store: self.store.clone() });
         let known = Known {
             client: certificate(&self.authority.client.0),
             admin: certificate(&self.authority.admin.0),

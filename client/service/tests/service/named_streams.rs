@@ -1,0 +1,83 @@
+//! Named streams, on the in-memory hub.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use fleetline_client::{
+    ClientError, GroupEvent, GroupOptions, HubError, Offset, PartitionId, Record, StreamRetention,
+};
+use fleetline_hub::memory::{MemoryHub, MemoryNode, MemoryOptions};
+use fleetline_hub::named_streams;
+use fleetline_hub::stream::{Appended, Hub, Metadata, ReadFrom, ReadReply, Reply, Request};
+
+use crate::nodes::Nodes;
+
+/// Lists no nodes, because those of the in-memory hub have no addresses. The client then keeps using its endpoint.
+struct Unlisted(Arc<MemoryNode>);
+
+#[async_trait]
+impl Hub for Unlisted {
+    async fn append(&self, partition: PartitionId, batch: Bytes) -> Result<Appended, HubError> {
+        self.0.append(partition, batch).await
+    }
+
+    async fn read(
+        &self,
+        partition: PartitionId,
+        from: Offset,
+        max_bytes: u64,
+        wait: Duration,
+    ) -> Result<ReadReply, HubError> {
+        self.0.read(partition, from, max_bytes, wait).await
+    }
+
+    fn metadata(&self) -> Metadata {
+        Metadata { nodes: Vec::new(), ..self.0.metadata() }
+    }
+
+    async fn call(&self, request: Request) -> Result<Reply, HubError> {
+        match request {
+            Request::Metadata => Ok(Reply::Metadata(self.metadata())),
+            request => self.0.call(request).await,
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_scoped_client_produces_and_consumes_on_its_stream() {
+    let hub = MemoryHub::new(MemoryOptions { partitions: 2, ..MemoryOptions::default() });
+    let nodes = Nodes::in_front_of(Arc::new(Unlisted(hub.node(1))));
+    let client = nodes.client().await;
+    assert!(matches!(client.stream("alarms").await, Err(ClientError::Hub(HubError::NotFound(_)))));
+    hub.raise_level(3);
+    let stream =
+        named_streams::create(hub.node(1).as_ref(), "Alarms", 4, StreamRetention::default()).await.unwrap();
+    let alarms = client.stream("alarms").await.unwrap();
+    assert_eq!(alarms.partitions(), stream.partition_ids().collect::<Vec<_>>());
+    assert_eq!(client.partitions(), [PartitionId(0), PartitionId(1)]);
+
+    // Event Hubs clients send this key to partition 3.
+    let last = stream.partition(3).unwrap();
+    let producer = alarms.producer(Default::default()).unwrap();
+    assert_eq!(producer.send_wait(Record::new("machine-2", "hot")).await.unwrap().partition, last);
+    let mut consumer = alarms.consumer(PartitionId(3), ReadFrom::Earliest, Default::default());
+    assert_eq!(consumer.next().await.unwrap()[0].body, "hot");
+
+    let options = GroupOptions { session_timeout: Duration::from_secs(120), ..GroupOptions::default() };
+    let mut member = alarms.group("pager", options).await.unwrap();
+    let batch = loop {
+        if let GroupEvent::Batch(batch) = member.next().await.unwrap() {
+            break batch;
+        }
+    };
+    member.checkpoint(batch.partition(), batch.next_offset()).await.unwrap();
+    let admin = alarms.admin();
+    assert_eq!(admin.checkpoint(last, "pager").await.unwrap().next, Some(Offset(1)));
+    assert_eq!(admin.groups().await.unwrap(), ["pager"]);
+    let described = admin.group("pager").await.unwrap();
+    assert_eq!((described.group.as_str(), described.members[0].2.len()), ("pager", 4));
+    assert!(client.admin().groups().await.unwrap().is_empty());
+    member.leave().await.unwrap();
+}
