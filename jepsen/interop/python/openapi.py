@@ -312,6 +312,19 @@ def provisioning(api: Api) -> None:
     api.call("DELETE /registrations/{id}", 204, device["id"])
 
 
+def events(api: Api) -> None:
+    """Sends events with the APIs of Event Hubs and Event Grid."""
+    api.call("PUT /hub/streams/{name}", 201, "sent", body={"partitions": 1})
+    api.call("POST /{stream}/messages", 201, "sent", body=b"1", headers={"BrokerProperties": '{"PartitionKey":"k"}'})
+    batch = {"Content-Type": "application/vnd.microsoft.servicebus.json"}
+    api.call("POST /{stream}/partitions/{partition}/messages", 201, "sent", "0", body=[{"Body": "2"}], headers=batch)
+    api.call("POST /{stream}/publishers/{publisher}/messages", 201, "sent", "pump", body=b"3")
+    event = {"specversion": "1.0", "id": "4", "source": "/openapi", "type": "Test"}
+    api.call("POST /streams/{stream}/api/events", 200, "sent", body=[event])
+    api.call("POST /streams/{stream}/api/events", 404, "missing", body=[event])
+    api.call("DELETE /hub/streams/{name}", 204, "sent")
+
+
 def functions(api: Api) -> None:
     """Deploys an app twice, and manages it."""
     archive = io.BytesIO()
@@ -358,6 +371,7 @@ def responses_match_the_description() -> None:
     provisioning(api)
     rollouts(api)
     mqtt(api)
+    events(api)
     functions(api)
     settings(api)
     equal(sorted(set(api.operations()) - api.succeeded), [], "operations that this case doesn't call")

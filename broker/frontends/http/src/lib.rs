@@ -6,6 +6,7 @@
 //! ```text
 //! serve ─┬► router ─┬► device/    telemetry, messages, uploads    (the device's token or certificate)
 //!        │          ├► service/   registry, twins, methods, …     (a policy's token or an OIDC token)
+//!        │          ├► events/    Event Hubs and Event Grid       (a policy's token or key, or an OIDC token)
 //!        │          ├► storage/   uploaded files                  (a signed URL or a token)
 //!        │          └► websocket  MQTT or AMQP as a byte stream
 //!        └► mounts                the node's services: MQTT topics, SignalR, functions, the console
@@ -24,6 +25,7 @@ mod body;
 mod call;
 mod device;
 mod errors;
+mod events;
 mod forwarded;
 mod message;
 mod node_queries;

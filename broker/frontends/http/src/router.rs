@@ -13,7 +13,7 @@ use crate::call::{Call, Endpoint, Handler};
 use crate::errors::HttpError;
 use crate::reply::Answer;
 use crate::storage::blob_api;
-use crate::{authentication, device, openapi, refusal_log, service, websocket};
+use crate::{authentication, device, events, openapi, refusal_log, service, websocket};
 
 /// The oldest supported API version: the first version of Azure IoT Hub that wasn't a preview.
 const API_VERSION_MIN: &str = "2016-02-03";
@@ -27,6 +27,8 @@ enum Api {
     Service,
     /// Fleetline's own API for operators.
     Hub,
+    /// The APIs of Azure Event Hubs and Azure Event Grid for senders.
+    Events,
     /// The Blob Storage API for uploaded files.
     Storage,
     WebSocket,
@@ -39,6 +41,7 @@ impl Api {
             Api::Device => "device",
             Api::Service => "service",
             Api::Hub => "hub",
+            Api::Events => "events",
             Api::Storage => "object",
             Api::WebSocket => "websocket",
         }
@@ -54,6 +57,8 @@ const APIS: &[(Api, &[Endpoint])] = &[
     (Api::Storage, blob_api::ROUTES),
     (Api::WebSocket, websocket::ROUTES),
     (Api::Device, device::GATEWAY_ROUTES),
+    // These come last, because their paths start with any name.
+    (Api::Events, events::ROUTES),
 ];
 
 /// Declared here, because the handler lists all routes.
@@ -125,6 +130,7 @@ async fn perform(call: &mut Call, api: Api, route: &Route, handler: Handler) -> 
                 return Ok(blob_api::response(call, Err(error)));
             }
         }
+        Auth::Action(action) if api == Api::Events => events::authorize_sender(call, action).await?,
         Auth::Action(action) => authentication::authorize(call, route, action).await?,
         Auth::Public | Auth::Handler(_) => call.audit.begin().await?,
     }
@@ -149,7 +155,7 @@ fn check_version(query: &Query) -> Result<(), HttpError> {
 }
 
 fn find(method: &Method, path: &str) -> Result<Found<(Api, Handler)>, HttpError> {
-    let path = if websocket::is_default_path(path) { "/mqtt" } else { path };
+    let path = if websocket::is_default_path(path) { "/mqtt" } else { events::without_repeated_suffix(path) };
     route::find(endpoints(), method.as_str(), path).map_err(|error| match error {
         NoRoute::NotFound => match other_azure_service(path) {
             Some(feature) => HttpError::unsupported(feature),
@@ -207,6 +213,7 @@ mod tests {
                 "/devices/{device}/files/notifications/{id} D1 c=",
             ),
             ("GET", "/%24iothub/websocket", "/$iothub/websocket"),
+            ("POST", "/streams/s/api/events/api/events", "/streams/{stream}/api/events s"),
             ("GET", "//mqtt/", "/mqtt"),
             ("PUT", "/uploads/D1/a%20b/c", "/uploads/{*file} D1/a b/c"),
             ("PUT", "/uploads/D1%2Fa", "/uploads/{*file} D1/a"),
@@ -216,7 +223,8 @@ mod tests {
         }
     }
 
-    /// No route hides a later one, and function apps can't claim the path of any route but `/mqtt` and `/openapi.json`.
+    /// No route hides a later one, and function apps can't claim the path of any route but `/mqtt`, `/openapi.json` and
+    /// the routes of Event Hubs senders.
     #[test]
     fn every_route_is_reachable() {
         for route in routes() {
@@ -224,7 +232,11 @@ mod tests {
                 if route.method == route::ANY_METHOD { Method::GET } else { route.method.parse().unwrap() };
             let path = route.path.replace(['{', '}'], "").replace('*', "x");
             assert_eq!(find(&method, &path).unwrap().route, route);
-            assert!(is_reserved(&path) || ["/mqtt", "/openapi.json"].contains(&path.as_str()), "{path}");
+            let is_for_senders = route.path.starts_with("/{stream}/");
+            assert!(
+                is_reserved(&path) || is_for_senders || ["/mqtt", "/openapi.json"].contains(&path.as_str()),
+                "{path}"
+            );
         }
     }
 

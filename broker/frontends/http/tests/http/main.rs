@@ -5,6 +5,7 @@ mod audit;
 mod client;
 mod device_scopes;
 mod digital_twins;
+mod events;
 mod hostile;
 mod manual;
 mod messages;
