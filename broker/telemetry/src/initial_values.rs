@@ -23,7 +23,7 @@ const MQTT_REASONS: &str = "answer_too_large auth authentication_method bad_logi
     topic_alias topics unavailable user_properties will \
     other_login subscribe will_forbidden will_properties will_size will_topic";
 const PROVISIONING_REASONS: &str = "address credential disabled expired failed invalid malformed missing not_enrolled revoked scope throttled unavailable";
-const HTTP_KINDS: &str = "console device firmware functions hawkbit hub none object provisioning realtime service topics websocket";
+const HTTP_KINDS: &str = "console device events firmware functions hawkbit hub none object provisioning realtime service topics websocket";
 /// A function can answer with any status. The other statuses appear when they are first used.
 const HTTP_STATUSES: &str = "200 201 202 204 400 401 403 404 409 412 413 429 500 502 503 504";
 

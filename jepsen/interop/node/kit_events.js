@@ -50,4 +50,4 @@ function reading(client, wanted, options, partition) {
   return { events, errors, close };
 }
 
-module.exports = { clientOf, hubName, producerOf, reading };
+module.exports = { clientOf, connectionString, hubName, parts, producerOf, reading };

@@ -314,7 +314,7 @@ def provisioning(api: Api) -> None:
 
 def events(api: Api) -> None:
     """Sends events with the APIs of Event Hubs and Event Grid."""
-    api.call("PUT /hub/streams/{name}", 201, "sent", body={"partitions": 1})
+    api.call("PUT /hub/streams/{stream}", 201, "sent", body={"partitions": 1})
     api.call("POST /{stream}/messages", 201, "sent", body=b"1", headers={"BrokerProperties": '{"PartitionKey":"k"}'})
     batch = {"Content-Type": "application/vnd.microsoft.servicebus.json"}
     api.call("POST /{stream}/partitions/{partition}/messages", 201, "sent", "0", body=[{"Body": "2"}], headers=batch)
@@ -322,7 +322,7 @@ def events(api: Api) -> None:
     event = {"specversion": "1.0", "id": "4", "source": "/openapi", "type": "Test"}
     api.call("POST /streams/{stream}/api/events", 200, "sent", body=[event])
     api.call("POST /streams/{stream}/api/events", 404, "missing", body=[event])
-    api.call("DELETE /hub/streams/{name}", 204, "sent")
+    api.call("DELETE /hub/streams/{stream}", 204, "sent")
 
 
 def functions(api: Api) -> None:
