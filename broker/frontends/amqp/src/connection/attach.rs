@@ -465,13 +465,11 @@ impl Front {
         // Idempotent producers send only to partitions. They open a link without a partition just to learn the size limit.
         let is_idempotent =
             partition.is_some() && attach.desired_capabilities.contains(idempotent::CAPABILITY);
-        let (capabilities, properties): (&[&str], Vec<u8>) = if is_idempotent {
-            (
-                &[idempotent::CAPABILITY],
-                idempotent::link_properties(attach.properties.unwrap_or_default(), random)?,
-            )
+        let capabilities: &[&str] = if is_idempotent { &[idempotent::CAPABILITY] } else { &[] };
+        let properties = if is_idempotent {
+            idempotent::link_properties(attach.properties.unwrap_or_default(), random)?
         } else {
-            (&[], Vec::new())
+            Vec::new()
         };
         self.services += 1;
         let sender = EventSender::new(entity, partition, random as u32, is_idempotent);

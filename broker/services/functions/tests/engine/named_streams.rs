@@ -53,7 +53,7 @@ async fn a_function_moves_records_between_streams_and_poison_goes_to_the_device_
     forward["retry"] = json!({ "max": 0 });
     rig.deploy("app", json!([forward])).await;
     rig.world
-        .until(|| stored(&rig, &output).len() == 2 && !rig.world.records_from("functionPoison").is_empty())
+        .until(|| stored(&rig, &output).len() >= 2 && !rig.world.records_from("functionPoison").is_empty())
         .await;
     assert_eq!(stored(&rig, &output), ["f:one", "f:two"]);
     assert_eq!(stored(&rig, &input), ["one", "bad", "two"]);
