@@ -93,6 +93,7 @@ pub async fn create_with(
 ) -> Result<Made, ArchiveError> {
     let metadata = patiently(|| nodes.metadata()).await?;
     let origin = patiently(|| nodes.origin()).await?;
+    let stream_bytes = patiently(|| nodes.stream_retention_bytes()).await?;
     let catalog = Catalog::read(store).await?;
     for unreadable in &catalog.unreadable {
         told(format!("warning: {unreadable}"));
@@ -114,7 +115,7 @@ pub async fn create_with(
     let base = catalog.backups.iter().rfind(is_base);
     let announcement = Announcement::write(store, backup.made_ms, base).await?;
     let part_bytes = match metadata.retention {
-        Some((_, bytes)) if !options.unlimited_parts => part_bytes(bytes),
+        Some((_, bytes)) if !options.unlimited_parts => part_bytes(bytes.max(stream_bytes)),
         _ => PART_BYTES_MIN,
     };
     let target = Target { store, key, made_ms: backup.made_ms, part_bytes, base, check: options.check };

@@ -71,6 +71,11 @@ pub trait Nodes: Sync {
         async { Ok(None) }
     }
 
+    /// The largest retention size that a named stream sets for its partitions, or 0.
+    fn stream_retention_bytes(&self) -> impl Future<Output = Result<u64, Refusal>> + Send {
+        async { Ok(0) }
+    }
+
     /// Requests a part of a group from exactly this node.
     fn part(
         &self,

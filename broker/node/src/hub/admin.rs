@@ -120,7 +120,11 @@ impl Admin {
             Report::JoinTokens => self.join_tokens.report()?,
             Report::Origin => last_backup::origin(&state)?,
             Report::Authority => ca_rotation::report(&state)?,
-            Report::Streams => return Ok(fleetline_native::stream_catalog::to_report(&hub.streams())),
+            Report::Streams => {
+                // Another node may have just created a stream. Without a control leader, this node's view has to do.
+                drop(self.control.refresh().await);
+                return Ok(fleetline_native::stream_catalog::to_report(&hub.streams()));
+            }
             Report::Moves => self.moves.report(),
             Report::Readiness => self.readiness.report(),
             Report::ClusterKey => seeds::current_key(&state)?.into(),

@@ -43,6 +43,11 @@ impl Nodes for Cluster<'_> {
         serde_json::from_str(&text).map_err(|error| Refusal::Failed(format!("the hub's origin: {error}")))
     }
 
+    async fn stream_retention_bytes(&self) -> Result<u64, Refusal> {
+        let streams = self.admin.streams().await.map_err(refusal)?;
+        Ok(streams.iter().filter_map(|stream| stream.retention.bytes).max().unwrap_or(0))
+    }
+
     async fn part(&self, node: &NodeInfo, request: ArchiveRequest) -> Result<ArchivePiece, Refusal> {
         let piece = self.admin.archive(node, request).await.map_err(refusal)?;
         self.throttle.spend(piece.bytes.len()).await;

@@ -9,6 +9,7 @@ mod examples;
 mod folder;
 mod kill;
 mod leaving;
+mod named_streams;
 mod operations;
 mod partition_end;
 mod recovery;
