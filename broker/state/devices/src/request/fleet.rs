@@ -38,7 +38,7 @@ pub struct JobResult {
 /// Asks a partition's leader about the state of fleet management.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct FleetAsk {
-    #[prost(oneof = "Question", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "Question", tags = "1, 2, 3, 4, 5, 6")]
     pub(crate) question: Option<Question>,
 }
 
@@ -54,6 +54,14 @@ pub(crate) enum Question {
     Results(AskResults),
     #[prost(message, tag = "5")]
     Assigned(AskAssigned),
+    #[prost(message, tag = "6")]
+    Twins(AskTwins),
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct AskTwins {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) keys: Vec<DeviceKey>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -130,6 +138,17 @@ impl FleetAsk {
         let ask = AskAssigned { number, states, until_ms, from, limit };
         FleetAsk { question: Some(Question::Assigned(ask)) }
     }
+
+    /// Asks for the views of those of these identities that exist. If [`FleetAnswer::next`] is set, the answer has reached its
+    /// size limit, and the caller must ask again for the remaining identities.
+    pub fn twins(keys: Vec<DeviceKey>) -> FleetAsk {
+        FleetAsk { question: Some(Question::Twins(AskTwins { keys })) }
+    }
+
+    /// Whether the leader answers without confirming its leadership with a quorum.
+    pub fn allows_stale_answer(&self) -> bool {
+        matches!(self.question, Some(Question::Twins(_)))
+    }
 }
 
 /// The answer to a [`FleetAsk`]. The question determines which fields are set.
@@ -144,7 +163,7 @@ pub struct FleetAnswer {
     /// Job results.
     #[prost(message, repeated, tag = "3")]
     pub results: Vec<JobResult>,
-    /// Identities with an assignment.
+    /// Identities with an assignment, or the identities whose twins were asked for.
     #[prost(message, repeated, tag = "4")]
     pub views: Vec<DeviceView>,
     /// The row key at which the next page begins; empty at the end.

@@ -10,7 +10,7 @@ use crate::query::Page;
 use crate::request::{
     AskAssigned, AskResultsOf, DeviceAnswer, DeviceView, FleetAnswer, FleetAsk, JobResult, Question,
 };
-use crate::rows::Counted;
+use crate::rows::{Counted, DeviceKey};
 
 impl Answers<'_> {
     pub(super) fn fleet(&self, ask: &FleetAsk) -> Result<DeviceAnswer, StateError> {
@@ -24,6 +24,7 @@ impl Answers<'_> {
                 (answer.results, answer.next) = (page.rows, page.next.unwrap_or_default());
             }
             Some(Question::Assigned(ask)) => (answer.views, answer.next) = self.assigned_views(ask)?,
+            Some(Question::Twins(ask)) => (answer.views, answer.next) = self.views_of(&ask.keys)?,
             None => {
                 let refusal = crate::DeviceError::invalid("this node doesn't know the request").reply();
                 return Ok(DeviceAnswer { error: refusal.error, ..DeviceAnswer::default() });
@@ -41,6 +42,14 @@ impl Answers<'_> {
             results.extend(row.map(|row| JobResult { job, key: ask.key.clone(), row }));
         }
         Ok(results)
+    }
+
+    fn views_of(&self, keys: &[DeviceKey]) -> Result<(Vec<DeviceView>, Bytes), StateError> {
+        let mut rows = Vec::with_capacity(keys.len());
+        for key in keys {
+            rows.extend(self.query.device(key)?);
+        }
+        whole_views(Page { rows, next: None }, PAGE_BYTES_MAX, |device| self.view(device))
     }
 
     fn assigned_views(&self, ask: &AskAssigned) -> Result<(Vec<DeviceView>, Bytes), StateError> {
