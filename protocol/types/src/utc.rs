@@ -16,6 +16,17 @@ pub fn format_time(ms_since_epoch: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}0000Z", of_day % 1_000)
 }
 
+/// Writes milliseconds since 1970 as `Tue, 24 Nov 2026 06:15:38 GMT` (RFC 9110 §5.6.7).
+pub fn format_http_date(ms_since_epoch: u64) -> String {
+    const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
+    const MONTHS: [&str; 12] =
+        ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
+    let days = ms_since_epoch.min(LAST_MS) / DAY_MS;
+    let (year, month, day) = date_of_day(days as i64);
+    let (weekday, month) = (DAYS[(days % 7) as usize], MONTHS[month as usize - 1]);
+    format!("{weekday}, {day:02} {month} {year:04} {} GMT", &format_time(ms_since_epoch)[11..19])
+}
+
 /// Reads `YYYY-MM-DDThh:mm:ss[.fraction][Z|+00:00]` as milliseconds since 1970. `None` for anything else
 /// and for moments before 1970. Digits below a millisecond are cut.
 pub fn parse_time(text: &str) -> Option<u64> {
@@ -98,6 +109,7 @@ mod tests {
             assert_eq!(format_time(ms), text);
             assert_eq!(parse_time(text), Some(ms), "{text}");
         }
+        assert_eq!(format_http_date(1_795_500_938_123), "Tue, 24 Nov 2026 06:15:38 GMT");
         assert_eq!(format_time(u64::MAX), "9999-12-31T23:59:59.9990000Z");
     }
 

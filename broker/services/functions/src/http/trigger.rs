@@ -10,6 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use fleetline_hub::http::mount::Body;
+use fleetline_types::utc::format_http_date;
 use fleetline_worker::{Cookie, HttpMessage, SameSite, Value};
 use fleetline_workers::HttpStream;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
@@ -23,7 +24,6 @@ use crate::app::{App, InvokeOptions, Outstanding};
 use crate::bindings::outputs::Produced;
 use crate::config::spec::{AuthLevel, FunctionSpec, HttpTrigger, Trigger};
 use crate::service::Functions;
-use crate::time_format::iso;
 use crate::triggers::direct::{Call, CallError, call};
 
 /// A request that may run.
@@ -302,7 +302,7 @@ fn cookie_text(cookie: &Cookie) -> String {
         add("Path=", clean(path));
     }
     if let Some(ms) = cookie.expires_ms.and_then(|ms| u64::try_from(ms).ok()) {
-        add("Expires=", http_date(ms));
+        add("Expires=", format_http_date(ms));
     }
     if let Some(age) = cookie.max_age {
         add("Max-Age=", format!("{}", age as i64));
@@ -320,17 +320,6 @@ fn cookie_text(cookie: &Cookie) -> String {
         SameSite::None => add("SameSite=", "None".to_owned()),
     }
     text
-}
-
-/// RFC 9110 §5.6.7.
-fn http_date(ms: u64) -> String {
-    const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
-    const MONTHS: [&str; 12] =
-        ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
-    let text = iso(ms);
-    let day = DAYS[usize::try_from(ms / 86_400_000 % 7).unwrap_or(0)];
-    let month = text[5..7].parse::<usize>().ok().and_then(|month| MONTHS.get(month.wrapping_sub(1)));
-    format!("{day}, {} {} {} {} GMT", &text[8..10], month.unwrap_or(&"Jan"), &text[..4], &text[11..19])
 }
 
 #[cfg(test)]
