@@ -1,7 +1,7 @@
 //! Delivers QoS 0 messages directly to their subscribers, without the log.
 //!
 //! Subscribers of this node get them at once, and subscribers of other nodes through `forwarding`. A message is stored as
-//! usual if some reader needs it in the log: `topic-streams`, a bridge, a shared subscription, a subscriber of this node that
+//! usual if some reader needs it in the log: `topic-streams`, a bridge, a route, a shared subscription, a subscriber of this node that
 //! is behind, or a node of an earlier release.
 //!
 //! Called by the MQTT front end. Invariant: a publisher's messages in one partition reach subscribers in order, whether they
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_settings::definitions::routing::ROUTING;
 use fleetline_topics::Message;
 use fleetline_topics::matching::matches;
 use fleetline_topics::message::Outgoing;
@@ -143,12 +144,14 @@ impl FastPath {
         self.forwarder.arrived().await;
     }
 
-    /// Whether a topic's messages go on to an event hub or another broker.
+    /// Whether a topic's messages go on to an event hub, another broker or the endpoint of a route.
     fn is_followed(&self, topic: &str) -> bool {
         let settings = self.devices.settings();
         let mut streams = settings.topic_streams.values().flatten();
-        let mut routes = settings.mqtt_bridges.values().flat_map(|bridge| &bridge.to);
-        streams.any(|filter| matches(filter, topic)) || routes.any(|route| matches(&route.filter, topic))
+        let mut bridged = settings.mqtt_bridges.values().flat_map(|bridge| &bridge.to);
+        streams.any(|filter| matches(filter, topic))
+            || bridged.any(|route| matches(&route.filter, topic))
+            || settings.get(&ROUTING).topic_filters().any(|filter| matches(filter, topic))
     }
 }
 
@@ -181,7 +184,7 @@ mod tests {
         (passes, come.inspect(|next| assert!(!next.message.is_stored())).count())
     }
 
-    /// A message is stored for a node of unknown interest, an event hub, a bridge, or a subscriber that is behind.
+    /// A message is stored for a node of unknown interest, an event hub, a bridge, a route, or a subscriber that is behind.
     #[tokio::test]
     async fn who_needs_the_log() {
         assert_eq!(passes(1, |_, _, _| {}).await, (true, 1));
@@ -195,5 +198,17 @@ mod tests {
         assert_eq!(passes(1, |hub, _, _| hub.put("topic-streams", stream("other"))).await, (true, 1));
         let bridge = r##"{"b":{"address":"mqtt://127.0.0.1:1","to":[{"filter":"#"}]}}"##;
         assert_eq!(passes(1, |hub, _, _| hub.put("mqtt-bridges", bridge.to_owned())).await, (false, 0));
+        for (filter, is_enabled, expected) in
+            [("site/+", true, (false, 0)), ("site/+", false, (true, 1)), ("x", true, (true, 1))]
+        {
+            let routing = format!(
+                r#"{{"routes":[{{"name":"r","source":"Topics","filter":"{filter}","isEnabled":{is_enabled}}}]}}"#
+            );
+            assert_eq!(
+                passes(1, |hub, _, _| hub.put("routing", routing)).await,
+                expected,
+                "{filter} {is_enabled}"
+            );
+        }
     }
 }
