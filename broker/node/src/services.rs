@@ -18,6 +18,7 @@ use std::sync::Arc;
 use fleetline_cluster::ControlState;
 use fleetline_config::NodeConfig;
 use fleetline_console::{Console, ConsoleParts, FeedScope};
+use fleetline_delivery::{Delivery, DeliveryOptions};
 use fleetline_fleet::{FirmwareOptions, UpdateStorage};
 use fleetline_functions::{Functions, FunctionsOptions};
 use fleetline_hub::cluster::Cluster;
@@ -116,6 +117,8 @@ impl NodeServices {
         fleetline_fleet::services(cluster.clone(), Some(firmware))
             .into_iter()
             .for_each(|service| all.add(service));
+        let delivery = Delivery::new(cluster.clone(), DeliveryOptions::default());
+        delivery.services().into_iter().for_each(|service| all.add(service));
         // Function apps come last, because their routes can claim any path.
         if let Some(functions) = &functions {
             all.add(functions.clone());

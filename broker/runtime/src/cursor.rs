@@ -156,6 +156,8 @@ pub enum Start {
     Latest,
     /// At the first record that is at most this old.
     Within(Duration),
+    /// At the first record that was enqueued at this time or later.
+    At(TimestampMs),
 }
 
 impl Start {
@@ -167,6 +169,7 @@ impl Start {
         let from = match self {
             Start::Earliest => ReadFrom::Earliest,
             Start::Latest => ReadFrom::Latest,
+            Start::At(time) => ReadFrom::Time(time),
             Start::Within(age) => {
                 let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
                 ReadFrom::Time(TimestampMs(cluster.devices().now_ms().saturating_sub(age_ms)))

@@ -65,6 +65,13 @@ const LABELED: &[(&str, &[Values])] = &[
         "fleetline_provisioning_registrations_total",
         &[("protocol", "amqp https mqtt"), ("outcome", "created moved unchanged updated")],
     ),
+    ("fleetline_routing_delivered_bytes_total", &[]),
+    ("fleetline_routing_delivered_total", &[]),
+    ("fleetline_routing_errors_total", &[]),
+    ("fleetline_routing_failures_total", &[]),
+    ("fleetline_routing_lost_total", &[]),
+    ("fleetline_routing_matched_total", &[]),
+    ("fleetline_routing_parked_total", &[]),
     ("fleetline_topics_refused_total", &[("what", "publish subscribe")]),
     ("fleetline_upload_refused_total", &[("reason", "device total writers")]),
 ];

@@ -3,6 +3,8 @@
 //! The crates that own the samples test that they can decode them. The script stores the samples, and [`check`] fails if a
 //! sample differs from the data of a release. Together, these tests show that today's services read what that release wrote.
 
+#[path = "../../../broker/services/delivery/src/documents/samples.rs"]
+mod delivery;
 #[path = "../../../broker/services/fleet/src/documents/samples.rs"]
 mod fleet;
 #[path = "../../../broker/services/provisioning/src/documents/samples.rs"]
@@ -18,19 +20,19 @@ use crate::node::PARTITIONS;
 
 /// The name and the value of each document.
 pub(crate) fn documents() -> Vec<(&'static str, &'static str)> {
-    [fleet::DOCUMENTS, provisioning::DOCUMENTS].concat()
+    [delivery::DOCUMENTS, fleet::DOCUMENTS, provisioning::DOCUMENTS].concat()
 }
 
 /// The name and the value of each hub setting.
 pub(crate) fn settings() -> Vec<(&'static str, &'static str)> {
-    [fleet::SETTINGS, provisioning::SETTINGS].concat()
+    [delivery::SETTINGS, fleet::SETTINGS, provisioning::SETTINGS].concat()
 }
 
 /// Checks that the stored samples are still samples today, and returns their number.
 pub(crate) fn check(store: &dyn StateStore) -> usize {
     let mut stored: Vec<(String, Bytes)> = Vec::new();
     for partition in (0..PARTITIONS).map(PartitionId) {
-        for prefix in ["dps/", "fleet/"] {
+        for prefix in ["dps/", "fleet/", "route/"] {
             let rows = DeviceQuery::new(store, partition).documents(prefix, "", 1000).unwrap();
             stored.extend(rows.into_iter().map(|(name, row)| (name, row.value)));
         }

@@ -5,6 +5,7 @@ use fleetline_devices::after_restore::documents::DocumentKind;
 pub(super) fn kinds() -> Vec<DocumentKind> {
     [
         fleetline_amqp_front::DOCUMENTS,
+        fleetline_delivery::DOCUMENTS,
         fleetline_fleet::DOCUMENTS,
         fleetline_functions::DOCUMENTS,
         fleetline_provisioning::DOCUMENTS,

@@ -1,0 +1,287 @@
+//! [`ActiveEndpoint`], one generation of an endpoint on one node. Its followers in all partitions share it.
+//!
+//! A change of the endpoint or of its routes doesn't restart the followers. They ask for the current [`Plan`] after each read, so
+//! a record is evaluated with the newest rules that the node knows.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use fleetline_hub::cluster::Cluster;
+use fleetline_hub::outbound::PAUSED_SETTING;
+use fleetline_hub::settings::parse;
+use fleetline_routes::setting::{BUILT_IN, Endpoint, EndpointKind, ROUTING, Routing};
+use fleetline_routes::{FALLBACK_ROUTE, Origin, Rules};
+use fleetline_runtime::cursor::Start;
+use fleetline_runtime::leader::wait_for;
+use fleetline_types::TimestampMs;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::sleep;
+
+use crate::destination::{Context, OwnFollower, Sink};
+use crate::failure::Failure;
+use crate::gate::{self, Gate};
+use crate::outlet::Outlet;
+use crate::progress::Progress;
+
+/// The internal hub setting that holds [`Resumed`].
+pub(crate) const RESUMED_SETTING: &str = "routing-resumed";
+
+/// The endpoints that an operator has resumed one by one after a restore.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Resumed {
+    /// The value of [`PAUSED_SETTING`] that this applies to. The next restore therefore pauses all endpoints again.
+    pub(crate) restored_at: String,
+    pub(crate) endpoints: BTreeSet<String>,
+}
+
+impl Resumed {
+    /// The exceptions from the current pause, and the version of their setting. `None` if the hub isn't paused.
+    pub(crate) fn read(cluster: &dyn Cluster) -> Option<(Resumed, u64)> {
+        let pause = cluster.setting(PAUSED_SETTING).value;
+        if pause.is_empty() {
+            return None;
+        }
+        let restored_at = String::from_utf8_lossy(&pause).into_owned();
+        let setting = cluster.setting(RESUMED_SETTING);
+        let stored = parse::<Resumed>(RESUMED_SETTING, &setting.value);
+        let current = stored.filter(|stored| stored.restored_at == restored_at);
+        Some((current.unwrap_or(Resumed { restored_at, endpoints: BTreeSet::new() }), setting.version))
+    }
+}
+
+/// Constructs an endpoint.
+pub(crate) type Opener = Arc<dyn Fn(Context, &EndpointKind) -> Result<Sink, String> + Send + Sync>;
+
+/// Where the outputs of an endpoint go.
+#[derive(Clone)]
+pub(crate) enum Target {
+    Batches(Arc<Outlet>),
+    Own(Arc<dyn OwnFollower>),
+}
+
+/// The rules and the target of an endpoint that could be opened.
+pub(crate) struct Pipeline {
+    pub(crate) rules: Arc<Rules>,
+    pub(crate) target: Target,
+    origins: Vec<Origin>,
+}
+
+impl Pipeline {
+    /// Whether an enabled route reads the partitions of this origin.
+    pub(crate) fn reads(&self, origin: &Origin) -> bool {
+        self.origins.contains(origin)
+    }
+}
+
+/// One version of an endpoint and its routes.
+pub(crate) struct Plan {
+    /// The error says why the endpoint can't be used. Its followers then wait.
+    pub(crate) pipeline: Result<Pipeline, String>,
+    definition: Endpoint,
+    /// The rest of the setting, as far as it concerns this endpoint.
+    routing: Routing,
+}
+
+impl Plan {
+    /// The name of the endpoint's kind.
+    pub(crate) fn kind(&self) -> &'static str {
+        self.definition.kind.name()
+    }
+
+    /// An endpoint with a start time waits for its first route, because it would otherwise skip the records since that time.
+    fn lacks_routes(&self) -> bool {
+        !self.definition.start_time.is_empty()
+            && self.pipeline.as_ref().is_ok_and(|pipeline| pipeline.origins.is_empty())
+    }
+}
+
+/// What is needed to make a plan.
+struct Planner {
+    context: Context,
+    opener: Opener,
+    progress: Arc<Progress>,
+}
+
+impl Planner {
+    /// Keeps the target of the previous plan, with its connections, if only routes have changed.
+    fn plan(&self, routing: &Routing, definition: &Endpoint, previous: Option<&Arc<Plan>>) -> Arc<Plan> {
+        let name = &*self.context.name;
+        let names_endpoint = |names: &[String]| names.iter().any(|other| other == name);
+        let mut relevant = routing.clone();
+        relevant.endpoints.clear();
+        // The fallback route depends on the routes of all endpoints.
+        if name != BUILT_IN {
+            relevant.routes.retain(|route| names_endpoint(&route.endpoint_names));
+        }
+        relevant.enrichments.retain(|enrichment| names_endpoint(&enrichment.endpoint_names));
+        let previous = previous.filter(|previous| previous.definition == *definition);
+        if let Some(unchanged) = previous.filter(|previous| previous.routing == relevant) {
+            return unchanged.clone();
+        }
+        let exists =
+            |route: &str| route == FALLBACK_ROUTE || relevant.routes.iter().any(|other| other.name == route);
+        self.progress.retain_routes(exists);
+        let target = previous.and_then(|plan| plan.pipeline.as_ref().ok()).map(|kept| kept.target.clone());
+        let pipeline = self.pipeline(routing, definition, target);
+        Arc::new(Plan { pipeline, definition: definition.clone(), routing: relevant })
+    }
+
+    fn pipeline(
+        &self,
+        routing: &Routing,
+        definition: &Endpoint,
+        kept: Option<Target>,
+    ) -> Result<Pipeline, String> {
+        let Context { name, hub_name, .. } = &self.context;
+        let rules = Rules::new(routing, name, hub_name).map_err(|error| error.to_string())?;
+        let target = match kept {
+            Some(target) => target,
+            None => match (self.opener)(self.context.clone(), &definition.kind)? {
+                Sink::Own(follower) => Target::Own(follower),
+                Sink::Batches(destination) => Target::Batches(Arc::new(Outlet::new(
+                    destination,
+                    definition.rate,
+                    self.progress.clone(),
+                ))),
+            },
+        };
+        Ok(Pipeline { origins: rules.origins(), rules: Arc::new(rules), target })
+    }
+}
+
+/// One generation of an endpoint on this node.
+pub(crate) struct ActiveEndpoint {
+    pub(crate) cluster: Arc<dyn Cluster>,
+    pub(crate) name: Arc<str>,
+    pub(crate) generation: u64,
+    /// Where a partition without a checkpoint starts.
+    pub(crate) start: Start,
+    pub(crate) progress: Arc<Progress>,
+    pub(crate) gate: Gate,
+    /// Ends the waits of followers, because the endpoint has changed or an operator has acted.
+    pub(crate) wakeups: watch::Sender<()>,
+    planner: Planner,
+    /// The plan, and the version of the setting that it was checked against.
+    plan: Mutex<(Arc<Plan>, u64)>,
+}
+
+/// Tasks are restarted when their endpoint is another instance.
+impl PartialEq for ActiveEndpoint {
+    fn eq(&self, other: &ActiveEndpoint) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl ActiveEndpoint {
+    pub(crate) fn new(
+        context: Context,
+        routing: &Routing,
+        definition: &Endpoint,
+        opener: Opener,
+        progress: Arc<Progress>,
+        node_memory: Arc<Semaphore>,
+    ) -> Arc<ActiveEndpoint> {
+        let planner = Planner { context: context.clone(), opener, progress: progress.clone() };
+        Arc::new(ActiveEndpoint {
+            cluster: context.cluster,
+            name: context.name,
+            generation: context.generation,
+            start: Start::At(TimestampMs(definition.start_ms)),
+            progress,
+            gate: Gate::new(node_memory),
+            wakeups: watch::Sender::new(()),
+            plan: Mutex::new((planner.plan(routing, definition, None), 0)),
+            planner,
+        })
+    }
+
+    /// The current plan. An endpoint that was deleted or replayed keeps its last plan until its tasks are cancelled.
+    pub(crate) fn plan(&self) -> Arc<Plan> {
+        let settings = self.cluster.devices().settings();
+        let version = settings.version(&ROUTING);
+        let mut cached = self.plan.lock();
+        if version > cached.1 {
+            cached.1 = version;
+            let routing = settings.get(&ROUTING);
+            let definition = routing.endpoints.get(&*self.name);
+            if let Some(definition) = definition.filter(|found| found.generation == self.generation) {
+                let plan = self.planner.plan(routing, definition, Some(&cached.0));
+                if !Arc::ptr_eq(&plan, &cached.0) {
+                    cached.0 = plan;
+                    self.retry_now();
+                }
+            }
+        }
+        cached.0.clone()
+    }
+
+    /// Whether the setting still has this generation of the endpoint.
+    pub(crate) fn is_current(&self) -> bool {
+        let settings = self.cluster.devices().settings();
+        let definition = settings.get(&ROUTING).endpoints.get(&*self.name);
+        definition.is_some_and(|definition| definition.generation == self.generation)
+    }
+
+    /// Waits until this is no longer the current plan.
+    pub(crate) async fn replaced(&self, plan: &Arc<Plan>) {
+        wait_for(&*self.cluster, || (!Arc::ptr_eq(plan, &self.plan())).then_some(())).await;
+    }
+
+    /// Ends the pauses after earlier failures.
+    pub(crate) fn retry_now(&self) {
+        self.gate.open();
+        self.wakeups.send_replace(());
+    }
+
+    /// Whether the endpoint is outside the hub, and waits for an operator after a restore.
+    pub(crate) fn is_paused(&self) -> bool {
+        let resumed = Resumed::read(&*self.cluster);
+        resumed.is_some_and(|(resumed, _)| !resumed.endpoints.contains(&*self.name))
+            && self.plan().definition.kind.is_external()
+    }
+
+    /// The current plan, if messages may be read for it.
+    pub(crate) fn usable_plan(&self) -> Option<Arc<Plan>> {
+        Some(self.plan()).filter(|plan| plan.pipeline.is_ok() && !plan.lacks_routes() && !self.is_paused())
+    }
+
+    /// Waits for [`ActiveEndpoint::usable_plan`].
+    pub(crate) async fn ready(&self) -> Arc<Plan> {
+        wait_for(&*self.cluster, || self.usable_plan()).await
+    }
+
+    /// Prepares the destination after each change, and reports an endpoint that can't be opened. Never returns.
+    pub(crate) async fn keep_prepared(&self) {
+        loop {
+            let plan = wait_for(&*self.cluster, || (!self.is_paused()).then(|| self.plan())).await;
+            tokio::select! {
+                biased;
+                () = self.replaced(&plan) => {}
+                () = self.prepare(&plan) => self.replaced(&plan).await,
+            }
+        }
+    }
+
+    async fn prepare(&self, plan: &Plan) {
+        let outlet = match &plan.pipeline {
+            Ok(Pipeline { target: Target::Batches(outlet), .. }) => outlet,
+            Ok(_) => return self.progress.set_up(&Ok(())),
+            Err(reason) => return self.progress.set_up(&Err(Failure::endpoint(reason))),
+        };
+        let mut wakeups = self.wakeups.subscribe();
+        let mut backoff = gate::BACKOFF;
+        loop {
+            let outcome = outlet.destination.prepare().await;
+            self.progress.set_up(&outcome);
+            let Err(failure) = outcome else { return };
+            tokio::select! {
+                biased;
+                _ = wakeups.changed() => {}
+                () = sleep(gate::pause(&mut backoff, failure.retry_after())) => {}
+            }
+        }
+    }
+}

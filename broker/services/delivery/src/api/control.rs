@@ -1,0 +1,140 @@
+//! Replays and resumes an endpoint, and skips its failing messages.
+
+use std::sync::Arc;
+
+use fleetline_hub::http::reply;
+use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
+use fleetline_hub::stream::{HubError, ReadFrom};
+use fleetline_routes::setting::ROUTING;
+use fleetline_types::utc::{format_time, parse_time};
+use fleetline_types::{Offset, TimestampMs};
+use http::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::status::Reports;
+use super::{CALL_TIMEOUT, read_json};
+use crate::active::{ActiveEndpoint, Pipeline, RESUMED_SETTING, Resumed, Target};
+use crate::service::{Delivery, SKIP};
+use crate::{issues, partitions};
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Replay {
+    since_ms: Option<u64>,
+    start_time: Option<String>,
+}
+
+impl Replay {
+    fn start_ms(&self, now_ms: u64) -> Result<u64, RestError> {
+        match (self.since_ms, &self.start_time) {
+            (Some(age_ms), None) => Ok(now_ms.saturating_sub(age_ms)),
+            (None, Some(text)) => match parse_time(text) {
+                Some(start_ms) if start_ms <= now_ms => Ok(start_ms),
+                Some(_) => Err(RestError::invalid("startTime is in the future")),
+                None => {
+                    Err(RestError::invalid("startTime must be a time in UTC, such as 2026-05-01T08:00:00Z"))
+                }
+            },
+            _ => Err(RestError::invalid("the body needs either sinceMs or startTime")),
+        }
+    }
+}
+
+/// `POST /routing/endpoints/{name}/replay`.
+pub(super) async fn replay(delivery: Arc<Delivery>, mut request: RestRequest) -> RestResult {
+    let replay: Replay = read_json(&mut request).await?;
+    delivery.cluster.refresh_settings().await?;
+    let stored = delivery.cluster.setting(ROUTING.name);
+    let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
+    let name = &*endpoint.name;
+    let unreadable = |error| HubError::Internal(format!("the setting routing can't be parsed: {error}"));
+    let mut value: Value = serde_json::from_slice(&stored.value).map_err(unreadable)?;
+    let definition = ROUTING.decode(&stored.value).map_err(unreadable)?.endpoints.remove(name);
+    let mut definition = definition.ok_or_else(|| HubError::NotFound(format!("the endpoint {name}")))?;
+
+    let now_ms = delivery.devices.now_ms();
+    let wanted_ms = replay.start_ms(now_ms)?;
+    let start_ms = wanted_ms.min(backlog_start_ms(&delivery, &endpoint, definition.start_ms).await?);
+    definition.replay(start_ms, now_ms);
+    // The stored JSON is changed in place, so that it keeps the fields of later releases.
+    value["endpoints"][name]["generation"] = definition.generation.into();
+    value["endpoints"][name]["startMs"] = definition.start_ms.into();
+    store(&delivery, ROUTING.name, &value, stored.version).await?;
+    Ok(json_response(StatusCode::OK, &json!({ "startTime": format_time(start_ms) })))
+}
+
+/// When the oldest record was enqueued that the endpoint hasn't passed. A replay that started later would drop that backlog.
+async fn backlog_start_ms(
+    delivery: &Delivery,
+    endpoint: &ActiveEndpoint,
+    start_ms: u64,
+) -> Result<u64, HubError> {
+    let report = Reports::collect(delivery).await.take(&endpoint.name);
+    let hub = delivery.cluster.hub();
+    let settings = delivery.devices.settings();
+    let group = partitions::group_name(&endpoint.name, endpoint.generation);
+    let mut earliest_ms = u64::MAX;
+    for (partition, origin) in partitions::all(&*delivery.cluster) {
+        if !partitions::is_followed(settings.get(&ROUTING), &endpoint.name, &origin) {
+            continue;
+        }
+        // A running follower is usually ahead of its checkpoint.
+        let running = report.partitions.get(&partition.0).and_then(|partition| partition.next);
+        let next = match (hub.checkpoint_read(partition, &group).await?.next, running) {
+            (Some(stored), running) => stored.max(Offset(running.unwrap_or(0))),
+            (None, _) => hub.resolve(partition, ReadFrom::Time(TimestampMs(start_ms))).await?,
+        };
+        let (_, oldest_ms) = issues::backlog(&*hub, partition, next).await?;
+        earliest_ms = earliest_ms.min(oldest_ms.unwrap_or(u64::MAX));
+    }
+    Ok(earliest_ms)
+}
+
+/// Stores a setting if it still has this version.
+async fn store(delivery: &Delivery, name: &str, value: &Value, version: u64) -> Result<(), RestError> {
+    match delivery.devices.put_setting(name, value.to_string().into(), version).await {
+        Ok(()) => Ok(()),
+        // The control group refuses an old version with any of these errors.
+        Err(error @ (HubError::Invalid(_) | HubError::Fenced { .. } | HubError::OutOfSequence { .. })) => {
+            let text = format!("the setting {name} was changed at the same time, so try again: {error}");
+            Err(RestError::new(StatusCode::CONFLICT, text))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// `POST /routing/endpoints/{name}/resume`.
+pub(super) async fn resume(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
+    let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
+    delivery.cluster.refresh_settings().await?;
+    if let Some((mut resumed, version)) = Resumed::read(&*delivery.cluster)
+        && resumed.endpoints.insert(endpoint.name.to_string())
+    {
+        store(&delivery, RESUMED_SETTING, &json!(resumed), version).await?;
+    }
+    delivery.wake(&endpoint).await;
+    Ok(reply::empty(StatusCode::NO_CONTENT))
+}
+
+/// `POST /routing/endpoints/{name}/skip`.
+pub(super) async fn skip(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
+    let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
+    if matches!(endpoint.plan().pipeline, Ok(Pipeline { target: Target::Own(_), .. })) {
+        return Err(RestError::invalid(
+            "this kind of endpoint doesn't deliver single messages, so it can't skip a message",
+        ));
+    }
+    let name = endpoint.name.to_string();
+    let responses = SKIP.call_all(&*delivery.cluster, &name, CALL_TIMEOUT).await;
+    let mut partitions = Vec::new();
+    let mut missing_nodes = Vec::new();
+    for (node, response) in responses {
+        match response {
+            Ok(failing) => partitions.extend(failing),
+            Err(_) => missing_nodes.push(node.0),
+        }
+    }
+    partitions.sort_unstable();
+    Ok(json_response(StatusCode::OK, &json!({ "partitions": partitions, "missingNodes": missing_nodes })))
+}

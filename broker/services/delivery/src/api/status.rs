@@ -1,0 +1,167 @@
+//! The counts of routes and the health of endpoints, collected from all nodes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use fleetline_hub::http::rest::{RestRequest, RestResult, json_response};
+use fleetline_routes::FALLBACK_ROUTE;
+use fleetline_routes::setting::{BUILT_IN, BuiltIn, ROUTING, Routing};
+use fleetline_types::utc::format_http_date;
+use http::StatusCode;
+use serde_json::{Value, json};
+
+use super::{CALL_TIMEOUT, time};
+use crate::active::ActiveEndpoint;
+use crate::progress::{PartitionReport, Report, RouteReport};
+use crate::service::{Delivery, REPORTS};
+
+/// The reports of the whole cluster.
+pub(super) struct Reports {
+    by_endpoint: BTreeMap<String, Report>,
+    /// The nodes that haven't answered.
+    missing_nodes: Vec<u64>,
+}
+
+impl Reports {
+    pub(super) async fn collect(delivery: &Delivery) -> Reports {
+        let mut missing_nodes: Vec<u64> =
+            delivery.cluster.hub().metadata().nodes.iter().map(|info| info.node.0).collect();
+        let mut by_endpoint: BTreeMap<String, Report> = BTreeMap::new();
+        for (node, response) in REPORTS.call_all(&*delivery.cluster, &(), CALL_TIMEOUT).await {
+            let Ok(reports) = response else { continue };
+            missing_nodes.retain(|missing| *missing != node.0);
+            for (name, report) in reports {
+                by_endpoint.entry(name).or_default().merge(report);
+            }
+        }
+        Reports { by_endpoint, missing_nodes }
+    }
+
+    pub(super) fn take(&mut self, endpoint: &str) -> Report {
+        self.by_endpoint.remove(endpoint).unwrap_or_default()
+    }
+
+    /// Each endpoint of a route evaluates that route for itself, so this is the count of the endpoint that is furthest ahead.
+    fn of_route(&self, name: &str) -> RouteReport {
+        let counts = self.by_endpoint.values().filter_map(|report| report.routes.get(name));
+        counts.fold(RouteReport::default(), |most, count| RouteReport {
+            matched: most.matched.max(count.matched),
+            errors: most.errors.max(count.errors),
+        })
+    }
+}
+
+/// `GET /routing/status`.
+pub(super) async fn all(delivery: Arc<Delivery>) -> RestResult {
+    delivery.require_level()?;
+    let mut reports = Reports::collect(&delivery).await;
+    let settings = delivery.devices.settings();
+    let routes = routes(settings.get(&ROUTING), &reports);
+    let describe =
+        |endpoint: &Arc<ActiveEndpoint>| summary(&delivery, endpoint, &reports.take(&endpoint.name));
+    let endpoints: Vec<Value> = delivery.active().iter().map(describe).collect();
+    let body = json!({ "routes": routes, "endpoints": endpoints, "missingNodes": reports.missing_nodes });
+    Ok(json_response(StatusCode::OK, &body))
+}
+
+fn routes(routing: &Routing, reports: &Reports) -> Vec<Value> {
+    let entry = |name: &str, source: Value, endpoints: Value, is_enabled: bool| {
+        let RouteReport { matched, errors } = reports.of_route(name);
+        json!({
+            "name": name,
+            "source": source,
+            "endpointNames": endpoints,
+            "isEnabled": is_enabled,
+            "matched": matched,
+            "errors": errors,
+        })
+    };
+    let mut entries = Vec::new();
+    for route in &routing.routes {
+        entries.push(entry(&route.name, json!(route.source), json!(route.endpoint_names), route.is_enabled));
+    }
+    if routing.built_in == BuiltIn::Routed {
+        let endpoints = json!([BUILT_IN]);
+        entries.push(entry(
+            FALLBACK_ROUTE,
+            json!("DeviceMessages"),
+            endpoints,
+            routing.fallback_route.is_enabled,
+        ));
+    }
+    entries
+}
+
+fn age_ms(now_ms: u64, oldest_ms: Option<u64>) -> u64 {
+    oldest_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms))
+}
+
+fn summary(delivery: &Delivery, endpoint: &ActiveEndpoint, report: &Report) -> Value {
+    let now_ms = delivery.devices.now_ms();
+    let (error_ms, error) = report.last_error.clone().unzip();
+    json!({
+        "name": &*endpoint.name,
+        "kind": endpoint.plan().kind(),
+        "health": report.health(now_ms),
+        "paused": endpoint.is_paused(),
+        "blocked": report.is_blocked(),
+        "delivered": report.delivered,
+        "deliveredBytes": report.delivered_bytes,
+        "failures": report.failures,
+        "lost": report.lost,
+        "backlog": report.sum(|partition| partition.backlog),
+        "backlogAgeMs": age_ms(now_ms, report.oldest_ms()),
+        "retrying": report.sum(|partition| partition.retrying),
+        "deadLetters": report.sum(|partition| partition.dead_letters),
+        "lastError": error,
+        "lastErrorTime": time(error_ms),
+        "lastSuccessTime": time(report.last_success_ms),
+        "lastAttemptTime": time(report.last_attempt_ms()),
+    })
+}
+
+/// `GET /routing/endpoints/{name}`.
+pub(super) async fn one(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
+    let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
+    let mut reports = Reports::collect(&delivery).await;
+    let report = reports.take(&endpoint.name);
+    let now_ms = delivery.devices.now_ms();
+    let describe = |(number, partition): (&u32, &PartitionReport)| {
+        json!({
+            "partition": number,
+            "node": partition.node,
+            "nextOffset": partition.next,
+            "backlog": partition.backlog,
+            "backlogAgeMs": age_ms(now_ms, partition.oldest_ms),
+            "retrying": partition.retrying,
+            "deadLetters": partition.dead_letters,
+            "blocked": partition.is_blocked,
+            "error": partition.outage.as_ref().map(|outage| &outage.reason),
+        })
+    };
+    let mut body = summary(&delivery, &endpoint, &report);
+    body["partitions"] = report.partitions.iter().map(describe).collect();
+    body["missingNodes"] = json!(reports.missing_nodes);
+    Ok(json_response(StatusCode::OK, &body))
+}
+
+/// `GET /routingEndpointsHealth`. Azure's SDKs expect the times as HTTP dates.
+pub(super) async fn azure_health(delivery: Arc<Delivery>) -> RestResult {
+    delivery.require_level()?;
+    let mut reports = Reports::collect(&delivery).await;
+    let now_ms = delivery.devices.now_ms();
+    let describe = |endpoint: &Arc<ActiveEndpoint>| {
+        let report = reports.take(&endpoint.name);
+        let (error_ms, error) = report.last_error.clone().unzip();
+        json!({
+            "endpointId": &*endpoint.name,
+            "healthStatus": report.health(now_ms),
+            "lastKnownError": error,
+            "lastKnownErrorTime": error_ms.map(format_http_date),
+            "lastSuccessfulSendAttemptTime": report.last_success_ms.map(format_http_date),
+            "lastSendAttemptTime": report.last_attempt_ms().map(format_http_date),
+        })
+    };
+    let endpoints: Vec<Value> = delivery.active().iter().map(describe).collect();
+    Ok(json_response(StatusCode::OK, &json!({ "value": endpoints, "nextLink": null })))
+}

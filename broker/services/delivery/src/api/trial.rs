@@ -1,0 +1,224 @@
+//! Tests routes without delivering anything: on a message from the request, or on the messages in the log.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
+use fleetline_hub::settings::HubSettings;
+use fleetline_hub::stream::{HubError, ReadFrom};
+use fleetline_routes::setting::{self, BuiltIn, ROUTING, Routing};
+use fleetline_routes::{FALLBACK_ROUTE, Origin, Rules, testing};
+use fleetline_runtime::page::Page;
+use fleetline_types::{Offset, PartitionId, TimestampMs};
+use http::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::{BODY_BYTES_MAX, read_json};
+use crate::destination::hub_name;
+use crate::partitions;
+use crate::progress::RouteReport;
+use crate::selection::{Selection, Selector};
+use crate::service::Delivery;
+
+const READ_BYTES: u64 = 256 << 10;
+/// A test on stored messages ends after this time.
+const TEST_TIME: Duration = Duration::from_secs(20);
+const SAMPLES_MAX: usize = 100;
+/// The bytes of all samples of one endpoint, beyond which no further sample is added.
+const SAMPLE_BYTES_MAX: usize = 256 << 10;
+
+/// `POST /routing/routes/$testall`.
+pub(super) async fn all_routes(delivery: Arc<Delivery>, mut request: RestRequest) -> RestResult {
+    delivery.require_level()?;
+    let body = request.read_body(BODY_BYTES_MAX).await?;
+    let settings = delivery.devices.settings();
+    let now = TimestampMs(delivery.devices.now_ms());
+    let result = testing::test_all(settings.get(&ROUTING), &body, now);
+    Ok(json_response(StatusCode::OK, &result.map_err(RestError::invalid)?))
+}
+
+/// `POST /routing/routes/$testnew`.
+pub(super) async fn new_route(delivery: Arc<Delivery>, mut request: RestRequest) -> RestResult {
+    delivery.require_level()?;
+    let body = request.read_body(BODY_BYTES_MAX).await?;
+    let result = testing::test_new(&body, TimestampMs(delivery.devices.now_ms()));
+    Ok(json_response(StatusCode::OK, &result.map_err(RestError::invalid)?))
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", default, deny_unknown_fields)]
+struct Question {
+    routing: Option<Value>,
+    since_ms: u64,
+    samples: usize,
+    max_records: u64,
+}
+
+impl Default for Question {
+    fn default() -> Question {
+        Question { routing: None, since_ms: 60 * 60 * 1000, samples: 3, max_records: 100_000 }
+    }
+}
+
+/// The setting that a `PUT` of this value would store.
+fn proposed(mut value: Value, settings: &HubSettings, now_ms: u64) -> Result<Routing, RestError> {
+    let current = settings.json(&ROUTING);
+    ROUTING.complete(&mut value, &current, &mut String::new);
+    let problems: Vec<String> = ROUTING.problems(&value).iter().take(10).map(ToString::to_string).collect();
+    if !problems.is_empty() {
+        return Err(RestError::invalid(problems.join("\n")));
+    }
+    let mut value = ROUTING.to_stored(value, &current);
+    setting::stamp(&mut value, &current, now_ms);
+    serde_json::from_value(value).map_err(|error| RestError::invalid(format!("routing: {error}")))
+}
+
+/// What one endpoint would have got.
+struct Tally {
+    name: String,
+    rules: Rules,
+    origins: Vec<Origin>,
+    routes: BTreeMap<String, RouteReport>,
+    outputs: usize,
+    defects: usize,
+    samples: Vec<Value>,
+    sample_bytes: usize,
+}
+
+impl Tally {
+    fn new(routing: &Routing, name: &str, hub_name: &str) -> Result<Tally, RestError> {
+        let rules =
+            Rules::new(routing, name, hub_name).map_err(|error| RestError::invalid(error.to_string()))?;
+        Ok(Tally {
+            name: name.to_owned(),
+            origins: rules.origins(),
+            rules,
+            routes: BTreeMap::new(),
+            outputs: 0,
+            defects: 0,
+            samples: Vec::new(),
+            sample_bytes: 0,
+        })
+    }
+
+    fn add(&mut self, selection: &Selection, samples: usize) {
+        for (route, count) in selection.counts.iter() {
+            let sum = self.routes.entry(route.to_owned()).or_default();
+            sum.matched += count.matched;
+            sum.errors += count.errors;
+        }
+        self.outputs += selection.outputs.len();
+        for output in &selection.outputs {
+            self.defects += usize::from(output.defect.is_some());
+            if self.samples.len() < samples && self.sample_bytes < SAMPLE_BYTES_MAX {
+                self.sample_bytes += output.size();
+                self.samples.push(
+                    json!({ "route": &*output.route, "defect": output.defect, "message": output.to_json() }),
+                );
+            }
+        }
+    }
+}
+
+/// A test on stored messages.
+struct Trial<'a> {
+    delivery: &'a Delivery,
+    tallies: Vec<Tally>,
+    since: TimestampMs,
+    samples: usize,
+    deadline: Instant,
+    records: u64,
+    is_complete: bool,
+}
+
+impl Trial<'_> {
+    /// Evaluates at most `quota` records of a partition. Records that arrive meanwhile are left out.
+    async fn read(&mut self, partition: PartitionId, origin: &Origin, quota: u64) -> Result<(), HubError> {
+        let hub = self.delivery.cluster.hub();
+        let mut next = hub.resolve(partition, ReadFrom::Time(self.since)).await?;
+        let end = hub.resolve(partition, ReadFrom::Latest).await?;
+        let stop = end.min(Offset(next.0.saturating_add(quota)));
+        while next < stop && Instant::now() < self.deadline {
+            let mut page = Page::read(&*hub, partition, next, READ_BYTES, Duration::from_secs(1)).await?;
+            page.next = page.next.min(stop).max(page.first);
+            self.evaluate(&page, origin).await?;
+            self.records += page.next.0 - page.first.0;
+            next = page.next;
+        }
+        self.is_complete &= next >= end;
+        Ok(())
+    }
+
+    async fn evaluate(&mut self, page: &Page, origin: &Origin) -> Result<(), HubError> {
+        for tally in &mut self.tallies {
+            let mut from = page.first;
+            while from < page.next && tally.origins.contains(origin) {
+                let selection =
+                    Selector::new(&*self.delivery.devices, &tally.rules, origin).select(page, from).await?;
+                tally.add(&selection, self.samples);
+                from = selection.next;
+            }
+        }
+        Ok(())
+    }
+
+    fn result(&self, routing: &Routing) -> Value {
+        let names = routing.routes.iter().map(|route| route.name.as_str());
+        let names = names.chain((routing.built_in == BuiltIn::Routed).then_some(FALLBACK_ROUTE));
+        let route = |name: &str| {
+            // All endpoints of a route have the same counts.
+            let count =
+                self.tallies.iter().find_map(|tally| tally.routes.get(name)).copied().unwrap_or_default();
+            json!({ "name": name, "matched": count.matched, "errors": count.errors })
+        };
+        let endpoint = |tally: &Tally| json!({ "name": tally.name, "outputs": tally.outputs, "defects": tally.defects, "samples": tally.samples });
+        json!({
+            "records": self.records,
+            "isComplete": self.is_complete,
+            "routes": names.map(route).collect::<Value>(),
+            "endpoints": self.tallies.iter().map(endpoint).collect::<Value>(),
+        })
+    }
+}
+
+/// `POST /routing/test`.
+pub(super) async fn on_stored_messages(delivery: Arc<Delivery>, mut request: RestRequest) -> RestResult {
+    delivery.require_level()?;
+    let question: Question = read_json(&mut request).await?;
+    let settings = delivery.devices.settings();
+    let now_ms = delivery.devices.now_ms();
+    let routing = match question.routing {
+        Some(value) => proposed(value, &settings, now_ms)?,
+        None => settings.get(&ROUTING).clone(),
+    };
+    let tally = |name: &String| Tally::new(&routing, name, hub_name(&settings.host_name));
+    let tallies = routing.endpoints.keys().map(tally).collect::<Result<Vec<Tally>, RestError>>()?;
+    let mut sources = partitions::all(&*delivery.cluster);
+    sources.retain(|(_, origin)| tallies.iter().any(|tally| tally.origins.contains(origin)));
+
+    let Ok(_permit) = tokio::time::timeout(TEST_TIME, delivery.tests.acquire()).await else {
+        return Err(RestError::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "this node is busy with other route tests",
+        ));
+    };
+    let mut trial = Trial {
+        delivery: &delivery,
+        tallies,
+        since: TimestampMs(now_ms.saturating_sub(question.since_ms)),
+        samples: question.samples.min(SAMPLES_MAX),
+        deadline: Instant::now() + TEST_TIME,
+        records: 0,
+        is_complete: true,
+    };
+    for (done, (partition, origin)) in sources.iter().enumerate() {
+        // A partition with few records leaves more to the following partitions.
+        let quota =
+            question.max_records.saturating_sub(trial.records).div_ceil((sources.len() - done) as u64);
+        trial.read(*partition, origin, quota).await?;
+    }
+    Ok(json_response(StatusCode::OK, &trial.result(&routing)))
+}

@@ -1,0 +1,115 @@
+//! Deletes what deleted endpoints and earlier generations have left in a partition: checkpoints and documents.
+//!
+//! Invariant: the partition is listed before the setting is confirmed and read. A node whose settings are behind therefore never
+//! mistakes a new endpoint for a deleted endpoint.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use fleetline_devices::Condition;
+use fleetline_hub::cluster::Cluster;
+use fleetline_hub::stream::HubError;
+use fleetline_routes::setting::{ROUTING, Routing};
+use fleetline_runtime::cursor::{Checkpoint, CursorStore};
+use fleetline_runtime::documents::hub_error;
+use fleetline_runtime::{Codec, Table};
+use fleetline_types::{PartitionId, Term};
+use tokio::time::sleep;
+
+use crate::documents::DOCUMENTS;
+use crate::gate;
+use crate::partitions::{GROUP_PREFIX, group_name};
+
+/// Cleans a partition that this node leads, and returns when that has succeeded.
+pub(crate) async fn run(cluster: Arc<dyn Cluster>, partition: PartitionId, term: Term) {
+    let mut backoff = gate::BACKOFF;
+    while let Err(error) = clean(&*cluster, partition, term).await {
+        tracing::debug!(%partition, %error, "removing the state of deleted endpoints failed, and will be retried");
+        sleep(backoff.pause()).await;
+    }
+}
+
+async fn clean(cluster: &dyn Cluster, partition: PartitionId, term: Term) -> Result<(), HubError> {
+    forget_checkpoints(cluster, partition, term).await?;
+    for kind in DOCUMENTS {
+        delete_documents(cluster, partition, Table::new(kind.prefix, Codec::RAW)).await?;
+    }
+    Ok(())
+}
+
+/// The setting as this node knows it. A setting that can't be parsed is an error, and not a setting without endpoints.
+fn known_routing(cluster: &dyn Cluster) -> Result<Routing, HubError> {
+    let stored = cluster.setting(ROUTING.name).value;
+    ROUTING.decode(&stored).map_err(|error| HubError::Internal(format!("the setting routing: {error}")))
+}
+
+/// Whether something is unused. If it seems so, the setting is confirmed first.
+async fn is_unused(
+    cluster: &dyn Cluster,
+    routing: &mut Routing,
+    is_used: impl Fn(&Routing) -> bool,
+) -> Result<bool, HubError> {
+    if is_used(routing) {
+        return Ok(false);
+    }
+    cluster.refresh_settings().await?;
+    *routing = known_routing(cluster)?;
+    Ok(!is_used(routing))
+}
+
+async fn forget_checkpoints(
+    cluster: &dyn Cluster,
+    partition: PartitionId,
+    term: Term,
+) -> Result<(), HubError> {
+    let mut routing = known_routing(cluster)?;
+    for group in cluster.hub().group_list(partition).await? {
+        let is_used = |routing: &Routing| {
+            routing.endpoints.iter().any(|(name, endpoint)| group_name(name, endpoint.generation) == group)
+        };
+        if group.starts_with(GROUP_PREFIX) && is_unused(cluster, &mut routing, is_used).await? {
+            let mut checkpoint = Checkpoint::new(cluster, &group, partition, term);
+            checkpoint.load().await?;
+            checkpoint.forget(&*cluster.devices()).await?;
+        }
+    }
+    Ok(())
+}
+
+/// A document's key is the name of its endpoint, optionally followed by a slash and more.
+async fn delete_documents(
+    cluster: &dyn Cluster,
+    partition: PartitionId,
+    table: Table<Bytes>,
+) -> Result<(), HubError> {
+    let devices = cluster.devices();
+    let mut routing = known_routing(cluster)?;
+    let mut from = String::new();
+    loop {
+        let mut scan = table.scan(&*devices, partition, "").starting_at(&from).page_size(1);
+        let page = scan.next_page().await.map_err(hub_error)?;
+        let Some(first) = page.unwrap_or_default().pop() else { return Ok(()) };
+        let (endpoint, has_more) =
+            first.key.split_once('/').map_or((&*first.key, false), |(name, _)| (name, true));
+        // In ASCII, the digit 0 follows the slash, so this skips the endpoint's other documents.
+        from = if has_more { format!("{endpoint}0") } else { format!("{endpoint}\0") };
+        let is_used = |routing: &Routing| routing.endpoints.contains_key(endpoint);
+        if is_used(&routing) {
+            continue;
+        }
+        let mut scan = table.scan(&*devices, partition, endpoint);
+        while let Some(page) = scan.next_page().await.map_err(hub_error)? {
+            if !is_unused(cluster, &mut routing, is_used).await? {
+                break;
+            }
+            for entry in page {
+                // The prefix also matches longer names.
+                if entry.key.split('/').next() == Some(endpoint) {
+                    let delete =
+                        table.write(&*devices, partition, &entry.key, Condition::tag(entry.version), None);
+                    delete.await.map_err(hub_error)?;
+                }
+            }
+        }
+    }
+}

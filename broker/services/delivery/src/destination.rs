@@ -1,0 +1,142 @@
+//! The traits that a kind of endpoint implements.
+//!
+//! Most kinds implement [`Destination`], which only stores a batch. Retries, parking, the endpoint's rate and the pause after a
+//! restore are handled for them. A kind that must control its checkpoint implements [`OwnFollower`] instead.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fleetline_hub::cluster::Cluster;
+use fleetline_routes::Output;
+use fleetline_runtime::cursor::Checkpoint;
+use fleetline_types::PartitionId;
+
+pub(crate) use crate::failure::Failure;
+use crate::source::Source;
+
+/// The options of a node that concern endpoints.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct DeliveryOptions {
+    /// The directory below which endpoints may write files.
+    pub files_folder: Option<PathBuf>,
+}
+
+/// What a destination knows about its endpoint and its hub.
+#[derive(Clone)]
+pub(crate) struct Context {
+    pub(crate) cluster: Arc<dyn Cluster>,
+    /// The endpoint's name.
+    pub(crate) name: Arc<str>,
+    /// Changes with each replay, and when the endpoint is created again. Ignore stored positions of another generation.
+    pub(crate) generation: u64,
+    /// Changes with each restore or recovery. Ignore stored positions of another era.
+    pub(crate) era: u32,
+    pub(crate) cluster_id: Arc<str>,
+    /// The first label of the hub's host name.
+    pub(crate) hub_name: Arc<str>,
+    pub(crate) options: Arc<DeliveryOptions>,
+}
+
+impl Context {
+    pub(crate) fn new(
+        cluster: Arc<dyn Cluster>,
+        name: &str,
+        generation: u64,
+        options: Arc<DeliveryOptions>,
+    ) -> Context {
+        let metadata = cluster.hub().metadata();
+        let hub_name = hub_name(&cluster.devices().settings().host_name).into();
+        let cluster_id = metadata.cluster.into();
+        Context { cluster, name: name.into(), generation, era: metadata.era, cluster_id, hub_name, options }
+    }
+}
+
+/// The name of a hub with this host name, as routes and file names use it.
+pub(crate) fn hub_name(host_name: &str) -> &str {
+    host_name.split_once('.').map_or(host_name, |(label, _)| label)
+}
+
+/// Outputs of one source partition.
+#[derive(Clone, Copy)]
+pub(crate) struct Batch<'a> {
+    /// The source partition.
+    pub(crate) partition: PartitionId,
+    /// At least one output, in the order of offset and index. A batch can end between two outputs of one record, and a repeated
+    /// batch can have other bounds.
+    pub(crate) outputs: &'a [Output],
+    /// The output was parked. Stored positions don't apply to it, and must not move.
+    pub(crate) is_resend: bool,
+}
+
+/// How a destination wants to be called.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    /// The most outputs in a batch.
+    pub(crate) batch_outputs: usize,
+    /// The most bytes in a batch, by [`Output::size`]. A larger output is delivered alone.
+    pub(crate) batch_bytes: usize,
+    /// How many batches of one partition are delivered at once. A key always uses the same lane. A destination that stores
+    /// positions needs one lane.
+    pub(crate) lanes: usize,
+    /// The most concurrent calls of [`Destination::deliver`] on one node.
+    pub(crate) in_flight: usize,
+    /// The pause after a delivery that has caught up with the log, which makes the next batch larger.
+    pub(crate) linger: Duration,
+    /// Whether a message that fails with [`Failure::Suspect`] is repeated until it succeeds or an operator skips it.
+    pub(crate) is_ordered: bool,
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits {
+            batch_outputs: 5000,
+            batch_bytes: 1 << 20,
+            lanes: 1,
+            in_flight: 32,
+            linger: Duration::ZERO,
+            is_ordered: false,
+        }
+    }
+}
+
+/// An endpoint that takes batches. Each node has one instance, which all its partitions share. The instance is replaced when the
+/// endpoint's definition or generation changes.
+#[async_trait]
+pub(crate) trait Destination: Send + Sync + 'static {
+    /// This is read once.
+    fn limits(&self) -> Limits {
+        Limits::default()
+    }
+
+    /// Stores all outputs of a batch. It must limit its own time, and may be cancelled at any `await`.
+    async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure>;
+
+    /// Does work that doesn't depend on messages, such as a handshake. Every node calls this after each change of the endpoint or
+    /// its routes, until it succeeds. [`Destination::deliver`] doesn't wait for it.
+    async fn prepare(&self) -> Result<(), Failure> {
+        Ok(())
+    }
+}
+
+/// An endpoint that reads partitions and moves their checkpoints itself.
+#[async_trait]
+pub(crate) trait OwnFollower: Send + Sync + 'static {
+    /// Follows a partition until it is cancelled, because the term has ended or the endpoint or its routes have changed. While no
+    /// route reads the partition, the checkpoint moves without this follower.
+    async fn follow(&self, source: Source, checkpoint: Checkpoint);
+}
+
+/// An opened endpoint.
+pub(crate) enum Sink {
+    Batches(Arc<dyn Destination>),
+    Own(Arc<dyn OwnFollower>),
+}
+
+impl Sink {
+    pub(crate) fn of(destination: impl Destination) -> Sink {
+        Sink::Batches(Arc::new(destination))
+    }
+}

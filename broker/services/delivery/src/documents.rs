@@ -1,0 +1,49 @@
+//! What a restore or a recovery does with the documents of this crate.
+
+use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
+
+use crate::parked;
+
+/// The kinds of documents that endpoints store. Each key starts with the name of its endpoint, and the documents of a deleted
+/// endpoint are deleted too.
+pub const DOCUMENTS: &[DocumentKind] =
+    &[parked::PARKED.after_restore(AfterRestore::Rewrite(parked::after_restore))];
+
+#[cfg(test)]
+mod samples;
+
+#[cfg(test)]
+mod tests {
+    use fleetline_devices::Condition;
+    use fleetline_runtime::Table;
+    use serde::de::DeserializeOwned;
+
+    use super::*;
+    use crate::active::{RESUMED_SETTING, Resumed};
+
+    /// Checks that each sample of a table is written again as it was read.
+    fn assert_pinned<T: DeserializeOwned>(table: Table<T>) {
+        let prefix = table.name("");
+        let samples = samples::DOCUMENTS.iter().filter(|(name, _)| name.starts_with(&prefix));
+        for (name, stored) in samples {
+            let value: T = serde_json::from_str(stored).unwrap();
+            assert_eq!(table.operation("", Condition::any(), Some(&value)).value, *stored, "{name}");
+        }
+    }
+
+    #[test]
+    fn every_kind_of_document_is_pinned() {
+        assert_pinned(parked::PARKED);
+        for kind in DOCUMENTS {
+            let has_sample = samples::DOCUMENTS.iter().any(|(name, _)| name.starts_with(kind.prefix));
+            assert!(has_sample, "{} has no sample", kind.prefix);
+        }
+    }
+
+    #[test]
+    fn the_resumed_endpoints_are_pinned() {
+        let (_, stored) = *samples::SETTINGS.iter().find(|sample| sample.0 == RESUMED_SETTING).unwrap();
+        let resumed: Resumed = serde_json::from_str(stored).unwrap();
+        assert_eq!(serde_json::to_string(&resumed).unwrap(), stored);
+    }
+}

@@ -1,0 +1,12 @@
+//! The kinds of endpoints. Each kind is a module, and is constructed here.
+
+use fleetline_routes::setting::EndpointKind;
+
+use crate::destination::{Context, Sink};
+
+/// Constructs an endpoint without any I/O. An error is shown as the endpoint's failure.
+pub(crate) fn open(context: Context, kind: &EndpointKind) -> Result<Sink, String> {
+    match kind {
+        _ => Err(format!("{}: this release has no endpoints of the kind {}", context.name, kind.name())),
+    }
+}

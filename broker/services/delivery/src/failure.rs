@@ -1,0 +1,94 @@
+//! [`Failure`], the ways in which a delivery fails. The variant decides whether the batch is repeated or a message is parked.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use fleetline_hub::devices::hub::AskError;
+use fleetline_hub::stream::HubError;
+use fleetline_outbound::OutboundError;
+
+/// Longer reasons are cut, because they often quote a destination's response.
+const REASON_BYTES_MAX: usize = 500;
+
+/// Why a batch wasn't delivered. Callers with `routes/read` see the reasons, so they must not contain secrets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Failure {
+    /// The endpoint doesn't work, or the outcome is unknown. The batch is repeated, but not before `retry_after`.
+    Endpoint { reason: String, retry_after: Option<Duration> },
+    /// The endpoint says that it no longer exists. The batch is repeated, and the endpoint's health is `dead`.
+    Gone(String),
+    /// A server error, which one message may cause. After several attempts, later messages are tried first. A destination that
+    /// stores positions must not return this.
+    Suspect(String),
+    /// An output will never be accepted. Neither that output nor a later output was stored. `index` is its position in the batch.
+    Refused { reason: String, index: Option<usize> },
+}
+
+impl Failure {
+    /// A failure of the endpoint.
+    pub(crate) fn endpoint(reason: impl Display) -> Failure {
+        Failure::Endpoint { reason: reason.to_string(), retry_after: None }
+    }
+
+    /// The refusal of an unknown output of the batch.
+    pub(crate) fn refused(reason: impl Display) -> Failure {
+        Failure::Refused { reason: reason.to_string(), index: None }
+    }
+
+    /// The refusal of the output at this position in the batch.
+    pub(crate) fn refused_at(index: usize, reason: impl Display) -> Failure {
+        Failure::Refused { reason: reason.to_string(), index: Some(index) }
+    }
+
+    /// The reason, as it is shown and stored.
+    pub(crate) fn reason(&self) -> String {
+        match self {
+            Failure::Endpoint { reason, .. }
+            | Failure::Gone(reason)
+            | Failure::Suspect(reason)
+            | Failure::Refused { reason, .. } => printable(reason),
+        }
+    }
+
+    /// How long the endpoint has asked to be left alone.
+    pub(crate) fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Failure::Endpoint { retry_after, .. } => *retry_after,
+            _ => None,
+        }
+    }
+}
+
+/// The start of a text, on one line and without control characters.
+pub(crate) fn printable(text: &str) -> String {
+    text[..text.floor_char_boundary(REASON_BYTES_MAX)].replace(char::is_control, " ")
+}
+
+impl From<HubError> for Failure {
+    fn from(error: HubError) -> Failure {
+        Failure::endpoint(error)
+    }
+}
+
+impl From<AskError> for Failure {
+    fn from(error: AskError) -> Failure {
+        Failure::endpoint(error)
+    }
+}
+
+impl From<OutboundError> for Failure {
+    fn from(error: OutboundError) -> Failure {
+        Failure::endpoint(error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reason_is_short_and_printable() {
+        assert_eq!(Failure::refused("bad\r\n\u{1b}[2J").reason(), "bad   [2J");
+        assert_eq!(Failure::endpoint("€".repeat(200)).reason(), "€".repeat(166));
+    }
+}

@@ -1,0 +1,168 @@
+//! Decides when a follower may call its endpoint.
+//!
+//! The gate of an endpoint closes when a delivery fails. The followers of this node then take turns, with growing pauses, until a
+//! delivery succeeds. The gate also limits the memory of the messages that are being delivered.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fleetline_types::Backoff;
+use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::{Instant, sleep_until};
+
+/// The pauses between attempts at a failing endpoint.
+pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
+/// The longest pause that an endpoint can ask for.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(60 * 60);
+/// The memory for the deliveries of all endpoints on one node.
+pub(crate) const NODE_BYTES_MAX: usize = 64 << 20;
+/// The share of that memory that one endpoint can take.
+const ENDPOINT_BYTES_MAX: u32 = 16 << 20;
+
+/// The pause before the next attempt.
+pub(crate) fn pause(backoff: &mut Backoff, retry_after: Option<Duration>) -> Duration {
+    backoff.pause().max(retry_after.unwrap_or_default().min(RETRY_AFTER_MAX))
+}
+
+#[derive(Clone, Copy)]
+struct Closed {
+    next_probe: Instant,
+    backoff: Backoff,
+}
+
+/// The gate of one endpoint on one node.
+pub(crate) struct Gate {
+    closed: watch::Sender<Option<Closed>>,
+    /// The follower that probes holds this. The mutex is fair, so one partition's bad message can't keep the gate closed.
+    turn: Arc<Mutex<()>>,
+    endpoint_memory: Arc<Semaphore>,
+    node_memory: Arc<Semaphore>,
+}
+
+/// The permission for one attempt.
+pub(crate) struct Pass {
+    turn: Option<OwnedMutexGuard<()>>,
+    _memory: [Option<OwnedSemaphorePermit>; 2],
+}
+
+impl Pass {
+    /// Whether the gate is closed, so that the attempt should send only one batch.
+    pub(crate) fn is_probe(&self) -> bool {
+        self.turn.is_some()
+    }
+}
+
+fn permits(bytes: usize) -> u32 {
+    u32::try_from(bytes).unwrap_or(u32::MAX).min(ENDPOINT_BYTES_MAX)
+}
+
+impl Gate {
+    /// An open gate. `node_memory` has a permit for each byte.
+    pub(crate) fn new(node_memory: Arc<Semaphore>) -> Gate {
+        Gate {
+            closed: watch::Sender::new(None),
+            turn: Arc::default(),
+            endpoint_memory: Arc::new(Semaphore::new(ENDPOINT_BYTES_MAX as usize)),
+            node_memory,
+        }
+    }
+
+    /// A pass for this many bytes, if the gate is open and the memory is free.
+    pub(crate) fn try_pass(&self, bytes: usize) -> Option<Pass> {
+        if self.is_closed() {
+            return None;
+        }
+        let endpoint = self.endpoint_memory.clone().try_acquire_many_owned(permits(bytes)).ok()?;
+        let node = self.node_memory.clone().try_acquire_many_owned(permits(bytes)).ok()?;
+        Some(Pass { turn: None, _memory: [Some(endpoint), Some(node)] })
+    }
+
+    /// Waits until the gate is open or it is the caller's turn to probe, and until the memory is free.
+    pub(crate) async fn pass(&self, bytes: usize) -> Pass {
+        loop {
+            let turn = self.turn().await;
+            // The semaphores are never closed.
+            let endpoint = self.endpoint_memory.clone().acquire_many_owned(permits(bytes)).await.ok();
+            let node = self.node_memory.clone().acquire_many_owned(permits(bytes)).await.ok();
+            if turn.is_some() || !self.is_closed() {
+                return Pass { turn, _memory: [endpoint, node] };
+            }
+        }
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.closed.borrow().is_some()
+    }
+
+    fn next_probe(&self) -> Option<Instant> {
+        self.closed.borrow().map(|closed| closed.next_probe)
+    }
+
+    /// `None` if the gate is open.
+    async fn turn(&self) -> Option<OwnedMutexGuard<()>> {
+        let mut closed = self.closed.subscribe();
+        let opened = async { drop(closed.wait_for(Option::is_none).await) };
+        let probe = async {
+            let turn = self.turn.clone().lock_owned().await;
+            while let Some(next_probe) = self.next_probe().filter(|at| *at > Instant::now()) {
+                sleep_until(next_probe).await;
+            }
+            turn
+        };
+        tokio::select! {
+            biased;
+            () = opened => None,
+            turn = probe => Some(turn),
+        }
+    }
+
+    /// Closes the gate after a failure, and returns whether it was open.
+    pub(crate) fn close(&self, retry_after: Option<Duration>) -> bool {
+        let now = Instant::now();
+        let mut was_open = false;
+        self.closed.send_modify(|closed| {
+            was_open = closed.is_none();
+            let closed = closed.get_or_insert(Closed { next_probe: now, backoff: BACKOFF });
+            // Attempts that were in flight together count as one failure.
+            if closed.next_probe <= now || retry_after.is_some() {
+                closed.next_probe = closed.next_probe.max(now + pause(&mut closed.backoff, retry_after));
+            }
+        });
+        was_open
+    }
+
+    pub(crate) fn open(&self) {
+        self.closed.send_if_modified(|closed| closed.take().is_some());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn one_endpoint_cannot_take_all_memory() {
+        let memory = Arc::new(Semaphore::new(NODE_BYTES_MAX));
+        let [greedy, other] = [(); 2].map(|()| Gate::new(memory.clone()));
+        let held = greedy.try_pass(usize::MAX).unwrap();
+        assert!(greedy.try_pass(1).is_none() && greedy.pass(1).now_or_never().is_none());
+        assert!(other.try_pass(1 << 20).is_some());
+        drop(held);
+        assert_eq!(memory.available_permits(), NODE_BYTES_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_closed_gate_admits_one_probe_at_a_time() {
+        let gate = Gate::new(Arc::new(Semaphore::new(NODE_BYTES_MAX)));
+        let closed_at = Instant::now();
+        assert!(gate.close(Some(Duration::from_secs(90))) && !gate.close(None));
+        assert!(gate.try_pass(1).is_none());
+        let probe = gate.pass(1).await;
+        assert!(probe.is_probe() && closed_at.elapsed() >= Duration::from_secs(90));
+        assert!(gate.pass(1).now_or_never().is_none());
+        gate.open();
+        assert!(!gate.pass(1).await.is_probe());
+    }
+}

@@ -1,0 +1,159 @@
+//! Measures the backlogs of endpoints, and turns the state of routing on this node into health issues and gauges.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fleetline_hub::cluster::Cluster;
+use fleetline_hub::stream::{Hub, HubError};
+use fleetline_runtime::health::{Finding, issue};
+use fleetline_runtime::leader::leading_term;
+use fleetline_runtime::page::Page;
+use fleetline_types::{Offset, PartitionId};
+use futures::future::join_all;
+use metrics::gauge;
+
+use crate::parked::PARKED_MAX;
+use crate::progress::{PartitionProgress, Report};
+
+/// How long the loss of messages is reported.
+const LOSS_REPORTED_MS: u64 = 60 * 60 * 1000;
+/// How long measuring may take. Partitions that haven't answered by then keep their previous values.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The number of records from an offset on, and the time when the first of them was enqueued.
+pub(crate) async fn backlog(
+    hub: &dyn Hub,
+    partition: PartitionId,
+    next: Offset,
+) -> Result<(u64, Option<u64>), HubError> {
+    let page = Page::read(hub, partition, next, 1, Duration::ZERO).await?;
+    Ok((page.next.0 - page.first.0 + page.lag, page.batches.first().map(|batch| batch.enqueued.0)))
+}
+
+/// The retention of a partition in milliseconds and bytes; `None` if it keeps all records. `default` is the hub's retention.
+fn retention(
+    cluster: &dyn Cluster,
+    partition: PartitionId,
+    default: Option<(u64, u64)>,
+) -> Option<(u64, u64)> {
+    let settings = cluster.devices().settings();
+    let Some(stream) = settings.streams().of_partition(partition) else { return default };
+    let (time_ms, bytes) = default.unwrap_or((u64::MAX, u64::MAX));
+    let own = stream.retention;
+    (!own.keep_all).then_some((own.time_ms.unwrap_or(time_ms), own.bytes.unwrap_or(bytes)))
+}
+
+/// Updates the backlogs in the reports of these partitions.
+pub(crate) async fn measure(cluster: &dyn Cluster, partitions: &[Arc<PartitionProgress>]) {
+    let default = cluster.hub().metadata().retention;
+    let mut measurements = Vec::with_capacity(partitions.len());
+    for progress in partitions {
+        measurements.push(measure_one(cluster, progress, retention(cluster, progress.partition, default)));
+    }
+    let outcomes = tokio::time::timeout(MEASURE_TIMEOUT, join_all(measurements)).await.unwrap_or_default();
+    if let Some(error) = outcomes.into_iter().find_map(Result::err) {
+        tracing::debug!(%error, "the backlog of an endpoint can't be measured");
+    }
+}
+
+async fn measure_one(
+    cluster: &dyn Cluster,
+    progress: &PartitionProgress,
+    retention: Option<(u64, u64)>,
+) -> Result<(), HubError> {
+    let next = progress.report.lock().next;
+    let Some(next) = next else { return Ok(()) };
+    let hub = cluster.hub();
+    let (records, oldest_ms) = backlog(&*hub, progress.partition, Offset(next)).await?;
+    let mut is_behind = false;
+    if let (Some(oldest_ms), Some((time_ms, bytes))) = (oldest_ms, retention) {
+        let info = hub.partition_info(progress.partition).await?;
+        let retained = info.high_watermark.0.saturating_sub(info.start.0).max(1);
+        let backlog_bytes = u128::from(info.bytes) * u128::from(records) / u128::from(retained);
+        let age_ms = cluster.devices().now_ms().saturating_sub(oldest_ms);
+        is_behind = age_ms > time_ms / 2 || backlog_bytes > u128::from(bytes / 2);
+    }
+    let mut report = progress.report.lock();
+    report.backlog = records;
+    report.oldest_ms = oldest_ms;
+    report.is_behind = is_behind;
+    Ok(())
+}
+
+/// The streams that keep all records, and have almost reached their size limit in a partition that this node leads.
+pub(crate) async fn full_streams(cluster: &dyn Cluster) -> Vec<String> {
+    let (hub, devices) = (cluster.hub(), cluster.devices());
+    let default_bytes = hub.metadata().retention.map_or(u64::MAX, |(_, bytes)| bytes);
+    let mut limits = Vec::new();
+    for stream in devices.settings().streams().iter().filter(|stream| stream.retention.keep_all) {
+        let limit = stream.retention.bytes.unwrap_or(default_bytes);
+        let led = stream.partition_ids().filter(|partition| leading_term(&*devices, *partition).is_some());
+        limits.extend(led.map(|partition| (stream.name.clone(), partition, limit)));
+    }
+    let mut full = Vec::new();
+    for (name, partition, limit) in limits {
+        if hub.partition_info(partition).await.is_ok_and(|info| info.bytes >= limit / 10 * 9) {
+            full.push(name);
+        }
+    }
+    full.dedup();
+    full
+}
+
+pub(crate) fn set_gauges(endpoint: &str, report: &Report) {
+    let backlog = report.sum(|partition| partition.backlog);
+    gauge!("fleetline_routing_backlog", "endpoint" => endpoint.to_owned()).set(backlog as f64);
+    let dead_letters = report.sum(|partition| partition.dead_letters);
+    gauge!("fleetline_routing_dead_letters", "endpoint" => endpoint.to_owned()).set(dead_letters as f64);
+}
+
+/// The issues of one endpoint.
+pub(crate) fn of_endpoint(name: &str, report: &Report, now_ms: u64) -> Vec<Finding> {
+    let mut issues = Vec::new();
+    if let Some(outage) = report.outage(now_ms) {
+        let what = format!("deliveries to the endpoint {name} fail: {}", outage.reason);
+        let todo = format!(
+            "repair the destination or its definition; `fleetline endpoint show {name}` shows the backlog"
+        );
+        issues.push(issue("endpoint-failing", name, what, todo));
+    }
+    if report.is_blocked() {
+        let what =
+            format!("the endpoint {name} has stopped in a partition with {PARKED_MAX} parked messages");
+        let todo = format!(
+            "find the cause with `fleetline dead-letter list {name}`, then resend or delete the dead letters"
+        );
+        issues.push(issue("endpoint-blocked", name, what, todo));
+    }
+    if report.is_behind() {
+        let what = format!("the backlog of the endpoint {name} takes up more than half of the retention");
+        let todo =
+            "make the destination faster, or raise the retention before undelivered messages are deleted";
+        issues.push(issue("endpoint-behind", name, what, todo));
+    }
+    if report.last_lost_ms.is_some_and(|lost_ms| now_ms < lost_ms + LOSS_REPORTED_MS) {
+        let what =
+            format!("retention has deleted {} records before the endpoint {name} read them", report.lost);
+        let todo = "raise the retention above the longest expected outage; this issue ends an hour after the last loss";
+        issues.push(issue("endpoint-lost-messages", name, what, todo));
+    }
+    if report.sum(|partition| partition.dead_letters) > 0 {
+        let what = format!("the endpoint {name} has dead letters");
+        let todo = format!("see `fleetline dead-letter list {name}`, then resend or delete the dead letters");
+        issues.push(issue("dead-letters", name, what, todo));
+    }
+    issues
+}
+
+pub(crate) fn paused(endpoints: &[&str]) -> Finding {
+    let what = format!("these endpoints are paused since the restore: {}", endpoints.join(", "));
+    let todo =
+        "run `fleetline endpoint resume NAME` for one endpoint, or `fleetline cluster resume` for everything";
+    issue("endpoints-paused", "", what, todo)
+}
+
+pub(crate) fn stream_full(name: &str) -> Finding {
+    let what =
+        format!("the stream {name} keeps all records, and a partition has reached 90 % of its size limit");
+    issue("stream-full", name, what, "raise the stream's size limit: a full partition refuses new records")
+}

@@ -1,0 +1,71 @@
+//! [`Outlet`], through which every batch reaches a [`Destination`]. It applies the limits of the endpoint, and counts deliveries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fleetline_routes::Output;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, sleep_until};
+
+use crate::destination::{Batch, Destination, Limits};
+use crate::failure::Failure;
+use crate::progress::Progress;
+
+/// A destination with its limits on one node.
+pub(crate) struct Outlet {
+    pub(crate) destination: Arc<dyn Destination>,
+    pub(crate) limits: Limits,
+    progress: Arc<Progress>,
+    in_flight: Semaphore,
+    /// Messages per second; 0 for no limit.
+    rate: u32,
+    /// When the rate allows the next batch.
+    next_slot: Mutex<Instant>,
+}
+
+impl Outlet {
+    pub(crate) fn new(destination: Arc<dyn Destination>, rate: u32, progress: Arc<Progress>) -> Outlet {
+        let mut limits = destination.limits();
+        if rate > 0 {
+            // A batch holds at most one second's messages, and a partition reserves the time for one batch at once.
+            limits.batch_outputs = limits.batch_outputs.min(rate as usize);
+            limits.lanes = limits.lanes.min(rate as usize / limits.batch_outputs.max(1));
+        }
+        let in_flight = Semaphore::new(limits.in_flight.max(1));
+        Outlet { destination, limits, progress, in_flight, rate, next_slot: Mutex::new(Instant::now()) }
+    }
+
+    /// How many of these outputs fit into the next batch. That is at least one, and a batch ends before a defect.
+    pub(crate) fn batch_len(&self, outputs: &[Output]) -> usize {
+        let mut bytes = 0;
+        let fitting = outputs.iter().take(self.limits.batch_outputs).take_while(|output| {
+            bytes += output.size();
+            bytes <= self.limits.batch_bytes && output.defect.is_none()
+        });
+        fitting.count().max(1)
+    }
+
+    /// Waits until fewer than [`Limits::in_flight`] calls are in progress. Hold the result during [`Outlet::deliver`].
+    pub(crate) async fn admit(&self) -> Option<SemaphorePermit<'_>> {
+        // The semaphore is never closed.
+        self.in_flight.acquire().await.ok()
+    }
+
+    pub(crate) async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {
+        if self.rate > 0 {
+            sleep_until(self.reserve_slot(batch.outputs.len())).await;
+        }
+        self.destination.deliver(batch).await?;
+        let bytes: usize = batch.outputs.iter().map(Output::size).sum();
+        self.progress.delivered(batch.outputs.len() as u64, bytes as u64);
+        Ok(())
+    }
+
+    fn reserve_slot(&self, messages: usize) -> Instant {
+        let mut next_slot = self.next_slot.lock();
+        let slot = Instant::now().max(*next_slot);
+        *next_slot = slot + Duration::from_secs_f64(messages as f64 / f64::from(self.rate));
+        slot
+    }
+}

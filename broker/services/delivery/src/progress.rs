@@ -1,0 +1,403 @@
+//! What a node knows about the deliveries of one endpoint: counters, the state of each partition, and the resulting health.
+//!
+//! Everything here is in memory. A [`Report`] is a snapshot that nodes exchange as JSON, so a new field needs a default.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::log_limit::LogLimit;
+use fleetline_routes::Counts;
+use fleetline_types::{Offset, PartitionId, Term};
+use metrics::{Counter, counter};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::failure::Failure;
+
+/// An endpoint that has failed for this long is unhealthy.
+const UNHEALTHY_AFTER_MS: u64 = 10_000;
+/// An endpoint that has failed for this long is dead.
+const DEAD_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
+
+static LOG: LogLimit = LogLimit::new();
+
+/// The health of an endpoint, with the names that Azure IoT Hub uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Health {
+    Unknown,
+    Healthy,
+    Degraded,
+    Unhealthy,
+    Dead,
+}
+
+/// Consecutive failures.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Outage {
+    pub(crate) since_ms: u64,
+    /// The reason of the latest failure.
+    pub(crate) reason: String,
+    pub(crate) is_gone: bool,
+}
+
+impl Outage {
+    fn extend(outage: &mut Option<Outage>, failure: &Failure, now_ms: u64) {
+        let since_ms = outage.as_ref().map_or(now_ms, |outage| outage.since_ms);
+        *outage =
+            Some(Outage { since_ms, reason: failure.reason(), is_gone: matches!(failure, Failure::Gone(_)) });
+    }
+}
+
+/// The state of one endpoint in one partition.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct PartitionReport {
+    pub(crate) node: u64,
+    pub(crate) term: u64,
+    /// The first record that hasn't been passed; `None` until the checkpoint is loaded.
+    pub(crate) next: Option<u64>,
+    /// The number of records from `next` on.
+    pub(crate) backlog: u64,
+    /// When the first of those records was enqueued.
+    pub(crate) oldest_ms: Option<u64>,
+    /// The backlog takes up half of the retention.
+    pub(crate) is_behind: bool,
+    pub(crate) retrying: u64,
+    pub(crate) dead_letters: u64,
+    /// A message can't be parked, because the partition has too many parked messages.
+    pub(crate) is_blocked: bool,
+    pub(crate) outage: Option<Outage>,
+}
+
+/// The counts of one route for one endpoint.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RouteReport {
+    pub(crate) matched: u64,
+    pub(crate) errors: u64,
+}
+
+/// The state of one endpoint on one node, or on all nodes.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Report {
+    pub(crate) delivered: u64,
+    pub(crate) delivered_bytes: u64,
+    pub(crate) failures: u64,
+    pub(crate) lost: u64,
+    pub(crate) last_lost_ms: Option<u64>,
+    pub(crate) last_success_ms: Option<u64>,
+    /// The time and the reason.
+    pub(crate) last_error: Option<(u64, String)>,
+    /// The endpoint can't be opened or prepared.
+    pub(crate) setup: Option<Outage>,
+    pub(crate) routes: BTreeMap<String, RouteReport>,
+    pub(crate) partitions: BTreeMap<u32, PartitionReport>,
+}
+
+impl Report {
+    /// Adds the report of another node.
+    pub(crate) fn merge(&mut self, other: Report) {
+        self.delivered += other.delivered;
+        self.delivered_bytes += other.delivered_bytes;
+        self.failures += other.failures;
+        self.lost += other.lost;
+        self.last_lost_ms = self.last_lost_ms.max(other.last_lost_ms);
+        self.last_success_ms = self.last_success_ms.max(other.last_success_ms);
+        self.last_error = self.last_error.take().max(other.last_error);
+        self.setup = self.setup.take().or(other.setup);
+        for (name, counts) in other.routes {
+            let sum = self.routes.entry(name).or_default();
+            sum.matched += counts.matched;
+            sum.errors += counts.errors;
+        }
+        for (number, partition) in other.partitions {
+            // A former leader may not know yet that it was replaced.
+            if self.partitions.get(&number).is_none_or(|known| known.term < partition.term) {
+                self.partitions.insert(number, partition);
+            }
+        }
+    }
+
+    /// The sum of a value over all partitions.
+    pub(crate) fn sum(&self, value: impl Fn(&PartitionReport) -> u64) -> u64 {
+        self.partitions.values().map(value).sum()
+    }
+
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.partitions.values().any(|partition| partition.is_blocked)
+    }
+
+    pub(crate) fn is_behind(&self) -> bool {
+        self.partitions.values().any(|partition| partition.is_behind)
+    }
+
+    /// When the oldest record of the backlog was enqueued.
+    pub(crate) fn oldest_ms(&self) -> Option<u64> {
+        self.partitions.values().filter_map(|partition| partition.oldest_ms).min()
+    }
+
+    pub(crate) fn last_attempt_ms(&self) -> Option<u64> {
+        self.last_success_ms.max(self.last_error.as_ref().map(|(at_ms, _)| *at_ms))
+    }
+
+    /// The most severe outage, unless all outages are too recent to matter.
+    pub(crate) fn outage(&self, now_ms: u64) -> Option<&Outage> {
+        let all = self.partitions.values().filter_map(|partition| partition.outage.as_ref());
+        all.chain(&self.setup)
+            .filter(|outage| outage.is_gone || now_ms >= outage.since_ms + UNHEALTHY_AFTER_MS)
+            .min_by_key(|outage| (!outage.is_gone, outage.since_ms))
+    }
+
+    pub(crate) fn health(&self, now_ms: u64) -> Health {
+        let is_dead = |outage: &Outage| {
+            outage.is_gone || now_ms >= outage.since_ms.max(self.last_success_ms.unwrap_or(0)) + DEAD_AFTER_MS
+        };
+        match self.outage(now_ms) {
+            Some(outage) if is_dead(outage) => Health::Dead,
+            Some(_) => Health::Unhealthy,
+            None if self.is_blocked() => Health::Unhealthy,
+            None if self.is_behind() => Health::Degraded,
+            None if self.last_success_ms.is_some() => Health::Healthy,
+            None => Health::Unknown,
+        }
+    }
+}
+
+/// The counters of one endpoint on this node. They outlast a replay.
+pub(crate) struct Progress {
+    pub(crate) name: Arc<str>,
+    devices: Arc<dyn DeviceHub>,
+    /// Its `partitions` stay empty.
+    totals: Mutex<Report>,
+    partitions: Mutex<Vec<Weak<PartitionProgress>>>,
+    delivered: Counter,
+    delivered_bytes: Counter,
+    failures: Counter,
+    lost: Counter,
+    parked: Counter,
+}
+
+impl Progress {
+    pub(crate) fn new(name: &str, devices: Arc<dyn DeviceHub>) -> Arc<Progress> {
+        Arc::new(Progress {
+            name: name.into(),
+            devices,
+            totals: Mutex::default(),
+            partitions: Mutex::default(),
+            delivered: counter!("fleetline_routing_delivered_total", "endpoint" => name.to_owned()),
+            delivered_bytes: counter!("fleetline_routing_delivered_bytes_total", "endpoint" => name.to_owned()),
+            failures: counter!("fleetline_routing_failures_total", "endpoint" => name.to_owned()),
+            lost: counter!("fleetline_routing_lost_total", "endpoint" => name.to_owned()),
+            parked: counter!("fleetline_routing_parked_total", "endpoint" => name.to_owned()),
+        })
+    }
+
+    /// Adds a partition, which is reported until the returned value is dropped.
+    pub(crate) fn add_partition(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        term: Term,
+    ) -> Arc<PartitionProgress> {
+        let report =
+            PartitionReport { node: self.devices.place().node, term: term.0, ..PartitionReport::default() };
+        let added = Arc::new(PartitionProgress {
+            endpoint: self.clone(),
+            partition,
+            report: Mutex::new(report),
+            wants_skip: AtomicBool::new(false),
+        });
+        let mut partitions = self.partitions.lock();
+        partitions.retain(|partition| partition.strong_count() > 0);
+        partitions.push(Arc::downgrade(&added));
+        added
+    }
+
+    /// The partitions that this node follows.
+    pub(crate) fn partitions(&self) -> Vec<Arc<PartitionProgress>> {
+        self.partitions.lock().iter().filter_map(Weak::upgrade).collect()
+    }
+
+    pub(crate) fn report(&self) -> Report {
+        let mut report = self.totals.lock().clone();
+        for progress in self.partitions() {
+            report.partitions.insert(progress.partition.0, progress.report.lock().clone());
+        }
+        report
+    }
+
+    pub(crate) fn delivered(&self, messages: u64, bytes: u64) {
+        self.delivered.increment(messages);
+        self.delivered_bytes.increment(bytes);
+        let now_ms = self.devices.now_ms();
+        let mut totals = self.totals.lock();
+        totals.delivered += messages;
+        totals.delivered_bytes += bytes;
+        totals.last_success_ms = Some(now_ms);
+    }
+
+    /// Counts and logs a failed attempt.
+    pub(crate) fn failed(&self, failure: &Failure) {
+        let reason = failure.reason();
+        if let Some(suppressed) = LOG.allow((&self.name, "failed")) {
+            tracing::warn!(
+                endpoint = &*self.name,
+                reason,
+                suppressed,
+                "a delivery failed, and will be retried"
+            );
+        }
+        self.failures.increment(1);
+        let now_ms = self.devices.now_ms();
+        let mut totals = self.totals.lock();
+        totals.failures += 1;
+        totals.last_error = Some((now_ms, reason));
+    }
+
+    /// Counts and logs a parked message.
+    pub(crate) fn parked(&self, id: &str, reason: &str) {
+        if let Some(suppressed) = LOG.allow((&self.name, "parked")) {
+            tracing::warn!(endpoint = &*self.name, id, reason, suppressed, "a message was parked");
+        }
+        self.parked.increment(1);
+        self.totals.lock().last_error = Some((self.devices.now_ms(), reason.to_owned()));
+    }
+
+    /// Records the outcome of opening and preparing the endpoint.
+    pub(crate) fn set_up(&self, outcome: &Result<(), Failure>) {
+        match outcome {
+            Ok(()) => self.totals.lock().setup = None,
+            Err(failure) => {
+                self.failed(failure);
+                Outage::extend(&mut self.totals.lock().setup, failure, self.devices.now_ms());
+            }
+        }
+    }
+
+    pub(crate) fn count_routes(&self, counts: &Counts) {
+        for (route, count) in counts.iter().filter(|(_, count)| count.matched + count.errors > 0) {
+            let labels = [("endpoint", self.name.to_string()), ("route", route.to_owned())];
+            counter!("fleetline_routing_matched_total", &labels).increment(count.matched);
+            counter!("fleetline_routing_errors_total", &labels).increment(count.errors);
+            let mut totals = self.totals.lock();
+            let sum = totals.routes.entry(route.to_owned()).or_default();
+            sum.matched += count.matched;
+            sum.errors += count.errors;
+        }
+    }
+
+    /// Forgets the counts of the routes that no longer exist.
+    pub(crate) fn retain_routes(&self, exists: impl Fn(&str) -> bool) {
+        self.totals.lock().routes.retain(|route, _| exists(route));
+    }
+}
+
+/// The state of one endpoint in a partition that this node leads.
+pub(crate) struct PartitionProgress {
+    pub(crate) endpoint: Arc<Progress>,
+    pub(crate) partition: PartitionId,
+    pub(crate) report: Mutex<PartitionReport>,
+    wants_skip: AtomicBool,
+}
+
+impl PartitionProgress {
+    /// Records the follower's position, and returns whether it has changed.
+    pub(crate) fn advanced(&self, next: Offset) -> bool {
+        let has_moved = self.report.lock().next.replace(next.0) != Some(next.0);
+        if has_moved {
+            // The operator meant the message that was failing.
+            self.wants_skip.store(false, Ordering::Relaxed);
+        }
+        has_moved
+    }
+
+    pub(crate) fn failed(&self, failure: &Failure) {
+        self.endpoint.failed(failure);
+        Outage::extend(&mut self.report.lock().outage, failure, self.endpoint.devices.now_ms());
+    }
+
+    /// The message that was failing has been dealt with.
+    pub(crate) fn recovered(&self) {
+        let mut report = self.report.lock();
+        report.outage = None;
+        report.is_blocked = false;
+        self.wants_skip.store(false, Ordering::Relaxed);
+    }
+
+    /// Counts records that retention has deleted before the endpoint read them.
+    pub(crate) fn lost(&self, records: u64) {
+        let endpoint = &self.endpoint;
+        if let Some(suppressed) = LOG.allow((&endpoint.name, "lost")) {
+            let (endpoint, partition) = (&*endpoint.name, self.partition.0);
+            tracing::warn!(
+                endpoint,
+                partition,
+                records,
+                suppressed,
+                "retention deleted records before their delivery"
+            );
+        }
+        endpoint.lost.increment(records);
+        let mut totals = endpoint.totals.lock();
+        totals.lost += records;
+        totals.last_lost_ms = Some(endpoint.devices.now_ms());
+    }
+
+    /// Asks the follower to park its oldest message, if that message is failing. Returns whether it is.
+    pub(crate) fn request_skip(&self) -> bool {
+        let report = self.report.lock();
+        self.wants_skip.store(report.outage.is_some(), Ordering::Relaxed);
+        report.outage.is_some()
+    }
+
+    pub(crate) fn wants_skip(&self) -> bool {
+        self.wants_skip.load(Ordering::Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(last_success_ms: Option<u64>, partition: PartitionReport) -> Report {
+        Report { last_success_ms, partitions: [(0, partition)].into(), ..Report::default() }
+    }
+
+    #[test]
+    fn health_states() {
+        let fine = PartitionReport::default;
+        let failing =
+            |is_gone| PartitionReport { outage: Some(Outage { is_gone, ..Outage::default() }), ..fine() };
+        for (last_success_ms, partition, now_ms, expected) in [
+            (None, fine(), 0, Health::Unknown),
+            (Some(0), fine(), DEAD_AFTER_MS, Health::Healthy),
+            (Some(0), failing(false), UNHEALTHY_AFTER_MS - 1, Health::Healthy),
+            (Some(0), failing(false), UNHEALTHY_AFTER_MS, Health::Unhealthy),
+            (Some(0), failing(false), DEAD_AFTER_MS, Health::Dead),
+            // Other partitions still deliver.
+            (Some(5), failing(false), DEAD_AFTER_MS, Health::Unhealthy),
+            (Some(0), failing(true), 0, Health::Dead),
+            (Some(0), PartitionReport { is_blocked: true, ..fine() }, 0, Health::Unhealthy),
+            (Some(0), PartitionReport { is_behind: true, ..fine() }, 0, Health::Degraded),
+        ] {
+            let report = report(last_success_ms, partition);
+            assert_eq!(report.health(now_ms), expected, "{report:?} at {now_ms}");
+        }
+    }
+
+    #[test]
+    fn the_leader_of_the_newest_term_reports_a_partition() {
+        for terms in [[1, 2], [2, 1]] {
+            let mut merged = Report::default();
+            for term in terms {
+                let partition = PartitionReport { term, backlog: term * 10, ..PartitionReport::default() };
+                merged.merge(Report { delivered: 1, ..report(None, partition) });
+            }
+            assert_eq!((merged.delivered, merged.sum(|partition| partition.backlog)), (2, 20));
+        }
+    }
+}

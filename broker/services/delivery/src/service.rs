@@ -1,0 +1,255 @@
+//! [`Delivery`], the service. It keeps one [`ActiveEndpoint`] for each endpoint of the setting `routing`, runs their tasks, and
+//! answers other nodes.
+//!
+//! Invariant: a hub that has never stored that setting runs no task in any partition.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fleetline_hub::cluster::{Cluster, ServiceId};
+use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::http::mount::HttpMount;
+use fleetline_routes::Origin;
+use fleetline_routes::setting::ROUTING;
+use fleetline_runtime::health::Finding;
+use fleetline_runtime::leader::{leading_term, supervise, wait_for};
+use fleetline_runtime::rpc::{Method, Router};
+use fleetline_runtime::{Codec, Service};
+use fleetline_types::{PartitionId, Term};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use metrics::gauge;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use crate::active::{ActiveEndpoint, Opener};
+use crate::api::ResourceManager;
+use crate::destination::{Context, DeliveryOptions};
+use crate::gate::NODE_BYTES_MAX;
+use crate::parked::PARKED_MAX;
+use crate::progress::{Progress, Report};
+use crate::{cleanup, endpoints, follower, issues, partitions};
+
+/// Asks a node for its report of each endpoint.
+pub(crate) const REPORTS: Method<(), BTreeMap<String, Report>> =
+    Method::new(ServiceId::DELIVERY, 1, Codec::EMPTY, Codec::json());
+/// Tells a node to try an endpoint again now, and to read its parked messages again.
+pub(crate) const WAKE: Method<String, ()> = Method::new(ServiceId::DELIVERY, 2, Codec::TEXT, Codec::EMPTY);
+/// Tells a node to park the oldest message in each partition where an endpoint is failing. It returns those partitions.
+pub(crate) const SKIP: Method<String, Vec<u32>> =
+    Method::new(ServiceId::DELIVERY, 3, Codec::TEXT, Codec::json());
+
+/// How often backlogs are measured for health issues and gauges.
+const MONITOR_INTERVAL: Duration = Duration::from_secs(10);
+/// How many tests on stored messages a node runs at once.
+const CONCURRENT_TESTS: usize = 2;
+
+/// The tasks of a node, by partition and endpoint name.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum TaskKey {
+    Prepare(Arc<str>),
+    Follow(PartitionId, Arc<str>),
+    Clean(PartitionId),
+}
+
+/// A task is replaced when any of its values changes.
+#[derive(Clone, PartialEq)]
+enum Task {
+    Prepare(Arc<ActiveEndpoint>),
+    Follow(Arc<ActiveEndpoint>, PartitionId, Origin, Term),
+    /// The last value is the version of the setting.
+    Clean(PartitionId, Term, u64),
+}
+
+/// Delivers the routed messages of the partitions that this node leads, and serves the REST API of routing.
+pub struct Delivery {
+    pub(crate) cluster: Arc<dyn Cluster>,
+    pub(crate) devices: Arc<dyn DeviceHub>,
+    pub(crate) tests: Semaphore,
+    options: Arc<DeliveryOptions>,
+    opener: Opener,
+    memory: Arc<Semaphore>,
+    endpoints: Mutex<BTreeMap<String, Arc<ActiveEndpoint>>>,
+    full_streams: Mutex<Vec<String>>,
+}
+
+impl Delivery {
+    /// Constructs the service. It answers other nodes from now on.
+    pub fn new(cluster: Arc<dyn Cluster>, options: DeliveryOptions) -> Arc<Delivery> {
+        Delivery::with_opener(cluster, options, Arc::new(endpoints::open))
+    }
+
+    pub(crate) fn with_opener(
+        cluster: Arc<dyn Cluster>,
+        options: DeliveryOptions,
+        opener: Opener,
+    ) -> Arc<Delivery> {
+        let delivery = Arc::new(Delivery {
+            devices: cluster.devices(),
+            cluster,
+            tests: Semaphore::new(CONCURRENT_TESTS),
+            options: Arc::new(options),
+            opener,
+            memory: Arc::new(Semaphore::new(NODE_BYTES_MAX)),
+            endpoints: Mutex::default(),
+            full_streams: Mutex::default(),
+        });
+        Router::new(ServiceId::DELIVERY, Arc::downgrade(&delivery))
+            .on(REPORTS, |delivery: Arc<Delivery>, _, ()| async move { Ok(delivery.reports().await) })
+            .on(WAKE, |delivery: Arc<Delivery>, _, name: String| async move {
+                delivery.endpoint(&name)?.retry_now();
+                Ok(())
+            })
+            .on(SKIP, |delivery: Arc<Delivery>, _, name: String| async move { delivery.skip(&name) })
+            .serve(&*delivery.cluster);
+        delivery
+    }
+
+    /// This service, and the service that answers the same API at the paths of Azure Resource Manager.
+    pub fn services(self: &Arc<Self>) -> [Arc<dyn Service>; 2] {
+        [self.clone(), Arc::new(ResourceManager(self.clone()))]
+    }
+
+    /// The endpoints of the current setting.
+    pub(crate) fn active(&self) -> Vec<Arc<ActiveEndpoint>> {
+        let mut endpoints = self.endpoints.lock();
+        // The setting is read under the lock, so an older version never replaces a newer version.
+        let settings = self.devices.settings();
+        let routing = settings.get(&ROUTING);
+        endpoints.retain(|name, _| {
+            let exists = routing.endpoints.contains_key(name);
+            if !exists {
+                issues::set_gauges(name, &Report::default());
+            }
+            exists
+        });
+        for (name, definition) in &routing.endpoints {
+            let progress = match endpoints.get(name) {
+                Some(known) if known.generation == definition.generation => continue,
+                Some(known) => known.progress.clone(),
+                None => Progress::new(name, self.devices.clone()),
+            };
+            let context =
+                Context::new(self.cluster.clone(), name, definition.generation, self.options.clone());
+            let (opener, memory) = (self.opener.clone(), self.memory.clone());
+            let endpoint = ActiveEndpoint::new(context, routing, definition, opener, progress, memory);
+            endpoints.insert(name.clone(), endpoint);
+        }
+        endpoints.values().cloned().collect()
+    }
+
+    pub(crate) fn endpoint(&self, name: &str) -> Result<Arc<ActiveEndpoint>, String> {
+        let found = self.active().into_iter().find(|endpoint| *endpoint.name == *name);
+        found.ok_or_else(|| format!("there is no endpoint {name:?}"))
+    }
+
+    fn skip(&self, name: &str) -> Result<Vec<u32>, String> {
+        let endpoint = self.endpoint(name)?;
+        let failing = endpoint.progress.partitions().into_iter().filter(|progress| progress.request_skip());
+        let partitions = failing.map(|progress| progress.partition.0).collect();
+        endpoint.wakeups.send_replace(());
+        Ok(partitions)
+    }
+
+    /// The reports of this node, with backlogs that are measured now.
+    async fn reports(&self) -> BTreeMap<String, Report> {
+        let endpoints = self.active();
+        let followed: Vec<_> = endpoints.iter().flat_map(|endpoint| endpoint.progress.partitions()).collect();
+        issues::measure(&*self.cluster, &followed).await;
+        endpoints.iter().map(|endpoint| (endpoint.name.to_string(), endpoint.progress.report())).collect()
+    }
+
+    fn wanted_tasks(&self) -> BTreeMap<TaskKey, Task> {
+        let mut tasks = BTreeMap::new();
+        let settings = self.devices.settings();
+        let version = settings.version(&ROUTING);
+        if version == 0 {
+            return tasks;
+        }
+        let endpoints = self.active();
+        for endpoint in &endpoints {
+            tasks.insert(TaskKey::Prepare(endpoint.name.clone()), Task::Prepare(endpoint.clone()));
+        }
+        for (partition, origin) in partitions::all(&*self.cluster) {
+            let Some(term) = leading_term(&*self.devices, partition) else { continue };
+            tasks.insert(TaskKey::Clean(partition), Task::Clean(partition, term, version));
+            for endpoint in &endpoints {
+                if partitions::is_followed(settings.get(&ROUTING), &endpoint.name, &origin) {
+                    let task = Task::Follow(endpoint.clone(), partition, origin.clone(), term);
+                    tasks.insert(TaskKey::Follow(partition, endpoint.name.clone()), task);
+                }
+            }
+        }
+        tasks
+    }
+
+    fn start(&self, task: Task) -> BoxFuture<'static, ()> {
+        match task {
+            Task::Prepare(endpoint) => async move { endpoint.keep_prepared().await }.boxed(),
+            Task::Follow(endpoint, partition, origin, term) => {
+                follower::run(endpoint, partition, origin, term).boxed()
+            }
+            Task::Clean(partition, term, _) => cleanup::run(self.cluster.clone(), partition, term).boxed(),
+        }
+    }
+
+    /// Keeps the inputs of health issues and gauges current, once the hub has endpoints or named streams.
+    async fn monitor(&self) {
+        let is_needed = || {
+            let settings = self.devices.settings();
+            (settings.version(&ROUTING) > 0 || !settings.streams().is_empty()).then_some(())
+        };
+        wait_for(&*self.cluster, is_needed).await;
+        loop {
+            let mut most_parked = 0;
+            for (name, report) in self.reports().await {
+                issues::set_gauges(&name, &report);
+                let parked =
+                    report.partitions.values().map(|partition| partition.retrying + partition.dead_letters);
+                most_parked = parked.fold(most_parked, u64::max);
+            }
+            gauge!("fleetline_routing_parked_messages").set(most_parked as f64);
+            gauge!("fleetline_routing_parked_messages_max").set(PARKED_MAX as f64);
+            gauge!("fleetline_routing_memory_bytes")
+                .set((NODE_BYTES_MAX - self.memory.available_permits()) as f64);
+            gauge!("fleetline_routing_memory_bytes_max").set(NODE_BYTES_MAX as f64);
+            let full_streams = issues::full_streams(&*self.cluster).await;
+            *self.full_streams.lock() = full_streams;
+            tokio::time::sleep(MONITOR_INTERVAL).await;
+        }
+    }
+}
+
+#[async_trait]
+impl Service for Delivery {
+    async fn run(self: Arc<Self>) {
+        let tasks = supervise(&*self.cluster, || self.wanted_tasks(), |_, task| self.start(task.clone()));
+        tokio::select! {
+            biased;
+            () = tasks => {}
+            () = self.monitor() => {}
+        }
+    }
+
+    fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {
+        Some(self)
+    }
+
+    fn health_issues(&self) -> Vec<Finding> {
+        let now_ms = self.devices.now_ms();
+        let endpoints = self.active();
+        let mut found = Vec::new();
+        for endpoint in &endpoints {
+            found.extend(issues::of_endpoint(&endpoint.name, &endpoint.progress.report(), now_ms));
+        }
+        let paused = endpoints.iter().filter(|endpoint| endpoint.is_paused());
+        let paused: Vec<&str> = paused.map(|endpoint| &*endpoint.name).collect();
+        if !paused.is_empty() {
+            found.push(issues::paused(&paused));
+        }
+        found.extend(self.full_streams.lock().iter().map(|name| issues::stream_full(name)));
+        found
+    }
+}

@@ -1,0 +1,79 @@
+//! [`Source`], one endpoint's view of one partition. An endpoint with its own follower gets its outputs here, and reports here.
+
+use std::sync::Arc;
+
+use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::stream::HubError;
+use fleetline_routes::{Origin, Output, Rules};
+use fleetline_runtime::cursor::Start;
+use fleetline_runtime::page::Page;
+use fleetline_types::{Offset, PartitionId};
+
+use crate::failure::Failure;
+use crate::parked::{Parking, Retry};
+use crate::progress::PartitionProgress;
+use crate::selection::{Selection, Selector};
+
+/// A partition with the routes of one endpoint.
+#[derive(Clone)]
+pub(crate) struct Source {
+    pub(crate) devices: Arc<dyn DeviceHub>,
+    pub(crate) rules: Arc<Rules>,
+    pub(crate) origin: Origin,
+    pub(crate) start: Start,
+    pub(crate) parking: Arc<Parking>,
+    pub(crate) progress: Arc<PartitionProgress>,
+}
+
+impl Source {
+    pub(crate) fn partition(&self) -> PartitionId {
+        self.progress.partition
+    }
+
+    /// Where the endpoint starts if it has no checkpoint.
+    pub(crate) fn start(&self) -> Start {
+        self.start
+    }
+
+    /// Evaluates the page's records from `from` on. The selection can end before the page does.
+    pub(crate) async fn select(&self, page: &Page, from: Offset) -> Result<Selection, HubError> {
+        Selector::new(&*self.devices, &self.rules, &self.origin).select(page, from).await
+    }
+
+    /// Adds a selection to the counts of the routes. Call this once for each record.
+    pub(crate) fn count(&self, selection: &Selection) {
+        self.progress.endpoint.count_routes(&selection.counts);
+    }
+
+    /// Stores the outputs that have a defect as dead letters, and removes them from the list. Repeating this is harmless.
+    pub(crate) async fn park_defects(&self, outputs: &mut Vec<Output>) -> Result<(), HubError> {
+        for output in outputs.iter() {
+            if let Some(defect) = &output.defect {
+                self.parking.park(output, defect, Retry::Never).await?;
+            }
+        }
+        outputs.retain(|output| output.defect.is_none());
+        Ok(())
+    }
+
+    pub(crate) fn delivered(&self, messages: u64, bytes: u64) {
+        self.progress.endpoint.delivered(messages, bytes);
+        self.progress.recovered();
+    }
+
+    pub(crate) fn failed(&self, failure: &Failure) {
+        self.progress.failed(failure);
+    }
+
+    /// Counts records that retention has deleted before they were delivered.
+    pub(crate) fn lost(&self, records: u64) {
+        self.progress.lost(records);
+    }
+
+    /// Reports the first record that hasn't been delivered.
+    pub(crate) fn advanced(&self, next: Offset) {
+        if self.progress.advanced(next) {
+            self.progress.recovered();
+        }
+    }
+}
