@@ -29,6 +29,7 @@ mod devices;
 pub mod engine;
 pub mod input;
 mod iothub;
+mod kafka;
 mod log;
 mod mqtt;
 mod native;
@@ -95,6 +96,8 @@ pub const TARGETS: &[Target] = &[
     native::FRAMES,
     native::PEER,
     batch::RECORDS,
+    kafka::MESSAGES,
+    kafka::BATCHES,
     iothub::TEXTS,
     provisioning::TEXTS,
     provisioning::TPM,

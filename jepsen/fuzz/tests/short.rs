@@ -57,6 +57,8 @@ targets! {
     native_frame = "native-frame",
     peer_frame = "peer-frame",
     record_batch = "record-batch",
+    kafka_message = "kafka-message",
+    kafka_batch = "kafka-batch",
     iothub_text = "iothub-text",
     provisioning_text = "provisioning-text",
     tpm_structures = "tpm-structures",
