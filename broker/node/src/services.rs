@@ -8,6 +8,7 @@ mod console_feed;
 mod console_meters;
 mod console_peers;
 mod mqtt_output;
+mod route_topics;
 mod signalr_output;
 mod signalr_trigger;
 mod worker_kinds;
@@ -117,7 +118,10 @@ impl NodeServices {
         fleetline_fleet::services(cluster.clone(), Some(firmware))
             .into_iter()
             .for_each(|service| all.add(service));
-        let delivery = Delivery::new(cluster.clone(), DeliveryOptions::default());
+        let mut delivery = DeliveryOptions::default();
+        delivery.topics =
+            Some(Arc::new(route_topics::RouteTopics { topics: topics.clone(), cluster: cluster.clone() }));
+        let delivery = Delivery::new(cluster.clone(), delivery);
         delivery.services().into_iter().for_each(|service| all.add(service));
         // Function apps come last, because their routes can claim any path.
         if let Some(functions) = &functions {

@@ -208,6 +208,7 @@ pub const DEFINITIONS: &[Definition] = &[
     counter("fleetline_routing_delivered_total", Unit::Count, "Messages that were delivered, by endpoint"),
     counter("fleetline_routing_errors_total", Unit::Count, "Messages that a route could not evaluate, by endpoint and route"),
     counter("fleetline_routing_failures_total", Unit::Count, "Failed attempts to deliver to an endpoint, by endpoint"),
+    counter("fleetline_routing_loops_total", Unit::Count, "Messages that were dropped because routes had already copied them three times, by endpoint"),
     counter("fleetline_routing_lost_total", Unit::Count, "Records that retention deleted before an endpoint read them, by endpoint"),
     counter("fleetline_routing_matched_total", Unit::Count, "Messages that matched a route, by endpoint and route"),
     gauge("fleetline_routing_memory_bytes", Unit::Bytes, "Memory of the messages that are being delivered to endpoints"),

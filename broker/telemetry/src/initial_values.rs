@@ -69,6 +69,7 @@ const LABELED: &[(&str, &[Values])] = &[
     ("fleetline_routing_delivered_total", &[]),
     ("fleetline_routing_errors_total", &[]),
     ("fleetline_routing_failures_total", &[]),
+    ("fleetline_routing_loops_total", &[]),
     ("fleetline_routing_lost_total", &[]),
     ("fleetline_routing_matched_total", &[]),
     ("fleetline_routing_parked_total", &[]),

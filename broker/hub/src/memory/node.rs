@@ -236,7 +236,7 @@ impl Hub for MemoryNode {
             }
             Request::LocalPartitions => {
                 let without = self.hub.nodes.lock().without.clone();
-                let all = (0..self.hub.count).map(PartitionId);
+                let all = self.hub.partition_ids().into_iter().filter(|id| id.number_of_topics().is_none());
                 let here = all.filter(|id| !without.contains(&(self.node, *id)));
                 here.map(|id| self.info(id)).collect::<Result<_, _>>().map(Reply::Partitions)
             }

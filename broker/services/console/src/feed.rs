@@ -131,6 +131,8 @@ impl Feed {
     /// The partitions that this feed follows.
     async fn followed(&self, node: NodeId) -> Vec<PartitionInfo> {
         let mut infos = self.hub.local_partitions().await;
+        // Named streams often hold copies of messages, which would be counted and shown twice.
+        infos.retain(|info| info.partition.stream_number().is_none());
         if self.scope == FeedScope::Led {
             infos.retain(|info| info.leader == Some(node));
         }

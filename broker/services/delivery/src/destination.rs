@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fleetline_hub::cluster::Cluster;
+use fleetline_hub::stream::HubError;
 use fleetline_routes::Output;
 use fleetline_runtime::cursor::Checkpoint;
 use fleetline_types::PartitionId;
@@ -22,6 +23,21 @@ use crate::source::Source;
 pub struct DeliveryOptions {
     /// The directory below which endpoints may write files.
     pub files_folder: Option<PathBuf>,
+    /// The MQTT broker, which endpoints of the kind `topic` need.
+    pub topics: Option<Arc<dyn TopicPartitions>>,
+}
+
+/// Where the MQTT broker stores the messages of a topic.
+#[async_trait]
+pub trait TopicPartitions: std::fmt::Debug + Send + Sync + 'static {
+    /// Creates the topic partitions if the hub has none.
+    async fn ensure(&self) -> Result<(), HubError>;
+
+    /// The partition of a topic. `None` while a topic rule that affects it is being changed.
+    fn partition_of(&self, topic: &str) -> Option<PartitionId>;
+
+    /// Changes whenever a topic may have moved to another partition.
+    fn rules_version(&self) -> u64;
 }
 
 /// What a destination knows about its endpoint and its hub.

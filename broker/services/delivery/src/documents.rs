@@ -2,12 +2,15 @@
 
 use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
 
+use crate::endpoints::copies;
 use crate::parked;
 
 /// The kinds of documents that endpoints store. Each key starts with the name of its endpoint, and the documents of a deleted
 /// endpoint are deleted too.
-pub const DOCUMENTS: &[DocumentKind] =
-    &[parked::PARKED.after_restore(AfterRestore::Rewrite(parked::after_restore))];
+pub const DOCUMENTS: &[DocumentKind] = &[
+    copies::POSITIONS.after_restore(AfterRestore::Rewrite(copies::move_position)),
+    parked::PARKED.after_restore(AfterRestore::Rewrite(parked::after_restore)),
+];
 
 #[cfg(test)]
 mod samples;
@@ -33,6 +36,7 @@ mod tests {
 
     #[test]
     fn every_kind_of_document_is_pinned() {
+        assert_pinned(copies::POSITIONS);
         assert_pinned(parked::PARKED);
         for kind in DOCUMENTS {
             let has_sample = samples::DOCUMENTS.iter().any(|(name, _)| name.starts_with(kind.prefix));

@@ -1,5 +1,9 @@
 //! The kinds of endpoints. Each kind is a module, and is constructed here.
 
+pub(crate) mod copies;
+mod stream;
+mod topic;
+
 use fleetline_routes::setting::EndpointKind;
 
 use crate::destination::{Context, Sink};
@@ -7,6 +11,8 @@ use crate::destination::{Context, Sink};
 /// Constructs an endpoint without any I/O. An error is shown as the endpoint's failure.
 pub(crate) fn open(context: Context, kind: &EndpointKind) -> Result<Sink, String> {
     match kind {
+        EndpointKind::Stream(setting) => Ok(Sink::of(stream::StreamDestination::new(context, setting))),
+        EndpointKind::Topic(setting) => topic::TopicDestination::new(context, setting).map(Sink::of),
         _ => Err(format!("{}: this release has no endpoints of the kind {}", context.name, kind.name())),
     }
 }

@@ -42,6 +42,6 @@ mod testkit;
 #[cfg(test)]
 mod tests;
 
-pub use destination::DeliveryOptions;
+pub use destination::{DeliveryOptions, TopicPartitions};
 pub use documents::DOCUMENTS;
 pub use service::Delivery;

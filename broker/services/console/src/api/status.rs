@@ -28,7 +28,9 @@ pub(crate) async fn get(console: &Console) -> Value {
     // The page derives rates from the partitions' ends, so it needs the time of reading them. Counts may take longer.
     let infos = async { (infos(console, metadata.partitions).await, console.devices.now_ms()) };
     let ((infos, read_at), counts, findings) = futures::join!(infos, counts(console), findings(console));
-    let partitions = metadata.leaders.iter().map(|(partition, leader, replicas)| {
+    // The page for named streams shows their partitions.
+    let listed = metadata.leaders.iter().filter(|(partition, ..)| partition.stream_number().is_none());
+    let partitions = listed.map(|(partition, leader, replicas)| {
         json!({
             "partition": partition.0,
             "forTopics": partition.0 >= metadata.partitions,

@@ -57,6 +57,21 @@ async fn only_while_somebody_watches() {
     feed.abort();
 }
 
+#[tokio::test(start_paused = true)]
+async fn named_streams_are_not_taken_for_telemetry() {
+    let mut world = World::new();
+    let partitions = world.get("status").await["partitions"].as_array().unwrap().len();
+    world.hub.raise_level(3);
+    let copies = world.hub.create_stream("copies", 1).partition(0).unwrap();
+    world.store(copies, &[("copy", br#"{"lat":1,"lon":2}"#)]);
+    world.store(PartitionId(0), &[("plane", br#"{"lat":46,"lon":6}"#)]);
+    let feed = start(&world);
+    next(&mut world, "positions").await;
+    assert!(world.hub.counts.reading.borrow().iter().all(|(_, partition)| *partition != copies));
+    assert_eq!(world.get("status").await["partitions"].as_array().unwrap().len(), partitions);
+    feed.abort();
+}
+
 /// A rate is the number of new records divided by the elapsed time. No record is published twice.
 #[tokio::test(start_paused = true)]
 async fn rates_and_records() {

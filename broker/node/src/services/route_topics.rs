@@ -1,0 +1,42 @@
+//! Lets routes publish to MQTT topics.
+
+use std::fmt;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use fleetline_delivery::TopicPartitions;
+use fleetline_hub::cluster::Cluster;
+use fleetline_hub::stream::HubError;
+use fleetline_topics_tier::{RULES_SETTING, Topics, TopicsError};
+use fleetline_types::PartitionId;
+
+/// MQTT topics, as routes see them.
+pub(super) struct RouteTopics {
+    pub(super) topics: Arc<Topics>,
+    pub(super) cluster: Arc<dyn Cluster>,
+}
+
+impl fmt::Debug for RouteTopics {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RouteTopics")
+    }
+}
+
+#[async_trait]
+impl TopicPartitions for RouteTopics {
+    async fn ensure(&self) -> Result<(), HubError> {
+        self.topics.ensure().await.map(drop).map_err(|error| match error {
+            TopicsError::Hub(error) => error,
+            refused => HubError::Invalid(refused.to_string()),
+        })
+    }
+
+    fn partition_of(&self, topic: &str) -> Option<PartitionId> {
+        let broker = self.topics.opened().filter(|broker| !broker.is_moving(topic))?;
+        Some(broker.partition_of(topic))
+    }
+
+    fn rules_version(&self) -> u64 {
+        self.cluster.setting(RULES_SETTING).version
+    }
+}
