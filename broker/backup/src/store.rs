@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use fleetline_config::ObjectPlace;
 
-pub use self::cloud::{CloudStore, open_cloud};
+pub use self::cloud::{CloudStore, open_cloud, open_container};
 use self::directory::DirectoryStore;
 use crate::{ArchiveError, Store};
 

@@ -48,6 +48,7 @@ pub(crate) const MEANINGS: &[(&str, &str)] = &[
     ("updates_max", "Limit on the total size of firmware update files; 0 means no limit. An update that would exceed it is refused. Every node keeps a copy of all update files, unless `objects` is S3 or Azure."),
     ("uploads_device_max", "Limit on the total size of one device's uploaded files; 0 means no limit."),
     ("uploads_kept", "Retention time of uploaded files, for example 30d. With 0s, files stay until a service deletes them."),
+    ("files_folder", "Directory below which routing endpoints with a folder write their files. In a cluster it must be storage that all nodes share. If empty, such endpoints fail."),
     ("mqtt_open", "For development: lets MQTT clients on this machine publish and subscribe to all topics without a password. It also opens 127.0.0.1:1883 without TLS, unless mqtt_plain_listen is set. Remote clients still need credentials (`fleetline mqtt client create`)."),
     ("functions", "Whether this node runs functions. If not, it forwards function requests to other nodes."),
     ("functions_trusted", "Whether Python and Node functions run without isolation, with all the access of the node's user. Otherwise they run as separate users if the node is root, or in a Landlock sandbox. If neither is possible, they do not run."),

@@ -129,6 +129,8 @@ pub struct NodeConfig {
     pub uploads_device_max: ByteSize,
     /// How long uploaded files are kept. 0: for ever.
     pub uploads_kept: Period,
+    /// The directory below which routing endpoints may write files. Empty: they can't write to a directory.
+    pub files_folder: PathBuf,
     /// Whether MQTT clients on this machine may use all general-purpose topics without a password. This also serves MQTT
     /// without TLS on port 1883 of the loopback address.
     pub mqtt_open: bool,
@@ -208,6 +210,7 @@ impl Default for NodeConfig {
             updates_max: ByteSize(20 << 30),
             uploads_device_max: ByteSize(0),
             uploads_kept: Period::from_millis(0),
+            files_folder: PathBuf::new(),
             mqtt_open: false,
             functions: true,
             functions_trusted: false,

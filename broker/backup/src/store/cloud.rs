@@ -9,6 +9,7 @@ use std::time::Duration;
 use fleetline_config::ObjectPlace;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as S3Key};
 use object_store::azure::{AzureConfigKey as AzureKey, MicrosoftAzureBuilder};
+use object_store::client::HttpConnector;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey as ClientKey, Error, ObjectStore, ObjectStoreExt, RetryConfig};
@@ -104,7 +105,36 @@ fn azure(
     container: &str,
     prefix: &str,
 ) -> Result<Store, String> {
-    let mut builder = MicrosoftAzureBuilder::new().with_retry(retries());
+    azure_with(MicrosoftAzureBuilder::new(), vars, container, prefix)
+}
+
+/// Opens an Azure container with only the credentials in `connection_string`. All requests go through `connector`, and none
+/// is sent yet.
+///
+/// # Errors
+/// When the connection string is invalid or has no credentials.
+pub fn open_container(
+    container: &str,
+    connection_string: &str,
+    connector: impl HttpConnector,
+) -> Result<Store, String> {
+    const VARIABLE: &str = "AZURE_STORAGE_CONNECTION_STRING";
+    if fleetline_saved::value(connection_string).is_none() {
+        return Err("the connection string is empty".to_owned());
+    }
+    let vars = [(VARIABLE, connection_string), ("AZURE_ALLOW_HTTP", "true")];
+    let vars = vars.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let builder = MicrosoftAzureBuilder::new().with_http_connector(connector);
+    azure_with(builder, vars, container, "").map_err(|error| error.replace(VARIABLE, "the connection string"))
+}
+
+fn azure_with(
+    builder: MicrosoftAzureBuilder,
+    vars: impl Iterator<Item = (String, String)>,
+    container: &str,
+    prefix: &str,
+) -> Result<Store, String> {
+    let mut builder = builder.with_retry(retries());
     for (key, value) in CLIENT_TIMEOUTS {
         builder = builder.with_config(AzureKey::Client(key), value);
     }
