@@ -5,6 +5,7 @@
 
 mod endpoints;
 mod expressions;
+mod postgres_url;
 #[cfg(test)]
 mod tests;
 mod validation;
@@ -20,6 +21,7 @@ pub use endpoints::{
     StreamTarget, TopicTarget, Webhook, WebhookFormat, signing_key,
 };
 pub use expressions::{EnrichmentValue, InvalidField, ParsedRoute, parse_template};
+pub use postgres_url::{PostgresAddress, PostgresTls};
 
 use crate::{LevelRequirement, Schema, Setting, checks, one_of, setting_enum, setting_struct};
 

@@ -67,6 +67,13 @@ fn invalid_endpoints_name_their_field() {
             "url: remove the password",
         ),
         (json!({ "kind": "postgres", "url": "postgres://u@a/d", "table": "a.b.c" }), "table: use NAME"),
+        (json!({ "kind": "influxdb", "url": "http://a/write?db=d&precision=ms" }), "url: remove precision"),
+        (json!({ "kind": "files", "bucket": "b", "secretAccessKey": "s" }), "accessKeyId: is missing"),
+        (json!({ "kind": "files", "bucket": "b", "accessKeyId": "i" }), "secretAccessKey: is missing"),
+        (
+            json!({ "kind": "files", "containerName": "a/b", "connectionString": "c" }),
+            "containerName: use at most",
+        ),
         (json!({ "kind": "files" }), "kind: an endpoint for files needs exactly one"),
         (json!({ "kind": "files", "folder": "a/../b" }), "folder: use a relative path"),
         (
@@ -86,6 +93,14 @@ fn invalid_endpoints_name_their_field() {
     ] {
         assert_one_problem(&json!({ "endpoints": { "e": endpoint } }), &format!("endpoints.e.{expected}"));
     }
+}
+
+#[test]
+fn two_endpoints_cannot_write_the_same_files() {
+    let files = |folder: &str| json!({ "kind": "files", "folder": folder });
+    assert_eq!(problems(&json!({ "endpoints": { "a": files("x"), "b": files("y") } })), [""; 0]);
+    let same = json!({ "endpoints": { "a": files("x"), "b": files("x/") } });
+    assert_one_problem(&same, "endpoints.b.fileNameFormat: another endpoint");
 }
 
 /// The schema and the Rust types are declared separately. A field that the schema lacked would be dropped by every write.

@@ -114,13 +114,18 @@ fn http_url(text: &str) -> Checked {
     )
 }
 
-fn postgres_url(text: &str) -> Checked {
-    present(text)?;
-    let authority = url_authority(text, ["postgres://", "postgresql://"])
-        .ok_or("use a URL such as postgres://hub@db.example.com:5432/plant")?;
-    let has_password = authority.rsplit_once('@').is_some_and(|(user, _)| user.contains(':'))
-        || text.split(['?', '&']).any(|parameter| parameter.starts_with("password="));
-    require(!has_password, "remove the password from the URL, and use the field password")
+/// Timestamps are written in nanoseconds.
+fn influx_url(text: &str) -> Checked {
+    http_url(text)?;
+    let precision = text.split(['?', '&']).find_map(|parameter| parameter.strip_prefix("precision="));
+    let is_nanoseconds = precision.is_none_or(|unit| ["n", "ns", "nanosecond", "auto"].contains(&unit));
+    require(is_nanoseconds, "remove precision from the URL, because timestamps are in nanoseconds")
+}
+
+/// The name of a bucket, a region or a container, which becomes a part of a URL.
+fn storage_name(text: &str) -> Checked {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    require(text.len() <= 255 && text.bytes().all(is_plain), "use at most 255 letters, digits and - _ .")
 }
 
 fn table(text: &str) -> Checked {
@@ -174,10 +179,11 @@ fn kind_checks(kind: &EndpointKind) -> Vec<(&'static str, Checked)> {
             ]
         }
         EndpointKind::Postgres(postgres) => {
-            vec![("url", postgres_url(&postgres.url)), ("table", table(&postgres.table))]
+            let url = present(&postgres.url).and_then(|()| postgres.address().map(drop));
+            vec![("url", url), ("table", table(&postgres.table))]
         }
         EndpointKind::Influxdb(influx) => {
-            vec![("url", http_url(&influx.url)), ("measurement", template(&influx.measurement))]
+            vec![("url", influx_url(&influx.url)), ("measurement", template(&influx.measurement))]
         }
         EndpointKind::Files(files) => files_checks(files),
         EndpointKind::Kafka(kafka) => {
@@ -204,6 +210,15 @@ fn files_checks(files: &Files) -> Vec<(&'static str, Checked)> {
         ),
         ("folder", optional(&files.folder, relative_path)),
         ("url", optional(&files.url, http_url)),
+        ("bucket", storage_name(&files.bucket)),
+        ("region", storage_name(&files.region)),
+        (
+            "accessKeyId",
+            optional(&files.bucket, |_| present(&files.access_key_id))
+                .and(header_value(&files.access_key_id)),
+        ),
+        ("secretAccessKey", optional(&files.bucket, |_| present(&files.secret_access_key))),
+        ("containerName", storage_name(&files.container_name)),
         ("connectionString", optional(&files.container_name, |_| present(&files.connection_string))),
         ("fileNameFormat", file_name_format(&files.file_name_format)),
     ]
@@ -250,6 +265,19 @@ fn check_endpoint(name: &str, value: &Value, out: &mut Vec<Problem>) {
         if is_plain_field && own.get(field).is_none() && !is_unset(given) {
             let text = format!("an endpoint of the kind {} doesn't have this field", endpoint.kind.name());
             out.push(Problem::new(&format!("{place}.{field}"), text));
+        }
+    }
+}
+
+/// Two endpoints could choose the same name for a file at the same time, and one file would then be lost.
+fn check_file_names(routing: &Value, out: &mut Vec<Problem>) {
+    let mut taken = BTreeSet::new();
+    for (name, value) in routing["endpoints"].as_object().into_iter().flatten() {
+        let Some(Endpoint { kind: EndpointKind::Files(files), .. }) = typed(value) else { continue };
+        let path = format!("{}/{}", files.folder.trim_end_matches('/'), files.file_name_format);
+        if !taken.insert([files.url, files.bucket, files.container_name, files.connection_string, path]) {
+            let text = "another endpoint writes files with the same names to this destination";
+            out.push(Problem::new(&format!("endpoints.{name}.fileNameFormat"), text));
         }
     }
 }
@@ -306,6 +334,7 @@ pub(super) fn check(routing: &Value, out: &mut Vec<Problem>) {
     for (name, value) in routing["endpoints"].as_object().into_iter().flatten() {
         check_endpoint(name, value, out);
     }
+    check_file_names(routing, out);
     let mut keys = BTreeSet::new();
     for (index, value) in items("enrichments") {
         let Some(Enrichment { key, endpoint_names: names, .. }) = typed::<Enrichment>(value) else {
