@@ -5,6 +5,7 @@
 
 /// One byte: how often routes have copied the message to a named stream or an MQTT topic.
 pub const HOPS: u8 = 28;
-/// The parts of a Kafka record that the record's key, body and properties can't express. The Kafka front end defines its
-/// bytes.
-pub const KAFKA: u8 = 29;
+/// The key of a Kafka record that is too long for the record's own key. The Kafka front end defines its form.
+pub const KAFKA_KEY: u8 = 29;
+/// Which parts of a Kafka record are null. The Kafka front end defines its bytes.
+pub const KAFKA_NULLS: u8 = 30;

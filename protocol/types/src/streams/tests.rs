@@ -1,3 +1,5 @@
+//! The stored form of the catalog, and its rules.
+
 use super::*;
 
 const DEFAULT: StreamRetention = StreamRetention { time_ms: None, bytes: None, keep_all: false };

@@ -13,7 +13,7 @@ use fleetline_hub::named_streams::{
     self, BUILT_IN_STREAM, ChangeError, NamedStream, STREAM_PARTITIONS_MAX, StreamError, StreamRetention,
 };
 use fleetline_iothub::bag::SystemProperty;
-use fleetline_iothub::bag::internal::{HOPS, KAFKA};
+use fleetline_iothub::bag::internal::{HOPS, KAFKA_NULLS};
 use fleetline_routes::setting::StreamTarget;
 use fleetline_routes::{Origin, Output};
 use fleetline_topics::message::property;
@@ -88,7 +88,7 @@ fn is_outdated(number: u8, output: &Output) -> bool {
         // AMQP readers would get the original properties instead of the record's.
         Some(SystemProperty::Original) => output.selected.is_some() || !output.enrichments.is_empty(),
         Some(_) => false,
-        None => number == HOPS || (number == KAFKA && output.selected.is_some()),
+        None => number == HOPS || (number == KAFKA_NULLS && output.selected.is_some()),
     }
 }
 

@@ -1,3 +1,5 @@
+//! Copies into a named stream, on the in-memory hub.
+
 use std::sync::Arc;
 
 use bytes::Bytes;

@@ -1,3 +1,5 @@
+//! Copies into MQTT topics, on the in-memory hub.
+
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
