@@ -118,7 +118,7 @@ impl NodeServices {
         fleetline_fleet::services(cluster.clone(), Some(firmware))
             .into_iter()
             .for_each(|service| all.add(service));
-        let mut delivery = DeliveryOptions::default();
+        let mut delivery = delivery_options(config);
         delivery.topics =
             Some(Arc::new(route_topics::RouteTopics { topics: topics.clone(), cluster: cluster.clone() }));
         let delivery = Delivery::new(cluster.clone(), delivery);
@@ -169,6 +169,14 @@ impl NodeServices {
     pub(crate) fn stop(&self) {
         self.all.stop();
     }
+}
+
+fn delivery_options(config: &NodeConfig) -> DeliveryOptions {
+    let mut options = DeliveryOptions::default();
+    if !config.files_folder.as_os_str().is_empty() {
+        options.files_folder = Some(config.files_folder.clone());
+    }
+    options
 }
 
 /// The connection string of the realtime hubs; none before their keys are made.

@@ -2,7 +2,7 @@
 
 use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
 
-use crate::endpoints::copies;
+use crate::endpoints::{copies, files};
 use crate::parked;
 
 /// The kinds of documents that endpoints store. Each key starts with the name of its endpoint, and the documents of a deleted
@@ -10,6 +10,8 @@ use crate::parked;
 pub const DOCUMENTS: &[DocumentKind] = &[
     copies::POSITIONS.after_restore(AfterRestore::Rewrite(copies::move_position)),
     parked::PARKED.after_restore(AfterRestore::Rewrite(parked::after_restore)),
+    // The endpoint continues at its checkpoint, and chooses names that no file has.
+    files::PLANS.after_restore(AfterRestore::Delete),
 ];
 
 #[cfg(test)]
@@ -38,6 +40,7 @@ mod tests {
     fn every_kind_of_document_is_pinned() {
         assert_pinned(copies::POSITIONS);
         assert_pinned(parked::PARKED);
+        assert_pinned(files::PLANS);
         for kind in DOCUMENTS {
             let has_sample = samples::DOCUMENTS.iter().any(|(name, _)| name.starts_with(kind.prefix));
             assert!(has_sample, "{} has no sample", kind.prefix);

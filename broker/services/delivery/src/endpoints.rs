@@ -1,8 +1,14 @@
 //! The kinds of endpoints. Each kind is a module, and is constructed here.
 
 pub(crate) mod copies;
+pub(crate) mod files;
+mod influxdb;
+mod json;
+mod postgres;
 mod stream;
 mod topic;
+
+use std::sync::Arc;
 
 use fleetline_routes::setting::EndpointKind;
 
@@ -13,6 +19,9 @@ pub(crate) fn open(context: Context, kind: &EndpointKind) -> Result<Sink, String
     match kind {
         EndpointKind::Stream(setting) => Ok(Sink::of(stream::StreamDestination::new(context, setting))),
         EndpointKind::Topic(setting) => topic::TopicDestination::new(context, setting).map(Sink::of),
+        EndpointKind::Postgres(setting) => postgres::PostgresTable::new(context, setting).map(Sink::of),
+        EndpointKind::Influxdb(setting) => influxdb::InfluxWriter::new(&context, setting).map(Sink::of),
+        EndpointKind::Files(setting) => Ok(Sink::Own(Arc::new(files::FileEndpoint::new(context, setting)?))),
         _ => Err(format!("{}: this release has no endpoints of the kind {}", context.name, kind.name())),
     }
 }

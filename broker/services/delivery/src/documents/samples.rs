@@ -15,6 +15,10 @@ pub(crate) const DOCUMENTS: &[(&str, &str)] = &[
             r#""body":"e30=","index":1,"route":"r","selected":"e30=","enrichments":[["k","v"]],"defect":"why"}}"#,
         ),
     ),
+    (
+        "route/file/lake",
+        r#"{"generation":1,"first":2,"next":3,"name":"hub/0/1970/01/01/00/04_5","minute":4,"number":5}"#,
+    ),
 ];
 
 /// The name and the value of each hub setting.

@@ -1,0 +1,227 @@
+//! Plans and writes the files of one partition. The parent module states the invariants.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fleetline_archive::Store;
+use fleetline_batch::BatchHeader;
+use fleetline_hub::stream::HubError;
+use fleetline_runtime::documents::{Versioned, hub_error};
+use fleetline_runtime::follower::Handler;
+use fleetline_runtime::page::Page;
+use fleetline_types::Offset;
+use tokio::time::Instant;
+
+use super::name::file_name;
+use super::storage::exists;
+use super::upload::Upload;
+use super::{FileEndpoint, PLANS, Plan};
+use crate::destination::Failure;
+use crate::source::Source;
+
+const READ_BYTES: u64 = 1 << 20;
+const READ_WAIT_MAX: Duration = Duration::from_secs(5);
+const MINUTE_MS: u64 = 60_000;
+
+/// The follower of one endpoint in one partition.
+pub(super) struct FileFollower {
+    endpoint: FileEndpoint,
+    source: Source,
+    /// The matches of earlier records have been counted, also by an attempt that failed.
+    counted: Offset,
+}
+
+/// The first record of a file.
+#[derive(Clone, Copy)]
+struct FirstMatch {
+    offset: Offset,
+    enqueued_ms: u64,
+}
+
+/// Why a file wasn't written.
+enum Interruption {
+    /// The partition can't be read or written.
+    Hub(HubError),
+    /// The storage has failed, for this reason.
+    Storage(String),
+}
+
+impl From<HubError> for Interruption {
+    fn from(error: HubError) -> Interruption {
+        Interruption::Hub(error)
+    }
+}
+
+impl From<String> for Interruption {
+    fn from(reason: String) -> Interruption {
+        Interruption::Storage(reason)
+    }
+}
+
+#[async_trait]
+impl Handler for FileFollower {
+    async fn handle(&mut self, page: Page) -> Result<Offset, HubError> {
+        self.source.advanced(page.first);
+        let selection = self.source.select(&page, page.first).await?;
+        let Some(output) = selection.outputs.first() else {
+            self.source.count(&selection);
+            self.source.advanced(selection.next);
+            return Ok(selection.next);
+        };
+        let first_match =
+            FirstMatch { offset: output.message.offset, enqueued_ms: output.message.enqueued.0 };
+        drop(selection);
+        match self.next_file(page, first_match).await {
+            Ok(next) => {
+                self.source.advanced(next);
+                Ok(next)
+            }
+            Err(Interruption::Hub(error)) => Err(error),
+            Err(Interruption::Storage(reason)) => {
+                self.source.failed(&Failure::endpoint(&reason));
+                Err(HubError::Unavailable(reason))
+            }
+        }
+    }
+
+    fn on_gap(&mut self, records: u64) {
+        self.source.lost(records);
+    }
+}
+
+impl FileFollower {
+    pub(super) fn new(endpoint: FileEndpoint, source: Source) -> FileFollower {
+        FileFollower { endpoint, source, counted: Offset(0) }
+    }
+
+    /// Finishes the stored plan or a new plan, and returns the offset after it. `first_match` is in `page`.
+    async fn next_file(&mut self, page: Page, first_match: FirstMatch) -> Result<Offset, Interruption> {
+        let from = page.first;
+        let store = self.endpoint.storage.open().await?;
+        let context = &self.endpoint.context;
+        let devices = context.cluster.devices();
+        let stored = PLANS.get(&*devices, page.partition, &context.name).await.map_err(hub_error)?;
+        let Versioned { version, value } = stored;
+        let plan = match value.filter(|plan| plan.generation == context.generation) {
+            Some(plan) if plan.next > from.0 => plan,
+            previous => {
+                let plan = self.plan(&store, page, first_match, previous).await?;
+                let put = PLANS.put(&*devices, self.source.partition(), &context.name, version, Some(&plan));
+                if put.await.map_err(hub_error)?.version().is_none() {
+                    return Err(HubError::Unavailable("another leader has planned a file".to_owned()).into());
+                }
+                plan
+            }
+        };
+        if !exists(&store, &self.endpoint.storage.path(&plan.name)?).await? {
+            self.write(store, &plan, from.max(Offset(plan.first))).await?;
+        }
+        Ok(Offset(plan.next))
+    }
+
+    /// Chooses the name before it waits for the range, so that a storage that fails is reported at once.
+    async fn plan(
+        &self,
+        store: &Store,
+        page: Page,
+        first_match: FirstMatch,
+        previous: Option<Plan>,
+    ) -> Result<Plan, Interruption> {
+        let FileEndpoint { context, setting, storage, .. } = &self.endpoint;
+        let minute = first_match.enqueued_ms / MINUTE_MS;
+        // A reader may have removed the earlier files of this minute, and would take a file with the same name for a repeat.
+        let mut number = previous.filter(|plan| plan.minute == minute).map_or(0, |plan| plan.number + 1);
+        let name = loop {
+            let format = &setting.file_name_format;
+            let name = file_name(format, &context.hub_name, page.partition, minute, number);
+            if !exists(store, &storage.path(&name)?).await? {
+                break name;
+            }
+            number += 1;
+        };
+        let first = page.first.0;
+        let next = self.end_of_range(page, first_match).await?.0;
+        Ok(Plan { generation: context.generation, first, next, name, minute, number })
+    }
+
+    /// Waits until the range that starts with `page` is old or large enough. Only the headers of batches are decoded.
+    async fn end_of_range(&self, mut page: Page, first_match: FirstMatch) -> Result<Offset, HubError> {
+        let setting = &self.endpoint.setting;
+        let period_ms = u64::from(setting.batch_frequency_in_seconds) * 1000;
+        let end_ms = first_match.enqueued_ms.saturating_add(period_ms);
+        let now_ms = self.endpoint.context.cluster.devices().now_ms();
+        // The previous leader's clock may have been ahead of this node's clock.
+        let deadline = Instant::now() + Duration::from_millis(end_ms.saturating_sub(now_ms).min(period_ms));
+        let mut bytes = 0;
+        loop {
+            for stored in &page.batches {
+                bytes += BatchHeader::parse(&stored.batch).map_or(0, |header| u64::from(header.raw_len));
+                let is_beyond = stored.enqueued.0 >= end_ms || bytes > setting.max_chunk_size_in_bytes;
+                if is_beyond && stored.base_offset > first_match.offset {
+                    return Ok(stored.base_offset);
+                }
+            }
+            let wait = deadline.saturating_duration_since(Instant::now());
+            if wait.is_zero() && page.lag == 0 {
+                return Ok(page.next);
+            }
+            page = self.read(page.next, wait.min(READ_WAIT_MAX)).await?;
+        }
+    }
+
+    /// Writes the plan's records from `from` on. There is no file if none of them matches any more.
+    async fn write(&mut self, store: Store, plan: &Plan, from: Offset) -> Result<(), Interruption> {
+        let uploads = self.endpoint.uploads.clone();
+        let _permit = uploads.acquire().await;
+        let mut upload = Upload::new(&self.endpoint, store, plan)?;
+        match self.fill(&mut upload, from, Offset(plan.next)).await {
+            Ok(lost) => {
+                let (messages, bytes) = upload.finish().await?;
+                if messages > 0 {
+                    self.source.delivered(messages, bytes);
+                }
+                if lost > 0 {
+                    self.source.lost(lost);
+                }
+                Ok(())
+            }
+            Err(interruption) => {
+                upload.abort().await;
+                Err(interruption)
+            }
+        }
+    }
+
+    /// Appends the outputs of a range. Returns the number of its records that retention has deleted.
+    async fn fill(
+        &mut self,
+        upload: &mut Upload,
+        mut from: Offset,
+        end: Offset,
+    ) -> Result<u64, Interruption> {
+        let mut lost = 0;
+        while from < end {
+            let mut page = self.read(from, READ_WAIT_MAX).await?;
+            page.first = page.first.min(end);
+            page.next = page.next.min(end);
+            lost += page.first.0 - from.0;
+            from = page.first;
+            while from < page.next {
+                let mut selection = self.source.select(&page, from).await?;
+                if from >= self.counted {
+                    self.source.count(&selection);
+                    self.counted = selection.next;
+                }
+                from = selection.next;
+                self.source.park_defects(&mut selection.outputs).await?;
+                upload.append(std::mem::take(&mut selection.outputs)).await?;
+            }
+        }
+        Ok(lost)
+    }
+
+    async fn read(&self, from: Offset, wait: Duration) -> Result<Page, HubError> {
+        let hub = self.endpoint.context.cluster.hub();
+        Page::read(&*hub, self.source.partition(), from, READ_BYTES, wait).await
+    }
+}

@@ -1,0 +1,22 @@
+//! The names of files. A name contains no message data.
+
+use fleetline_types::PartitionId;
+use fleetline_types::utc::date_of_day;
+
+const MINUTES_PER_DAY: u64 = 24 * 60;
+
+/// Fills in the tokens of `fileNameFormat`. `minute` is counted from 1970 in UTC. A `number` above 0 follows the last
+/// token, so that the name keeps its extension.
+pub(super) fn file_name(format: &str, hub: &str, partition: PartitionId, minute: u64, number: u32) -> String {
+    let (year, month, day) = date_of_day((minute / MINUTES_PER_DAY).cast_signed());
+    let (tokens, extension) = format.split_at(format.rfind('}').map_or(format.len(), |at| at + 1));
+    let stem = tokens
+        .replace("{partition}", &partition.0.to_string())
+        .replace("{YYYY}", &format!("{year:04}"))
+        .replace("{MM}", &format!("{month:02}"))
+        .replace("{DD}", &format!("{day:02}"))
+        .replace("{HH}", &format!("{:02}", minute / 60 % 24))
+        .replace("{mm}", &format!("{:02}", minute % 60))
+        .replace("{iothub}", hub);
+    if number == 0 { stem + extension } else { format!("{stem}_{number}{extension}") }
+}

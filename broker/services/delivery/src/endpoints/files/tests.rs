@@ -1,0 +1,213 @@
+//! The endpoint on the in-memory hub with a temporary directory, and the formats.
+
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use fleetline_routes::Output;
+use fleetline_routes::setting::{Encoding, ROUTING};
+use fleetline_types::PartitionId;
+use parquet::file::reader::{FileReader, SerializedFileReader};
+use parquet::record::RowAccessor;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::encoding::encoder;
+use super::name::file_name;
+use super::*;
+use crate::DeliveryOptions;
+use crate::testkit::{World, memory_hub, output, send, until};
+
+const PARTITION: PartitionId = PartitionId(0);
+const FORMAT: &str = "{iothub}-{partition}-{YYYY}{MM}{DD}{HH}{mm}.json";
+
+/// Two nodes with one partition, which share a directory.
+struct Lake {
+    world: World,
+    root: TempDir,
+    /// The minute in which the test has started.
+    minute: u64,
+}
+
+impl Lake {
+    fn new() -> Lake {
+        let root = TempDir::new().unwrap();
+        std::fs::create_dir(root.path().join("lake")).unwrap();
+        let options =
+            DeliveryOptions { files_folder: Some(root.path().to_owned()), ..DeliveryOptions::default() };
+        let world = World::on(memory_hub(2, 1), 2, options);
+        let minute = world.hub.now_ms() / 60_000;
+        Lake { world, root, minute }
+    }
+
+    fn send(&self, numbers: &[u64]) {
+        for number in numbers {
+            send(&self.world.hub, "pump", &json!({"n": number}).to_string());
+        }
+    }
+
+    /// The name of a file whose first message was sent at the start.
+    fn name(&self, number: u32) -> String {
+        file_name(FORMAT, "hub", PARTITION, self.minute, number)
+    }
+
+    fn path(&self, number: u32) -> PathBuf {
+        self.root.path().join("lake").join(self.name(number))
+    }
+
+    /// The messages of each complete file, in the order of the names.
+    fn files(&self) -> Vec<Vec<u64>> {
+        let entries = std::fs::read_dir(self.root.path().join("lake")).unwrap();
+        let is_complete =
+            |path: &PathBuf| path.is_file() && path.extension().is_some_and(|end| end == "json");
+        let mut paths: Vec<PathBuf> =
+            entries.map(|entry| entry.unwrap().path()).filter(is_complete).collect();
+        paths.sort();
+        paths.iter().map(|path| numbers_in(path)).collect()
+    }
+
+    async fn wait_for_files(&self, count: usize) -> Vec<Vec<u64>> {
+        until(async || self.files().len() >= count).await;
+        self.files()
+    }
+}
+
+fn numbers_in(path: &Path) -> Vec<u64> {
+    let number = |line: &str| serde_json::from_str::<Value>(line).unwrap()["Body"]["n"].as_u64().unwrap();
+    std::fs::read_to_string(path).unwrap().lines().map(number).collect()
+}
+
+/// Routes all stored messages whose number isn't 0.
+fn routing() -> Value {
+    json!({
+        "routes": [{"name": "r", "source": "DeviceMessages", "condition": "$body.n > 0", "endpointNames": ["lake"]}],
+        "endpoints": {"lake": {
+            "kind": "files", "folder": "lake", "encoding": "json", "fileNameFormat": FORMAT,
+            "batchFrequencyInSeconds": 10, "startTime": "2020-01-01T00:00:00Z",
+        }},
+    })
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_holds_the_matches_of_one_period_also_in_a_backlog() {
+    let lake = Lake::new();
+    for numbers in [&[0, 1, 0, 2][..], &[0], &[3]] {
+        lake.send(numbers);
+        tokio::time::sleep(Duration::from_secs(11)).await;
+    }
+    lake.world.configure(routing());
+    tokio::time::sleep(Duration::from_secs(11)).await;
+    lake.send(&[4]);
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    lake.send(&[5]);
+    assert_eq!(lake.wait_for_files(3).await, [vec![1, 2], vec![3], vec![4, 5]]);
+    until(async || lake.world.status("lake").await["delivered"] == 5).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_leader_writes_the_planned_range() {
+    let lake = Lake::new();
+    // The file can't get its name while a directory has it.
+    std::fs::create_dir(lake.path(0)).unwrap();
+    lake.send(&[1, 2]);
+    lake.world.configure(routing());
+    until(async || lake.world.status("lake").await["lastError"].is_string()).await;
+    lake.send(&[3]);
+    // With a longer period, a new plan would include the third message.
+    let mut longer = routing();
+    longer["endpoints"]["lake"]["batchFrequencyInSeconds"] = json!(30);
+    lake.world.configure(longer);
+    lake.world.fail_over(1, 2);
+    std::fs::remove_dir(lake.path(0)).unwrap();
+    assert_eq!(lake.wait_for_files(2).await, [vec![1, 2], vec![3]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_that_was_written_without_its_checkpoint_is_not_repeated() {
+    let lake = Lake::new();
+    lake.send(&[1, 2, 3]);
+    // The endpoint waits for its first route.
+    lake.world.configure(json!({"endpoints": routing()["endpoints"]}));
+    let generation = lake.world.hub.settings().get(&ROUTING).endpoints["lake"].generation;
+    let plan = Plan { generation, first: 0, next: 2, name: lake.name(0), minute: lake.minute, number: 0 };
+    PLANS.upsert(&*lake.world.hub.node(1), PARTITION, "lake", &plan).await.unwrap();
+    std::fs::write(lake.path(0), r#"{"Body":{"n":12}}"#).unwrap();
+    lake.world.configure(routing());
+    assert_eq!(lake.wait_for_files(2).await, [vec![12], vec![3]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replay_overwrites_no_file() {
+    let lake = Lake::new();
+    lake.send(&[1, 2]);
+    lake.world.configure(routing());
+    lake.wait_for_files(1).await;
+    let since = json!({"sinceMs": 3_600_000});
+    assert_eq!(lake.world.request(1, "POST", "/routing/endpoints/lake/replay", since).await.0, 200);
+    assert_eq!(lake.wait_for_files(2).await, [vec![1, 2], vec![1, 2]]);
+    assert!(lake.path(1).exists());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_folder_needs_the_node_option() {
+    let world = World::new(1, 1);
+    send(&world.hub, "pump", r#"{"n":1}"#);
+    world.configure(routing());
+    until(async || world.status("lake").await["lastError"].to_string().contains("files_folder")).await;
+}
+
+#[test]
+fn the_number_of_a_name_precedes_its_extension() {
+    let minute = fleetline_types::utc::parse_time("2026-03-04T05:06:59Z").unwrap() / 60_000;
+    let format = "x/{iothub}/{partition}/{YYYY}/{MM}/{DD}/{HH}.{mm}.avro";
+    assert_eq!(file_name(format, "hub", PartitionId(3), minute, 0), "x/hub/3/2026/03/04/05.06.avro");
+    assert_eq!(file_name(format, "hub", PartitionId(3), minute, 2), "x/hub/3/2026/03/04/05.06_2.avro");
+}
+
+/// Encodes the outputs one by one.
+fn encode(encoding: Encoding, outputs: &[Output]) -> Vec<u8> {
+    let mut encoder = encoder(encoding).unwrap();
+    let mut bytes: Vec<u8> = outputs.chunks(1).flat_map(|one| encoder.append(one).unwrap()).collect();
+    bytes.extend(encoder.finish().unwrap());
+    bytes
+}
+
+#[test]
+fn a_json_body_stays_on_its_line() {
+    let bytes =
+        encode(Encoding::Json, &[output(0, "pump", "{\r\n\"a\": \"\\n\"\n}"), output(1, "pump", "text")]);
+    let text = String::from_utf8(bytes).unwrap();
+    let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    assert_eq!((&lines[0]["Body"], &lines[1]["Body"]), (&json!({"a": "\n"}), &json!("dGV4dA==")));
+    assert_eq!(lines[0]["SystemProperties"]["connectionDeviceId"], "pump");
+}
+
+#[test]
+fn the_pieces_of_an_avro_file_fit_together() {
+    use apache_avro::types::Value::{Bytes as AvroBytes, Record};
+
+    let bodies = ["a".repeat(20_000), "b".repeat(20_000), "c".to_owned()];
+    let outputs: Vec<Output> = bodies.iter().map(|body| output(0, "pump", body)).collect();
+    for encoding in [Encoding::Avro, Encoding::AvroDeflate] {
+        let bytes = encode(encoding, &outputs);
+        let records: Vec<_> = apache_avro::Reader::new(&bytes[..]).unwrap().map(Result::unwrap).collect();
+        assert_eq!(records.len(), bodies.len());
+        for (record, body) in records.iter().zip(&bodies) {
+            let Record(fields) = record else { panic!("{record:?}") };
+            assert_eq!(fields[3], ("Body".to_owned(), AvroBytes(body.clone().into_bytes())));
+        }
+    }
+}
+
+#[test]
+fn the_row_groups_of_a_parquet_file_fit_together() {
+    let body = "x".repeat(200_000);
+    let outputs: Vec<Output> = (0..50).map(|offset| output(offset, "pump", &body)).collect();
+    let reader = SerializedFileReader::new(Bytes::from(encode(Encoding::Parquet, &outputs))).unwrap();
+    assert_eq!(reader.num_row_groups(), 2);
+    let rows: Vec<_> = reader.get_row_iter(None).unwrap().map(Result::unwrap).collect();
+    assert_eq!(rows.len(), 50);
+    for (offset, row) in (0_i64..).zip(&rows) {
+        assert_eq!((row.get_string(1).unwrap().as_str(), row.get_long(4).unwrap()), ("pump", offset));
+        assert_eq!(row.get_bytes(7).unwrap().data(), body.as_bytes());
+    }
+}

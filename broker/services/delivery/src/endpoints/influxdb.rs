@@ -1,0 +1,104 @@
+//! The endpoint kind `influxdb`: points in InfluxDB's line protocol, posted to a write URL.
+//!
+//! Delivery is at least once. An output always makes the same point, so a repeated point overwrites itself.
+
+mod line;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use fleetline_outbound::{HttpClient, HttpOptions, Scope, Url};
+use fleetline_routes::setting::Influxdb;
+use http::header::{AUTHORIZATION, CONTENT_TYPE, RETRY_AFTER};
+use http::{HeaderValue, Request, Response};
+
+use self::line::LineFormat;
+use crate::destination::{Batch, Context, Destination, Failure, Limits};
+
+const REQUESTS_MAX: usize = 4;
+const LINGER: Duration = Duration::from_millis(200);
+const HTTP_OPTIONS: HttpOptions = HttpOptions {
+    timeout: Duration::from_secs(60),
+    // A refusal can quote every line of the request, several times.
+    response_bytes_max: 16 << 20,
+    idle_connections_per_host: REQUESTS_MAX,
+};
+/// How much of a response's body is shown as the reason of a failure.
+const REASON_BYTES_MAX: usize = 400;
+
+/// The write URL of a database.
+pub(super) struct InfluxWriter {
+    client: HttpClient,
+    url: Url,
+    authorization: Option<HeaderValue>,
+    format: LineFormat,
+}
+
+impl InfluxWriter {
+    pub(super) fn new(context: &Context, setting: &Influxdb) -> Result<InfluxWriter, String> {
+        let mut client = HttpClient::new(context.cluster.address_rule(), HTTP_OPTIONS);
+        if !setting.authority.is_empty() {
+            client = client.trusting(&setting.authority);
+        }
+        Ok(InfluxWriter {
+            client,
+            url: Url::parse(&setting.url).map_err(|error| format!("url: {error}"))?,
+            authorization: authorization(setting)?,
+            format: LineFormat::new(setting)?,
+        })
+    }
+}
+
+#[async_trait]
+impl Destination for InfluxWriter {
+    fn limits(&self) -> Limits {
+        Limits { in_flight: REQUESTS_MAX, linger: LINGER, ..Limits::default() }
+    }
+
+    async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {
+        let mut lines = String::new();
+        for (index, output) in batch.outputs.iter().enumerate() {
+            self.format.write(output, &mut lines).map_err(|reason| Failure::refused_at(index, reason))?;
+        }
+        let mut request = Request::post(self.url.as_str()).header(CONTENT_TYPE, "text/plain; charset=utf-8");
+        if let Some(authorization) = &self.authorization {
+            request = request.header(AUTHORIZATION, authorization.clone());
+        }
+        let request = request.body(Bytes::from(lines)).map_err(Failure::endpoint)?;
+        outcome(&self.client.send(request, Scope::Standard).await?)
+    }
+}
+
+fn authorization(setting: &Influxdb) -> Result<Option<HeaderValue>, String> {
+    let text = if !setting.token.is_empty() {
+        format!("Token {}", setting.token)
+    } else if !setting.username.is_empty() {
+        format!("Basic {}", STANDARD.encode(format!("{}:{}", setting.username, setting.password)))
+    } else {
+        return Ok(None);
+    };
+    let mut value = HeaderValue::from_str(&text).map_err(|_| "token has a control character".to_owned())?;
+    value.set_sensitive(true);
+    Ok(Some(value))
+}
+
+fn outcome(response: &Response<Bytes>) -> Result<(), Failure> {
+    let status = response.status();
+    if status.is_success() {
+        return Ok(());
+    }
+    let body = response.body();
+    let text = String::from_utf8_lossy(&body[..body.len().min(REASON_BYTES_MAX)]);
+    let reason = format!("the database answered {status}: {}", text.trim());
+    if matches!(status.as_u16(), 400 | 413 | 422) {
+        return Err(Failure::refused(reason));
+    }
+    let seconds =
+        response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+    Err(Failure::Endpoint { reason, retry_after: seconds.map(Duration::from_secs) })
+}

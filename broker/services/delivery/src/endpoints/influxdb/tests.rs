@@ -1,0 +1,126 @@
+//! Lines and responses. The case `routing.influxdb.points` of `jepsen/interop` uses a real server.
+
+use std::collections::BTreeSet;
+
+use fleetline_routes::Output;
+use fleetline_types::{PartitionId, TimestampMs};
+use serde_json::{Value, json};
+
+use super::*;
+use crate::testkit::output;
+
+fn setting(fields: Value) -> Influxdb {
+    serde_json::from_value(fields).unwrap()
+}
+
+/// An output at offset 7, enqueued one second after 1970.
+fn message(body: &Value) -> Output {
+    let mut output = output(7, "pump 1", &body.to_string());
+    output.message.enqueued = TimestampMs(1000);
+    output
+}
+
+fn selected(fields: &Value) -> Output {
+    Output { selected: Some(Bytes::from(fields.to_string())), ..message(&json!({})) }
+}
+
+fn line_of(fields: Value, output: &Output) -> Result<String, String> {
+    let mut text = String::new();
+    LineFormat::new(&setting(fields)).unwrap().write(output, &mut text).map(|()| text)
+}
+
+fn time_of(line: &str) -> i64 {
+    line.trim_end().rsplit(' ').next().unwrap().parse().unwrap()
+}
+
+#[test]
+fn a_body_is_flattened_and_tagged_with_its_sender() {
+    let body = json!({"kw": 2, "pump": {"on": true, "rpm": [900.5]}, "none": null});
+    let expected = "telemetry,sender=pump\\ 1 kw=2,pump_on=true,pump_rpm_0=900.5 1000000007\n";
+    assert_eq!(line_of(json!({}), &message(&body)).unwrap(), expected);
+}
+
+#[test]
+fn text_is_escaped_in_every_part_of_the_line() {
+    let format = json!({"measurement": "${site}", "tags": ["site", "empty", "absent"], "integers": ["n"]});
+    let fields = json!({"site": "a b,c=d", "empty": "", "n": 3.0, "my note": "\"x\\\nother v=1"});
+    let expected = concat!(r#"a\ b\,c=d,site=a\ b\,c\=d my\ note="\"x\\\nother v=1",n=3i 1000000007"#, "\n");
+    assert_eq!(line_of(format, &selected(&fields)).unwrap(), expected);
+}
+
+#[test]
+fn what_the_protocol_cannot_express_is_refused() {
+    let format = json!({"measurement": "${m}", "tags": ["m", "t"], "integers": ["n"], "timeField": "at"});
+    let long_name = "x".repeat(1000);
+    for (fields, reason) in [
+        (json!({"m": "a", "t": "x\nother v=1", "v": 1}), "control character"),
+        (json!({"m": "a", "t": "x\\", "v": 1}), "backslash"),
+        (json!({"m": "#a", "v": 1}), "starts with #"),
+        (json!({"m": "", "v": 1}), "is empty"),
+        (json!({"m": "a", "v": null}), "no value"),
+        (json!({"m": "a", "n": 1.5}), "not a 64-bit integer"),
+        (json!({"m": "a", "v": 1, "at": "noon"}), "time field"),
+        (json!({"m": "a", long_name: vec![0; 1000]}), "too long"),
+        (json!([1]), "not a JSON object"),
+    ] {
+        let error = line_of(format.clone(), &selected(&fields)).unwrap_err();
+        assert!(error.contains(reason), "{fields}: {error}");
+    }
+}
+
+#[test]
+fn outputs_of_one_millisecond_get_different_times_in_it() {
+    let format = LineFormat::new(&setting(json!({}))).unwrap();
+    let mut output = selected(&json!({"v": 1}));
+    let mut times = BTreeSet::new();
+    for (partitions, offsets, indexes) in [(1, 2000, 1), (1, 2, 1000), (4, 50, 10)] {
+        times.clear();
+        for number in 0..partitions * offsets * indexes {
+            output.message.partition = PartitionId(number % partitions);
+            output.message.offset.0 = u64::from(999_990 + number / partitions % offsets);
+            output.index = number / partitions / offsets;
+            let mut text = String::new();
+            format.write(&output, &mut text).unwrap();
+            assert!(times.insert(time_of(&text)), "{text}");
+        }
+        assert!(times.iter().all(|time| time / 1_000_000 == 1000));
+    }
+}
+
+#[test]
+fn the_time_field_takes_iso_times_and_unix_times() {
+    for (at, expected) in [
+        (json!("2023-11-14T23:13:20.000000123+01:00"), 1_700_000_000_000_000_123_i64),
+        (json!("2023-11-14T22:13:20"), 1_700_000_000_000_000_000),
+        (json!(1_700_000_000.5), 1_700_000_000_500_000_000),
+        (json!(1_700_000_000_123_u64), 1_700_000_000_123_000_000),
+        (json!(1_700_000_000_123_456_u64), 1_700_000_000_123_456_000),
+        (json!(1_700_000_000_123_456_789_u64), 1_700_000_000_123_456_789),
+        (Value::Null, 1_000_000_007),
+    ] {
+        let text = line_of(json!({"timeField": "at"}), &selected(&json!({"v": 1, "at": at}))).unwrap();
+        assert_eq!(text, format!("telemetry v=1 {expected}\n"));
+    }
+}
+
+#[test]
+fn only_bad_points_are_refused() {
+    let outcome_of = |status: u16| {
+        let response = Response::builder().status(status).header(RETRY_AFTER, "7");
+        outcome(&response.body(Bytes::from("why")).unwrap())
+    };
+    assert_eq!(outcome_of(204), Ok(()));
+    assert_eq!(outcome_of(400), Err(Failure::refused("the database answered 400 Bad Request: why")));
+    for status in [301, 401, 404, 429, 500] {
+        let Err(Failure::Endpoint { retry_after, .. }) = outcome_of(status) else { panic!("{status}") };
+        assert_eq!(retry_after, Some(Duration::from_secs(7)));
+    }
+}
+
+#[test]
+fn a_token_takes_precedence_over_a_password() {
+    let header = |fields: Value| authorization(&setting(fields)).unwrap();
+    assert_eq!(header(json!({"token": "t", "username": "a"})).unwrap(), "Token t");
+    assert_eq!(header(json!({"username": "a", "password": "b"})).unwrap(), "Basic YTpi");
+    assert!(header(json!({})).is_none());
+}

@@ -1,0 +1,101 @@
+//! Turns outputs into JSON arrays of rows, and into the statements that insert them.
+//!
+//! A statement names only the columns that its rows have, so a missing field gets its column's default. Rows with other
+//! columns need another statement. Invariant: the rows of one sender are inserted in their order.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashMap};
+
+use fleetline_routes::Output;
+use fleetline_types::utc::format_time;
+use serde::Serialize;
+use serde::de::IgnoredAny;
+
+use crate::endpoints::json::Body;
+
+/// The columns of [`MessageRow`].
+const MESSAGE_COLUMNS: &str = r#""body", "properties", "sender", "time""#;
+
+/// The row of a message without `select`.
+#[derive(Serialize)]
+struct MessageRow<'a> {
+    time: String,
+    sender: Cow<'a, str>,
+    properties: BTreeMap<Cow<'a, str>, Cow<'a, str>>,
+    body: Body<'a>,
+}
+
+/// Rows that have the same columns.
+pub(super) struct Rows {
+    /// The quoted names, separated by commas.
+    columns: String,
+    /// A JSON array without its closing bracket.
+    json: String,
+}
+
+impl Rows {
+    /// The statement whose only parameter is [`Rows::into_json`]. `table` must be quoted.
+    pub(super) fn statement(&self, table: &str) -> String {
+        let columns = &self.columns;
+        format!(
+            "INSERT INTO {table} ({columns}) SELECT {columns} FROM json_populate_recordset(NULL::{table}, $1::json)"
+        )
+    }
+
+    pub(super) fn into_json(self) -> String {
+        self.json + "]"
+    }
+}
+
+/// Quotes an SQL identifier.
+pub(super) fn quote(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+/// Groups outputs by their columns. Insert the groups in the order in which they are returned.
+///
+/// # Errors
+/// The index of an output that makes no row, and the reason.
+pub(super) fn group(outputs: &[Output]) -> Result<Vec<Rows>, (usize, String)> {
+    let mut groups: Vec<Rows> = Vec::new();
+    let mut last_group_of_sender: HashMap<&[u8], usize> = HashMap::new();
+    for (index, output) in outputs.iter().enumerate() {
+        let (columns, json) = row(output).map_err(|reason| (index, reason))?;
+        let earliest = last_group_of_sender.entry(&output.message.key()[..]).or_insert(0);
+        match groups[*earliest..].iter().position(|rows| rows.columns == columns) {
+            Some(distance) => {
+                *earliest += distance;
+                let rows = &mut groups[*earliest];
+                rows.json.push(',');
+                rows.json.push_str(&json);
+            }
+            None => {
+                *earliest = groups.len();
+                groups.push(Rows { columns: columns.into_owned(), json: format!("[{json}") });
+            }
+        }
+    }
+    Ok(groups)
+}
+
+/// The column list and the JSON object of an output.
+fn row(output: &Output) -> Result<(Cow<'static, str>, Cow<'_, str>), String> {
+    let Some(selected) = &output.selected else {
+        let row = MessageRow {
+            time: format_time(output.message.enqueued.0),
+            sender: String::from_utf8_lossy(output.message.key()),
+            properties: output.text_properties(),
+            body: Body(output),
+        };
+        let json = serde_json::to_string(&row).map_err(|error| error.to_string())?;
+        return Ok((Cow::Borrowed(MESSAGE_COLUMNS), Cow::Owned(json)));
+    };
+    let json = std::str::from_utf8(selected).map_err(|error| error.to_string())?;
+    let fields: BTreeMap<String, IgnoredAny> =
+        serde_json::from_str(json).map_err(|error| error.to_string())?;
+    if fields.is_empty() {
+        return Err("the message has none of the selected fields".to_owned());
+    }
+    let columns: Vec<String> = fields.keys().map(|name| quote(name)).collect();
+    Ok((Cow::Owned(columns.join(", ")), Cow::Borrowed(json)))
+}

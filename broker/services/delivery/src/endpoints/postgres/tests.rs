@@ -1,0 +1,100 @@
+//! Statements and rows. The cases `routing.postgres.*` of `jepsen/interop` use a real server.
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpListener;
+
+use super::*;
+use crate::testkit::{batch, context, memory_hub, output};
+
+fn selected(offset: u64, device: &str, fields: &'static str) -> Output {
+    Output { selected: Some(Bytes::from(fields)), ..output(offset, device, "") }
+}
+
+/// The statement and the parameter of each group.
+fn inserts(outputs: &[Output]) -> Vec<(String, Value)> {
+    let insert =
+        |rows: Rows| (rows.statement("t"), serde_json::from_str::<Value>(&rows.into_json()).unwrap());
+    rows::group(outputs).unwrap().into_iter().map(insert).collect()
+}
+
+fn table(setting: Value) -> PostgresTable {
+    let setting: Postgres = serde_json::from_value(setting).unwrap();
+    PostgresTable::new(context(&memory_hub(1, 1), "db"), &setting).unwrap()
+}
+
+#[test]
+fn values_stay_out_of_the_statement_and_names_are_quoted() {
+    let found = inserts(&[selected(0, "a", r#"{"a\"b":"'); DROP TABLE t"}"#)]);
+    let statement = r#"INSERT INTO t ("a""b") SELECT "a""b" FROM json_populate_recordset(NULL::t, $1::json)"#;
+    assert_eq!(found, [(statement.to_owned(), json!([{"a\"b": "'); DROP TABLE t"}]))]);
+}
+
+#[test]
+fn rows_share_a_statement_unless_that_reorders_a_sender() {
+    let outputs = [
+        selected(0, "a", r#"{"x":0}"#),
+        selected(1, "b", r#"{"y":1}"#),
+        selected(2, "a", r#"{"x":2}"#),
+        selected(3, "a", r#"{"y":3}"#),
+        selected(4, "b", r#"{"x":4}"#),
+        selected(5, "c", r#"{"x":5}"#),
+    ];
+    let groups: Vec<Value> = inserts(&outputs).into_iter().map(|(_, rows)| rows).collect();
+    assert_eq!(
+        groups,
+        [json!([{"x": 0}, {"x": 2}, {"x": 5}]), json!([{"y": 1}, {"y": 3}]), json!([{"x": 4}])]
+    );
+}
+
+#[test]
+fn a_message_without_select_has_the_default_columns() {
+    let found = inserts(&[output(0, "a", r#"{"kw":1}"#), output(1, "a", "text")]);
+    let (statement, rows) = &found[0];
+    assert!(
+        statement.starts_with(r#"INSERT INTO t ("body", "properties", "sender", "time")"#),
+        "{statement}"
+    );
+    assert_eq!((&rows[0]["sender"], &rows[0]["body"]), (&json!("a"), &json!({"kw": 1})));
+    assert_eq!(rows[1]["body"], "dGV4dA==");
+}
+
+#[test]
+fn an_output_without_fields_is_refused() {
+    let refused = rows::group(&[selected(0, "a", r#"{"x":0}"#), selected(1, "a", "{}")]).err();
+    assert_eq!(refused, Some((1, "the message has none of the selected fields".to_owned())));
+}
+
+#[test]
+fn only_errors_that_a_row_causes_refuse_it() {
+    for state in
+        [SqlState::INVALID_TEXT_REPRESENTATION, SqlState::UNIQUE_VIOLATION, SqlState::STATEMENT_TOO_COMPLEX]
+    {
+        assert!(is_caused_by_row(&state), "{state:?}");
+    }
+    for state in [SqlState::UNDEFINED_COLUMN, SqlState::INVALID_PASSWORD, SqlState::DISK_FULL] {
+        assert!(!is_caused_by_row(&state), "{state:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_positions_are_in_the_schema_of_the_table() {
+    let table = table(json!({"url": "postgres://hub@127.0.0.1/plant", "table": "My Schema.Power"}));
+    assert_eq!(table.table, r#""My Schema"."Power""#);
+    assert_eq!(table.positions, r#""My Schema".fleetline_positions"#);
+}
+
+#[tokio::test]
+async fn a_server_that_closes_the_connection_fails_the_endpoint() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("postgres://hub@{}/plant", listener.local_addr().unwrap());
+    let table = table(json!({"url": url, "table": "power"}));
+    let outputs = [output(0, "a", "{}")];
+    let server = async { listener.accept().await.unwrap().0.read_u64().await.unwrap() };
+    let (outcome, request) = tokio::join!(table.deliver(batch(&outputs)), server);
+    // The length and the code of an SSLRequest.
+    assert_eq!(request, (8 << 32) | 80_877_103);
+    assert!(matches!(outcome, Err(Failure::Endpoint { .. })), "{outcome:?}");
+    assert!(table.idle.lock().is_empty());
+}
