@@ -10,6 +10,7 @@
 #   nodejs, npm         Node 18 or later
 #   mosquitto-clients   command-line clients, run as they are
 #   mosquitto           another broker, for bridges; its service isn't started
+#   postgresql          a destination of routes; its service isn't started
 #   chromium            the browser of the pages
 #   openssl             makes certificates of devices
 #   default-jdk-headless, maven   Java 17 or later
@@ -29,6 +30,7 @@ system_packages() {
   command -v npm >/dev/null || missing+=(npm)
   command -v mosquitto_pub >/dev/null || missing+=(mosquitto-clients)
   [ -x /usr/sbin/mosquitto ] || missing+=(mosquitto)
+  compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || command -v initdb >/dev/null || missing+=(postgresql)
   command -v chromium >/dev/null || missing+=(chromium)
   command -v openssl >/dev/null || missing+=(openssl)
   command -v javac >/dev/null || missing+=(default-jdk-headless)
@@ -90,6 +92,8 @@ home_assistant_pins="homeassistant==2026.12.2 home-assistant-frontend==20261125.
 older_home_assistant_pins="homeassistant==2024.3.3 home-assistant-frontend==20240307.0 fnv-hash-fast==0.5.0 janus==1.0.0 josepy==1.15.0 numpy==1.26.0 paho-mqtt==1.6.1 Pillow==10.2.0 psutil-home-assistant==0.0.1 PyTurboJPEG==1.7.1 securetar==2024.2.1 SQLAlchemy==2.0.27"
 # Makes images for SWUpdate.
 swugenerator_pins="swugenerator==0.6 libconf==2.0.1"
+# Read the files that routes write.
+file_reader_pins="fastavro==1.13.1 duckdb==2.0.0"
 uv_pin="uv==0.13.15"
 # Clients of realtime hubs, and what drives Chromium.
 realtime_pins="@microsoft/signalr@10.0.11 @microsoft/signalr-protocol-msgpack@10.0.11 playwright-core@1.64.1"
@@ -209,7 +213,9 @@ at_once python_packages moto "$moto_pins"
 at_once python_packages realtime-venv "$realtime_python_pins"
 at_once home_assistant
 at_once python_packages swugenerator "$swugenerator_pins"
-at_once jepsen/interop/swupdate.sh "$home/swupdate"
+at_once jepsen/interop/unpack.sh "$home/swupdate" swupdate
+at_once jepsen/interop/unpack.sh "$home/influxdb" influxdb
+at_once python_packages file-readers "$file_reader_pins"
 at_once node_packages node "$node_pins"
 npm_config_ignore_scripts=true at_once node_packages tpm "$tpm_pins"
 at_once node_packages azurite "$azurite_pins"

@@ -44,6 +44,7 @@ PARTS = {
     "service": ("service.",),
     "events": ("events.",),
     "stored": ("stored.",),
+    "routing": ("routing.",),
     "topics": ("topics.",),
     "realtime": ("realtime.",),
     "functions": ("functions.",),

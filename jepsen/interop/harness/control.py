@@ -40,6 +40,7 @@ class Commands:
             "processes": [node.process and node.process.pid for node in self.hub.nodes],
             "numbers": [node.number() for node in self.hub.nodes],
             "store": self.hub.store and self.hub.store.place,
+            "files": os.path.join(self.hub.home, "files"),
         }
 
     def rest(self, method, path, body=None, headers=None, policy="iothubowner", token=None):

@@ -151,7 +151,8 @@ class Hub:
         if what := STORES.get(self.kind):
             self.store = Store(what(self.packages, _free_port()), os.path.join(self.home, "store.log"))
             self.store.wait_ready()
-        environment = self.store and self.store.environment()
+        environment = self.store.environment() if self.store else dict(os.environ)
+        environment["FLEETLINE_FILES_FOLDER"] = os.path.join(self.home, "files")
         for number in range(1, count + 1):
             mqtt, https, amqp = (
                 (("127.0.0.1", _free_port()) for _ in range(3)) if relayed else (MQTT, HTTPS, AMQP)

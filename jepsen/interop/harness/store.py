@@ -30,6 +30,8 @@ class S3:
         files = f"{self.endpoint}/{NAME}"
         self.place = {"files": files, "list": f"{files}?list-type=2", "tag": "Key", "prefix": PREFIX}
         self.place["backups"] = f"s3://{NAME}/backups"
+        keys = {"accessKeyId": "interop", "secretAccessKey": "interop-secret"}
+        self.place["endpoint"] = {"bucket": NAME, "url": self.endpoint, **keys}
         # Files aren't given to nobody, but any name will do.
         self.place["headers"] = {"Authorization": "AWS interop:unchecked"}
 
@@ -62,6 +64,8 @@ class Azure:
         listing = f"{files}?restype=container&comp=list"
         self.place = {"files": files, "list": listing, "tag": "Name", "prefix": PREFIX, "headers": {}}
         self.place["backups"] = f"azure://{NAME}/backups"
+        login = f"AccountName={ACCOUNT};AccountKey={ACCOUNT_KEY};BlobEndpoint={self.endpoint}"
+        self.place["endpoint"] = {"containerName": NAME, "connectionString": login}
         self.place["signed"] = f"{files}?{self._signature()}"
 
     @staticmethod

@@ -1,0 +1,144 @@
+"""Routes to Debian's PostgreSQL and InfluxDB. The databases' own interfaces show what has arrived."""
+
+import base64
+import itertools
+
+from kit import case, equal, expect, main, runner, until
+from kit_databases import influxdb, postgres
+from kit_endpoints import dead_letters, route, routing, send, try_send, wait_for_error
+
+AWKWARD = "x'); DROP TABLE t; -- \"é\", a=b"
+
+
+@case("routing.postgres.messages", "lone")
+def messages():
+    """Without `select` the hub creates the table. A crash of the server neither loses nor repeats a row."""
+    device = runner.device(prefix="pg-messages")
+    with postgres() as server, routing([route(device, "all")], {"all": server.endpoint("messages")}):
+        nested = b"[" * 50_000 + b"]" * 50_000
+        send(device, {"text": AWKWARD}, b"\xff\x00", nested, {"n": 1})
+        wait_for_error("all", "permission denied")
+        server.execute("GRANT CREATE ON SCHEMA public TO hub")
+        until("the table exists", lambda: server.execute("SELECT to_regclass('messages')").strip())
+        query = "SELECT sender, properties, body, time > now() - interval '1 day' AS recent FROM messages"
+        until("the first rows", lambda: len(server.rows(query)) >= 3)
+        server.crash()
+        send(device, {"n": 2})
+        wait_for_error("all", "cannot connect")
+        server.start()
+        until("the last row", lambda: server.rows("SELECT 1 FROM messages WHERE body->>'n' = '2'"))
+        bodies = [{"text": AWKWARD}, base64.b64encode(b"\xff\x00").decode(), {"n": 1}, {"n": 2}]
+        common = {"sender": device["deviceId"], "properties": {"line": "7"}, "recent": True}
+        wanted = [{**common, "body": body} for body in bodies]
+        equal(sorted(server.rows(query), key=str), sorted(wanted, key=str), "rows")
+        [letter] = dead_letters("all")
+        assert "SQLSTATE 54001" in letter["reason"], letter["reason"]
+
+
+@case("routing.postgres.columns", "lone")
+def columns():
+    """Selected fields are columns. A wrong column stops the endpoint, and a wrong row becomes a dead letter."""
+    device = runner.device(prefix="pg-columns")
+    select = "$item.n AS n, $item.kw AS kw, $body.site AS site"
+    routes = [route(device, name, each="$body.readings", select=select) for name in ("power", "unique")]
+    with postgres() as server:
+        server.execute(
+            "CREATE SCHEMA plant;"
+            'CREATE TABLE plant."Power" (id serial, n int, kw real CONSTRAINT sane CHECK (kw < 9));'
+            "CREATE TABLE plant.sites (site text PRIMARY KEY DEFAULT 'none', n int, kw text);"
+            "GRANT USAGE, CREATE ON SCHEMA plant TO hub; GRANT INSERT ON ALL TABLES IN SCHEMA plant TO hub;"
+            "GRANT USAGE ON ALL SEQUENCES IN SCHEMA plant TO hub"
+        )
+        unique = {**server.endpoint("plant.sites"), "onConflict": "ignore"}
+        with routing(routes, {"power": server.endpoint("plant.Power"), "unique": unique}):
+            readings = [{"n": 1, "kw": 1.5}, {"n": 2, "kw": 10}, {"n": 3, "kw": "much"}, {"n": 4, "kw": "2.5"}]
+            send(device, {"site": AWKWARD, "readings": readings}, {"readings": [{"n": 5}]})
+            wait_for_error("power", 'column "site"')
+            server.execute("ALTER TABLE plant.\"Power\" ADD site text DEFAULT 'none'")
+
+            def rows():
+                return [tuple(row.values()) for row in server.rows('SELECT n, kw, site FROM plant."Power" ORDER BY id')]
+
+            stored = [(1, 1.5, AWKWARD), (4, 2.5, AWKWARD), (5, None, "none")]
+            until("the valid rows", lambda: len(rows()) >= 3)
+            equal(rows(), stored, "rows")
+            letters = {letter["reason"].split("SQLSTATE ")[1][:5]: letter["id"] for letter in dead_letters("power")}
+            equal(sorted(letters), ["22P02", "23514"], "the reasons of the dead letters")
+            server.execute('ALTER TABLE plant."Power" DROP CONSTRAINT sane')
+            expect("POST", "/routing/endpoints/power/dead-letters/resend", body={"ids": [letters["23514"]]})
+            until("the resent row", lambda: len(rows()) >= 4)
+            equal(rows(), [*stored, (2, 10, AWKWARD)], "rows")
+
+            query = "SELECT n FROM plant.sites ORDER BY n"
+            until("the rows with unique keys", lambda: len(server.rows(query)) >= 2)
+            equal((server.rows(query), dead_letters("unique")), ([{"n": 1}, {"n": 5}], []), "ignored conflicts")
+
+
+# Holds each commit while the table `gate` has a row.
+GATED_TABLE = """
+CREATE TABLE numbers (n int); CREATE TABLE gate (); INSERT INTO gate DEFAULT VALUES;
+CREATE FUNCTION pass_gate() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN WHILE EXISTS (SELECT FROM gate) LOOP PERFORM pg_sleep(0.05); END LOOP; RETURN NULL; END $$;
+CREATE CONSTRAINT TRIGGER gated AFTER INSERT ON numbers INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION pass_gate();
+GRANT CREATE ON SCHEMA public TO hub; GRANT SELECT, INSERT ON numbers, gate TO hub
+"""
+
+
+@case("cluster.routing.postgres.failover", "cluster")
+def failover():
+    """The leader is killed during a commit, which succeeds later. The next leader must not add its rows again."""
+    device = runner.device(prefix="pg-failover")
+    counter = itertools.count()
+
+    def acknowledged():
+        numbers = list(itertools.islice(counter, 50))
+        return try_send(device, *({"n": number} for number in numbers)) and numbers
+
+    with postgres() as server:
+        server.execute(GATED_TABLE)
+        with routing([route(device, "numbers", select="$body.n AS n")], {"numbers": server.endpoint("numbers")}):
+            sent = until("a batch is acknowledged", acknowledged)
+            until("a commit waits", lambda: server.rows("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"))
+            leader = runner.leader(device=device["deviceId"])
+            runner.target(node=(leader + 1) % 3)
+            runner.kill(node=leader)
+            server.execute("DELETE FROM gate")
+            sent += until("a batch is acknowledged by the next leader", acknowledged)
+
+            def stored():
+                return [row["n"] for row in server.rows("SELECT n FROM numbers")]
+
+            until("every acknowledged message is a row", lambda: set(sent) <= set(stored()))
+            numbers = stored()
+            equal(sorted(numbers), sorted(set(numbers)), "the rows")
+
+
+@case("routing.influxdb.points", "lone")
+def points():
+    """Messages of one millisecond stay apart, and text stays text. A field of the wrong type becomes a dead letter."""
+    device = runner.device(prefix="influx")
+    select = "$body.site AS site, $body.n AS n, $body.kw AS kw, $body.note AS note"
+    with influxdb() as server:
+        plain = {"kind": "influxdb", "url": f"{server.url}/write?db=plant"}
+        power = {**plain, "measurement": "power of ${line}", "tags": ["site"], "integers": ["n"]}
+        with routing([route(device, "power", select=select), route(device, "raw")], {"power": power, "raw": plain}):
+            bodies = [{"site": AWKWARD, "n": n, "kw": n + 0.5 * (n % 2), "note": AWKWARD + "\\"} for n in range(200)]
+            send(device, *bodies)
+            wait_for_error("power", "database not found")
+            server.query("CREATE DATABASE plant")
+            query = 'SELECT * FROM "power of 7"'
+            until("the points", lambda: len(server.query(query)) >= 200)
+            send(device, {"n": 200, "kw": "much"}, {"n": 201, "kw": 1, "more": {"on": True}})
+            until("the last point", lambda: server.query(f"{query} WHERE n = 201"))
+            [letter] = until("the dead letter", lambda: dead_letters("power"))
+            assert "field type conflict" in letter["reason"], letter["reason"]
+            found = sorted(server.query(query), key=lambda point: point["n"])
+            wanted = [*bodies, {"site": None, "n": 201, "kw": 1, "note": None}]
+            equal([{name: point[name] for name in bodies[0]} for point in found], wanted, "points")
+            assert {"fieldKey": "n", "fieldType": "integer"} in server.query('SHOW FIELD KEYS FROM "power of 7"')
+
+            [point] = until("a nested field", lambda: server.query("SELECT sender, more_on FROM telemetry"))
+            equal((point["sender"], point["more_on"]), (device["deviceId"], True), "a message without select")
+
+
+main()
