@@ -84,7 +84,7 @@ cat >"$stage/config" <<JSON
     "Cmd": ["serve"],
     "WorkingDir": "/var/lib/fleetline",
     "Volumes": {"/var/lib/fleetline": {}},
-    "ExposedPorts": {"8883/tcp": {}, "8883/udp": {}, "443/tcp": {}, "5671/tcp": {}, "4433/udp": {}, "4434/tcp": {}},
+    "ExposedPorts": {"8883/tcp": {}, "8883/udp": {}, "443/tcp": {}, "5671/tcp": {}, "9093/tcp": {}, "4433/udp": {}, "4434/tcp": {}},
     "StopSignal": "SIGTERM",
     "Labels": {"org.opencontainers.image.title": "fleetline", "org.opencontainers.image.version": "$version"}
   },

@@ -11,6 +11,7 @@ mod data_key;
 mod derived_defaults;
 mod descriptions;
 mod help;
+mod kafka;
 mod listen;
 mod load;
 mod object_store;
@@ -56,6 +57,15 @@ pub struct NodeConfig {
     pub amqp_listen: FrontListen,
     /// Where they connect with AMQP without TLS.
     pub amqp_plain_listen: FrontListen,
+    /// Where Kafka clients connect with TLS.
+    pub kafka_listen: FrontListen,
+    /// Where Kafka clients connect without TLS.
+    pub kafka_plain_listen: FrontListen,
+    /// The host, or `host:port`, that Kafka clients are told for this node. Empty: this node's host, or the hub's name
+    /// with `kafka_single_address`.
+    pub kafka_advertise: String,
+    /// Whether Kafka clients reach all nodes through one address, and therefore see a single broker.
+    pub kafka_single_address: bool,
     /// The addresses and networks of load balancers in front of this node, which are trusted to report the client's address.
     pub proxies: String,
     /// The networks that destinations in hub settings may be in. Empty: all but link-local addresses.
@@ -175,6 +185,10 @@ impl Default for NodeConfig {
             http_plain_listen: FrontListen::Off,
             amqp_listen: FrontListen::Auto,
             amqp_plain_listen: FrontListen::Off,
+            kafka_listen: FrontListen::Auto,
+            kafka_plain_listen: FrontListen::Off,
+            kafka_advertise: String::new(),
+            kafka_single_address: false,
             proxies: String::new(),
             outbound_networks: String::new(),
             connections_per_address: 0,

@@ -101,10 +101,15 @@ impl NodeConfig {
             !self.hub_name.contains(|c: char| c.is_whitespace() || "/[]:".contains(c)),
             format!("hub_name = {}: name a host, without a port", self.hub_name),
         );
+        check(
+            self.kafka_advertise.is_empty() || self.kafka_address().is_some(),
+            format!("kafka_advertise = {}: use host or host:port", self.kafka_advertise),
+        );
         let plain = [
             ("mqtt_plain_listen", self.mqtt_plain_listen),
             ("http_plain_listen", self.http_plain_listen),
             ("amqp_plain_listen", self.amqp_plain_listen),
+            ("kafka_plain_listen", self.kafka_plain_listen),
         ];
         for (option, listen) in plain {
             check(

@@ -69,6 +69,8 @@ impl ServiceId {
     pub const DELIVERY: ServiceId = ServiceId(10);
     /// The coordinators of Kafka consumer groups.
     pub const KAFKA: ServiceId = ServiceId(11);
+    /// The addresses at which Kafka clients reach the nodes.
+    pub const KAFKA_BROKERS: ServiceId = ServiceId(12);
 }
 
 /// A hub setting as it is stored.

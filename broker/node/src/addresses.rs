@@ -14,10 +14,13 @@ pub(crate) fn host_of(address: &str) -> String {
 }
 
 /// Names and addresses by which devices, services and nodes reach this node.
-pub(crate) fn certificate_hosts(config: &NodeConfig) -> [String; 5] {
+pub(crate) fn certificate_hosts(config: &NodeConfig) -> Vec<String> {
     let address = std::net::Ipv4Addr::LOCALHOST.to_string();
     // Some SDKs reject a host name without a dot.
-    [config.host(), config.hub_host(), "localhost".to_owned(), "hub.localhost".to_owned(), address]
+    let mut hosts =
+        vec![config.host(), config.hub_host(), "localhost".to_owned(), "hub.localhost".to_owned(), address];
+    hosts.extend(config.kafka_address().map(|(host, _)| host));
+    hosts
 }
 
 /// The address at which native clients reach this node.

@@ -61,6 +61,12 @@ pub struct ServeArgs {
     /// Address for AMQP without TLS: off or address:port.
     #[arg(long, value_name = "ADDR:PORT")]
     pub amqp_plain_listen: Option<FrontListen>,
+    /// Address for Kafka clients with TLS: auto, off or address:port.
+    #[arg(long, value_name = "ADDR:PORT")]
+    pub kafka_listen: Option<FrontListen>,
+    /// Address for Kafka clients without TLS: off or address:port.
+    #[arg(long, value_name = "ADDR:PORT")]
+    pub kafka_plain_listen: Option<FrontListen>,
     /// Directory with the Python and Node workers, from `fleetline functions workers install`.
     #[arg(long, value_name = "DIR")]
     pub workers: Option<PathBuf>,
@@ -121,6 +127,8 @@ impl ServeArgs {
         set(&mut config.http_plain_listen, &self.http_plain_listen);
         set(&mut config.amqp_listen, &self.amqp_listen);
         set(&mut config.amqp_plain_listen, &self.amqp_plain_listen);
+        set(&mut config.kafka_listen, &self.kafka_listen);
+        set(&mut config.kafka_plain_listen, &self.kafka_plain_listen);
         set(&mut config.workers, &self.workers);
         set(&mut config.functions_cache, &self.functions_cache);
         set(&mut config.hub_name, &self.hub_name);

@@ -182,7 +182,7 @@ fn systemd_is_told() {
     for port in ["--listen", "--peer-listen", "--ops-listen"] {
         serve.args([port, "127.0.0.1:0"]);
     }
-    for front in ["--mqtt-listen", "--https-listen", "--amqp-listen"] {
+    for front in ["--mqtt-listen", "--https-listen", "--amqp-listen", "--kafka-listen"] {
         serve.args([front, "off"]);
     }
     // An empty token in the environment counts as unset.
@@ -203,9 +203,15 @@ fn first_start() {
     let data = folder.path().join("data");
     let log = folder.path().join("log");
     let mut serve = command(&["serve", "--data", data.to_str().unwrap()]);
-    for port in
-        ["--listen", "--peer-listen", "--ops-listen", "--mqtt-listen", "--https-listen", "--amqp-listen"]
-    {
+    for port in [
+        "--listen",
+        "--peer-listen",
+        "--ops-listen",
+        "--mqtt-listen",
+        "--https-listen",
+        "--amqp-listen",
+        "--kafka-listen",
+    ] {
         serve.args([port, "127.0.0.1:0"]);
     }
     // Stands in for the node until it has announced itself, so that a slow launch can't fail the test.
@@ -227,7 +233,7 @@ fn first_start() {
     assert!(log.lines().count() <= 12 && !log.to_lowercase().contains("error"), "{log}");
     let hub: serde_json::Value =
         serde_json::from_slice(&std::fs::read(data.join("client/hub.json")).unwrap()).unwrap();
-    for name in ["mqtt", "https", "amqp"] {
+    for name in ["mqtt", "https", "amqp", "kafka"] {
         assert!(log.contains(&format!("{name}=127.0.0.1:{}", hub["ports"][name])), "{name}: {log}");
     }
     for name in ["client", "peers", "ops"] {

@@ -45,7 +45,7 @@ impl Place {
         for port in ["--listen", "--peer-listen", "--ops-listen", "--https-listen"] {
             serve.args([port, "127.0.0.1:0"]);
         }
-        serve.args(["--mqtt-listen", "off", "--amqp-listen", "off"]);
+        serve.args(["--mqtt-listen", "off", "--amqp-listen", "off", "--kafka-listen", "off"]);
         serve
     }
 

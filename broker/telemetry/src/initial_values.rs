@@ -44,6 +44,12 @@ const LABELED: &[(&str, &[Values])] = &[
     ("fleetline_http_login_refused_total", &[("reason", LOGIN_ERRORS)]),
     ("fleetline_http_login_refused_total", &[("reason", "address console proof")]),
     ("fleetline_http_requests_total", &[("kind", HTTP_KINDS), ("status", HTTP_STATUSES)]),
+    (
+        "fleetline_kafka_ended_total",
+        &[("reason", "closed idle login malformed not_reading revoked socket stopping unacknowledged")],
+    ),
+    ("fleetline_kafka_refused_total", &[]),
+    ("fleetline_kafka_requests_total", &[]),
     ("fleetline_limited_total", &[("limit", "device hub")]),
     ("fleetline_mqtt_bridge_messages_total", &[]),
     ("fleetline_mqtt_refused_total", &[("reason", MQTT_REASONS)]),

@@ -172,6 +172,8 @@ impl NodeProcess {
             .args(["--mqtt-plain-listen", &self.addresses.mqtt.to_string()])
             .args(["--mqtt-listen", &self.addresses.mqtts.to_string()])
             .args(["--amqp-listen", &self.addresses.amqps.to_string()])
+            // Earlier releases ignore this variable, and would refuse the flag.
+            .env("FLEETLINE_KAFKA_LISTEN", "off")
             .args(arguments)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)

@@ -98,7 +98,11 @@ pub struct StreamRetention {
 }
 
 impl StreamRetention {
-    fn check(self) -> Result<(), StreamError> {
+    /// Checks that both limits are in their ranges.
+    ///
+    /// # Errors
+    /// [`StreamError::InvalidRetention`].
+    pub fn check(self) -> Result<(), StreamError> {
         let limits = [
             (self.time_ms, RETENTION_MS_MIN..=RETENTION_MS_MAX, "ms", "1 second to 100 years"),
             (self.bytes, RETENTION_BYTES_MIN..=RETENTION_BYTES_MAX, "bytes", "1 MiB to 1 PiB per partition"),

@@ -86,6 +86,12 @@ pub(crate) struct FrontPorts {
     /// AMQP without TLS.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) amqp_plain: Option<u16>,
+    /// Kafka over TLS.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) kafka: Option<u16>,
+    /// Kafka without TLS.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) kafka_plain: Option<u16>,
 }
 
 /// The data directory.

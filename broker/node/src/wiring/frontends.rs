@@ -1,4 +1,4 @@
-//! Starts and stops the MQTT, HTTP and AMQP front ends of this node.
+//! Starts and stops the MQTT, HTTP, AMQP and Kafka front ends of this node.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use fleetline_hub::http::mount::{HttpMount, PeerInfo};
 use fleetline_hub::outbound;
 use fleetline_hub::provisioning::Registrar;
 use fleetline_hub::stream::Hub;
+use fleetline_kafka_front::{self as kafka, KafkaFront};
 use fleetline_mqtt_front::{self as mqtt, MqttContext, MqttLimits};
 use fleetline_topics_tier::Topics;
 use tokio::net::{TcpListener, TcpStream};
@@ -56,6 +57,7 @@ pub(crate) struct FrontendParts<'a> {
     pub(crate) topics: Arc<Topics>,
     /// For devices that register.
     pub(crate) registrar: Arc<dyn Registrar>,
+    pub(crate) kafka: Arc<KafkaFront>,
 }
 
 /// The running front ends.
@@ -90,6 +92,7 @@ impl Frontends {
             mounts,
             topics,
             registrar,
+            kafka,
         } = parts;
         let (ingest, tasks) = Ingest::start(&hub, &connections, IngestOptions::default());
         let gateway = Arc::new(DeviceGateway { hub: hub.clone(), connections: connections.clone(), ingest });
@@ -118,6 +121,7 @@ impl Frontends {
         frontends.others.spawn(revocation::follow(hub.clone(), frontends.connections.clone()));
         frontends.start_mqtt(doors.mqtt, doors.mqtt_plain, certs, &hub)?;
         frontends.start_amqp(doors.amqp, doors.amqp_plain, certs, &hub)?;
+        frontends.start_kafka(doors.kafka, doors.kafka_plain, certs, &hub, kafka)?;
         let mqtt = frontends.mqtt.clone();
         let amqp = frontends.amqp.clone();
         let context = HttpContext {
@@ -250,6 +254,34 @@ impl Frontends {
         if let Some(listener) = plain {
             start(listener, None, "amqp-plain");
         }
+        Ok(())
+    }
+
+    fn start_kafka(
+        &mut self,
+        over_tls: Option<TcpListener>,
+        plain: Option<TcpListener>,
+        certs: &Certificates,
+        hub: &Arc<dyn DeviceHub>,
+        front: Arc<KafkaFront>,
+    ) -> Result<(), NodeError> {
+        let serve = |front: Arc<KafkaFront>| {
+            move |socket, peer| kafka::serve(front.clone(), kafka::Listener::Plain, socket, peer)
+        };
+        let serve_tls = |front: Arc<KafkaFront>| {
+            move |socket, peer| kafka::serve(front.clone(), kafka::Listener::Tls, socket, peer)
+        };
+        let mut start = |listener, tls, name| {
+            let listening = Listening { hub: hub.clone(), tls, name, handshakes_max: HANDSHAKES_MAX };
+            self.listen(listening, listener, serve(front.clone()), serve_tls(front.clone()));
+        };
+        if let Some(listener) = over_tls {
+            start(listener, Some(tls_of(certs, &[], "kafka_listen")?), "kafka");
+        }
+        if let Some(listener) = plain {
+            start(listener, None, "kafka-plain");
+        }
+        self.others.spawn(front.run());
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! Opens the TCP ports for MQTT, HTTP and AMQP. `frontends` accepts connections on them.
+//! Opens the TCP ports for MQTT, HTTP, AMQP and Kafka. `frontends` accepts connections on them.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,12 +19,17 @@ const HTTPS_PORT: u16 = 443;
 const HTTP_PORT: u16 = 80;
 pub(super) const AMQP_PORT: u16 = 5671;
 const AMQP_PLAIN_PORT: u16 = 5672;
+const KAFKA_PORT: u16 = 9093;
+const KAFKA_PLAIN_PORT: u16 = 9092;
+
 /// The open ports of the front ends, before they accept connections.
 pub(crate) struct Listeners {
     pub(super) mqtt: Option<TcpListener>,
     pub(super) mqtt_plain: Option<TcpListener>,
     pub(super) amqp: Option<TcpListener>,
     pub(super) amqp_plain: Option<TcpListener>,
+    pub(super) kafka: Option<TcpListener>,
+    pub(super) kafka_plain: Option<TcpListener>,
     pub(super) https: Option<TcpListener>,
     pub(super) http_plain: Option<TcpListener>,
     /// The limit on the number of connections.
@@ -57,6 +62,8 @@ impl Listeners {
             },
             amqp: bind(config.amqp_listen, config, AMQP_PORT, "amqp_listen")?,
             amqp_plain: bind(config.amqp_plain_listen, config, AMQP_PLAIN_PORT, "amqp_plain_listen")?,
+            kafka: bind(config.kafka_listen, config, KAFKA_PORT, "kafka_listen")?,
+            kafka_plain: bind(config.kafka_plain_listen, config, KAFKA_PLAIN_PORT, "kafka_plain_listen")?,
             https: bind(config.https_listen, config, HTTPS_PORT, "https_listen")?,
             http_plain: bind(config.http_plain_listen, config, HTTP_PORT, "http_plain_listen")?,
         })
@@ -74,6 +81,8 @@ impl Listeners {
             http_plain = address(&self.http_plain),
             amqp = address(&self.amqp),
             amqp_plain = address(&self.amqp_plain),
+            kafka = address(&self.kafka),
+            kafka_plain = address(&self.kafka_plain),
             "listening for devices and services"
         );
     }
@@ -86,6 +95,8 @@ impl Listeners {
             mqtt_plain: port(&self.mqtt_plain),
             amqp: port(&self.amqp),
             amqp_plain: port(&self.amqp_plain),
+            kafka: port(&self.kafka),
+            kafka_plain: port(&self.kafka_plain),
             https: port(&self.https),
             http_plain: port(&self.http_plain),
         }
@@ -145,6 +156,8 @@ pub(super) fn ports_are_free(config: &NodeConfig) -> Result<(), NodeError> {
         config.http_plain_listen,
         config.amqp_listen,
         config.amqp_plain_listen,
+        config.kafka_listen,
+        config.kafka_plain_listen,
     ];
     tcp.extend(frontends.iter().filter_map(|front| match front {
         FrontListen::At(address) => Some(*address),

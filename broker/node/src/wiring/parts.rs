@@ -41,7 +41,7 @@ impl Replication {
             connections,
             partitions: self.identity.partitions,
             config: config.clone(),
-            host_names: certificate_hosts(config).to_vec(),
+            host_names: certificate_hosts(config),
             audit,
             address_rule: Arc::new(address_rule),
         })

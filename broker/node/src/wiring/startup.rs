@@ -14,6 +14,7 @@ use fleetline_env::real::RealEntropy;
 use fleetline_gateway::ops::{OpsOptions, OpsServer};
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::stream::Hub;
+use fleetline_kafka_front::{Advertised, KafkaFront, KafkaParts};
 use fleetline_native::connection::ALPN;
 use fleetline_native_front::limits::QuicLimits;
 use fleetline_native_front::{QuicFront, QuicOptions};
@@ -30,7 +31,7 @@ use crate::node::Node;
 use crate::pki::authentication::Authenticator;
 use crate::pki::certificates::Certificates;
 use crate::services::{Kinds, NodeServices, ServiceParts};
-use crate::storage::data_dir::DataDir;
+use crate::storage::data_dir::{DataDir, FrontPorts};
 use crate::wiring::frontends::{FrontendParts, Frontends};
 use crate::wiring::listeners::Listeners;
 use crate::wiring::peer_calls::PeerCalls;
@@ -86,11 +87,13 @@ impl Node {
             driver: driver.clone(),
         });
         hub.admin.health.services.get_or_init(|| services.health_issues());
+        let stream = Arc::new(CountingHub { hub: forwarding_hub.clone(), given: given.clone() });
         let parts = FrontendParts {
+            kafka: kafka_front(config, ports, forwarding_hub.clone(), stream.clone(), connections.clone()),
             certs,
             devices: devices.clone(),
             connections,
-            stream: Arc::new(CountingHub { hub: forwarding_hub.clone(), given: given.clone() }),
+            stream,
             objects: Some(node.objects.uploads.clone()),
             cluster: forwarding_hub.clone(),
             made_ms: data.made_ms(),
@@ -131,6 +134,22 @@ impl Node {
 fn address_rule(config: &NodeConfig) -> Result<AddressRule, NodeError> {
     AddressRule::new(&config.outbound_networks, &[config.ops_listen, config.peer_listen])
         .map_err(|error| NodeError::Config(format!("outbound_networks: {error}")))
+}
+
+fn kafka_front(
+    config: &NodeConfig,
+    ports: FrontPorts,
+    cluster: Arc<ForwardingHub>,
+    hub: Arc<CountingHub>,
+    connections: Arc<Connections>,
+) -> Arc<KafkaFront> {
+    let single_address = config.kafka_single_address;
+    // An empty host stands for the hub's name.
+    let default_host = if single_address { String::new() } else { config.host() };
+    let (host, port) = config.kafka_address().unwrap_or((default_host, None));
+    let tls_port = ports.kafka.map(|open| port.unwrap_or(open));
+    let advertised = Advertised { host, tls_port, plain_port: ports.kafka_plain };
+    KafkaFront::new(KafkaParts { cluster, hub, connections, advertised, single_address })
 }
 
 fn start_native_frontend(

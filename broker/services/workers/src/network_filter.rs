@@ -26,7 +26,7 @@ const SETTING: &str = "FLEETLINE_NETWORK";
 /// The variable that tells the launcher which ports are blocked. Without it, nothing is blocked.
 pub(crate) const VARIABLE: &str = "FLEETLINE_CLOSED_PORTS";
 /// Well-known ports that other servers use too, and that are therefore blocked only by address.
-const COMMON: [u16; 8] = [80, 443, 1883, 5671, 5672, 8080, 8443, 8883];
+const COMMON: [u16; 10] = [80, 443, 1883, 5671, 5672, 8080, 8443, 8883, 9092, 9093];
 /// How long the list of ports is good. With very many connections it takes a while to make.
 const GOOD_FOR: Duration = Duration::from_secs(60);
 /// `TCP_LISTEN`.

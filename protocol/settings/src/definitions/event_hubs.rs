@@ -6,12 +6,12 @@
 use fleetline_types::key_hash::azure_partition;
 use fleetline_types::{PartitionId, partition_of_key};
 
-use crate::{LevelRequirement, Setting, setting_enum, setting_struct};
+use crate::{LevelRequirement, Schema, Setting, setting_enum, setting_struct};
 
 /// The behavior of the Event Hubs endpoint.
 pub const EVENT_HUBS: Setting<EventHubsSettings> = Setting::new(
     "event-hubs",
-    "how partition keys of events select a partition",
+    "partition keys of events, and headers for Kafka consumers",
     EventHubsSettings::SCHEMA,
 )
 .with_remarks(
@@ -28,6 +28,9 @@ setting_struct! {
     pub struct EventHubsSettings {
         /// How a partition key selects a partition.
         pub partition_key_hash: KeyHash => KeyHash::SCHEMA,
+        /// Whether Kafka consumers get the headers of device messages AMQP-encoded, as from Azure Event Hubs, instead of as
+        /// UTF-8 text.
+        pub amqp_headers: bool => Schema::BOOLEAN,
     }
 }
 

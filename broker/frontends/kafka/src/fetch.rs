@@ -1,0 +1,363 @@
+//! Answers Fetch: reads stored batches, and converts the records that belong to the topic.
+//!
+//! A request first takes what each partition has. If that is too little, it waits for all partitions at once.
+//!
+//! Invariants:
+//! 1. The response has every requested partition, and never an empty batch.
+//! 2. A consumer that has all records of its topic is at the reported end, even if hidden records follow.
+//! 3. An offset is called out of range only if a majority confirms that, because consumers then skip records.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use fleetline_access::Action;
+use fleetline_batch::{BatchError, BatchReader};
+use fleetline_hub::stream::{Hub, HubError, ReadFrom, ReadReply, StoredBatch};
+use fleetline_kafka::{
+    ApiKey, BatchWriter, ErrorCode, FetchPartition, FetchPartitionResponse, FetchRequest, FetchResponse,
+    FetchTopicResponse,
+};
+use fleetline_settings::definitions::event_hubs::EVENT_HUBS;
+use fleetline_types::{Offset, PartitionId};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use crate::brokers::Placement;
+use crate::client::Client;
+use crate::errors::Refusal;
+use crate::records::{self, Delivery};
+use crate::topics::{self, Topic};
+
+/// The first version of Fetch with the current record format.
+const FIRST_VERSION: i16 = 4;
+/// No further partition is read once a response has this many bytes.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+/// The maximum bytes of one read.
+const READ_BYTES_MAX: usize = 4 << 20;
+/// The bytes of one read among hidden records.
+pub(crate) const SKIP_READ_BYTES: u64 = 1 << 20;
+/// The maximum number of such reads for one partition of a request.
+pub(crate) const SKIP_READS_MAX: usize = 4;
+/// The longest time that a request waits for records.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// A partition, and the name in `topic-streams` that selects its records.
+type View = (PartitionId, Option<Arc<str>>);
+
+/// The state that one connection's Fetch requests share.
+#[derive(Default)]
+pub(crate) struct Fetcher {
+    /// The last range of offsets in which only hidden records were found. A consumer's position doesn't move past
+    /// hidden records, so it would otherwise cause the same reads again and again.
+    hidden: HashMap<View, std::ops::Range<u64>>,
+}
+
+/// The progress in one requested partition.
+struct Cursor<'a> {
+    topic: &'a Topic,
+    partition: PartitionId,
+    /// The consumer's position after this response.
+    position: u64,
+    /// The next offset to read. Everything from `position` to here is hidden.
+    next: u64,
+    /// The partition's start and end, once it has been read.
+    bounds: Option<(u64, u64)>,
+    bytes_max: usize,
+    amqp_headers: bool,
+    writer: BatchWriter,
+    /// Why reading has stopped. A busy partition has no error code.
+    failure: Option<Refusal>,
+}
+
+impl Fetcher {
+    pub(crate) async fn fetch(
+        &mut self,
+        client: Client<'_>,
+        version: i16,
+        request: FetchRequest,
+    ) -> FetchResponse {
+        if request.session_id != 0 {
+            return FetchResponse {
+                error_code: ErrorCode::FETCH_SESSION_ID_NOT_FOUND,
+                ..FetchResponse::default()
+            };
+        }
+        let topics: Vec<_> = request.topics.iter().map(|asked| open(client, version, &asked.topic)).collect();
+        let amqp_headers = client.front.devices.settings().get(&EVENT_HUBS).amqp_headers;
+        let mut views = HashSet::new();
+        let mut cursors = Vec::new();
+        // For each requested partition, in order: whether it has a cursor.
+        let mut opened = Vec::new();
+        for (asked, topic) in request.topics.iter().zip(&topics) {
+            for partition in &asked.partitions {
+                let cursor = match topic {
+                    Ok(topic) => self.cursor(topic, partition, amqp_headers, &mut views),
+                    Err(refusal) => Err(refusal.clone()),
+                };
+                opened.push(cursor.map(|cursor| cursors.push(cursor)));
+            }
+        }
+        let hub = client.front.hub.as_ref();
+        let deadline =
+            Instant::now() + Duration::from_millis(request.max_wait_ms.max(0) as u64).min(WAIT_MAX);
+        read_available(hub, &mut cursors, (request.max_bytes.max(1) as usize).min(RESPONSE_BYTES_MAX)).await;
+        let min_bytes = (request.min_bytes.max(0) as usize).min(RESPONSE_BYTES_MAX);
+        if opened.iter().all(Result::is_ok) && !is_enough(&cursors, min_bytes) {
+            wait_for_records(hub, &mut cursors, min_bytes, deadline).await;
+            refuse_unreachable(hub, &mut cursors);
+        }
+        self.response(client, &request, opened, cursors)
+    }
+
+    fn cursor<'a>(
+        &self,
+        topic: &'a Topic,
+        asked: &FetchPartition,
+        amqp_headers: bool,
+        views: &mut HashSet<(String, PartitionId)>,
+    ) -> Result<Cursor<'a>, Refusal> {
+        let partition = topic.require_partition(asked.partition)?;
+        if !views.insert((topic.name.to_ascii_lowercase(), partition)) {
+            return Err(Refusal::new(ErrorCode::UNKNOWN_SERVER_ERROR, "the request names a partition twice"));
+        }
+        let position = u64::try_from(asked.fetch_offset)
+            .map_err(|_| Refusal::new(ErrorCode::OFFSET_OUT_OF_RANGE, "the offset is negative"))?;
+        let hidden = self.hidden.get(&(partition, topic.event_hub().cloned()));
+        Ok(Cursor {
+            topic,
+            partition,
+            position,
+            next: hidden.filter(|hidden| hidden.contains(&position)).map_or(position, |hidden| hidden.end),
+            bounds: None,
+            bytes_max: (asked.partition_max_bytes.max(1) as usize).min(READ_BYTES_MAX),
+            amqp_headers,
+            writer: BatchWriter::new(),
+            failure: None,
+        })
+    }
+
+    fn response(
+        &mut self,
+        client: Client<'_>,
+        request: &FetchRequest,
+        opened: Vec<Result<(), Refusal>>,
+        cursors: Vec<Cursor<'_>>,
+    ) -> FetchResponse {
+        let mut cursors = cursors.into_iter();
+        let mut results = opened.into_iter().filter_map(|opened| opened.map(|()| cursors.next()).transpose());
+        let mut responses = Vec::with_capacity(request.topics.len());
+        for asked in &request.topics {
+            let mut partitions = Vec::with_capacity(asked.partitions.len());
+            for (partition, result) in asked.partitions.iter().zip(&mut results) {
+                let mut response = FetchPartitionResponse {
+                    partition_index: partition.partition,
+                    ..FetchPartitionResponse::default()
+                };
+                if let Err(refusal) = result.and_then(|cursor| self.finish(cursor, &mut response)) {
+                    refusal.report(client.address(), ApiKey::Fetch, &asked.topic);
+                    response.error_code = refusal.code;
+                }
+                partitions.push(response);
+            }
+            responses.push(FetchTopicResponse { topic: asked.topic.clone(), partitions });
+        }
+        FetchResponse { responses, ..FetchResponse::default() }
+    }
+
+    fn finish(&mut self, cursor: Cursor<'_>, response: &mut FetchPartitionResponse) -> Result<(), Refusal> {
+        if cursor.next > cursor.position {
+            let view = (cursor.partition, cursor.topic.event_hub().cloned());
+            self.hidden.insert(view, cursor.position..cursor.next);
+        }
+        if let Some((start, end)) = cursor.bounds {
+            let end = if cursor.has_more() { end } else { cursor.position };
+            response.high_watermark = end as i64;
+            response.last_stable_offset = end as i64;
+            response.log_start_offset = start.min(end) as i64;
+        }
+        if cursor.writer.is_empty() {
+            return cursor.failure.map_or(Ok(()), Err);
+        }
+        // The consumer meets a lasting failure again with its next request.
+        metrics::counter!("fleetline_kafka_fetched_records_total").increment(cursor.writer.count() as u64);
+        response.records = Some(cursor.writer.finish());
+        Ok(())
+    }
+}
+
+fn open(client: Client<'_>, version: i16, name: &str) -> Result<Topic, Refusal> {
+    if version < FIRST_VERSION {
+        let message = "the record formats before Kafka 0.11 are not supported";
+        return Err(Refusal::new(ErrorCode::UNSUPPORTED_VERSION, message));
+    }
+    topics::open(client, Action::ReadEvents, name)
+}
+
+/// Reads the partitions in the order of the request, without waiting, until the response is full.
+async fn read_available(hub: &dyn Hub, cursors: &mut [Cursor<'_>], mut room: usize) {
+    for cursor in cursors {
+        if room == 0 {
+            return;
+        }
+        cursor.bytes_max = cursor.bytes_max.min(room);
+        let mut bytes = cursor.bytes_max as u64;
+        for _ in 0..=SKIP_READS_MAX {
+            let result = read(hub, cursor.partition, cursor.next, bytes, Duration::ZERO).await;
+            cursor.take(result);
+            if !cursor.writer.is_empty() || !cursor.has_more() || cursor.failure.is_some() {
+                break;
+            }
+            bytes = SKIP_READ_BYTES;
+            tokio::task::yield_now().await;
+        }
+        room = room.saturating_sub(cursor.bytes());
+    }
+}
+
+/// Whether to respond without waiting.
+fn is_enough(cursors: &[Cursor<'_>], min_bytes: usize) -> bool {
+    let is_urgent = |cursor: &Cursor<'_>| match &cursor.failure {
+        Some(refusal) => refusal.code != ErrorCode::NONE,
+        None => cursor.bounds.is_none() || cursor.has_more() || cursor.bytes() >= cursor.bytes_max,
+    };
+    cursors.iter().any(is_urgent) || cursors.iter().map(Cursor::bytes).sum::<usize>() >= min_bytes
+}
+
+async fn wait_for_records(hub: &dyn Hub, cursors: &mut [Cursor<'_>], min_bytes: usize, deadline: Instant) {
+    let mut reads = FuturesUnordered::new();
+    for (index, cursor) in cursors.iter().enumerate() {
+        if cursor.failure.is_none() {
+            reads.push(read_until(hub, index, cursor.partition, cursor.next, cursor.bytes_max, deadline));
+        }
+    }
+    while Instant::now() < deadline {
+        let Ok(Some((index, result))) = timeout_at(deadline, reads.next()).await else {
+            // If all partitions are busy, an early response would only make the consumer ask again.
+            return sleep_until(deadline).await;
+        };
+        cursors[index].take(result);
+        if is_enough(cursors, min_bytes) {
+            return;
+        }
+        let cursor = &cursors[index];
+        if cursor.failure.is_none() {
+            reads.push(read_until(hub, index, cursor.partition, cursor.next, cursor.bytes_max, deadline));
+        }
+    }
+}
+
+/// Sends consumers to another node if this node is cut off. Its replicas would look idle for ever.
+fn refuse_unreachable(hub: &dyn Hub, cursors: &mut [Cursor<'_>]) {
+    if cursors.iter().any(|cursor| !cursor.writer.is_empty()) {
+        return;
+    }
+    let placement = Placement::of(hub.metadata());
+    for cursor in cursors.iter_mut().filter(|cursor| placement.reachable(cursor.partition).is_none()) {
+        let message = "this node can't reach a majority of the partition's replicas";
+        cursor.failure.get_or_insert_with(|| Refusal::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, message));
+    }
+}
+
+async fn read_until(
+    hub: &dyn Hub,
+    index: usize,
+    partition: PartitionId,
+    from: u64,
+    bytes: usize,
+    deadline: Instant,
+) -> (usize, Result<ReadReply, Refusal>) {
+    let wait = deadline.saturating_duration_since(Instant::now());
+    (index, read(hub, partition, from, bytes as u64, wait).await)
+}
+
+/// Reads a partition. The error has one of the few codes that Java accepts in a Fetch response.
+async fn read(
+    hub: &dyn Hub,
+    partition: PartitionId,
+    from: u64,
+    bytes: u64,
+    wait: Duration,
+) -> Result<ReadReply, Refusal> {
+    let mut error = match hub.read(partition, Offset(from), bytes, wait).await {
+        Ok(reply) => return Ok(reply),
+        Err(error) => error,
+    };
+    if matches!(error, HubError::OffsetBeyondEnd { .. }) {
+        // The replica may lag behind the replica that the consumer has read from before.
+        error = hub.resolve(partition, ReadFrom::Offset(Offset(from))).await.err().unwrap_or_else(|| {
+            HubError::Busy { reason: "the replica is catching up".to_owned(), retry_after_ms: 100 }
+        });
+    }
+    let code = match error {
+        HubError::OffsetGone { .. } | HubError::OffsetBeyondEnd { .. } => ErrorCode::OFFSET_OUT_OF_RANGE,
+        HubError::NotFound(_) => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
+        HubError::NotLeader { .. } | HubError::Unavailable(_) | HubError::Unknown(_) => {
+            ErrorCode::NOT_LEADER_OR_FOLLOWER
+        }
+        HubError::Busy { .. } => ErrorCode::NONE,
+        _ => ErrorCode::KAFKA_STORAGE_ERROR,
+    };
+    Err(Refusal::new(code, error.to_string()))
+}
+
+impl Cursor<'_> {
+    /// The bytes of the converted records.
+    fn bytes(&self) -> usize {
+        if self.writer.is_empty() { 0 } else { self.writer.len() }
+    }
+
+    /// Whether the partition has records that have not been looked at.
+    fn has_more(&self) -> bool {
+        self.bounds.is_some_and(|(_, end)| self.next < end)
+    }
+
+    fn take(&mut self, result: Result<ReadReply, Refusal>) {
+        let reply = match result {
+            Ok(reply) => reply,
+            Err(refusal) => {
+                self.failure = Some(refusal);
+                return;
+            }
+        };
+        self.bounds = Some((reply.start.0, reply.high_watermark.0));
+        for stored in reply.batches {
+            if self.bytes() >= self.bytes_max {
+                return;
+            }
+            match self.convert(stored) {
+                Ok(true) => {}
+                Ok(false) => return,
+                Err(error) => {
+                    self.failure = Some(Refusal::new(ErrorCode::KAFKA_STORAGE_ERROR, error.to_string()));
+                    return;
+                }
+            }
+        }
+        self.next = self.next.max(reply.next.0);
+    }
+
+    /// Converts the wanted records of a batch. Returns whether it has reached the end of the batch.
+    fn convert(&mut self, stored: StoredBatch) -> Result<bool, BatchError> {
+        let StoredBatch { base_offset, enqueued, batch } = stored;
+        let keeps_time = self.topic.is_named();
+        for (offset, record) in (base_offset.0..).zip(BatchReader::new(batch)?) {
+            let record = record?;
+            if offset < self.next {
+                continue;
+            }
+            if self.topic.shows(&record) {
+                // The limit is not exact, so that most batches are read only once.
+                let is_full = self.bytes() >= 2 * self.bytes_max;
+                let delivery = Delivery { offset, enqueued, keeps_time, amqp_headers: self.amqp_headers };
+                if is_full || !records::push(&mut self.writer, &record, delivery) {
+                    return Ok(false);
+                }
+                self.position = offset + 1;
+            }
+            self.next = offset + 1;
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,104 @@
+//! The Kafka front end: producers, consumers, consumer groups and administration, over any byte stream.
+//!
+//! [`serve`] runs one connection in the calling task. `protocol/kafka` encodes and decodes the messages.
+//!
+//! ```text
+//! socket ─ login ─ connection ─┬─ metadata   brokers, topics and coordinators
+//!                              ├─ produce    Kafka batches to stored batches (records)
+//!                              ├─ fetch      stored batches to Kafka batches (records)
+//!                              ├─ offsets    the start and the end of a partition, and search by time
+//!                              ├─ groups     consumer groups and their offsets
+//!                              └─ admin      named streams and their retention (configs)
+//! ```
+//!
+//! Invariants:
+//! 1. Before its login, a connection can only ask for the API versions, in small frames and for a limited time.
+//! 2. Responses have the order of their requests. Only Produce requests overlap, and the batches that a connection
+//!    sends to a partition are stored in their order.
+//! 3. A batch is acknowledged only after a majority of the replicas has it on disk.
+//! 4. Every node serves every partition and group. Metadata names the leaders only to save a hop.
+//!
+//! Not supported: transactions, fetch sessions, leader epochs and the compact encodings.
+#![deny(missing_docs)]
+
+mod admin;
+mod brokers;
+mod client;
+mod configs;
+mod connection;
+mod errors;
+mod fetch;
+mod groups;
+mod login;
+mod metadata;
+mod offsets;
+mod produce;
+mod records;
+mod socket;
+#[cfg(test)]
+mod tests;
+mod topics;
+
+use std::sync::Arc;
+
+use fleetline_hub::cluster::Cluster;
+use fleetline_hub::devices::connections::Connections;
+use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::stream::Hub;
+use fleetline_hub::visible::LastEnqueuedCache;
+
+use crate::brokers::Brokers;
+pub use crate::brokers::{Advertised, Listener};
+pub use crate::connection::serve;
+pub use crate::groups::DOCUMENTS;
+use crate::groups::Groups;
+use crate::topics::Topics;
+
+/// The dependencies of [`KafkaFront`].
+pub struct KafkaParts {
+    /// The cluster.
+    pub cluster: Arc<dyn Cluster>,
+    /// The hub that consumers read from. It must answer for every partition.
+    pub hub: Arc<dyn Hub>,
+    /// Tells connections when the node stops, and when the settings have changed.
+    pub connections: Arc<Connections>,
+    /// Where clients reach this node.
+    pub advertised: Advertised,
+    /// Whether all nodes share one address, so that clients must see a single broker.
+    pub single_address: bool,
+}
+
+/// The state that all Kafka connections of a node share.
+pub struct KafkaFront {
+    cluster: Arc<dyn Cluster>,
+    devices: Arc<dyn DeviceHub>,
+    hub: Arc<dyn Hub>,
+    connections: Arc<Connections>,
+    brokers: Arc<Brokers>,
+    topics: Arc<Topics>,
+    groups: Arc<Groups>,
+    ends: LastEnqueuedCache,
+}
+
+impl KafkaFront {
+    /// Creates the front end, which answers other nodes from now on. A node without a Kafka port needs it too, because
+    /// that node can coordinate consumer groups.
+    pub fn new(parts: KafkaParts) -> Arc<KafkaFront> {
+        let KafkaParts { cluster, hub, connections, advertised, single_address } = parts;
+        Arc::new(KafkaFront {
+            devices: cluster.devices(),
+            hub,
+            connections,
+            brokers: Brokers::new(cluster.clone(), advertised, single_address),
+            topics: Topics::new(cluster.clone()),
+            groups: Groups::new(cluster.clone()),
+            ends: LastEnqueuedCache::new(false),
+            cluster,
+        })
+    }
+
+    /// Runs the timers of the consumer groups. Never returns.
+    pub async fn run(self: Arc<Self>) {
+        self.groups.clone().run().await;
+    }
+}

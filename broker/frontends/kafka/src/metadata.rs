@@ -1,0 +1,102 @@
+//! Answers Metadata and FindCoordinator. No topic is created implicitly.
+
+use std::collections::BTreeSet;
+
+use fleetline_access::Action;
+use fleetline_kafka::{
+    ApiKey, ErrorCode, FindCoordinatorRequest, FindCoordinatorResponse, MetadataRequest, MetadataResponse,
+    MetadataTopic,
+};
+
+use crate::brokers::Layout;
+use crate::client::Client;
+use crate::errors::Refusal;
+use crate::produce::no_transactions;
+use crate::topics::{self, Topic};
+
+/// The maximum number of partitions in a response. No hub has more, but a request can spell a name in many ways.
+const PARTITIONS_MAX: u32 = 100_000;
+/// The `key_type` of a consumer group.
+const GROUP_KEY: i8 = 0;
+
+pub(crate) async fn describe(client: Client<'_>, request: MetadataRequest) -> MetadataResponse {
+    let front = client.front;
+    let is_unknown = |name: &String| front.topics.find(name).is_none();
+    if request.topics.as_ref().is_none_or(|names| names.iter().any(is_unknown)) {
+        front.topics.refresh().await;
+    }
+    let layout = front.brokers.layout(client.listener).await;
+    let topics = match request.topics {
+        Some(names) => named_topics(client, &layout, names),
+        None => {
+            let settings = front.devices.settings();
+            let mut all = front.topics.all();
+            all.retain(|topic| client.login.may(&settings, Action::DescribeEventHubs, &topic.name));
+            all.into_iter().map(|topic| described(&layout, topic)).collect()
+        }
+    };
+    MetadataResponse {
+        brokers: layout.brokers,
+        cluster_id: Some(layout.placement.cluster),
+        // Every node can change the streams.
+        controller_id: layout.this,
+        topics,
+        ..MetadataResponse::default()
+    }
+}
+
+fn named_topics(client: Client<'_>, layout: &Layout, names: Vec<String>) -> Vec<MetadataTopic> {
+    let mut partitions = 0;
+    let mut topics = Vec::new();
+    for name in names.into_iter().collect::<BTreeSet<String>>() {
+        match topics::open(client, Action::DescribeEventHubs, &name) {
+            Ok(topic) if partitions < PARTITIONS_MAX => {
+                partitions += topic.partitions;
+                topics.push(described(layout, topic));
+            }
+            Ok(_) => break,
+            Err(refusal) => {
+                refusal.report(client.address(), ApiKey::Metadata, &name);
+                topics.push(MetadataTopic { error_code: refusal.code, name, ..MetadataTopic::default() });
+            }
+        }
+    }
+    topics
+}
+
+fn described(layout: &Layout, topic: Topic) -> MetadataTopic {
+    let partitions =
+        (0..).map_while(|index| Some(layout.partition(index, topic.partition(index)?))).collect();
+    MetadataTopic { name: topic.name, partitions, ..MetadataTopic::default() }
+}
+
+pub(crate) async fn find_coordinator(
+    client: Client<'_>,
+    request: &FindCoordinatorRequest,
+) -> FindCoordinatorResponse {
+    let refusal = if request.key_type == GROUP_KEY {
+        let layout = client.front.brokers.layout(client.listener).await;
+        if let Some(broker) =
+            client.front.groups.coordinator(&request.key).and_then(|node| layout.broker_for(node))
+        {
+            return FindCoordinatorResponse {
+                node_id: broker.node_id,
+                host: broker.host.clone(),
+                port: broker.port,
+                ..FindCoordinatorResponse::default()
+            };
+        }
+        Refusal::new(
+            ErrorCode::COORDINATOR_NOT_AVAILABLE,
+            "the group's partition has no leader at the moment",
+        )
+    } else {
+        no_transactions()
+    };
+    refusal.report(client.address(), ApiKey::FindCoordinator, "");
+    FindCoordinatorResponse {
+        error_code: refusal.code,
+        error_message: Some(refusal.message),
+        ..FindCoordinatorResponse::default()
+    }
+}

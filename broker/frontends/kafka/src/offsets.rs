@@ -1,0 +1,139 @@
+//! Answers ListOffsets: the start and the end of a topic's partition, and the first record at or after a time.
+//!
+//! The end follows the last record that consumers get, so that they can reach it. A search by time uses the enqueued
+//! time, which is the only time that the stream indexes.
+
+use std::time::Duration;
+
+use fleetline_access::Action;
+use fleetline_batch::BatchReader;
+use fleetline_hub::stream::{Hub, HubError, ReadFrom};
+use fleetline_kafka::{
+    ApiKey, ErrorCode, ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest,
+    ListOffsetsResponse, ListOffsetsTopicResponse,
+};
+use fleetline_types::{PartitionId, TimestampMs};
+use futures::future::join_all;
+
+use crate::client::Client;
+use crate::errors::Refusal;
+use crate::fetch::{SKIP_READ_BYTES, SKIP_READS_MAX};
+use crate::topics::{self, Topic};
+
+/// The timestamp that asks for the end.
+const LATEST: i64 = -1;
+/// The timestamp that asks for the start.
+const EARLIEST: i64 = -2;
+/// No offset, or no timestamp.
+const NONE: i64 = -1;
+/// The number of partitions that are asked at the same time.
+const CONCURRENCY: usize = 32;
+
+pub(crate) async fn list(client: Client<'_>, request: ListOffsetsRequest) -> ListOffsetsResponse {
+    let mut topics = Vec::with_capacity(request.topics.len());
+    for asked in request.topics {
+        let topic = topics::open(client, Action::DescribeEventHubs, &asked.name);
+        let mut partitions = Vec::with_capacity(asked.partitions.len());
+        for chunk in asked.partitions.chunks(CONCURRENCY) {
+            let mut answers = Vec::with_capacity(chunk.len());
+            for partition in chunk {
+                answers.push(answer(client, &asked.name, &topic, partition));
+            }
+            partitions.extend(join_all(answers).await);
+        }
+        topics.push(ListOffsetsTopicResponse { name: asked.name, partitions });
+    }
+    ListOffsetsResponse { topics, ..ListOffsetsResponse::default() }
+}
+
+async fn answer(
+    client: Client<'_>,
+    name: &str,
+    topic: &Result<Topic, Refusal>,
+    asked: &ListOffsetsPartition,
+) -> ListOffsetsPartitionResponse {
+    let found = match topic {
+        Ok(topic) => find(client, topic, asked).await,
+        Err(refusal) => Err(refusal.clone()),
+    };
+    let (error_code, (offset, timestamp)) = match found {
+        Ok(found) => (ErrorCode::NONE, found),
+        Err(refusal) => {
+            refusal.report(client.address(), ApiKey::ListOffsets, name);
+            (refusal.code, (NONE, NONE))
+        }
+    };
+    ListOffsetsPartitionResponse {
+        partition_index: asked.partition_index,
+        error_code,
+        old_style_offsets: if offset == NONE { Vec::new() } else { vec![offset] },
+        timestamp,
+        offset,
+        ..ListOffsetsPartitionResponse::default()
+    }
+}
+
+/// The offset and the timestamp of the response.
+async fn find(
+    client: Client<'_>,
+    topic: &Topic,
+    asked: &ListOffsetsPartition,
+) -> Result<(i64, i64), Refusal> {
+    let partition = topic.require_partition(asked.partition_index)?;
+    let hub = &client.front.hub;
+    let found = match asked.timestamp {
+        EARLIEST => hub.resolve(partition, ReadFrom::Earliest).await.map(|start| (start.0 as i64, NONE)),
+        LATEST => client
+            .front
+            .ends
+            .find(hub, partition, topic.event_hub())
+            .await
+            .map(|(start, last)| (last.map_or(0, |last| last.offset + 1).max(start.0) as i64, NONE)),
+        time if time >= 0 => search(hub.as_ref(), topic, partition, time).await,
+        _ => {
+            let message = "only the start, the end and times can be looked up";
+            return Err(Refusal::new(ErrorCode::UNSUPPORTED_VERSION, message));
+        }
+    };
+    found.map_err(|error| {
+        let code = match error {
+            HubError::NotFound(_) => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
+            // All clients retry after this code.
+            _ => ErrorCode::NOT_LEADER_OR_FOLLOWER,
+        };
+        Refusal::new(code, error.to_string())
+    })
+}
+
+/// Finds the topic's first record that was enqueued at or after `time`. After a long run of hidden records it returns
+/// an offset among them, from which a consumer reaches the same record.
+async fn search(
+    hub: &dyn Hub,
+    topic: &Topic,
+    partition: PartitionId,
+    time: i64,
+) -> Result<(i64, i64), HubError> {
+    let damaged = |error: fleetline_batch::BatchError| HubError::Damaged(error.to_string());
+    let mut next = hub.resolve(partition, ReadFrom::Time(TimestampMs(time as u64))).await?;
+    for attempt in 0..=SKIP_READS_MAX {
+        // The first batch usually has the record.
+        let bytes = if attempt == 0 { 1 } else { SKIP_READ_BYTES };
+        let reply = hub.read(partition, next, bytes, Duration::ZERO).await?;
+        for stored in reply.batches {
+            for (offset, record) in
+                (stored.base_offset.0..).zip(BatchReader::new(stored.batch).map_err(damaged)?)
+            {
+                if offset >= next.0 && topic.shows(&record.map_err(damaged)?) {
+                    return Ok((offset as i64, stored.enqueued.0 as i64));
+                }
+            }
+        }
+        next = reply.next;
+        if next >= reply.high_watermark {
+            break;
+        }
+    }
+    // The replica that was read may lag, so only a majority can tell that nothing follows.
+    let end = hub.resolve(partition, ReadFrom::Latest).await?;
+    Ok(if next >= end { (NONE, NONE) } else { (next.0 as i64, time) })
+}

@@ -1,0 +1,180 @@
+//! Converts between Kafka records and stored records.
+//!
+//! The key is the record's `device`, the value is its body, and the headers are its application properties. Two system
+//! properties hold what these can't express:
+//!
+//! | Property | Content |
+//! |---|---|
+//! | `KAFKA_KEY` | A key that is too long for `device`. The property is repeated for each 64 KiB. |
+//! | `KAFKA_NULLS` | One byte of flags, and then one byte with the index of each header whose value is null. |
+//!
+//! An empty `device` is a null key, unless a flag says otherwise. So the usual record needs neither property.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use fleetline_batch::limits::{BATCH_BYTES_MAX, DEVICE_ID_BYTES_MAX, PROPERTY_BYTES_MAX};
+use fleetline_batch::{BatchBuilder, Compression, Producer, PushError, RecordRef, RecordView};
+use fleetline_devices::endpoints;
+use fleetline_hub::devices::record_origin::{auth_method, sender};
+use fleetline_iothub::bag::internal::{KAFKA_KEY, KAFKA_NULLS};
+use fleetline_iothub::bag::{SystemProperty, is_stamped_name};
+use fleetline_kafka::{BatchWriter, RecordBatch};
+use fleetline_types::TimestampMs;
+use fleetline_types::utc::format_time;
+use smallvec::{SmallVec, smallvec};
+
+/// Flag: the key is empty, and not null.
+const EMPTY_KEY: u8 = 1;
+/// Flag: the value is null, and not empty.
+const NULL_VALUE: u8 = 2;
+
+/// Converts a producer's batch. A record without a timestamp gets `now`. Returns `None` for a batch without records.
+///
+/// Headers with the names of the hub's stamps are dropped, as on every other protocol. Otherwise a producer could pass
+/// its records off as a device's.
+pub(crate) fn to_stored(
+    batch: &RecordBatch,
+    producer: Producer,
+    now: TimestampMs,
+) -> Result<Option<Bytes>, PushError> {
+    let mut builder = BatchBuilder::new(BATCH_BYTES_MAX);
+    let mut properties: Vec<(&[u8], &[u8])> = Vec::new();
+    for record in batch.records() {
+        let key = record.key.unwrap_or_default();
+        let empty_key = if record.key.is_some() && key.is_empty() { EMPTY_KEY } else { 0 };
+        let null_value = if record.value.is_none() { NULL_VALUE } else { 0 };
+        let mut nulls: SmallVec<[u8; 8]> = smallvec![empty_key | null_value];
+        properties.clear();
+        for (name, value) in record.headers.filter(|(name, _)| !is_stamped_name(name)) {
+            if value.is_none() {
+                // The builder refuses a record with more than 256 properties.
+                nulls.push(properties.len() as u8);
+            }
+            properties.push((name.as_bytes(), value.unwrap_or_default()));
+        }
+        let is_long = key.len() > DEVICE_ID_BYTES_MAX;
+        let mut system: Vec<(u8, &[u8])> = Vec::new();
+        if is_long {
+            system.extend(key.chunks(PROPERTY_BYTES_MAX).map(|part| (KAFKA_KEY, part)));
+        }
+        if nulls.len() > 1 || nulls[0] != 0 {
+            system.push((KAFKA_NULLS, nulls.as_slice()));
+        }
+        builder.push(&RecordRef {
+            device: if is_long { &[] } else { key },
+            time: u64::try_from(record.timestamp).map_or(now, TimestampMs),
+            endpoints: endpoints::TELEMETRY,
+            system: &system,
+            properties: &properties,
+            body: record.value.unwrap_or_default(),
+        })?;
+    }
+    // A producer that compresses expects to save disk space.
+    let is_plain = batch.compression() == fleetline_kafka::Compression::None;
+    Ok(builder.finish(producer, if is_plain { Compression::None } else { Compression::Lz4 }))
+}
+
+/// Where a stored record is, and how a consumer gets it.
+#[derive(Clone, Copy)]
+pub(crate) struct Delivery {
+    pub(crate) offset: u64,
+    pub(crate) enqueued: TimestampMs,
+    /// Whether the record's timestamp is its producer's. Otherwise it is the enqueued time.
+    pub(crate) keeps_time: bool,
+    /// Whether the headers of a device's record are AMQP-encoded.
+    pub(crate) amqp_headers: bool,
+}
+
+type Headers<'a> = SmallVec<[(Cow<'a, str>, Option<Cow<'a, [u8]>>); 8]>;
+
+/// Adds a stored record to a Kafka batch. Returns `false` if its offset is too far from the batch's first offset.
+pub(crate) fn push(writer: &mut BatchWriter, record: &RecordView, delivery: Delivery) -> bool {
+    let mut long_key = Vec::new();
+    let mut nulls: &[u8] = &[];
+    let mut has_named_properties = false;
+    for (number, value) in record.system_slices() {
+        match number {
+            KAFKA_KEY => long_key.extend_from_slice(value),
+            KAFKA_NULLS => nulls = value,
+            _ => has_named_properties = true,
+        }
+    }
+    let (flags, null_headers) = nulls.split_first().map_or((0, nulls), |(flags, rest)| (*flags, rest));
+    let key: &[u8] = if long_key.is_empty() { &record.device } else { &long_key };
+    let key = (!key.is_empty() || flags & EMPTY_KEY != 0).then_some(key);
+    let value = (!record.body.is_empty() || flags & NULL_VALUE == 0).then_some(&record.body[..]);
+
+    let sender = if has_named_properties { sender(record) } else { None };
+    let mut headers = Headers::new();
+    for (index, (name, value)) in record.property_slices().enumerate() {
+        let is_null = value.is_empty() && null_headers.iter().any(|null| usize::from(*null) == index);
+        let value = header_value(Cow::Borrowed(value), delivery.amqp_headers && sender.is_some());
+        headers.push((String::from_utf8_lossy(name), (!is_null).then_some(value)));
+    }
+    if has_named_properties {
+        add_system_headers(&mut headers, record, sender.as_deref(), delivery);
+    }
+    let time = if delivery.keeps_time { record.time } else { delivery.enqueued };
+    let headers = headers.iter().map(|(name, value)| (&**name, value.as_deref()));
+    writer.push(delivery.offset as i64, time.0 as i64, key, value, headers)
+}
+
+/// Adds the system properties under the names that Event Hubs readers know.
+fn add_system_headers<'a>(
+    headers: &mut Headers<'a>,
+    record: &'a RecordView,
+    sender: Option<&'a [u8]>,
+    delivery: Delivery,
+) {
+    use SystemProperty::{
+        ConnectionAuthMethod, ConnectionDeviceId, ConnectionModuleId, ContentEncoding, ContentType,
+        EnqueuedTime, MessageId, MessageSource, To, UserId,
+    };
+    let amqp = delivery.amqp_headers && sender.is_some();
+    let has =
+        |property: SystemProperty| record.system_slices().any(|(number, _)| number == property.number());
+    let mut add = |property: SystemProperty, value: Cow<'a, [u8]>| {
+        if let Some(name) = property.routed_name() {
+            headers.push((Cow::Borrowed(name), Some(value)));
+        }
+    };
+    for (number, value) in record.system_slices() {
+        match SystemProperty::from_number(number) {
+            None | Some(ConnectionDeviceId) => {}
+            Some(ConnectionAuthMethod) => {
+                let method = auth_method(&String::from_utf8_lossy(value), has(ConnectionModuleId));
+                add(ConnectionAuthMethod, header_value(Cow::Owned(method.into_bytes()), amqp));
+            }
+            // Azure Event Hubs never encodes these.
+            Some(property @ (MessageId | UserId | To | ContentType | ContentEncoding)) => {
+                add(property, Cow::Borrowed(value));
+            }
+            Some(property) => add(property, header_value(Cow::Borrowed(value), amqp)),
+        }
+    }
+    let Some(sender) = sender else { return };
+    add(ConnectionDeviceId, header_value(Cow::Borrowed(sender), amqp));
+    if !has(MessageSource) {
+        add(MessageSource, header_value(Cow::Borrowed(b"Telemetry".as_slice()), amqp));
+    }
+    if !has(EnqueuedTime) {
+        let mut time = Vec::new();
+        if amqp {
+            fleetline_amqp::Writer::new(&mut time).timestamp(delivery.enqueued.0 as i64);
+        } else {
+            time = format_time(delivery.enqueued.0).into_bytes();
+        }
+        add(EnqueuedTime, Cow::Owned(time));
+    }
+}
+
+/// A text as it is, or as an AMQP string.
+fn header_value(text: Cow<'_, [u8]>, amqp: bool) -> Cow<'_, [u8]> {
+    if !amqp {
+        return text;
+    }
+    let mut encoded = Vec::with_capacity(text.len() + 5);
+    fleetline_amqp::Writer::new(&mut encoded).string(&String::from_utf8_lossy(&text));
+    Cow::Owned(encoded)
+}

@@ -1,0 +1,159 @@
+//! Creating, changing and deleting topics.
+
+use fleetline_access::audit::Audit;
+use fleetline_hub::named_streams::RETENTION_MS_MAX;
+use fleetline_kafka::{
+    AlterConfigsRequest, AlterConfigsResource, AlterConfigsResponse, ConfigChange, ConfigEntry,
+    CreatableTopic, CreateTopicsRequest, CreateTopicsResponse, DeleteTopicsRequest, DeleteTopicsResponse,
+    DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResponse, IncrementalAlterConfigsRequest,
+    IncrementalAlterConfigsResource, IncrementalAlterConfigsResponse,
+};
+
+use super::*;
+
+fn entries(configs: &[(&str, &str)]) -> Vec<ConfigEntry> {
+    configs
+        .iter()
+        .map(|(name, value)| ConfigEntry { name: (*name).into(), value: Some((*value).into()) })
+        .collect()
+}
+
+fn creation(name: &str, num_partitions: i32, configs: &[(&str, &str)]) -> CreateTopicsRequest {
+    let topic = CreatableTopic {
+        name: name.into(),
+        num_partitions,
+        configs: entries(configs),
+        ..CreatableTopic::default()
+    };
+    CreateTopicsRequest { topics: vec![topic], timeout_ms: 1000, validate_only: false }
+}
+
+async fn create(client: &mut TestClient, request: CreateTopicsRequest) -> ErrorCode {
+    let response: CreateTopicsResponse = client.call(request).await;
+    response.topics[0].error_code
+}
+
+async fn delete(client: &mut TestClient, name: &str) -> ErrorCode {
+    let request = DeleteTopicsRequest { topic_names: vec![name.into()], timeout_ms: 1000 };
+    let response: DeleteTopicsResponse = client.call(request).await;
+    response.responses[0].error_code
+}
+
+/// The values of `cleanup.policy` and `retention.ms`.
+async fn described(client: &mut TestClient, name: &str) -> Vec<String> {
+    let keys = Some(vec!["cleanup.policy".to_owned(), "retention.ms".to_owned()]);
+    let resources = vec![DescribeConfigsResource {
+        resource_type: 2,
+        resource_name: name.into(),
+        configuration_keys: keys,
+    }];
+    let mut response: DescribeConfigsResponse =
+        client.call(DescribeConfigsRequest { resources, ..DescribeConfigsRequest::default() }).await;
+    response.results.remove(0).configs.into_iter().filter_map(|config| config.value).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_topic_is_a_named_stream() {
+    let world = World::new();
+    let mut client = world.client("iothubowner").await;
+    let configs = [("cleanup.policy", "compact"), ("retention.ms", "-1"), ("segment.bytes", "1000")];
+    assert_eq!(create(&mut client, creation("offsets", -1, &configs)).await, ErrorCode::NONE);
+    let stream = world.hub.settings().streams().get("offsets").cloned().unwrap();
+    let retention = StreamRetention { time_ms: Some(RETENTION_MS_MAX), bytes: None, keep_all: true };
+    assert_eq!((stream.partitions, stream.retention), (4, retention));
+    assert_eq!(described(&mut client, "offsets").await, ["compact", "-1"]);
+    assert_eq!(client.produce("offsets", batch("a", None)).await.error_code, ErrorCode::NONE);
+
+    assert_eq!(delete(&mut client, "offsets").await, ErrorCode::NONE);
+    assert_eq!(delete(&mut client, "offsets").await, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION);
+    assert_eq!(delete(&mut client, HUB).await, ErrorCode::POLICY_VIOLATION);
+    assert_eq!(client.fetch("offsets", 0).await.error_code, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION);
+    assert_eq!(create(&mut client, creation("offsets", 1, &[])).await, ErrorCode::NONE);
+    assert!(fetched(&client.fetch("offsets", 0).await).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_or_validated_topic_is_not_created() {
+    let world = World::new();
+    world.stream("alarms").await;
+    let mut client = world.client("iothubowner").await;
+    for (request, code) in [
+        (creation("Alarms", 1, &[]), ErrorCode::TOPIC_ALREADY_EXISTS),
+        (creation(HUB, 1, &[]), ErrorCode::TOPIC_ALREADY_EXISTS),
+        (creation("a b", 1, &[]), ErrorCode::INVALID_TOPIC_EXCEPTION),
+        (creation("new", 0, &[]), ErrorCode::INVALID_PARTITIONS),
+        (creation("new", 65, &[]), ErrorCode::INVALID_PARTITIONS),
+        (creation("new", 1, &[("retention.ms", "5")]), ErrorCode::INVALID_CONFIG),
+        (creation("new", 1, &[("retention.ms", "1d")]), ErrorCode::INVALID_CONFIG),
+        (creation("new", 1, &[("retention.msec", "60000")]), ErrorCode::INVALID_CONFIG),
+        (creation("new", 1, &[("cleanup.policy", "archive")]), ErrorCode::INVALID_CONFIG),
+        (
+            CreateTopicsRequest { validate_only: true, ..creation("new", 65, &[]) },
+            ErrorCode::INVALID_PARTITIONS,
+        ),
+        (CreateTopicsRequest { validate_only: true, ..creation("new", 1, &[]) }, ErrorCode::NONE),
+    ] {
+        assert_eq!(create(&mut client, request.clone()).await, code, "{request:?}");
+    }
+    assert_eq!(world.hub.settings().streams().iter().count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_incremental_change_keeps_the_other_configs() {
+    let world = World::new();
+    let mut client = world.client("iothubowner").await;
+    create(&mut client, creation("alarms", 1, &[("cleanup.policy", "compact")])).await;
+    let configs =
+        vec![ConfigChange { name: "retention.ms".into(), config_operation: 0, value: Some("60000".into()) }];
+    let resources =
+        vec![IncrementalAlterConfigsResource { resource_type: 2, resource_name: "alarms".into(), configs }];
+    let _: IncrementalAlterConfigsResponse =
+        client.call(IncrementalAlterConfigsRequest { resources, validate_only: false }).await;
+    assert_eq!(described(&mut client, "alarms").await, ["compact", "60000"]);
+
+    for (name, validate_only, code, expected) in [
+        (HUB, false, ErrorCode::POLICY_VIOLATION, ["compact", "60000"]),
+        ("alarms", true, ErrorCode::NONE, ["compact", "60000"]),
+        ("alarms", false, ErrorCode::NONE, ["delete", "5000"]),
+    ] {
+        let configs = entries(&[("retention.ms", "5000")]);
+        let resources = vec![AlterConfigsResource { resource_type: 2, resource_name: name.into(), configs }];
+        let response: AlterConfigsResponse =
+            client.call(AlterConfigsRequest { resources, validate_only }).await;
+        assert_eq!(response.responses[0].error_code, code);
+        assert_eq!(described(&mut client, "alarms").await, expected);
+    }
+}
+
+#[tokio::test]
+async fn changes_need_their_permission_and_are_audited() {
+    let world = World::new();
+    let directory = tempfile::tempdir().unwrap();
+    let audit = Audit::open(directory.path(), false).unwrap();
+    *world.hub.audit.lock() = Some(audit.clone());
+    assert_eq!(
+        create(&mut world.client("iothubowner").await, creation("alarms", 1, &[])).await,
+        ErrorCode::NONE
+    );
+    let with_path = format!("{};EntityPath=other", connection_string("iothubowner"));
+    for password in [connection_string("service"), with_path] {
+        let mut client = TestClient::logged_in(&world.front, &password).await;
+        assert_eq!(delete(&mut client, "alarms").await, ErrorCode::TOPIC_AUTHORIZATION_FAILED);
+    }
+    assert!(world.hub.settings().streams().get("alarms").is_some());
+
+    // A read waits for the writes before it.
+    audit.read(0, 1).await.unwrap();
+    let lines = |name: &str| {
+        let text = std::fs::read_to_string(directory.path().join(format!("{name}-00000001.jsonl"))).unwrap();
+        let summary = |line: &str| {
+            let line: serde_json::Value = serde_json::from_str(line).unwrap();
+            ["caller", "action", "object", "outcome"]
+                .map(|field| line[field].as_str().unwrap().to_owned())
+                .join(", ")
+        };
+        text.lines().map(summary).collect::<Vec<_>>()
+    };
+    assert_eq!(lines("hub"), ["policy iothubowner, create stream, alarms, done"]);
+    assert_eq!(lines("refused")[0], "policy service, delete stream, alarms, refused");
+}

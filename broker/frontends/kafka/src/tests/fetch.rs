@@ -1,0 +1,206 @@
+//! Consumers: hidden records, waiting, limits and offsets.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
+use fleetline_devices::{DeviceCommand, Emit, EventRow, Op, endpoints};
+use fleetline_hub::devices::outbox::events_batch;
+use fleetline_hub::devices::record_origin::{EVENT_HUB_PROPERTY, TOPICS_SOURCE};
+use fleetline_hub::stream::HubError;
+use fleetline_iothub::bag::SystemProperty;
+use fleetline_kafka::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic};
+use fleetline_types::Offset;
+use fleetline_types::utc::format_time;
+use tokio::time::{Instant, sleep};
+
+use super::*;
+
+const FIRST: PartitionId = PartitionId(0);
+
+fn store(world: &World, partition: PartitionId, record: &RecordRef<'_>) {
+    let mut builder = BatchBuilder::default();
+    builder.push(record).unwrap();
+    world.hub.store(partition, builder.finish(Producer::default(), Compression::None).unwrap()).unwrap();
+}
+
+fn store_telemetry(world: &World, partition: PartitionId, body: &[u8]) {
+    let system: [(u8, &[u8]); 2] =
+        [(SystemProperty::MessageId.number(), b"m1"), (SystemProperty::ConnectionAuthMethod.number(), b"s")];
+    let properties: [(&[u8], &[u8]); 1] = [(b"level", b"high")];
+    let record = RecordRef {
+        device: b"d1",
+        endpoints: endpoints::TELEMETRY,
+        system: &system,
+        properties: &properties,
+        body,
+        ..RecordRef::default()
+    };
+    store(world, partition, &record);
+}
+
+/// Stores one of the hub's own events, which consumers don't get.
+fn store_event(world: &World) {
+    let event = EventRow { endpoints: endpoints::EVENTS, ..EventRow::default() };
+    let emit = DeviceCommand::new(Op::Emit(Emit { event }));
+    world.hub.answer(FIRST, fleetline_devices::Request::Change(emit)).unwrap();
+    let (first, events) = world.hub.devices(FIRST).outbox(1).unwrap();
+    world.hub.store(FIRST, events_batch(first, &events).unwrap()).unwrap();
+}
+
+fn offsets(response: &FetchPartitionResponse) -> Vec<i64> {
+    fetched(response).iter().map(|record| record.offset).collect()
+}
+
+async fn list_offset(client: &mut TestClient, topic: &str, timestamp: i64) -> i64 {
+    let partitions = vec![ListOffsetsPartition { timestamp, ..ListOffsetsPartition::default() }];
+    let topics = vec![ListOffsetsTopic { name: topic.to_owned(), partitions }];
+    let response: ListOffsetsResponse =
+        client.call(ListOffsetsRequest { topics, ..ListOffsetsRequest::default() }).await;
+    assert_eq!(response.topics[0].partitions[0].error_code, ErrorCode::NONE);
+    response.topics[0].partitions[0].offset
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_device_message_has_its_stamps_as_headers() {
+    let world = World::new();
+    store_telemetry(&world, FIRST, b"21.5");
+    let now = world.hub.now_ms();
+    let mut client = world.client("service").await;
+    let header = |record: &Fetched, name: &str| {
+        record.headers.iter().find(|(found, _)| found == name).and_then(|(_, value)| value.clone()).unwrap()
+    };
+    let record = fetched(&client.fetch(HUB, 0).await).remove(0);
+    assert_eq!((record.key.as_deref(), record.timestamp), (Some(b"d1".as_slice()), now as i64));
+    assert_eq!(header(&record, "level"), b"high");
+    assert_eq!(header(&record, "message-id"), b"m1");
+    assert_eq!(header(&record, "iothub-connection-device-id"), b"d1");
+    assert_eq!(header(&record, "iothub-message-source"), b"Telemetry");
+    assert_eq!(header(&record, "iothub-enqueuedtime"), format_time(now).into_bytes());
+    assert!(header(&record, "iothub-connection-auth-method").starts_with(br#"{"scope":"device""#));
+
+    world.hub.put("event-hubs", r#"{"amqpHeaders":true}"#);
+    let record = fetched(&client.fetch(HUB, 0).await).remove(0);
+    assert_eq!(header(&record, "level"), b"\xa1\x04high");
+    assert_eq!(header(&record, "message-id"), b"m1");
+    assert_eq!(header(&record, "iothub-connection-device-id"), b"\xa1\x02d1");
+    assert_eq!(header(&record, "iothub-enqueuedtime"), [[0x83_u8].as_slice(), &now.to_be_bytes()].concat());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_end_follows_the_last_record_that_consumers_get() {
+    let world = World::new();
+    let mut client = world.client("service").await;
+    store_event(&world);
+    assert_eq!(list_offset(&mut client, HUB, -1).await, 0);
+    store_telemetry(&world, FIRST, b"a");
+    store_event(&world);
+    store_telemetry(&world, FIRST, b"b");
+    store_event(&world);
+    let response = client.fetch(HUB, 0).await;
+    assert_eq!((offsets(&response), response.high_watermark), (vec![1, 3], 4));
+    assert_eq!(list_offset(&mut client, HUB, -1).await, 4);
+    assert_eq!(list_offset(&mut client, HUB, -2).await, 0);
+    assert_eq!(offsets(&client.fetch(HUB, 2).await), [3]);
+    let response = client.fetch(HUB, 4).await;
+    assert_eq!((response.records, response.high_watermark), (Some(Bytes::new()), 4));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_run_of_hidden_records_is_read_once() {
+    let world = World::new();
+    world.hub.put("topic-streams", r#"{"machines":["site/#"]}"#);
+    for _ in 0..12 {
+        store_telemetry(&world, FIRST, &vec![0; 900_000]);
+    }
+    let system = [(SystemProperty::MessageSource.number(), TOPICS_SOURCE.as_bytes())];
+    let properties = [(EVENT_HUB_PROPERTY.as_bytes(), b"machines".as_slice())];
+    let copy =
+        RecordRef { device: b"site/1", system: &system, properties: &properties, ..RecordRef::default() };
+    store(&world, FIRST, &copy);
+    let mut client = world.client("service").await;
+    let mut responses = Vec::new();
+    for _ in 0..3 {
+        let response = client.fetch("machines", 0).await;
+        responses.push((offsets(&response), response.high_watermark));
+    }
+    assert_eq!(responses, [(vec![], 13), (vec![], 13), (vec![12], 13)]);
+    assert!(world.hub.counts.bytes_read.load(Ordering::SeqCst) < 13 * 900_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_fetch_waits_for_a_record_of_any_partition() {
+    let world = World::new();
+    let mut client = world.client("service").await;
+    let request = FetchRequest { max_wait_ms: 10_000, ..fetch_request(HUB, &[0, 0]) };
+    let started = Instant::now();
+    let empty: FetchResponse = client.call(request.clone()).await;
+    assert_eq!(started.elapsed().as_secs(), 10);
+    assert!(empty.responses[0].partitions.iter().all(|partition| offsets(partition).is_empty()));
+
+    let header = client.send(request).await;
+    sleep(Duration::from_secs(1)).await;
+    store_event(&world);
+    sleep(Duration::from_secs(1)).await;
+    store_telemetry(&world, PartitionId(1), b"a");
+    let response: FetchResponse = client.receive(&header).await;
+    assert_eq!(started.elapsed().as_secs(), 12);
+    let found: Vec<Vec<i64>> = response.responses[0].partitions.iter().map(offsets).collect();
+    assert_eq!(found, [vec![], vec![0]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_record_over_the_limits_is_sent_alone() {
+    let world = World::new();
+    for partition in [0, 0, 1] {
+        store_telemetry(&world, PartitionId(partition), &[0; 1000]);
+    }
+    let mut client = world.client("service").await;
+    let response: FetchResponse =
+        client.call(FetchRequest { max_bytes: 10, ..fetch_request(HUB, &[0, 0]) }).await;
+    let found: Vec<Vec<i64>> = response.responses[0].partitions.iter().map(offsets).collect();
+    assert_eq!(found, [vec![0], vec![]]);
+    assert_eq!(response.responses[0].partitions[0].high_watermark, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_offset_is_out_of_range_only_if_the_leader_says_so() {
+    let world = World::new();
+    for _ in 0..3 {
+        store_telemetry(&world, FIRST, b"a");
+    }
+    world.hub.trim(0, 1);
+    let mut client = world.client("service").await;
+    for offset in [-1, 0, 4] {
+        assert_eq!(client.fetch(HUB, offset).await.error_code, ErrorCode::OFFSET_OUT_OF_RANGE, "{offset}");
+    }
+    let lagging = HubError::OffsetBeyondEnd { asked: Offset(2), end: Offset(1) };
+    *world.hub.reads.failing.lock() = Some(lagging);
+    assert!(offsets(&client.fetch(HUB, 2).await).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_cut_off_sends_its_consumers_away() {
+    let world = World::new();
+    let mut client = world.client("service").await;
+    world.hub.lose(2);
+    assert_eq!(client.fetch(HUB, 0).await.error_code, ErrorCode::NONE);
+    world.hub.lose(3);
+    assert_eq!(client.fetch(HUB, 0).await.error_code, ErrorCode::NOT_LEADER_OR_FOLLOWER);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_search_by_time_finds_the_first_record_that_consumers_get() {
+    let world = World::new();
+    let start = world.hub.now_ms() as i64;
+    store_telemetry(&world, FIRST, b"a");
+    world.hub.advance(1000);
+    store_event(&world);
+    store_telemetry(&world, FIRST, b"b");
+    world.hub.advance(1000);
+    store_event(&world);
+    let mut client = world.client("service").await;
+    for (time, offset) in [(0, 0), (start + 1, 2), (start + 1001, -1), (start + 9000, -1)] {
+        assert_eq!(list_offset(&mut client, HUB, time).await, offset, "{time}");
+    }
+}

@@ -1,0 +1,259 @@
+//! Producers: what is stored, in which order, and how often.
+
+use std::time::Duration;
+
+use fleetline_batch::{BatchBuilder, Producer, RecordRef};
+use fleetline_hub::memory::Fate;
+use fleetline_hub::stream::HubError;
+use fleetline_kafka::{Compression, InitProducerIdRequest, InitProducerIdResponse};
+use fleetline_types::ProducerId;
+use tokio::time::sleep;
+
+use super::*;
+
+const FIRST: PartitionId = PartitionId(0);
+
+fn encoded(records: &[Fetched], compression: Compression) -> Bytes {
+    let mut writer = BatchWriter::new();
+    for record in records {
+        let headers = record.headers.iter().map(|(name, value)| (name.as_str(), value.as_deref()));
+        let (key, value) = (record.key.as_deref(), record.value.as_deref());
+        assert!(writer.push(record.offset, record.timestamp, key, value, headers));
+    }
+    writer.finish_compressed(compression).unwrap()
+}
+
+/// Records with everything that a stored record has no field for.
+fn unusual_records() -> Vec<Fetched> {
+    let headers =
+        vec![("a".to_owned(), Some(vec![0xff])), ("a".to_owned(), None), (String::new(), Some(Vec::new()))];
+    vec![
+        Fetched { offset: 0, timestamp: 5000, value: Some(b"plain".to_vec()), ..Fetched::default() },
+        Fetched { offset: 1, timestamp: 4000, key: Some(Vec::new()), value: None, headers },
+        Fetched {
+            offset: 2,
+            timestamp: 0,
+            key: Some(vec![7; 70_000]),
+            value: Some(Vec::new()),
+            headers: Vec::new(),
+        },
+        Fetched { offset: 3, timestamp: 6000, key: Some(vec![0xff; 512]), ..Fetched::default() },
+    ]
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_come_back_as_they_were_sent() {
+    let world = World::new();
+    let mut client = world.client("service").await;
+    for compression in
+        [Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd]
+    {
+        let topic = format!("{compression:?}");
+        world.stream(&topic).await;
+        let response = client.produce(&topic, encoded(&unusual_records(), compression)).await;
+        assert_eq!((response.error_code, response.base_offset), (ErrorCode::NONE, 0));
+        assert!(fetched(&client.fetch(&topic, 0).await) == unusual_records(), "{topic}");
+    }
+}
+
+/// Later releases must read these bytes.
+#[tokio::test(start_paused = true)]
+async fn the_stored_system_properties_are_pinned() {
+    let world = World::new();
+    let partition = world.stream("alarms").await;
+    world.client("service").await.produce("alarms", encoded(&unusual_records(), Compression::None)).await;
+    let records = world.hub.records_in(partition);
+    let system: Vec<Vec<(u8, &[u8])>> =
+        records.iter().map(|record| record.system_slices().collect()).collect();
+    assert!(system[0].is_empty());
+    assert_eq!(system[1], [(30, &[3_u8, 1][..])]);
+    assert!(system[2] == [(29, &[7_u8; 65_536][..]), (29, &[7_u8; 4464][..])]);
+    assert_eq!(system[3], [(30, &[2_u8][..])]);
+    let key_lengths: Vec<usize> = records.iter().map(|record| record.device.len()).collect();
+    assert_eq!(key_lengths, [0, 0, 0, 512]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_producer_cannot_claim_to_be_a_device() {
+    let world = World::new();
+    let mut client = world.client("service").await;
+    let headers =
+        vec![("IoTHub-Connection-Device-Id".to_owned(), Some(b"d".to_vec())), ("own".to_owned(), None)];
+    let record = Fetched { key: Some(b"d".to_vec()), headers, ..Fetched::default() };
+    client.produce(HUB, encoded(&[record], Compression::None)).await;
+    assert_eq!(fetched(&client.fetch(HUB, 0).await)[0].headers, [("own".to_owned(), None)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bad_request_stores_nothing() {
+    let world = World::new();
+    world.hub.put("topic-streams", r#"{"machines":["site/#"]}"#);
+    let mut client = world.client("service").await;
+    let good = || produce_request(HUB, batch("a", None));
+    let large = Fetched { headers: vec![("h".to_owned(), Some(vec![0; 70_000]))], ..Fetched::default() };
+    let mut elsewhere = good();
+    elsewhere.topic_data[0].partition_data[0].index = 2;
+    for (version, request, code) in [
+        (2, good(), ErrorCode::UNSUPPORTED_VERSION),
+        (8, ProduceRequest { acks: 2, ..good() }, ErrorCode::INVALID_REQUIRED_ACKS),
+        (8, ProduceRequest { transactional_id: Some("t".into()), ..good() }, ErrorCode::INVALID_REQUEST),
+        (8, elsewhere, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION),
+        (8, produce_request("missing", batch("a", None)), ErrorCode::UNKNOWN_TOPIC_OR_PARTITION),
+        (8, produce_request("machines", batch("a", None)), ErrorCode::POLICY_VIOLATION),
+        (8, produce_request(HUB, Bytes::from_static(b"no batch")), ErrorCode::INVALID_RECORD),
+        (8, produce_request(HUB, encoded(&[large], Compression::None)), ErrorCode::MESSAGE_TOO_LARGE),
+        (
+            6,
+            produce_request(HUB, encoded(&[Fetched::default()], Compression::Zstd)),
+            ErrorCode::UNSUPPORTED_COMPRESSION_TYPE,
+        ),
+    ] {
+        let header = client.send_as(version, request).await;
+        assert_eq!(client.produced(&header).await.error_code, code);
+    }
+    assert!(world.bodies(FIRST).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn producers_get_different_ids_and_no_transactions() {
+    let world = World::new();
+    let mut client = world.client("service").await;
+    let first: InitProducerIdResponse = client.call(InitProducerIdRequest::default()).await;
+    let second: InitProducerIdResponse = client.call(InitProducerIdRequest::default()).await;
+    assert!(first.producer_id > 0 && second.producer_id > 0 && first.producer_id != second.producer_id);
+    let request = InitProducerIdRequest { transactional_id: Some("t".into()), transaction_timeout_ms: 1000 };
+    let refused: InitProducerIdResponse = client.call(request).await;
+    assert_eq!((refused.error_code, refused.producer_id), (ErrorCode::INVALID_REQUEST, -1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_whose_response_was_lost_is_stored_once() {
+    let world = World::new();
+    let mut client = world.client("service").await;
+    client.produce(HUB, batch("a", Some((0, 0)))).await;
+    world.hub.appends.next(Fate::unheard());
+    assert_eq!(client.produce(HUB, batch("b", Some((0, 1)))).await.error_code, ErrorCode::REQUEST_TIMED_OUT);
+    let again = world.client("service").await.produce(HUB, batch("b", Some((0, 1)))).await;
+    assert_eq!((again.error_code, again.base_offset), (ErrorCode::NONE, 1));
+    assert_eq!(world.bodies(FIRST), ["a", "b"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn batches_keep_their_order_when_the_first_is_slow() {
+    for is_idempotent in [true, false] {
+        let world = World::new();
+        let mut client = world.client("service").await;
+        let slow = world.hub.appends.hold(Fate::done());
+        let mut headers = Vec::new();
+        for (sequence, value) in (0..).zip(["a", "b", "c"]) {
+            headers.push(
+                client.send(produce_request(HUB, batch(value, is_idempotent.then_some((0, sequence))))).await,
+            );
+        }
+        // The paused clock moves on only when the connection has nothing left to do.
+        sleep(Duration::from_secs(1)).await;
+        drop(slow);
+        for (offset, header) in (0..).zip(&headers) {
+            let response = client.produced(header).await;
+            assert_eq!((response.error_code, response.base_offset), (ErrorCode::NONE, offset));
+        }
+        assert_eq!(world.bodies(FIRST), ["a", "b", "c"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_after_a_failed_batch_may_be_repeated() {
+    let world = World::new();
+    let mut client = world.client("service").await;
+    world.hub.appends.next(Fate::refused(HubError::Unavailable("partition 0".to_owned())));
+    let mut codes = Vec::new();
+    for (value, sequence) in [("a", 0), ("b", 1), ("a", 0), ("b", 1)] {
+        codes.push(client.produce(HUB, batch(value, Some((0, sequence)))).await.error_code.0);
+    }
+    assert_eq!(codes, [6, 19, 0, 0]);
+    assert_eq!(world.bodies(FIRST), ["a", "b"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_sequences_and_epochs_have_their_own_errors() {
+    let world = World::new();
+    let mut client = world.client("service").await;
+    for sequence in 0..20 {
+        client.produce(HUB, batch("a", Some((1, sequence)))).await;
+    }
+    for (sequence, code) in [
+        ((1, 0), ErrorCode::DUPLICATE_SEQUENCE_NUMBER),
+        ((1, 21), ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER),
+        ((0, 20), ErrorCode::INVALID_PRODUCER_EPOCH),
+        ((2, 0), ErrorCode::NONE),
+    ] {
+        assert_eq!(client.produce(HUB, batch("b", Some(sequence))).await.error_code, code);
+    }
+    world.hub.forget_producers();
+    let forgotten = client.produce(HUB, batch("c", Some((2, 1)))).await;
+    assert_eq!((forgotten.error_code, forgotten.log_start_offset), (ErrorCode::UNKNOWN_PRODUCER_ID, 0));
+    assert_eq!(world.bodies(FIRST).len(), 21);
+}
+
+/// Storing two billion records would take too long, so the partition's refusal is scripted.
+#[tokio::test(start_paused = true)]
+async fn a_sequence_that_has_wrapped_is_sent_again_with_its_stored_number() {
+    let world = World::new();
+    let mut client = world.client("service").await;
+    let wrapped = 1 << 31;
+    world.hub.appends.next(Fate::refused(HubError::OutOfSequence { expected: wrapped + 3, given: 3 }));
+    let response = client.produce(HUB, batch("a", Some((0, 3)))).await;
+    let message = response.error_message.unwrap();
+    assert!(message.contains(&format!("sequence {} ", wrapped + 3)), "{message}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_kafka_producer_does_not_fence_another_producer_with_its_id() {
+    let world = World::new();
+    let mut builder = BatchBuilder::default();
+    builder.push(&RecordRef { body: b"native", ..RecordRef::default() }).unwrap();
+    let producer = Producer { id: ProducerId(7), epoch: 0, first_sequence: 0 };
+    let native = builder.finish(producer, fleetline_batch::Compression::None).unwrap();
+    world.client("service").await.produce(HUB, batch("kafka", Some((5, 0)))).await;
+    world.hub.store(FIRST, native).unwrap();
+    assert_eq!(world.bodies(FIRST), ["kafka", "native"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn batches_without_acks_are_stored_after_the_client_has_left() {
+    let world = World::new();
+    let mut client = world.client("service").await;
+    let slow = world.hub.appends.hold(Fate::done());
+    for value in ["a", "b"] {
+        client.send(ProduceRequest { acks: 0, ..produce_request(HUB, batch(value, None)) }).await;
+    }
+    client.io.shutdown().await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    drop(slow);
+    assert_eq!(client.frame().await, None);
+    assert_eq!(world.bodies(FIRST), ["a", "b"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_error_without_acks_closes_the_connection() {
+    let world = World::new();
+    let mut client = world.client("service").await;
+    client.send(ProduceRequest { acks: 0, ..produce_request("missing", batch("a", None)) }).await;
+    client.send(fetch_request(HUB, &[0])).await;
+    assert_eq!(client.frame().await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stopping_node_acknowledges_the_batches_in_flight() {
+    let world = World::new();
+    let mut client = world.client("service").await;
+    let slow = world.hub.appends.hold(Fate::done());
+    let header = client.send(produce_request(HUB, batch("a", None))).await;
+    sleep(Duration::from_secs(1)).await;
+    world.connections.closing().end(Duration::ZERO);
+    sleep(Duration::from_secs(1)).await;
+    drop(slow);
+    assert_eq!(client.produced(&header).await.error_code, ErrorCode::NONE);
+    client.io.write_all(&encode_request(&header, &fetch_request(HUB, &[0]).into())).await.ok();
+    assert_eq!(client.frame().await, None);
+}
