@@ -206,6 +206,7 @@ def main() -> int:
     # These programs list their cases themselves, so one line stands for all cases of a program that isn't there.
     absent = {
         "events.go.*": lacks_go,
+        "kafka.go.*": lacks_go,
         "events.rust.*": None if options.rust else "it runs only with --rust",
         "dotnet.*": lacks_dotnet,
     }

@@ -11,6 +11,7 @@
 #   mosquitto-clients   command-line clients, run as they are
 #   mosquitto           another broker, for bridges; its service isn't started
 #   postgresql          a destination of routes; its service isn't started
+#   kcat                a command-line client of Kafka
 #   chromium            the browser of the pages
 #   openssl             makes certificates of devices
 #   default-jdk-headless, maven   Java 17 or later
@@ -31,6 +32,7 @@ system_packages() {
   command -v mosquitto_pub >/dev/null || missing+=(mosquitto-clients)
   [ -x /usr/sbin/mosquitto ] || missing+=(mosquitto)
   compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || command -v initdb >/dev/null || missing+=(postgresql)
+  command -v kcat >/dev/null || missing+=(kcat)
   command -v chromium >/dev/null || missing+=(chromium)
   command -v openssl >/dev/null || missing+=(openssl)
   command -v javac >/dev/null || missing+=(default-jdk-headless)
@@ -81,6 +83,8 @@ node_pins+=" azure-iot-provisioning-device@1.9.1 azure-iot-provisioning-device-m
 node_pins+=" @azure/eventgrid@5.12.0"
 # Installed without scripts: they would compile a binding that only Windows uses.
 tpm_pins="azure-iot-security-tpm@1.9.3 tss.js@2.0.0"
+python_pins+=" confluent-kafka==2.16.1"
+node_pins+=" kafkajs@2.2.4"
 azurite_pins="azurite@3.35.0"
 # Vouches for people and services.
 issuer_pins="oidc-provider@9.13.3"
@@ -164,17 +168,24 @@ node_packages() {
   echo "$2" >"$home/$1/.pins"
 }
 
+# maven_packages FOLDER: installs the packages of jepsen/interop/FOLDER/pom.xml.
+maven_packages() {
+  local pom=jepsen/interop/$1/pom.xml pins
+  pins=$(sha256sum <"$pom")
+  installed "$home/$1/.pins" "$pins" && return
+  echo "setup: Java packages ($1)" >&2
+  rm -rf "${home:?}/$1"
+  mvn --quiet --batch-mode --no-transfer-progress --file "$pom" \
+    org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies \
+    -DincludeScope=runtime -DoutputDirectory="$PWD/$home/$1/lib" >&2 || return
+  echo "$pins" >"$home/$1/.pins"
+}
+
 java_cases() {
-  local source=jepsen/interop/java pins made_of
-  pins=$(sha256sum <"$source/pom.xml")
-  if ! installed "$home/java/.pins" "$pins"; then
-    echo "setup: Java packages" >&2
-    rm -rf "${home:?}/java"
-    mvn --quiet --batch-mode --no-transfer-progress --file "$source/pom.xml" \
-      org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies \
-      -DincludeScope=runtime -DoutputDirectory="$PWD/$home/java/lib" >&2
-    echo "$pins" >"$home/java/.pins"
-  fi
+  local source=jepsen/interop/java made_of
+  # One after the other, because they share Maven's repository. Without Apache Kafka, only its two cases fail.
+  maven_packages java
+  maven_packages kafka || echo "setup: Apache Kafka can't be installed" >&2
   made_of=$(cat "$source"/cases/*.java | sha256sum)
   installed "$home/java/.made_of" "$made_of" && return
   echo "setup: cases in Java" >&2

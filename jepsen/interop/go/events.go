@@ -28,6 +28,7 @@ func cases() []testCase {
 		{"events.go.processors", "stored-azure", processors},
 		// Nobody else may send meanwhile.
 		{"events.go.lag", "lone", lag},
+		{"kafka.go.producer.groups", "lone/kafka", kafkaGroups},
 	}
 	for _, transport := range []string{"tcp", "ws"} {
 		for _, one := range []struct {

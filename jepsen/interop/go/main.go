@@ -1,4 +1,4 @@
-// Cases of azeventhubs (Go): `events.go.tcp.…`, `events.go.ws.…`.
+// Cases of azeventhubs (Go): `events.go.tcp.…`, `events.go.ws.…`. Also the case of franz-go: `kafka.go.…`.
 //
 // Run by run.py like every program of cases: `--list`, or the name of one. The package trusts the authorities of the
 // operating system, and SSL_CERT_FILE, which the runner sets, stands for these.

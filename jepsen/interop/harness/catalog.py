@@ -42,7 +42,7 @@ PARTS = {
     "amqp": ("node.amqp", "raw.amqp.", "service.amqp.", "uamqp."),
     "devices": ("python.", "node.", "java.", "raw.", "https.", "mosquitto.", "provisioning."),
     "service": ("service.",),
-    "events": ("events.",),
+    "events": ("events.", "kafka."),
     "stored": ("stored.",),
     "routing": ("routing.",),
     "topics": ("topics.",),

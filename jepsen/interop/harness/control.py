@@ -33,7 +33,9 @@ class Commands:
             "plain": self.hub.nodes[0].plain[1],
             "amqpPlain": self.hub.nodes[0].amqp_plain[1],
             "nodes": len(self.hub.nodes),
-            "ports": [{"mqtt": node.mqtt[1], "https": node.https[1]} for node in self.hub.nodes],
+            "ports": [
+                {"mqtt": node.mqtt[1], "https": node.https[1], "kafka": node.kafka[1]} for node in self.hub.nodes
+            ],
             "binary": os.path.realpath(self.hub.binary),
             "workers": self.hub.nodes[0].workers,
             "contexts": [os.path.join(node.folder, "client") for node in self.hub.nodes],

@@ -99,6 +99,11 @@
       <artifactId>hivemq-mqtt-client</artifactId>
       <version>1.3.7</version>
     </dependency>
+    <dependency>
+      <groupId>org.apache.kafka</groupId>
+      <artifactId>kafka-clients</artifactId>
+      <version>4.4.0</version>
+    </dependency>
     <!-- Writes what the packages log into the logs of the cases. -->
     <dependency>
       <groupId>org.slf4j</groupId>

@@ -88,6 +88,7 @@ def second_hub() -> Iterator[Path]:
     with tempfile.TemporaryDirectory() as folder:
         command = [runner.info()["binary"], "serve", "--data", f"{folder}/data", "--partitions", "1"]
         command += ["--advertise", SECOND_HOST, "--amqp-listen", "off", "--http-plain-listen", "off"]
+        command += ["--kafka-listen", "off"]
         command += [word for flag, port in ports.items() for word in (f"--{flag}", f"{SECOND_HOST}:{port}")]
         node = subprocess.Popen(command, stdin=subprocess.DEVNULL)
         try:

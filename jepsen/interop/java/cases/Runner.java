@@ -70,6 +70,7 @@ public final class Runner {
         Transfer.register();
         Events.register();
         OlderEvents.register();
+        Kafka.register();
         Faults.register();
         Topics.register();
         if (arguments[0].equals("--list")) {
