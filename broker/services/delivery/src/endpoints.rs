@@ -4,6 +4,7 @@ pub(crate) mod copies;
 pub(crate) mod files;
 mod influxdb;
 mod json;
+mod kafka;
 mod postgres;
 mod stream;
 mod topic;
@@ -22,6 +23,7 @@ pub(crate) fn open(context: Context, kind: &EndpointKind) -> Result<Sink, String
         EndpointKind::Postgres(setting) => postgres::PostgresTable::new(context, setting).map(Sink::of),
         EndpointKind::Influxdb(setting) => influxdb::InfluxWriter::new(&context, setting).map(Sink::of),
         EndpointKind::Files(setting) => Ok(Sink::Own(Arc::new(files::FileEndpoint::new(context, setting)?))),
+        EndpointKind::Kafka(setting) => kafka::KafkaEndpoint::new(context, setting).map(Sink::of),
         _ => Err(format!("{}: this release has no endpoints of the kind {}", context.name, kind.name())),
     }
 }

@@ -1,0 +1,255 @@
+//! The endpoint kind `kafka`: a producer for one topic of an external Kafka cluster.
+//!
+//! Delivery is at least once, with `acks=all`. A batch goes to several partitions of the topic, and Kafka can accept some of
+//! them and refuse others. The endpoint remembers what was accepted, so that the repeated batch doesn't send it again. A lost
+//! response or a new leader of the source partition can still cause duplicates.
+//!
+//! Not here: idempotence, transactions and compression.
+
+mod connection;
+mod records;
+mod scram;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fleetline_kafka::{
+    ErrorCode, MetadataRequest, MetadataResponse, ProducePartition, ProducePartitionResponse, ProduceRequest,
+    ProduceResponse, ProduceTopic,
+};
+use fleetline_routes::setting::Kafka;
+use fleetline_types::PartitionId;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use self::connection::{Address, Connections};
+use self::records::{Part, Position};
+use crate::destination::{Batch, Context, Destination, Failure, Limits};
+
+/// How long the leaders of the topic's partitions are used before they are looked up again.
+const METADATA_AGE_MAX: Duration = Duration::from_secs(5 * 60);
+/// How long a broker may wait for its replicas. It is shorter than the time limit of a request.
+const PRODUCE_TIMEOUT_MS: i32 = 25_000;
+
+/// The leaders of the topic's partitions.
+struct Layout {
+    /// By partition index. There is at least one partition.
+    leaders: Vec<Option<Address>>,
+    expires: Instant,
+}
+
+/// What Kafka has accepted of a source partition's unfinished batch.
+#[derive(Default)]
+struct Accepted {
+    /// The topic's partition count at that time, which decides where each output belongs.
+    partitions: usize,
+    /// The last accepted output in each partition of the topic.
+    positions: BTreeMap<usize, Position>,
+}
+
+/// A topic of an external Kafka cluster.
+pub(super) struct KafkaEndpoint {
+    topic: String,
+    bootstrap: Vec<Address>,
+    /// The index of the bootstrap broker to ask first. It moves on when that broker fails.
+    preferred: AtomicUsize,
+    connections: Connections,
+    layout: Mutex<Option<Arc<Layout>>>,
+    accepted: Mutex<HashMap<PartitionId, Accepted>>,
+}
+
+impl KafkaEndpoint {
+    pub(super) fn new(context: Context, setting: &Kafka) -> Result<KafkaEndpoint, String> {
+        Ok(KafkaEndpoint {
+            topic: setting.topic.clone(),
+            bootstrap: setting
+                .brokers
+                .iter()
+                .map(|broker| Address::parse(broker))
+                .collect::<Result<_, _>>()?,
+            preferred: AtomicUsize::new(0),
+            connections: Connections::new(context.cluster, setting)?,
+            layout: Mutex::default(),
+            accepted: Mutex::default(),
+        })
+    }
+
+    /// Asks the bootstrap brokers for the topic's leaders, until one of them answers.
+    async fn look_up(&self) -> Result<Arc<Layout>, Failure> {
+        let request =
+            MetadataRequest { topics: Some(vec![self.topic.clone()]), ..MetadataRequest::default() };
+        let mut failure = Failure::endpoint("the endpoint has no brokers");
+        let first = self.preferred.load(Ordering::Relaxed);
+        for turn in 0..self.bootstrap.len() {
+            let index = (first + turn) % self.bootstrap.len();
+            match self
+                .connections
+                .call::<MetadataResponse>(&self.bootstrap[index], request.clone().into())
+                .await
+            {
+                Ok(response) => {
+                    self.preferred.store(index, Ordering::Relaxed);
+                    let layout = Arc::new(self.layout_in(&response)?);
+                    *self.layout.lock() = Some(layout.clone());
+                    return Ok(layout);
+                }
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    }
+
+    fn layout_in(&self, response: &MetadataResponse) -> Result<Layout, Failure> {
+        let refusal = |code| Failure::endpoint(format!("Kafka reports {code} for the topic {}", self.topic));
+        let topic = response.topics.first().ok_or_else(|| refusal(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION))?;
+        if topic.error_code != ErrorCode::NONE {
+            return Err(refusal(topic.error_code));
+        }
+        if topic.partitions.is_empty() {
+            return Err(refusal(ErrorCode::LEADER_NOT_AVAILABLE));
+        }
+        let mut leaders = vec![None; topic.partitions.len()];
+        for partition in &topic.partitions {
+            let broker = response.brokers.iter().find(|broker| broker.node_id == partition.leader_id);
+            if let Some(leader) =
+                usize::try_from(partition.partition_index).ok().and_then(|at| leaders.get_mut(at))
+            {
+                *leader = broker.and_then(|broker| Address::new(&broker.host, broker.port));
+            }
+        }
+        Ok(Layout { leaders, expires: Instant::now() + METADATA_AGE_MAX })
+    }
+
+    /// Sends the outputs that Kafka hasn't accepted yet, with one request for each leader.
+    async fn produce(&self, batch: Batch<'_>, layout: &Layout) -> Result<(), Failure> {
+        let partitions = layout.leaders.len();
+        let mut accepted = self.accepted_positions(batch, partitions);
+        let mut failures = Vec::new();
+        let mut by_leader: BTreeMap<&Address, Vec<Part>> = BTreeMap::new();
+        for part in records::split(batch, partitions, &accepted) {
+            match &layout.leaders[part.partition] {
+                Some(leader) => by_leader.entry(leader).or_default().push(part),
+                None => failures.push(self.failure(&part, ErrorCode::LEADER_NOT_AVAILABLE, None)),
+            }
+        }
+        let mut requests = Vec::new();
+        for (leader, parts) in &by_leader {
+            requests.push(self.connections.call::<ProduceResponse>(leader, self.request(parts).into()));
+        }
+        let responses = join_all(requests).await;
+        for (parts, response) in by_leader.values().zip(responses) {
+            for part in parts {
+                match response
+                    .as_ref()
+                    .map_err(Failure::clone)
+                    .and_then(|response| self.outcome(part, response))
+                {
+                    Ok(()) => drop(accepted.insert(part.partition, part.last)),
+                    Err(failure) => failures.push(failure),
+                }
+            }
+        }
+        // While a part fails for another reason, it is too early to park a message.
+        let failure = failures.into_iter().min_by_key(|failure| matches!(failure, Failure::Refused { .. }));
+        self.remember(batch, Accepted { partitions, positions: accepted }, failure.is_none());
+        failure.map_or(Ok(()), Err)
+    }
+
+    fn request(&self, parts: &[Part]) -> ProduceRequest {
+        let data =
+            |part: &Part| ProducePartition { index: part.index(), records: Some(part.records.clone()) };
+        let topic =
+            ProduceTopic { name: self.topic.clone(), partition_data: parts.iter().map(data).collect() };
+        ProduceRequest {
+            transactional_id: None,
+            acks: -1,
+            timeout_ms: PRODUCE_TIMEOUT_MS,
+            topic_data: vec![topic],
+        }
+    }
+
+    fn outcome(&self, part: &Part, response: &ProduceResponse) -> Result<(), Failure> {
+        let mut results = response.responses.iter().flat_map(|topic| &topic.partition_responses);
+        match results.find(|result| result.index == part.index()) {
+            Some(ProducePartitionResponse { error_code: ErrorCode::NONE, .. }) => Ok(()),
+            Some(result) => Err(self.failure(part, result.error_code, result.error_message.as_deref())),
+            None => Err(Failure::endpoint(format!("Kafka's response lacks partition {}", part.partition))),
+        }
+    }
+
+    fn failure(&self, part: &Part, code: ErrorCode, message: Option<&str>) -> Failure {
+        let mut reason = format!("Kafka reports {code} for partition {} of {}", part.partition, self.topic);
+        if let Some(message) = message {
+            reason = format!("{reason}: {message}");
+        }
+        match code {
+            ErrorCode::MESSAGE_TOO_LARGE
+            | ErrorCode::RECORD_LIST_TOO_LARGE
+            | ErrorCode::INVALID_TIMESTAMP
+            | ErrorCode::INVALID_RECORD => Failure::refused(reason),
+            _ => Failure::endpoint(reason),
+        }
+    }
+
+    fn accepted_positions(&self, batch: Batch<'_>, partitions: usize) -> BTreeMap<usize, Position> {
+        match self.accepted.lock().get(&batch.partition) {
+            Some(accepted) if accepted.partitions == partitions && !batch.is_resend => {
+                accepted.positions.clone()
+            }
+            _ => BTreeMap::new(),
+        }
+    }
+
+    /// Keeps the positions that a later batch can contain again. A refused batch is repeated in smaller pieces.
+    fn remember(&self, batch: Batch<'_>, mut accepted: Accepted, is_delivered: bool) {
+        if batch.is_resend {
+            return;
+        }
+        if let Some(end) = batch.outputs.last().filter(|_| is_delivered).map(records::position) {
+            accepted.positions.retain(|_, position| *position > end);
+        }
+        let mut all = self.accepted.lock();
+        if accepted.positions.is_empty() {
+            all.remove(&batch.partition);
+        } else {
+            all.insert(batch.partition, accepted);
+        }
+    }
+}
+
+#[async_trait]
+impl Destination for KafkaEndpoint {
+    /// With the headers, a request stays below the default size limits of Apache Kafka and Event Hubs, which are about 1 MB.
+    /// Each concurrent delivery needs its own connection to a broker.
+    fn limits(&self) -> Limits {
+        Limits { batch_outputs: 500, batch_bytes: 512 << 10, in_flight: 8, ..Limits::default() }
+    }
+
+    async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {
+        let known = self.layout.lock().clone().filter(|layout| layout.expires > Instant::now());
+        if let Some(layout) = known {
+            match self.produce(batch, &layout).await {
+                // A leader has moved, or a broker has restarted. That is routine, so try again at once.
+                Err(Failure::Endpoint { .. }) => *self.layout.lock() = None,
+                outcome => return outcome,
+            }
+        }
+        let layout = self.look_up().await?;
+        let outcome = self.produce(batch, &layout).await;
+        if matches!(outcome, Err(Failure::Endpoint { .. })) {
+            *self.layout.lock() = None;
+        }
+        outcome
+    }
+
+    /// Shows a wrong address, password or topic in the endpoint's health before the first message.
+    async fn prepare(&self) -> Result<(), Failure> {
+        self.look_up().await.map(drop)
+    }
+}

@@ -1,0 +1,269 @@
+//! Authenticated connections to the brokers of an external Kafka cluster.
+//!
+//! A request has its connection to itself, and returns it to the pool only after a complete response. So a cancelled request
+//! closes its connection, and never leaves a response behind for the next request. The node's address rule applies to every
+//! connection, also to the brokers that the cluster names.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::{Bytes, BytesMut};
+use fleetline_hub::cluster::Cluster;
+use fleetline_kafka::{
+    ApiKey, ApiVersionsRequest, ApiVersionsResponse, ErrorCode, PlainCredentials, Request, RequestHeader,
+    Response, SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
+    decode_response, encode_request, split_frame,
+};
+use fleetline_outbound::tls_config;
+use fleetline_routes::setting::{Kafka, SaslMechanism};
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::{Instant, timeout};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
+
+use super::scram::{Hash, Scram};
+use crate::destination::Failure;
+
+/// The time limit for connecting and logging in, and for each request.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// An idle connection isn't used after this time. Event Hubs drops idle connections silently after four minutes.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(3 * 60);
+/// The largest response. The largest responses are the metadata of a topic with many partitions.
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
+
+/// The host and port of a broker.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct Address {
+    host: String,
+    port: u16,
+}
+
+impl Address {
+    pub(super) fn new(host: &str, port: i32) -> Option<Address> {
+        Some(Address { host: host.trim_matches(['[', ']']).to_owned(), port: u16::try_from(port).ok()? })
+    }
+
+    /// Parses `HOST:PORT`. An IPv6 address is in brackets.
+    pub(super) fn parse(text: &str) -> Result<Address, String> {
+        let address = text.rsplit_once(':').and_then(|(host, port)| Address::new(host, port.parse().ok()?));
+        address.ok_or_else(|| format!("the broker {text:?} isn't written as HOST:PORT"))
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Address { host, port } = self;
+        if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
+    }
+}
+
+/// Opens connections, and keeps the idle connections. There are at most as many for a broker as there were concurrent requests.
+pub(super) struct Connections {
+    cluster: Arc<dyn Cluster>,
+    tls: Option<TlsConnector>,
+    login: Option<(SaslMechanism, PlainCredentials)>,
+    idle: Mutex<HashMap<Address, Vec<Connection>>>,
+}
+
+impl Connections {
+    pub(super) fn new(cluster: Arc<dyn Cluster>, setting: &Kafka) -> Result<Connections, String> {
+        let authority = Some(setting.authority.as_str()).filter(|authority| !authority.is_empty());
+        let config =
+            setting.tls.then(|| tls_config(authority)).transpose().map_err(|error| error.to_string())?;
+        let credentials =
+            PlainCredentials { user: setting.username.clone(), password: setting.password.clone() };
+        Ok(Connections {
+            cluster,
+            tls: config.map(|config| TlsConnector::from(Arc::new(config))),
+            login: (!setting.username.is_empty()).then_some((setting.mechanism, credentials)),
+            idle: Mutex::default(),
+        })
+    }
+
+    /// Sends a request to a broker, and returns the response.
+    pub(super) async fn call<R: TryFrom<Response>>(
+        &self,
+        broker: &Address,
+        request: Request,
+    ) -> Result<R, Failure> {
+        let outcome = self.exchange(broker, request).await.and_then(typed);
+        outcome.map_err(|reason| {
+            // The other connections to this broker have probably broken too.
+            self.idle.lock().remove(broker);
+            Failure::endpoint(format!("Kafka broker {broker}: {reason}"))
+        })
+    }
+
+    async fn exchange(&self, broker: &Address, request: Request) -> Result<Response, String> {
+        let mut connection = match self.take_idle(broker) {
+            Some(connection) => connection,
+            None => timeout(TIMEOUT, self.open(broker)).await.map_err(|_| "connecting has timed out")??,
+        };
+        let response =
+            timeout(TIMEOUT, connection.call(request)).await.map_err(|_| "the request has timed out")??;
+        connection.last_used = Instant::now();
+        self.idle.lock().entry(broker.clone()).or_default().push(connection);
+        Ok(response)
+    }
+
+    /// Also closes the connections to all brokers that can't be used any more.
+    fn take_idle(&self, broker: &Address) -> Option<Connection> {
+        let now = Instant::now();
+        let mut idle = self.idle.lock();
+        idle.retain(|_, connections| {
+            connections.retain(|connection| connection.is_usable(now));
+            !connections.is_empty()
+        });
+        idle.get_mut(broker)?.pop()
+    }
+
+    async fn open(&self, broker: &Address) -> Result<Connection, String> {
+        let rule = self.cluster.address_rule();
+        let socket = rule
+            .connect(&broker.host, broker.port)
+            .await
+            .map_err(|error| format!("cannot connect: {error}"))?;
+        socket.set_nodelay(true).map_err(|error| error.to_string())?;
+        let stream: Box<dyn Stream> = match &self.tls {
+            Some(tls) => {
+                let name = ServerName::try_from(broker.host.clone()).map_err(|error| error.to_string())?;
+                let stream = tls.connect(name, socket).await;
+                Box::new(stream.map_err(|error| format!("the TLS handshake has failed: {error}"))?)
+            }
+            None => Box::new(socket),
+        };
+        let mut connection = Connection {
+            stream,
+            buffer: BytesMut::new(),
+            versions: ApiVersionsResponse::default(),
+            correlation_id: 0,
+            last_used: Instant::now(),
+            login_expires: None,
+        };
+        // Every broker understands version 0.
+        connection.versions = typed(connection.call_version(ApiVersionsRequest::default().into(), 0).await?)?;
+        if let Some((mechanism, credentials)) = &self.login {
+            self.log_in(&mut connection, *mechanism, credentials).await?;
+        }
+        Ok(connection)
+    }
+
+    async fn log_in(
+        &self,
+        connection: &mut Connection,
+        mechanism: SaslMechanism,
+        credentials: &PlainCredentials,
+    ) -> Result<(), String> {
+        let (name, hash) = match mechanism {
+            SaslMechanism::Plain => ("PLAIN", None),
+            SaslMechanism::ScramSha256 => ("SCRAM-SHA-256", Some(Hash::Sha256)),
+            SaslMechanism::ScramSha512 => ("SCRAM-SHA-512", Some(Hash::Sha512)),
+        };
+        let handshake = SaslHandshakeRequest { mechanism: name.to_owned() };
+        let SaslHandshakeResponse { error_code, mechanisms } =
+            typed(connection.call(handshake.into()).await?)?;
+        if error_code != ErrorCode::NONE {
+            return Err(format!(
+                "{name} was refused with {error_code}; the broker offers [{}]",
+                mechanisms.join(", ")
+            ));
+        }
+        let Some(hash) = hash else {
+            return connection.authenticate(credentials.encode()).await.map(drop);
+        };
+        let mut nonce = [0; 24];
+        self.cluster.devices().random(&mut nonce);
+        let scram = Scram::new(hash, &credentials.user, STANDARD.encode(nonce));
+        let challenge = connection.authenticate(scram.first_message().into()).await?;
+        let proof = scram.prove(&credentials.password, &challenge)?;
+        let signature = connection.authenticate(proof.message.clone().into()).await?;
+        proof.verify(&signature).map_err(str::to_owned)
+    }
+}
+
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+struct Connection {
+    stream: Box<dyn Stream>,
+    buffer: BytesMut,
+    versions: ApiVersionsResponse,
+    correlation_id: i32,
+    last_used: Instant,
+    /// Shortly before the broker demands another login. The connection is then replaced.
+    login_expires: Option<Instant>,
+}
+
+impl Connection {
+    fn is_usable(&self, now: Instant) -> bool {
+        now < self.last_used + IDLE_TIME_MAX && self.login_expires.is_none_or(|expires| now < expires)
+    }
+
+    /// Sends a SASL token, and returns the broker's token.
+    async fn authenticate(&mut self, auth_bytes: Bytes) -> Result<Bytes, String> {
+        let response: SaslAuthenticateResponse =
+            typed(self.call(SaslAuthenticateRequest { auth_bytes }.into()).await?)?;
+        if response.error_code != ErrorCode::NONE {
+            let message = response.error_message.unwrap_or_default();
+            return Err(format!("the login was refused with {}: {message}", response.error_code));
+        }
+        if let Ok(lifetime_ms @ 1..) = u64::try_from(response.session_lifetime_ms) {
+            self.login_expires = Instant::now().checked_add(Duration::from_millis(lifetime_ms / 4 * 3));
+        }
+        Ok(response.auth_bytes)
+    }
+
+    /// Sends a request in the highest version that both sides support.
+    async fn call(&mut self, request: Request) -> Result<Response, String> {
+        let api_key = request.api_key();
+        let lowest = match api_key {
+            // Earlier versions have no record batches.
+            ApiKey::Produce => 3,
+            // After version 0, SASL tokens aren't sent as requests.
+            ApiKey::SaslHandshake => 1,
+            _ => 0,
+        };
+        match self.versions.common_version(api_key).filter(|version| *version >= lowest) {
+            Some(version) => self.call_version(request, version).await,
+            None => Err(format!("the broker supports no suitable version of {}", api_key.name())),
+        }
+    }
+
+    async fn call_version(&mut self, request: Request, version: i16) -> Result<Response, String> {
+        self.correlation_id = self.correlation_id.checked_add(1).unwrap_or(0);
+        let (api_key, correlation_id) = (request.api_key(), self.correlation_id);
+        let header =
+            RequestHeader { api_key, version, correlation_id, client_id: Some("fleetline".to_owned()) };
+        let broken = |error: std::io::Error| format!("the connection has failed: {error}");
+        self.stream.write_all(&encode_request(&header, &request)).await.map_err(broken)?;
+        self.stream.flush().await.map_err(broken)?;
+        let frame = loop {
+            if let Some(frame) =
+                split_frame(&mut self.buffer, RESPONSE_BYTES_MAX).map_err(|error| error.to_string())?
+            {
+                break frame;
+            }
+            self.buffer.reserve(4096);
+            if self.stream.read_buf(&mut self.buffer).await.map_err(broken)? == 0 {
+                return Err("the broker has closed the connection; check whether it requires TLS or a login"
+                    .to_owned());
+            }
+        };
+        match decode_response(frame, api_key, version) {
+            Ok((id, response)) if id == correlation_id => Ok(response),
+            Ok(_) => Err("the response belongs to another request".to_owned()),
+            Err(error) => Err(format!("the response is malformed: {error}")),
+        }
+    }
+}
+
+/// A response as the type that belongs to its request.
+fn typed<R: TryFrom<Response>>(response: Response) -> Result<R, String> {
+    R::try_from(response).map_err(|_| "the response has an unexpected type".to_owned())
+}
