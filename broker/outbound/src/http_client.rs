@@ -55,19 +55,34 @@ pub struct HttpClient {
     proxies: Matcher,
     /// The CAs that are trusted instead of the system's.
     roots: Option<Arc<RootCertStore>>,
+    /// Whether a response body over the limit is cut instead of being an error.
+    cuts_responses: bool,
     clients: Mutex<HashMap<Route, Client>>,
 }
 
 impl HttpClient {
     /// Creates a client with the proxies of the environment. Nothing is read from the disk or the network yet.
     pub fn new(rule: Arc<AddressRule>, options: HttpOptions) -> HttpClient {
-        HttpClient { rule, options, proxies: Matcher::from_env(), roots: None, clients: Mutex::default() }
+        HttpClient {
+            rule,
+            options,
+            proxies: Matcher::from_env(),
+            roots: None,
+            cuts_responses: false,
+            clients: Mutex::default(),
+        }
     }
 
     /// Trusts only the CA certificates in this PEM text, instead of the system's CAs.
     #[must_use]
     pub fn trusting(self, pem: &str) -> HttpClient {
         HttpClient { roots: Some(roots_in(pem)), clients: Mutex::default(), ..self }
+    }
+
+    /// Cuts a response body at the size limit instead of failing, for callers that mainly need the status.
+    #[must_use]
+    pub fn cutting_responses(self) -> HttpClient {
+        HttpClient { cuts_responses: true, ..self }
     }
 
     /// Sends a request and reads the whole response, whatever its status is.
@@ -84,7 +99,12 @@ impl HttpClient {
         let mut incoming = client.execute(request).await?;
         let mut body = Vec::new();
         while let Some(chunk) = incoming.chunk().await? {
-            if body.len() + chunk.len() > self.options.response_bytes_max {
+            let room = self.options.response_bytes_max - body.len();
+            if chunk.len() > room && self.cuts_responses {
+                body.extend_from_slice(&chunk[..room]);
+                break;
+            }
+            if chunk.len() > room {
                 return Err(OutboundError::TooLarge(self.options.response_bytes_max));
             }
             body.extend_from_slice(&chunk);
