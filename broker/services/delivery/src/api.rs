@@ -76,6 +76,15 @@ impl RestApi for Delivery {
             |delivery, request| Box::pin(control::skip(delivery, request)),
         ),
         Endpoint(
+            Route::checked_by_handler(
+                "GET /routing/endpoints/{name}/validate",
+                "the code of a validation event",
+                "Validate a webhook",
+            )
+            .audited(Kind::Hub, "validate endpoint"),
+            |delivery, request| Box::pin(control::validate(delivery, request)),
+        ),
+        Endpoint(
             Route::new(
                 "GET /routing/endpoints/{name}/dead-letters",
                 Action::ReadDeadLetters,

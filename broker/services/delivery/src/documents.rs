@@ -2,6 +2,7 @@
 
 use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
 
+use crate::endpoints::webhook::handshake::VALIDATIONS;
 use crate::endpoints::{copies, files};
 use crate::parked;
 
@@ -10,6 +11,7 @@ use crate::parked;
 pub const DOCUMENTS: &[DocumentKind] = &[
     copies::POSITIONS.after_restore(AfterRestore::Rewrite(copies::move_position)),
     parked::PARKED.after_restore(AfterRestore::Rewrite(parked::after_restore)),
+    VALIDATIONS.after_restore(AfterRestore::Keep),
     // The endpoint continues at its checkpoint, and chooses names that no file has.
     files::PLANS.after_restore(AfterRestore::Delete),
 ];
@@ -40,6 +42,7 @@ mod tests {
     fn every_kind_of_document_is_pinned() {
         assert_pinned(copies::POSITIONS);
         assert_pinned(parked::PARKED);
+        assert_pinned(VALIDATIONS);
         assert_pinned(files::PLANS);
         for kind in DOCUMENTS {
             let has_sample = samples::DOCUMENTS.iter().any(|(name, _)| name.starts_with(kind.prefix));

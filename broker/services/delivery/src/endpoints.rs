@@ -8,6 +8,7 @@ mod kafka;
 mod postgres;
 mod stream;
 mod topic;
+pub(crate) mod webhook;
 
 use std::sync::Arc;
 
@@ -18,6 +19,7 @@ use crate::destination::{Context, Sink};
 /// Constructs an endpoint without any I/O. An error is shown as the endpoint's failure.
 pub(crate) fn open(context: Context, kind: &EndpointKind) -> Result<Sink, String> {
     match kind {
+        EndpointKind::Webhook(setting) => webhook::WebhookDestination::new(context, setting).map(Sink::of),
         EndpointKind::Stream(setting) => Ok(Sink::of(stream::StreamDestination::new(context, setting))),
         EndpointKind::Topic(setting) => topic::TopicDestination::new(context, setting).map(Sink::of),
         EndpointKind::Postgres(setting) => postgres::PostgresTable::new(context, setting).map(Sink::of),

@@ -1,4 +1,4 @@
-//! Replays and resumes an endpoint, and skips its failing messages.
+//! Replays, resumes and validates an endpoint, and skips its failing messages.
 
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use super::status::Reports;
 use super::{CALL_TIMEOUT, read_json};
 use crate::active::{ActiveEndpoint, Pipeline, RESUMED_SETTING, Resumed, Target};
+use crate::endpoints::webhook::handshake::validate_manually;
 use crate::service::{Delivery, SKIP};
 use crate::{issues, partitions};
 
@@ -115,6 +116,19 @@ pub(super) async fn resume(delivery: Arc<Delivery>, request: RestRequest) -> Res
     }
     delivery.wake(&endpoint).await;
     Ok(reply::empty(StatusCode::NO_CONTENT))
+}
+
+/// `GET /routing/endpoints/{name}/validate`, the validation URL of Event Grid's handshake. The caller has no principal, so an
+/// unknown endpoint gets the same response as a wrong code.
+pub(super) async fn validate(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
+    let (name, code) = (request.params.get("name"), request.query.get("code").unwrap_or_default());
+    if !validate_manually(&*delivery.devices, name, code).await? {
+        return Err(RestError::new(StatusCode::UNAUTHORIZED, "this validation URL is wrong or has expired"));
+    }
+    if let Ok(endpoint) = delivery.endpoint(name) {
+        delivery.wake(&endpoint).await;
+    }
+    Ok(reply::text(StatusCode::OK, "text/plain; charset=utf-8", "The webhook is validated.\n"))
 }
 
 /// `POST /routing/endpoints/{name}/skip`.

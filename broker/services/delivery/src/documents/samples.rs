@@ -19,6 +19,7 @@ pub(crate) const DOCUMENTS: &[(&str, &str)] = &[
         "route/file/lake",
         r#"{"generation":1,"first":2,"next":3,"name":"hub/0/1970/01/01/00/04_5","minute":4,"number":5}"#,
     ),
+    ("route/valid/hook", r#"{"target":"t","code":"c","expiresMs":1,"isValid":true,"requestsPerMinute":2}"#),
 ];
 
 /// The name and the value of each hub setting.
