@@ -34,6 +34,7 @@ mod log;
 mod mqtt;
 mod native;
 mod provisioning;
+mod routes;
 mod rows;
 mod seen;
 #[cfg(feature = "sessions")]
@@ -103,6 +104,7 @@ pub const TARGETS: &[Target] = &[
     provisioning::TPM,
     twins::DOCUMENTS,
     twins::QUERIES,
+    routes::RULES,
     log::RECOVERY,
     snapshot::STREAM,
     rows::ROWS,

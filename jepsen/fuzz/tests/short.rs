@@ -64,6 +64,7 @@ targets! {
     tpm_structures = "tpm-structures",
     twin_document = "twin-document",
     twin_query = "twin-query",
+    route_rule = "route-rule",
     log_recovery = "log-recovery",
     snapshot_stream = "snapshot-stream",
     state_rows = "state-rows",

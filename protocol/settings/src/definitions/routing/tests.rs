@@ -148,3 +148,35 @@ fn the_built_in_endpoint_exists_only_while_it_is_routed() {
     let taken = json!({ "endpoints": { "events": { "kind": "topic", "topic": "a" } } });
     assert_one_problem(&taken, "endpoints.events: this is the name of the built-in endpoint");
 }
+
+/// Stored settings have these names and values, so they must never change.
+#[test]
+fn the_stored_form_is_pinned() {
+    let stored = concat!(
+        r#"{"routes":[{"name":"r","source":"Topics","filter":"f","stream":"s","condition":"c","each":"e","select":"s","#,
+        r#""endpointNames":["w"],"isEnabled":false}],"endpoints":{"#,
+        r#""f":{"kind":"files","folder":"a","bucket":"b","region":"c","url":"d","accessKeyId":"e","secretAccessKey":"f","#,
+        r#""containerName":"g","connectionString":"h","encoding":"avroDeflate","fileNameFormat":"i","#,
+        r#""batchFrequencyInSeconds":1,"maxChunkSizeInBytes":2,"authority":"j"},"#,
+        r#""i":{"kind":"influxdb","url":"a","token":"b","username":"c","password":"d","measurement":"e","tags":["f"],"#,
+        r#""integers":["g"],"timeField":"h","authority":"i"},"#,
+        r#""k":{"kind":"kafka","brokers":["a"],"topic":"b","tls":false,"mechanism":"SCRAM-SHA-256","username":"c","#,
+        r#""password":"d","authority":"e"},"#,
+        r#""p":{"kind":"postgres","url":"a","password":"b","table":"c","onConflict":"ignore","authority":"d"},"#,
+        r#""s":{"kind":"stream","stream":"a","startTime":"b","rate":1,"generation":2,"startMs":3},"#,
+        r#""t":{"kind":"topic","topic":"a","qos":2,"retain":true},"#,
+        r#""w":{"kind":"webhook","url":"a","format":"cloudevents","secret":"b","previousSecret":"c","token":"d","#,
+        r#""tokenHeader":"e","headers":{"f":"g"},"authority":"h","maxEventsPerBatch":2,"ordered":true}},"#,
+        r#""enrichments":[{"key":"a","value":"b","endpointNames":["w"]}],"builtIn":"routed","#,
+        r#""fallbackRoute":{"isEnabled":false,"condition":"c"}}"#,
+    );
+    let mut expected: Value = serde_json::from_str(stored).unwrap();
+    for endpoint in expected["endpoints"].as_object_mut().unwrap().values_mut() {
+        for (field, default) in
+            [("startTime", json!("")), ("rate", json!(0)), ("generation", json!(0)), ("startMs", json!(0))]
+        {
+            endpoint.as_object_mut().unwrap().entry(field).or_insert(default);
+        }
+    }
+    assert_eq!(json!(ROUTING.decode(stored.as_bytes()).unwrap()), expected);
+}
