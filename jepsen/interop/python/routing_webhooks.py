@@ -1,0 +1,209 @@
+"""Routes to webhooks, verified with the libraries of Standard Webhooks and CloudEvents, and Azure's route tests."""
+
+import base64
+import contextlib
+import dataclasses
+import http.server
+import json
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from azure.core.credentials import AzureKeyCredential
+from azure.core.pipeline.policies import AzureKeyCredentialPolicy
+from azure.iot.device import Message
+from azure.mgmt.iothub import IotHubClient, models
+from cloudevents.core.bindings.http import HTTPMessage, from_http_event
+from standardwebhooks.webhooks import Webhook
+
+from kit import WAIT_S, case, equal, expect, hub, main, runner, until
+from kit_device import client, within
+from kit_endpoints import dead_letters, route, routing, send, wait_for_error
+from kit_topics import PASSWORD, make_client, named
+
+SECRET, PREVIOUS_SECRET = ("whsec_" + base64.b64encode(bytes([byte]) * 32).decode() for byte in (1, 2))
+
+
+@dataclasses.dataclass
+class Request:
+    """A request to a webhook. The names of its headers are in lower case."""
+
+    method: str
+    headers: dict[str, str]
+    body: bytes
+
+    def json(self) -> Any:
+        return json.loads(self.body)
+
+
+@dataclasses.dataclass
+class Receiver:
+    """A webhook, and the requests that it has answered with 200."""
+
+    url: str
+    accepted: list[Request]
+
+    def endpoint(self, **fields: str) -> dict[str, str]:
+        """Its entry in the setting `routing`."""
+        return {"kind": "webhook", "url": self.url, **fields}
+
+    def events(self, count: int) -> list[Request]:
+        """Waits for this many notifications. A repeated request counts once, because delivery is at least once."""
+
+        def distinct() -> list[Request]:
+            posts = [request for request in self.accepted.copy() if request.method == "POST"]
+            events = [one for one in posts if one.headers.get("aeg-event-type") != "SubscriptionValidation"]
+            return list({request.headers["webhook-id"]: request for request in events}.values())
+
+        until(f"{count} events", lambda: len(distinct()) >= count)
+        return distinct()
+
+
+@contextlib.contextmanager
+def receiver(status: Callable[[Request], int] = lambda _: 200) -> Iterator[Receiver]:
+    """Serves a webhook on loopback. It agrees in the handshake of CloudEvents, and never returns Event Grid's code."""
+    accepted: list[Request] = []
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            request = Request(self.command, {name.lower(): value for name, value in self.headers.items()}, body)
+            code = status(request)
+            if code == 200:
+                accepted.append(request)
+            self.send_response(code)
+            self.send_header("WebHook-Allowed-Origin", request.headers.get("webhook-request-origin", "none"))
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
+        def do_OPTIONS(self) -> None:
+            self.do_POST()
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield Receiver(f"http://127.0.0.1:{server.server_port}/hook", accepted)
+        finally:
+            server.shutdown()
+
+
+@case("routing.webhook.signed", "lone")
+def signed() -> None:
+    """A condition reads a property, the body and the twin. A message that the webhook refuses is a dead letter."""
+    device = runner.device(prefix="hook-signed")
+    expect("PATCH", f"/twins/{device['deviceId']}", body={"tags": {"site": "b"}}, headers={"If-Match": "*"})
+    hot = route(device, "signed")
+    hot["condition"] += " AND level = 'high' AND $body.temp > 80 AND $twin.tags.site = 'b'"
+    with receiver(lambda request: 422 if request.json()["body"]["temp"] == 999 else 200) as hook:
+        endpoint = hook.endpoint(secret=SECRET, previousSecret=PREVIOUS_SECRET)
+        with routing([hot], {"signed": endpoint}):
+            sender = client(device)
+            for level, temp in (("high", 81), ("low", 82), ("high", 20), ("high", 999), ("high", 83)):
+                message = Message(json.dumps({"temp": temp}), content_encoding="utf-8", content_type="application/json")
+                message.custom_properties["level"] = level
+                within("send", lambda message=message: sender.send_message(message))
+            within("shutdown", sender.shutdown)
+            requests = hook.events(2)
+            equal([letter["message"]["body"] for letter in dead_letters("signed")], [{"temp": 999}], "dead letters")
+    for secret in (SECRET, PREVIOUS_SECRET):
+        events = [Webhook(secret).verify(request.body, request.headers) for request in requests]
+        equal([event["body"] for event in events], [{"temp": 81}, {"temp": 83}], "bodies")
+        equal((events[0]["deviceId"], events[0]["properties"]), (device["deviceId"], {"level": "high"}), "the sender")
+
+
+@case("routing.webhook.cloudevents", "lone")
+def cloud_events() -> None:
+    """Each element of an MQTT message becomes a CloudEvent, after the handshake."""
+    user = named("meter")
+    make_client(user)
+    meters = {
+        "name": "meters",
+        "source": "Topics",
+        "filter": f"{user}/+/meter",
+        "each": "$body.readings",
+        "select": "$topic[1] AS site, $item.kw",
+        "endpointNames": ["cloud"],
+    }
+    with receiver() as hook, routing([meters], {"cloud": hook.endpoint(format="cloudevents")}):
+        login = ["-h", "localhost", "-p", "8883", "--cafile", hub()["authority"], "-u", user, "-P", PASSWORD]
+        message = ["-q", "1", "-t", f"{user}/b/meter", "-m", '{"readings":[{"kw":1.5},{"kw":3}]}']
+        subprocess.run(["mosquitto_pub", *login, *message], timeout=WAIT_S, check=True)
+        events: list[Any] = [from_http_event(HTTPMessage(request.headers, request.body)) for request in hook.events(2)]
+    equal(hook.accepted[0].method, "OPTIONS", "the first request")
+    bodies = [event.get_data()["body"] for event in events]
+    equal(bodies, [{"site": "b", "kw": 1.5}, {"site": "b", "kw": 3}], "bodies")
+    equal((events[0].get_type(), events[0].get_subject()), ("Fleetline.MqttMessage", f"{user}/b/meter"), "attributes")
+
+
+@case("routing.webhook.eventgrid", "lone")
+def event_grid() -> None:
+    """Events wait in the log until somebody opens the validation URL."""
+    name = named("hook-grid")
+    created = {
+        "name": "created",
+        "source": "DeviceLifecycleEvents",
+        "condition": f"deviceId = '{name}'",
+        "endpointNames": ["grid"],
+    }
+    with receiver() as hook, routing([created], {"grid": hook.endpoint(format="eventgrid")}):
+        expect("PUT", f"/devices/{name}", body={"deviceId": name})
+        wait_for_error("grid", "without its code")
+        purposes = {request.headers["aeg-event-type"] for request in hook.accepted.copy()}
+        equal(purposes, {"SubscriptionValidation"}, "requests before the validation")
+        url = hook.accepted[-1].json()[0]["data"]["validationUrl"]
+        path = url.removeprefix(f"https://{hub()['hostName']}")
+        equal(runner.rest(method="GET", path=path, policy=None)["status"], 200, "the validation URL")
+        [event] = hook.events(1)[0].json()
+    equal((event["eventType"], event["subject"]), ("Microsoft.Devices.DeviceCreated", f"devices/{name}"), "the event")
+    equal(event["data"]["twin"]["deviceId"], name, "the twin")
+
+
+def management_client() -> Any:
+    """Azure's management client, with a policy's token instead of a token from Microsoft Entra ID."""
+    parts = dict(part.split("=", 1) for part in hub()["connectionStrings"]["iothubowner"].split(";"))
+    expiry = int(time.time()) + 3600
+    token = runner.token(resource="localhost", key=parts["SharedAccessKey"], expiry=expiry, policy="iothubowner")
+    credential: Any = AzureKeyCredential(token)
+    return IotHubClient(
+        credential,
+        "subscription",
+        base_url="https://localhost",
+        authentication_policy=AzureKeyCredentialPolicy(credential, "Authorization"),
+        connection_verify=hub()["authority"],
+    ).iot_hub_resource
+
+
+@case("routing.management.python", "lone")
+def management() -> None:
+    """`azure-mgmt-iothub` tests routes and reads the health of endpoints."""
+    device = runner.device(prefix="hook-managed")
+    hot = {"name": "hot", "condition": "$body.temp > 80 AND $twin.tags.site = site", "endpointNames": ["managed"]}
+    resource = management_client()
+    place = {"iot_hub_name": "hub", "resource_group_name": "group"}
+    message = models.RoutingMessage(body='{"temp": 81}', app_properties={"site": "b"})
+    twin = models.RoutingTwin(tags={"site": "b"})
+
+    def test_new(condition: str) -> Any:
+        new = models.RouteProperties(
+            name="new", source="DeviceMessages", condition=condition, endpoint_names=["managed"], is_enabled=True
+        )
+        return resource.test_route(**place, input=models.TestRouteInput(route=new, message=message, twin=twin))
+
+    def health() -> dict[str, str]:
+        return {entry.endpoint_id: entry.health_status for entry in resource.get_endpoint_health(**place)}
+
+    with receiver() as hook, routing([hot, route(device, "managed")], {"managed": hook.endpoint()}):
+        question = models.TestAllRoutesInput(routing_source="DeviceMessages", message=message, twin=twin)
+        matched = resource.test_all_routes(**place, input=question).routes
+        equal([found.properties.name for found in matched], ["hot"], "matching routes")
+        equal([test_new(text).result for text in ("site = 'b'", "site = 'c'")], ["true", "false"], "results")
+        [error] = test_new("site = 'b' AND\n  $body.temp >").details.compilation_errors
+        equal((error.location.start.line, error.location.start.column), (2, 15), "the position of the mistake")
+        send(device, {"temp": 1})
+        until("the endpoint is healthy", lambda: health() == {"managed": "healthy"})
+
+
+if __name__ == "__main__":
+    main()
