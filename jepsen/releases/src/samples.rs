@@ -7,6 +7,8 @@
 mod delivery;
 #[path = "../../../broker/services/fleet/src/documents/samples.rs"]
 mod fleet;
+#[path = "../../../broker/frontends/kafka/src/groups/documents/samples.rs"]
+mod kafka;
 #[path = "../../../broker/services/provisioning/src/documents/samples.rs"]
 mod provisioning;
 
@@ -20,7 +22,7 @@ use crate::node::PARTITIONS;
 
 /// The name and the value of each document.
 pub(crate) fn documents() -> Vec<(&'static str, &'static str)> {
-    [delivery::DOCUMENTS, fleet::DOCUMENTS, provisioning::DOCUMENTS].concat()
+    [delivery::DOCUMENTS, fleet::DOCUMENTS, kafka::DOCUMENTS, provisioning::DOCUMENTS].concat()
 }
 
 /// The name and the value of each hub setting.
@@ -32,7 +34,7 @@ pub(crate) fn settings() -> Vec<(&'static str, &'static str)> {
 pub(crate) fn check(store: &dyn StateStore) -> usize {
     let mut stored: Vec<(String, Bytes)> = Vec::new();
     for partition in (0..PARTITIONS).map(PartitionId) {
-        for prefix in ["dps/", "fleet/", "route/"] {
+        for prefix in ["dps/", "fleet/", "kafka/", "route/"] {
             let rows = DeviceQuery::new(store, partition).documents(prefix, "", 1000).unwrap();
             stored.extend(rows.into_iter().map(|(name, row)| (name, row.value)));
         }

@@ -1,0 +1,18 @@
+//! Golden samples of the documents of consumer groups, with every field set.
+//!
+//! The test of `documents.rs` compares them with what it encodes. `jepsen/releases` includes this file, and stores the
+//! samples in the data of each release. A sample must never change after a release.
+
+/// The name and the value of each document.
+pub(crate) const DOCUMENTS: &[(&str, &str)] = &[
+    ("kafka/g/app", "\x0a\x08consumer\x10\x02\x18\x01\x20\x09"),
+    (
+        "kafka/m/3:app/00",
+        concat!(
+            "\x0a\x1b\x0a\x01m\x12\x01i\x1a\x01c\x22\x01h\x28\x05\x30\x06\x3a\x06\x0a\x01p\x12\x01x\x42\x01y",
+            "\x12\x01p\x1a\x01m\x20\x01",
+        ),
+    ),
+    ("kafka/o/3:app/devices/1", "\x08\x01\x10\x07\x1a\x01z"),
+    ("kafka/count/groups", "1"),
+];

@@ -1,0 +1,277 @@
+//! The entry point for group requests: checks the caller's permissions, and builds each response.
+//!
+//! Groups span the hub, so a caller that may read any topic may use any group. It can commit, fetch and delete offsets
+//! only in the topics that it may read.
+
+use std::collections::BTreeSet;
+
+use fleetline_devices::FLEET_LEVEL;
+use fleetline_kafka::{
+    DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest,
+    DescribeGroupsResponse, DescribedGroup, ErrorCode, HeartbeatResponse, JoinGroupResponse,
+    LeaveGroupResponse, ListGroupsResponse, ListedGroup, OffsetCommitRequest, OffsetCommitResponse,
+    OffsetCommitTopic, OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchPartitionResponse,
+    OffsetFetchRequest, OffsetFetchResponse, OffsetFetchTopic, OffsetFetchTopicResponse, PartitionResult,
+    Request, RequestHeader, Response, SyncGroupResponse, TopicResult,
+};
+use fleetline_types::PartitionId;
+
+use super::membership::Outcome;
+use super::offsets::Committed;
+use super::{Groups, refuse, store};
+
+/// The most bytes of a group's name. Event Hubs has the same limit.
+pub(super) const GROUP_NAME_BYTES_MAX: usize = 256;
+
+/// The client that has sent a request.
+pub(crate) struct Caller<'a> {
+    /// Its IP address.
+    pub(crate) host: &'a str,
+    /// Whether it may read at least one topic.
+    pub(crate) may_use_groups: bool,
+    /// Whether it may read the topic with this name.
+    pub(crate) may_read: &'a (dyn Fn(&str) -> bool + Sync),
+}
+
+impl Groups {
+    /// Answers a request about groups or their offsets. Returns `None` for any other request.
+    ///
+    /// JoinGroup and SyncGroup wait for the other members, which can take minutes. The future can be dropped at any time.
+    pub(crate) async fn handle(
+        &self,
+        caller: &Caller<'_>,
+        header: &RequestHeader,
+        request: Request,
+    ) -> Option<Response> {
+        Some(match request {
+            Request::JoinGroup(join) => {
+                let (group, member_id) = (join.group_id.clone(), join.member_id.clone());
+                let outcome = self.send(caller, header, &group, join.into()).await;
+                outcome.unwrap_or_else(|error_code| {
+                    JoinGroupResponse { error_code, member_id, ..Default::default() }.into()
+                })
+            }
+            Request::SyncGroup(sync) => {
+                let group = sync.group_id.clone();
+                let outcome = self.send(caller, header, &group, sync.into()).await;
+                outcome.unwrap_or_else(|error_code| {
+                    SyncGroupResponse { error_code, ..Default::default() }.into()
+                })
+            }
+            Request::Heartbeat(heartbeat) => {
+                let group = heartbeat.group_id.clone();
+                let outcome = self.send(caller, header, &group, heartbeat.into()).await;
+                outcome.unwrap_or_else(|error_code| {
+                    HeartbeatResponse { error_code, ..Default::default() }.into()
+                })
+            }
+            Request::LeaveGroup(leave) => {
+                let group = leave.group_id.clone();
+                let outcome = self.send(caller, header, &group, leave.into()).await;
+                outcome.unwrap_or_else(|error_code| {
+                    LeaveGroupResponse { error_code, ..Default::default() }.into()
+                })
+            }
+            Request::OffsetCommit(commit) => self.commit_offsets(caller, header, commit).await.into(),
+            Request::OffsetFetch(fetch) => self.fetch_offsets(caller, fetch).await.into(),
+            Request::OffsetDelete(delete) => self.delete_offsets(caller, header, delete).await.into(),
+            Request::DescribeGroups(describe) => self.describe(caller, header, describe).await.into(),
+            Request::DeleteGroups(delete) => self.delete(caller, header, delete).await.into(),
+            Request::ListGroups(_) => match self.list(caller).await {
+                Ok(groups) => ListGroupsResponse { groups, ..Default::default() }.into(),
+                Err(error_code) => ListGroupsResponse { error_code, ..Default::default() }.into(),
+            },
+            _ => return None,
+        })
+    }
+
+    /// Checks that the caller may use a group with this name.
+    fn check(&self, caller: &Caller<'_>, group: &str) -> Result<(), ErrorCode> {
+        let (code, reason) = if !caller.may_use_groups {
+            (ErrorCode::GROUP_AUTHORIZATION_FAILED, "the policy may not read events")
+        } else if !(1..=GROUP_NAME_BYTES_MAX).contains(&group.len()) {
+            (ErrorCode::INVALID_GROUP_ID, "the name of a group must have 1 to 256 bytes")
+        } else if self.devices.feature_level() < FLEET_LEVEL {
+            (
+                ErrorCode::COORDINATOR_NOT_AVAILABLE,
+                "groups need feature level 3: run `fleetline cluster upgrade finish`",
+            )
+        } else {
+            return Ok(());
+        };
+        Err(refuse(group, code, &format_args!("{reason} (client {})", caller.host)))
+    }
+
+    async fn send(
+        &self,
+        caller: &Caller<'_>,
+        header: &RequestHeader,
+        group: &str,
+        request: Request,
+    ) -> Outcome {
+        self.check(caller, group)?;
+        self.coordinate(group, caller.host, header, request).await
+    }
+
+    async fn commit_offsets(
+        &self,
+        caller: &Caller<'_>,
+        header: &RequestHeader,
+        mut request: OffsetCommitRequest,
+    ) -> OffsetCommitResponse {
+        let failed = |topic: &OffsetCommitTopic, code: ErrorCode| {
+            failed_topic(&topic.name, topic.partitions.iter().map(|commit| commit.partition_index), code)
+        };
+        let is_denied = |name: &str| caller.may_use_groups && !(caller.may_read)(name);
+        let denied: Vec<_> = request.topics.extract_if(.., |topic| is_denied(&topic.name)).collect();
+        let outcome = self.send(caller, header, &request.group_id, request.clone().into()).await;
+        let mut response = expected(outcome).unwrap_or_else(|code| OffsetCommitResponse {
+            topics: request.topics.iter().map(|topic| failed(topic, code)).collect(),
+            ..Default::default()
+        });
+        response
+            .topics
+            .extend(denied.iter().map(|topic| failed(topic, ErrorCode::TOPIC_AUTHORIZATION_FAILED)));
+        response
+    }
+
+    async fn delete_offsets(
+        &self,
+        caller: &Caller<'_>,
+        header: &RequestHeader,
+        mut request: OffsetDeleteRequest,
+    ) -> OffsetDeleteResponse {
+        let denied: Vec<_> = request.topics.extract_if(.., |topic| !(caller.may_read)(&topic.name)).collect();
+        let group = request.group_id.clone();
+        match expected::<OffsetDeleteResponse>(self.send(caller, header, &group, request.into()).await) {
+            Ok(mut response) => {
+                for topic in denied {
+                    let code = ErrorCode::TOPIC_AUTHORIZATION_FAILED;
+                    response.topics.push(failed_topic(&topic.name, topic.partitions, code));
+                }
+                response
+            }
+            Err(error_code) => OffsetDeleteResponse { error_code, ..Default::default() },
+        }
+    }
+
+    async fn committed(&self, caller: &Caller<'_>, group: &str) -> Result<Committed, ErrorCode> {
+        self.check(caller, group)?;
+        let committed = Committed::read(&*self.devices, self.partition_of(group), group).await;
+        committed.map_err(|error| refuse(group, ErrorCode::COORDINATOR_LOAD_IN_PROGRESS, &error))
+    }
+
+    async fn fetch_offsets(&self, caller: &Caller<'_>, request: OffsetFetchRequest) -> OffsetFetchResponse {
+        let mut committed = match self.committed(caller, &request.group_id).await {
+            Ok(committed) => committed,
+            Err(error_code) => {
+                // Versions 0 and 1 have error codes only for partitions.
+                let topics = request.topics.iter().flatten().map(|topic| failed_fetch(topic, error_code));
+                return OffsetFetchResponse { topics: topics.collect(), error_code, ..Default::default() };
+            }
+        };
+        let asked = request.topics.unwrap_or_else(|| {
+            let mut all = committed.partitions(&self.topics);
+            all.retain(|topic| (caller.may_read)(&topic.name));
+            all
+        });
+        let topics = asked.iter().map(|topic| {
+            if (caller.may_read)(&topic.name) {
+                committed.take(&self.topics, topic)
+            } else {
+                failed_fetch(topic, ErrorCode::TOPIC_AUTHORIZATION_FAILED)
+            }
+        });
+        OffsetFetchResponse { topics: topics.collect(), ..Default::default() }
+    }
+
+    async fn describe(
+        &self,
+        caller: &Caller<'_>,
+        header: &RequestHeader,
+        request: DescribeGroupsRequest,
+    ) -> DescribeGroupsResponse {
+        let mut groups = Vec::new();
+        for group_id in distinct(request.groups) {
+            let single = DescribeGroupsRequest { groups: vec![group_id.clone()], ..Default::default() };
+            match expected::<DescribeGroupsResponse>(
+                self.send(caller, header, &group_id, single.into()).await,
+            ) {
+                Ok(response) => groups.extend(response.groups),
+                Err(error_code) => groups.push(DescribedGroup { error_code, group_id, ..Default::default() }),
+            }
+        }
+        DescribeGroupsResponse { groups, ..Default::default() }
+    }
+
+    async fn delete(
+        &self,
+        caller: &Caller<'_>,
+        header: &RequestHeader,
+        request: DeleteGroupsRequest,
+    ) -> DeleteGroupsResponse {
+        let mut results = Vec::new();
+        for group_id in distinct(request.groups_names) {
+            let error_code = self.delete_group(caller, header, &group_id).await.err().unwrap_or_default();
+            results.push(DeletableGroupResult { group_id, error_code });
+        }
+        DeleteGroupsResponse { results, ..Default::default() }
+    }
+
+    async fn delete_group(&self, caller: &Caller<'_>, header: &RequestHeader, group: &str) -> Outcome {
+        let topics = self.committed(caller, group).await?.partitions(&self.topics);
+        if topics.iter().any(|topic| !(caller.may_read)(&topic.name)) {
+            let reason = "the group has offsets in a topic that the policy may not read";
+            return Err(refuse(group, ErrorCode::GROUP_AUTHORIZATION_FAILED, &reason));
+        }
+        self.send(caller, header, group, DeleteGroupsRequest { groups_names: vec![group.to_owned()] }.into())
+            .await
+    }
+
+    /// The groups of the whole hub. A caller that may not use groups sees none, as with Apache Kafka.
+    async fn list(&self, caller: &Caller<'_>) -> Result<Vec<ListedGroup>, ErrorCode> {
+        let mut listed = Vec::new();
+        if !caller.may_use_groups {
+            return Ok(listed);
+        }
+        for partition in 0..self.devices.partitions() {
+            let groups = store::groups(&*self.devices, PartitionId(partition)).await;
+            for group in
+                groups.map_err(|error| refuse("", ErrorCode::COORDINATOR_LOAD_IN_PROGRESS, &error))?
+            {
+                listed.push(ListedGroup { group_id: group.key, protocol_type: group.value.protocol_type });
+            }
+        }
+        Ok(listed)
+    }
+}
+
+/// The coordinator's response as the type that belongs to the request.
+fn expected<R: TryFrom<Response>>(outcome: Outcome) -> Result<R, ErrorCode> {
+    R::try_from(outcome?).map_err(|_| ErrorCode::UNKNOWN_SERVER_ERROR)
+}
+
+/// The names in their order, without repetitions.
+fn distinct(mut names: Vec<String>) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    names.retain(|name| seen.insert(name.clone()));
+    names
+}
+
+fn failed_topic(name: &str, partitions: impl IntoIterator<Item = i32>, error_code: ErrorCode) -> TopicResult {
+    let partitions =
+        partitions.into_iter().map(|partition_index| PartitionResult { partition_index, error_code });
+    TopicResult { name: name.to_owned(), partitions: partitions.collect() }
+}
+
+fn failed_fetch(topic: &OffsetFetchTopic, error_code: ErrorCode) -> OffsetFetchTopicResponse {
+    let failed = |&partition_index: &i32| OffsetFetchPartitionResponse {
+        partition_index,
+        error_code,
+        ..Default::default()
+    };
+    OffsetFetchTopicResponse {
+        name: topic.name.clone(),
+        partitions: topic.partition_indexes.iter().map(failed).collect(),
+    }
+}
