@@ -26,6 +26,5 @@ pub(crate) fn open(context: Context, kind: &EndpointKind) -> Result<Sink, String
         EndpointKind::Influxdb(setting) => influxdb::InfluxWriter::new(&context, setting).map(Sink::of),
         EndpointKind::Files(setting) => Ok(Sink::Own(Arc::new(files::FileEndpoint::new(context, setting)?))),
         EndpointKind::Kafka(setting) => kafka::KafkaEndpoint::new(context, setting).map(Sink::of),
-        _ => Err(format!("{}: this release has no endpoints of the kind {}", context.name, kind.name())),
     }
 }
