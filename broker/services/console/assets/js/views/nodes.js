@@ -13,6 +13,7 @@ const LISTENERS = /** @type {const} */ ([
   ["mqtt", "MQTT", true], ["mqttPlain", "MQTT", false],
   ["https", "HTTPS and WebSocket", true], ["httpPlain", "HTTP and WebSocket", false],
   ["amqp", "AMQP", true], ["amqpPlain", "AMQP", false],
+  ["kafka", "Kafka", true], ["kafkaPlain", "Kafka", false],
 ]);
 
 /**
