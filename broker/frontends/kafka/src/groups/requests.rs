@@ -170,6 +170,10 @@ impl Groups {
                 return OffsetFetchResponse { topics: topics.collect(), error_code, ..Default::default() };
             }
         };
+        // A node that doesn't know a new stream yet would report no offset, and the consumer would skip records.
+        if request.topics.iter().flatten().any(|topic| self.topics.find(&topic.name).is_none()) {
+            self.topics.refresh().await;
+        }
         let asked = request.topics.unwrap_or_else(|| {
             let mut all = committed.partitions(&self.topics);
             all.retain(|topic| (caller.may_read)(&topic.name));
