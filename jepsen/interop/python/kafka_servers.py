@@ -134,22 +134,42 @@ def connect() -> None:
     equal((expect("GET", f"/hub/streams/{name}-offset") or {})["keepAll"], True, "keepAll of the offsets topic")
 
 
+def create_keystore(directory: str, password: str) -> str:
+    """Creates `broker.p12` with a certificate for 127.0.0.1, and returns the certificate of its CA."""
+
+    def openssl(*arguments: str) -> None:
+        subprocess.run(["openssl", *arguments], cwd=directory, check=True)
+
+    key = ["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
+    openssl(*key, "-subj", "/CN=Kafka CA", "-keyout", "ca.key", "-out", "ca.pem")
+    leaf = ["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"]
+    signer = ["-CA", "ca.pem", "-CAkey", "ca.key"]
+    openssl(*key, "-subj", "/CN=broker", *leaf, *signer, "-keyout", "broker.key", "-out", "broker.pem")
+    files = ["-in", "broker.pem", "-inkey", "broker.key", "-out", "broker.p12"]
+    openssl("pkcs12", "-export", *files, "-passout", f"pass:{password}")
+    return Path(directory, "ca.pem").read_text(encoding="ascii")
+
+
 @contextlib.contextmanager
-def apache_kafka(user: str, password: str) -> Iterator[tuple[str, str]]:
-    """Runs a broker. Yields the address of its open listener, and of a listener that requires SCRAM."""
+def apache_kafka(user: str, password: str) -> Iterator[tuple[str, str, str]]:
+    """Runs a broker. Yields the addresses of an open listener and of a listener with TLS and SCRAM, and its CA."""
     plain, scram, controller = (f"127.0.0.1:{port}" for port in free_ports(3))
     with tempfile.TemporaryDirectory() as directory:
+        authority = create_keystore(directory, password)
         values = {
             "process.roles": "broker,controller",
             "node.id": 1,
             "controller.quorum.voters": f"1@{controller}",
             "controller.listener.names": "CONTROLLER",
-            "listeners": f"PLAINTEXT://{plain},SASL_PLAINTEXT://{scram},CONTROLLER://{controller}",
-            "advertised.listeners": f"PLAINTEXT://{plain},SASL_PLAINTEXT://{scram}",
+            "listeners": f"PLAINTEXT://{plain},SASL_SSL://{scram},CONTROLLER://{controller}",
+            "advertised.listeners": f"PLAINTEXT://{plain},SASL_SSL://{scram}",
             "sasl.enabled.mechanisms": "SCRAM-SHA-256",
-            "listener.name.sasl_plaintext.scram-sha-256.sasl.jaas.config": (
+            "listener.name.sasl_ssl.scram-sha-256.sasl.jaas.config": (
                 "org.apache.kafka.common.security.scram.ScramLoginModule required;"
             ),
+            "ssl.keystore.type": "PKCS12",
+            "ssl.keystore.location": f"{directory}/broker.p12",
+            "ssl.keystore.password": password,
             "log.dirs": f"{directory}/data",
             "log.cleaner.dedupe.buffer.size": 2 << 20,
             "offsets.topic.num.partitions": 1,
@@ -166,18 +186,18 @@ def apache_kafka(user: str, password: str) -> Iterator[tuple[str, str]]:
                 return probe.connect_ex(("127.0.0.1", int(plain.partition(":")[2]))) == 0
 
         with server("kafka.Kafka", config, is_listening):
-            yield plain, scram
+            yield plain, scram, authority
 
 
 @case("kafka.route_to_apache_kafka", KIND)
 def route() -> None:
     """Routed messages arrive in order, in the partition that Java's producer would choose for the device."""
     device, topic, bodies = runner.device(prefix="to-kafka")["deviceId"], "telemetry", ["1", "2", "3"]
-    with apache_kafka("hub", "secret") as (plain, scram):
+    with apache_kafka("hub", "secret") as (plain, scram, authority):
         client = {"bootstrap.servers": plain}
         admin = AdminClient(client)
         admin.create_topics([NewTopic(topic, 5, 1)], request_timeout=WAIT_S)[topic].result()
-        endpoint = {"kind": "kafka", "brokers": [scram], "topic": topic, "tls": False}
+        endpoint = {"kind": "kafka", "brokers": [scram], "topic": topic, "authority": authority}
         endpoint |= {"mechanism": "SCRAM-SHA-256", "username": "hub", "password": "secret"}
         rule = {"name": "out", "source": "DeviceMessages", "condition": "copy = 'yes'", "endpointNames": ["kafka"]}
         routing = {"routes": [rule], "endpoints": {"kafka": endpoint}}
@@ -192,6 +212,8 @@ def route() -> None:
             expect("PUT", "/hub/settings/routing", body={}, headers={"If-Match": "*"})
         # Delivery is at least once.
         equal(list(dict.fromkeys(message.value().decode() for message in messages)), bodies, "routed messages")
+        headers = dict(messages[0].headers())
+        equal((headers["copy"], headers["fleetline-connectionDeviceId"]), (b"yes", device.encode()), "headers")
         sender = Sender({**client, "partitioner": "murmur2_random"})
         sender.send(topic, key=device, value="from librdkafka")
         sender.flush()
