@@ -215,7 +215,7 @@ pub enum ClusterCommand {
         #[arg(last = true, required = true, value_name = "COMMAND")]
         command: Vec<String>,
     },
-    /// Allows a restored hub to call out: starts MQTT bridges, timer and stream functions, and SignalR upstreams.
+    /// Allows a restored hub to call out: starts MQTT bridges, routes, timer and stream functions, and SignalR upstreams.
     ///
     /// Example: `fleetline cluster resume`, once the original hub is off for good. Don't run it on a trial copy, which
     /// would then take messages from the live hub's bridges and repeat its calls.

@@ -325,6 +325,36 @@ def events(api: Api) -> None:
     api.call("DELETE /hub/streams/{stream}", 204, "sent")
 
 
+def routing(api: Api) -> None:
+    """Tests routes, and handles a message that becomes a dead letter because it lacks a value for its topic."""
+    route = {"name": "r", "condition": "$body.routed = true", "endpointNames": ["out"]}
+    setting = {"routes": [route], "endpoints": {"out": {"kind": "topic", "topic": "out/${$body.missing}"}}}
+    api.call("PUT /hub/settings/routing", 204, body=setting, headers=ANY_VERSION)
+    device = runner.device(prefix="routed")
+    own = token(device["deviceId"], primary_key(device), 600)
+    message = [{"body": base64.b64encode(b'{"routed": true}').decode()}]
+    batch = {"Content-Type": "application/vnd.microsoft.iothub.json"}
+    api.call("POST /devices/{device}/messages/events", 204, device["deviceId"], body=message, token=own, headers=batch)
+    endpoint = "/routing/endpoints/{name}"
+    until("a dead letter", lambda: api.call(f"GET {endpoint}/dead-letters", 200, "out", query={"top": 5}).body["items"])
+    api.call("GET /routing/status", 200)
+    api.call(f"GET {endpoint}", 200, "out")
+    api.call(f"GET {endpoint}", 404, "missing")
+    assert api.call("POST /routing/test", 200, body={"routing": setting}).body["endpoints"][0]["samples"]
+    resource = "/subscriptions/{subscription}/resourceGroups/{group}/providers/Microsoft.Devices/IotHubs/{hub}"
+    question = {"message": {"body": '{"routed": true}'}}
+    for prefix, names in (("", []), (resource, ["subscription", "group", "hub"])):
+        assert api.call(f"POST {prefix}/routing/routes/$testall", 200, *names, body=question).body["routes"]
+        api.call(f"POST {prefix}/routing/routes/$testnew", 200, *names, body={"route": {**route, "condition": "("}})
+        api.call(f"GET {prefix}/routingEndpointsHealth", 200, *names)
+    for action in ("resend", "delete"):
+        api.call(f"POST {endpoint}/dead-letters/{action}", 200, "out", body={"all": True})
+    api.call(f"POST {endpoint}/skip", 200, "out")
+    api.call(f"POST {endpoint}/resume", 204, "out")
+    api.call(f"POST {endpoint}/replay", 200, "out", body={"sinceMs": 0})
+    api.call("PUT /hub/settings/routing", 204, body={}, headers=ANY_VERSION)
+
+
 def functions(api: Api) -> None:
     """Deploys an app twice, and manages it."""
     archive = io.BytesIO()
@@ -371,6 +401,7 @@ def responses_match_the_description() -> None:
     provisioning(api)
     rollouts(api)
     mqtt(api)
+    routing(api)
     events(api)
     functions(api)
     settings(api)

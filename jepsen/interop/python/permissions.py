@@ -241,6 +241,8 @@ def https() -> None:
     rows = [row for name in tables for row in table(name)]
     # A device that registers has no principal either. The cases `provisioning.*` test its credentials.
     rows += [row for row in table("provisioning") if "`/{scope}/" not in row[0]]
+    # A webhook's validation URL has a code instead of a principal.
+    rows += [row for row in table("delivery") if "/validate`" not in row[0]]
     # Devices use the other routes with credentials of their own, which the fleet service's tests cover.
     rows += [row for row in table("firmware") if "`/hub/" in row[0]]
     with all_callers() as (device, callers):

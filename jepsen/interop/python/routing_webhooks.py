@@ -20,7 +20,8 @@ from standardwebhooks.webhooks import Webhook
 
 from kit import WAIT_S, case, equal, expect, hub, main, runner, until
 from kit_device import client, within
-from kit_endpoints import dead_letters, route, routing, send, wait_for_error
+from kit_endpoints import dead_letters, get, route, routing, send, wait_for_error
+from kit_raw import Raw
 from kit_topics import PASSWORD, make_client, named
 
 SECRET, PREVIOUS_SECRET = ("whsec_" + base64.b64encode(bytes([byte]) * 32).decode() for byte in (1, 2))
@@ -173,6 +174,29 @@ def management_client() -> Any:
         authentication_policy=AzureKeyCredentialPolicy(credential, "Authorization"),
         connection_verify=hub()["authority"],
     ).iot_hub_resource
+
+
+@case("routing.webhook.outage", "lone")
+def outage() -> None:
+    """A message with QoS 0 waits in the log while the webhook is down and the node is killed. A replay repeats it."""
+    user, is_up = named("outage"), threading.Event()
+    make_client(user)
+    alarms = {"name": user, "source": "Topics", "filter": f"{user}/#", "endpointNames": [user]}
+    with receiver(lambda _: 200 if is_up.is_set() else 503) as hook, routing([alarms], {user: hook.endpoint()}):
+        publisher = Raw(user, user, PASSWORD, clean=True)
+        equal(publisher.open()[0], 0, "CONNACK")
+        publisher.publish(f"{user}/alarm", b'{"level": 3}', qos=0)
+        wait_for_error(user, "503")
+        publisher.close()
+        runner.kill()
+        is_up.set()
+        runner.start()
+        equal([request.json()["body"] for request in hook.events(1)], [{"level": 3}], "bodies")
+        until("the delivery is counted", lambda: get(f"/routing/endpoints/{user}")["delivered"] > 0)
+        delivered = len(hook.accepted)
+        expect("POST", f"/routing/endpoints/{user}/replay", body={"sinceMs": 3_600_000})
+        until("the replay", lambda: len(hook.accepted) > delivered)
+        equal(len(hook.events(1)), 1, "different IDs")
 
 
 @case("routing.management.python", "lone")

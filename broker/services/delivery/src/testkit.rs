@@ -73,7 +73,8 @@ pub(crate) fn context(hub: &Arc<MemoryHub>, name: &str) -> Context {
     Context::new(hub.node(1), name, 1, Arc::default())
 }
 
-fn device_batch(device: &str, body: &str, time: TimestampMs) -> Bytes {
+/// A batch with one stamped device message.
+pub(crate) fn device_batch(device: &str, body: &str, time: TimestampMs) -> Bytes {
     let system: [(u8, &[u8]); 2] = [
         (SystemProperty::ConnectionGenerationId.number(), b"1"),
         (SystemProperty::ConnectionAuthMethod.number(), b"s"),

@@ -1,0 +1,120 @@
+//! The REST API: errors, paging, and tests of routes.
+
+use fleetline_hub::http::rest::{Endpoint, RestApi};
+use fleetline_hub::manual::check_routes;
+
+use super::*;
+use crate::Delivery;
+use crate::api::ResourceManager;
+use crate::testkit::hub_before_upgrade;
+
+#[test]
+fn the_manual_has_all_routes() {
+    let own = Delivery::ROUTES.iter().map(|Endpoint(route, _)| route);
+    check_routes("delivery", own.chain(ResourceManager::ROUTES.iter().map(|Endpoint(route, _)| route)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_api_needs_the_feature_level() {
+    let world = World::on(hub_before_upgrade(1, 1), 1, DeliveryOptions::default());
+    for (method, path) in
+        [("GET", "/routing/status"), ("POST", "/routing/endpoints/x/replay"), ("POST", "/routing/test")]
+    {
+        let (status, error) = world.request(1, method, path, Value::Null).await;
+        assert!(
+            status == 400 && error.to_string().contains("fleetline cluster upgrade finish"),
+            "{path}: {error}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_requests_change_nothing() {
+    let (world, _) = start(Limits::default(), 1);
+    let before = world.hub.settings().json(&fleetline_routes::setting::ROUTING);
+    for (action, body, part) in [
+        ("replay", Value::Null, "either sinceMs or startTime"),
+        (
+            "replay",
+            json!({ "sinceMs": 1, "startTime": "2020-01-01T00:00:00Z" }),
+            "either sinceMs or startTime",
+        ),
+        ("replay", json!({ "startTime": "yesterday" }), "time in UTC"),
+        ("replay", json!({ "startTime": "2999-01-01T00:00:00Z" }), "future"),
+        ("replay", json!({ "since": "1h" }), "unknown field"),
+        ("dead-letters/delete", Value::Null, "either a list"),
+        ("dead-letters/delete", json!({ "all": true, "ids": ["0-0-0"] }), "either a list"),
+        ("dead-letters/resend", json!({ "ids": ["7"] }), "not the ID of a dead letter"),
+    ] {
+        let (status, error) = post(&world, action, body).await;
+        assert!(status == 400 && error.to_string().contains(part), "{action}: {error}");
+    }
+    assert_eq!(world.request(1, "GET", "/routing/endpoints/other", Value::Null).await.0, 404);
+    assert_eq!(world.hub.settings().json(&fleetline_routes::setting::ROUTING), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn dead_letters_are_listed_in_pages_across_partitions() {
+    let (world, mock) = start(Limits::default(), 3);
+    mock.fail_on("", Failure::refused("400"));
+    (0..12).for_each(|number| send(&world.hub, &format!("d{number}"), "{}"));
+    until(async || parked(&world).await.len() == 12).await;
+    let mut listed = Vec::new();
+    let mut query = "top=5".to_owned();
+    for expected in [5, 5, 2] {
+        let target = format!("/routing/endpoints/out/dead-letters?{query}");
+        let (_, page) = world.request(2, "GET", &target, Value::Null).await;
+        let items = page["items"].as_array().unwrap();
+        assert_eq!((items.len(), page["next"].is_null()), (expected, expected == 2), "{page}");
+        listed.extend(items.iter().cloned());
+        query = format!("top=5&from={}", page["next"].as_str().unwrap_or_default());
+    }
+    assert_eq!(listed, parked(&world).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn routes_are_tested_on_stored_messages() {
+    let mock = Mock::new(Limits::default());
+    let world = world_with(&mock, 1, 1);
+    send(&world.hub, "d", r#"{"t":99}"#);
+    world.hub.advance(2 * 60 * 60 * 1000);
+    send_all(&world.hub, "d", &[r#"{"t":20}"#, r#"{"t":90}"#, r#"{"t":91}"#]);
+    let setting = routing(json!({ "condition": "$body.t > 80", "select": "$body.t AS celsius" }));
+
+    let (_, result) =
+        world.request(1, "POST", "/routing/test", json!({ "routing": setting, "samples": 1 })).await;
+    assert_eq!((&result["records"], &result["isComplete"]), (&json!(3), &json!(true)), "{result}");
+    assert_eq!(result["routes"], json!([{ "name": "r", "matched": 2, "errors": 0 }]));
+    let endpoint = &result["endpoints"][0];
+    assert_eq!((&endpoint["outputs"], endpoint["samples"].as_array().unwrap().len()), (&json!(2), 1));
+    assert_eq!(endpoint["samples"][0]["message"]["body"], json!({ "celsius": 90 }));
+
+    let (_, result) =
+        world.request(1, "POST", "/routing/test", json!({ "routing": setting, "maxRecords": 2 })).await;
+    assert_eq!((&result["records"], &result["isComplete"]), (&json!(2), &json!(false)), "{result}");
+    let wrong = json!({ "routing": routing(json!({ "condition": "$body.t >" })) });
+    let (status, error) = world.request(1, "POST", "/routing/test", wrong).await;
+    assert!(status == 400 && error.to_string().contains("column"), "{error}");
+    assert!(mock.received().is_empty() && world.groups(0).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_paths_of_azure_resource_manager() {
+    let (world, mock) = start(Limits::default(), 1);
+    send(&world.hub, "d", "1");
+    mock.expect(&["1"]).await;
+    for prefix in ["", "/subscriptions/s/resourcegroups/g/providers/Microsoft.Devices/IotHubs/hub"] {
+        let (_, health) =
+            world.request(2, "GET", &format!("{prefix}/routingEndpointsHealth"), Value::Null).await;
+        let endpoint = &health["value"][0];
+        assert_eq!((&endpoint["endpointId"], &endpoint["healthStatus"]), (&json!("out"), &json!("healthy")));
+        assert!(
+            endpoint["lastSendAttemptTime"].as_str().unwrap().starts_with("Tue, 24 Nov 2026"),
+            "{health}"
+        );
+        let question = json!({ "routingSource": "DeviceMessages", "message": { "body": "{}" } });
+        let (_, tested) =
+            world.request(2, "POST", &format!("{prefix}/routing/routes/%24testall"), question).await;
+        assert_eq!(tested["routes"][0]["properties"]["name"], "r", "{tested}");
+    }
+}
