@@ -20,7 +20,7 @@ const SELECTED_BYTES_MAX: usize = 1 << 20;
 pub(crate) struct Rule {
     pub(crate) name: Arc<str>,
     pub(crate) source: Source,
-    pub(crate) filter: String,
+    filter: String,
     /// In lower case.
     stream: Arc<str>,
     parsed: ParsedRoute,
@@ -65,10 +65,6 @@ impl Rule {
             Source::Stream => Origin::Stream(self.stream.clone()),
             _ => Origin::Devices,
         }
-    }
-
-    pub(crate) fn has_select(&self) -> bool {
-        self.parsed.select.is_some()
     }
 
     /// Whether the route reads a message whose [`Message::source`] is `source`.

@@ -110,16 +110,6 @@ impl Rules {
         origins
     }
 
-    /// The filters of the routes that read MQTT topics.
-    pub fn topic_filters(&self) -> impl Iterator<Item = &str> {
-        self.routes.iter().filter(|rule| rule.source == Source::Topics).map(|rule| rule.filter.as_str())
-    }
-
-    /// Whether a route has `select`.
-    pub fn has_select(&self) -> bool {
-        self.routes.iter().any(Rule::has_select)
-    }
-
     /// Whether [`Rules::evaluate`] can read the twin of the message's sender.
     pub fn needs_twin(&self, message: &Message) -> bool {
         let is_enriched = self.enrichments.iter().any(|(_, value)| matches!(value, EnrichmentValue::Twin(_)));
