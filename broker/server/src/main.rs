@@ -21,7 +21,7 @@ mod workers_install;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use fleetline_cli::{CliError, ContextArgs, HubCommand, StreamCommand};
+use fleetline_cli::{CliError, ContextArgs, HubCommand};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -64,14 +64,15 @@ enum Command {
     /// Shows and manages nodes, partitions and replicas.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommands),
-    /// Produces and consumes records.
-    #[command(subcommand)]
-    Stream(StreamCommand),
+    /// Produces and consumes records, and manages named streams.
+    Stream(Box<fleetline_cli::StreamArgs>),
     #[command(flatten)]
     Hub(Box<HubCommand>),
     #[command(flatten)]
     Firmware(fleetline_cli::FirmwareCommand),
-    /// Runs a demo: one node, recorded flights as devices, two functions and the console.
+    #[command(flatten)]
+    Routing(Box<fleetline_cli::RoutingCommand>),
+    /// Runs a demo: one node, recorded flights as devices, two functions, a route and the console.
     Demo(fleetline_demo::DemoArgs),
     /// Prints a shell completion script.
     ///
@@ -125,9 +126,10 @@ fn main() -> ExitCode {
             Command::Backup(command) => backup::run(&arguments.context, command).await,
             Command::Restore(args) => restore::run(args).await,
             Command::Cluster(command) => cluster::run(&arguments.context, command).await,
-            Command::Stream(command) => fleetline_cli::stream(&arguments.context, command).await,
+            Command::Stream(args) => args.run(&arguments.context).await,
             Command::Hub(command) => hub(&arguments.context, *command).await,
             Command::Firmware(command) => command.run(&arguments.context).await,
+            Command::Routing(command) => command.run(&arguments.context).await,
             Command::Demo(args) => fleetline_demo::run(args).await,
             Command::Completions(args) => man_pages::completions(Arguments::command(), &args),
             Command::Manual(args) => man_pages::manual(Arguments::command(), &args),

@@ -1,12 +1,13 @@
 //! `fleetline stream groups`: consumer groups and their lag.
 
-use fleetline_client::{Admin, PartitionId};
+use fleetline_client::Client;
 use fleetline_saved::escape;
 
 use crate::CliError;
 
 /// Lists all consumer groups, or describes one.
-pub(crate) async fn groups(admin: &Admin, group: Option<String>) -> Result<(), CliError> {
+pub(crate) async fn groups(client: &Client, group: Option<String>) -> Result<(), CliError> {
+    let admin = client.admin();
     let Some(group) = group else {
         let names = admin.groups().await?;
         if names.is_empty() {
@@ -20,15 +21,15 @@ pub(crate) async fn groups(admin: &Admin, group: Option<String>) -> Result<(), C
     let description = admin.group(&group).await?;
     say!("consumer group {group}, generation {}", description.generation);
     for (member, name, partitions) in &description.members {
-        let owned: Vec<String> = partitions.iter().map(|partition| partition.0.to_string()).collect();
+        let owned: Vec<String> = partitions.iter().map(|partition| partition.index().to_string()).collect();
         say!("  member {} ({}): partitions {}", member.0, escape::line(name), owned.join(","));
     }
     say!("{:>9} {:>7} {:>12} {:>12} {:>10}", "partition", "epoch", "checkpoint", "end", "lag");
-    for partition in (0..admin.metadata().await?.partitions).map(PartitionId) {
+    for partition in client.partitions() {
         let kept = admin.checkpoint(partition, &group).await?;
         let next = kept.next.map_or("-".to_owned(), |next| next.0.to_string());
         let lag = kept.high_watermark.0 - kept.next.map_or(0, |next| next.0.min(kept.high_watermark.0));
-        say!("{:>9} {:>7} {next:>12} {:>12} {lag:>10}", partition.0, kept.epoch, kept.high_watermark.0);
+        say!("{:>9} {:>7} {next:>12} {:>12} {lag:>10}", partition.index(), kept.epoch, kept.high_watermark.0);
     }
     Ok(())
 }

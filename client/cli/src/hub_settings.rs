@@ -24,7 +24,7 @@ use crate::rest::{Call, Rest};
 use crate::{CliError, ContextArgs, json_input};
 
 /// The version in what `show` prints, so that a file knows what it was made from. No name begins with a `$`.
-const VERSION: &str = "$version";
+pub(crate) const VERSION: &str = "$version";
 /// Bytes of a key that is drawn.
 const KEY_BYTES: usize = 32;
 /// How long a node may take to follow a change that it was asked for.
@@ -431,7 +431,11 @@ fn put(value: &mut Value, names: &[String], found: Value) {
 }
 
 /// Fills in keys that are left out; returns where new ones are.
-fn complete(setting: &Setting, value: &mut Value, stored: &Value) -> Result<Vec<String>, CliError> {
+pub(crate) fn complete(
+    setting: &Setting,
+    value: &mut Value,
+    stored: &Value,
+) -> Result<Vec<String>, CliError> {
     let mut failed = None;
     let mut draw = || {
         draw_key().unwrap_or_else(|error| {

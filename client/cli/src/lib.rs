@@ -36,12 +36,15 @@ mod indexes;
 mod jobs;
 mod json_input;
 mod mqtt;
+mod named_streams;
 mod package_paths;
 mod preview;
 mod query;
 mod rest;
+mod routing;
 mod signalr;
 mod stream;
+mod table;
 mod time;
 mod wait_for_node;
 
@@ -69,8 +72,10 @@ pub use hub_settings::{HubNounArgs, HubNounCommand, HubSettingsCommand, SetArgs,
 pub use indexes::IndexArgs;
 pub use jobs::JobArgs;
 pub use mqtt::{CreateMqttClientArgs, MqttArgs, MqttClientCommand, MqttCommand, MqttRuleCommand, RuleTarget};
+pub use named_streams::StreamArgs;
 pub use query::QueryArgs;
 pub use rest::{Call, Reply, Rest};
+pub use routing::RoutingCommand;
 pub use signalr::{RealtimeArgs, RealtimeCommand};
 pub use stream::StreamCommand;
 pub use time::{bytes, duration};
@@ -119,12 +124,12 @@ pub async fn cluster(context: &ContextArgs, command: ClusterCommand) -> Result<(
     cluster::run(context, command).await
 }
 
-/// Runs a `stream` command.
+/// Runs a `stream` command on the device stream.
 ///
 /// # Errors
 /// The cause of the failure, with a hint.
 pub async fn stream(context: &ContextArgs, command: StreamCommand) -> Result<(), CliError> {
-    stream::run(context, command).await
+    stream::run(context, None, command).await
 }
 
 /// Runs a command on the hub and its devices.

@@ -93,8 +93,16 @@ pub struct TailArgs {
     show: ShowArgs,
 }
 
-pub(crate) async fn run(context: &ContextArgs, command: StreamCommand) -> Result<(), CliError> {
-    let client = context.connect().await?;
+/// Runs a command on a named stream, or on the device stream.
+pub(crate) async fn run(
+    context: &ContextArgs,
+    stream: Option<&str>,
+    command: StreamCommand,
+) -> Result<(), CliError> {
+    let mut client = context.connect().await?;
+    if let Some(name) = stream {
+        client = client.stream(name).await?;
+    }
     match command {
         StreamCommand::Produce(args) => produce(&client, &args).await,
         StreamCommand::Consume(ConsumeArgs { from, group: None, show }) => consume(&client, from, show).await,
@@ -102,7 +110,7 @@ pub(crate) async fn run(context: &ContextArgs, command: StreamCommand) -> Result
             consume_group(&client, &group, from, show).await
         }
         StreamCommand::Tail(TailArgs { show }) => consume(&client, ReadFrom::Latest, show).await,
-        StreamCommand::Groups { group } => crate::consumer_groups::groups(&client.admin(), group).await,
+        StreamCommand::Groups { group } => crate::consumer_groups::groups(&client, group).await,
     }
 }
 
@@ -266,7 +274,7 @@ impl Printer {
         let mut out = std::io::stdout().lock();
         for record in batch.records() {
             let record = record.map_err(|error| CliError::Failed(error.to_string()))?;
-            let partition = batch.partition().0;
+            let partition = batch.partition().index();
             let offset = record.offset.0;
             let device = String::from_utf8_lossy(&record.device);
             let body = String::from_utf8_lossy(&record.body);
@@ -308,7 +316,7 @@ pub(crate) fn batches(
                 if let Err(ConsumeError::OffsetGone { asked, start, .. }) = &batch {
                     eprintln!(
                         "partition {}: records {asked} to {start} were deleted by retention",
-                        partition.0
+                        partition.index()
                     );
                     consumer.seek(ReadFrom::Offset(*start));
                     continue;
@@ -326,7 +334,7 @@ pub(crate) fn batches(
 async fn consume(client: &Client, from: ReadFrom, show: ShowArgs) -> Result<(), CliError> {
     let partitions = match show.partition {
         Some(partition) => vec![PartitionId(partition)],
-        None => (0..client.metadata().partitions).map(PartitionId).collect(),
+        None => client.partitions(),
     };
     let mut batches = batches(client, partitions, from);
     let mut printer = Printer::new(show);
@@ -351,7 +359,7 @@ async fn consume_group(client: &Client, group: &str, from: ReadFrom, show: ShowA
         match event {
             GroupEvent::Assigned { partition, next } => {
                 let from = next.map_or("its start".to_owned(), |next| next.0.to_string());
-                eprintln!("partition {} is ours, from {from}", partition.0);
+                eprintln!("partition {} is ours, from {from}", partition.index());
             }
             GroupEvent::Batch(batch) => {
                 let more = printer.print(&batch)?;
@@ -361,10 +369,17 @@ async fn consume_group(client: &Client, group: &str, from: ReadFrom, show: ShowA
                 }
             }
             GroupEvent::Gap { partition, asked, start } => {
-                eprintln!("partition {}: records {asked} to {start} were deleted by retention", partition.0);
+                eprintln!(
+                    "partition {}: records {asked} to {start} were deleted by retention",
+                    partition.index()
+                );
             }
-            GroupEvent::Revoking(partition) => eprintln!("partition {} goes to another member", partition.0),
-            GroupEvent::Lost(partition) => eprintln!("partition {} was lost to another member", partition.0),
+            GroupEvent::Revoking(partition) => {
+                eprintln!("partition {} goes to another member", partition.index())
+            }
+            GroupEvent::Lost(partition) => {
+                eprintln!("partition {} was lost to another member", partition.index())
+            }
         }
     }
     tokio::time::timeout(Duration::from_secs(5), member.leave())

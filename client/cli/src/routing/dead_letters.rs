@@ -1,0 +1,109 @@
+//! `fleetline dead-letter …`: lists, resends and deletes the messages that an endpoint has refused.
+
+use clap::{Args, Subcommand};
+use http::Method;
+use serde_json::{Value, json};
+
+use super::list;
+use crate::rest::{Call, Rest};
+use crate::table::{cell, items, table};
+use crate::{CliError, preview};
+
+/// The dead letters of one request.
+const PAGE: usize = 100;
+
+#[derive(Subcommand, Debug)]
+pub enum DeadLetterCommand {
+    /// Lists an endpoint's dead letters, and its messages that wait for a retry.
+    #[command(after_help = "Examples:
+  fleetline dead-letter list db
+  fleetline dead-letter list db --json --max 5000 > refused.json")]
+    List {
+        /// The endpoint's name.
+        endpoint: String,
+        /// Stop after this many dead letters.
+        #[arg(long, value_name = "N", default_value_t = 100)]
+        max: usize,
+        /// Print the list as JSON, with the messages.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Sends dead letters to their endpoint again. A message that is refused again stays a dead letter.
+    #[command(after_help = "Examples:
+  fleetline dead-letter resend db 3-1207-0
+  fleetline dead-letter resend db --all")]
+    Resend(Selection),
+    /// Deletes dead letters.
+    #[command(after_help = "Example:
+  fleetline dead-letter delete db 3-1207-0 3-1215-0")]
+    Delete {
+        #[command(flatten)]
+        selection: Selection,
+        /// Don't ask before deleting all dead letters.
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+#[derive(Args, Debug)]
+pub struct Selection {
+    /// The endpoint's name.
+    endpoint: String,
+    /// The IDs that `fleetline dead-letter list` shows.
+    #[arg(value_name = "ID", required_unless_present = "all")]
+    ids: Vec<String>,
+    /// All dead letters of the endpoint.
+    #[arg(long, conflicts_with = "ids")]
+    all: bool,
+}
+
+pub(super) async fn execute(rest: &mut Rest, command: DeadLetterCommand) -> Result<String, CliError> {
+    match command {
+        DeadLetterCommand::List { endpoint, max, json } => {
+            let letters = read(rest, &endpoint, max).await?;
+            Ok(if json { format!("{:#}", Value::from(letters)) } else { letter_table(&letters) })
+        }
+        DeadLetterCommand::Resend(selection) => act(rest, &selection, "resend", "queued for delivery").await,
+        DeadLetterCommand::Delete { selection, yes } => {
+            if selection.all && !yes {
+                eprintln!("All dead letters of {} will be deleted.", selection.endpoint);
+                preview::ask()?;
+            }
+            act(rest, &selection, "delete", "deleted").await
+        }
+    }
+}
+
+async fn read(rest: &mut Rest, endpoint: &str, max: usize) -> Result<Vec<Value>, CliError> {
+    let first = Call::new(Method::GET, &["routing", "endpoints", endpoint, "dead-letters"]);
+    let (mut letters, mut call) = (Vec::new(), first.clone());
+    while letters.len() < max {
+        let page = rest.call(call.query("top", &PAGE.min(max - letters.len()).to_string())).await?.json()?;
+        letters.extend(items(&page["items"]).cloned());
+        let Some(next) = page["next"].as_str() else { return Ok(letters) };
+        call = first.clone().query("from", next);
+    }
+    eprintln!("there may be more dead letters: raise --max to see them");
+    Ok(letters)
+}
+
+fn letter_table(letters: &[Value]) -> String {
+    let row = |letter: &Value| {
+        ["id", "key", "enqueuedTime", "attempts", "nextAttemptTime", "reason"]
+            .map(|field| cell(&letter[field]))
+    };
+    table(["ID", "SENDER", "ENQUEUED", "ATTEMPTS", "NEXT ATTEMPT", "REASON"], letters.iter().map(row))
+}
+
+/// `action` is the last segment of the path, and `done` describes its effect.
+async fn act(rest: &mut Rest, selection: &Selection, action: &str, done: &str) -> Result<String, CliError> {
+    let body = if selection.all { json!({ "all": true }) } else { json!({ "ids": selection.ids }) };
+    let call =
+        Call::new(Method::POST, &["routing", "endpoints", &selection.endpoint, "dead-letters", action]);
+    let answer = rest.call(call.json(&body)).await?.json()?;
+    let summary = format!("dead letters {done}: {}", answer["count"]);
+    match list(&answer["notFound"]) {
+        missing if missing.is_empty() => Ok(summary),
+        missing => Err(CliError::Failed(format!("{summary}; not found: {missing}"))),
+    }
+}

@@ -1,0 +1,225 @@
+//! `fleetline endpoint …`: defines endpoints, shows their health, and replays, resumes or skips their messages.
+
+use std::path::Path;
+use std::time::Duration;
+
+use clap::Subcommand;
+use http::Method;
+use serde_json::{Value, json};
+
+use super::{Edit, list, read_file, status};
+use crate::rest::{Call, Rest};
+use crate::table::{cell, facts, items, table, table_of};
+use crate::{CliError, json_input, preview, time};
+
+#[derive(Subcommand, Debug)]
+pub enum EndpointCommand {
+    /// Lists the endpoints with their health, backlog and dead letters.
+    #[command(after_help = "Example:
+  fleetline endpoint list")]
+    List {
+        /// Print the list as JSON.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Shows an endpoint's health, its last error, and its backlog in each partition.
+    #[command(after_help = "Example:
+  fleetline endpoint show db
+      `fleetline hub settings show routing endpoints.db` prints its definition.")]
+    Show {
+        /// The endpoint's name.
+        name: String,
+        /// Print the status as JSON.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Creates an endpoint, or replaces its definition.
+    #[command(after_help = "Examples:
+  fleetline endpoint set pager '{\"kind\": \"webhook\", \"url\": \"https://pager.example/hook\"}'
+  fleetline endpoint set db @db.json
+      Use a file for a definition with a password, because other users can see command lines.
+
+A replaced endpoint keeps its position, and the secrets that the new definition omits.
+`fleetline hub settings show routing --form` shows the fields of each kind.")]
+    Set {
+        /// The endpoint's name.
+        name: String,
+        /// The definition as a JSON object, or a file that contains it.
+        #[arg(value_name = "JSON|@FILE")]
+        definition: String,
+    },
+    /// Deletes an endpoint with its position and its dead letters. No route may use it.
+    #[command(after_help = "Example:
+  fleetline endpoint delete pager")]
+    Delete {
+        /// The endpoint's name.
+        name: String,
+        /// Don't ask.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Delivers stored messages again, with the current routes. The destination gets duplicates of messages that it has.
+    #[command(after_help = "Examples:
+  fleetline endpoint replay db --since 6h
+  fleetline endpoint replay db --from 2026-01-31T12:00:00Z
+
+If the endpoint's backlog begins before that time, the replay starts at the backlog.")]
+    Replay {
+        /// The endpoint's name.
+        name: String,
+        /// The age of the first message.
+        #[arg(long, value_name = "DURATION", value_parser = time::duration, required_unless_present = "from")]
+        since: Option<Duration>,
+        /// The time of the first message.
+        #[arg(long, value_name = "TIME", conflicts_with = "since")]
+        from: Option<String>,
+    },
+    /// Lets an endpoint deliver again after a restore, or makes a failing endpoint retry now.
+    #[command(after_help = "Example:
+  fleetline endpoint resume db
+      After a restore, `fleetline cluster resume` resumes all endpoints and everything else that calls out.")]
+    Resume {
+        /// The endpoint's name.
+        name: String,
+    },
+    /// Makes the oldest undelivered message of each failing partition a dead letter.
+    #[command(after_help = "Example:
+  fleetline endpoint skip pager
+      Use this when one message blocks an ordered webhook.")]
+    Skip {
+        /// The endpoint's name.
+        name: String,
+    },
+}
+
+pub(super) async fn execute(rest: &mut Rest, command: EndpointCommand) -> Result<String, CliError> {
+    let post = |name: &str, action: &str| Call::new(Method::POST, &["routing", "endpoints", name, action]);
+    match command {
+        EndpointCommand::List { json: true } => Ok(format!("{:#}", status(rest).await?["endpoints"])),
+        EndpointCommand::List { json: false } => Ok(endpoint_table(&status(rest).await?["endpoints"])),
+        EndpointCommand::Show { name, json } => {
+            let endpoint =
+                rest.call(Call::new(Method::GET, &["routing", "endpoints", &name])).await?.json()?;
+            Ok(if json { format!("{endpoint:#}") } else { details(&endpoint) })
+        }
+        EndpointCommand::Set { name, definition } => set(rest, &name, &definition).await,
+        EndpointCommand::Delete { name, yes } => delete(rest, &name, yes).await,
+        EndpointCommand::Replay { name, since, from } => {
+            let start = match since {
+                Some(age) => json!({ "sinceMs": age.as_millis() as u64 }),
+                None => json!({ "startTime": from }),
+            };
+            let answer = rest.call(post(&name, "replay").json(&start)).await?.json()?;
+            Ok(format!("{name} delivers again from {}", cell(&answer["startTime"])))
+        }
+        EndpointCommand::Resume { name } => {
+            rest.call(post(&name, "resume")).await?;
+            Ok(format!("resumed the endpoint {name}"))
+        }
+        EndpointCommand::Skip { name } => {
+            match list(&rest.call(post(&name, "skip")).await?.json()?["partitions"]) {
+                partitions if partitions.is_empty() => {
+                    Err(CliError::Failed(format!("{name} is not failing, so nothing was skipped")))
+                }
+                partitions => {
+                    Ok(format!("{name} skips one message in each of these partitions: {partitions}"))
+                }
+            }
+        }
+    }
+}
+
+async fn set(rest: &mut Rest, name: &str, definition: &str) -> Result<String, CliError> {
+    let (origin, text) = match definition.strip_prefix('@') {
+        Some(path) => (path, read_file(Path::new(path))?),
+        None => ("the definition", definition.to_owned()),
+    };
+    let endpoint = json_input::json(&text)
+        .map_err(|error| CliError::Usage(format!("{origin}: {error}\nhint: give a JSON object, or @FILE")))?;
+    let mut edit = Edit::begin(rest).await?;
+    let is_new = edit.value["endpoints"][name].is_null();
+    edit.put_endpoint(name, &endpoint)?;
+    edit.save(rest).await?;
+    if is_new {
+        eprintln!("hint: `fleetline route set NAME --endpoint {name}` sends messages to it");
+    }
+    Ok(format!("{} the endpoint {name}", if is_new { "created" } else { "changed" }))
+}
+
+async fn delete(rest: &mut Rest, name: &str, yes: bool) -> Result<String, CliError> {
+    let mut edit = Edit::begin(rest).await?;
+    if edit.value["endpoints"].as_object_mut().and_then(|endpoints| endpoints.remove(name)).is_none() {
+        return Err(CliError::Failed(format!(
+            "there is no endpoint {name}\nhint: see `fleetline endpoint list`"
+        )));
+    }
+    let users = edit.routes.iter().filter(|route| items(&route["endpointNames"]).any(|other| other == name));
+    let users: Vec<String> = users.map(|route| cell(&route["name"])).collect();
+    if !users.is_empty() {
+        return Err(CliError::Failed(format!(
+            "{name} is used by these routes: {}\nhint: change or delete them first",
+            users.join(", ")
+        )));
+    }
+    edit.validated()?;
+    if !yes {
+        eprintln!("The backlog of {name} will not be delivered, and its dead letters will be deleted.");
+        preview::ask()?;
+    }
+    edit.save(rest).await?;
+    Ok(format!("deleted the endpoint {name}"))
+}
+
+/// The health, and why the endpoint waits.
+fn state(endpoint: &Value) -> String {
+    let reasons = ["paused", "blocked"].into_iter().filter(|reason| endpoint[*reason] == true);
+    reasons.fold(cell(&endpoint["health"]), |state, reason| format!("{state}, {reason}"))
+}
+
+fn endpoint_table(endpoints: &Value) -> String {
+    let row = |endpoint: &Value| {
+        let of = |field: &str| cell(&endpoint[field]);
+        [
+            of("name"),
+            of("kind"),
+            state(endpoint),
+            of("delivered"),
+            of("backlog"),
+            of("deadLetters"),
+            of("lost"),
+        ]
+    };
+    table(
+        ["ENDPOINT", "KIND", "HEALTH", "DELIVERED", "BACKLOG", "DEAD LETTERS", "LOST"],
+        items(endpoints).map(row),
+    )
+}
+
+fn details(endpoint: &Value) -> String {
+    let of = |field: &str| cell(&endpoint[field]);
+    let backlog = match endpoint["backlogAgeMs"].as_u64().filter(|_| endpoint["backlog"] != 0) {
+        Some(age) => format!("{} records, the oldest from {} s ago", of("backlog"), age / 1000),
+        None => of("backlog"),
+    };
+    let summary = facts([
+        ("kind", of("kind")),
+        ("health", state(endpoint)),
+        ("delivered", of("delivered")),
+        ("last delivery", of("lastSuccessTime")),
+        ("backlog", backlog),
+        ("retrying", of("retrying")),
+        ("dead letters", of("deadLetters")),
+        ("lost", of("lost")),
+        ("failures", of("failures")),
+        ("last error", format!("{} {}", of("lastErrorTime"), of("lastError")).trim().to_owned()),
+    ]);
+    let columns = [
+        ("PARTITION", "partition"),
+        ("NODE", "node"),
+        ("NEXT OFFSET", "nextOffset"),
+        ("BACKLOG", "backlog"),
+        ("DEAD LETTERS", "deadLetters"),
+        ("ERROR", "error"),
+    ];
+    format!("{summary}\n\n{}", table_of(&endpoint["partitions"], columns))
+}
