@@ -14,8 +14,10 @@ import { about } from "./views/about.js";
 import { audit } from "./views/audit.js";
 import { backups } from "./views/backups.js";
 import { configuration, configurations } from "./views/configurations.js";
+import { deadLetters, deadLettersOf } from "./views/dead-letters.js";
 import { device } from "./views/device.js";
 import { devices } from "./views/devices.js";
+import { endpoint, endpoints } from "./views/endpoints.js";
 import { functions } from "./views/functions.js";
 import { group, groups } from "./views/groups.js";
 import { health } from "./views/health.js";
@@ -29,9 +31,11 @@ import { policies } from "./views/policies.js";
 import { provisioning } from "./views/provisioning.js";
 import { records } from "./views/records.js";
 import { rollout, rollouts } from "./views/rollouts.js";
+import { route as routePage, routes } from "./views/routes.js";
 import { setting, settings } from "./views/settings.js";
 import { signalr } from "./views/signalr.js";
 import { signIn } from "./views/signin.js";
+import { stream, streams } from "./views/streams.js";
 import { topics } from "./views/topics.js";
 
 const $ = (id) => document.getElementById(id);
@@ -49,10 +53,18 @@ const ROUTES = [
   { name: "jobs", title: "Job", deep: true, view: job, needs: ["jobs"] },
   { name: "rollouts", title: "Rollouts", heading: "Fleet", picture: icon("in"), view: rollouts, needs: ["rollouts"] },
   { name: "rollouts", title: "Rollout", deep: true, view: rollout, needs: ["rollouts"] },
+  { name: "routes", title: "Routes", heading: "Routing", picture: icon("out"), view: routes, needs: ["routes"] },
+  { name: "routes", title: "Route", deep: true, view: routePage, needs: ["routes"] },
+  { name: "endpoints", title: "Endpoints", heading: "Routing", picture: icon("link"), view: endpoints, needs: ["routes"] },
+  { name: "endpoints", title: "Endpoint", deep: true, view: endpoint, needs: ["routes"] },
+  { name: "dead-letters", title: "Dead letters", heading: "Routing", picture: icon("alert"), view: deadLetters, needs: ["deadLetters"] },
+  { name: "dead-letters", title: "Dead letters", deep: true, view: deadLettersOf, needs: ["deadLetters"] },
   { name: "records", title: "Records", heading: "Stream", picture: icon("search"), view: records, needs: ["live"] },
   { name: "groups", title: "Consumer groups", heading: "Stream", picture: icon("group"), view: groups, needs: ["status"] },
   { name: "groups", title: "Consumer group", deep: true, view: group, needs: ["status"] },
   { name: "partitions", title: "Partitions", heading: "Stream", picture: icon("partitions"), view: partitions, needs: ["status"] },
+  { name: "streams", title: "Named streams", heading: "Stream", picture: icon("list"), view: streams, needs: ["streams"] },
+  { name: "streams", title: "Named stream", deep: true, view: stream, needs: ["streams"] },
   { name: "mqtt-clients", title: "MQTT clients", heading: "MQTT broker", picture: icon("user"), view: mqttClients, needs: ["mqtt"] },
   { name: "mqtt-clients", title: "MQTT client", deep: true, view: mqttClient, needs: ["mqtt"] },
   { name: "mqtt-sessions", title: "MQTT sessions", heading: "MQTT broker", picture: icon("link"), view: mqttSessions, needs: ["mqtt"] },

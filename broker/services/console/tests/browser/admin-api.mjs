@@ -3,8 +3,8 @@
 /** @typedef {(status: number, body: unknown, type?: string, headers?: Record<string, string>) => void} Send */
 /** @typedef {import("./world.mjs").World} World */
 
-const READS = ["status", "devices", "twins", "telemetry", "live"];
-const CHANGES = ["change", "manage", "deleteDevices", "changeGroups", "jobs", "cancelJobs", "mqtt", "changeMqtt", "publish", "listen", "settings", "changeSettings", "audit"];
+const READS = ["status", "devices", "twins", "telemetry", "live", "routes", "deadLetters", "testRoutes", "streams"];
+const CHANGES = ["change", "manage", "deleteDevices", "changeGroups", "jobs", "cancelJobs", "changeRoutes", "changeStreams", "mqtt", "changeMqtt", "publish", "listen", "settings", "changeSettings", "audit"];
 
 /** @param {string[]} names */
 const permissions = (names) => Object.fromEntries(names.map((name) => [name, true]));
@@ -63,6 +63,10 @@ export class AdminApi {
     /** @type {Record<string, any>} */
     this.settings = {
       policies: { service: { rights: ["serviceConnect"], primaryKey: "MQ==", secondaryKey: "Mg==", devices: [] } },
+      routing: {
+        routes: [{ name: "hot", source: "DeviceMessages", condition: "$body.temp > 80", endpointNames: ["pager"] }],
+        endpoints: { pager: { kind: "webhook", url: "https://pager.example/hook", token: "top-secret" } },
+      },
       signalr: {
         accessKeys: { primary: "top-secret" },
         fromALaterRelease: [1],

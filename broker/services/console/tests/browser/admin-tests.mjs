@@ -209,6 +209,81 @@ test("jobs: progress, failed devices, and cancelling", "#/jobs", async (page, se
   assert.equal(await page.getByRole("button", { name: "Cancel job" }).count(), 0);
 });
 
+test("routes: live counts, and a route that is tested before it is saved", "#/routes", async (page, server) => {
+  await row(page, "hot").getByText("41", { exact: true }).waitFor();
+  server.state.routing.matched = 57;
+  await row(page, "hot").getByText("57", { exact: true }).waitFor();
+  const before = structuredClone(server.admin.settings.routing);
+  await press(page, "Add route");
+  await field(dialog(page), "Name").fill("meters");
+  await field(dialog(page), "Source").selectOption("Stream");
+  await field(dialog(page), "Stream").fill("of another source");
+  await field(dialog(page), "Source").selectOption("Topics");
+  await field(dialog(page), "Topic filter").fill("site/#");
+  await field(dialog(page), "Endpoints").fill("pager, ");
+  await press(page, "Test on the last hour");
+  await dialog(page).getByText("2 of 20 records matched, with 1 error.").waitFor();
+  await dialog(page).getByText('{"body":{"kw":7}}').waitFor();
+  assert.deepEqual(server.admin.settings.routing, before);
+  await finish(page, "Save");
+  const added = { name: "meters", source: "Topics", filter: "site/#", endpointNames: ["pager"] };
+  assert.deepEqual(server.admin.settings.routing, { ...before, routes: [...before.routes, added] });
+  await page.getByRole("link", { name: "hot", exact: true }).click();
+  await fact(page, "Condition", "$body.temp > 80");
+  await press(page, "Disable");
+  await finish(page, "Disable");
+  await fact(page, "State", "disabled");
+  await press(page, "Delete");
+  await finish(page, "Delete");
+  await row(page, "meters").waitFor();
+  assert.deepEqual(server.admin.settings.routing, { ...before, routes: [added] });
+});
+
+test("endpoints: errors, replay, and dead letters", "#/endpoints/pager", async (page, server) => {
+  await fact(page, "Backlog", "12, the oldest from 30 s ago");
+  await row(page, "connection refused").waitFor();
+  await press(page, "Replay");
+  await field(page, "Hours ago").fill("0.5");
+  await finish(page, "Replay");
+  await press(page, "Skip");
+  await press(dialog(page), "Skip");
+  await dialog(page).getByText("nothing was skipped").waitFor();
+  await finish(page, "Cancel");
+  await go(page, "#/dead-letters");
+  await page.getByRole("table", { name: "Endpoints with dead letters" }).getByRole("link", { name: "pager" }).click();
+  await row(page, "0-7-0").getByText("400 <b>no</b>").waitFor();
+  await press(page, "0-7-0");
+  await dialog(page).getByText('{"body":{"temp":99}}').waitFor();
+  await finish(page, "Done");
+  await press(row(page, "0-7-0"), "Resend");
+  await finish(page, "Resend");
+  await press(page, "Delete all");
+  await finish(page, "Delete");
+  await page.getByText("No dead letters").waitFor();
+  const expected = [["replay", { sinceMs: 1_800_000 }], ["skip", null], ["dead-letters/resend", { ids: ["0-7-0"] }], ["dead-letters/delete", { all: true }]];
+  assert.deepEqual(server.admin.changes, expected.map(([action, body]) => ["POST", `/routing/endpoints/pager/${action}`, body]));
+});
+
+test("named streams: create, change the retention, delete", "#/streams", async (page, server) => {
+  await press(page, "Add stream");
+  await field(dialog(page), "Name").fill("alarms");
+  await field(dialog(page), "Retention in hours").fill("48");
+  await finish(page, "Add");
+  await fact(page, "Retention", "48 h or 1,024 MiB per partition");
+  await row(page, "node 2").getByText("812 B").waitFor();
+  await press(page, "Change retention");
+  await field(dialog(page), "MiB per partition").fill("2");
+  await finish(page, "Save");
+  await press(page, "Delete");
+  await finish(page, "Delete");
+  await page.getByText("No named streams").waitFor();
+  assert.deepEqual(server.admin.changes, [
+    ["PUT", "/hub/streams/alarms", { partitions: 4, retentionMs: 172_800_000, retentionBytes: null }],
+    ["PATCH", "/hub/streams/alarms", { retentionMs: 172_800_000, retentionBytes: 2_097_152 }],
+    ["DELETE", "/hub/streams/alarms", null],
+  ]);
+});
+
 test("audit log: newest first, filters, missing nodes", "#/audit", async (page, server) => {
   await page.getByText("2 of 2 shown").waitFor();
   assert.match(await page.locator("tbody tr").first().textContent(), /person anna.*refused/);
@@ -245,7 +320,7 @@ test("a reader gets no administration", "#/groups/archive", async (page, server)
   await page.reload();
   await page.getByText("no members").waitFor();
   assert.equal(await page.locator("#main button").count(), 0);
-  const menu = ["Overview", "Devices", "Functions", "SignalR", "Records", "Consumer groups", "Partitions", "Nodes", "Health", "Backups", "About"];
+  const menu = ["Overview", "Devices", "Functions", "SignalR", "Routes", "Endpoints", "Dead letters", "Records", "Consumer groups", "Partitions", "Named streams", "Nodes", "Health", "Backups", "About"];
   assert.deepEqual(await page.locator(".nav-item .name").allTextContents(), menu);
   await go(page, "#/settings/signalr");
   await page.getByText("No permission").waitFor();

@@ -8,6 +8,7 @@ import { fileURLToPath } from "node:url";
 import { AdminApi } from "./admin-api.mjs";
 import { JobsApi } from "./jobs.mjs";
 import { WebSocketServer } from "./packages.mjs";
+import { RoutingApi } from "./routing.mjs";
 import { World } from "./world.mjs";
 
 const ASSETS = fileURLToPath(new URL("../../assets/", import.meta.url));
@@ -42,7 +43,8 @@ function isGood(header) {
 /** Starts the mock. `options`: `live` false for no realtime tier, the name of an `issuer`, so many `planes`, which speak `every` so many ms. */
 export async function start(options = {}) {
   const world = new World(options.planes);
-  const state = { world, admin: new AdminApi(world), jobs: new JobsApi(), live: options.live ?? true, issuer: options.issuer ?? null, ticket: null, patches: [], sockets: new Set(), listeners: new Set(), failures: [] };
+  const admin = new AdminApi(world);
+  const state = { world, admin, routing: new RoutingApi(admin), jobs: new JobsApi(), live: options.live ?? true, issuer: options.issuer ?? null, ticket: null, patches: [], sockets: new Set(), listeners: new Set(), failures: [] };
   const policy = contentPolicy();
   const server = createServer((request, response) => {
     const url = new URL(request.url, "http://x");
@@ -88,6 +90,7 @@ function answer(state, request, url, body, send) {
   const now = Date.now();
   if (url.pathname === "/live/negotiate") return send(200, { connectionId: "c", connectionToken: "t", negotiateVersion: 1, availableTransports: [{ transport: "WebSockets", transferFormats: ["Text", "Binary"] }] });
   if (url.pathname.startsWith("/hub/") && state.admin.answerHub(request, url, body, send)) return;
+  if (state.routing.answer(request.method, url, body, send)) return;
   if (state.jobs.answer(url, body, send)) return;
   if (url.pathname.startsWith("/hub/mqtt/")) return topics(state, request, url, body, send);
   if (!url.pathname.startsWith("/console/api/")) return asset(url.pathname, send);
