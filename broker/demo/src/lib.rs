@@ -1,7 +1,7 @@
-//! `fleetline demo`: a node, recorded flights as its devices, two function apps and the console.
+//! `fleetline demo`: a node, recorded flights as its devices, two function apps, a route and the console.
 //!
 //! ```text
-//! prepare: read the recording ─► start the node ─► create the enrollment group
+//! prepare: read the recording ─► start the node ─► create the enrollment group and the route
 //! run:     replay (MQTT over TLS: each aircraft registers, and connects) ─► hub ─► functions ─► console, twins
 //!          meanwhile: deploy the function apps, roll out firmware, and update the status line
 //! end:     stop sending ─► wait for acknowledgements ─► save the position ─► shut the node down
@@ -21,6 +21,7 @@ mod recording;
 mod replay;
 mod retry;
 mod rollout;
+mod route;
 mod statistics;
 mod status_line;
 mod terminal;
@@ -69,6 +70,7 @@ While it runs, in another terminal:
   fleetline device twin 4b1619
   fleetline device monitor
   fleetline functions status
+  fleetline route list
   fleetline device update 4b1619 --disable      Its connection ends at once."
 )]
 pub struct DemoArgs {
@@ -208,7 +210,7 @@ struct Prepared {
     rest: Rest,
 }
 
-/// Enrolls the devices, and opens the console.
+/// Enrolls the devices, creates the route, and opens the console.
 async fn prepare(
     args: &DemoArgs,
     recording: &Recording,
@@ -228,6 +230,16 @@ async fn prepare(
         keys.len(),
         enrollment::GROUP
     ));
+    let step = Step::begin("route");
+    step.done(&if route::ensure(&mut rest).await? {
+        format!(
+            "positions with {} go to the stream {}; see Routes in the console",
+            route::CONDITION,
+            route::NAME
+        )
+    } else {
+        "the routes of the last run continue; see Routes in the console".to_owned()
+    });
     // Use the host name that is in the certificate.
     let addresses =
         console_addresses(&context, &at(format!(":{}", started.https.port())), CONSOLE_LINK_LIFETIME)?;

@@ -71,6 +71,8 @@ pub(crate) struct Counts {
     pub(crate) failures: u64,
     /// Realtime clients, which are open console pages.
     pub(crate) pages: u64,
+    /// Messages that routes have delivered.
+    pub(crate) routed: u64,
 }
 
 impl Counts {
@@ -83,6 +85,7 @@ impl Counts {
             invocations: sum(text, "fleetline_function_invocations_total"),
             failures: sum(text, "fleetline_function_failures_total"),
             pages: sum(text, "fleetline_realtime_connections"),
+            routed: sum(text, "fleetline_routing_delivered_total"),
         }
     }
 }
@@ -136,7 +139,8 @@ mod tests {
             fleetline_function_invocations_total{app=\"a\",function=\"f g\"} 7\n\
             fleetline_function_invocations_total{app=\"b\",function=\"f\"} 5\n\
             fleetline_function_invocations_total_more 100\n\
+            fleetline_routing_delivered_total{endpoint=\"e\"} 9\n\
             fleetline_realtime_connections 2\n";
-        assert_eq!(Counts::of(text), Counts { invocations: 12, failures: 0, pages: 2 });
+        assert_eq!(Counts::of(text), Counts { invocations: 12, failures: 0, pages: 2, routed: 9 });
     }
 }

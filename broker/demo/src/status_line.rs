@@ -49,9 +49,10 @@ pub(crate) async fn show(
 fn text(view: &View, rate: f64, counts: Counts, counters: &Counters, seen: &AlarmCounter) -> String {
     let load = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
     let mut text = format!(
-        "{}  {} in flight  {rate:.0} msg/s  {}  {}  {}",
+        "{}  {} in flight  {rate:.0} msg/s  {} routed  {}  {}  {}",
         time_of_day(view.moment.place),
         view.in_air,
+        counts.routed,
         many(counts.invocations, "call"),
         many(load(&seen.alarms), "alarm"),
         many(counts.pages, "page"),
@@ -84,9 +85,9 @@ mod tests {
         let mut view = View { moment, in_air: 7, ..View::default() };
         let counters = Counters::default();
         let seen = AlarmCounter::default();
-        let counts = Counts { invocations: 1, failures: 0, pages: 2 };
+        let counts = Counts { invocations: 1, failures: 0, pages: 2, routed: 9 };
         let of = |view: &View, counts| text(view, 41.7, counts, &counters, &seen);
-        assert_eq!(of(&view, counts), "05:00:00  7 in flight  42 msg/s  1 call  0 alarms  2 pages");
+        assert_eq!(of(&view, counts), "05:00:00  7 in flight  42 msg/s  9 routed  1 call  0 alarms  2 pages");
         (view.lag, view.waits) = (Duration::from_millis(2100), true);
         let shown = of(&view, Counts { failures: 3, ..counts });
         assert!(shown.ends_with("  3 calls failed  hub is 2.1 s behind, replay paused"), "{shown}");

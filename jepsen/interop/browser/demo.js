@@ -54,6 +54,16 @@ async function rolledOut(demo) {
   assert.match(demo.said, /transponder 1\.1\.0: (\d+) of \1 aircraft have installed it/);
 }
 
+/// The route's counts rise in the status line and in the console.
+async function routed(demo, page) {
+  await until('the status line counts routed messages', () => / [1-9]\d* routed /.test(demo.said), 4 * WAIT_MS);
+  await page.getByRole('link', { name: 'Routes', exact: true }).click();
+  const delivered = page.getByRole('table', { name: 'Endpoints' }).locator('td.num').first();
+  const count = async () => Number((await delivered.textContent()).replace(/\D/g, ''));
+  const before = await count();
+  await until('the count of deliveries rises', async () => (await count()) > before, 4 * WAIT_MS);
+}
+
 /// As Ctrl-C does.
 async function ended(demo) {
   demo.child.kill('SIGINT');
@@ -90,6 +100,7 @@ test(
         }),
       );
       await picture(page, 'demo');
+      await routed(first, page);
       await rolledOut(first);
       await done(page);
       await ended(first);
@@ -97,6 +108,7 @@ test(
       await until('it goes on', () => second.said.includes('continuing at'));
       await deployed(second);
       assert.match(second.said, /unchanged/);
+      assert.match(second.said, /the routes of the last run continue/);
       await ended(second);
     }),
   'tiers/browser',
