@@ -9,7 +9,7 @@
 //!         └─ read_back: every replica, judged                → verdict, report
 //! ```
 //! Standard output has one line of JSON, progress goes to standard error. Exit code 0 means *valid*; 1
-//! anything else. `succession` is a measurement of its own, and `once` and `fleet` are campaigns. Not here: the history checkers (`jepsen/checker`) and simulation (`jepsen/sim`).
+//! anything else. `succession` is a measurement of its own, and `once`, `fleet` and `routes` are campaigns. Not here: the history checkers (`jepsen/checker`) and simulation (`jepsen/sim`).
 
 mod account;
 mod campaign;
@@ -18,6 +18,7 @@ mod clocks;
 mod damage;
 mod devices;
 mod disks;
+mod leaders;
 mod load;
 mod nemesis;
 mod network;
@@ -25,6 +26,7 @@ mod once;
 mod random;
 mod read_back;
 mod report;
+mod routes;
 mod sandbox;
 mod schedule;
 mod setup;
@@ -75,6 +77,10 @@ enum Command {
     ///
     /// Prints one line of JSON. Example: `fleetline-jepsen fleet --only twin-job,rollout --devices 2000`.
     Fleet(devices::fleet::Options),
+    /// Routes messages into PostgreSQL while leaders are killed and PostgreSQL is restarted, and checks every row.
+    ///
+    /// Prints one line of JSON. It needs Debian's package `postgresql`. Example: `fleetline-jepsen routes --messages 10000000`.
+    Routes(routes::Options),
     /// Lists the nemeses.
     List,
 }
@@ -182,27 +188,27 @@ fn main() -> ExitCode {
         },
         Command::Once(OnceArgs { messages, every, binary }) => {
             let every = Duration::from_secs_f64(every);
-            match runtime.block_on(once::run(once::Wanted { binary, messages, every })) {
-                Ok(result) => {
-                    println!("{result}");
-                    ExitCode::from(u8::from(result["verdict"] != "valid"))
-                }
-                Err(error) => failed(&error),
-            }
+            print_report(runtime.block_on(once::run(once::Wanted { binary, messages, every })))
         }
-        Command::Fleet(options) => match runtime.block_on(devices::fleet::run(options)) {
-            Ok(result) => {
-                println!("{result}");
-                ExitCode::from(u8::from(result["verdict"] != "valid"))
-            }
-            Err(error) => failed(&error),
-        },
+        Command::Fleet(options) => print_report(runtime.block_on(devices::fleet::run(options))),
+        Command::Routes(options) => print_report(runtime.block_on(routes::run(options))),
         Command::Run(args) => {
             let code = runtime.block_on(run(args));
             // Threads may still wait for nodes that are gone.
             runtime.shutdown_background();
             code
         }
+    }
+}
+
+/// Prints a campaign's report. The exit code says whether its verdict is *valid*.
+fn print_report(report: Result<serde_json::Value, impl std::fmt::Display>) -> ExitCode {
+    match report {
+        Ok(report) => {
+            println!("{report}");
+            ExitCode::from(u8::from(report["verdict"] != "valid"))
+        }
+        Err(error) => failed(&error),
     }
 }
 

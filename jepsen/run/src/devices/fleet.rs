@@ -14,7 +14,7 @@ use std::error::Error;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use fleetline_cli::Call;
@@ -26,12 +26,11 @@ use serde_json::{Value, json};
 use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use super::{Answer, Asker, Doors, KEY, RETRY_DELAY};
+use super::{Answer, Asker, Doors, KEY};
+use crate::leaders;
 
 const NODES: usize = 3;
 const PARTITIONS: u32 = 6;
-/// How long a killed node is away.
-const DOWNTIME: Duration = Duration::from_secs(2);
 /// A scenario that takes this much longer than planned has failed.
 const GRACE: Duration = Duration::from_secs(900);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -206,7 +205,8 @@ impl Stage {
         let is_done = Arc::new(AtomicBool::new(false));
         let (cluster, stop) = (self.cluster.clone(), is_done.clone());
         let every = Duration::from_secs_f64(self.options.every);
-        let killer = spawn_blocking(move || kill_leaders(&mut cluster.lock(), every, &stop));
+        let killer =
+            spawn_blocking(move || leaders::kill_until(&mut cluster.lock(), every, &stop, partition_of_kill));
         let outcome = timeout(Duration::from_secs(self.options.seconds.into()) + GRACE, work).await;
         is_done.store(true, Ordering::Relaxed);
         let kills = killer.await??;
@@ -220,31 +220,8 @@ impl Stage {
 
 /// Every other kill hits the leader of the catalog partition, which coordinates jobs and rollouts. The kills between them go
 /// through all partitions.
-fn kill_leaders(cluster: &mut LocalCluster, every: Duration, stop: &AtomicBool) -> Outcome<usize> {
-    let mut kills = 0;
-    let mut due = Instant::now() + every / 2;
-    while !stop.load(Ordering::Relaxed) {
-        std::thread::sleep(RETRY_DELAY);
-        if Instant::now() < due {
-            continue;
-        }
-        let partition =
-            if kills % 2 == 0 { partition_of_key(b"fleet", PARTITIONS).0 } else { kills / 2 % PARTITIONS };
-        let status = cluster.fleetline(&["cluster", "status", "--json"]).unwrap_or_default();
-        let status: Value = serde_json::from_str(&status).unwrap_or_default();
-        let leader =
-            status["partitions"][partition as usize]["leader"].as_u64().and_then(|id| cluster.place_of(id));
-        let Some(place) = leader.filter(|_| !stop.load(Ordering::Relaxed)) else { continue };
-        let node = cluster.node(place);
-        node.kill()?;
-        kills += 1;
-        std::thread::sleep(DOWNTIME);
-        node.start(&[])?;
-        node.wait_ready()?;
-        cluster.wait_replicated(NODES)?;
-        due = Instant::now() + every;
-    }
-    Ok(kills as usize)
+fn partition_of_kill(kills: u32) -> u32 {
+    if kills.is_multiple_of(2) { partition_of_key(b"fleet", PARTITIONS).0 } else { kills / 2 % PARTITIONS }
 }
 
 /// Sends a request until the hub answers it, and returns the response's JSON. A conflict after a lost answer counts as success.
