@@ -83,7 +83,7 @@ impl Subject {
     fn servers(&mut self) -> &mut Servers {
         match self {
             Subject::Hub(hub) => &mut hub.cluster.servers,
-            Subject::Postgres(postgres) => &mut postgres.servers,
+            Subject::Postgres(postgres) => &mut postgres.server.servers,
         }
     }
 

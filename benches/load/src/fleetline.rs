@@ -239,18 +239,11 @@ pub async fn append(nodes: usize, load: &Load) -> Outcome<Measured> {
     run(load, shape, target, &mut cluster.servers).await
 }
 
-/// Reads everything that an append phase has left, by one consumer a partition.
-pub async fn read(duration: Duration) -> Outcome<Measured> {
-    let mut cluster = start(3, partitions(), &[]).await?;
-    let load = Load { bytes: 100, duration, flight: Flight::Eager };
-    let shape = eager(load.bytes);
-    let target = appends(&cluster.client, load.bytes, shape.records_per_unit)?;
-    run(&load, shape, target, &mut cluster.servers).await?;
-    let cpu_before = cluster.servers.cpu_seconds()?;
-    let begun = Instant::now();
+/// Reads all records with one consumer for each partition, and returns their number.
+pub async fn read_all(client: &Client) -> Outcome<u64> {
     let mut reading = tokio::task::JoinSet::new();
     for partition in (0..partitions()).map(PartitionId) {
-        let client = cluster.client.clone();
+        let client = client.clone();
         reading.spawn(async move {
             let end = client.admin().partition(partition).await?.high_watermark;
             let mut consumer = client.consumer(partition, ReadFrom::Earliest, ConsumerOptions::default());
@@ -269,6 +262,19 @@ pub async fn read(duration: Duration) -> Outcome<Measured> {
     while let Some(read) = reading.join_next().await {
         count += read??;
     }
+    Ok(count)
+}
+
+/// Reads everything that an append phase has left, by one consumer a partition.
+pub async fn read(duration: Duration) -> Outcome<Measured> {
+    let mut cluster = start(3, partitions(), &[]).await?;
+    let load = Load { bytes: 100, duration, flight: Flight::Eager };
+    let shape = eager(load.bytes);
+    let target = appends(&cluster.client, load.bytes, shape.records_per_unit)?;
+    run(&load, shape, target, &mut cluster.servers).await?;
+    let cpu_before = cluster.servers.cpu_seconds()?;
+    let begun = Instant::now();
+    let count = read_all(&cluster.client).await?;
     let seconds = begun.elapsed().as_secs_f64();
     let cpu = cluster.servers.cpu_seconds()? - cpu_before;
     Ok(Measured {

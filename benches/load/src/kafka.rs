@@ -4,6 +4,7 @@
 //! is the same as our own promise; `kafka-defaults` leaves that to the kernel, as Kafka does unless it is told.
 
 mod client;
+pub mod java;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -106,10 +107,15 @@ impl Target for Produce {
     }
 }
 
-/// Appends to a topic with as many replicas as nodes.
-pub async fn append(nodes: usize, load: &Load, syncs: bool) -> Outcome<Measured> {
+/// The class path with Kafka's server and clients.
+fn class_path() -> Outcome<String> {
+    Ok(classes()?.join("*").display().to_string())
+}
+
+/// Starts a cluster, and waits until all its nodes replicate a topic. Returns the nodes' client ports.
+async fn start(nodes: usize, syncs: bool) -> Outcome<(Servers, Vec<u16>)> {
     let java = crate::install::debian("default-jre-headless", "/usr/bin/java")?;
-    let classes = classes()?.join("*").display().to_string();
+    let classes = class_path()?;
     eprintln!("  Apache Kafka {VERSION}");
     let mut servers = Servers::new()?;
     let ports = free_ports(2 * nodes)?;
@@ -126,6 +132,13 @@ pub async fn append(nodes: usize, load: &Load, syncs: bool) -> Outcome<Measured>
         }
         servers.start(&java, JAVA.into_iter().chain(["-cp", &classes, "kafka.Kafka", &file]))?;
     }
+    make_topic(clients, &mut servers).await?;
+    Ok((servers, clients.to_vec()))
+}
+
+/// Appends to a topic with as many replicas as nodes.
+pub async fn append(nodes: usize, load: &Load, syncs: bool) -> Outcome<Measured> {
+    let (mut servers, clients) = start(nodes, syncs).await?;
     let shape = match load.flight {
         Flight::Eager => {
             let records = UNIT_BYTES / (load.bytes + 8);
@@ -136,7 +149,7 @@ pub async fn append(nodes: usize, load: &Load, syncs: bool) -> Outcome<Measured>
     };
     let body: Arc<[u8]> = vec![b'x'; load.bytes].into();
     let mut partitions = Vec::new();
-    for (number, leader) in (0..).zip(make_topic(clients, &mut servers).await?) {
+    for (number, leader) in (0..).zip(make_topic(&clients, &mut servers).await?) {
         partitions.push(Partition::connect(leader, TOPIC, number, body.clone()).await?);
     }
     let target = Produce { partitions: Arc::new(partitions), records: shape.records_per_unit as usize };

@@ -19,10 +19,12 @@ mod load;
 mod mqtt;
 mod nats;
 mod operations;
+mod postgres;
 mod process;
 mod ratios;
 mod report;
 mod results;
+mod routes;
 mod stamp;
 mod topics;
 
@@ -57,6 +59,10 @@ enum What {
     Operations,
     /// Queries, jobs, configurations and imports on a large registry.
     Fleet,
+    /// What routes cost ingest, and how fast endpoints take a backlog.
+    Routes,
+    /// Apache Kafka's Java producer and consumer.
+    Kafka,
     /// Not a group: a process of ours that holds idle connections.
     #[value(hide = true)]
     Hold,
@@ -158,6 +164,8 @@ enum System {
     KafkaDefaults,
     #[value(name = "postgresql")]
     Postgres,
+    /// A client that does an endpoint's work without routing.
+    Direct,
 }
 
 impl System {
@@ -175,6 +183,7 @@ impl System {
             System::Kafka => "kafka",
             System::KafkaDefaults => "kafka-defaults",
             System::Postgres => "postgresql",
+            System::Direct => "direct",
         }
     }
 
@@ -253,6 +262,8 @@ async fn run(arguments: &Arguments) -> Outcome<()> {
         What::Topics => topics::run(arguments, &mut report).await?,
         What::Operations => operations::run(arguments, &mut report).await?,
         What::Fleet => fleet::run(arguments, &mut report).await?,
+        What::Routes => routes::run(arguments, &mut report).await?,
+        What::Kafka => kafka::java::run(arguments, &mut report).await?,
         What::Hold => return mqtt::hold::serve().await,
         What::Listen => return live::listen::serve().await,
     }

@@ -21,12 +21,14 @@ pub mod sas;
 pub mod subscriber;
 mod systems;
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use self::brokers::{Brokers, Transport, Wanted};
+use self::dial::Login;
 use self::link::{Link, Pace, run_all};
 use self::packet::Publish;
 use crate::growth::grown;
@@ -36,9 +38,9 @@ use crate::results::Held;
 use crate::{Arguments, Outcome, Report, System};
 
 /// Connections of the ingest cases.
-const CONNECTIONS: usize = 100;
+pub const CONNECTIONS: usize = 100;
 /// PUBLISHes in flight on each at saturation.
-const WINDOW: usize = 16;
+pub const WINDOW: usize = 16;
 
 /// A case of ingest.
 struct Case {
@@ -116,27 +118,40 @@ async fn ingest(system: System, nodes: usize, load: &Load) -> Outcome<Measured> 
     };
     let wanted = Wanted { nodes, transport: Transport::Plain, devices };
     let mut brokers = Brokers::start(system, wanted).await?;
-    let mut links = Vec::new();
-    for number in 0..devices {
-        let address = brokers.addresses[number % brokers.addresses.len()];
-        let stream = dial::tcp(address, &brokers.login.connect(number)?).await?;
-        links.push(Link::new(stream, Publish::new(&dial::topic(number), load.bytes)?));
-    }
-    let mut ingest = Ingest { links, window, acknowledged: 0 };
+    let mut ingest = Ingest::connect(&brokers.addresses, &brokers.login, devices, window, load.bytes).await?;
     let measured = measure(load, 1, &mut ingest, &mut brokers.servers).await?;
     brokers.check_kept(ingest.acknowledged).await?;
     Ok(measured)
 }
 
 /// All links of a case.
-struct Ingest {
+pub struct Ingest {
     links: Vec<Link<TcpStream>>,
     window: usize,
     /// PUBACKs of all phases.
-    acknowledged: u64,
+    pub acknowledged: u64,
 }
 
 impl Ingest {
+    /// Connects this many devices to the addresses in turn. Each keeps `window` messages of `bytes` in flight.
+    ///
+    /// # Errors
+    /// When a device is not accepted.
+    pub async fn connect(
+        addresses: &[SocketAddr],
+        login: &Login,
+        devices: usize,
+        window: usize,
+        bytes: usize,
+    ) -> Outcome<Ingest> {
+        let mut links = Vec::new();
+        for number in 0..devices {
+            let stream = dial::tcp(addresses[number % addresses.len()], &login.connect(number)?).await?;
+            links.push(Link::new(stream, Publish::new(&dial::topic(number), bytes)?));
+        }
+        Ok(Ingest { links, window, acknowledged: 0 })
+    }
+
     async fn phase(&mut self, pace: impl Fn(usize) -> Pace) -> Outcome<Tally> {
         let all = run_all(&mut self.links, pace).await?;
         self.acknowledged += all.done();

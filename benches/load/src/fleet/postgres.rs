@@ -1,32 +1,18 @@
 //! PostgreSQL in the fleet benchmark: twins as JSONB with a GIN index on the tags, synchronous commits and no parallel workers.
 //!
-//! The server is Debian's. It runs on loopback with its own data directory, and ends with the benchmark. The client speaks only
-//! the simple query protocol.
-
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::Duration;
+//! The client speaks only the simple query protocol.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 use super::twins::{MODELS, Twins, tags};
 use super::{PAGE_ROWS, Work, expect};
+use crate::Outcome;
 use crate::mqtt::dial;
-use crate::process::{Servers, free_ports};
-use crate::{Outcome, install};
+use crate::postgres::Server;
 
 /// The rows of a transaction, as in a step of Fleetline's jobs.
 const TRANSACTION_ROWS: usize = 255;
-const SETTINGS: [&str; 5] = [
-    "listen_addresses=127.0.0.1",
-    "unix_socket_directories=",
-    "max_parallel_workers_per_gather=0",
-    "shared_buffers=256MB",
-    "dynamic_shared_memory_type=mmap",
-];
 const SCHEMA: &str = "CREATE TABLE twins (id text PRIMARY KEY, keys text, tags jsonb, properties jsonb); \
                       CREATE INDEX ON twins USING gin (tags jsonb_path_ops)";
 /// Version 3.0 of the protocol, and the user.
@@ -34,68 +20,18 @@ const STARTUP: &[u8] = b"\0\x03\0\0user\0postgres\0\0";
 
 /// A running server, and a connection to it.
 pub struct Postgres {
-    pub servers: Servers,
-    programs: PathBuf,
+    pub server: Server,
     connection: Connection,
     twins: Twins,
     updates: usize,
 }
 
-/// The folder with the server's programs.
-fn programs() -> Outcome<PathBuf> {
-    let find = || {
-        let versions = Path::new("/usr/lib/postgresql").read_dir().ok()?.flatten();
-        versions.map(|version| version.path().join("bin")).filter(|bin| bin.join("postgres").is_file()).max()
-    };
-    if find().is_none() {
-        install::debian("postgresql", "/usr/bin/pg_lsclusters")?;
-    }
-    find().ok_or_else(|| "PostgreSQL is missing: install Debian's package postgresql".into())
-}
-
-/// The command for a program of the server, which refuses to run as root.
-fn command(program: &Path) -> Command {
-    if !rustix::process::geteuid().is_root() {
-        return Command::new(program);
-    }
-    let mut command = Command::new("setpriv");
-    command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]).arg(program);
-    command
-}
-
-fn succeed(command: &mut Command) -> Outcome<()> {
-    let output = command.output()?;
-    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).trim().into()) }
-}
-
 impl Postgres {
     pub async fn start(twins: Twins) -> Outcome<Postgres> {
-        let (programs, mut servers) = (programs()?, Servers::new()?);
-        let data = servers.root().join("data");
-        std::fs::create_dir(&data)?;
-        if rustix::process::geteuid().is_root() {
-            std::fs::set_permissions(servers.root(), Permissions::from_mode(0o755))?;
-            succeed(Command::new("chown").arg("postgres:").arg(&data))?;
-        }
-        let options = ["--auth=trust", "--username=postgres", "--no-locale", "--encoding=UTF8"];
-        succeed(command(&programs.join("initdb")).args(options).arg(&data))?;
-        let port = free_ports(1)?[0];
-        let mut server = command(&programs.join("postgres"));
-        server.arg("-D").arg(&data).args(["-p", &port.to_string()]);
-        server.args(SETTINGS.iter().flat_map(|setting| ["-c", setting]));
-        servers.start(Path::new(server.get_program()), server.get_args())?;
-        let mut connection = Connection::open(port).await;
-        for _ in 0..600 {
-            if connection.is_ok() {
-                break;
-            }
-            servers.check()?;
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            connection = Connection::open(port).await;
-        }
-        let mut postgres = Postgres { servers, programs, connection: connection?, twins, updates: 0 };
-        postgres.connection.query(SCHEMA).await?;
-        Ok(postgres)
+        let server = Server::start().await?;
+        let mut connection = Connection::open(server.database.port()).await?;
+        connection.query(SCHEMA).await?;
+        Ok(Postgres { server, connection, twins, updates: 0 })
     }
 
     pub(super) async fn perform(&mut self, work: Work) -> Outcome<()> {
@@ -153,14 +89,6 @@ impl Postgres {
                 Ok(())
             }
         }
-    }
-}
-
-impl Drop for Postgres {
-    /// A server that is killed would leave its shared memory behind.
-    fn drop(&mut self) {
-        let mut stop = command(&self.programs.join("pg_ctl"));
-        drop(succeed(stop.args(["stop", "--mode=immediate", "-D"]).arg(self.servers.root().join("data"))));
     }
 }
 

@@ -41,6 +41,11 @@ impl Owner {
         }
     }
 
+    /// The policy's connection string.
+    pub fn connection_string(&self) -> String {
+        format!("HostName={};SharedAccessKeyName={POLICY};SharedAccessKey={}", self.host, self.key)
+    }
+
     /// A token of the policy, for all of the hub.
     ///
     /// # Errors
