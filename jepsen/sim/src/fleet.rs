@@ -31,7 +31,7 @@ const RESUME_TIME: Duration = Duration::from_secs(20);
 
 /// Runs the workloads and the faults, restores the hub, and checks both hubs.
 pub(crate) async fn run(options: &Options, watch: &Watch) -> Result<Report, String> {
-    let cluster = Cluster::start(options);
+    let cluster = cluster::start(options);
     rollouts::add_update(&cluster).await?;
     registrations::enroll(&cluster).await?;
     let faults = async {
@@ -49,7 +49,8 @@ pub(crate) async fn run(options: &Options, watch: &Watch) -> Result<Report, Stri
     )?;
 
     jobs::start_slow_job(&cluster).await?;
-    let restored = cluster.restore(options)?;
+    let kinds = [fleetline_fleet::DOCUMENTS, fleetline_provisioning::DOCUMENTS].concat();
+    let restored = cluster.restore(options, &kinds)?;
     let reached = jobs::reached_by_slow_job(&restored);
     rollouts::add_late_devices(&restored);
     sleep(RESUME_TIME).await;

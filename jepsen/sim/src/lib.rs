@@ -20,7 +20,8 @@
 //! virtual time: everything acknowledged, in order, once.
 //!
 //! Free topics have runs of their own ([`Options::of_topics`], `topics.rs`): real gateways and tiers over partitions in memory.
-//! So do the services of fleet management ([`Options::of_fleet_services`], `fleet.rs`).
+//! So do the services of fleet management ([`Options::of_fleet_services`], `fleet.rs`), and routes ([`Options::of_routes`],
+//! `routes.rs`).
 //!
 //! Some runs go on from there: what no cluster survives is damaged, which has to end honestly (`loss.rs`), or all disks are
 //! gone, and the hub is restored from a backup that was made on the way (`restore.rs`).
@@ -49,6 +50,8 @@ mod placement;
 mod report;
 mod restore;
 mod rng;
+mod routes;
+mod service_cluster;
 mod shrink;
 mod situations;
 mod state;

@@ -52,6 +52,9 @@ struct Arguments {
     /// Jobs, configurations, rollouts and registrations in place of everything else.
     #[arg(long)]
     fleet_services: bool,
+    /// Routes to named streams and a Kafka consumer group in place of everything else.
+    #[arg(long)]
+    routes: bool,
     /// Runs as the bug zoo does.
     #[arg(long)]
     hunting: bool,
@@ -157,6 +160,7 @@ fn options(arguments: &Arguments, seed: u64, mutant: Option<&'static str>) -> Re
         false if arguments.topics => Options::of_topics(seed, arguments.seconds),
         false if arguments.fleet_state => Options::of_fleet_state(seed, arguments.seconds),
         false if arguments.fleet_services => Options::of_fleet_services(seed, arguments.seconds),
+        false if arguments.routes => Options::of_routes(seed, arguments.seconds),
         false => Options::from_seed(seed, arguments.seconds),
     };
     Options { history: arguments.history.clone(), mutant, ..options }.with(&arguments.with.join(" "))

@@ -1,4 +1,5 @@
-//! Faults of nodes that run over an in-memory hub, and of their calls to partitions. The runs of `topics` and `fleet` use them.
+//! Faults of nodes that run over an in-memory hub, and of their calls to partitions. The runs of `topics`, `fleet` and `routes`
+//! use them.
 
 use std::time::Duration;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use crate::rng::Rng;
-use crate::zoo::{OF_FLEET_SERVICES, OF_FLEET_STATE, OF_FULL_SHARE, OF_ONE_NODE, OF_TOPICS};
+use crate::zoo::{OF_FLEET_SERVICES, OF_FLEET_STATE, OF_FULL_SHARE, OF_ONE_NODE, OF_ROUTES, OF_TOPICS};
 
 mod text;
 
@@ -131,6 +131,8 @@ pub struct Options {
     pub fleet_state: bool,
     /// Jobs, configurations, rollouts and registrations, in place of everything else.
     pub fleet_services: bool,
+    /// Routes to named streams and a Kafka consumer group, in place of everything else.
+    pub routes: bool,
     /// Virtual seconds of the safety phase.
     pub seconds: u64,
     /// A bug to be found; none in a seed of its own accord. Needs the feature `zoo`.
@@ -183,6 +185,7 @@ impl Options {
             topics: false,
             fleet_state: false,
             fleet_services: false,
+            routes: false,
             seconds,
             mutant: None,
             history: None,
@@ -234,6 +237,11 @@ impl Options {
         }
     }
 
+    /// The options of a seed for a run with routes. Its cluster and faults are those of [`Options::of_fleet_services`].
+    pub fn of_routes(seed: u64, seconds: u64) -> Options {
+        Options { fleet_services: false, routes: true, ..Options::of_fleet_services(seed, seconds) }
+    }
+
     /// With somebody who takes nodes away, of whom there are two to spare. A machine that is gone and a disk that has
     /// lost something are more than a partition of three stands: disks keep what they have.
     fn with_operator(mut self) -> Options {
@@ -256,6 +264,11 @@ impl Options {
         }
         if mutant.is_some_and(|name| OF_FLEET_SERVICES.contains(&name)) {
             return Options { mutant, ..Options::of_fleet_services(seed, seconds) };
+        }
+        if mutant.is_some_and(|name| OF_ROUTES.contains(&name)) {
+            // These bugs show when calls to partitions fail or arrive late.
+            let (faults, fault_every_ms) = (vec![Fault::OneWay, Fault::OneWay, Fault::HandOver], 500);
+            return Options { mutant, faults, fault_every_ms, ..Options::of_routes(seed, seconds) };
         }
         if mutant.is_some_and(|name| OF_FLEET_STATE.contains(&name)) {
             return Options { mutant, partitions: 1, ..Options::of_fleet_state(seed, seconds) };

@@ -10,13 +10,14 @@
 //!
 //! Judged by the history checkers (`seen`): all that was acknowledged reaches each session that had subscribed, with QoS 2
 //! once, in the order of its publisher whatever its QoS; wills if they are due; and what topics retain is a register.
-//! Each run ends with a frozen node (`frozen`) and a restore from a backup (`restore`).
+//! Each run ends with a frozen node (`frozen`), a restore from a backup (`restore`), and a routed topic (`routed`).
 
 mod clients;
 mod cluster;
 mod frozen;
 mod idle_member;
 mod restore;
+mod routed;
 mod seen;
 mod wills;
 
@@ -101,6 +102,7 @@ pub(crate) async fn run(options: &Options, watch: &Watch) -> Result<Report, Stri
     idle_member.judge(&history).await?;
     frozen::check(&parts).await?;
     restore::check(&parts, options).await?;
+    routed::check(options).await?;
     let mut trace = 0;
     for record in history.records() {
         trace = hash_bytes(format!("{trace} {record:?}").as_bytes());

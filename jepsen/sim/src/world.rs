@@ -18,7 +18,7 @@ use crate::report::Report;
 use crate::restore::Backups;
 use crate::stream::StreamClients;
 use crate::watch::Watch;
-use crate::{faults, fleet, loss, members, operator, placement, restore, topics, upkeep};
+use crate::{faults, fleet, loss, members, operator, placement, restore, routes, topics, upkeep};
 
 /// In so long everything must have come together.
 const CONVERGENCE: Duration = Duration::from_secs(120);
@@ -67,6 +67,9 @@ pub fn run_noting(options: &Options) -> Run {
         }
         if options.fleet_services {
             return fleet::run(options, &watch).await;
+        }
+        if options.routes {
+            return routes::run(options, &watch).await;
         }
         tokio::select! {
             biased;

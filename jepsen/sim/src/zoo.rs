@@ -5,7 +5,7 @@
 
 /// All of them: what is wrong, as the line says that does it.
 pub fn mutants() -> impl Iterator<Item = &'static str> {
-    MUTANTS.iter().chain(OF_TOPICS).chain(OF_FLEET_STATE).chain(OF_FLEET_SERVICES).copied()
+    MUTANTS.iter().chain(OF_TOPICS).chain(OF_FLEET_STATE).chain(OF_FLEET_SERVICES).chain(OF_ROUTES).copied()
 }
 
 const MUTANTS: &[&str] = &[
@@ -107,6 +107,16 @@ pub(crate) const OF_FLEET_SERVICES: &[&str] = &[
     "a rollout goes on after a restore",
 ];
 
+/// The bugs in routing and in Kafka's consumer groups.
+pub(crate) const OF_ROUTES: &[&str] = &[
+    "a route's checkpoint passes an undelivered message",
+    "a refused guard appends anyway",
+    "a refused message isn't parked",
+    "a position of an earlier generation is believed",
+    "a restored position keeps its old offset",
+    "an old Kafka generation may commit",
+];
+
 /// Those that runs with free topics have to find.
 pub(crate) const OF_TOPICS: &[&str] = &[
     "a late message changes what a later connection has retained",
@@ -136,6 +146,7 @@ pub(crate) const OF_TOPICS: &[&str] = &[
     "messages of different QoS don't wait for each other",
     "a message that isn't stored overtakes stored ones",
     "a message that isn't stored doesn't wait for stored ones",
+    "a routed QoS 0 message bypasses the log",
 ];
 
 /// Those of them that need a hub of one node.

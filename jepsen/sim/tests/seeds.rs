@@ -94,6 +94,24 @@ fn fleet_services_hold() {
     }
 }
 
+/// Routes copy each message once and in order under faults, after a replay and after a restore.
+#[test]
+fn routes_hold() {
+    let hold = |seed| {
+        let again = format!("again: make sim SEED={seed} ARGS=--routes");
+        run(&Options::of_routes(seed, 20)).unwrap_or_else(|error| panic!("{error}; {again}"))
+    };
+    let reports: Vec<Report> = (1..=6).map(hold).collect();
+    let sum = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
+    assert!(
+        sum(|report| report.acknowledged) > 600 && sum(|report| report.faults) > 10,
+        "vacuous: {reports:?}"
+    );
+    if cfg!(tokio_unstable) {
+        assert_eq!(hold(1), reports[0], "seed 1 doesn't repeat");
+    }
+}
+
 /// Retention goes on when disks are full: a replica that could make no snapshot stopped.
 #[test]
 fn retention_frees_full_disks() {

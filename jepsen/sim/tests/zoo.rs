@@ -87,3 +87,17 @@ fn bugs_of_fleet_management_are_found() {
         "a rollout goes on after a restore",
     ]);
 }
+
+#[cfg(feature = "zoo")]
+#[test]
+fn bugs_of_routing_are_found() {
+    find(&[
+        "a route's checkpoint passes an undelivered message",
+        "a refused guard appends anyway",
+        "a refused message isn't parked",
+        "a position of an earlier generation is believed",
+        "a restored position keeps its old offset",
+        "an old Kafka generation may commit",
+        "a routed QoS 0 message bypasses the log",
+    ]);
+}

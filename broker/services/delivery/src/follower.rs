@@ -13,7 +13,7 @@ use fleetline_hub::stream::{Hub, HubError};
 use fleetline_routes::{Origin, Output};
 use fleetline_runtime::cursor::{Checkpoint, Cursor};
 use fleetline_runtime::page::Page;
-use fleetline_types::{Backoff, Offset, PartitionId, Term};
+use fleetline_types::{Backoff, Offset, PartitionId, Term, mutant};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -372,7 +372,9 @@ impl Follower {
     fn settle(&mut self, cursor: &mut Cursor<Checkpoint>, lanes: &[Lane], end: Offset) -> bool {
         let pending = lanes.iter().filter_map(|lane| lane.outputs.get(lane.finished));
         let first_pending = pending.map(|output| output.message.offset).min();
-        let next = first_pending.unwrap_or(end);
+        let next = first_pending
+            .filter(|_| !mutant("a route's checkpoint passes an undelivered message"))
+            .unwrap_or(end);
         let finished = lanes.iter().flat_map(|lane| &lane.outputs[..lane.finished]);
         self.finished.extend(finished.map(position).filter(|(offset, _)| *offset >= next));
         self.move_cursor(cursor, next);

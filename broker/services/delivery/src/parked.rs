@@ -15,7 +15,7 @@ use fleetline_hub::stream::HubError;
 use fleetline_routes::Output;
 use fleetline_runtime::documents::{Versioned, hub_error};
 use fleetline_runtime::{Codec, Table};
-use fleetline_types::PartitionId;
+use fleetline_types::{PartitionId, mutant};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify};
 
@@ -230,7 +230,9 @@ impl Parking {
             return Err(HubError::Busy { reason, retry_after_ms: 10_000 });
         }
         let parked = Parked::new(output, reason, retry, self.devices.now_ms());
-        PARKED.upsert(&*self.devices, partition, &key, &parked).await.map_err(hub_error)?;
+        if !mutant("a refused message isn't parked") {
+            PARKED.upsert(&*self.devices, partition, &key, &parked).await.map_err(hub_error)?;
+        }
         self.progress.endpoint.parked(&id.to_string(), &parked.reason);
         index.insert(key, parked.due());
         *slot = Some(self.reported(index));

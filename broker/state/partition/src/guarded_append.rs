@@ -5,7 +5,7 @@ use fleetline_devices::{DeviceReply, GuardedAppend};
 use fleetline_native::HubError;
 use fleetline_raft_group::{Command, MachineError};
 use fleetline_streams::{StreamCommand, StreamState};
-use fleetline_types::{PartitionId, TimestampMs};
+use fleetline_types::{PartitionId, TimestampMs, mutant};
 use prost::Message;
 
 use crate::partition::{Partition, log_error, state_error};
@@ -27,7 +27,7 @@ pub(crate) fn apply(
         .map_err(|error| unknown(error.to_string()))?;
     let header = BatchHeader::parse(&append.batch).map_err(|error| unknown(error.to_string()))?;
     let reply = topics::change(documents, quota.as_deref_mut(), &append.command())?;
-    if reply.error.is_some() {
+    if reply.error.is_some() && !mutant("a refused guard appends anyway") {
         return Ok(reply);
     }
     let time = TimestampMs(append.now_ms);

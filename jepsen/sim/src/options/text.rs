@@ -51,6 +51,7 @@ impl Options {
             ("topics", self.topics.to_string()),
             ("fleet_state", self.fleet_state.to_string()),
             ("fleet_services", self.fleet_services.to_string()),
+            ("routes", self.routes.to_string()),
             ("seconds", self.seconds.to_string()),
         ]
     }
@@ -82,6 +83,7 @@ impl Options {
             "topics" => self.topics = parse(value)?,
             "fleet_state" => self.fleet_state = parse(value)?,
             "fleet_services" => self.fleet_services = parse(value)?,
+            "routes" => self.routes = parse(value)?,
             "seconds" => self.seconds = parse(value)?,
             _ => return Err("no option has this name".to_owned()),
         }

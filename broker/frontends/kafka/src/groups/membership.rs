@@ -16,6 +16,7 @@ use fleetline_kafka::{
     DescribedGroup, DescribedMember, ErrorCode, HeartbeatRequest, OffsetCommitRequest, Response,
     SyncGroupRequest, SyncGroupResponse,
 };
+use fleetline_types::mutant;
 use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -244,7 +245,12 @@ impl Membership {
         if request.generation_id < 0 && self.members.is_empty() {
             return Ok(());
         }
-        self.confirm(&request.member_id, request.group_instance_id.as_deref(), request.generation_id, now)?;
+        let generation = if mutant("an old Kafka generation may commit") {
+            self.generation
+        } else {
+            request.generation_id
+        };
+        self.confirm(&request.member_id, request.group_instance_id.as_deref(), generation, now)?;
         match self.state {
             State::Syncing { .. } => Err(ErrorCode::REBALANCE_IN_PROGRESS),
             // Members commit before they give up their partitions, so commits are allowed in the join phase.

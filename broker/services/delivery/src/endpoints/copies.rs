@@ -20,7 +20,7 @@ use fleetline_routes::Output;
 use fleetline_routes::setting::ROUTING;
 use fleetline_runtime::documents::Versioned;
 use fleetline_runtime::{Codec, Table};
-use fleetline_types::PartitionId;
+use fleetline_types::{PartitionId, mutant};
 use futures::future::{join_all, try_join_all};
 use serde::{Deserialize, Serialize};
 
@@ -47,6 +47,9 @@ pub(crate) struct Position {
 
 /// Moves a position with the records of its source partition, after a restore or a recovery.
 pub(crate) fn move_position(stored: &Bytes, _: PartitionId, offsets: &dyn Offsets) -> Option<Bytes> {
+    if mutant("a restored position keeps its old offset") {
+        return Some(stored.clone());
+    }
     let old = CODEC.decode(stored.clone()).ok()?;
     let offset = offsets.position(old.partition, old.offset);
     // If the record is gone, the offset belongs to another record now.
@@ -114,7 +117,10 @@ impl Copies<'_> {
         let Versioned { version, value } =
             POSITIONS.get_unconfirmed(&*devices, partition, &self.key()).await?;
         let next = match value {
-            Some(stored) if stored.generation != self.context.generation => {
+            Some(stored)
+                if stored.generation != self.context.generation
+                    && !mutant("a position of an earlier generation is believed") =>
+            {
                 self.check_generation().await?;
                 (0, 0)
             }

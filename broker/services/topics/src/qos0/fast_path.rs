@@ -16,7 +16,7 @@ use fleetline_settings::definitions::routing::ROUTING;
 use fleetline_topics::Message;
 use fleetline_topics::matching::matches;
 use fleetline_topics::message::Outgoing;
-use fleetline_types::{Offset, PartitionId, TimestampMs, situation};
+use fleetline_types::{Offset, PartitionId, TimestampMs, mutant, situation};
 
 use super::forwarding::Forwarder;
 use crate::delivery::mailbox::Mailbox;
@@ -151,7 +151,8 @@ impl FastPath {
         let mut bridged = settings.mqtt_bridges.values().flat_map(|bridge| &bridge.to);
         streams.any(|filter| matches(filter, topic))
             || bridged.any(|route| matches(&route.filter, topic))
-            || settings.get(&ROUTING).topic_filters().any(|filter| matches(filter, topic))
+            || (settings.get(&ROUTING).topic_filters().any(|filter| matches(filter, topic))
+                && !mutant("a routed QoS 0 message bypasses the log"))
     }
 }
 
