@@ -3,9 +3,11 @@
 use std::fmt::Display;
 use std::time::Duration;
 
+use bytes::Bytes;
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::stream::HubError;
 use fleetline_outbound::OutboundError;
+use http::{Response, header};
 
 /// Longer reasons are cut, because they often quote a destination's response.
 const REASON_BYTES_MAX: usize = 500;
@@ -57,6 +59,11 @@ impl Failure {
             _ => None,
         }
     }
+}
+
+/// The header `Retry-After`, if it is a number of seconds.
+pub(crate) fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
+    response.headers().get(header::RETRY_AFTER)?.to_str().ok()?.trim().parse().ok().map(Duration::from_secs)
 }
 
 /// The start of a text, on one line and without control characters.

@@ -14,22 +14,21 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use fleetline_outbound::{HttpClient, HttpOptions, Scope, Url};
 use fleetline_routes::setting::Influxdb;
-use http::header::{AUTHORIZATION, CONTENT_TYPE, RETRY_AFTER};
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Request, Response};
 
 use self::line::LineFormat;
 use crate::destination::{Batch, Context, Destination, Failure, Limits};
+use crate::failure::retry_after;
 
 const REQUESTS_MAX: usize = 4;
 const LINGER: Duration = Duration::from_millis(200);
 const HTTP_OPTIONS: HttpOptions = HttpOptions {
     timeout: Duration::from_secs(60),
-    // A refusal can quote every line of the request, several times.
-    response_bytes_max: 16 << 20,
+    // The start of a response is the reason of a failure. The rest can quote every line of the request.
+    response_bytes_max: 400,
     idle_connections_per_host: REQUESTS_MAX,
 };
-/// How much of a response's body is shown as the reason of a failure.
-const REASON_BYTES_MAX: usize = 400;
 
 /// The write URL of a database.
 pub(super) struct InfluxWriter {
@@ -41,7 +40,7 @@ pub(super) struct InfluxWriter {
 
 impl InfluxWriter {
     pub(super) fn new(context: &Context, setting: &Influxdb) -> Result<InfluxWriter, String> {
-        let mut client = HttpClient::new(context.cluster.address_rule(), HTTP_OPTIONS);
+        let mut client = HttpClient::new(context.cluster.address_rule(), HTTP_OPTIONS).cutting_responses();
         if !setting.authority.is_empty() {
             client = client.trusting(&setting.authority);
         }
@@ -92,13 +91,10 @@ fn outcome(response: &Response<Bytes>) -> Result<(), Failure> {
     if status.is_success() {
         return Ok(());
     }
-    let body = response.body();
-    let text = String::from_utf8_lossy(&body[..body.len().min(REASON_BYTES_MAX)]);
+    let text = String::from_utf8_lossy(response.body());
     let reason = format!("the database answered {status}: {}", text.trim());
     if matches!(status.as_u16(), 400 | 413 | 422) {
         return Err(Failure::refused(reason));
     }
-    let seconds =
-        response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
-    Err(Failure::Endpoint { reason, retry_after: seconds.map(Duration::from_secs) })
+    Err(Failure::Endpoint { reason, retry_after: retry_after(response) })
 }

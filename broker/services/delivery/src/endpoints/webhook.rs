@@ -18,7 +18,7 @@ use bytes::Bytes;
 use fleetline_hub::grid::guid_of;
 use fleetline_routes::Output;
 use fleetline_routes::setting::{Webhook, WebhookFormat};
-use http::{Response, header};
+use http::Response;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
@@ -26,6 +26,7 @@ use self::events::Encoder;
 use self::handshake::Handshake;
 use self::sender::Sender;
 use crate::destination::{Batch, Context, Destination, Failure, Limits};
+use crate::failure::retry_after;
 
 /// The most requests that one node has in flight.
 const REQUESTS_MAX: usize = 32;
@@ -137,9 +138,4 @@ fn outcome(response: &Response<Bytes>) -> Result<(), Failure> {
         status @ 500..=599 if status != 503 && retry_after.is_none() => Failure::Suspect(reason),
         _ => Failure::Endpoint { reason, retry_after },
     })
-}
-
-/// The header `Retry-After`, if it is a number of seconds.
-fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
-    response.headers().get(header::RETRY_AFTER)?.to_str().ok()?.trim().parse().ok().map(Duration::from_secs)
 }

@@ -106,7 +106,7 @@ fn the_time_field_takes_iso_times_and_unix_times() {
 #[test]
 fn only_bad_points_are_refused() {
     let outcome_of = |status: u16| {
-        let response = Response::builder().status(status).header(RETRY_AFTER, "7");
+        let response = Response::builder().status(status).header("retry-after", "7");
         outcome(&response.body(Bytes::from("why")).unwrap())
     };
     assert_eq!(outcome_of(204), Ok(()));

@@ -20,9 +20,9 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 use super::events::{Event, JSON};
-use super::retry_after;
 use super::sender::Sender;
 use crate::destination::{Context, Failure};
+use crate::failure::retry_after;
 
 /// The handshake of each webhook, by the endpoint's name.
 pub(crate) const VALIDATIONS: Table<Validation> = Table::new("route/valid/", Codec::json());
