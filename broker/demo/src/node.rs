@@ -59,6 +59,7 @@ pub(crate) async fn node(args: &DemoArgs, metrics: Metrics) -> Result<Started, C
     let clients = ports.find("clients", Kind::Udp, 4433)?;
     let peers = ports.find("other nodes", Kind::Tcp, 4434)?;
     let amqp = ports.find("AMQP", Kind::Tcp, 5671)?;
+    let kafka = ports.find("Kafka", Kind::Tcp, 9093)?;
     let config = NodeConfig::for_process(None, |config, given| {
         config.data = args.data.clone();
         config.listen = clients;
@@ -70,6 +71,7 @@ pub(crate) async fn node(args: &DemoArgs, metrics: Metrics) -> Result<Started, C
         config.https_listen = FrontListen::At(https);
         config.http_plain_listen = FrontListen::At(http);
         config.amqp_listen = FrontListen::At(amqp);
+        config.kafka_listen = FrontListen::At(kafka);
         config.workers = args.workers.clone();
         // The demo never grows and shares its cores with a browser. Fewer partitions need fewer syncs.
         config.partitions = 4;
