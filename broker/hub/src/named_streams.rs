@@ -17,7 +17,8 @@ use crate::cluster::Cluster;
 use crate::settings::HubSettings;
 use crate::stream::{Hub, HubError};
 
-#[cfg(all(test, feature = "testkit"))]
+#[cfg(test)]
+#[cfg(feature = "testkit")]
 mod tests;
 
 /// The named stream that replaces the device stream for readers of the built-in endpoint, if `builtIn` is `routed`.

@@ -12,7 +12,7 @@ use fleetline_types::Offset;
 
 use crate::address::number;
 use crate::entity::Entity;
-use crate::{AmqpContext, errors, refusal_log};
+use crate::{AmqpContext, refusal_log};
 
 /// .NET's `DateTime.MinValue`, which means "none".
 const NO_TIME: i64 = -62_135_596_800_000;

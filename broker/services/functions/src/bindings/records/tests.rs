@@ -236,7 +236,8 @@ fn hub_events_in_event_grid_form() {
             "dataVersion": "", "metadataVersion": "1",
         })
     );
-    let connected = grid_data(&ORIGIN, &lifecycle("deviceConnected", "deviceConnectionStateEvents"));
+    let record = lifecycle("deviceConnected", "deviceConnectionStateEvents");
+    let connected = grid::event_data(&ORIGIN.host, &record.view);
     assert_eq!(connected["deviceConnectionStateEventInfo"], json!({ "deviceId": "pump-7" }));
 }
 
