@@ -23,10 +23,11 @@
       <artifactId>connect-json</artifactId>
       <version>4.4.0</version>
     </dependency>
+    <!-- The file connectors are plugins, so their version need not be the worker's. -->
     <dependency>
       <groupId>org.apache.kafka</groupId>
       <artifactId>connect-file</artifactId>
-      <version>4.4.0</version>
+      <version>4.1.0</version>
     </dependency>
     <!-- Writes their log messages into the log of the case. -->
     <dependency>
