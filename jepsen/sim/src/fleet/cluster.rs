@@ -22,12 +22,8 @@ pub(super) fn start(options: &Options) -> Cluster {
     let files = Arc::new(InMemory::new());
     let services = move |node: Arc<MemoryNode>| {
         let connections = Connections::new(1);
-        let storage = UpdateStorage {
-            store: files.clone(),
-            is_shared: true,
-            bytes_left: None,
-            bytes_max: u64::MAX,
-        };
+        let storage =
+            UpdateStorage { store: files.clone(), is_shared: true, bytes_left: None, bytes_max: u64::MAX };
         let origin = Box::new(|host: &str| format!("https://{host}"));
         let firmware = FirmwareOptions { storage, origin, connections: connections.clone() };
         let mut services = Services::default();
