@@ -7,7 +7,7 @@
 // A batch fails with a text (`fleetline.wit`), so what the function throws is made one on its way out.
 import { copyFile, mkdtemp, rename, rm, writeFile } from 'node:fs/promises';
 import { tmpdir } from 'node:os';
-import { join } from 'node:path';
+import { join, resolve } from 'node:path';
 
 import { componentize } from '@bytecodealliance/componentize-js';
 
@@ -23,8 +23,10 @@ export async function handleBatch(batch) {
 }
 `;
 
-const [source, witPath, output] = process.argv.slice(2);
+const [source, witPath, output] = process.argv.slice(2).map((path) => resolve(path));
 const folder = await mkdtemp(join(tmpdir(), 'fleetline-wasm-'));
+// componentize compares paths as text. In /tmp/fleetline it would take /tmp/fleetline-wasm-… for a subfolder.
+process.chdir(folder);
 try {
   const sourcePath = join(folder, 'wrapper.js');
   await copyFile(source, join(folder, 'function.js'));
