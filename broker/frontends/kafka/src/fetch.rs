@@ -6,6 +6,8 @@
 //! 1. The response has every requested partition, and never an empty batch.
 //! 2. A consumer that has all records of its topic is at the reported end, even if hidden records follow.
 //! 3. An offset is called out of range only if a majority confirms that, because consumers then skip records.
+//! 4. In the device stream, an offset before the start continues at the start. A consumer's position stays before
+//!    hidden records, so retention can pass it although the consumer has missed nothing.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -13,6 +15,7 @@ use std::time::Duration;
 
 use fleetline_access::Action;
 use fleetline_batch::{BatchError, BatchReader};
+use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::{Hub, HubError, ReadFrom, ReadReply, StoredBatch};
 use fleetline_kafka::{
     ApiKey, BatchWriter, ErrorCode, FetchPartition, FetchPartitionResponse, FetchRequest, FetchResponse,
@@ -276,13 +279,22 @@ async fn read_until(
 async fn read(
     hub: &dyn Hub,
     partition: PartitionId,
-    from: u64,
+    mut from: u64,
     bytes: u64,
     wait: Duration,
 ) -> Result<ReadReply, Refusal> {
-    let mut error = match hub.read(partition, Offset(from), bytes, wait).await {
-        Ok(reply) => return Ok(reply),
-        Err(error) => error,
+    let mut error = loop {
+        match hub.read(partition, Offset(from), bytes, wait).await {
+            Ok(reply) => return Ok(reply),
+            Err(HubError::OffsetGone { start, .. }) if partition.is_of_devices() && start.0 > from => {
+                static LOG: LogLimit = LogLimit::new();
+                if let Some(suppressed) = LOG.allow(partition) {
+                    tracing::info!(%partition, from, %start, suppressed, "a Kafka consumer continues at the oldest retained record");
+                }
+                from = start.0;
+            }
+            Err(error) => break error,
+        }
     };
     if matches!(error, HubError::OffsetBeyondEnd { .. }) {
         // The replica may lag behind the replica that the consumer has read from before.

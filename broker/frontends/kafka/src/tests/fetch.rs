@@ -166,17 +166,36 @@ async fn a_record_over_the_limits_is_sent_alone() {
 #[tokio::test(start_paused = true)]
 async fn an_offset_is_out_of_range_only_if_the_leader_says_so() {
     let world = World::new();
+    let named = world.stream("alarms").await;
     for _ in 0..3 {
         store_telemetry(&world, FIRST, b"a");
+        store_telemetry(&world, named, b"a");
     }
-    world.hub.trim(0, 1);
+    world.hub.trim(named.0, 1);
     let mut client = world.client("service").await;
-    for offset in [-1, 0, 4] {
-        assert_eq!(client.fetch(HUB, offset).await.error_code, ErrorCode::OFFSET_OUT_OF_RANGE, "{offset}");
+    for (topic, offset) in [(HUB, -1), (HUB, 4), ("alarms", -1), ("alarms", 0), ("alarms", 4)] {
+        let response = client.fetch(topic, offset).await;
+        assert_eq!(response.error_code, ErrorCode::OFFSET_OUT_OF_RANGE, "{topic} {offset}");
     }
     let lagging = HubError::OffsetBeyondEnd { asked: Offset(2), end: Offset(1) };
     *world.hub.reads.failing.lock() = Some(lagging);
     assert!(offsets(&client.fetch(HUB, 2).await).is_empty());
+}
+
+/// After `OFFSET_OUT_OF_RANGE`, a consumer with the default settings would skip the message "b".
+#[tokio::test(start_paused = true)]
+async fn a_consumer_continues_after_retention_has_deleted_hidden_records() {
+    let world = World::new();
+    store_telemetry(&world, FIRST, b"a");
+    store_event(&world);
+    store_event(&world);
+    let position = world.client("service").await.fetch(HUB, 0).await.high_watermark;
+    assert_eq!(position, 1);
+    world.hub.trim(0, 2);
+    assert!(offsets(&world.client("service").await.fetch(HUB, position).await).is_empty());
+    store_telemetry(&world, FIRST, b"b");
+    let response = world.client("service").await.fetch(HUB, position).await;
+    assert_eq!((offsets(&response), response.log_start_offset), (vec![3], 2));
 }
 
 #[tokio::test(start_paused = true)]
