@@ -32,6 +32,7 @@ class Commands:
             "hub": self.hub.rest.hub,
             "plain": self.hub.nodes[0].plain[1],
             "amqpPlain": self.hub.nodes[0].amqp_plain[1],
+            "kafkaPlain": self.hub.nodes[0].kafka_plain[1],
             "nodes": len(self.hub.nodes),
             "ports": [
                 {"mqtt": node.mqtt[1], "https": node.https[1], "kafka": node.kafka[1]} for node in self.hub.nodes

@@ -80,8 +80,8 @@ class Node:
     def __init__(self, binary, folder, mqtt, https, amqp, environment=None):
         self.binary, self.folder, self.environment = binary, folder, environment
         self.mqtt, self.https, self.amqp = mqtt, https, amqp
-        self.native, self.peer, self.ops, self.plain, self.http, self.amqp_plain, self.kafka = (
-            ("127.0.0.1", _free_port()) for _ in range(7)
+        self.native, self.peer, self.ops, self.plain, self.http, self.amqp_plain, self.kafka, self.kafka_plain = (
+            ("127.0.0.1", _free_port()) for _ in range(8)
         )
         self.process, self.workers = None, None
 
@@ -97,6 +97,7 @@ class Node:
             ("amqp-listen", self.amqp),
             ("amqp-plain-listen", self.amqp_plain),
             ("kafka-listen", self.kafka),
+            ("kafka-plain-listen", self.kafka_plain),
         ):
             arguments += [f"--{flag}", "%s:%d" % address]
         if self.workers:

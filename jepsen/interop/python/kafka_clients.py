@@ -168,13 +168,15 @@ def kcat(*arguments: str, text: str = "") -> str:
 
 @case("kafka.kcat.producer.groups", KIND)
 def kcat_produces_and_consumes() -> None:
-    """`kcat` lists a topic, writes it, reads it to its end, and reads it in a group."""
+    """`kcat` lists a topic, writes it, reads it to its end, and reads it in a group and without TLS."""
     topic = new_topic("kcat")
     equal([one["topic"] for one in json.loads(kcat("-L", "-J", "-t", topic))["topics"]], [topic], "listed topics")
     kcat("-P", "-t", topic, "-K:", "-H", "unit=C", text="a:1\nb:2\n")
     equal(kcat("-C", "-t", topic, "-e", "-f", r"%o %k %s %h\n"), "0 a 1 unit=C\n1 b 2 unit=C\n", "records")
     in_group = kcat("-G", unique("group"), "-X", "auto.offset.reset=earliest", "-c", "2", topic)
     equal(in_group, "1\n2\n", "records in a group")
+    plain = ["-b", f"127.0.0.1:{runner.info()['kafkaPlain']}", "-X", "security.protocol=SASL_PLAINTEXT"]
+    equal(kcat(*plain, "-C", "-t", topic, "-e"), "1\n2\n", "records without TLS")
 
 
 @case("kafka.kcat.telemetry", KIND)
