@@ -12,6 +12,7 @@ services:
       - "8883:8883/udp" # Devices: MQTT over QUIC
       - "443:443" # Devices, services, browsers: HTTPS
       - "5671:5671" # Devices, services, Event Hubs clients: AMQP
+      # - "9093:9093" # Kafka clients. Not published by default, because Apache Kafka and Alertmanager use this port too.
     volumes:
       - data:/var/lib/fleetline
     restart: unless-stopped

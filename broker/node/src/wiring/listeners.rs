@@ -125,7 +125,12 @@ fn bind(
         },
         FrontListen::Auto => {
             let address = SocketAddr::new(config.listen.ip(), port);
-            match listen::bind(address) {
+            let listener = if configured_addresses(config).any(|other| overlaps(address, other)) {
+                Err(std::io::Error::other("another option of this node has that port"))
+            } else {
+                listen::bind(address)
+            };
+            match listener {
                 Ok(listener) => Ok(Some(listener)),
                 Err(error) => {
                     let flag = key.replace('_', "-");
@@ -148,7 +153,14 @@ pub(super) fn ports_are_free(config: &NodeConfig) -> Result<(), NodeError> {
         reason: error.to_string(),
     };
     std::net::UdpSocket::bind(config.listen).map_err(|error| failed(config.listen, error))?;
-    let mut tcp = vec![config.peer_listen, config.ops_listen];
+    for address in configured_addresses(config) {
+        std::net::TcpListener::bind(address).map_err(|error| failed(address, error))?;
+    }
+    Ok(())
+}
+
+/// The TCP addresses that the options name. They take precedence over the default ports of `auto`.
+fn configured_addresses(config: &NodeConfig) -> impl Iterator<Item = SocketAddr> + use<> {
     let frontends = [
         config.mqtt_listen,
         config.mqtt_plain_listen,
@@ -159,12 +171,35 @@ pub(super) fn ports_are_free(config: &NodeConfig) -> Result<(), NodeError> {
         config.kafka_listen,
         config.kafka_plain_listen,
     ];
-    tcp.extend(frontends.iter().filter_map(|front| match front {
-        FrontListen::At(address) => Some(*address),
+    let frontends = frontends.into_iter().filter_map(|front| match front {
+        FrontListen::At(address) => Some(address),
         FrontListen::Auto | FrontListen::Off => None,
-    }));
-    for address in tcp {
-        std::net::TcpListener::bind(address).map_err(|error| failed(address, error))?;
+    });
+    [config.peer_listen, config.ops_listen].into_iter().chain(frontends)
+}
+
+/// Whether a listener on one address can keep a listener off the other address.
+fn overlaps(a: SocketAddr, b: SocketAddr) -> bool {
+    a.port() == b.port() && (a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_default_port_yields_to_a_configured_address() {
+        // Linux lets a listener take the port of a socket that is only bound, but gives that port to no other program.
+        let reserved = tokio::net::TcpSocket::new_v4().unwrap();
+        reserved.set_reuseaddr(true).unwrap();
+        reserved.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = reserved.local_addr().unwrap();
+        let everywhere = SocketAddr::from(([0, 0, 0, 0], address.port()));
+        let opens = |config: NodeConfig| {
+            bind(FrontListen::Auto, &config, address.port(), "kafka_listen").unwrap().is_some()
+        };
+        assert!(!opens(NodeConfig { ops_listen: address, ..NodeConfig::default() }));
+        assert!(!opens(NodeConfig { https_listen: FrontListen::At(everywhere), ..NodeConfig::default() }));
+        assert!(opens(NodeConfig::default()));
     }
-    Ok(())
 }
