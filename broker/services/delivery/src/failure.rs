@@ -7,7 +7,8 @@ use bytes::Bytes;
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::stream::HubError;
 use fleetline_outbound::OutboundError;
-use http::{Response, header};
+use http::{HeaderName, Response, header};
+use jiff::fmt::rfc2822::DateTimeParser;
 
 /// Longer reasons are cut, because they often quote a destination's response.
 const REASON_BYTES_MAX: usize = 500;
@@ -61,9 +62,15 @@ impl Failure {
     }
 }
 
-/// The header `Retry-After`, if it is a number of seconds.
+/// The header `Retry-After`. A date is compared with the response's header `Date`, because the server's clock may be wrong.
 pub(crate) fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
-    response.headers().get(header::RETRY_AFTER)?.to_str().ok()?.trim().parse().ok().map(Duration::from_secs)
+    let text = |name: HeaderName| Some(response.headers().get(name)?.to_str().ok()?.trim());
+    let value = text(header::RETRY_AFTER)?;
+    if let Ok(seconds) = value.parse() {
+        return Some(Duration::from_secs(seconds));
+    }
+    let date = |text: &str| DateTimeParser::new().parse_timestamp(text).ok();
+    date(value)?.duration_since(date(text(header::DATE)?)?).try_into().ok()
 }
 
 /// The start of a text, on one line and without control characters.
@@ -92,6 +99,22 @@ impl From<OutboundError> for Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn retry_after_is_a_number_or_a_date() {
+        for (value, expected_s) in [
+            ("120", Some(120)),
+            ("Tue, 24 Nov 2026 06:17:08 GMT", Some(90)),
+            ("Tue, 24 Nov 2026 06:15:00 GMT", None),
+            ("soon", None),
+        ] {
+            let response = Response::builder()
+                .header(header::DATE, "Tue, 24 Nov 2026 06:15:38 GMT")
+                .header(header::RETRY_AFTER, value);
+            let found = retry_after(&response.body(Bytes::new()).unwrap());
+            assert_eq!(found, expected_s.map(Duration::from_secs), "{value}");
+        }
+    }
 
     #[test]
     fn a_reason_is_short_and_printable() {
