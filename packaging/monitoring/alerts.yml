@@ -124,6 +124,40 @@ groups:
         annotations:
           summary: "a function has skipped records that kept failing"
           description: "`fleetline functions logs APP` says why."
+      - alert: FleetlineEndpointLate
+        expr: max by (job, endpoint) (fleetline_routing_backlog_age_seconds) > 1800
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "messages for the endpoint {{ $labels.endpoint }} have been waiting for {{ $value | humanizeDuration }}"
+          description: "The endpoint is failing, blocked, paused or too slow. `fleetline endpoint show {{ $labels.endpoint }}` says which."
+      - alert: FleetlineEndpointWillLoseMessages
+        expr: max by (job) (fleetline_finding{id="endpoint-behind"}) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "the backlog of an endpoint takes up more than half of the retention"
+          description: "`fleetline cluster health` names the endpoint. Repair its destination, or raise the retention."
+      - alert: FleetlineEndpointLostMessages
+        expr: max by (job) (fleetline_finding{id="endpoint-lost-messages"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "retention has deleted records before an endpoint read them"
+          description: "`fleetline cluster health` names the endpoint. Repair its destination, and raise the retention."
+      - alert: FleetlineDeadLetters
+        expr: sum by (job, endpoint) (fleetline_routing_dead_letters) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the endpoint {{ $labels.endpoint }} has {{ $value }} dead letters"
+          description: "`fleetline dead-letter list {{ $labels.endpoint }}` says why. Resend or delete them within 14 days."
+      - alert: FleetlineStreamFull
+        expr: max by (job) (fleetline_finding{id="stream-full"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "a named stream that keeps all records has reached 90% of its size limit"
+          description: "`fleetline cluster health` names the stream. Raise its size limit, because a full partition refuses records."
       - alert: FleetlineClockOff
         expr: abs(fleetline_clock_ahead_seconds) > 5
         for: 5m

@@ -100,7 +100,10 @@ pub(crate) async fn full_streams(cluster: &dyn Cluster) -> Vec<String> {
     full
 }
 
-pub(crate) fn set_gauges(endpoint: &str, report: &Report) {
+pub(crate) fn set_gauges(endpoint: &str, report: &Report, now_ms: u64) {
+    let age_ms = report.oldest_ms().map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms));
+    gauge!("fleetline_routing_backlog_age_seconds", "endpoint" => endpoint.to_owned())
+        .set(Duration::from_millis(age_ms));
     let backlog = report.sum(|partition| partition.backlog);
     gauge!("fleetline_routing_backlog", "endpoint" => endpoint.to_owned()).set(backlog as f64);
     let dead_letters = report.sum(|partition| partition.dead_letters);

@@ -59,6 +59,9 @@ impl Outlet {
         self.destination.deliver(batch).await?;
         let bytes: usize = batch.outputs.iter().map(Output::size).sum();
         self.progress.delivered(batch.outputs.len() as u64, bytes as u64);
+        if !batch.is_resend {
+            self.progress.record_latency(batch.outputs[0].message.enqueued);
+        }
         Ok(())
     }
 

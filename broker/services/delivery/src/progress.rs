@@ -5,12 +5,13 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_routes::Counts;
-use fleetline_types::{Offset, PartitionId, Term};
-use metrics::{Counter, counter};
+use fleetline_types::{Offset, PartitionId, Term, TimestampMs};
+use metrics::{Counter, Histogram, counter, histogram};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -180,6 +181,7 @@ pub(crate) struct Progress {
     failures: Counter,
     lost: Counter,
     parked: Counter,
+    latency: Histogram,
 }
 
 impl Progress {
@@ -194,6 +196,7 @@ impl Progress {
             failures: counter!("fleetline_routing_failures_total", "endpoint" => name.to_owned()),
             lost: counter!("fleetline_routing_lost_total", "endpoint" => name.to_owned()),
             parked: counter!("fleetline_routing_parked_total", "endpoint" => name.to_owned()),
+            latency: histogram!("fleetline_routing_latency_seconds", "endpoint" => name.to_owned()),
         })
     }
 
@@ -238,6 +241,11 @@ impl Progress {
         totals.delivered += messages;
         totals.delivered_bytes += bytes;
         totals.last_success_ms = Some(now_ms);
+    }
+
+    /// Records the latency of a message that has just been delivered.
+    pub(crate) fn record_latency(&self, enqueued: TimestampMs) {
+        self.latency.record(Duration::from_millis(self.devices.now_ms().saturating_sub(enqueued.0)));
     }
 
     /// Counts and logs a failed attempt.

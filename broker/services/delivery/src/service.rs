@@ -121,7 +121,7 @@ impl Delivery {
         endpoints.retain(|name, _| {
             let exists = routing.endpoints.contains_key(name);
             if !exists {
-                issues::set_gauges(name, &Report::default());
+                issues::set_gauges(name, &Report::default(), self.devices.now_ms());
             }
             exists
         });
@@ -205,7 +205,7 @@ impl Delivery {
         loop {
             let mut most_parked = 0;
             for (name, report) in self.reports().await {
-                issues::set_gauges(&name, &report);
+                issues::set_gauges(&name, &report, self.devices.now_ms());
                 let parked =
                     report.partitions.values().map(|partition| partition.retrying + partition.dead_letters);
                 most_parked = parked.fold(most_parked, u64::max);

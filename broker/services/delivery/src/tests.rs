@@ -3,6 +3,7 @@
 mod api;
 mod failures;
 mod lifecycle;
+mod monitoring;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
