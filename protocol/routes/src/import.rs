@@ -4,6 +4,7 @@
 //! so its messages are kept and don't fall back to the built-in endpoint.
 
 use std::collections::BTreeSet;
+use std::iter::successors;
 
 use serde_json::{Map, Value, json};
 
@@ -12,6 +13,8 @@ use crate::setting::{BUILT_IN, ROUTING};
 const SOURCES: [&str; 4] =
     ["DeviceMessages", "TwinChangeEvents", "DeviceLifecycleEvents", "DeviceConnectionStateEvents"];
 const ENCODINGS: [&str; 3] = ["avro", "avroDeflate", "json"];
+/// The longest chain of variables and parameters that is followed. It ends a cycle.
+const REFERENCES_MAX: usize = 16;
 
 /// The result of an import.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,7 +35,8 @@ pub fn from_azure(text: &str) -> Result<Imported, String> {
     let file: Value = serde_json::from_str(text.trim_start_matches('\u{feff}'))
         .map_err(|error| format!("this is not JSON: {error}"))?;
     let mut routing = find_routing(&file)?.clone();
-    fill_parameters(&mut routing, &file["parameters"]);
+    fill_references(&mut routing, &file);
+    check_expressions(&routing)?;
     let mut import = Import::default();
     for (kind, endpoints) in routing["endpoints"].as_object().into_iter().flatten() {
         for endpoint in items(endpoints) {
@@ -93,17 +97,53 @@ fn collect_routing<'a>(value: &'a Value, found: &mut Vec<&'a Value>) {
     }
 }
 
-/// Replaces each `[parameters('name')]` by the parameter's default, if it has one.
-fn fill_parameters(value: &mut Value, parameters: &Value) {
-    let name = value.as_str().and_then(|text| text.strip_prefix("[parameters('")?.strip_suffix("')]"));
-    if let Some(default) = name.and_then(|name| parameters[name].get("defaultValue")) {
-        *value = default.clone();
-        return;
-    }
+/// Replaces each `[parameters('name')]` by the parameter's default, and each `[variables('name')]` by the variable's value.
+fn fill_references(value: &mut Value, template: &Value) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(|item| fill_parameters(item, parameters)),
-        Value::Object(fields) => fields.values_mut().for_each(|field| fill_parameters(field, parameters)),
-        _ => {}
+        Value::Array(items) => items.iter_mut().for_each(|item| fill_references(item, template)),
+        Value::Object(fields) => fields.values_mut().for_each(|field| fill_references(field, template)),
+        _ => {
+            let chain = successors(referenced(value, template), |found| referenced(found, template));
+            if let Some(last) = chain.take(REFERENCES_MAX).last() {
+                *value = last.clone();
+            }
+        }
+    }
+}
+
+fn referenced<'a>(value: &Value, template: &'a Value) -> Option<&'a Value> {
+    let (function, name) = value.as_str()?.strip_prefix('[')?.strip_suffix("')]")?.split_once("('")?;
+    match function {
+        "parameters" => template["parameters"][name].get("defaultValue"),
+        "variables" => template["variables"].get(name),
+        _ => None,
+    }
+}
+
+/// Whether a text is an expression of an ARM template, such as `[concat('a', 'b')]`.
+fn is_expression(text: &str) -> bool {
+    let call = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')?.split_once('('));
+    call.is_some_and(|(function, _)| !function.is_empty() && function.chars().all(char::is_alphanumeric))
+}
+
+fn first_expression(value: &Value) -> Option<&str> {
+    match value {
+        Value::Array(items) => items.iter().find_map(first_expression),
+        Value::Object(fields) => fields.values().find_map(first_expression),
+        _ => value.as_str().filter(|text| is_expression(text)),
+    }
+}
+
+/// Only Azure can evaluate the remaining expressions. The import has substitutes for destinations and keys, but not for rules.
+fn check_expressions(routing: &Value) -> Result<(), String> {
+    let endpoints = routing["endpoints"].as_object().into_iter().flat_map(Map::values).flat_map(items);
+    let rules = ["routes", "enrichments", "fallbackRoute"].map(|part| &routing[part]);
+    match endpoints.map(|endpoint| &endpoint["name"]).chain(rules).find_map(first_expression) {
+        Some(text) => Err(format!(
+            "the template's expression {text:?} can't be evaluated here: replace it by its value, or import the output of \
+             `az iot hub show`"
+        )),
+        None => Ok(()),
     }
 }
 
@@ -125,7 +165,8 @@ fn spelled(names: &[&'static str], name: &str) -> Option<&'static str> {
 
 /// A value in a connection string.
 fn connection_part<'a>(endpoint: &'a Value, name: &str) -> Option<&'a str> {
-    let mut parts = string(endpoint, "connectionString").split(';').filter_map(|part| part.split_once('='));
+    let text = Some(string(endpoint, "connectionString")).filter(|text| !is_expression(text))?;
+    let mut parts = text.split(';').filter_map(|part| part.split_once('='));
     parts.find(|(key, _)| key.trim().eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
 
@@ -150,9 +191,8 @@ impl Import {
     fn stream(&mut self, name: &str, kind: &str, azure: &Value) -> Value {
         let event_hub = azure["entityPath"].as_str().or_else(|| connection_part(azure, "EntityPath"));
         // A path that is still an expression of the template, or the name of the built-in stream, can't be used.
-        let is_usable = |path: &&str| {
-            kind == "eventHubs" && !path.starts_with('[') && !path.eq_ignore_ascii_case(BUILT_IN)
-        };
+        let is_usable =
+            |path: &&str| kind == "eventHubs" && !is_expression(path) && !path.eq_ignore_ascii_case(BUILT_IN);
         let stream = event_hub.filter(is_usable).unwrap_or(name).to_ascii_lowercase();
         self.notes.push(format!(
             "The endpoint {name:?} ({kind}) now writes to the named stream {stream:?} of this hub, and no longer to Azure."
@@ -162,20 +202,23 @@ impl Import {
     }
 
     fn files(&mut self, name: &str, azure: &Value) -> Value {
-        let container = string(azure, "containerName");
+        let container = Some(string(azure, "containerName")).filter(|text| !is_expression(text));
         let key =
             connection_part(azure, "AccountKey").or_else(|| connection_part(azure, "SharedAccessSignature"));
-        let mut endpoint = if key.is_some_and(|key| !key.contains('*')) {
+        let mut endpoint = if let Some(container) = container
+            && key.is_some_and(|key| !key.contains('*'))
+        {
             self.notes.push(format!(
                 "The endpoint {name:?} keeps writing to the container {container:?} in Azure."
             ));
             json!({ "kind": "files", "containerName": container, "connectionString": azure["connectionString"] })
         } else {
+            let folder = container.unwrap_or(name);
             self.notes.push(format!(
-                "The endpoint {name:?} has no storage key in this file, so it writes to the directory {container:?} below the node \
-                 option files_folder. To write to Azure, replace its folder by containerName and connectionString."
+                "This file lacks the storage key or the container of the endpoint {name:?}, so it writes to the directory {folder:?} \
+                 below the node option files_folder. To write to Azure, replace its folder by containerName and connectionString."
             ));
-            json!({ "kind": "files", "folder": container })
+            json!({ "kind": "files", "folder": folder })
         };
         for field in ["fileNameFormat", "batchFrequencyInSeconds", "maxChunkSizeInBytes", "encoding"] {
             if !azure[field].is_null() {

@@ -58,6 +58,33 @@ fn a_template_is_imported_with_a_note_for_every_change() {
 }
 
 #[test]
+fn expressions_of_a_template_are_never_taken_for_values() {
+    let import = |name: &str| {
+        let container = json!({
+            "name": "[variables('name')]",
+            "containerName": "[parameters('withoutDefault')]",
+            "connectionString": "[format('AccountName=a;AccountKey={0}', listKeys('a', '1').keys[0].value)]",
+        });
+        let route =
+            json!({ "name": "r", "source": "DeviceMessages", "endpointNames": ["[variables('name')]"] });
+        let routing = json!({ "endpoints": { "storageContainers": [container] }, "routes": [route] });
+        let template = json!({
+            "parameters": { "name": { "defaultValue": "archive" } },
+            "variables": { "name": name },
+            "resources": [{ "properties": { "routing": routing } }],
+        });
+        from_azure(&template.to_string())
+    };
+    let setting = import("[parameters('name')]").unwrap().setting;
+    assert_eq!(setting["endpoints"], json!({ "archive": { "kind": "files", "folder": "archive" } }));
+    assert_eq!(setting["routes"][0]["endpointNames"], json!(["archive"]));
+    for expression in ["[concat('a', 'b')]", "[variables('name')]"] {
+        let error = import(expression).unwrap_err();
+        assert!(error.contains(expression) && error.contains("az iot hub show"), "{error}");
+    }
+}
+
+#[test]
 fn an_import_names_what_is_wrong() {
     let mut routing = azure_routing();
     routing["routes"][1]["condition"] = "level = ".into();
