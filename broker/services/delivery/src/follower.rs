@@ -11,7 +11,7 @@ use std::time::Duration;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::{Hub, HubError};
 use fleetline_routes::{Origin, Output};
-use fleetline_runtime::cursor::{Checkpoint, Cursor};
+use fleetline_runtime::cursor::{Checkpoint, Cursor, Start};
 use fleetline_runtime::page::Page;
 use fleetline_types::{Backoff, Offset, PartitionId, Term, mutant};
 use tokio::sync::watch;
@@ -37,6 +37,8 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// The longest time that a read waits for records.
 const IDLE_READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a follower that waits for its start time reads the hub's clock, which can jump.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The pauses after errors of the hub itself.
 const HUB_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 /// The fewest outputs that a step selects, if the page has them.
@@ -186,8 +188,17 @@ impl Follower {
             if !self.endpoint.is_current() {
                 return Err(HubError::NotFound(format!("the consumer group {}", self.group())));
             }
+            self.wait_for_start().await;
         }
         Cursor::open(cluster, self.checkpoint(), self.endpoint.start).await
+    }
+
+    /// A time in the future would resolve to the end of the log, so the endpoint would get the messages before that time.
+    async fn wait_for_start(&self) {
+        let Start::At(start) = self.endpoint.start else { return };
+        while let left_ms @ 1.. = start.0.saturating_sub(self.devices.now_ms()) {
+            sleep(Duration::from_millis(left_ms).min(CLOCK_CHECK_INTERVAL)).await;
+        }
     }
 
     /// Loads and saves the cursor as needed, and does one step.

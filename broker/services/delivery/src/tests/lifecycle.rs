@@ -49,6 +49,20 @@ async fn an_endpoint_with_a_start_time_waits_for_its_first_route() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_endpoint_waits_for_a_start_time_in_the_future() {
+    let mock = Mock::new(Limits::default());
+    let world = world_with(&mock, 1, 1);
+    let mut setting = routing(json!({}));
+    setting["endpoints"]["out"]["startTime"] = json!(format_time(world.hub.now_ms() + HOUR_MS));
+    world.configure(setting);
+    sleep(Duration::from_secs(120)).await;
+    send(&world.hub, "d", "too early");
+    world.hub.advance(HOUR_MS);
+    send(&world.hub, "d", "1");
+    mock.expect(&["1"]).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_replay_delivers_again_and_never_drops_the_backlog() {
     let (world, mock) = start(Limits::default(), 1);
     send(&world.hub, "d", "1");
