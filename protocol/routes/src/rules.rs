@@ -17,6 +17,9 @@ pub const FALLBACK_ROUTE: &str = "$fallback";
 
 /// The size of a device message with its enrichments, as in Azure IoT Hub.
 const ENRICHED_BYTES_MAX: usize = 256 << 10;
+/// The memory for the outputs that all routes of an endpoint make from one message. The first output isn't counted, so a
+/// large MQTT message can pass.
+const OUTPUT_BYTES_MAX: usize = 8 << 20;
 
 /// A route, enrichment or template can't be parsed. The text names it and the position of the mistake.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -130,7 +133,8 @@ impl Rules {
     ) {
         let Some(source) = message.source() else { return };
         let row = MessageRow::new(message, twin);
-        let mut sink = Sink { rules: self, row: &row, first: outputs.len(), outputs, has_unchanged: false };
+        let mut sink =
+            Sink { rules: self, row: &row, first: outputs.len(), outputs, has_unchanged: false, bytes: 0 };
         for rule in self.routes.iter().filter(|rule| rule.reads(source, message)) {
             sink.apply(rule, counts);
         }
@@ -176,10 +180,15 @@ struct Sink<'a> {
     first: usize,
     outputs: &'a mut Vec<Output>,
     has_unchanged: bool,
+    /// The memory that counts towards [`OUTPUT_BYTES_MAX`].
+    bytes: usize,
 }
 
 impl Sink<'_> {
     fn apply(&mut self, rule: &Rule, counts: &mut Counts) {
+        if self.is_full() {
+            return;
+        }
         let outcome = rule.apply(self.row);
         counts.add(&rule.name, !matches!(outcome, Outcome::NoMatch), self.row.take_error());
         match outcome {
@@ -197,7 +206,15 @@ impl Sink<'_> {
         }
     }
 
+    fn is_full(&self) -> bool {
+        self.bytes > OUTPUT_BYTES_MAX
+    }
+
+    /// Adds an output. Beyond the limit, one output with a defect replaces all outputs of the message.
     fn push(&mut self, rule: &Rule, selected: Option<Bytes>, defect: Option<String>) {
+        if self.is_full() {
+            return;
+        }
         let mut output = Output {
             message: self.row.message.clone(),
             index: (self.outputs.len() - self.first) as u32,
@@ -213,6 +230,16 @@ impl Sink<'_> {
         {
             let reason = format!("the message has more than {ENRICHED_BYTES_MAX} bytes with its enrichments");
             output.defect.get_or_insert(reason);
+        }
+        if output.index > 0 {
+            let enriched: usize = output.enrichments.iter().map(|(key, value)| key.len() + value.len()).sum();
+            self.bytes += size_of::<Output>() + output.selected.as_ref().map_or(0, Bytes::len) + enriched;
+        }
+        if self.is_full() {
+            self.outputs.truncate(self.first);
+            let reason =
+                format!("the routes make more than {OUTPUT_BYTES_MAX} bytes of outputs from this message");
+            output = Output { index: 0, selected: None, defect: Some(reason), ..output };
         }
         self.outputs.push(output);
     }

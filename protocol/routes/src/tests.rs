@@ -206,6 +206,22 @@ fn a_message_over_a_limit_has_one_output_with_a_defect() {
 }
 
 #[test]
+fn the_outputs_of_all_routes_for_one_message_are_limited() {
+    let message = telemetry(&json!({ "list": vec![0; 1000], "text": "x".repeat(200_000) }).to_string());
+    let copies = |count: usize| routes(vec![json!({ "select": "$body.text" }); count].into());
+    assert_eq!(evaluate(&copies(40), &message).0.len(), 40);
+
+    let enrichment = |key| json!({ "key": key, "value": "x".repeat(4096), "endpointNames": ["e"] });
+    let route = json!({ "name": "r", "each": "$body.list", "select": "$item AS n", "endpointNames": ["e"] });
+    let enrichments = ["a", "b", "c"].map(enrichment);
+    for rules in [copies(50), rules(json!({ "routes": [route], "enrichments": enrichments }), "e")] {
+        let outputs = evaluate(&rules, &message).0;
+        assert_eq!((outputs.len(), outputs[0].index), (1, 0));
+        assert!(outputs[0].defect.as_ref().unwrap().contains("more than 8388608 bytes"));
+    }
+}
+
+#[test]
 fn the_fallback_route_takes_device_messages_that_match_no_route() {
     let mut routing = json!({
         "builtIn": "routed",
