@@ -41,6 +41,8 @@ const IDLE_READ_TIMEOUT: Duration = Duration::from_secs(5);
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The pauses after errors of the hub itself.
 const HUB_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+/// After this many attempts to load the checkpoint, the endpoint counts as failing. A change of leader causes fewer.
+const FAILED_STARTS_MAX: u32 = 8;
 /// The fewest outputs that a step selects, if the page has them.
 const SELECTION_OUTPUTS_MIN: usize = 256;
 /// After this many server errors for the same message, later messages are tried.
@@ -140,10 +142,12 @@ impl Follower {
     async fn run(mut self) {
         let mut cursor = None;
         let mut backoff = HUB_BACKOFF;
+        let mut failed_starts = 0;
         loop {
             let wait = match self.advance(&mut cursor).await {
                 Ok(wait) => {
                     backoff.reset();
+                    failed_starts = 0;
                     wait
                 }
                 Err(error) => {
@@ -151,6 +155,13 @@ impl Follower {
                         cursor = None;
                     }
                     let (endpoint, partition) = (&*self.endpoint.name, self.partition.0);
+                    failed_starts =
+                        if cursor.is_none() { FAILED_STARTS_MAX.min(failed_starts + 1) } else { 0 };
+                    if failed_starts == FAILED_STARTS_MAX {
+                        let reason =
+                            format!("the checkpoint in partition {partition} can't be loaded: {error}");
+                        self.progress.failed(&Failure::endpoint(reason));
+                    }
                     tracing::debug!(endpoint, partition, %error, "following failed, and will be retried");
                     Wait::Time(backoff.pause())
                 }
@@ -182,9 +193,13 @@ impl Follower {
 
     async fn open_cursor(&self) -> Result<Cursor<Checkpoint>, HubError> {
         let cluster = &*self.endpoint.cluster;
-        if self.hub.checkpoint_read(self.partition, &self.group()).await?.next.is_none() {
+        let is_new = self.hub.checkpoint_read(self.partition, &self.group()).await?.next.is_none();
+        // A node that was down or frozen may lack a new route, and would pass that route's messages. While the control group
+        // is unavailable, deliveries continue with the known routes.
+        let refreshed = cluster.refresh_settings().await;
+        if is_new {
             // The checkpoint may have been deleted with a generation whose end this node hasn't learned yet.
-            cluster.refresh_settings().await?;
+            refreshed?;
             if !self.endpoint.is_current() {
                 return Err(HubError::NotFound(format!("the consumer group {}", self.group())));
             }
@@ -206,7 +221,11 @@ impl Follower {
         let pass = self.pass.take();
         let cursor = match slot.take() {
             Some(cursor) => cursor,
-            None => self.open_cursor().await?,
+            None => {
+                let cursor = self.open_cursor().await?;
+                self.progress.recovered();
+                cursor
+            }
         };
         let cursor = slot.insert(cursor);
         self.progress.advanced(cursor.next);

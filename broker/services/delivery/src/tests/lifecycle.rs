@@ -1,6 +1,8 @@
 //! Where an endpoint starts, replays, deleted endpoints, restores, and named streams as sources.
 
+use fleetline_hub::cluster::Cluster;
 use fleetline_hub::named_streams::{self, StreamRetention};
+use fleetline_types::MemberId;
 use fleetline_types::utc::format_time;
 
 use super::*;
@@ -85,6 +87,19 @@ async fn a_replay_delivers_again_and_never_drops_the_backlog() {
     until(async || world.status("out").await["failures"].as_u64() >= Some(2)).await;
     mock.accept_all();
     mock.expect(&["1", "2", "2", "3"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_endpoint_that_cannot_load_its_checkpoint_is_reported() {
+    let (world, mock) = start(Limits::default(), 1);
+    send(&world.hub, "d", "1");
+    mock.expect(&["1"]).await;
+    let group = world.groups(0).await.remove(0);
+    world.hub.node(2).hub().claim(PartitionId(0), &group, MemberId(9), 1000).await.unwrap();
+    send(&world.hub, "d", "2");
+    until(async || issues(&world) == ["endpoint-failing"]).await;
+    let error = world.status("out").await["lastError"].to_string();
+    assert!(error.contains("the checkpoint in partition 0 can't be loaded"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
