@@ -118,6 +118,10 @@ pub(crate) fn operation(request: &Request) -> (Action, Resource<'_>) {
             let name = split_group(group).map_or(group.as_str(), |(_, name)| name);
             (Action::UseConsumerGroups, Resource::ConsumerGroup(name))
         }
+        // Moving the checkpoint of a route would make its endpoint skip messages.
+        Request::Claim { group, .. } | Request::Checkpoint { group, .. } if group.starts_with("$route/") => {
+            (Action::AdministerCluster, Resource::Hub)
+        }
         Request::Claim { group, .. }
         | Request::Checkpoint { group, .. }
         | Request::CheckpointRead { group, .. } => {
@@ -203,7 +207,7 @@ mod tests {
     use std::time::Duration;
 
     use fleetline_native::model::ClusterChange;
-    use fleetline_types::{NodeId, PartitionId};
+    use fleetline_types::{MemberId, NodeId, PartitionId};
 
     use super::*;
 
@@ -243,6 +247,14 @@ mod tests {
         let describe = |group: &str| Request::GroupDescribe { group: format!("$stream/0/4/{group}") };
         assert_eq!(may(&describe("g")), [true, false, true, true]);
         assert_eq!(may(&describe("other")), [false, false, true, true]);
+        let claim = |group: &str| Request::Claim {
+            partition: PartitionId(0),
+            group: group.to_owned(),
+            member: MemberId(1),
+            epoch: 1,
+        };
+        assert_eq!(may(&claim("g")), [true, false, true, true]);
+        assert_eq!(may(&claim("$route/db/1")), [false, false, false, true]);
         assert_eq!(may(&join), [true, false, true, true]);
         assert_eq!(may(&checkpoint("other")), [false, false, true, true]);
         assert_eq!(may(&Request::GroupList(PartitionId(0))), [false, false, true, true]);
