@@ -38,8 +38,9 @@ pub(crate) use self::streams::renew_streams;
 /// The era of a restore is the number of seconds since this Unix time.
 const ERAS_SINCE: u64 = 1_600_000_000;
 
-const PAUSED: &str = "outbound activity is paused: MQTT bridges, timer and stream functions, and SignalR upstreams don't \
-                      run. If this hub replaces the original one, start it and run `fleetline cluster resume`";
+const PAUSED: &str = "outbound activity is paused: MQTT bridges, routes to outside endpoints, timer and stream functions, \
+                      and SignalR upstreams don't run. If this hub replaces the original one, start it and run \
+                      `fleetline cluster resume`";
 const WRONG_CLOCK: &str = "warning: this machine's clock is behind the backup, so another restore may issue the same \
                            offsets. Set the clock and restore again to avoid that";
 
