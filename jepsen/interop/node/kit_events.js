@@ -20,7 +20,7 @@ function producerOf(options) {
   return new EventHubProducerClient(connectionString(), hubName(), options);
 }
 
-function clientOf(options, { group = '$Default', policy = 'service', key, name, retries = 0, delay } = {}) {
+function clientOf(options, { group = '$Default', policy = 'service', key, name = '', retries = 0, delay } = {}) {
   return new EventHubConsumerClient(group, connectionString(policy, key), name || hubName(), {
     ...options,
     // The package waits 30 s between attempts if it isn't told otherwise.

@@ -60,7 +60,7 @@ class Postgres:
     def __init__(self, programs: Path, folder: Path) -> None:
         self.programs, self.folder = programs, folder
         self.port = free_ports(1)[0]
-        self.process: subprocess.Popen[bytes] | None = None
+        self.process: subprocess.Popen[Any] | None = None
         # Nothing else from the environment, because variables such as PGHOST name other servers.
         self.options: dict[str, Any] = {"cwd": folder, "env": {"PATH": os.environ["PATH"], "PGPASSWORD": PASSWORD}}
         (folder / "password").write_text(PASSWORD, encoding="utf-8")

@@ -66,7 +66,7 @@ def event_grid() -> None:
     """Both schemas, with a key and with a shared access signature."""
     with stream(1) as name:
         endpoint = f"https://localhost/streams/{name}/api/events"
-        expiry = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(hours=1)
+        expiry = datetime.datetime.now(datetime.UTC) + datetime.timedelta(hours=1)
         with EventGridPublisherClient(endpoint, AzureKeyCredential(service_key())) as publisher:
             publisher.send([EventGridEvent(subject="pump", event_type="Overheated", data={"n": 1}, data_version="2")])
         signature = AzureSasCredential(generate_sas(endpoint, service_key(), expiry))
