@@ -30,12 +30,10 @@ pub struct Imported {
 /// Reads an ARM template, the output of `az iot hub show` or `az iot hub state export`, or only its object `routing`.
 ///
 /// # Errors
-/// The text isn't JSON, doesn't have exactly one routing configuration, or has an invalid route.
-pub fn from_azure(text: &str) -> Result<Imported, String> {
-    let file: Value = serde_json::from_str(text.trim_start_matches('\u{feff}'))
-        .map_err(|error| format!("this is not JSON: {error}"))?;
-    let mut routing = find_routing(&file)?.clone();
-    fill_references(&mut routing, &file);
+/// The file doesn't have exactly one routing configuration, or has an invalid route.
+pub fn from_azure(file: &Value) -> Result<Imported, String> {
+    let mut routing = find_routing(file)?.clone();
+    fill_references(&mut routing, file);
     check_expressions(&routing)?;
     let mut import = Import::default();
     for (kind, endpoints) in routing["endpoints"].as_object().into_iter().flatten() {

@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::{Edit, read_file};
 use crate::rest::{Call, Rest};
 use crate::table::items;
-use crate::{CliError, preview};
+use crate::{CliError, json_input, preview};
 
 #[derive(Args, Debug)]
 pub struct ImportArgs {
@@ -29,7 +29,8 @@ pub struct ImportArgs {
 }
 
 pub(super) async fn run(rest: &mut Rest, args: &ImportArgs) -> Result<String, CliError> {
-    let imported = from_azure(&read_file(&args.file)?)
+    let imported = json_input::json(&read_file(&args.file)?)
+        .and_then(|file| from_azure(&file))
         .map_err(|error| CliError::Usage(format!("{}: {error}", args.file.display())))?;
     for note in &imported.notes {
         eprintln!("note: {}", escape::line(note));

@@ -35,7 +35,7 @@ fn a_template_is_imported_with_a_note_for_every_change() {
         "parameters": { "container": { "defaultValue": "telemetry" } },
         "resources": [{ "type": "Microsoft.Devices/IotHubs", "properties": { "routing": azure_routing() } }],
     });
-    let imported = from_azure(&format!("\u{feff}{template:#}\r\n")).unwrap();
+    let imported = from_azure(&template).unwrap();
     let expected = json!({
         "builtIn": "routed",
         "endpoints": {
@@ -73,7 +73,7 @@ fn expressions_of_a_template_are_never_taken_for_values() {
             "variables": { "name": name },
             "resources": [{ "properties": { "routing": routing } }],
         });
-        from_azure(&template.to_string())
+        from_azure(&template)
     };
     let setting = import("[parameters('name')]").unwrap().setting;
     assert_eq!(setting["endpoints"], json!({ "archive": { "kind": "files", "folder": "archive" } }));
@@ -88,12 +88,11 @@ fn expressions_of_a_template_are_never_taken_for_values() {
 fn an_import_names_what_is_wrong() {
     let mut routing = azure_routing();
     routing["routes"][1]["condition"] = "level = ".into();
-    let error = from_azure(&routing.to_string()).unwrap_err();
+    let error = from_azure(&routing).unwrap_err();
     assert!(error.starts_with("route \"hot\": condition: line 1, column 9"), "{error}");
-    assert!(from_azure("{\n,").unwrap_err().contains("line 2 column 1"));
-    assert!(from_azure("[]").unwrap_err().contains("no routing configuration"));
+    assert!(from_azure(&json!([])).unwrap_err().contains("no routing configuration"));
     let two = json!([{ "routing": routing }, { "routing": routing }]);
-    assert!(from_azure(&two.to_string()).unwrap_err().contains("of 2 hubs"));
+    assert!(from_azure(&two).unwrap_err().contains("of 2 hubs"));
 }
 
 #[test]
