@@ -45,7 +45,7 @@ pub(crate) const PLANS: Table<Plan> = Table::new("route/file/", Codec::json());
 /// A file that has been written, or that must be written next.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Plan {
-    /// The endpoint's generation. The plan of another generation is ignored.
+    /// The endpoint's generation. The plan of another generation only reserves its name.
     generation: u64,
     /// The offset at which the range starts.
     first: u64,

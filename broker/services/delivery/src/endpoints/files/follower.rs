@@ -102,8 +102,8 @@ impl FileFollower {
         let devices = context.cluster.devices();
         let stored = PLANS.get(&*devices, page.partition, &context.name).await.map_err(hub_error)?;
         let Versioned { version, value } = stored;
-        let plan = match value.filter(|plan| plan.generation == context.generation) {
-            Some(plan) if plan.next > from.0 => plan,
+        let plan = match value {
+            Some(plan) if plan.generation == context.generation && plan.next > from.0 => plan,
             previous => {
                 let plan = self.plan(&store, page, first_match, previous).await?;
                 let put = PLANS.put(&*devices, self.source.partition(), &context.name, version, Some(&plan));
@@ -130,6 +130,7 @@ impl FileFollower {
         let FileEndpoint { context, setting, storage, .. } = &self.endpoint;
         let minute = first_match.enqueued_ms / MINUTE_MS;
         // A reader may have removed the earlier files of this minute, and would take a file with the same name for a repeat.
+        // After a replay, the previous plan's file may also be still on its way to the storage.
         let mut number = previous.filter(|plan| plan.minute == minute).map_or(0, |plan| plan.number + 1);
         let name = loop {
             let format = &setting.file_name_format;

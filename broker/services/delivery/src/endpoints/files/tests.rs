@@ -65,6 +65,14 @@ impl Lake {
         paths.iter().map(|path| numbers_in(path)).collect()
     }
 
+    /// Routes messages into a planned file that can't be completed, because a directory has its name.
+    async fn block_first_file(&self, numbers: &[u64]) {
+        std::fs::create_dir(self.path(0)).unwrap();
+        self.send(numbers);
+        self.world.configure(routing());
+        until(async || self.world.status("lake").await["lastError"].is_string()).await;
+    }
+
     async fn wait_for_files(&self, count: usize) -> Vec<Vec<u64>> {
         until(async || self.files().len() >= count).await;
         self.files()
@@ -106,11 +114,7 @@ async fn a_file_holds_the_matches_of_one_period_also_in_a_backlog() {
 #[tokio::test(start_paused = true)]
 async fn the_next_leader_writes_the_planned_range() {
     let lake = Lake::new();
-    // The file can't get its name while a directory has it.
-    std::fs::create_dir(lake.path(0)).unwrap();
-    lake.send(&[1, 2]);
-    lake.world.configure(routing());
-    until(async || lake.world.status("lake").await["lastError"].is_string()).await;
+    lake.block_first_file(&[1, 2]).await;
     lake.send(&[3]);
     // With a longer period, a new plan would include the third message.
     let mut longer = routing();
@@ -145,6 +149,43 @@ async fn a_replay_overwrites_no_file() {
     assert_eq!(lake.world.request(1, "POST", "/routing/endpoints/lake/replay", since).await.0, 200);
     assert_eq!(lake.wait_for_files(2).await, [vec![1, 2], vec![1, 2]]);
     assert!(lake.path(1).exists());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replay_avoids_the_name_of_an_unfinished_file() {
+    let lake = Lake::new();
+    lake.block_first_file(&[1, 2]).await;
+    let since = json!({"sinceMs": 3_600_000});
+    assert_eq!(lake.world.request(1, "POST", "/routing/endpoints/lake/replay", since).await.0, 200);
+    assert_eq!(lake.wait_for_files(1).await, [vec![1, 2]]);
+    assert!(lake.path(1).exists());
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_retention_deletes_from_a_planned_range_is_counted_as_lost() {
+    let lake = Lake::new();
+    lake.block_first_file(&[1, 2, 3]).await;
+    lake.world.hub.trim(0, 2);
+    until(async || lake.world.status("lake").await["lost"] != 0).await;
+    std::fs::remove_dir(lake.path(0)).unwrap();
+    assert_eq!(lake.wait_for_files(1).await, [vec![3]]);
+    assert_eq!(lake.world.status("lake").await["lost"], 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restored_hub_continues_in_a_new_file_after_it_is_resumed() {
+    let lake = Lake::new();
+    lake.send(&[1]);
+    lake.world.configure(routing());
+    lake.wait_for_files(1).await;
+    // The checkpoint passes the first file meanwhile.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    lake.send(&[2]);
+    let restored = lake.world.restore();
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    assert_eq!(lake.files(), [vec![1]]);
+    assert_eq!(restored.request(1, "POST", "/routing/endpoints/lake/resume", Value::Null).await.0, 204);
+    assert_eq!(lake.wait_for_files(2).await, [vec![1], vec![2]]);
 }
 
 #[tokio::test(start_paused = true)]

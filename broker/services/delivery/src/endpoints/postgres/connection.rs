@@ -2,6 +2,7 @@
 //!
 //! Unlike libpq, the node verifies the server's certificate whenever it uses TLS.
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -73,10 +74,13 @@ impl Connector {
         let mut tls = MakeRustlsConnect::new(tls_config(self.authority.as_deref())?);
         let tls =
             MakeTlsConnect::<TcpStream>::make_tls_connect(&mut tls, &self.host).map_err(Failure::endpoint)?;
-        let (client, connection) = self.config.connect_raw(socket, tls).await.map_err(login_failure)?;
-        // An error of the connection also fails the client's requests.
-        let task = tokio::spawn(connection).abort_handle();
-        Ok(Connection { client, task })
+        let (client, mut connection) = self.config.connect_raw(socket, tls).await.map_err(login_failure)?;
+        // An error of the connection also fails the client's requests. Notices are dropped: the library would log each
+        // notice, and a trigger can raise a notice for every row.
+        let task = tokio::spawn(async move {
+            while let Some(Ok(_)) = poll_fn(|context| connection.poll_message(context)).await {}
+        });
+        Ok(Connection { client, task: task.abort_handle() })
     }
 }
 
