@@ -3,6 +3,7 @@
 //! The programs are those of Debian's package `postgresql`. The user `postgres` needs no password, and commits are
 //! synchronous. The server is stopped when its [`LocalPostgres`] is dropped.
 
+use std::ffi::OsStr;
 use std::fs::Permissions;
 use std::io;
 use std::net::Ipv4Addr;
@@ -10,6 +11,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tokio_postgres::{Client, Config, NoTls};
 
@@ -27,7 +29,7 @@ const SETTINGS: [&str; 5] = [
 #[derive(Debug)]
 pub struct LocalPostgres {
     programs: PathBuf,
-    data: PathBuf,
+    data: TempDir,
     port: u16,
 }
 
@@ -38,21 +40,17 @@ impl LocalPostgres {
         versions.map(|version| version.path().join("bin")).filter(|bin| bin.join("postgres").is_file()).max()
     }
 
-    /// Creates a data directory in `parent`. Under root, it makes `parent` readable for the user `postgres`.
+    /// Creates a data directory in `parent`. Under root, it makes `parent` readable for the user `postgres`, and uses
+    /// `/var/tmp` instead if that user still can't reach `parent`.
     ///
     /// # Errors
     /// When PostgreSQL is not installed, or `initdb` fails.
     pub fn create(parent: &Path) -> io::Result<LocalPostgres> {
         let programs = LocalPostgres::programs()
             .ok_or_else(|| io::Error::other("PostgreSQL is missing: install Debian's package postgresql"))?;
-        let postgres = LocalPostgres { programs, data: parent.join("postgres"), port: free_port()?.port() };
-        std::fs::create_dir(&postgres.data)?;
-        if rustix::process::geteuid().is_root() {
-            std::fs::set_permissions(parent, Permissions::from_mode(0o755))?;
-            succeed(Command::new("chown").arg("postgres:").arg(&postgres.data))?;
-        }
+        let postgres = LocalPostgres { programs, data: data_directory(parent)?, port: free_port()?.port() };
         let options = ["--auth=trust", "--username=postgres", "--no-locale", "--encoding=UTF8"];
-        succeed(postgres.command("initdb").args(options).arg(&postgres.data))?;
+        succeed(postgres.command("initdb").args(options).arg(postgres.data.path()))?;
         Ok(postgres)
     }
 
@@ -69,7 +67,7 @@ impl LocalPostgres {
     /// The command that runs the server in the foreground.
     pub fn server(&self) -> Command {
         let mut server = self.command("postgres");
-        server.arg("-D").arg(&self.data).args(["-p", &self.port.to_string()]);
+        server.arg("-D").arg(self.data.path()).args(["-p", &self.port.to_string()]);
         server.args(SETTINGS.iter().flat_map(|setting| ["-c", setting]));
         server
     }
@@ -107,18 +105,11 @@ impl LocalPostgres {
     }
 
     fn shut_down(&self, mode: &str) -> io::Result<()> {
-        succeed(self.command("pg_ctl").args(["stop", mode, "--timeout=600", "-D"]).arg(&self.data))
+        succeed(self.command("pg_ctl").args(["stop", mode, "--timeout=600", "-D"]).arg(self.data.path()))
     }
 
-    /// The command for a program of the server, which refuses to run as root.
     fn command(&self, name: &str) -> Command {
-        let program = self.programs.join(name);
-        if !rustix::process::geteuid().is_root() {
-            return Command::new(program);
-        }
-        let mut command = Command::new("setpriv");
-        command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]).arg(program);
-        command
+        unprivileged(self.programs.join(name))
     }
 }
 
@@ -127,6 +118,30 @@ impl Drop for LocalPostgres {
         // The server may not be running.
         drop(self.crash());
     }
+}
+
+/// An empty directory that belongs to the server's user.
+fn data_directory(parent: &Path) -> io::Result<TempDir> {
+    let create_in = |parent: &Path| tempfile::Builder::new().prefix("fleetline-postgres-").tempdir_in(parent);
+    if !rustix::process::geteuid().is_root() {
+        return create_in(parent);
+    }
+    std::fs::set_permissions(parent, Permissions::from_mode(0o755))?;
+    let is_reachable = unprivileged("test").arg("-x").arg(std::path::absolute(parent)?).status()?.success();
+    let data = create_in(if is_reachable { parent } else { Path::new("/var/tmp") })?;
+    succeed(Command::new("chown").arg("postgres:").arg(data.path()))?;
+    Ok(data)
+}
+
+/// Under root, the command runs as the user `postgres`, because the server refuses to run as root. That user may be unable
+/// to enter the current directory.
+fn unprivileged(program: impl AsRef<OsStr>) -> Command {
+    if !rustix::process::geteuid().is_root() {
+        return Command::new(program);
+    }
+    let mut command = Command::new("setpriv");
+    command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups", "env", "--chdir=/"]).arg(program);
+    command
 }
 
 fn succeed(command: &mut Command) -> io::Result<()> {
