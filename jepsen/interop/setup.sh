@@ -227,6 +227,7 @@ at_once home_assistant
 at_once python_packages swugenerator "$swugenerator_pins"
 at_once jepsen/interop/unpack.sh "$home/swupdate" swupdate
 at_once jepsen/interop/unpack.sh "$home/influxdb" influxdb
+at_once jepsen/interop/unpack.sh "$home/victoria-metrics" victoria-metrics
 at_once python_packages file-readers "$file_reader_pins"
 at_once node_packages node "$node_pins"
 npm_config_ignore_scripts=true at_once node_packages tpm "$tpm_pins"

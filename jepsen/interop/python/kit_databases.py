@@ -1,4 +1,4 @@
-"""Starts PostgreSQL and InfluxDB for one case. They listen on loopback, and keep their data in a temporary folder."""
+"""Starts PostgreSQL, InfluxDB or VictoriaMetrics for one case, on loopback and with its data in a temporary folder."""
 
 import contextlib
 import json
@@ -9,7 +9,6 @@ import signal
 import socket
 import subprocess
 import tempfile
-import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator
@@ -18,7 +17,7 @@ from typing import Any
 
 from kit import WAIT_S, skip, until
 
-INFLUXDB_PACKAGE = Path(__file__).resolve().parents[3] / "target/interop/influxdb"
+PACKAGES = Path(__file__).resolve().parents[3] / "target/interop"
 PASSWORD = "a p@ssword"
 INFLUXDB_CONFIGURATION = """reporting-enabled = false
 reporting-disabled = true
@@ -148,25 +147,49 @@ def postgres() -> Iterator[Postgres]:
             server.crash()
 
 
+def unpacked_program(package: str, name: str) -> Path:
+    """A program of a Debian package that `setup.sh` has unpacked."""
+    folder = PACKAGES / package
+    if not (folder / ".unpacked").exists():
+        skip(f"needs {package}: {(folder / 'missing').read_text(encoding='utf-8').strip()}")
+    return folder / "usr/bin" / name
+
+
+def fetch(url: str, **form: str) -> bytes:
+    """The body of the response to a POST request."""
+    with urllib.request.urlopen(url, urllib.parse.urlencode(form).encode(), timeout=WAIT_S) as response:
+        return response.read()
+
+
+@contextlib.contextmanager
+def http_server(command: list[str | Path], folder: str, health_url: str) -> Iterator[None]:
+    """Runs a server, and waits until it answers."""
+    # Variables of the environment would override the server's options.
+    process = subprocess.Popen(command, cwd=folder, env={"HOME": folder})
+
+    def is_ready() -> bool:
+        assert process.poll() is None, f"{command[0]} has ended"
+        with contextlib.suppress(OSError), urllib.request.urlopen(health_url, timeout=WAIT_S):
+            return True
+        return False
+
+    try:
+        until(f"{health_url} answers", is_ready)
+        yield
+    finally:
+        process.kill()
+        process.wait()
+
+
 class InfluxDB:
     """A server of InfluxDB 1."""
 
     def __init__(self, port: int) -> None:
         self.url = f"http://127.0.0.1:{port}"
 
-    def is_ready(self) -> bool:
-        """Whether the server answers."""
-        try:
-            with urllib.request.urlopen(f"{self.url}/ping", timeout=WAIT_S):
-                return True
-        except urllib.error.URLError:
-            return False
-
     def query(self, statement: str) -> list[dict[str, Any]]:
         """The rows of a statement on the database `plant`, with times in nanoseconds."""
-        form = urllib.parse.urlencode({"db": "plant", "epoch": "ns", "q": statement}).encode()
-        with urllib.request.urlopen(f"{self.url}/query", form, timeout=WAIT_S) as response:
-            result = json.load(response)["results"][0]
+        result = json.loads(fetch(f"{self.url}/query", db="plant", epoch="ns", q=statement))["results"][0]
         assert "error" not in result, result
         series = result.get("series", [])
         return [dict(zip(one["columns"], row, strict=True)) for one in series for row in one["values"]]
@@ -175,19 +198,37 @@ class InfluxDB:
 @contextlib.contextmanager
 def influxdb() -> Iterator[InfluxDB]:
     """A running InfluxDB server without a database."""
-    if not (INFLUXDB_PACKAGE / ".unpacked").exists():
-        skip(f"needs InfluxDB: {(INFLUXDB_PACKAGE / 'missing').read_text(encoding='utf-8').strip()}")
+    program = unpacked_program("influxdb", "influxd")
     port, backup_port = free_ports(2)
+    server = InfluxDB(port)
     with tempfile.TemporaryDirectory(prefix="fleetline-influxdb-") as folder:
         path = Path(folder, "influxdb.conf")
         text = INFLUXDB_CONFIGURATION.format(folder=folder, port=port, backup_port=backup_port)
         path.write_text(text, encoding="utf-8")
-        # Variables of the environment would override the file.
-        process = subprocess.Popen([INFLUXDB_PACKAGE / "usr/bin/influxd", "-config", path], env={"HOME": folder})
-        try:
-            server = InfluxDB(port)
-            until("InfluxDB answers", server.is_ready)
+        with http_server([program, "-config", path], folder, f"{server.url}/ping"):
             yield server
-        finally:
-            process.kill()
-            process.wait()
+
+
+class VictoriaMetrics:
+    """A single server of VictoriaMetrics."""
+
+    def __init__(self, port: int) -> None:
+        self.url = f"http://127.0.0.1:{port}"
+
+    def series(self, selector: str) -> list[dict[str, Any]]:
+        """The matching time series, each with `metric`, `values` and `timestamps`."""
+        # Without a flush, new samples take seconds to appear.
+        fetch(f"{self.url}/internal/force_flush")
+        return [json.loads(line) for line in fetch(f"{self.url}/api/v1/export", **{"match[]": selector}).splitlines()]
+
+
+@contextlib.contextmanager
+def victoria_metrics() -> Iterator[VictoriaMetrics]:
+    """A running VictoriaMetrics server."""
+    program = unpacked_program("victoria-metrics", "victoria-metrics")
+    [port] = free_ports(1)
+    server = VictoriaMetrics(port)
+    with tempfile.TemporaryDirectory(prefix="fleetline-victoria-metrics-") as folder:
+        options = [f"-httpListenAddr=127.0.0.1:{port}", f"-storageDataPath={folder}", "-memory.allowedBytes=64MB"]
+        with http_server([program, *options], folder, f"{server.url}/health"):
+            yield server

@@ -1,10 +1,11 @@
-"""Routes to Debian's PostgreSQL and InfluxDB. The databases' own interfaces show what has arrived."""
+"""Routes to Debian's PostgreSQL, InfluxDB and VictoriaMetrics. The databases' own interfaces show what has arrived."""
 
 import base64
 import itertools
+import time
 
 from kit import case, equal, expect, main, runner, until
-from kit_databases import influxdb, postgres
+from kit_databases import influxdb, postgres, victoria_metrics
 from kit_endpoints import dead_letters, route, routing, send, try_send, wait_for_error
 
 AWKWARD = "x'); DROP TABLE t; -- \"é\", a=b"
@@ -121,16 +122,16 @@ def points():
     with influxdb() as server:
         plain = {"kind": "influxdb", "url": f"{server.url}/write?db=plant"}
         power = {**plain, "measurement": "power of ${line}", "tags": ["site"], "integers": ["n"]}
-        with routing([route(device, "power", select=select), route(device, "raw")], {"power": power, "raw": plain}):
+        with routing([route(device, "points", select=select), route(device, "raw")], {"points": power, "raw": plain}):
             bodies = [{"site": AWKWARD, "n": n, "kw": n + 0.5 * (n % 2), "note": AWKWARD + "\\"} for n in range(200)]
             send(device, *bodies)
-            wait_for_error("power", "database not found")
+            wait_for_error("points", "database not found")
             server.query("CREATE DATABASE plant")
             query = 'SELECT * FROM "power of 7"'
             until("the points", lambda: len(server.query(query)) >= 200)
             send(device, {"n": 200, "kw": "much"}, {"n": 201, "kw": 1, "more": {"on": True}})
             until("the last point", lambda: server.query(f"{query} WHERE n = 201"))
-            [letter] = until("the dead letter", lambda: dead_letters("power"))
+            [letter] = until("the dead letter", lambda: dead_letters("points"))
             assert "field type conflict" in letter["reason"], letter["reason"]
             found = sorted(server.query(query), key=lambda point: point["n"])
             wanted = [*bodies, {"site": None, "n": 201, "kw": 1, "note": None}]
@@ -139,6 +140,33 @@ def points():
 
             [point] = until("a nested field", lambda: server.query("SELECT sender, more_on FROM telemetry"))
             equal((point["sender"], point["more_on"]), (device["deviceId"], True), "a message without select")
+
+
+@case("routing.influxdb.victoria_metrics", "lone")
+def samples():
+    """Each field becomes a time series, and tags become its labels."""
+    device = runner.device(prefix="victoria")
+    select = "$body.site AS site, $body.at AS at, $body.n AS n, $body.kw AS kw, $body.on AS running"
+    with victoria_metrics() as server:
+        fields = {"measurement": "power", "tags": ["site"], "integers": ["n"], "timeField": "at"}
+        endpoint = {"kind": "influxdb", "url": f"{server.url}/write", **fields}
+        with routing([route(device, "samples", select=select)], {"samples": endpoint}):
+            # The server drops samples that are older than its retention.
+            now_ms = time.time_ns() // 1_000_000
+            times = [now_ms - 2000, now_ms - 1000]
+            send(device, *({"site": AWKWARD, "at": at, "n": n, "kw": n + 0.5, "on": n > 0} for n, at in enumerate(times)))
+
+            def all_samples():
+                found = {
+                    (series["metric"]["__name__"], series["metric"]["site"], at, value)
+                    for series in server.series('{__name__=~"power_.*"}')
+                    for at, value in zip(series["timestamps"], series["values"], strict=True)
+                }
+                return len(found) >= 6 and found
+
+            values = {"power_n": [0, 1], "power_kw": [0.5, 1.5], "power_running": [0, 1]}
+            wanted = {(name, AWKWARD, *sample) for name in values for sample in zip(times, values[name], strict=True)}
+            equal(until("the samples", all_samples), wanted, "samples")
 
 
 main()
