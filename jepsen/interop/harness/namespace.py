@@ -26,6 +26,16 @@ def enter():
         found = fcntl.ioctl(control, SIOCGIFFLAGS, request)
         up = struct.unpack("16sh14x", found)[1] | IFF_UP
         fcntl.ioctl(control, SIOCSIFFLAGS, struct.pack("16sh14x", b"lo", up))
+    return not flags & CLONE_NEWUSER or _allow_low_ports()
+
+
+def _allow_low_ports() -> bool:
+    """Lets any program in this network listen on port 443. The rights of a user namespace end when a program starts."""
+    try:
+        with open("/proc/sys/net/ipv4/ip_unprivileged_port_start", "w", encoding="ascii") as file:
+            file.write("0")
+    except OSError:
+        return False
     return True
 
 
