@@ -37,6 +37,8 @@ pub(crate) struct Gate {
     turn: Arc<Mutex<()>>,
     endpoint_memory: Arc<Semaphore>,
     node_memory: Arc<Semaphore>,
+    /// Admits one attempt while other endpoints hold the node's memory, so that slow endpoints can't hold up this endpoint.
+    reserve: Arc<Semaphore>,
 }
 
 /// The permission for one attempt.
@@ -64,6 +66,7 @@ impl Gate {
             turn: Arc::default(),
             endpoint_memory: Arc::new(Semaphore::new(ENDPOINT_BYTES_MAX as usize)),
             node_memory,
+            reserve: Arc::new(Semaphore::new(1)),
         }
     }
 
@@ -73,7 +76,8 @@ impl Gate {
             return None;
         }
         let endpoint = self.endpoint_memory.clone().try_acquire_many_owned(permits(bytes)).ok()?;
-        let node = self.node_memory.clone().try_acquire_many_owned(permits(bytes)).ok()?;
+        let node = self.node_memory.clone().try_acquire_many_owned(permits(bytes));
+        let node = node.or_else(|_| self.reserve.clone().try_acquire_owned()).ok()?;
         Some(Pass { turn: None, _memory: [Some(endpoint), Some(node)] })
     }
 
@@ -83,7 +87,11 @@ impl Gate {
             let turn = self.turn().await;
             // The semaphores are never closed.
             let endpoint = self.endpoint_memory.clone().acquire_many_owned(permits(bytes)).await.ok();
-            let node = self.node_memory.clone().acquire_many_owned(permits(bytes)).await.ok();
+            let node = tokio::select! {
+                biased;
+                shared = self.node_memory.clone().acquire_many_owned(permits(bytes)) => shared.ok(),
+                reserved = self.reserve.clone().acquire_owned() => reserved.ok(),
+            };
             if turn.is_some() || !self.is_closed() {
                 return Pass { turn, _memory: [endpoint, node] };
             }
@@ -151,6 +159,18 @@ mod tests {
         assert!(other.try_pass(1 << 20).is_some());
         drop(held);
         assert_eq!(memory.available_permits(), NODE_BYTES_MAX);
+    }
+
+    #[tokio::test]
+    async fn an_endpoint_gets_one_pass_while_other_endpoints_hold_all_memory() {
+        let memory = Arc::new(Semaphore::new(NODE_BYTES_MAX));
+        let _held = [(); 4].map(|()| Gate::new(memory.clone()).try_pass(usize::MAX).unwrap());
+        assert_eq!(memory.available_permits(), 0);
+        let gate = Gate::new(memory);
+        let only = gate.try_pass(1 << 20).unwrap();
+        assert!(gate.try_pass(1).is_none() && gate.pass(1).now_or_never().is_none());
+        drop(only);
+        assert!(gate.pass(1).now_or_never().is_some());
     }
 
     #[tokio::test(start_paused = true)]
