@@ -45,6 +45,10 @@ pub(crate) async fn run(driver: Arc<Driver>, control: Control, hosting: Arc<Loca
             bytes: settings.retention_bytes,
         };
         for partition in hosting.all() {
+            // Its stream may have been deleted during this round.
+            if hosting.partition(partition.id()).is_none() {
+                continue;
+            }
             if let Some(policy) = policy_of(partition.id(), &control.streams(), policy)
                 && let Err(error) = partition.trim(policy).await
             {
