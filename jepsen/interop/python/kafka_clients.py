@@ -147,8 +147,13 @@ def failover() -> None:
     send(range(100))
     sender.flush()
     read(100)
-    leader = sender.producer.list_topics(topic, timeout=WAIT_S).topics[topic].partitions[0].leader
-    place = runner.info()["numbers"].index(leader)
+
+    def leader() -> int | None:
+        # The leader is -1 during an election.
+        number = sender.producer.list_topics(topic, timeout=WAIT_S).topics[topic].partitions[0].leader
+        return number if number > 0 else None
+
+    place = runner.info()["numbers"].index(until("the leader of partition 0", leader))
     send(range(100, 200))
     runner.kill(node=place)
     send(range(200, count))

@@ -162,6 +162,7 @@ def apache_kafka(user: str, password: str) -> Iterator[tuple[str, str, str]]:
             "controller.quorum.voters": f"1@{controller}",
             "controller.listener.names": "CONTROLLER",
             "listeners": f"PLAINTEXT://{plain},SASL_SSL://{scram},CONTROLLER://{controller}",
+            "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,SASL_SSL:SASL_SSL,CONTROLLER:PLAINTEXT",
             "advertised.listeners": f"PLAINTEXT://{plain},SASL_SSL://{scram}",
             "sasl.enabled.mechanisms": "SCRAM-SHA-256",
             "listener.name.sasl_ssl.scram-sha-256.sasl.jaas.config": (
@@ -175,6 +176,8 @@ def apache_kafka(user: str, password: str) -> Iterator[tuple[str, str, str]]:
             "offsets.topic.num.partitions": 1,
             "offsets.topic.replication.factor": 1,
             "initial.broker.registration.timeout.ms": START_S * 1000,
+            # The controller must not fence a broker that is merely slow.
+            "broker.session.timeout.ms": START_S * 1000,
         }
         config = properties_file(Path(directory), values)
         formatting = ["kafka.tools.StorageTool", "format", "--cluster-id", "ZmxlZXRsaW5lLXJvdXRlcw", "--config", config]
