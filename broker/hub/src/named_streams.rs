@@ -278,28 +278,20 @@ async fn change(
     Err(HubError::Busy { reason, retry_after_ms: 1000 }.into())
 }
 
-/// Waits until each partition of a stream has a leader and all its replicas. Returns `false` if that takes longer than
-/// `limit`, as it does while a node is down.
+/// Waits until each partition of a stream has a leader. Returns `false` if that takes longer than `limit`.
 pub async fn wait_until_ready(cluster: &dyn Cluster, stream: &NamedStream, limit: Duration) -> bool {
     let hub = cluster.hub();
-    let all = join_all(stream.partition_ids().map(|partition| until_replicated(hub.as_ref(), partition)));
+    let all = join_all(stream.partition_ids().map(|partition| until_led(hub.as_ref(), partition)));
     timeout(limit, all).await.is_ok_and(|ready| !ready.contains(&false))
 }
 
 /// Returns `false` if the stream has been deleted.
-async fn until_replicated(hub: &dyn Hub, partition: PartitionId) -> bool {
+async fn until_led(hub: &dyn Hub, partition: PartitionId) -> bool {
     loop {
         match hub.partition_info(partition).await {
-            Ok(info) if info.leader.is_some() && info.voters.len() >= wanted_replicas(hub, partition) => {
-                return true;
-            }
+            Ok(info) if info.leader.is_some() => return true,
             Err(HubError::NotFound(_)) => return false,
             _ => sleep(READY_POLL_INTERVAL).await,
         }
     }
-}
-
-fn wanted_replicas(hub: &dyn Hub, partition: PartitionId) -> usize {
-    let placed = hub.metadata().leaders.into_iter().find(|(id, ..)| *id == partition);
-    placed.map_or(0, |(.., replicas)| replicas.len())
 }

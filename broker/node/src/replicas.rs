@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use fleetline_cluster::ControlState;
+use fleetline_cluster::{ControlState, Placement};
 use fleetline_env::Clock;
 use fleetline_partition::{Partition, PartitionMachine, PartitionParts};
 use fleetline_raft_driver::Driver;
@@ -39,6 +39,15 @@ async fn started(starting: &mut JoinSet<Result<(), NodeError>>) -> Result<(), No
         Some(Ok(started)) => started,
         _ => Ok(()),
     }
+}
+
+/// The voters with which a partition's group is created.
+///
+/// A named stream takes writes as soon as it exists, so all its replicas vote from the start, and every write needs a
+/// majority of them. Other partitions start on their first node, and the reconciler adds the other replicas.
+fn first_voters(partition: PartitionId, placement: &Placement) -> BTreeSet<NodeId> {
+    let count = if partition.stream_number().is_some() { placement.replicas.len() } else { 1 };
+    placement.replicas.iter().copied().take(count).collect()
 }
 
 /// Starts and finds the partitions of this node.
@@ -210,7 +219,7 @@ impl LocalReplicas {
             }
             let Some(hosted) = self.start_if_intact(*partition).await? else { continue };
             if makes {
-                hosted.group().initialize(&BTreeSet::from([this])).await?;
+                hosted.group().initialize(&first_voters(*partition, placement)).await?;
             }
         }
         Ok(())
@@ -219,7 +228,6 @@ impl LocalReplicas {
 
 #[cfg(test)]
 mod tests {
-    use fleetline_cluster::Placement;
     use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
 
     use super::*;
@@ -241,5 +249,25 @@ mod tests {
         hosting.start_stored().await.unwrap();
         let started: Vec<PartitionId> = hosting.all().iter().map(|partition| partition.id()).collect();
         assert_eq!(started, partitions);
+    }
+
+    /// The first node can't commit alone. With one of the two other nodes it can.
+    #[tokio::test]
+    async fn a_new_stream_needs_a_majority_of_its_replicas() {
+        let network = MemNetwork::new(MemOptions::default());
+        let one = test_kit::start(&network, 1).await.0;
+        let two = test_kit::start(&network, 2).await.0;
+        let partition = PartitionId::of_stream(0, 0);
+        let replicas = [1, 2, 3].map(NodeId);
+        let placement = Placement { replicas: replicas.to_vec(), leaving: Vec::new(), epoch: 1, reached: 0 };
+        let state = ControlState { placements: [(partition, placement)].into(), ..ControlState::default() };
+        one.follow(&state, &mut BTreeSet::new()).await.unwrap();
+        let group = one.partition(partition).unwrap().group().clone();
+        assert!(group.read_barrier().await.is_err());
+
+        two.follow(&state, &mut BTreeSet::new()).await.unwrap();
+        let mut applied = two.partition(partition).unwrap().group().applied();
+        applied.wait_for(Option::is_some).await.unwrap();
+        assert_eq!(group.status().voters, BTreeSet::from(replicas));
     }
 }

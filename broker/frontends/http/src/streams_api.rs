@@ -28,7 +28,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 const BODY_BYTES_MAX: usize = 16 << 10;
-/// How long the response to a creation waits for the stream's replicas.
+/// How long the response to a creation waits for the leaders of the stream's partitions.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a partition's leader may take to report its offsets.
 const PARTITION_TIMEOUT: Duration = Duration::from_secs(5);

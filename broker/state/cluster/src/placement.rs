@@ -183,9 +183,10 @@ impl<'a> Layout<'a> {
             self.substitute(&mut replicas, &mut loads);
             self.grow(&mut replicas, &mut loads);
             if is_new_stream {
+                self.complete(&mut replicas, &mut loads);
                 // Otherwise one node would lead the whole stream, and balancing would move the leaders of other partitions.
                 let led = self.led();
-                replicas.sort_by_key(|node| led.get(node).copied());
+                replicas.sort_by_key(|node| led.get(node).copied().unwrap_or(usize::MAX));
             }
             self.partitions.insert(id, replicas);
         }
@@ -244,6 +245,18 @@ impl<'a> Layout<'a> {
             && let Some(odd) = replicas.pop()
         {
             loads.entry(odd).and_modify(|load| *load -= 1);
+        }
+    }
+
+    /// Gives a new stream's partition its full number of replicas, with lost nodes if there are too few usable nodes.
+    /// Otherwise a stream that is created while one of three nodes is lost would acknowledge writes with one copy.
+    fn complete(&self, replicas: &mut Vec<NodeId>, loads: &mut BTreeMap<NodeId, usize>) {
+        let staying = self.state.nodes.iter().filter(|(_, member)| !member.draining);
+        let mut spare: Vec<NodeId> = staying.map(|(id, _)| *id).filter(|id| !replicas.contains(id)).collect();
+        spare.sort_by_key(|node| self.lost.contains(node));
+        for node in spare.into_iter().take(self.count.saturating_sub(replicas.len())) {
+            replicas.push(node);
+            loads.entry(node).and_modify(|load| *load += 1);
         }
     }
 

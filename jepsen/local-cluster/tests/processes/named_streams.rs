@@ -1,4 +1,4 @@
-//! Named streams on real nodes: replication, deletion while a node is down, and a restore.
+//! Named streams on real nodes: replication, creation and deletion while a node is down, and a restore.
 
 use fleetline_local_cluster::{ClusterOptions, LocalCluster};
 use serde_json::Value;
@@ -29,13 +29,16 @@ fn streams_are_replicated_deleted_and_restored() {
 
     cluster.node(2).stop().unwrap();
     cluster.fleetline(&["stream", "delete", "deleted", "--yes"]).unwrap();
+    cluster.fleetline(&["stream", "create", "late", "--partitions", "1"]).unwrap();
+    produce(&cluster, "late", "3");
     cluster.node(2).start(&[]).unwrap();
     cluster.node(2).wait_ready().unwrap();
-    wait_for_partitions(&mut cluster, 3);
+    wait_for_partitions(&mut cluster, 4);
+    cluster.wait_replicated(3).unwrap();
 
     let place = cluster.root().join("backups").to_str().unwrap().to_owned();
     let made = cluster.fleetline(&["backup", "create", &place]).unwrap();
-    assert!(made.contains("4 groups"), "{made}");
+    assert!(made.contains("5 groups"), "{made}");
     (0..3).for_each(|place| cluster.node(place).kill().unwrap());
     let folder = cluster.node(0).folder().to_owned();
     std::fs::remove_dir_all(&folder).unwrap();

@@ -121,6 +121,18 @@ mod tests {
     }
 
     #[test]
+    fn a_lost_node_does_not_lower_the_replicas_of_a_new_stream() {
+        let mut hub = Hub::new();
+        assert!(hub.put(&with_stream(4)));
+        let mut changes = plan(&hub.state, &BTreeSet::from([NodeId(1)]), 100);
+        changes.retain(|change| change.partition.stream_number().is_some());
+        assert_eq!(changes.len(), 4);
+        for PlacementChange { replicas, .. } in changes {
+            assert!(replicas.len() == 3 && replicas[0] != NodeId(1), "{replicas:?}");
+        }
+    }
+
+    #[test]
     fn a_deleted_stream_loses_its_placements_and_never_comes_back() {
         let mut hub = Hub::new();
         let created = with_stream(2);
