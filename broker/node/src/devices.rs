@@ -10,12 +10,12 @@ mod notifications;
 mod peer_status;
 mod requests;
 mod searches;
-pub(crate) mod shared_barrier;
+mod shared_barrier;
 mod stale_sessions;
 mod wire_format;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -35,7 +35,8 @@ use fleetline_partition::HubTime;
 use fleetline_raft_driver::{CallError, Driver};
 use fleetline_raft_transport::Lane;
 use fleetline_types::{GroupId, NodeId, PartitionId, Term};
-use parking_lot::RwLock;
+use futures::FutureExt;
+use parking_lot::{Mutex, RwLock};
 use prost::Message;
 use tokio::sync::watch;
 use tracing::{Instrument, Span};
@@ -68,6 +69,10 @@ pub(crate) struct NodeDevices {
     audit: Arc<Audit>,
     pub(crate) address_rule: Arc<AddressRule>,
     settings: RwLock<Arc<HubSettings>>,
+    /// The control state from which `settings` were read. The lock keeps older settings from replacing newer settings.
+    settings_source: Mutex<Weak<ControlState>>,
+    /// Lets concurrent callers share a refresh, because each refresh sends a message to every node.
+    refreshes: Arc<shared_barrier::Round>,
     leaders: watch::Sender<Leaders>,
     /// The leaders and terms of the partitions of named streams. A change also notifies the receivers of `leaders`.
     stream_leaders: RwLock<BTreeMap<PartitionId, (Option<NodeId>, Term)>>,
@@ -112,6 +117,8 @@ impl NodeDevices {
                 issuer: fleetline_access::oidc::Issuer::new(address_rule.clone()),
                 ..HubSettings::default()
             })),
+            settings_source: Mutex::default(),
+            refreshes: Arc::default(),
             leaders: watch::channel(Leaders::default()).0,
             stream_leaders: RwLock::default(),
             late: notifications::DeferredWakes::default(),
@@ -151,7 +158,12 @@ impl NodeDevices {
     }
 
     pub(crate) fn read_settings(&self) {
+        let mut source = self.settings_source.lock();
         let state = self.control.view();
+        if source.as_ptr() == Arc::as_ptr(&state) {
+            return;
+        }
+        *source = Arc::downgrade(&state);
         let names = [self.host_names.clone(), hub_name::names(&state)].concat();
         let settings = settings_of(&state, &hub_name::name(&state, &self.config), &names);
         let mut known = self.settings.write();
@@ -336,6 +348,17 @@ fn settings_of(state: &ControlState, host_name: &str, host_names: &[String]) -> 
     HubSettings::read(host_name, host_names, stored)
 }
 
+/// Refreshes the control state. If the control group has no leader, it waits for the election.
+async fn refresh_across_elections(control: Control) -> Result<(), HubError> {
+    let refresh = async {
+        while control.refresh().await.is_err() {
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+        }
+    };
+    let refreshed = tokio::time::timeout(REQUEST_TIMEOUT, refresh).await;
+    refreshed.map_err(|_| HubError::Unavailable("the control group".to_owned()))
+}
+
 #[async_trait]
 impl DeviceHub for NodeDevices {
     fn partitions(&self) -> u32 {
@@ -356,6 +379,17 @@ impl DeviceHub for NodeDevices {
 
     fn settings(&self) -> Arc<HubSettings> {
         self.settings.read().clone()
+    }
+
+    async fn sync_settings(&self) -> Result<(), HubError> {
+        // The only node applies each change before it acknowledges the change.
+        let is_alone = self.control.view().nodes.len() == 1;
+        if !is_alone {
+            let control = self.control.clone();
+            self.refreshes.clone().join(move || refresh_across_elections(control).boxed()).await?;
+        }
+        self.read_settings();
+        Ok(())
     }
 
     fn feature_level(&self) -> u32 {

@@ -29,13 +29,18 @@ pub(crate) struct PutToken {
     pub(crate) id: Vec<u8>,
     pub(crate) reply_to: Option<String>,
     operation: String,
+    /// The address for which the client puts the token. It grants nothing.
+    pub(crate) audience: String,
     /// The token; empty when the body holds none.
     pub(crate) token: String,
 }
 
 impl PutToken {
     pub(crate) fn of(message: &Message<'_>) -> PutToken {
-        let operation = message.application_properties.get("operation");
+        let text = |name: &str| {
+            let value = message.application_properties.get(name);
+            value.and_then(|value| value.as_text()).unwrap_or_default().to_owned()
+        };
         let token = match &message.body {
             Body::Value(Value::String(text)) => (*text).to_owned(),
             Body::Value(Value::Binary(bytes)) => String::from_utf8_lossy(bytes).into_owned(),
@@ -48,7 +53,8 @@ impl PutToken {
         PutToken {
             id,
             reply_to: properties.reply_to.map(str::to_owned),
-            operation: operation.and_then(|value| value.as_text()).unwrap_or_default().to_owned(),
+            operation: text("operation"),
+            audience: text("name"),
             token,
         }
     }

@@ -39,7 +39,7 @@ use crate::management;
 use crate::permissions::{MANAGEMENT, Permission};
 use crate::tokens::{Auth, Tokens, covers, of_password};
 use crate::wakers::{WakeQueue, WakeTarget};
-use crate::{AmqpContext, errors, refusal_log};
+use crate::{AmqpContext, entity, errors, refusal_log};
 pub(crate) use graceful_close::CONFIRM_WITHIN;
 use graceful_close::Unfinished;
 use provisioning_links::{Called, Registration};
@@ -468,12 +468,15 @@ impl Front {
         if let Err(refusal) = cbs::check(&put) {
             return self.on_token_checked(receipt.link, receipt, &put, Err(refusal));
         }
-        let gateway = self.context.gateway.clone();
+        let context = self.context.clone();
         let client = self.peer.address;
         let token = put.token.clone();
         self.request_begun(receipt.link);
         self.jobs.push(Box::pin(async move {
-            let outcome = cbs::verify(gateway, client, token).await;
+            let outcome = cbs::verify(context.gateway.clone(), client, token).await;
+            if outcome == Ok(None) {
+                entity::learn_audience(&context, &put.audience).await;
+            }
             Done::Token { link: receipt.link, receipt, put, outcome }
         }));
     }

@@ -9,7 +9,32 @@ use fleetline_amqp::{Error, condition};
 use fleetline_hub::named_streams::{NamedStream, Source, built_in};
 use fleetline_types::PartitionId;
 
+use crate::address::{Address, parse};
 use crate::{AmqpContext, errors};
+
+/// Brings this node's settings up to date if it doesn't know an event hub, which another node may have just created.
+pub(crate) async fn learn(context: &AmqpContext, name: &str) {
+    if Entity::to_read(context, name).is_err()
+        && let Err(error) = context.gateway.hub.sync_settings().await
+    {
+        tracing::debug!(%error, "the list of named streams may be outdated");
+    }
+}
+
+/// Like [`learn`], for the audience of a token. Event Hubs clients put a token for an address before they attach to it,
+/// and an attach can't wait.
+pub(crate) async fn learn_audience(context: &AmqpContext, audience: &str) {
+    // IoT Hub's clients name a host without a scheme, which would be parsed as an event hub.
+    if audience.contains("://")
+        && let Some(
+            Address::Management(Some(hub))
+            | Address::Partition { hub: Some(hub), .. }
+            | Address::Send { hub, .. },
+        ) = parse(audience)
+    {
+        learn(context, &hub).await;
+    }
+}
 
 /// An event hub.
 #[derive(Clone, Debug)]

@@ -11,7 +11,7 @@ use fleetline_hub::visible::Last;
 use fleetline_types::Offset;
 
 use crate::address::number;
-use crate::entity::Entity;
+use crate::entity::{Entity, learn};
 use crate::{AmqpContext, refusal_log};
 
 /// .NET's `DateTime.MinValue`, which means "none".
@@ -108,6 +108,7 @@ pub(crate) async fn answer(context: Arc<AmqpContext>, client: SocketAddr, ask: A
     if !ask.operation.eq_ignore_ascii_case("READ") {
         return failed(&ask, 501, "amqp:not-implemented", "only the operation READ is supported");
     }
+    learn(&context, &ask.name).await;
     let entity = match Entity::to_read(&context, &ask.name) {
         Ok(entity) => entity,
         Err(error) => {

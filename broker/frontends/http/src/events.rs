@@ -111,18 +111,23 @@ struct Target {
 
 impl Target {
     /// The device stream or a named stream.
-    fn any(call: &Call) -> Result<Target, HttpError> {
+    async fn any(call: &Call) -> Result<Target, HttpError> {
         if !is_hub_name(&call.settings, call.params.get("stream")) {
-            return Target::named(call);
+            return Target::named(call).await;
         }
         let key_hash = call.settings.get(&EVENT_HUBS).partition_key_hash;
         Ok(Target { number: None, partitions: call.hub().partitions(), key_hash })
     }
 
-    fn named(call: &Call) -> Result<Target, HttpError> {
+    async fn named(call: &Call) -> Result<Target, HttpError> {
         let name = call.params.get("stream");
+        if call.settings.streams().get(name).is_none() {
+            // Another node may have just created the stream.
+            call.hub().sync_settings().await?;
+        }
+        let settings = call.hub().settings();
         let missing = || HttpError::new(ErrorCode::GenericNotFound, format!("there is no stream {name:?}"));
-        let stream = call.settings.streams().get(name).ok_or_else(missing)?;
+        let stream = settings.streams().get(name).ok_or_else(missing)?;
         Ok(Target { number: Some(stream.number), partitions: stream.partitions, key_hash: KeyHash::Azure })
     }
 

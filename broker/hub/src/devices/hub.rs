@@ -38,6 +38,14 @@ pub trait DeviceHub: Send + Sync + 'static {
     /// The hub's settings as this node knows them.
     fn settings(&self) -> Arc<HubSettings>;
 
+    /// Waits until [`DeviceHub::settings`] returns every change that was acknowledged before this call.
+    ///
+    /// # Errors
+    /// `Unavailable` if the leader of the control group can't confirm that in time.
+    async fn sync_settings(&self) -> Result<(), HubError> {
+        Ok(())
+    }
+
     /// The cluster's feature level as this node knows it.
     fn feature_level(&self) -> u32 {
         1

@@ -36,6 +36,8 @@ pub struct MemoryNode {
     deaths: u64,
     /// The stored settings as this node last saw them, while it is behind.
     stale_settings: Mutex<Option<Vec<RawSetting>>>,
+    /// The same settings in their parsed form.
+    stale_parsed: Mutex<Option<Arc<HubSettings>>>,
     this: Weak<MemoryNode>,
 }
 
@@ -52,14 +54,17 @@ impl MemoryNode {
             incarnation,
             deaths,
             stale_settings: Mutex::default(),
+            stale_parsed: Mutex::default(),
             this: this.clone(),
         })
     }
 
-    /// Makes [`Cluster::setting`] miss all later changes until [`Cluster::refresh_settings`], as after a freeze.
+    /// Makes [`Cluster::setting`] and [`DeviceHub::settings`] miss all later changes until the next refresh, as after a
+    /// freeze.
     pub fn fall_behind(&self) {
         let settings = self.settings_with("");
         *self.stale_settings.lock() = Some(settings);
+        *self.stale_parsed.lock() = Some(self.hub.settings());
     }
 
     fn this(&self) -> Arc<MemoryNode> {
@@ -260,7 +265,14 @@ impl DeviceHub for MemoryNode {
     }
 
     fn settings(&self) -> Arc<HubSettings> {
-        self.hub.settings()
+        let stale = self.stale_parsed.lock().clone();
+        stale.unwrap_or_else(|| self.hub.settings())
+    }
+
+    async fn sync_settings(&self) -> Result<(), HubError> {
+        *self.stale_settings.lock() = None;
+        *self.stale_parsed.lock() = None;
+        Ok(())
     }
 
     fn feature_level(&self) -> u32 {
@@ -397,8 +409,7 @@ impl Cluster for MemoryNode {
     }
 
     async fn refresh_settings(&self) -> Result<(), HubError> {
-        *self.stale_settings.lock() = None;
-        Ok(())
+        self.sync_settings().await
     }
 
     fn serve_tier(&self, tier: Tier, service: Arc<dyn ServiceCallHandler>) {

@@ -36,7 +36,7 @@ impl SharedBarriers {
 
 /// The barriers of one Raft group.
 #[derive(Default)]
-pub(crate) struct Round {
+pub(super) struct Round {
     /// The barrier that hasn't started yet.
     next: Mutex<Option<Shared<BoxFuture<'static, Outcome>>>>,
     /// When the last barrier started. Locked while a barrier is in progress.
@@ -45,7 +45,7 @@ pub(crate) struct Round {
 
 impl Round {
     /// Waits for a barrier that begins after this call. `work` is that barrier, unless another caller has supplied it.
-    pub(crate) async fn join(
+    pub(super) async fn join(
         self: Arc<Self>,
         work: impl FnOnce() -> BoxFuture<'static, Outcome> + Send + 'static,
     ) -> Outcome {

@@ -26,15 +26,12 @@ use fleetline_raft_driver::CallError;
 use fleetline_raft_transport::Lane;
 use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{GroupId, NodeId, Offset, PartitionId, TimestampMs};
-use futures::FutureExt;
 use parking_lot::RwLock;
 use prost::Message;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
-use crate::control_group::Control;
 use crate::devices::NodeDevices;
-use crate::devices::shared_barrier::Round;
 use crate::hub::NodeHub;
 use crate::peer_operation;
 
@@ -44,8 +41,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_BYTES_MAX: u64 = 4 << 20;
 /// How long a forwarded read may wait on the other node. A longer wait continues on this node.
 const REMOTE_WAIT_MAX: Duration = Duration::from_secs(20);
-/// How often a refresh of the settings asks again while the control group has no leader.
-const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A forwarded read.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -97,8 +92,6 @@ pub(crate) struct ForwardingHub {
     hub: Arc<NodeHub>,
     devices: Arc<NodeDevices>,
     changes: watch::Sender<u64>,
-    /// Lets concurrent callers share a refresh, because each refresh sends a message to every node.
-    refreshes: Arc<Round>,
     services: RwLock<BTreeMap<ServiceId, Arc<dyn ServiceCallHandler>>>,
     this: std::sync::Weak<ForwardingHub>,
 }
@@ -109,7 +102,6 @@ impl ForwardingHub {
             hub,
             devices,
             changes: watch::channel(0).0,
-            refreshes: Arc::default(),
             services: RwLock::default(),
             this: this.clone(),
         })
@@ -355,16 +347,6 @@ impl Hub for ForwardingHub {
     }
 }
 
-/// Refreshes the control state. If the control group has no leader, it waits for the election.
-async fn refresh_across_elections(control: Control) -> Result<(), HubError> {
-    let refresh = async {
-        while control.refresh().await.is_err() {
-            sleep(LEADER_POLL_INTERVAL).await;
-        }
-    };
-    timeout(REQUEST_TIMEOUT, refresh).await.map_err(|_| HubError::Unavailable("the control group".to_owned()))
-}
-
 #[async_trait]
 impl Cluster for ForwardingHub {
     fn node(&self) -> NodeId {
@@ -418,13 +400,7 @@ impl Cluster for ForwardingHub {
     }
 
     async fn refresh_settings(&self) -> Result<(), HubError> {
-        // The only node applies each change before it acknowledges the change.
-        let is_alone = self.hub.control.view().nodes.len() == 1;
-        if is_alone {
-            return Ok(());
-        }
-        let control = self.hub.control.clone();
-        self.refreshes.clone().join(move || refresh_across_elections(control).boxed()).await
+        self.devices.sync_settings().await
     }
 
     async fn persist_settings(&self) -> Result<(), HubError> {

@@ -418,6 +418,11 @@ impl Client {
 
     /// Puts a token; the status.
     pub async fn put_token(&mut self, token: &str) -> i64 {
+        self.put_token_for("anything", token).await
+    }
+
+    /// Puts a token for an audience, and returns the status.
+    pub async fn put_token_for(&mut self, audience: &str, token: &str) -> i64 {
         let id = self.next_delivery;
         let request = message(|w| {
             w.properties(&Properties {
@@ -431,7 +436,7 @@ impl Client {
                 w.string("type");
                 w.string("servicebus.windows.net:sastoken");
                 w.string("name");
-                w.string("anything");
+                w.string(audience);
             })
             .value(|w| w.string(token));
         });

@@ -72,6 +72,22 @@ async fn a_stream_has_its_own_partitions() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_that_is_behind_finds_a_new_stream() {
+    let world = World::new().await;
+    let mut client = world.service().await;
+    world.node.fall_behind();
+    create(&world, "alarms").await;
+    assert_eq!(partition_count(&mut client, "alarms").await, (200, Some(4)));
+
+    world.node.fall_behind();
+    create(&world, "orders").await;
+    let token = world.signed_by_text("sb://hub.example/orders", "service");
+    assert_eq!(client.put_token_for("sb://hub.example/orders/Partitions/0", &token).await, 202);
+    let sender = client.sender("orders/Partitions/0").await;
+    assert_eq!(client.deliver(sender, &data("first")).await, "accepted");
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_named_streams_keep_properties_with_the_names_of_stamps() {
     const NAME: &str = "iothub-connection-device-id";
     let world = World::new().await;

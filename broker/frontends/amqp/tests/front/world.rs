@@ -15,7 +15,7 @@ use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::devices::ingest::{Ingest, IngestOptions};
 use fleetline_hub::http::mount::PeerInfo;
-use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+use fleetline_hub::memory::{MemoryHub, MemoryNode, MemoryOptions};
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::limits::SAS_CLOCK_SKEW_SECS;
 use fleetline_iothub::sas::{SasKey, generate_token};
@@ -31,6 +31,7 @@ pub const DEVICE_KEY: &str = "BBECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
 pub struct World {
     pub hub: Arc<MemoryHub>,
+    pub node: Arc<MemoryNode>,
     pub context: Arc<AmqpContext>,
     pub connections: Arc<Connections>,
     _ingest: JoinSet<()>,
@@ -86,8 +87,8 @@ impl World {
             shows_hub_events: false,
         };
         change(&mut identity);
-        let context = AmqpContext::new(Arc::new(gateway), node, identity, limits);
-        World { hub, context, connections, _ingest: tasks }
+        let context = AmqpContext::new(Arc::new(gateway), node.clone(), identity, limits);
+        World { hub, node, context, connections, _ingest: tasks }
     }
 
     /// Bodies of all stored records, as texts.

@@ -29,7 +29,7 @@ pub(crate) fn without_repeated_suffix(path: &str) -> &str {
 }
 
 pub(super) async fn publish(call: &mut Call) -> Answer {
-    let target = Target::named(call)?;
+    let target = Target::named(call).await?;
     let is_cloud = call.media_type().starts_with("application/cloudevents");
     let topic = format!("/hubs/{}/streams/{}", call.settings.host_name, call.params.get("stream"));
     let events = parse(&call.read_json(BODY_BYTES_MAX).await?, is_cloud, &topic)?;

@@ -61,7 +61,7 @@ struct BatchItem {
 }
 
 pub(super) async fn send(call: &mut Call) -> Answer {
-    let target = Target::any(call)?;
+    let target = Target::any(call).await?;
     let index = call.params.find("partition").map(|text| partition(text, target.partitions)).transpose()?;
     let mut events = if call.media_type() == BATCH_MEDIA_TYPE {
         batch(&call.read_json(BODY_BYTES_MAX).await?)?

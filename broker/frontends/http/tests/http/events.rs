@@ -65,6 +65,15 @@ async fn events_go_to_the_partition_of_their_key() {
 }
 
 #[tokio::test]
+async fn a_node_that_is_behind_finds_a_new_stream() {
+    let world = World::new();
+    world.node.fall_behind();
+    let stream = create(&world, "alarms").await;
+    assert_eq!(post(&world, "/alarms/partitions/0/messages", &[&world.policy("service")], "x").await, 201);
+    assert_eq!(stored(&world, &stream, 0), [" x"]);
+}
+
+#[tokio::test]
 async fn the_device_stream_drops_the_names_of_stamps() {
     let world = World::new();
     let login = world.policy("service");

@@ -11,7 +11,7 @@ use fleetline_hub::devices::connections::{Connections, Registered};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::devices::ingest::{Ingest, IngestOptions};
 use fleetline_hub::http::mount::PeerInfo;
-use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+use fleetline_hub::memory::{MemoryHub, MemoryNode, MemoryOptions};
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::sas::{SasKey, generate_token};
 use futures::FutureExt;
@@ -33,6 +33,7 @@ pub const VERSION: &str = "api-version=2021-04-12";
 /// A hub with its front.
 pub struct World {
     pub hub: Arc<MemoryHub>,
+    pub node: Arc<MemoryNode>,
     pub context: Arc<HttpContext>,
     pub connections: Arc<Connections>,
     _ingest: JoinSet<()>,
@@ -59,7 +60,8 @@ impl World {
         let hub = MemoryHub::new(options);
         let connections = Connections::new(1);
         hub.connect(1, connections.clone());
-        let shared: Arc<dyn DeviceHub> = hub.node(1);
+        let node = hub.node(1);
+        let shared: Arc<dyn DeviceHub> = node.clone();
         let (ingest, tasks) = Ingest::start(&shared, &connections, IngestOptions::default());
         let gateway = DeviceGateway { hub: shared, connections: connections.clone(), ingest };
         let context = HttpContext {
@@ -70,7 +72,7 @@ impl World {
             mounts: Vec::new(),
             limits,
         };
-        World { hub, context: Arc::new(context), connections, _ingest: tasks }
+        World { hub, node, context: Arc::new(context), connections, _ingest: tasks }
     }
 
     /// A new connection.

@@ -80,6 +80,8 @@ impl Functions {
             None => true,
         };
         let (worker, mut stored) = index(&self.core, app, folder, settings.clone(), is_held).await?;
+        // The name of a stream that this node doesn't know yet would be taken for a private step of the app.
+        self.core.devices.sync_settings().await?;
         judge(
             &mut stored,
             &settings,
