@@ -2,6 +2,7 @@
 //!
 //! A body counts as JSON if its content type says so, or if it has no content type. MQTT 3.1.1 clients can't set one.
 
+use fleetline_iothub::model::json_text;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
@@ -10,12 +11,19 @@ use crate::Message;
 fn may_be_json(message: &Message) -> bool {
     let declared = std::str::from_utf8(message.content_type().unwrap_or_default()).unwrap_or_default();
     let media_type = declared.split(';').next().unwrap_or_default().trim();
-    let subtype = media_type.rsplit(['/', '+']).next().unwrap_or_default();
-    media_type.is_empty() || subtype.eq_ignore_ascii_case("json")
+    // The ending also covers types such as OPC UA's `application/opcua+uajson`.
+    let ending = media_type.as_bytes().last_chunk::<4>();
+    media_type.is_empty() || ending.is_some_and(|ending| ending.eq_ignore_ascii_case(b"json"))
 }
 
+/// The body without a byte order mark, and without NUL bytes after an object or an array.
+///
+/// Other bodies keep their NUL bytes, because a binary number such as `31 00` is not the JSON text `1`.
 fn utf8(body: &[u8]) -> &[u8] {
-    body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body)
+    match json_text(body) {
+        text @ [.., b'}' | b']'] => text,
+        _ => body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body),
+    }
 }
 
 /// The body unchanged, if it is JSON in UTF-8.

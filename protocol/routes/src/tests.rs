@@ -133,6 +133,25 @@ fn bodies_are_json_unless_they_declare_another_type() {
 }
 
 #[test]
+fn content_types_that_end_in_json_are_json() {
+    for content_type in
+        ["application/JSON; charset=utf-8", "application/senml+json", "application/opcua+uajson"]
+    {
+        let message = from_device(&[(SystemProperty::ContentType, content_type)], &[], br#"{"a":1}"#);
+        assert!(holds("$body.a = 1", &message), "{content_type}");
+    }
+}
+
+#[test]
+fn nul_bytes_are_ignored_only_after_an_object_or_an_array() {
+    let terminated = telemetry("{\"a\":1}\0\0");
+    assert!(holds("$body.a = 1", &terminated));
+    assert_eq!(crate::body::raw(&terminated).unwrap().get(), r#"{"a":1}"#);
+    assert!(holds("$body[0] = 1", &telemetry("[1]\n\0")));
+    assert!(crate::body::raw(&telemetry("1\0")).is_none());
+}
+
+#[test]
 fn each_source_reads_only_its_messages() {
     let rules = routes(json!([
         { "source": "DeviceMessages" },
