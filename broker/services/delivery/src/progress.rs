@@ -269,7 +269,13 @@ impl Progress {
     /// Counts and logs a parked message.
     pub(crate) fn parked(&self, id: &str, reason: &str) {
         if let Some(suppressed) = LOG.allow((&self.name, "parked")) {
-            tracing::warn!(endpoint = &*self.name, id, reason, suppressed, "a message was parked");
+            tracing::warn!(
+                endpoint = &*self.name,
+                id,
+                reason,
+                suppressed,
+                "a message was not delivered: see `fleetline dead-letter list`"
+            );
         }
         self.parked.increment(1);
         self.totals.lock().last_error = Some((self.devices.now_ms(), reason.to_owned()));
@@ -291,6 +297,17 @@ impl Progress {
             let labels = [("endpoint", self.name.to_string()), ("route", route.to_owned())];
             counter!("fleetline_routing_matched_total", &labels).increment(count.matched);
             counter!("fleetline_routing_errors_total", &labels).increment(count.errors);
+            if count.errors > 0
+                && let Some(suppressed) = LOG.allow((&self.name, "errors", route))
+            {
+                tracing::warn!(
+                    endpoint = &*self.name,
+                    route,
+                    messages = count.errors,
+                    suppressed,
+                    "a route can't evaluate messages: their body isn't JSON, their content type isn't JSON, or `each` finds no array"
+                );
+            }
             let mut totals = self.totals.lock();
             let sum = totals.routes.entry(route.to_owned()).or_default();
             sum.matched += count.matched;
