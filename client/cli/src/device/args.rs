@@ -234,7 +234,7 @@ pub struct ConnectionStringArgs {
     /// Of this module of the device.
     #[arg(long, requires = "device", value_parser = module_id, value_name = "M")]
     pub(crate) module: Option<String>,
-    /// In the format of Event Hubs clients: for the telemetry, or for this event hub of the setting topic-streams.
+    /// In the format of Event Hubs clients: for the telemetry, or for this named stream or entry of topic-streams.
     #[arg(long, conflicts_with = "device", num_args = 0..=1, default_missing_value = "", value_name = "NAME")]
     pub(crate) event_hubs: Option<String>,
     // This field comes last, because later fields would appear under its help heading.
