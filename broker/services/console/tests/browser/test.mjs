@@ -349,7 +349,7 @@ test("every view in both themes and on a phone: readable, named, within the scre
   const views = [["overview", "#/overview", ".record"], ["devices", "#/devices", "tbody tr"], ["device", `#/devices/${id}`, ".multiple canvas"], ["nodes", "#/nodes", ".node-card"], ["partitions", "#/partitions", "tbody tr"], ["topics", "#/topics", ".tree"], ["functions", "#/functions", ".function .logs p"], ["about", "#/about", ".facts"], ["none", "#/devices?q=nothing", ".empty"],
     ["records", "#/records", ".record-row"], ["groups", "#/groups", "tbody tr"], ["group", "#/groups/archive", ".facts"], ["mqtt-clients", "#/mqtt-clients", "tbody tr"], ["mqtt-client", "#/mqtt-clients/pumps", ".facts"],
     ["mqtt-sessions", "#/mqtt-sessions", ".list-foot"], ["mqtt-session", "#/mqtt-sessions/dashboard", ".facts"], ["health", "#/health", ".empty"], ["signalr", "#/signalr", "td.wraps"], ["backups", "#/backups", ".facts"],
-    ["routes", "#/routes", "td.wraps"], ["endpoint", "#/endpoints/pager", ".facts"], ["dead-letters", "#/dead-letters/pager", "td.wraps"],
+    ["routes", "#/routes", "td.wraps"], ["endpoint", "#/endpoints/pager", ".facts"], ["dead-letters", "#/dead-letters/pager", "td.actions"],
     ["policies", "#/policies", "td.actions"], ["setting", "#/settings/signalr", "legend"], ["settings", "#/settings", "tbody tr"], ["audit", "#/audit", "td.wraps"]];
   for (const [kind, options] of [["dark", { reducedMotion: "no-preference" }], ["light", { colorScheme: "light" }], ["phone-dark", { viewport: PHONE }], ["phone-light", { viewport: PHONE, colorScheme: "light" }], ["small", { viewport: { width: 360, height: 640 } }], ["tablet", { viewport: { width: 900, height: 1100 } }]]) {
     const page = await open(server, options);
