@@ -122,7 +122,12 @@ impl Edit {
 
 /// The counts of all routes and endpoints.
 async fn status(rest: &mut Rest) -> Result<Value, CliError> {
-    let status = rest.call(Call::new(Method::GET, &["routing", "status"])).await?.json()?;
+    counts(rest, &["routing", "status"]).await
+}
+
+/// Reads counts that the hub collects from all nodes, and warns if they are incomplete.
+async fn counts(rest: &mut Rest, path: &[&str]) -> Result<Value, CliError> {
+    let status = rest.call(Call::new(Method::GET, path)).await?.json()?;
     for node in items(&status["missingNodes"]) {
         eprintln!("warning: node {node} did not answer, so its counts are missing");
     }

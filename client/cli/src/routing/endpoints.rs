@@ -7,7 +7,7 @@ use clap::Subcommand;
 use http::Method;
 use serde_json::{Value, json};
 
-use super::{Edit, list, read_file, status};
+use super::{Edit, counts, list, read_file, status};
 use crate::rest::{Call, Rest};
 use crate::table::{cell, facts, items, table, table_of};
 use crate::{CliError, json_input, preview, time};
@@ -98,8 +98,7 @@ pub(super) async fn execute(rest: &mut Rest, command: EndpointCommand) -> Result
         EndpointCommand::List { json: true } => Ok(format!("{:#}", status(rest).await?["endpoints"])),
         EndpointCommand::List { json: false } => Ok(endpoint_table(&status(rest).await?["endpoints"])),
         EndpointCommand::Show { name, json } => {
-            let endpoint =
-                rest.call(Call::new(Method::GET, &["routing", "endpoints", &name])).await?.json()?;
+            let endpoint = counts(rest, &["routing", "endpoints", &name]).await?;
             Ok(if json { format!("{endpoint:#}") } else { details(&endpoint) })
         }
         EndpointCommand::Set { name, definition } => set(rest, &name, &definition).await,
@@ -116,16 +115,19 @@ pub(super) async fn execute(rest: &mut Rest, command: EndpointCommand) -> Result
             rest.call(post(&name, "resume")).await?;
             Ok(format!("resumed the endpoint {name}"))
         }
-        EndpointCommand::Skip { name } => {
-            match list(&rest.call(post(&name, "skip")).await?.json()?["partitions"]) {
-                partitions if partitions.is_empty() => {
-                    Err(CliError::Failed(format!("{name} is not failing, so nothing was skipped")))
-                }
-                partitions => {
-                    Ok(format!("{name} skips one message in each of these partitions: {partitions}"))
-                }
-            }
-        }
+        EndpointCommand::Skip { name } => skip_result(&name, &rest.call(post(&name, "skip")).await?.json()?),
+    }
+}
+
+fn skip_result(name: &str, answer: &Value) -> Result<String, CliError> {
+    let (partitions, missing) = (list(&answer["partitions"]), list(&answer["missingNodes"]));
+    let skipped = format!("{name} skips one message in each of these partitions: {partitions}");
+    let unknown = format!("these nodes did not answer, and may or may not skip a message: {missing}");
+    match (partitions.is_empty(), missing.is_empty()) {
+        (false, true) => Ok(skipped),
+        (true, true) => Err(CliError::Failed(format!("{name} is not failing, so nothing was skipped"))),
+        (false, false) => Err(CliError::Unknown(format!("{skipped}; {unknown}"))),
+        (true, false) => Err(CliError::Unknown(unknown)),
     }
 }
 

@@ -178,3 +178,10 @@ async fn doing_less_than_was_asked_is_an_error() {
     let error = run(&hub, "endpoint|skip|db").await.unwrap_err();
     assert_eq!(error.to_string(), "db is not failing, so nothing was skipped");
 }
+
+#[tokio::test]
+async fn the_outcome_of_a_skip_is_unknown_if_a_node_does_not_answer() {
+    let hub = FakeHub::start(vec![said(200, r#"{"partitions":[],"missingNodes":[2]}"#)]).await;
+    let error = run(&hub, "endpoint|skip|db").await.unwrap_err();
+    assert!(matches!(&error, CliError::Unknown(text) if text.ends_with("skip a message: 2")), "{error}");
+}
