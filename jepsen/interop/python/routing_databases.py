@@ -154,7 +154,8 @@ def samples():
             # The server drops samples that are older than its retention.
             now_ms = time.time_ns() // 1_000_000
             times = [now_ms - 2000, now_ms - 1000]
-            send(device, *({"site": AWKWARD, "at": at, "n": n, "kw": n + 0.5, "on": n > 0} for n, at in enumerate(times)))
+            bodies = [{"site": AWKWARD, "at": at, "n": n, "kw": n + 0.5, "on": n > 0} for n, at in enumerate(times)]
+            send(device, *bodies)
 
             def all_samples():
                 found = {
