@@ -127,6 +127,11 @@ impl Projection {
         Ok(Projection { columns, paths })
     }
 
+    /// The names of the selected values.
+    pub fn names(&self) -> impl Iterator<Item = String> {
+        self.columns.iter().filter_map(|column| serde_json::from_str(&column.name).ok())
+    }
+
     /// The paths that the list reads.
     pub fn paths(&self) -> &Paths {
         &self.paths

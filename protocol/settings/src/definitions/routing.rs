@@ -5,6 +5,7 @@
 
 mod endpoints;
 mod expressions;
+mod host;
 mod postgres_url;
 #[cfg(test)]
 mod tests;

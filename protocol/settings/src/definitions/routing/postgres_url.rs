@@ -5,6 +5,7 @@
 use fleetline_types::percent;
 
 use super::Postgres;
+use super::host::is_host;
 
 const DEFAULT_PORT: u16 = 5432;
 const MALFORMED: &str = "use a URL such as postgres://hub@db.example.com:5432/plant";
@@ -69,9 +70,9 @@ fn host_and_port(server: &str) -> Option<(&str, u16)> {
         Some(bracketed) => bracketed.split_once(']')?,
         None => server.split_at(server.find(':').unwrap_or(server.len())),
     };
+    let has_host = is_host(server.strip_suffix(port)?);
     let port = if port.is_empty() { DEFAULT_PORT } else { port.strip_prefix(':')?.parse().ok()? };
-    let is_host = !host.is_empty() && !host.contains([',', '%']);
-    (is_host && port > 0).then_some((host, port))
+    (has_host && port > 0).then_some((host, port))
 }
 
 fn tls_of(query: &str) -> Result<PostgresTls, &'static str> {

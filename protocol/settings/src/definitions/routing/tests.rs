@@ -180,3 +180,60 @@ fn the_stored_form_is_pinned() {
     }
     assert_eq!(json!(ROUTING.decode(stored.as_bytes()).unwrap()), expected);
 }
+
+#[test]
+fn all_endpoint_kinds_accept_the_same_hosts() {
+    let valid = ["db:1", "my_db.example.:1", "127.0.0.1:1", "[::1]:1"];
+    let invalid = [
+        "a..b:1",
+        "a,b:1",
+        "{host}:1",
+        "<host>:1",
+        "300.0.0.1:1",
+        "[db]:1",
+        "[::1:1",
+        "a:0",
+        "a:70000",
+        ":1",
+    ];
+    for server in valid.into_iter().chain(invalid) {
+        for endpoint in [
+            json!({ "kind": "webhook", "url": format!("https://{server}/") }),
+            json!({ "kind": "postgres", "url": format!("postgres://u@{server}/d"), "table": "t" }),
+            json!({ "kind": "kafka", "brokers": [server], "topic": "t" }),
+        ] {
+            let found = problems(&json!({ "endpoints": { "e": endpoint } }));
+            assert_eq!(found.is_empty(), valid.contains(&server), "{endpoint}: {found:?}");
+        }
+    }
+}
+
+#[test]
+fn a_column_name_must_fit_into_postgresql() {
+    let routing = |bytes| {
+        let mut routing = with_route(&json!({ "select": format!("$body.{}", "a".repeat(bytes)) }));
+        assert_eq!(problems(&routing), [""; 0]);
+        routing["endpoints"]["e"] = json!({ "kind": "postgres", "url": "postgres://u@a/d", "table": "t" });
+        routing
+    };
+    assert_eq!(problems(&routing(63)), [""; 0]);
+    assert_one_problem(&routing(64), "routes[0].select: the name of a PostgreSQL column");
+}
+
+#[test]
+fn another_spelling_of_a_destination_is_the_same_destination() {
+    let azure = |text| json!({ "kind": "files", "containerName": "c", "connectionString": text });
+    let s3 = |url| json!({ "kind": "files", "bucket": "b", "url": url, "accessKeyId": "i", "secretAccessKey": "s" });
+    let both = |a, b| json!({ "endpoints": { "a": a, "b": b } });
+    for (a, b) in [
+        (s3("http://localhost"), s3("http://127.0.0.1/")),
+        (azure("AccountName=x;AccountKey=1"), azure("AccountKey=2;accountname=x;")),
+        (
+            azure("AccountName=x;AccountKey=1"),
+            azure("BlobEndpoint=https://x.example;SharedAccessSignature=s"),
+        ),
+    ] {
+        assert_one_problem(&both(a, b), "endpoints.b.fileNameFormat: another endpoint");
+    }
+    assert_eq!(problems(&both(azure("AccountName=x"), azure("AccountName=y"))), [""; 0]);
+}

@@ -2,14 +2,16 @@
 //!
 //! Errors don't repeat URLs, because a URL can contain a secret.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use fleetline_query::TemplatePart;
+use fleetline_query::{Projection, TemplatePart};
 use fleetline_types::utc::parse_time;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use url::Url;
 
 use super::endpoints::ENDPOINT;
+use super::host::is_host;
 use super::{
     BUILT_IN, Endpoint, EndpointKind, Enrichment, EnrichmentValue, Files, ParsedRoute, Route, Source,
     parse_template, signing_key,
@@ -71,11 +73,9 @@ pub(super) fn header_value(text: &str) -> Checked {
 }
 
 pub(super) fn host_and_port(text: &str) -> Checked {
-    let is_valid = text.rsplit_once(':').is_some_and(|(host, port)| {
-        !host.is_empty()
-            && !host.contains(['/', ' ', ',', '@'])
-            && port.parse::<u16>().is_ok_and(|port| port > 0)
-    });
+    let is_valid = text
+        .rsplit_once(':')
+        .is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok_and(|port| port > 0));
     require(is_valid, "use HOST:PORT, such as kafka.example.com:9093")
 }
 
@@ -96,21 +96,24 @@ fn stream_name(text: &str) -> Checked {
     require(text.len() <= 249 && text.bytes().all(is_plain), "use 1 to 249 letters, digits and - _ .")
 }
 
-/// The part of a URL between `//` and the path, if the URL has one of these schemes.
-fn url_authority<'a>(text: &'a str, schemes: [&str; 2]) -> Option<&'a str> {
-    let rest = schemes.iter().find_map(|scheme| text.strip_prefix(*scheme))?;
-    let authority = rest.split(['/', '?', '#']).next()?;
-    let has_host = !authority.is_empty() && !authority.starts_with(':') && !authority.ends_with('@');
-    (has_host && text.bytes().all(|byte| byte.is_ascii_graphic())).then_some(authority)
-}
-
+/// Uses the parser of the HTTP client, so that a stored URL is usable.
 fn http_url(text: &str) -> Checked {
     present(text)?;
-    let authority = url_authority(text, ["https://", "http://"])
-        .ok_or("use a URL that begins with https:// or http://, and percent-encode spaces and other special characters")?;
+    let rest = ["https://", "http://"].into_iter().find_map(|scheme| text.strip_prefix(scheme));
     require(
-        !authority.contains('@'),
+        rest.is_some_and(|rest| {
+            !rest.starts_with(['/', '\\']) && rest.bytes().all(|byte| byte.is_ascii_graphic())
+        }),
+        "use a URL that begins with https:// or http://, and percent-encode spaces and other special characters",
+    )?;
+    let url = Url::parse(text).map_err(|error| format!("the URL is not valid: {error}"))?;
+    require(
+        url.username().is_empty() && url.password().is_none(),
         "remove the user name and password from the URL, and use the endpoint's fields",
+    )?;
+    require(
+        url.host_str().is_some_and(is_host) && url.port() != Some(0),
+        "the URL has an invalid host or port",
     )
 }
 
@@ -128,11 +131,14 @@ fn storage_name(text: &str) -> Checked {
     require(text.len() <= 255 && text.bytes().all(is_plain), "use at most 255 letters, digits and - _ .")
 }
 
+fn is_postgres_name(name: &str) -> bool {
+    (1..=63).contains(&name.len()) && !name.contains('\0')
+}
+
 fn table(text: &str) -> Checked {
     present(text)?;
-    let is_name = |name: &str| (1..=63).contains(&name.len()) && !name.contains('\0');
     require(
-        text.split('.').count() <= 2 && text.split('.').all(is_name),
+        text.split('.').count() <= 2 && text.split('.').all(is_postgres_name),
         "use NAME or SCHEMA.NAME, each with 1 to 63 bytes",
     )
 }
@@ -270,16 +276,38 @@ fn check_endpoint(name: &str, value: &Value, out: &mut Vec<Problem>) {
 }
 
 /// Two endpoints could choose the same name for a file at the same time, and one file would then be lost.
+/// A server can have many names, so only different account names prove that two destinations differ.
 fn check_file_names(routing: &Value, out: &mut Vec<Problem>) {
-    let mut taken = BTreeSet::new();
+    let mut taken: BTreeMap<[String; 3], Vec<Option<String>>> = BTreeMap::new();
     for (name, value) in routing["endpoints"].as_object().into_iter().flatten() {
         let Some(Endpoint { kind: EndpointKind::Files(files), .. }) = typed(value) else { continue };
-        let path = format!("{}/{}", files.folder.trim_end_matches('/'), files.file_name_format);
-        if !taken.insert([files.url, files.bucket, files.container_name, files.connection_string, path]) {
-            let text = "another endpoint writes files with the same names to this destination";
+        let path = [&files.folder, &files.file_name_format].map(|part| part.trim_end_matches('/')).join("/");
+        let account = account_name(&files);
+        let accounts = taken.entry([files.bucket, files.container_name, path]).or_default();
+        let is_taken = accounts.iter().any(|other| other.is_none() || account.is_none() || *other == account);
+        accounts.push(account);
+        if is_taken {
+            let text = "another endpoint writes files with the same names to a destination of this name";
             out.push(Problem::new(&format!("endpoints.{name}.fileNameFormat"), text));
         }
     }
+}
+
+/// The Azure storage account of an endpoint, if its connection string names the account.
+fn account_name(files: &Files) -> Option<String> {
+    let text = files.connection_string.to_ascii_lowercase();
+    let name = text.split(';').find_map(|part| part.trim().strip_prefix("accountname="))?;
+    (!files.container_name.is_empty()).then(|| name.trim().to_owned())
+}
+
+/// PostgreSQL would shorten a longer name in the statement but not in the row, and store null in that column.
+fn column_names(route: &Route, parsed: &ParsedRoute, routing: &Value) -> Checked {
+    let has_table = route.endpoint_names.iter().any(|name| routing["endpoints"][name]["kind"] == "postgres");
+    let mut names = parsed.select.iter().flat_map(Projection::names);
+    require(
+        !has_table || names.all(|name| is_postgres_name(&name)),
+        "the name of a PostgreSQL column has 1 to 63 bytes: choose another name with AS",
+    )
 }
 
 fn endpoint_names(names: &[String], routing: &Value) -> Checked {
@@ -315,8 +343,10 @@ fn route_checks(route: &Route, routing: &Value) -> Vec<(&'static str, Checked)> 
         ("select", require(has_select, "is missing. A route with each needs select, such as $item.kw AS kw")),
         ("endpointNames", endpoint_names(&route.endpoint_names, routing)),
     ];
-    checks
-        .extend(ParsedRoute::new(route).err().map(|invalid| (invalid.field, Err(invalid.error.to_string()))));
+    checks.push(match ParsedRoute::new(route) {
+        Ok(parsed) => ("select", column_names(route, &parsed, routing)),
+        Err(invalid) => (invalid.field, Err(invalid.error.to_string())),
+    });
     checks
 }
 
