@@ -119,8 +119,7 @@ impl NodeServices {
             .into_iter()
             .for_each(|service| all.add(service));
         let mut delivery = delivery_options(config);
-        delivery.topics =
-            Some(Arc::new(route_topics::RouteTopics { topics: topics.clone(), cluster: cluster.clone() }));
+        delivery.topics = Some(Arc::new(route_topics::RouteTopics { topics: topics.clone() }));
         let delivery = Delivery::new(cluster.clone(), delivery);
         delivery.services().into_iter().for_each(|service| all.add(service));
         // Function apps come last, because their routes can claim any path.

@@ -23,6 +23,10 @@ pub struct Output {
     pub message: Message,
     /// Its position among the outputs of this message for this endpoint, from 0.
     pub index: u32,
+    /// A hash of the routes and array elements that all outputs of this message come from. It is 0 for a message's only output.
+    pub fingerprint: u32,
+    /// Whether this is the message's last output.
+    pub is_last: bool,
     /// The name of the route that made it.
     pub route: Arc<str>,
     /// The JSON object that replaces the body, if the route has `select`.
@@ -36,7 +40,16 @@ pub struct Output {
 impl Output {
     /// The unchanged message, from a route without a name.
     pub fn new(message: Message) -> Output {
-        Output { message, index: 0, route: "".into(), selected: None, enrichments: Vec::new(), defect: None }
+        Output {
+            message,
+            index: 0,
+            fingerprint: 0,
+            is_last: true,
+            route: "".into(),
+            selected: None,
+            enrichments: Vec::new(),
+            defect: None,
+        }
     }
 
     /// The selected object, or else the message's body.
@@ -87,7 +100,11 @@ impl Output {
 
     /// An ID that is the same for every attempt, and unique among the outputs for one endpoint.
     pub fn id(&self) -> String {
-        format!("{}-{}-{}", self.message.partition.0, self.message.offset.0, self.index)
+        let (partition, offset, index) = (self.message.partition.0, self.message.offset.0, self.index);
+        match self.fingerprint {
+            0 => format!("{partition}-{offset}-{index}"),
+            fingerprint => format!("{partition}-{offset}-{index}-{fingerprint:08x}"),
+        }
     }
 
     /// The bytes of its key, body and application properties.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use fleetline_query::{Projection, Row};
 use fleetline_topics::matching;
+use fleetline_types::partition_of_key;
 use serde_json::Value;
 
 use crate::row::{ItemRow, MessageRow};
@@ -19,6 +20,8 @@ const SELECTED_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug)]
 pub(crate) struct Rule {
     pub(crate) name: Arc<str>,
+    /// A hash of the name and of `each`, for [`Output::fingerprint`](crate::Output::fingerprint).
+    pub(crate) identity: u32,
     pub(crate) source: Source,
     filter: String,
     /// In lower case.
@@ -34,10 +37,15 @@ pub(crate) enum Outcome {
     NoMatch,
     /// The message matches a route without `select`.
     Unchanged,
-    /// One JSON object for each output. There is at least one.
-    Selected(Vec<Bytes>),
+    /// One JSON object for each output, with the index of its array element. The list is not empty.
+    Selected(Vec<(u32, Bytes)>),
     /// The message matches, but its outputs exceed a limit.
     Defect(String),
+}
+
+/// A hash that is the same in every release, and is never 0.
+pub(crate) fn stable_hash(bytes: &[u8]) -> u32 {
+    partition_of_key(bytes, u32::MAX).0 + 1
 }
 
 impl Rule {
@@ -50,6 +58,7 @@ impl Rule {
         let filters_items = parsed.condition.as_ref().is_some_and(|found| found.paths().has_root("$item"));
         Ok(Rule {
             name: route.name.as_str().into(),
+            identity: stable_hash(format!("{}\0{}", route.name, route.each).as_bytes()),
             source: route.source,
             filter: route.filter.clone(),
             stream: route.stream.to_ascii_lowercase().into(),
@@ -94,7 +103,7 @@ impl Rule {
         let Some(each) = &self.parsed.each else {
             let selected = select.project(row, SELECTED_BYTES_MAX);
             return selected
-                .map_or_else(|| self.too_large(), |object| Outcome::Selected(vec![object.into()]));
+                .map_or_else(|| self.too_large(), |object| Outcome::Selected(vec![(0, object.into())]));
         };
         if let Some(Value::Array(items)) = each.value(row).as_deref() {
             return self.select_items(select, row, items);
@@ -108,10 +117,10 @@ impl Rule {
     }
 
     fn select_items(&self, select: &Projection, message: &MessageRow<'_>, items: &[Value]) -> Outcome {
-        let mut objects: Vec<Bytes> = Vec::new();
+        let mut objects = Vec::new();
         let mut room = SELECTED_BYTES_MAX;
         let rows = items.iter().map(|item| ItemRow { message, item });
-        for row in rows.filter(|row| !self.filters_items || self.holds(row)) {
+        for (item, row) in (0..).zip(rows).filter(|(_, row)| !self.filters_items || self.holds(row)) {
             if objects.len() == OUTPUTS_MAX {
                 return Outcome::Defect(format!(
                     "the route {} makes more than {OUTPUTS_MAX} outputs from this message",
@@ -120,7 +129,7 @@ impl Rule {
             }
             let Some(object) = select.project(&row, room) else { return self.too_large() };
             room -= object.len();
-            objects.push(object.into());
+            objects.push((item, object.into()));
         }
         if objects.is_empty() { Outcome::NoMatch } else { Outcome::Selected(objects) }
     }

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::message::into_text;
 use crate::row::MessageRow;
-use crate::rule::{Outcome, Rule};
+use crate::rule::{Outcome, Rule, stable_hash};
 use crate::setting::{BUILT_IN, BuiltIn, Enrichment, EnrichmentValue, Route, Routing, Source};
 use crate::{Message, Origin, Output};
 
@@ -133,8 +133,15 @@ impl Rules {
     ) {
         let Some(source) = message.source() else { return };
         let row = MessageRow::new(message, twin);
-        let mut sink =
-            Sink { rules: self, row: &row, first: outputs.len(), outputs, has_unchanged: false, bytes: 0 };
+        let mut sink = Sink {
+            rules: self,
+            row: &row,
+            first: outputs.len(),
+            outputs,
+            has_unchanged: false,
+            bytes: 0,
+            fingerprint: 0,
+        };
         for rule in self.routes.iter().filter(|rule| rule.reads(source, message)) {
             sink.apply(rule, counts);
         }
@@ -147,6 +154,7 @@ impl Rules {
             row.take_error();
             sink.apply(rule, counts);
         }
+        sink.finish();
     }
 
     /// The routes that make outputs.
@@ -182,6 +190,8 @@ struct Sink<'a> {
     has_unchanged: bool,
     /// The memory that counts towards [`OUTPUT_BYTES_MAX`].
     bytes: usize,
+    /// The fingerprint of the outputs so far.
+    fingerprint: u32,
 }
 
 impl Sink<'_> {
@@ -194,15 +204,37 @@ impl Sink<'_> {
         match outcome {
             Outcome::Unchanged if !self.has_unchanged => {
                 self.has_unchanged = true;
+                // This output is the same for every route.
+                self.add_to_fingerprint(0, 0);
                 self.push(rule, None, None);
             }
             Outcome::NoMatch | Outcome::Unchanged => {}
             Outcome::Selected(objects) => {
-                for object in objects {
+                for (item, object) in objects {
+                    self.add_to_fingerprint(rule.identity, item);
                     self.push(rule, Some(object), None);
                 }
             }
-            Outcome::Defect(reason) => self.push(rule, None, Some(reason)),
+            Outcome::Defect(reason) => {
+                self.add_to_fingerprint(rule.identity, u32::MAX);
+                self.push(rule, None, Some(reason));
+            }
+        }
+    }
+
+    fn add_to_fingerprint(&mut self, route: u32, item: u32) {
+        self.fingerprint = stable_hash([self.fingerprint, route, item].map(u32::to_le_bytes).as_flattened());
+    }
+
+    /// Marks the outputs of a message that has several outputs.
+    fn finish(self) {
+        let outputs = &mut self.outputs[self.first..];
+        let count = outputs.len() as u32;
+        if count > 1 {
+            for output in outputs {
+                output.fingerprint = self.fingerprint;
+                output.is_last = output.index + 1 == count;
+            }
         }
     }
 
@@ -218,6 +250,8 @@ impl Sink<'_> {
         let mut output = Output {
             message: self.row.message.clone(),
             index: (self.outputs.len() - self.first) as u32,
+            fingerprint: 0,
+            is_last: true,
             route: rule.name.clone(),
             selected,
             enrichments: self.rules.enrich(self.row.twin),

@@ -1,5 +1,7 @@
 //! The stored form of an [`Output`], which is part of a parked message. It is written from feature level 3 on.
 
+use std::num::NonZeroU32;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -23,6 +25,8 @@ pub(crate) struct StoredOutput {
     properties: Vec<(Base64, Base64)>,
     body: Base64,
     index: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    fingerprint: Option<NonZeroU32>,
     route: String,
     selected: Option<Base64>,
     enrichments: Vec<(String, String)>,
@@ -71,6 +75,7 @@ impl From<Output> for StoredOutput {
             properties: record.properties().map(|(name, value)| (Base64(name), Base64(value))).collect(),
             body: Base64(record.body.clone()),
             index: output.index,
+            fingerprint: NonZeroU32::new(output.fingerprint),
             route: output.route.to_string(),
             selected: output.selected.map(Base64),
             enrichments: output.enrichments,
@@ -108,6 +113,9 @@ impl TryFrom<StoredOutput> for Output {
         Ok(Output {
             message,
             index: stored.index,
+            fingerprint: stored.fingerprint.map_or(0, NonZeroU32::get),
+            // A parked output is resent alone.
+            is_last: true,
             route: stored.route.into(),
             selected: stored.selected.map(|selected| selected.0),
             enrichments: stored.enrichments,

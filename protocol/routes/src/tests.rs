@@ -9,7 +9,7 @@ use fleetline_types::{Offset, PartitionId, TimestampMs};
 use serde_json::{Value, json};
 
 use crate::setting::Routing;
-use crate::{Counts, Message, Origin, Output, RouteCount, Rules, Template};
+use crate::{Counts, Message, Origin, Output, Position, RouteCount, Rules, Template};
 
 fn message(origin: Origin, record: &RecordRef<'_>) -> Message {
     let record = record.alone().unwrap();
@@ -185,7 +185,7 @@ fn routes_without_select_share_one_output() {
     let message = telemetry(r#"{"a":1}"#);
     assert_eq!(bodies(&rules, &message), [r#"{"a":1}"#, r#"{"b":1}"#, r#"{"connectionDeviceId":"pump"}"#]);
     let (outputs, counts) = evaluate(&rules, &message);
-    assert_eq!(outputs.iter().map(Output::id).collect::<Vec<_>>(), ["3-7-0", "3-7-1", "3-7-2"]);
+    assert_eq!(outputs.iter().map(Output::id).collect::<Vec<_>>(), ["3-7-0-FP", "3-7-1-FP", "3-7-2-FP"]);
     assert_eq!(counts.iter().map(|(_, count)| count.matched).collect::<Vec<_>>(), [1; 4]);
 }
 
@@ -319,12 +319,14 @@ fn templates_keep_values_within_their_topic_level() {
 fn the_stored_form_of_an_output_is_pinned() {
     let stored = concat!(
         r#"{"origin":{"stream":"s"},"partition":3,"offset":7,"enqueuedMs":1500,"key":"cHVtcA==","timeMs":0,"flags":0,"#,
-        r#""system":[[21,"cw=="]],"properties":[["YQ==","Yg=="]],"body":"/w==","index":2,"route":"r","selected":"e30=","#,
+        r#""system":[[21,"cw=="]],"properties":[["YQ==","Yg=="]],"body":"/w==","index":2,"fingerprint":9,"route":"r","selected":"e30=","#,
         r#""enrichments":[["k","v"]],"defect":"why"}"#,
     );
     let output = Output {
         message: Message { origin: Origin::Stream("s".into()), ..from_device(&[], &[("a", "b")], b"\xff") },
         index: 2,
+        fingerprint: 9,
+        is_last: true,
         route: "r".into(),
         selected: Some("{}".into()),
         enrichments: vec![("k".to_owned(), "v".to_owned())],
@@ -332,4 +334,26 @@ fn the_stored_form_of_an_output_is_pinned() {
     };
     assert_eq!(serde_json::to_string(&output).unwrap(), stored);
     assert_eq!(serde_json::to_string(&serde_json::from_str::<Output>(stored).unwrap()).unwrap(), stored);
+}
+
+#[test]
+fn a_position_inside_a_message_applies_only_to_the_same_outputs() {
+    let outputs = |condition: &str, select: &str| {
+        let rules = routes(json!([{ "each": "$body.all", "condition": condition, "select": select }]));
+        evaluate(&rules, &telemetry(r#"{"all":[1,2,3]}"#)).0
+    };
+    let first = outputs("$item < 3", "$item AS a");
+    let renamed = outputs("$item < 3", "$item AS b");
+    let shifted = outputs("$item > 1", "$item AS a");
+    let inside = Position::after(&first[0]);
+    assert!(inside.covers(&renamed[0]) && !inside.covers(&renamed[1]));
+    assert_eq!(first[0].id(), renamed[0].id());
+    assert!(!inside.covers(&shifted[0]));
+    assert_ne!(first[0].id(), shifted[0].id());
+    assert!(inside.advanced_to(Position::after(&shifted[0])).covers(&shifted[0]));
+    assert_eq!(inside.advanced_to(Position::at(inside.offset)), inside);
+
+    let complete = Position::after(&first[1]);
+    assert!(outputs("true", "$item AS a").iter().all(|output| complete.covers(output)));
+    assert_eq!(complete.advanced_to(inside), complete);
 }

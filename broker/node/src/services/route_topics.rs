@@ -5,15 +5,13 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use fleetline_delivery::TopicPartitions;
-use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::HubError;
-use fleetline_topics_tier::{RULES_SETTING, Topics, TopicsError};
+use fleetline_topics_tier::{Topics, TopicsError};
 use fleetline_types::PartitionId;
 
 /// MQTT topics, as routes see them.
 pub(super) struct RouteTopics {
     pub(super) topics: Arc<Topics>,
-    pub(super) cluster: Arc<dyn Cluster>,
 }
 
 impl fmt::Debug for RouteTopics {
@@ -34,9 +32,5 @@ impl TopicPartitions for RouteTopics {
     fn partition_of(&self, topic: &str) -> Option<PartitionId> {
         let broker = self.topics.opened().filter(|broker| !broker.is_moving(topic))?;
         Some(broker.partition_of(topic))
-    }
-
-    fn rules_version(&self) -> u64 {
-        self.cluster.setting(RULES_SETTING).version
     }
 }

@@ -35,9 +35,6 @@ pub trait TopicPartitions: std::fmt::Debug + Send + Sync + 'static {
 
     /// The partition of a topic. `None` while a topic rule that affects it is being changed.
     fn partition_of(&self, topic: &str) -> Option<PartitionId>;
-
-    /// Changes whenever a topic may have moved to another partition.
-    fn rules_version(&self) -> u64;
 }
 
 /// What a destination knows about its endpoint and its hub.

@@ -3,13 +3,13 @@
 use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
 
 use crate::endpoints::webhook::handshake::VALIDATIONS;
-use crate::endpoints::{copies, files};
+use crate::endpoints::{copied, files};
 use crate::parked;
 
 /// The kinds of documents that endpoints store. Each key starts with the name of its endpoint, and the documents of a deleted
 /// endpoint are deleted too.
 pub const DOCUMENTS: &[DocumentKind] = &[
-    copies::POSITIONS.after_restore(AfterRestore::Rewrite(copies::move_position)),
+    copied::POSITIONS.after_restore(AfterRestore::Rewrite(copied::move_position)),
     parked::PARKED.after_restore(AfterRestore::Rewrite(parked::after_restore)),
     VALIDATIONS.after_restore(AfterRestore::Keep),
     // The endpoint continues at its checkpoint, and chooses names that no file has.
@@ -40,7 +40,7 @@ mod tests {
 
     #[test]
     fn every_kind_of_document_is_pinned() {
-        assert_pinned(copies::POSITIONS);
+        assert_pinned(copied::POSITIONS);
         assert_pinned(parked::PARKED);
         assert_pinned(VALIDATIONS);
         assert_pinned(files::PLANS);

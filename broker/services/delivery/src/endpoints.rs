@@ -1,6 +1,7 @@
 //! The kinds of endpoints. Each kind is a module, and is constructed here.
 
-pub(crate) mod copies;
+pub(crate) mod copied;
+mod copies;
 pub(crate) mod files;
 mod influxdb;
 mod json;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::{Hub, HubError};
-use fleetline_routes::{Origin, Output};
+use fleetline_routes::{Origin, Output, Position};
 use fleetline_runtime::cursor::{Checkpoint, Cursor, Start};
 use fleetline_runtime::page::Page;
 use fleetline_types::{Backoff, Offset, PartitionId, Term, mutant};
@@ -78,10 +78,6 @@ pub(crate) async fn run(endpoint: Arc<ActiveEndpoint>, partition: PartitionId, o
     tokio::join!(biased; follower.run(), resender.run());
 }
 
-fn position(output: &Output) -> (Offset, u32) {
-    (output.message.offset, output.index)
-}
-
 /// The failures of the oldest pending output.
 struct Streak {
     /// The consecutive failures that may be this output's fault.
@@ -126,7 +122,7 @@ struct Follower {
     parking: Arc<Parking>,
     wakeups: watch::Receiver<()>,
     /// The outputs at or after the cursor that are delivered or parked, because lanes advance at different speeds.
-    finished: BTreeSet<(Offset, u32)>,
+    finished: BTreeSet<Position>,
     /// The records before this offset are in the counts of the routes.
     counted: Offset,
     /// Follows the endpoint's speed, so that a step doesn't evaluate much more than it can deliver.
@@ -334,7 +330,7 @@ impl Follower {
         work.next = selection.next;
         work.lag = page.lag + (page.next.0 - selection.next.0);
         if !self.finished.is_empty() {
-            selection.outputs.retain(|output| !self.finished.contains(&position(output)));
+            selection.outputs.retain(|output| !self.finished.contains(&Position::before(output)));
         }
         if !selection.outputs.is_empty() {
             let page_bytes: usize = page.batches.iter().map(|stored| stored.batch.len()).sum();
@@ -406,7 +402,7 @@ impl Follower {
             .filter(|_| !mutant("a route's checkpoint passes an undelivered message"))
             .unwrap_or(end);
         let finished = lanes.iter().flat_map(|lane| &lane.outputs[..lane.finished]);
-        self.finished.extend(finished.map(position).filter(|(offset, _)| *offset >= next));
+        self.finished.extend(finished.map(Position::before).filter(|position| position.offset >= next.0));
         self.move_cursor(cursor, next);
         let count: usize = lanes.iter().map(|lane| lane.finished).sum();
         self.has_delivered |= count > 0;
@@ -417,7 +413,7 @@ impl Follower {
 
     fn move_cursor(&mut self, cursor: &mut Cursor<Checkpoint>, next: Offset) {
         cursor.next = next;
-        self.finished = self.finished.split_off(&(next, 0));
+        self.finished = self.finished.split_off(&Position::at(next.0));
         self.progress.advanced(next);
     }
 
@@ -426,7 +422,7 @@ impl Follower {
         let outage = self.progress.report.lock().outage.clone().unwrap_or_default();
         let reason = format!("skipped by an operator after this error: {}", outage.reason);
         self.parking.park(output, &reason, Retry::Never).await?;
-        self.finished.insert(position(output));
+        self.finished.insert(Position::before(output));
         self.has_delivered = true;
         self.recovered();
         self.endpoint.gate.open();

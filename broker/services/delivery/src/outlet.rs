@@ -37,13 +37,15 @@ impl Outlet {
     }
 
     /// How many of these outputs fit into the next batch. That is at least one, and a batch ends before a defect.
+    /// The outputs of a message stay together if they fit into one batch.
     pub(crate) fn batch_len(&self, outputs: &[Output]) -> usize {
         let mut bytes = 0;
         let fitting = outputs.iter().take(self.limits.batch_outputs).take_while(|output| {
             bytes += output.size();
             bytes <= self.limits.batch_bytes && output.defect.is_none()
         });
-        fitting.count().max(1)
+        let count = fitting.count().max(1);
+        outputs.iter().take(count).rposition(|output| output.is_last).map_or(count, |last| last + 1)
     }
 
     /// Waits until fewer than [`Limits::in_flight`] calls are in progress. Hold the result during [`Outlet::deliver`].

@@ -5,14 +5,17 @@
 
 /// The name and the value of each document.
 pub(crate) const DOCUMENTS: &[(&str, &str)] = &[
-    ("route/from/copies/3", r#"{"generation":1,"mapping":2,"partition":3,"offset":4,"index":5}"#),
+    (
+        "route/from/copies/3",
+        r#"{"generation":1,"partition":3,"offset":4,"fingerprint":2,"index":5,"listed":[[6,7,8]]}"#,
+    ),
     (
         "route/parked/db/00000000000000000007-0000001",
         concat!(
             r#"{"offset":7,"index":1,"route":"r","key":"d","enqueuedMs":2,"parkedMs":3,"reason":"why","failedMs":4,"#,
             r#""attempts":2,"retries":1,"nextAttemptMs":5,"output":{"origin":"devices","partition":0,"offset":7,"#,
             r#""enqueuedMs":2,"key":"ZA==","timeMs":1,"flags":1,"system":[[1,"bQ=="]],"properties":[["YQ==","Yg=="]],"#,
-            r#""body":"e30=","index":1,"route":"r","selected":"e30=","enrichments":[["k","v"]],"defect":"why"}}"#,
+            r#""body":"e30=","index":1,"fingerprint":9,"route":"r","selected":"e30=","enrichments":[["k","v"]],"defect":"why"}}"#,
         ),
     ),
     (

@@ -1,7 +1,7 @@
 //! Appends copies of outputs to the hub's own partitions, exactly once. The endpoint kinds `stream` and `topic` share this.
 //!
-//! Each destination partition has a [`Position`] for each endpoint and source partition. A guarded append stores a batch and
-//! moves that position in one entry. Outputs before the position are left out, so the follower's checkpoint can lag.
+//! Each destination partition has a position for each endpoint and source partition. A guarded append stores a batch and
+//! moves that position in one entry. Outputs that are already [`Copied`] are left out, so the follower's checkpoint can lag.
 //!
 //! Invariants:
 //! 1. All batches are built before the first batch is stored. So nothing is stored after an output that is refused.
@@ -11,51 +11,21 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use fleetline_batch::{BatchBuilder, Compression, Producer, PushError, RecordView};
-use fleetline_devices::after_restore::documents::Offsets;
 use fleetline_devices::{Condition, GuardedAppend, Request};
 use fleetline_hub::devices::hub::answered;
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_iothub::bag::internal::HOPS;
-use fleetline_routes::Output;
 use fleetline_routes::setting::ROUTING;
+use fleetline_routes::{Output, Position};
 use fleetline_runtime::documents::Versioned;
-use fleetline_runtime::{Codec, Table};
 use fleetline_types::{PartitionId, mutant};
 use futures::future::{join_all, try_join_all};
-use serde::{Deserialize, Serialize};
 
+use super::copied::{Copied, POSITIONS, StoredPosition};
 use crate::destination::{Batch, Context, Failure};
 
 /// How often routes may copy a message from one stream or topic to the next.
 const HOPS_MAX: u8 = 3;
-
-const CODEC: Codec<Position> = Codec::json();
-/// By endpoint and source partition, in the destination partition.
-pub(crate) const POSITIONS: Table<Position> = Table::new("route/from/", CODEC);
-
-/// The first output of a source partition that a destination partition hasn't got.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Position {
-    generation: u64,
-    /// See [`Copies::mapping`].
-    mapping: u32,
-    /// The source partition.
-    partition: u32,
-    offset: u64,
-    index: u32,
-}
-
-/// Moves a position with the records of its source partition, after a restore or a recovery.
-pub(crate) fn move_position(stored: &Bytes, _: PartitionId, offsets: &dyn Offsets) -> Option<Bytes> {
-    if mutant("a restored position keeps its old offset") {
-        return Some(stored.clone());
-    }
-    let old = CODEC.decode(stored.clone()).ok()?;
-    let offset = offsets.position(old.partition, old.offset);
-    // If the record is gone, the offset belongs to another record now.
-    let index = if offsets.record(old.partition, old.offset) == Some(offset) { old.index } else { 0 };
-    Some(CODEC.encode(&Position { offset, index, ..old }))
-}
 
 /// Adds the copy of the output at this position of the batch. The last argument is the value of its property [`HOPS`].
 pub(super) type PushCopy<'a> =
@@ -65,9 +35,6 @@ pub(super) type PushCopy<'a> =
 pub(super) struct Copies<'a> {
     pub(super) context: &'a Context,
     pub(super) batch: Batch<'a>,
-    /// Identifies how outputs are assigned to partitions. A position that was stored under another assignment can be ahead of
-    /// outputs that its partition never got, so it is ignored.
-    pub(super) mapping: u32,
     pub(super) push: &'a PushCopy<'a>,
 }
 
@@ -77,7 +44,7 @@ struct Pending {
     /// The version of the position's document.
     version: u64,
     /// Each batch, with the position after it.
-    batches: Vec<(Bytes, Position)>,
+    batches: Vec<(Bytes, StoredPosition)>,
 }
 
 fn hops_of(record: &RecordView) -> u8 {
@@ -97,37 +64,27 @@ impl Copies<'_> {
         format!("{}/{}", self.context.name, self.batch.partition.0)
     }
 
-    fn after(&self, output: &Output) -> Position {
-        Position {
-            generation: self.context.generation,
-            mapping: self.mapping,
-            partition: self.batch.partition.0,
-            offset: output.message.offset.0,
-            index: output.index + 1,
-        }
-    }
-
-    /// The version of a partition's position, and the offset and index of the first output that the partition needs.
-    async fn load(&self, partition: PartitionId) -> Result<(u64, (u64, u32)), Failure> {
+    /// The version of a partition's position, and the outputs that the partition doesn't need.
+    async fn load(&self, partition: PartitionId) -> Result<(u64, Copied), Failure> {
         if self.batch.is_resend {
-            return Ok((0, (0, 0)));
+            return Ok((0, Copied::default()));
         }
         let devices = self.context.cluster.devices();
         // An outdated position has an outdated version, so the guard refuses the append.
         let Versioned { version, value } =
             POSITIONS.get_unconfirmed(&*devices, partition, &self.key()).await?;
-        let next = match value {
+        let copied = match value {
             Some(stored)
                 if stored.generation != self.context.generation
                     && !mutant("a position of an earlier generation is believed") =>
             {
                 self.check_generation().await?;
-                (0, 0)
+                Copied::default()
             }
-            Some(stored) if stored.mapping == self.mapping => (stored.offset, stored.index),
-            _ => (0, 0),
+            Some(stored) => Copied::from(&stored),
+            None => Copied::default(),
         };
-        Ok((version, next))
+        Ok((version, copied))
     }
 
     /// A node that has missed a replay must not overwrite the position of the new generation.
@@ -145,13 +102,18 @@ impl Copies<'_> {
 
     /// Builds the batches with the outputs that a partition doesn't have yet.
     async fn prepare(&self, partition: PartitionId, outputs: &[usize]) -> Result<Pending, Failure> {
-        let (version, next) = self.load(partition).await?;
+        let (version, mut copied) = self.load(partition).await?;
+        copied.advance(Position::before(&self.batch.outputs[0]));
+        let is_spread = outputs.len() < self.batch.outputs.len();
+        let finish = |builder: &mut BatchBuilder, copied: &Copied| {
+            let batch = builder.finish(Producer::default(), Compression::None)?;
+            Some((batch, copied.to_stored(self.context.generation, self.batch.partition)))
+        };
         let mut batches = Vec::new();
         let mut builder = BatchBuilder::default().with_large_records();
-        let mut reached = None;
         for &at in outputs {
             let output = &self.batch.outputs[at];
-            if (output.message.offset.0, output.index) < next {
+            if copied.contains(output) {
                 continue;
             }
             let hops = hops_of(&output.message.record);
@@ -161,13 +123,17 @@ impl Copies<'_> {
             }
             let mut pushed = (self.push)(&mut builder, at, &[hops + 1]);
             if pushed == Err(PushError::Full) {
-                batches.extend(builder.finish(Producer::default(), Compression::None).zip(reached));
+                batches.extend(finish(&mut builder, &copied));
                 pushed = (self.push)(&mut builder, at, &[hops + 1]);
             }
             pushed.map_err(|error| Failure::refused_at(at, error))?;
-            reached = Some(self.after(output));
+            if is_spread {
+                copied.list(output);
+            } else {
+                copied.advance(Position::after(output));
+            }
         }
-        batches.extend(builder.finish(Producer::default(), Compression::None).zip(reached));
+        batches.extend(finish(&mut builder, &copied));
         Ok(Pending { partition, version, batches })
     }
 
@@ -205,35 +171,5 @@ impl Copies<'_> {
             version = reply.number;
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The records 10 to 19 move to 1010.
-    struct Moved;
-
-    impl Offsets for Moved {
-        fn position(&self, _: u32, offset: u64) -> u64 {
-            offset.clamp(10, 20) + 1000
-        }
-
-        fn record(&self, _: u32, offset: u64) -> Option<u64> {
-            (10..20).contains(&offset).then_some(offset + 1000)
-        }
-    }
-
-    /// A destination can be newer than its restored source. The source's next records must not be taken for duplicates.
-    #[test]
-    fn a_position_moves_with_its_source() {
-        let moved = |offset| {
-            let stored =
-                CODEC.encode(&Position { generation: 1, mapping: 0, partition: 0, offset, index: 2 });
-            let moved = CODEC.decode(move_position(&stored, PartitionId(0), &Moved).unwrap()).unwrap();
-            (moved.offset, moved.index)
-        };
-        assert_eq!([moved(5), moved(15), moved(20), moved(30)], [(1010, 0), (1015, 2), (1020, 0), (1020, 0)]);
     }
 }

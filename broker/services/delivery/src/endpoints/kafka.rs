@@ -22,6 +22,7 @@ use fleetline_kafka::{
     ErrorCode, MetadataRequest, MetadataResponse, ProducePartition, ProducePartitionResponse, ProduceRequest,
     ProduceResponse, ProduceTopic,
 };
+use fleetline_routes::Position;
 use fleetline_routes::setting::Kafka;
 use fleetline_types::PartitionId;
 use futures::future::join_all;
@@ -29,7 +30,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use self::connection::{Address, Connections};
-use self::records::{Part, Position};
+use self::records::Part;
 use crate::destination::{Batch, Context, Destination, Failure, Limits};
 
 /// How long the leaders of the topic's partitions are used before they are looked up again.
@@ -49,7 +50,7 @@ struct Layout {
 struct Accepted {
     /// The topic's partition count at that time, which decides where each output belongs.
     partitions: usize,
-    /// The last accepted output in each partition of the topic.
+    /// The position after the last accepted output in each partition of the topic.
     positions: BTreeMap<usize, Position>,
 }
 
@@ -211,8 +212,8 @@ impl KafkaEndpoint {
         if batch.is_resend {
             return;
         }
-        if let Some(end) = batch.outputs.last().filter(|_| is_delivered).map(records::position) {
-            accepted.positions.retain(|_, position| *position > end);
+        if let Some(end) = batch.outputs.last().filter(|_| is_delivered).map(Position::after) {
+            accepted.positions.retain(|_, position| position.is_past(end));
         }
         let mut all = self.accepted.lock();
         if accepted.positions.is_empty() {

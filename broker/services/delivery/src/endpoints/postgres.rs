@@ -16,7 +16,7 @@ mod tests;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fleetline_routes::Output;
+use fleetline_routes::Position;
 use fleetline_routes::setting::{OnConflict, Postgres};
 use parking_lot::Mutex;
 use tokio_postgres::Client;
@@ -50,8 +50,6 @@ const MESSAGES_COLUMNS: &str =
 /// The advisory lock under which tables are created. `IF NOT EXISTS` fails if two sessions create a table at the same time.
 const CREATION_LOCK: i64 = i64::from_be_bytes(*b"fleetlin");
 
-/// An output's offset, and its index among the outputs of its record.
-type Position = (i64, i64);
 type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
 /// A table and the connections to its server.
@@ -122,9 +120,12 @@ impl PostgresTable {
 
     async fn transact(&self, client: &Client, batch: Batch<'_>) -> Result<(), Failure> {
         client.batch_execute(BEGIN).await.map_err(failed)?;
-        let stored =
-            if batch.is_resend { (0, 0) } else { self.advance(client, batch).await.map_err(failed)? };
-        let first = batch.outputs.partition_point(|output| position(output) < stored);
+        let stored = if batch.is_resend {
+            Position::default()
+        } else {
+            self.advance(client, batch).await.map_err(failed)?
+        };
+        let first = batch.outputs.partition_point(|output| stored.covers(output));
         let groups = rows::group(&batch.outputs[first..])
             .map_err(|(index, reason)| Failure::refused_at(first + index, reason))?;
         for rows in groups {
@@ -155,9 +156,10 @@ impl PostgresTable {
             self.positions
         );
         let row = client.query_typed_one(&lock, &key).await?;
-        let stored: Position = (row.try_get(0)?, row.try_get(1)?);
-        let end = batch.outputs.last().map(position).map_or(stored, |(offset, index)| (offset, index + 1));
-        if end > stored {
+        let stored = from_columns(row.try_get(0)?, row.try_get(1)?);
+        let end = batch.outputs.last().map_or(stored, |last| stored.advanced_to(Position::after(last)));
+        if end != stored {
+            let end = to_columns(end);
             let update = format!(
                 "UPDATE {} SET next_offset = $6, next_index = $7 WHERE ({POSITION_KEY}) = ($1, $2, $3, $4, $5)",
                 self.positions
@@ -191,8 +193,13 @@ impl Destination for PostgresTable {
     }
 }
 
-fn position(output: &Output) -> Position {
-    (output.message.offset.0.cast_signed(), i64::from(output.index))
+/// The values of `next_offset` and `next_index`. The upper half of `next_index` is the fingerprint.
+fn to_columns(position: Position) -> (i64, i64) {
+    (position.offset.cast_signed(), (i64::from(position.fingerprint) << 32) | i64::from(position.index))
+}
+
+fn from_columns(offset: i64, index: i64) -> Position {
+    Position { offset: offset.cast_unsigned(), fingerprint: (index >> 32) as u32, index: index as u32 }
 }
 
 /// Looks before it creates, because `IF NOT EXISTS` needs the privilege to create even if the table exists.

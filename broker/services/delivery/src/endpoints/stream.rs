@@ -62,7 +62,7 @@ impl Destination for StreamDestination {
         let partition = PartitionId::of_stream(stream.number, batch.partition.index() % stream.partitions);
         let push =
             |builder: &mut BatchBuilder, at: usize, hops: &[u8]| push_copy(builder, &batch.outputs[at], hops);
-        let copies = Copies { context: &self.context, batch, mapping: 0, push: &push };
+        let copies = Copies { context: &self.context, batch, push: &push };
         copies.store(BTreeMap::from([(partition, (0..batch.outputs.len()).collect())])).await
     }
 

@@ -10,13 +10,14 @@ use async_trait::async_trait;
 use fleetline_batch::BatchBuilder;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_iothub::bag::internal::HOPS;
-use fleetline_routes::setting::{ROUTING, TopicTarget};
+use fleetline_routes::setting::TopicTarget;
 use fleetline_routes::{Origin, Output, Template};
 use fleetline_topics::message::{LARGE_MESSAGE_BYTES_MAX, Outgoing, USER_PROPERTIES_MAX, property};
-use fleetline_types::{PartitionId, TimestampMs, partition_of_key};
+use fleetline_types::{PartitionId, TimestampMs};
 
+use super::copied::SPREAD_OUTPUTS_MAX;
 use super::copies::Copies;
-use crate::destination::{Batch, Context, Destination, Failure, TopicPartitions};
+use crate::destination::{Batch, Context, Destination, Failure, Limits, TopicPartitions};
 
 #[cfg(test)]
 mod tests;
@@ -36,25 +37,6 @@ impl TopicDestination {
         Ok(TopicDestination { context, setting: setting.clone(), template, topics })
     }
 
-    /// A hash of everything that decides the partition of an output.
-    fn mapping(&self) -> u32 {
-        let mut inputs = format!("{}\0{}", self.topics.rules_version(), self.setting.topic);
-        if self.setting.topic.contains("${") {
-            let settings = self.context.cluster.devices().settings();
-            let routing = settings.get(&ROUTING);
-            let is_own = |endpoints: &[String]| endpoints.iter().any(|name| **name == *self.context.name);
-            for route in routing.routes.iter().filter(|route| is_own(&route.endpoint_names)) {
-                inputs.extend([&*route.each, &*route.select]);
-            }
-            for enrichment in
-                routing.enrichments.iter().filter(|enrichment| is_own(&enrichment.endpoint_names))
-            {
-                inputs.extend([&*enrichment.key, &*enrichment.value]);
-            }
-        }
-        partition_of_key(inputs.as_bytes(), u32::MAX).0
-    }
-
     /// The topic of an output that MQTT clients can receive.
     fn topic_of(&self, output: &Output) -> Result<String, String> {
         if output.size() > LARGE_MESSAGE_BYTES_MAX {
@@ -69,9 +51,12 @@ impl TopicDestination {
 
 #[async_trait]
 impl Destination for TopicDestination {
+    fn limits(&self) -> Limits {
+        Limits { batch_outputs: SPREAD_OUTPUTS_MAX, ..Limits::default() }
+    }
+
     async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {
         self.topics.ensure().await?;
-        let mapping = self.mapping();
         let mut topics = Vec::with_capacity(batch.outputs.len());
         let mut targets: BTreeMap<PartitionId, Vec<usize>> = BTreeMap::new();
         for (at, output) in batch.outputs.iter().enumerate() {
@@ -96,7 +81,7 @@ impl Destination for TopicDestination {
             };
             builder.push(&message.record(now))
         };
-        Copies { context: &self.context, batch, mapping, push: &push }.store(targets).await
+        Copies { context: &self.context, batch, push: &push }.store(targets).await
     }
 
     async fn prepare(&self) -> Result<(), Failure> {

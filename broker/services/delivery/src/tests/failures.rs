@@ -208,3 +208,20 @@ async fn an_endpoint_that_cannot_be_opened_keeps_its_messages() {
     mock.expect(&["1"]).await;
     assert!(issues(&world).is_empty());
 }
+
+/// After the change, the index of the delivered output belongs to an output that both versions of the route make.
+#[tokio::test(start_paused = true)]
+async fn a_route_that_changes_inside_a_message_loses_no_output() {
+    let (world, mock) = start(one_by_one(), 1);
+    let route =
+        |condition| routing(json!({ "each": "$body.all", "condition": condition, "select": "$item AS n" }));
+    world.configure(route("$item > 0"));
+    mock.fail_on("2", Failure::endpoint("down"));
+    send(&world.hub, "d", r#"{"all":[1,2,3]}"#);
+    mock.expect(&[r#"{"n":1}"#]).await;
+    world.configure(route("$item > 1"));
+    let calls = mock.calls();
+    until(async || mock.calls() > calls + 1).await;
+    mock.accept_all();
+    mock.expect(&[r#"{"n":1}"#, r#"{"n":2}"#, r#"{"n":3}"#]).await;
+}

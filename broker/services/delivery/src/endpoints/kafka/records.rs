@@ -4,26 +4,19 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use fleetline_kafka::{BatchWriter, partition_for_key};
-use fleetline_routes::Output;
+use fleetline_routes::{Output, Position};
 
 use crate::destination::Batch;
 
 /// The start of the names of the headers that the hub sets. An application property can't have such a name.
 const HUB_HEADERS: &str = "fleetline-";
 
-/// The offset and the index of an output. They order the outputs of a source partition.
-pub(super) type Position = (u64, u32);
-
-pub(super) fn position(output: &Output) -> Position {
-    (output.message.offset.0, output.index)
-}
-
 /// The records for one partition of the topic.
 pub(super) struct Part {
     pub(super) partition: usize,
     /// One record batch.
     pub(super) records: Bytes,
-    /// The position of the last output in `records`.
+    /// The position after the last output in `records`.
     pub(super) last: Position,
 }
 
@@ -44,10 +37,10 @@ pub(super) fn split(batch: Batch<'_>, partitions: usize, accepted: &BTreeMap<usi
         let key = Some(&output.message.key()[..]).filter(|key| !key.is_empty());
         let partition =
             key.map_or(batch.partition.0 as usize % partitions, |key| partition_for_key(key, partitions));
-        if accepted.get(&partition).is_none_or(|last| position(output) > *last) {
+        if accepted.get(&partition).is_none_or(|last| !last.covers(output)) {
             let (writer, last) = writers.entry(partition).or_default();
             push(writer, output, key);
-            *last = position(output);
+            *last = Position::after(output);
         }
     }
     let part = |(partition, (writer, last)): (usize, (BatchWriter, Position))| Part {

@@ -1,6 +1,7 @@
 //! Statements and rows. The cases `routing.postgres.*` of `jepsen/interop` use a real server.
 
 use bytes::Bytes;
+use fleetline_routes::Output;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
@@ -97,4 +98,11 @@ async fn a_server_that_closes_the_connection_fails_the_endpoint() {
     assert_eq!(request, (8 << 32) | 80_877_103);
     assert!(matches!(outcome, Err(Failure::Endpoint { .. })), "{outcome:?}");
     assert!(table.idle.lock().is_empty());
+}
+
+#[test]
+fn a_position_fits_into_its_two_columns() {
+    let position = Position { offset: 7, fingerprint: u32::MAX, index: 2 };
+    assert_eq!(to_columns(position), (7, -4_294_967_294));
+    assert_eq!(from_columns(7, -4_294_967_294), position);
 }

@@ -40,7 +40,8 @@ async fn lost_answers_and_late_requests_store_nothing_twice() {
     let (hub, partition) = hub();
     let destination = destination(context(&hub, "e"));
     let second_element = Output { index: 1, ..output(0, "d", "b") };
-    let outputs = [output(0, "d", "a"), second_element, output(1, "d", "c"), output(5, "d", "d")];
+    let first_element = Output { is_last: false, ..output(0, "d", "a") };
+    let outputs = [first_element, second_element, output(1, "d", "c"), output(5, "d", "d")];
     hub.asks.next(Fate::unheard());
     assert!(destination.deliver(batch(&outputs[..1])).await.is_err());
     hub.asks.next(Fate::stray());

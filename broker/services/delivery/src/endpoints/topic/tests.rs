@@ -1,6 +1,6 @@
 //! Copies into MQTT topics, on the in-memory hub.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use fleetline_hub::memory::{Fate, MemoryHub, MemoryOptions};
@@ -14,7 +14,7 @@ use crate::testkit::{batch, context, output};
 /// Two partitions. Topics that end in `b` are in the second partition until a topic rule changes.
 #[derive(Debug, Default)]
 struct TwoPartitions {
-    rules_version: AtomicU64,
+    has_moved: AtomicBool,
 }
 
 #[async_trait]
@@ -24,11 +24,7 @@ impl TopicPartitions for TwoPartitions {
     }
 
     fn partition_of(&self, topic: &str) -> Option<PartitionId> {
-        Some(PartitionId::of_topics(u32::from(topic.ends_with('b') || self.rules_version() > 0)))
-    }
-
-    fn rules_version(&self) -> u64 {
-        self.rules_version.load(Ordering::SeqCst)
+        Some(PartitionId::of_topics(u32::from(topic.ends_with('b') || self.has_moved.load(Ordering::SeqCst))))
     }
 }
 
@@ -76,9 +72,36 @@ async fn a_topic_that_moves_during_a_retry_loses_no_message() {
     hub.asks.next(Fate::lost());
     assert!(destination.deliver(batch(&outputs)).await.is_err());
     assert_eq!((payloads(&hub, 0).len(), payloads(&hub, 1).len()), (0, 1));
-    topics.rules_version.store(1, Ordering::SeqCst);
+    topics.has_moved.store(true, Ordering::SeqCst);
     destination.deliver(batch(&outputs)).await.unwrap();
-    assert!(payloads(&hub, 1).contains(&Bytes::from_static(b"0")));
+    assert_eq!(payloads(&hub, 1), ["1", "0"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_twin_value_that_changes_during_a_retry_loses_no_message() {
+    let (hub, _, destination) = setup();
+    hub.asks.next(Fate::lost());
+    assert!(destination.deliver(batch(&[alarm(0, "a"), alarm(1, "b")])).await.is_err());
+    destination.deliver(batch(&[alarm(0, "b")])).await.unwrap();
+    destination.deliver(batch(&[alarm(1, "b"), alarm(2, "b")])).await.unwrap();
+    assert_eq!(payloads(&hub, 1), ["1", "0", "2"]);
+}
+
+/// A new leader starts at an older checkpoint, and its batches have other bounds.
+#[tokio::test(start_paused = true)]
+async fn repeated_batches_of_any_size_store_nothing_twice() {
+    let (hub, _, destination) = setup();
+    let site = |offset| if offset % 3 == 0 { "a" } else { "b" };
+    let outputs: Vec<Output> = (0..4500).map(|offset| alarm(offset, site(offset))).collect();
+    for (end, size) in [(10, 4), (20, 1), (3500, SPREAD_OUTPUTS_MAX), (4500, 333)] {
+        for outputs in outputs[..end].chunks(size) {
+            destination.deliver(batch(outputs)).await.unwrap();
+        }
+    }
+    for (partition, name) in [(0, "a"), (1, "b")] {
+        let offsets = (0..4500).filter(|offset| site(*offset) == name);
+        assert_eq!(payloads(&hub, partition), offsets.map(|offset| offset.to_string()).collect::<Vec<_>>());
+    }
 }
 
 #[tokio::test(start_paused = true)]
