@@ -40,7 +40,7 @@ fi
 node_fits || stop "Node 20.19, 22.12 or later is needed and $(node --version) is here: install one (Debian 13 has it), then run this again"
 
 step 2 "workers for Python and Node functions"
-"$root/broker/services/workers/setup.sh" "$target/workers" ||
+WORKER_LANGUAGES=python,node "$root/broker/services/workers/setup.sh" "$target/workers" ||
   stop "the workers' packages could not be installed: PyPI and the npm registry have to be reachable; run this again then"
 
 step 3 "the WebAssembly function"
