@@ -35,7 +35,8 @@ class Commands:
             "kafkaPlain": self.hub.nodes[0].kafka_plain[1],
             "nodes": len(self.hub.nodes),
             "ports": [
-                {"mqtt": node.mqtt[1], "https": node.https[1], "kafka": node.kafka[1]} for node in self.hub.nodes
+                {name: getattr(node, name)[1] for name in ("mqtt", "https", "kafka", "ops", "peer")}
+                for node in self.hub.nodes
             ],
             "binary": os.path.realpath(self.hub.binary),
             "workers": self.hub.nodes[0].workers,
