@@ -101,6 +101,8 @@ pub const DEFINITIONS: &[Definition] = &[
     gauge("fleetline_jobs_running", Unit::Count, "Running jobs, of at most 10; one node reports them"),
     gauge("fleetline_jobs_unfinished", Unit::Count, "Jobs that are scheduled, queued or running; one node reports them"),
     gauge("fleetline_jobs_unfinished_max", Unit::Count, "Limit on unfinished jobs; further jobs are refused"),
+    gauge("fleetline_kafka_buffer_bytes", Unit::Bytes, "Memory reserved for Kafka clients, by kind: requests, batches or responses"),
+    gauge("fleetline_kafka_buffer_bytes_max", Unit::Bytes, "Limit on each kind of fleetline_kafka_buffer_bytes; further requests wait"),
     gauge("fleetline_kafka_connections", Unit::Count, "Open connections of Kafka clients"),
     counter("fleetline_kafka_ended_total", Unit::Count, "Closed connections of Kafka clients, by reason"),
     counter("fleetline_kafka_fetched_records_total", Unit::Count, "Records sent to Kafka consumers"),
