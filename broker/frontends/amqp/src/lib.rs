@@ -74,6 +74,7 @@ use tokio::sync::watch;
 
 pub use documents::DOCUMENTS;
 pub use limits::AmqpLimits;
+pub use outgoing::encode_event;
 
 /// The WebSocket subprotocol of AMQP, as most clients name it.
 pub const WEBSOCKET_PROTOCOL: &str = "AMQPWSB10";

@@ -69,6 +69,16 @@ fn symbol_and_text(w: &mut Writer<'_>, name: &str, text: Option<&str>) {
     }
 }
 
+/// A stored record as the AMQP message that an Event Hubs consumer receives.
+pub fn encode_event(record: &RecordView, offset: u64, enqueued_ms: u64) -> Vec<u8> {
+    let mut message = Vec::with_capacity(512 + record.body.len());
+    if let Some(original) = event_head(&mut message, Stored { record, offset, enqueued_ms }, None) {
+        return original.parts(&message, &record.body).concat();
+    }
+    message.extend_from_slice(&record.body);
+    message
+}
+
 /// Writes the sections before the body of an event for an Event Hubs consumer. The record's body follows, in its
 /// original encoding if that was preserved.
 pub(crate) fn event_head(out: &mut Vec<u8>, stored: Stored<'_>, metric: Option<Metric>) -> Option<Original> {
