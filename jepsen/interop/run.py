@@ -34,7 +34,7 @@ sys.dont_write_bytecode = True
 sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), os.pardir, os.pardir, ".ci"))
 
 from harness import compatibility, namespace  # noqa: E402
-from harness.catalog import DOTNET, GO, HERE, HOME, PARTS, ROOT, Case, all_cases, cases_of  # noqa: E402
+from harness.catalog import DOTNET, GO, HERE, HOME, PARTS, ROOT, Case, all_cases  # noqa: E402
 from harness.schedule import Load, Schedule  # noqa: E402
 from harness.site import Over, Ready, Result, environment  # noqa: E402
 from results import FAILED, PASSED, SKIPPED, Outcome, report  # noqa: E402
@@ -182,17 +182,16 @@ def main() -> int:
         "--shared-network", action="store_true", help="use this machine's ports 8883 and 443"
     )
     options = arguments.parse_args()
-    # This part needs none of the other packages.
     only_dotnet = options.part == ["dotnet"] and not options.write_page
     if not options.no_setup:
-        subprocess.run([os.path.join(HERE, "dotnet/build.sh" if only_dotnet else "setup.sh")], check=True)
+        subprocess.run([os.path.join(HERE, "setup.sh")], check=True)
     lacks_go, lacks_dotnet = why_missing(GO, "go"), why_missing(DOTNET, "dotnet")
     incomplete = (lacks_go and f"no cases in Go: {lacks_go}") or (lacks_dotnet and f"no cases in C#: {lacks_dotnet}")
     if incomplete and options.write_page:
         sys.exit(f"the page needs all cases, but there are {incomplete}")
     programs = [] if lacks_dotnet else [DOTNET]
-    if only_dotnet:
-        every = cases_of(environment(), programs)
+    if only_dotnet and lacks_dotnet:
+        every = []
     else:
         programs += [*([] if lacks_go else [GO]), *([build_rust()] if options.rust else [])]
         every = all_cases(environment(), programs)
@@ -200,6 +199,11 @@ def main() -> int:
     if options.write_page:
         return 0
     cases = chosen(every, options.only, options.skip, options.part)
+    # The function apps of these cases need a compiler.
+    if lacks_dotnet:
+        cases = [case for case in cases if case.part != "dotnet"]
+    if lacks_go:
+        cases = [case for case in cases if not (case.name.startswith("functions.") and ".custom." in case.name)]
     if options.list:
         print("\n".join(f"{case.name}  {case.kind}  {case.part}" for case in cases))
         return 0
@@ -207,6 +211,7 @@ def main() -> int:
     absent = {
         "events.go.*": lacks_go,
         "kafka.go.*": lacks_go,
+        "functions.custom.*": lacks_go,
         "events.rust.*": None if options.rust else "it runs only with --rust",
         "dotnet.*": lacks_dotnet,
     }

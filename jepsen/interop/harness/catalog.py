@@ -37,6 +37,7 @@ JAVA_OPTIONS = (
 )
 # A word at the beginning of a name may stand in several parts; the first that fits has the case.
 PARTS = {
+    "dotnet": ("dotnet.", "functions.dotnet.", "functions.cluster.dotnet.", "functions.bindings.dotnet."),
     "cluster": ("cluster.", "functions.cluster.", "realtime.cluster."),
     "faults": ("fault.",),
     "amqp": ("node.amqp", "raw.amqp.", "service.amqp.", "uamqp."),
@@ -49,7 +50,6 @@ PARTS = {
     "realtime": ("realtime.",),
     "functions": ("functions.",),
     "browser": ("browser.", "manual."),
-    "dotnet": ("dotnet.",),
 }
 
 
@@ -122,7 +122,7 @@ def all_cases(environment: dict[str, str], programs: list[str]) -> list[Case]:
         by_program = pool.map(lambda one: listed_by(*one), case_files().items())
         found = [case for cases in by_program for case in cases]
     found += cases_of(environment, programs)
-    empty = set(PARTS) - {case.part for case in found} - (set() if DOTNET in programs else {"dotnet"})
+    empty = set(PARTS) - {case.part for case in found}
     if empty:
         raise SystemExit(f"parts without a case: {', '.join(sorted(empty))}")
     return found

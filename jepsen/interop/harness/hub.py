@@ -18,6 +18,7 @@ import tempfile
 import time
 import urllib.request
 
+from .catalog import DOTNET
 from .proxy import Relay
 from .records import Reader
 from .rest import Rest
@@ -155,6 +156,8 @@ class Hub:
             self.store.wait_ready()
         environment = self.store.environment() if self.store else dict(os.environ)
         environment["FLEETLINE_FILES_FOLDER"] = os.path.join(self.home, "files")
+        # `dotnet/build.sh` links to the program that it has used.
+        environment["DOTNET_ROOT"] = os.path.dirname(os.path.realpath(os.path.join(os.path.dirname(DOTNET), "dotnet")))
         for number in range(1, count + 1):
             mqtt, https, amqp = (
                 (("127.0.0.1", _free_port()) for _ in range(3)) if relayed else (MQTT, HTTPS, AMQP)
