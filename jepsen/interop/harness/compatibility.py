@@ -120,6 +120,44 @@ TABLES = {
     ),
 }
 
+# Cases named `functions.LANGUAGE.WORD` or `functions.cluster.LANGUAGE.WORD` fill the table of languages.
+FUNCTION_LANGUAGES = {
+    "python": "Python",
+    "node": "Node v4",
+    "node_v3": "Node v3",
+    "typescript": "TypeScript",
+    "dotnet": "C#",
+    "java": "Java",
+    "custom": "Custom handler",
+    "wasm": "WebAssembly",
+}
+FUNCTION_FEATURES = {
+    "http": "HTTP trigger",
+    "aspnet": "ASP.NET Core integration",
+    "timer": "Timer trigger",
+    "telemetry": "Event Hubs trigger",
+    "single": "Event Hubs output, twin input",
+    "event_grid": "Event Grid trigger",
+    "realtime_call": "SignalR trigger",
+    "groups": "SignalR negotiation and output",
+    "twin_change": "Twin trigger",
+    "twin_and_command": "Twin and command outputs",
+    "topics": "MQTT output",
+    "own_hub": "Calls to the app's own hub",
+    "poison": "Poison records",
+    "worker_killed": "Exactly-once effects after a killed worker",
+    "node_killed": "Exactly-once effects after a killed node",
+}
+
+
+def _languages(names: list[str]) -> str:
+    cases = [name.replace(".cluster.", ".").split(".") for name in names if name.startswith("functions.")]
+    tested = {(words[1].removesuffix("_sdk"), word) for words in cases for word in words[2:]}
+    rows = [["Tested", *FUNCTION_LANGUAGES.values()], ["---"] * (len(FUNCTION_LANGUAGES) + 1)]
+    for word, feature in FUNCTION_FEATURES.items():
+        rows.append([feature, *("yes" if (language, word) in tested else "–" for language in FUNCTION_LANGUAGES)])
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in rows)
+
 
 def _version(package: Package) -> str:
     name = re.escape(package.name)
@@ -169,11 +207,13 @@ def _table(table: Table, names: list[str]) -> str:
 def written(page: str, cases: list[Case]) -> str:
     """The page with its tables as the cases have them now."""
     names = [case.name for case in cases]
-    for name, table in TABLES.items():
+    tables = {name: _table(table, names) for name, table in TABLES.items()}
+    tables["function-languages"] = _languages(names)
+    for name, table in tables.items():
         begin, end = f"<!-- cases: {name} -->", "<!-- end -->"
         before, mark, rest = page.partition(begin)
         _, is_closed, after = rest.partition(end)
         if not (mark and is_closed):
             raise SystemExit(f"{PAGE} lacks {begin} or its end")
-        page = f"{before}{begin}\n\n{_table(table, names)}\n\n{end}{after}"
+        page = f"{before}{begin}\n\n{table}\n\n{end}{after}"
     return page
