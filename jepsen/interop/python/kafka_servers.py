@@ -14,6 +14,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from kit import WAIT_S, case, equal, expect, hub, main, runner, until
 from kit_kafka import KIND, Sender, Settings, new_topic, read_until, reader, send_telemetry, settings, unique
+from kit_ports import free_ports
 
 # setup.sh installs the packages of kafka/pom.xml here.
 LIBRARIES = Path(__file__).resolve().parents[3] / "target/interop/kafka/lib"
@@ -21,17 +22,6 @@ JAVA = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx512m", "-cp"
 JAVA += ["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"]
 # These servers take long to start on a busy machine. The limit only catches hangs.
 START_S = 900
-
-
-def free_ports(count: int) -> list[int]:
-    """Free ports above those of the hub, and below those that the kernel gives to connections."""
-    found: list[int] = []
-    for port in range(25_000, 26_000):
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            found.append(port)
-        if len(found) == count:
-            break
-    return found
 
 
 def properties_file(folder: Path, values: Settings) -> str:

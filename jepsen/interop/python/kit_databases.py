@@ -3,10 +3,8 @@
 import contextlib
 import json
 import os
-import random
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 import urllib.parse
@@ -16,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from kit import WAIT_S, skip, until
+from kit_ports import free_ports
 
 PACKAGES = Path(__file__).resolve().parents[3] / "target/interop"
 PASSWORD = "a p@ssword"
@@ -32,17 +31,6 @@ store-enabled = false
 [http]
 bind-address = "127.0.0.1:{port}"
 """
-
-
-def free_ports(count: int) -> list[int]:
-    """Ports below the range of outgoing connections, so that they are still free when a server restarts."""
-    ports: list[int] = []
-    for port in random.sample(range(26_000, 32_000), 100):
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            ports.append(port)
-        if len(ports) == count:
-            return ports
-    raise AssertionError("no free port")
 
 
 def postgres_programs() -> Path:

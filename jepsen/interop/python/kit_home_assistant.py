@@ -2,7 +2,6 @@
 
 import json
 import os
-import socket
 import subprocess
 import sys
 import tempfile
@@ -14,6 +13,7 @@ from typing import Any
 import requests
 
 from kit import WAIT_S, hub, skip, until
+from kit_ports import free_ports
 from kit_topics import PASSWORD, make_client, named
 
 # setup.sh installs the current release, or else an older one and a file that says why.
@@ -81,12 +81,6 @@ class HomeAssistant:
         return answer.json()
 
 
-def _free_port() -> int:
-    with socket.socket() as bound:
-        bound.bind(("127.0.0.1", 0))
-        return int(bound.getsockname()[1])
-
-
 def _configure(folder: Path, root: str, port: int, configuration: dict[str, Any]) -> None:
     """Writes the settings that a user enters on its pages."""
 
@@ -129,7 +123,7 @@ def running(root: str, configuration: dict[str, Any]) -> Iterator[HomeAssistant]
     # Compiled modules, which stay in its own folder, save most of the time of the next start.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
     with tempfile.TemporaryDirectory() as folder:
-        port = _free_port()
+        [port] = free_ports(1)
         _configure(Path(folder), root, port, configuration)
         command = [PROGRAM, "--skip-pip", "--config", folder]
         # This process's own output is the runner's.
