@@ -12,7 +12,7 @@ services:
       - "8883:8883/udp" # Devices: MQTT over QUIC
       - "443:443" # Devices, services, browsers: HTTPS
       - "5671:5671" # Devices, services, Event Hubs clients: AMQP
-      # - "9093:9093" # Kafka clients. Not published by default, because Apache Kafka and Alertmanager use this port too.
+      - "9093:9093" # Kafka clients. Remove this line if Apache Kafka or Alertmanager has the port on this machine.
     volumes:
       - data:/var/lib/fleetline
     restart: unless-stopped

@@ -24,7 +24,8 @@ environmentFrom: []
 service:
   type: LoadBalancer
   annotations: {}
-  ports: { mqtt: 8883, https: 443, amqp: 5671 }
+  # With kafka: null, the service has no Kafka port, and Kafka clients inside Kubernetes connect to the pods.
+  ports: { mqtt: 8883, https: 443, amqp: 5671, kafka: 9093 }
 
 storage:
   size: 20Gi

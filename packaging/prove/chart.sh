@@ -17,3 +17,10 @@ for values in nodes=1 nodes=3 nodes=5,hubName=hub.example,options.audit=required
   seeds=$(sed -n 's/.*FLEETLINE_SEEDS, value: "\(.*\)".*/\1/p' <<<"$text" | tr , '\n' | wc -l)
   echo "$values: $(grep -c '^kind:' <<<"$text") objects, $seeds seeds, $(wc -w <<<"$names") options"
 done
+
+text=$(helm template fleet packaging/chart --set hubName=hub.example,service.ports.kafka=19093)
+for wanted in 'port: 19093, targetPort: kafka' 'KAFKA_SINGLE_ADDRESS, value: "true"' 'KAFKA_ADVERTISE, value: "hub.example:19093"'; do
+  grep -qF "$wanted" <<<"$text" || stop "the chart lacks $wanted"
+done
+text=$(helm template fleet packaging/chart --set service.ports.kafka=null)
+if grep -E 'targetPort: kafka|FLEETLINE_KAFKA' <<<"$text"; then stop "the Kafka port can't be turned off"; fi

@@ -90,7 +90,7 @@ trap '[ $? = 0 ] || tail -n 20 "$work/log" >&2' EXIT
 cd "$work/here"
 # Without a pause, as in the manual: the first command has to wait for the node.
 first_message "$root/var/lib/fleetline/client"
-for port in 8883 443 5671 4434; do
+for port in 8883 443 5671 9093 4434; do
   (: <>"/dev/tcp/$address/$port") || stop "port $port can't be reached from outside the container"
 done
 if (: <>"/dev/tcp/$address/4480") 2>/dev/null; then stop "the operations port can be reached from outside the container"; fi

@@ -84,6 +84,29 @@ fn monitoring() {
     assert!(!written::check_metrics("x", "rate(fleetline_log_bites[1m])").is_empty());
 }
 
+/// Compose and the Helm chart publish each TCP port of the image, except the port between nodes.
+#[test]
+fn client_ports_are_published() {
+    let file = |name: &str| std::fs::read_to_string(tree::root().join("packaging").join(name)).unwrap();
+    let image = file("Containerfile");
+    let exposed = image.lines().find(|line| line.starts_with("EXPOSE")).unwrap();
+    for port in exposed.split(' ').filter_map(|word| word.strip_suffix("/tcp")).filter(|port| *port != "4434")
+    {
+        for (name, start) in [
+            ("compose.yaml", "- \""),
+            ("chart/values.yaml", "ports:"),
+            ("chart/templates/nodes.yaml", "- { name:"),
+        ] {
+            let mentions =
+                |line: &str| line.split(|c: char| !c.is_ascii_digit()).any(|number| number == port);
+            assert!(
+                file(name).lines().any(|line| line.trim().starts_with(start) && mentions(line)),
+                "{name} lacks {port}"
+            );
+        }
+    }
+}
+
 /// What comments cite.
 #[test]
 fn citations() {

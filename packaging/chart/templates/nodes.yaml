@@ -1,4 +1,5 @@
 {{- $name := include "fleetline.name" . -}}
+{{- $hubName := .Values.hubName | default (printf "%s.%s.svc" $name .Release.Namespace) -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -51,11 +52,17 @@ spec:
             - name: POD
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - { name: FLEETLINE_ADVERTISE, value: "$(POD).{{ $name }}-nodes.{{ .Release.Namespace }}.svc" }
-            - { name: FLEETLINE_HUB_NAME, value: {{ .Values.hubName | default (printf "%s.%s.svc" $name .Release.Namespace) | quote }} }
+            - { name: FLEETLINE_HUB_NAME, value: {{ $hubName | quote }} }
             - { name: FLEETLINE_SEEDS, value: {{ include "fleetline.seeds" . | quote }} }
             - { name: FLEETLINE_CLUSTER_KEY, value: /run/secrets/fleetline/cluster.key }
             # The machine's own agents: probes and metrics come from outside of the pod here.
             - { name: FLEETLINE_OPS_LISTEN, value: "0.0.0.0:4480" }
+            {{- $options := .Values.options | default dict }}
+            {{- if and .Values.service.ports.kafka (not (hasKey $options "kafka_single_address")) (not (hasKey $options "kafka_advertise")) }}
+            # Kafka clients outside Kubernetes can't reach the pods, so they must see the service as the only broker.
+            - { name: FLEETLINE_KAFKA_SINGLE_ADDRESS, value: "true" }
+            - { name: FLEETLINE_KAFKA_ADVERTISE, value: "{{ $hubName }}:{{ .Values.service.ports.kafka }}" }
+            {{- end }}
             {{- range $option, $value := .Values.options }}
             - { name: FLEETLINE_{{ $option | upper }}, value: {{ $value | quote }} }
             {{- end }}
@@ -69,6 +76,7 @@ spec:
             - { name: mqtt, containerPort: 8883 }
             - { name: https, containerPort: 443 }
             - { name: amqp, containerPort: 5671 }
+            - { name: kafka, containerPort: 9093 }
             - { name: clients, containerPort: 4433, protocol: UDP }
             - { name: peers, containerPort: 4434 }
             - { name: ops, containerPort: 4480 }

@@ -19,6 +19,9 @@ spec:
     - { name: mqtt, port: {{ .Values.service.ports.mqtt }}, targetPort: mqtt }
     - { name: https, port: {{ .Values.service.ports.https }}, targetPort: https }
     - { name: amqp, port: {{ .Values.service.ports.amqp }}, targetPort: amqp }
+    {{- with .Values.service.ports.kafka }}
+    - { name: kafka, port: {{ . }}, targetPort: kafka }
+    {{- end }}
 ---
 # Nodes among themselves: they find each other before any of them is ready.
 apiVersion: v1
