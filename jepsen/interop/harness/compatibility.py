@@ -148,6 +148,22 @@ FUNCTION_FEATURES = {
     "worker_killed": "Exactly-once effects after a killed worker",
     "node_killed": "Exactly-once effects after a killed node",
 }
+# A case with the word `bindings`, a language and one of these words tests all bindings of that word.
+FUNCTION_BINDINGS = {
+    "storage": ("Blob trigger, input and output", "Queue trigger and output", "Table input and output"),
+    "cosmos": ("Cosmos DB input and output",),
+    "grid": ("Event Grid trigger for telemetry", "Event Grid output"),
+}
+
+
+def _bindings(names: list[str]) -> str:
+    cases = [set(name.split(".")) for name in names if ".bindings." in name]
+    languages = [language for language in FUNCTION_LANGUAGES if any(language in words for words in cases)]
+    rows = [["Tested", *(FUNCTION_LANGUAGES[language] for language in languages)], ["---"] * (len(languages) + 1)]
+    for word, bindings in FUNCTION_BINDINGS.items():
+        marks = ["yes" if any({language, word} <= words for words in cases) else "–" for language in languages]
+        rows += [[binding, *marks] for binding in bindings]
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in rows)
 
 
 def _languages(names: list[str]) -> str:
@@ -209,6 +225,7 @@ def written(page: str, cases: list[Case]) -> str:
     names = [case.name for case in cases]
     tables = {name: _table(table, names) for name, table in TABLES.items()}
     tables["function-languages"] = _languages(names)
+    tables["function-bindings"] = _bindings(names)
     for name, table in tables.items():
         begin, end = f"<!-- cases: {name} -->", "<!-- end -->"
         before, mark, rest = page.partition(begin)
