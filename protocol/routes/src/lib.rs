@@ -19,6 +19,7 @@
 #![deny(missing_docs)]
 
 mod body;
+pub mod grid;
 pub mod import;
 mod message;
 mod output;

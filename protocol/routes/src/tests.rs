@@ -185,7 +185,10 @@ fn routes_without_select_share_one_output() {
     let message = telemetry(r#"{"a":1}"#);
     assert_eq!(bodies(&rules, &message), [r#"{"a":1}"#, r#"{"b":1}"#, r#"{"connectionDeviceId":"pump"}"#]);
     let (outputs, counts) = evaluate(&rules, &message);
-    assert_eq!(outputs.iter().map(Output::id).collect::<Vec<_>>(), ["3-7-0-FP", "3-7-1-FP", "3-7-2-FP"]);
+    assert_eq!(
+        outputs.iter().map(Output::id).collect::<Vec<_>>(),
+        ["3-7-0-44f70edc", "3-7-1-44f70edc", "3-7-2-44f70edc"]
+    );
     assert_eq!(counts.iter().map(|(_, count)| count.matched).collect::<Vec<_>>(), [1; 4]);
 }
 

@@ -1,11 +1,7 @@
 //! Encodes outputs as the body of a webhook's request: plain JSON, CloudEvents 1.0 or Event Grid's schema.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
-
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use fleetline_hub::grid::{event_data, event_type, guid_of};
+use fleetline_routes::grid::message_data;
 use fleetline_routes::setting::{Source, Webhook, WebhookFormat};
 use fleetline_routes::{Origin, Output};
 use fleetline_types::utc::format_time;
@@ -15,20 +11,6 @@ use serde_json::value::{RawValue, to_raw_value};
 use crate::destination::Context;
 
 pub(super) const JSON: &str = "application/json; charset=utf-8";
-
-/// Event Grid's names of system properties. The other properties keep the names that routes use.
-const GRID_NAMES: [(&str, &str); 10] = [
-    ("connectionDeviceId", "iothub-connection-device-id"),
-    ("connectionModuleId", "iothub-connection-module-id"),
-    ("connectionAuthMethod", "iothub-connection-auth-method"),
-    ("connectionDeviceGenerationId", "iothub-connection-auth-generation-id"),
-    ("enqueuedTime", "iothub-enqueuedtime"),
-    ("contentType", "iothub-content-type"),
-    ("contentEncoding", "iothub-content-encoding"),
-    ("messageSource", "iothub-message-source"),
-    ("messageId", "message-id"),
-    ("correlationId", "correlation-id"),
-];
 
 /// The attributes that both event schemas have. It can be read from either schema.
 #[derive(Deserialize)]
@@ -98,22 +80,6 @@ impl Event {
             metadata_version: "1",
         }
     }
-}
-
-/// The `data` of an event for a message.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct MessageData<'a> {
-    body: Body<'a>,
-    properties: BTreeMap<Cow<'a, str>, Cow<'a, str>>,
-    system_properties: BTreeMap<&'static str, String>,
-}
-
-#[derive(Serialize)]
-#[serde(untagged)]
-enum Body<'a> {
-    Json(&'a RawValue),
-    Base64(String),
 }
 
 /// Encodes the requests of one webhook.
@@ -211,18 +177,6 @@ impl<'a> Encoder<'a> {
         let id = guid_of(&[&self.context.cluster_id, &self.context.name, &output.id()]);
         Ok(Event { id, source, subject: Some(subject), kind: kind.to_owned(), time: None, data: Some(data) })
     }
-}
-
-fn message_data(output: &Output) -> MessageData<'_> {
-    let renamed = |(name, value): (&'static str, String)| {
-        (GRID_NAMES.iter().find(|(known, _)| *known == name).map_or(name, |(_, grid_name)| *grid_name), value)
-    };
-    let mut system_properties: BTreeMap<_, _> = output.system().into_iter().map(renamed).collect();
-    if output.message.source() == Some(Source::DeviceMessages) {
-        system_properties.insert("iothub-message-source", "Telemetry".to_owned());
-    }
-    let body = output.json_body().map_or_else(|| Body::Base64(STANDARD.encode(output.body())), Body::Json);
-    MessageData { body, properties: output.text_properties(), system_properties }
 }
 
 /// The schema and the JSON of an event that an Event Grid publisher has sent to a named stream.
