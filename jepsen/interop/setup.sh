@@ -87,6 +87,7 @@ tpm_pins="azure-iot-security-tpm@1.9.3 tss.js@2.0.0"
 python_pins+=" confluent-kafka==2.16.1"
 node_pins+=" kafkajs@2.2.4"
 azurite_pins="azurite@3.35.0"
+storage_client_pins="@azure/storage-blob@12.28.0 @azure/storage-queue@12.27.0 @azure/data-tables@13.3.1"
 # Vouches for people and services.
 issuer_pins="oidc-provider@9.13.3"
 # The last ones that run with Node 18.
@@ -232,6 +233,7 @@ at_once python_packages file-readers "$file_reader_pins"
 at_once node_packages node "$node_pins"
 npm_config_ignore_scripts=true at_once node_packages tpm "$tpm_pins"
 at_once node_packages azurite "$azurite_pins"
+at_once node_packages storage-clients "$storage_client_pins"
 at_once node_packages issuer "$issuer_pins"
 at_once node_packages node-red "$node_red_pins"
 at_once node_packages realtime "$realtime_pins"
@@ -241,6 +243,7 @@ at_once jepsen/interop/dotnet/build.sh
 for job in "${jobs[@]}"; do wait "$job"; done
 # What functions run with, and what `fleetline demo` shows.
 examples/flights/prepare.sh >&2
+jepsen/interop/functions/build_apps.sh >&2
 
 # The WebAssembly app: its component, made by the tool of the samples, beside the folders of its functions.
 wasm_source=jepsen/interop/functions/apps/wasm
