@@ -73,8 +73,8 @@ pub fn function_json(
     directory: &str,
     content: &[u8],
 ) -> Result<Option<FunctionMetadata>, ConvertError> {
-    let json: Json = serde_json::from_slice(content)
-        .map_err(|error| ConvertError::Json { what: "function.json", reason: error.to_string() })?;
+    let json =
+        crate::app_json(content).map_err(|reason| ConvertError::Json { what: "function.json", reason })?;
     if json.get("disabled").and_then(Json::as_bool).unwrap_or(false) {
         return Ok(None);
     }

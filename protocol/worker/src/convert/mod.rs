@@ -6,10 +6,12 @@
 //!
 //! [`Capabilities`]: crate::Capabilities
 
+mod dotnet;
 mod from_worker;
 mod metadata;
 mod to_worker;
 
+pub use dotnet::dotnet_invocation_request;
 pub use from_worker::{error_of, invocation_result, log_line, value_from};
 pub use metadata::{function_from, function_json, metadata_to};
 pub use to_worker::{invocation_request, typed_data};

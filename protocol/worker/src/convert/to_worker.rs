@@ -5,16 +5,18 @@ use std::collections::BTreeMap;
 use serde_json::Value as Json;
 
 use crate::capabilities::Capabilities;
+use crate::deferred::Formats;
 use crate::model::{FunctionError, HttpMessage, Invocation, RetryContext, Value};
 use crate::rpc::{self, parameter_binding::RpcData, typed_data::Data};
 
 /// `invocation` as the message that starts it. `function_id` is the worker's own id of the function.
 #[must_use]
 pub fn invocation_request(
-    invocation: Invocation,
+    mut invocation: Invocation,
     function_id: &str,
     capabilities: Capabilities,
 ) -> rpc::InvocationRequest {
+    let deferred = Formats::take(&mut invocation.metadata);
     let mut metadata: BTreeMap<String, rpc::TypedData> = BTreeMap::new();
     let http = invocation.inputs.iter().find_map(|(_, value)| match value {
         Value::Http(message) => Some(message.as_ref()),
@@ -32,11 +34,14 @@ pub fn invocation_request(
             metadata.extend(given.map(|(name, value)| (name, typed_data(value, capabilities))));
         }
     }
-    let inputs = invocation.inputs.into_iter();
+    let inputs = invocation.inputs.into_iter().map(|(name, value)| {
+        let data = deferred.wrap(&name, &value).unwrap_or_else(|| typed_data(value, capabilities));
+        rpc::ParameterBinding { name, rpc_data: Some(RpcData::Data(data)) }
+    });
     rpc::InvocationRequest {
         invocation_id: invocation.id,
         function_id: function_id.to_owned(),
-        input_data: inputs.map(|(name, value)| parameter(name, value, capabilities)).collect(),
+        input_data: inputs.collect(),
         trigger_metadata: metadata,
         trace_context: invocation
             .trace_parent
@@ -44,10 +49,6 @@ pub fn invocation_request(
         // Absent unless there is a retry policy.
         retry_context: invocation.retry.map(retry_context),
     }
-}
-
-fn parameter(name: String, value: Value, capabilities: Capabilities) -> rpc::ParameterBinding {
-    rpc::ParameterBinding { name, rpc_data: Some(RpcData::Data(typed_data(value, capabilities))) }
 }
 
 fn retry_context(retry: RetryContext) -> rpc::RetryContext {
