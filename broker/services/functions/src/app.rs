@@ -14,6 +14,7 @@
 //! 3. A crash ends all invocations of the process. It is blamed on an invocation only if that invocation ran alone
 //!    ([`InvokeError::Crashed`]). The others are retried in isolation, where they can't harm other invocations.
 
+mod worker_kind;
 mod worker_slot;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -25,7 +26,7 @@ use std::time::{Duration, Instant};
 use fleetline_hub::named_streams::NamedStream;
 use fleetline_hub::traces;
 use fleetline_worker::{Events, Invocation, InvocationResult, LogLine};
-use fleetline_workers::{AppFolder, HttpStream, LogSink, Worker, WorkerError, WorkerKind};
+use fleetline_workers::{AppFolder, HttpStream, LogSink, Worker, WorkerError};
 use parking_lot::{Mutex, RwLock};
 use serde_json::Value as Json;
 use tracing::Instrument;
@@ -36,7 +37,7 @@ use crate::config::host_json::{HostJson, LogLevels};
 use crate::config::spec::FunctionSpec;
 use crate::context::Core;
 use crate::error::FunctionsError;
-use crate::storage::blobs::{self, BlobRef};
+use crate::storage::blobs::BlobRef;
 use crate::storage::function_metadata::StoredApp;
 use crate::storage::manifest::Keys;
 
@@ -143,7 +144,7 @@ pub(crate) struct App {
     pub(crate) private_groups: BTreeSet<String>,
     pub(crate) keys: RwLock<Keys>,
     source: Source,
-    settings: BTreeMap<String, String>,
+    pub(crate) settings: BTreeMap<String, String>,
     host_json: Json,
     main: Arc<WorkerSlot>,
     apart: Arc<WorkerSlot>,
@@ -268,14 +269,7 @@ impl App {
 
     /// Says that the workers for the app's language are missing on `nodes`, and how to install them.
     pub(crate) fn missing_workers(&self, nodes: &str) -> String {
-        if self.kind == "wasm" {
-            return format!("the WebAssembly runtime is unavailable on {nodes} (see the node's log)");
-        }
-        format!(
-            "{} workers are missing on {nodes} (run `fleetline functions workers install DIR`, then start the node \
-             with `--workers DIR`)",
-            self.kind
-        )
+        worker_kind::missing(&self.kind, nodes)
     }
 
     /// Whether this node should leave a function to other nodes for now: it has no worker of this kind, or the worker
@@ -427,36 +421,16 @@ impl App {
 
 /// The directory of the app's files on this node. Downloads and unpacks the archive if necessary.
 async fn folder(core: &Arc<Core>, app: &str, source: &Source) -> Result<PathBuf, FunctionsError> {
-    let blob = match source {
-        Source::Folder(path) => return Ok(path.clone()),
-        Source::Stored(blob) => blob,
-    };
-    let folder = core.options.scratch.join("apps").join(&blob.sha256);
-    if tokio::fs::try_exists(&folder).await? {
-        return Ok(folder);
+    match source {
+        Source::Folder(path) => Ok(path.clone()),
+        Source::Stored(blob) => crate::storage::unpacked::fetch(core, app, blob).await,
     }
-    let bytes = blobs::get(core.devices.as_ref(), app, blob).await?;
-    unpack(core, bytes, folder.clone()).await?;
-    Ok(folder)
-}
-
-/// Unpacks on a thread for blocking work.
-pub(crate) async fn unpack(
-    core: &Arc<Core>,
-    bytes: bytes::Bytes,
-    folder: PathBuf,
-) -> Result<(), FunctionsError> {
-    let options = core.options.clone();
-    let unpacking =
-        tokio::task::spawn_blocking(move || crate::storage::archive::unpack(&bytes, &folder, &options));
-    unpacking.await.map_err(|error| FunctionsError::Disk(error.to_string()))?
 }
 
 /// The JSON in a file of an app. Visual Studio saves these files with a byte order mark.
 pub(crate) fn saved_json(name: &str, bytes: &[u8]) -> Result<Json, FunctionsError> {
-    let json = fleetline_saved::text(bytes)
-        .and_then(|text| serde_json::from_str(&text).map_err(|error| error.to_string()));
-    json.map_err(|error| FunctionsError::Invalid(format!("{name} can't be read: {error}")))
+    fleetline_worker::app_json(bytes)
+        .map_err(|error| FunctionsError::Invalid(format!("{name} can't be read: {error}")))
 }
 
 /// Reads `host.json`; an app without one has the defaults.
@@ -492,15 +466,11 @@ pub(crate) async fn index(
     let host_json = host_json(&root).await?;
     let settings = worker_settings(app, is_held, settings);
     let folder = AppFolder { root, settings, host_json: host_json.clone() };
-    let kind: Arc<dyn WorkerKind> =
-        core.kinds.iter().find(|kind| kind.fits(&folder)).cloned().ok_or_else(|| {
-            let names: Vec<&str> = core.kinds.iter().map(|kind| kind.name()).collect();
-            FunctionsError::Invalid(format!(
-                "none of this node's workers ({}) can run the app: does it have function_app.py, package.json, \
-             function.wasm or function.json at its top?",
-                names.join(", ")
-            ))
-        })?;
+    let choose = {
+        let (core, folder) = (core.clone(), folder.clone());
+        tokio::task::spawn_blocking(move || worker_kind::choose(&core, &folder))
+    };
+    let kind = choose.await.map_err(|error| FunctionsError::Disk(error.to_string()))??;
     let sink: Arc<dyn LogSink> = Arc::new(Sink {
         core: core.clone(),
         app: app.to_owned(),

@@ -59,16 +59,22 @@ impl FileAccess {
 
     /// The file or folder where the user can get to it: itself, or a copy.
     pub(crate) fn to(&self, path: &Path) -> io::Result<PathBuf> {
+        self.to_parts(path, &[])
+    }
+
+    /// As [`FileAccess::to`], but a copy has only these entries of the directory, if any are named.
+    pub(crate) fn to_parts(&self, path: &Path, parts: &[&str]) -> io::Result<PathBuf> {
         if is_reachable(path, self.user) {
             return Ok(path.to_owned());
         }
         let mut made = self.made.lock();
         let source = fs::canonicalize(path)?;
-        let copy = self.copies.join(format!("{:016x}", hash(&self.files(&source)?)));
+        let parts: Vec<PathBuf> = parts.iter().map(|part| source.join(part)).collect();
+        let copy = self.copies.join(format!("{:016x}", hash(&self.files(&source, &parts)?)));
         if !copy.exists() {
             let new = self.copies.join(".new");
             remove(&new)?;
-            self.copy_all(&source, &new)?;
+            self.copy_all(&source, &new, &parts)?;
             // The folder itself is closed to all but the user's group.
             chown(&new, None, Some(self.user.1))?;
             if new.is_dir() {
@@ -108,13 +114,13 @@ impl FileAccess {
     }
 
     /// The names, sizes and modification times of all files, for detecting changes.
-    fn files(&self, path: &Path) -> io::Result<Vec<(PathBuf, u64, i64, i64)>> {
+    fn files(&self, path: &Path, parts: &[PathBuf]) -> io::Result<Vec<(PathBuf, u64, i64, i64)>> {
         let mut found = Vec::new();
         let mut open = vec![path.to_owned()];
         while let Some(next) = open.pop() {
             let metadata = fs::symlink_metadata(&next)?;
             if metadata.is_dir() {
-                open.extend(self.entries(&next)?);
+                open.extend(self.entries(&next, parts)?);
             }
             found.push((next, metadata.len(), metadata.mtime(), metadata.mtime_nsec()));
             if found.len() > FILES_MAX {
@@ -126,21 +132,22 @@ impl FileAccess {
     }
 
     /// The entries of a directory, except the node's data.
-    fn entries(&self, folder: &Path) -> io::Result<Vec<PathBuf>> {
+    fn entries(&self, folder: &Path, parts: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
         let paths = fs::read_dir(folder)?.map(|entry| entry.map(|entry| entry.path()));
         let all = paths.collect::<io::Result<Vec<_>>>()?;
-        Ok(all.into_iter().filter(|path| !self.own.starts_with(path)).collect())
+        let is_wanted = |path: &Path| parts.is_empty() || parts.iter().any(|part| path.starts_with(part));
+        Ok(all.into_iter().filter(|path| is_wanted(path) && !self.own.starts_with(path)).collect())
     }
 
     /// Copies a file or a folder, readable for others; links stay links, except the one that is given.
-    fn copy_all(&self, from: &Path, to: &Path) -> io::Result<()> {
+    fn copy_all(&self, from: &Path, to: &Path, parts: &[PathBuf]) -> io::Result<()> {
         if !fs::metadata(from)?.is_dir() {
             return copy_file(from, to);
         }
         let mut open = vec![(from.to_owned(), to.to_owned())];
         while let Some((from, to)) = open.pop() {
             make_folder(&to, 0o755)?;
-            for from in self.entries(&from)? {
+            for from in self.entries(&from, parts)? {
                 let kind = fs::symlink_metadata(&from)?.file_type();
                 let to = to.join(from.file_name().unwrap_or_default());
                 match () {

@@ -4,6 +4,9 @@
 //! both. Every user of the machine can see the id in the process's arguments, but the secret is passed through a
 //! pipe. Each secret admits one stream, once. All other streams are refused without a reason.
 //!
+//! Microsoft's .NET worker sends no headers of ours. It gets id and secret as its worker id, through its environment,
+//! and presents them in its first message.
+//!
 //! The service is written out by hand: it is one method, and the stream's two halves are handed over
 //! instead of being handled here.
 
@@ -16,7 +19,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use data_encoding::HEXLOWER;
-use fleetline_worker::rpc::{EVENT_STREAM, StreamingMessage};
+use fleetline_worker::rpc::{Content, EVENT_STREAM, StreamingMessage};
 use futures::{FutureExt, Stream};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -37,6 +40,9 @@ const WINDOW_BYTES: u32 = 4 << 20;
 const SPARE_MESSAGES: usize = 16;
 /// Random bytes of a secret.
 const SECRET_BYTES: usize = 32;
+/// Streams without headers whose first message is read at a time, and how long that message may take.
+const MOST_UNIDENTIFIED: usize = 4;
+const HELLO_LIMIT: std::time::Duration = std::time::Duration::from_secs(30);
 const ID_HEADER: &str = "fleetline-worker";
 const SECRET_HEADER: &str = "fleetline-secret";
 
@@ -56,6 +62,7 @@ pub(crate) struct GrpcServer {
 
 struct Shared {
     expected: Mutex<HashMap<String, Expected>>,
+    unidentified: Semaphore,
     message_bytes: usize,
     in_flight: usize,
 }
@@ -73,6 +80,13 @@ pub(crate) struct Ticket {
     shared: Arc<Shared>,
 }
 
+impl Ticket {
+    /// The worker id of a process that authenticates in its first message.
+    pub(crate) fn id_with_secret(&self) -> String {
+        format!("{}-{}", self.id, self.secret)
+    }
+}
+
 impl Drop for Ticket {
     fn drop(&mut self) {
         self.shared.expected.lock().remove(&self.id);
@@ -83,7 +97,12 @@ impl GrpcServer {
     pub(crate) async fn open(message_bytes: usize, in_flight: usize) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
-        let shared = Arc::new(Shared { expected: Mutex::default(), message_bytes, in_flight });
+        let shared = Arc::new(Shared {
+            expected: Mutex::default(),
+            unidentified: Semaphore::new(MOST_UNIDENTIFIED),
+            message_bytes,
+            in_flight,
+        });
         let front = Front { shared: Arc::clone(&shared) };
         let server = tokio::spawn(async move {
             let server = Server::builder()
@@ -229,31 +248,47 @@ struct EventStream {
 impl StreamingService<StreamingMessage> for EventStream {
     type Response = StreamingMessage;
     type ResponseStream = Outbound;
-    type Future = std::future::Ready<Result<Response<Outbound>, Status>>;
+    type Future = BoxFuture<Response<Outbound>, Status>;
 
     fn call(&mut self, request: Request<Streaming<StreamingMessage>>) -> Self::Future {
-        std::future::ready(self.shared.admit(request))
+        let shared = Arc::clone(&self.shared);
+        async move { shared.admit(request).await }.boxed()
     }
 }
 
 impl Shared {
-    fn admit(&self, request: Request<Streaming<StreamingMessage>>) -> Result<Response<Outbound>, Status> {
+    /// The id and the secret in a stream's first message.
+    async fn hello(&self, inbound: &mut Streaming<StreamingMessage>) -> Option<(String, String)> {
+        if self.expected.lock().is_empty() {
+            return None;
+        }
+        let _turn = self.unidentified.acquire().await.ok()?;
+        let message = tokio::time::timeout(HELLO_LIMIT, inbound.message()).await.ok()?.ok()??;
+        let Content::StartStream(start) = message.content? else { return None };
+        start.worker_id.split_once('-').map(|(id, secret)| (id.to_owned(), secret.to_owned()))
+    }
+
+    async fn admit(
+        &self,
+        request: Request<Streaming<StreamingMessage>>,
+    ) -> Result<Response<Outbound>, Status> {
         let refused = || Status::unauthenticated("");
-        let header = |name| request.metadata().get(name).map(tonic::metadata::MetadataValue::as_bytes);
-        let (Some(id), Some(secret)) = (header(ID_HEADER), header(SECRET_HEADER)) else {
-            return Err(refused());
+        let (headers, _, mut inbound) = request.into_parts();
+        let header = |name: &str| Some(headers.get(name)?.to_str().ok()?.to_owned());
+        let (id, secret) = match header(ID_HEADER).zip(header(SECRET_HEADER)) {
+            Some(credentials) => credentials,
+            None => self.hello(&mut inbound).await.ok_or_else(refused)?,
         };
-        let id = std::str::from_utf8(id).map_err(|_| refused())?;
         let expected = {
             let mut all = self.expected.lock();
             // A wrong secret doesn't use the place up: it may be anyone's.
-            if !all.get(id).is_some_and(|expected| is_equal(expected.secret.as_bytes(), secret)) {
+            if !all.get(&id).is_some_and(|expected| is_equal(expected.secret.as_bytes(), secret.as_bytes())) {
                 return Err(refused());
             }
-            all.remove(id).ok_or_else(refused)?
+            all.remove(&id).ok_or_else(refused)?
         };
         let (outbound, queue) = mpsc::channel(self.in_flight + SPARE_MESSAGES);
-        let link = Link { inbound: request.into_inner(), outbound };
+        let link = Link { inbound, outbound };
         expected.link.send(link).map_err(|_| refused())?;
         let stream =
             futures::stream::unfold(queue, |mut queue| async { queue.recv().await.map(|m| (Ok(m), queue)) });

@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_worker::{Invocation, InvocationResult, Outcome};
 use http::uri::Scheme;
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, Uri, Version, header};
+use http::{Request, Response, StatusCode, Uri, Version};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::client::conn::http1;
@@ -31,11 +31,13 @@ use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::http_proxy::{INVALID_TARGET, remove_hop_by_hop, replace_header, rewrite_headers, split_target};
+use crate::language::Language;
 use crate::session::{Session, after};
 use crate::worker::{HttpStream, StreamBody, WorkerError};
 
 /// The header by which a worker finds the invocation of a request.
-const INVOCATION: HeaderName = HeaderName::from_static("x-ms-invocation-id");
+const INVOCATION: &str = "x-ms-invocation-id";
 /// The attempts to connect to a worker's server, which starts listening at about the time that it announces its
 /// address. The delay grows between attempts, as in the Azure Functions host.
 const TRIES: u32 = 10;
@@ -44,16 +46,6 @@ const LAST_WAIT: Duration = Duration::from_millis(250);
 /// How long a function that has returned may take to start its response. A function that returns nothing never starts
 /// it.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
-/// The hop-by-hop headers (RFC 9110 §7.6.1).
-const OF_CONNECTION: [HeaderName; 7] = [
-    header::CONNECTION,
-    HeaderName::from_static("keep-alive"),
-    header::PROXY_AUTHENTICATE,
-    header::PROXY_AUTHORIZATION,
-    header::TE,
-    header::TRANSFER_ENCODING,
-    header::UPGRADE,
-];
 
 /// The address of a worker's HTTP server. The app controls this value, so only loopback addresses are accepted.
 pub(crate) fn address(uri: &str) -> Result<SocketAddr, String> {
@@ -80,7 +72,11 @@ impl Session {
     ) -> Result<InvocationResult, WorkerError> {
         let deadline = after(Instant::now(), limit);
         let HttpStream { request, mut answer } = stream;
-        let request = for_worker(request, address, &invocation.id);
+        let mut request = for_worker(request, address, &invocation.id);
+        let aspnet_id = (self.language == Language::Dotnet).then(|| invocation.id.clone());
+        if aspnet_id.is_some() {
+            for_aspnet(&mut request).ok_or_else(|| WorkerError::Refused(INVALID_TARGET.to_owned()))?;
+        }
         // Connect before invoking, because an invoked function waits forever for its request.
         let WorkerConnection { mut sender, connection, begun } = WorkerConnection::open(address).await?;
         let mut result = self.begin(invocation, limit)?;
@@ -100,7 +96,7 @@ impl Session {
                     response = &mut response => break response.ok(),
                     ended = &mut result, if outcome.is_none() => {
                         let ended = ended.unwrap_or_else(|_| Err(ended_early()));
-                        if !matches!(&ended, Ok(InvocationResult { outcome: Outcome::Success, .. })) {
+                        if !is_success(&ended) {
                             return ended;
                         }
                         outcome = Some(ended);
@@ -111,6 +107,21 @@ impl Session {
                 }
             }
         };
+        if let Some(id) = aspnet_id.filter(|_| outcome.is_none()) {
+            match &head {
+                // ASP.NET Core also sends an empty 200 when the function has thrown.
+                Some(response) if response.status() == StatusCode::OK && response.body().is_end_stream() => {
+                    let ended = (&mut result).await.unwrap_or_else(|_| Err(ended_early()));
+                    if !is_success(&ended) {
+                        return ended;
+                    }
+                    outcome = Some(ended);
+                }
+                Some(_) => {}
+                // A closed connection doesn't cancel the function's token.
+                None => self.cancel(id),
+            }
+        }
         let (guard, mut passed) = oneshot::channel();
         let mut is_open = match head {
             Some(response) => answer.send(for_caller(response, guard)).is_ok(),
@@ -135,6 +146,10 @@ impl Session {
             }
         }
     }
+}
+
+fn is_success(ended: &Result<InvocationResult, WorkerError>) -> bool {
+    matches!(ended, Ok(InvocationResult { outcome: Outcome::Success, .. }))
 }
 
 fn ended_early() -> WorkerError {
@@ -227,36 +242,29 @@ fn for_worker(mut request: Request<StreamBody>, address: SocketAddr, id: &str) -
     *request.uri_mut() = path.unwrap_or_default();
     *request.version_mut() = Version::HTTP_11;
     let headers = request.headers_mut();
-    drop_of_connection(headers);
-    let host = HeaderValue::from_str(&address.to_string()).ok();
-    let before = host.and_then(|host| headers.insert(header::HOST, host));
-    // The caller's own words for them would be believed.
-    for (name, value) in [
-        (HeaderName::from_static("x-forwarded-host"), before),
-        (HeaderName::from_static("x-forwarded-proto"), Some(HeaderValue::from_static("https"))),
-        (INVOCATION, HeaderValue::from_str(id).ok()),
-    ] {
-        headers.remove(&name);
-        headers.extend(value.map(|value| (name, value)));
-    }
+    rewrite_headers(headers);
+    replace_header(headers, "host", &address.to_string());
+    replace_header(headers, INVOCATION, id);
     request
+}
+
+/// ASP.NET Core routes requests itself, and takes the caller's URL and address from headers.
+fn for_aspnet(request: &mut Request<StreamBody>) -> Option<()> {
+    let uri = request.uri().clone();
+    let (prefix, target) = split_target(uri.path_and_query()?.as_str())?;
+    *request.uri_mut() = target.parse().ok()?;
+    let caller = request.extensions().get::<IpAddr>().map(IpAddr::to_string).unwrap_or_default();
+    replace_header(request.headers_mut(), "x-forwarded-prefix", prefix);
+    replace_header(request.headers_mut(), "x-forwarded-for", &caller);
+    Some(())
 }
 
 /// The worker's answer for the caller; `guard` goes with its body.
 fn for_caller(response: Response<Incoming>, guard: oneshot::Sender<()>) -> Response<StreamBody> {
     let (mut head, body) = response.into_parts();
-    drop_of_connection(&mut head.headers);
+    remove_hop_by_hop(&mut head.headers);
     let body = Guarded { body, _guard: guard };
     Response::from_parts(head, body.map_err(io::Error::other).boxed_unsync())
-}
-
-fn drop_of_connection(headers: &mut HeaderMap) {
-    let named = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
-    let named: Vec<String> =
-        named.flat_map(|value| value.split(',')).map(|name| name.trim().to_owned()).collect();
-    for name in named.iter().map(String::as_str).chain(OF_CONNECTION.iter().map(HeaderName::as_str)) {
-        headers.remove(name);
-    }
 }
 
 /// A body whose end can be waited for.

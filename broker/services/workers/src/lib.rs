@@ -1,4 +1,4 @@
-//! Runs function apps in workers: processes of Python and Node, or whatever implements [`Worker`].
+//! Runs function apps in workers: processes of a [`Language`], or whatever implements [`Worker`].
 //!
 //! The functions engine (`broker/services/functions`) holds a list of [`WorkerKind`]s, asks each whether it
 //! fits an app's folder, starts the first that does, and sends invocations to the [`Worker`] that it
@@ -6,25 +6,33 @@
 //!
 //! ```text
 //!   engine ── Worker::invoke ──► pool ──► session (table of calls) ── gRPC on loopback ──► launcher ──► app
-//!                                  │          ▲                              ▲               (Python, Node)
+//!                                  │          ▲                              ▲               (Python, Node, Java)
 //!                                  │        start (hello, init, load)       gate: id and secret, once
 //!                                  └── restarts, process (user, limits, group), lines, memory
 //! ```
 //!
 //! The launchers (`launchers/`) are ours, the libraries that apps are written for are the public ones,
-//! unmodified; `setup.sh` installs them. Not here: triggers, bindings, retries, checkpoints.
+//! unmodified; `setup.sh` installs them. A C# app contains its own gRPC worker (`dotnet`), and a custom handler is
+//! called over HTTP (`custom_handler`). Not here: triggers, bindings, retries, checkpoints.
 //!
 //! A worker process cannot read the node's environment and files or those of another app, exceed its memory or disk
 //! limit, outlive the node, or flood the log. It can use the network except for the node's internal ports
 //! (`network_filter`), and read files that every user of the machine can read (`os_user`, `file_access`, `sandbox`).
 
 mod cgroup;
+mod channel;
+mod custom_handler;
 mod disk_limit;
+mod dotnet;
+mod executable;
 mod file_access;
 mod function_json;
 mod grpc_server;
 mod host;
+mod http_proxy;
 mod http_streaming;
+mod java;
+mod language;
 mod launchers;
 mod log_forwarding;
 mod memory_limit;
@@ -32,19 +40,24 @@ mod network_filter;
 mod options;
 mod os_user;
 mod pool;
+mod port_rules;
 mod process;
 mod process_tree;
 mod restarts;
+mod runtimes;
 mod sandbox;
 mod session;
 mod shared_temp;
 mod start;
+mod trust;
 mod worker;
 
 /// The setting that names an app. A deployer cannot set it, because the app's user and network access depend on it.
 pub const APP: &str = "FLEETLINE_APP";
 
 pub use host::Workers;
+pub use language::{Language, UnsupportedApp};
+pub use launchers::write_java_sources;
 pub use options::{Limits, Options, Restarts, RunAs};
 pub use shared_temp::shared_temp_directory_of;
 pub use worker::{

@@ -14,7 +14,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::host::{Host, Language};
+use crate::host::Host;
+use crate::language::Language;
 use crate::log_forwarding::Lines;
 use crate::options::MOST_PROCESSES;
 use crate::restarts::History;

@@ -2,7 +2,8 @@
 //!
 //! The process starts with a clean environment, in its own process group, as another user or sandboxed. It then waits
 //! for its secret on standard input. Limits are set before the secret is sent, so no app code runs without them. The
-//! pipe stays open, and the process exits when it closes.
+//! pipe stays open, and the process exits when it closes. A program without a launcher does neither, so a shell waits
+//! in its place, and a watchdog process kills it when the node ends.
 //!
 //! Invariant: dropping a [`Process`] kills its whole group, and any descendant that has left the group and can be
 //! found (`process_tree.rs`).
@@ -19,6 +20,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::task::JoinHandle;
 
+use crate::language::Language;
 use crate::log_forwarding::{Lines, Pipe, Tail, read_output};
 use crate::options::MOST_THREADS;
 use crate::process_tree;
@@ -30,8 +32,15 @@ const OUTPUT_GRACE: Duration = Duration::from_secs(1);
 /// The highest `oom_score_adj`: when memory runs out, the kernel kills workers before the node.
 const OOM_SCORE_ADJ: &str = "1000";
 
+/// Waits until the limits are set, and then becomes the program. It needs bash, because other shells drop variables
+/// with `:` or `.` in their names. With `-p`, bash takes no options or startup files from the app's settings.
+const WAIT_THEN_RUN: &str = r#"umask 077; read -r _ && exec "$0" "$@""#;
+/// For a launcher that waits by itself, but can't set the mode of its files.
+const RUN: &str = r#"umask 077; exec "$0" "$@""#;
+
 /// The parameters for starting a process.
 pub(crate) struct Launch {
+    pub(crate) language: Language,
     pub(crate) program: PathBuf,
     pub(crate) arguments: Vec<String>,
     pub(crate) environment: BTreeMap<String, String>,
@@ -57,6 +66,7 @@ pub(crate) struct Process {
     status: Option<ExitStatus>,
     output: Vec<JoinHandle<()>>,
     pub(crate) tail: Arc<Tail>,
+    watchdog: Option<Child>,
     /// Dropped last. When it closes, the remaining processes exit by themselves.
     life_line: ChildStdin,
 }
@@ -64,7 +74,16 @@ pub(crate) struct Process {
 impl Process {
     pub(crate) async fn start(launch: Launch, lines: Arc<Lines>) -> io::Result<Self> {
         make_home(launch.home.clone(), launch.user).await?;
-        let mut command = Command::new(&launch.program);
+        let in_shell = |script: &str| {
+            let mut shell = Command::new("/bin/bash");
+            shell.args(["--norc", "-p", "-c", script]).arg(&launch.program);
+            shell
+        };
+        let mut command = match launch.language {
+            Language::Python | Language::Node => Command::new(&launch.program),
+            Language::Java => in_shell(RUN),
+            Language::Dotnet | Language::Custom => in_shell(WAIT_THEN_RUN),
+        };
         command
             .args(&launch.arguments)
             .env_clear()
@@ -101,8 +120,20 @@ impl Process {
             tokio::spawn(read_output(err, Pipe::Err, lines, Arc::clone(&tail))),
         ];
         let home = launch.home;
-        let mut process =
-            Self { child, group, home, is_finished: false, status: None, output, tail, life_line };
+        let mut process = Self {
+            child,
+            group,
+            home,
+            is_finished: false,
+            status: None,
+            output,
+            tail,
+            watchdog: None,
+            life_line,
+        };
+        if !launch.language.has_launcher() {
+            process.watchdog = Some(watchdog(process.group())?);
+        }
         process.limit(launch.memory, launch.file)?;
         process.prefer_for_oom_kill();
         process.greet(&launch.secret).await;
@@ -192,6 +223,19 @@ impl Drop for Process {
     }
 }
 
+/// Starts a process that kills the process group when its standard input closes, which happens when the node ends.
+/// It is a member of that group, so the group's id can't be reused before.
+fn watchdog(group: i32) -> io::Result<Child> {
+    Command::new("/bin/sh")
+        .args(["-c", "trap '' HUP INT TERM; read _; kill -s KILL 0"])
+        .env_clear()
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .process_group(group)
+        .spawn()
+}
+
 fn pid_of(child: &Child) -> Option<Pid> {
     Pid::from_raw(i32::try_from(child.id()?).ok()?)
 }
@@ -229,9 +273,9 @@ pub(crate) fn describe(status: ExitStatus) -> String {
     }
 }
 
-/// The output of `program --version`. It reports a missing interpreter early and clearly.
-pub(crate) async fn version_of(program: &Path) -> Result<String, String> {
-    let output = Command::new(program).arg("--version").env_clear().kill_on_drop(true).output().await;
+/// The output of `program --version`. It reports a missing interpreter early and clearly. This call blocks.
+pub(crate) fn version_of(program: &Path) -> Result<String, String> {
+    let output = std::process::Command::new(program).arg("--version").env_clear().output();
     match output {
         Ok(output) if output.status.success() => {
             let text = String::from_utf8_lossy(&output.stdout).into_owned();

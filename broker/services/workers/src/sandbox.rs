@@ -83,8 +83,8 @@ pub(crate) struct Confinement {
     pub(crate) is_data_closed: bool,
     /// The node's folders, for a process of another user, to whom everything else is open as far as it is to that user.
     pub(crate) closed: Vec<PathBuf>,
-    /// The ports that it may connect to; all without it.
-    pub(crate) ports: Option<Ports>,
+    /// It may connect to the ports that all of these allow.
+    pub(crate) ports: Vec<Ports>,
     /// The kernel has no Landlock, so only the process's user isolates it.
     pub(crate) by_user: bool,
 }
@@ -163,13 +163,10 @@ impl Confinement {
             RulesetStatus::NotEnforced => Err(io::Error::other("the kernel did not apply the app's sandbox")),
             RulesetStatus::PartiallyEnforced | RulesetStatus::FullyEnforced => Ok(()),
         }?;
-        match &self.ports {
-            Some(ports) => {
-                let restricted = ports.0.try_clone()?.restrict_self();
-                restricted.map(drop).map_err(|error| io::Error::other(error.to_string()))
-            }
-            None => Ok(()),
+        for ports in &self.ports {
+            ports.0.try_clone()?.restrict_self().map_err(|error| io::Error::other(error.to_string()))?;
         }
+        Ok(())
     }
 
     fn restrict(&self) -> Result<RulesetStatus, RulesetError> {
@@ -356,7 +353,7 @@ mod tests {
         let closed = listener();
         let open = listener();
         let port = |listener: &std::net::TcpListener| listener.local_addr().unwrap().port();
-        let ports = Some(Ports::all_but(&[port(&closed)]).unwrap());
+        let ports = vec![Ports::all_but(&[port(&closed)]).unwrap()];
         let said = |listener: &std::net::TcpListener| {
             let script = format!("exec 3<>/dev/tcp/127.0.0.1/{} && echo connected", port(listener));
             let mut command = Command::new("/bin/bash");

@@ -14,15 +14,16 @@ use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_worker::convert::{invocation_request, invocation_result, log_line};
+use fleetline_worker::convert::{dotnet_invocation_request, invocation_request, invocation_result, log_line};
 use fleetline_worker::rpc::{self, Content, StreamingMessage};
 use fleetline_worker::{Capabilities, Invocation, InvocationResult};
 use parking_lot::Mutex;
 use prost::Message as _;
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::grpc_server::Link;
+use crate::channel::{Channel, Outbox, Received};
+use crate::language::Language;
 use crate::log_forwarding::Lines;
 use crate::memory_limit::Watched;
 use crate::options::{MESSAGE_MARGIN, Options};
@@ -39,7 +40,8 @@ type Reply = oneshot::Sender<Result<InvocationResult, WorkerError>>;
 
 /// The side of a process that callers see.
 pub(crate) struct Session {
-    outbound: mpsc::WeakSender<StreamingMessage>,
+    outbox: Outbox,
+    pub(crate) language: Language,
     capabilities: Capabilities,
     /// Where it takes HTTP requests, if it wants them as streams.
     pub(crate) http: Option<SocketAddr>,
@@ -102,7 +104,8 @@ pub(crate) type StopSignal = watch::Receiver<Option<Instant>>;
 impl Session {
     fn new(started: &Started, options: &Options) -> Self {
         Self {
-            outbound: started.link.outbound.downgrade(),
+            outbox: started.channel.outbox(),
+            language: started.language,
             capabilities: started.capabilities,
             http: started.http,
             ids: started.ids.clone(),
@@ -133,22 +136,53 @@ impl Session {
             return Err(WorkerError::NotLoaded(format!("there is no function {}", invocation.function)));
         };
         let id = invocation.id.clone();
-        let request = invocation_request(invocation, own_id, self.capabilities);
+        let (reply, result) = oneshot::channel();
+        let call = Call { reply, deadline: after(Instant::now(), limit), limit };
+        let sent = match &self.outbox {
+            Outbox::Grpc(_) => {
+                let message = self.message(invocation, own_id)?;
+                self.enter(&id, call)?;
+                self.send(message)
+            }
+            Outbox::Http(requests) => {
+                self.enter(&id, call)?;
+                requests.try_send(invocation).is_ok()
+            }
+        };
+        if !sent {
+            self.calls.lock().remove(&id);
+            return Err(not_sent("the worker takes no more messages"));
+        }
+        Ok(result)
+    }
+
+    fn message(&self, invocation: Invocation, own_id: &str) -> Result<StreamingMessage, WorkerError> {
+        let request = match self.language {
+            Language::Dotnet => dotnet_invocation_request(invocation, own_id, self.capabilities),
+            _ => invocation_request(invocation, own_id, self.capabilities),
+        };
         let message = StreamingMessage::from(Content::InvocationRequest(request));
         let size = message.encoded_len();
         let most = self.message_bytes - MESSAGE_MARGIN;
         if size > most {
             return Err(WorkerError::Refused(format!("it has {size} bytes, allowed are {most}")));
         }
-        let (reply, result) = oneshot::channel();
-        let deadline = after(Instant::now(), limit);
-        self.enter(&id, Call { reply, deadline, limit })?;
-        let sent = self.outbound.upgrade().is_some_and(|outbound| outbound.try_send(message).is_ok());
-        if !sent {
-            self.calls.lock().remove(&id);
-            return Err(not_sent("the worker takes no more messages"));
+        Ok(message)
+    }
+
+    /// Queues a message for the gRPC stream, and returns whether that succeeded.
+    fn send(&self, message: StreamingMessage) -> bool {
+        let Outbox::Grpc(outbound) = &self.outbox else { return false };
+        outbound.upgrade().is_some_and(|outbound| outbound.try_send(message).is_ok())
+    }
+
+    /// Asks the worker to cancel an invocation, which still ends with its result or its time limit.
+    pub(crate) fn cancel(&self, invocation_id: String) {
+        if self.capabilities.cancels {
+            self.send(
+                Content::InvocationCancel(rpc::InvocationCancel { invocation_id, grace_period: None }).into(),
+            );
         }
-        Ok(result)
     }
 
     fn enter(&self, id: &str, call: Call) -> Result<(), WorkerError> {
@@ -231,7 +265,7 @@ fn not_sent(reason: &str) -> WorkerError {
 pub(crate) struct Runner {
     pub(crate) session: Arc<Session>,
     process: Process,
-    link: Link,
+    channel: Channel,
     lines: Arc<Lines>,
     watched: Watched,
     stop: StopSignal,
@@ -270,12 +304,12 @@ impl Runner {
         stop: StopSignal,
     ) -> Self {
         let session = Arc::new(Session::new(&started, options));
-        let Started { process, link, .. } = started;
+        let Started { process, channel, .. } = started;
         let terminate = options.limits.terminate;
         Self {
             session,
             process,
-            link,
+            channel,
             lines,
             watched,
             stop,
@@ -302,7 +336,7 @@ impl Runner {
         let end = ending.map_or(End::Stopped, |ending| ending.end);
         let reason = self.reason(&end);
         self.session.abandon(&reason);
-        drop(self.link);
+        drop(self.channel);
         self.process.finish().await;
         match end {
             End::Failed(_) => End::Failed(reason),
@@ -343,17 +377,16 @@ impl Runner {
         let grace_period = Some(rpc_duration(seconds));
         let message = Content::WorkerTerminate(rpc::WorkerTerminate { grace_period });
         // A full queue means that the worker is not reading. It is killed when its grace period ends.
-        let _ = self.link.outbound.try_send(StreamingMessage::from(message));
+        self.session.send(StreamingMessage::from(message));
     }
 
     async fn next(&mut self, until: Option<Instant>) -> Step {
         let far = Instant::now() + Duration::from_secs(3600);
         let overdue = self.session.calls.lock().nearest().unwrap_or(far);
         tokio::select! {
-            message = self.link.inbound.message(), if !self.is_silent => match message {
-                Ok(Some(message)) => Step::Message(Box::new(message)),
-                Ok(None) | Err(_) => Step::Silent,
-            },
+            received = self.channel.receive(self.exited.is_some()), if !self.is_silent => {
+                received.map_or(Step::Silent, Step::Received)
+            }
             status = self.process.ended(), if self.exited.is_none() => Step::Exited(status),
             what = self.watched.exceeded.told() => Step::Exceeded(what),
             // An error means that the pool is gone, which counts as a request to stop immediately.
@@ -373,7 +406,8 @@ impl Runner {
             self.begin_end(ending, End::TimedOut, Phase::Calls, now + self.terminate);
         }
         match step {
-            Step::Message(message) => self.take(*message),
+            Step::Received(Received::Message(message)) => self.take(*message),
+            Step::Received(Received::Result(id, result)) => self.session.answer(&id, result),
             Step::Tick => {}
             Step::Silent => {
                 self.is_silent = true;
@@ -434,7 +468,14 @@ impl Runner {
                     self.lines.take(line);
                 }
             }
-            Some(Content::InvocationResponse(response)) => {
+            Some(Content::InvocationResponse(mut response)) => {
+                // .NET reports some of a function's own exceptions as cancellations, which would be retried forever.
+                if self.session.language == Language::Dotnet
+                    && let Some(result) = &mut response.result
+                    && result.status() == rpc::status_result::Status::Cancelled
+                {
+                    result.set_status(rpc::status_result::Status::Failure);
+                }
                 let id = response.invocation_id.clone();
                 self.session.answer(&id, Ok(invocation_result(response)));
             }
@@ -444,7 +485,7 @@ impl Runner {
 }
 
 enum Step {
-    Message(Box<StreamingMessage>),
+    Received(Received),
     Silent,
     Exited(ExitStatus),
     /// The process has exceeded the named limit.

@@ -15,18 +15,31 @@ use fleetline_worker::rpc::{self, Content, StreamingMessage};
 use fleetline_worker::{Capabilities, FunctionMetadata};
 use tokio::time::{Instant, timeout_at};
 
+use crate::channel::Channel;
+use crate::custom_handler::{Handler, Port};
 use crate::function_json;
 use crate::grpc_server::{Link, Ticket};
 use crate::http_streaming;
+use crate::language::Language;
 use crate::log_forwarding::Lines;
 use crate::options::{MOST_FUNCTIONS, Options};
 use crate::process::{Process, describe};
-use crate::worker::LoadedFunction;
+use crate::worker::{AppFolder, LoadedFunction};
+
+/// The interval at which the HTTP port of a starting worker is tried.
+const POLL: Duration = Duration::from_millis(10);
+
+/// How the node will reach a process that it starts.
+pub(crate) enum Contact {
+    Grpc(Ticket),
+    Http(Port),
+}
 
 /// A worker that is ready.
 pub(crate) struct Started {
     pub(crate) process: Process,
-    pub(crate) link: Link,
+    pub(crate) language: Language,
+    pub(crate) channel: Channel,
     pub(crate) capabilities: Capabilities,
     /// Where it takes HTTP requests, if it wants them as streams.
     pub(crate) http: Option<SocketAddr>,
@@ -38,7 +51,8 @@ pub(crate) struct Started {
 /// The context of the startup steps.
 pub(crate) struct Starter<'a> {
     pub(crate) options: &'a Options,
-    pub(crate) language: &'static str,
+    pub(crate) language: Language,
+    pub(crate) app: &'a AppFolder,
     pub(crate) launcher: &'a Path,
     pub(crate) root: &'a Path,
     pub(crate) lines: &'a Arc<Lines>,
@@ -52,10 +66,14 @@ struct Candidate {
 
 impl Starter<'_> {
     /// Takes the process through all steps; it is killed when one of them fails.
-    pub(crate) async fn run(&self, mut process: Process, mut ticket: Ticket) -> Result<Started, String> {
-        match self.steps(&mut process, &mut ticket).await {
-            Ok((link, (capabilities, http), functions, ids)) => {
-                Ok(Started { process, link, capabilities, http, functions, ids })
+    pub(crate) async fn run(&self, mut process: Process, contact: Contact) -> Result<Started, String> {
+        let steps = match contact {
+            Contact::Grpc(mut ticket) => self.steps(&mut process, &mut ticket).await,
+            Contact::Http(port) => self.handler_steps(&mut process, port).await,
+        };
+        match steps {
+            Ok((channel, (capabilities, http), functions, ids)) => {
+                Ok(Started { process, language: self.language, channel, capabilities, http, functions, ids })
             }
             Err(reason) => {
                 let tail = Arc::clone(&process.tail);
@@ -71,7 +89,44 @@ impl Starter<'_> {
         let capabilities = self.initialize(&mut talk, limits.init).await?;
         let candidates = self.functions(&mut talk, limits.load).await?;
         let (functions, ids) = self.load(&mut talk, candidates, limits.load).await?;
-        Ok((talk.link, capabilities, functions, ids))
+        // ASP.NET Core announces its port before it listens.
+        if let (Language::Dotnet, (_, Some(address))) = (self.language, capabilities) {
+            let opened = async {
+                while tokio::net::TcpStream::connect(address).await.is_err() {
+                    tokio::time::sleep(POLL).await;
+                }
+            };
+            self.listening(talk.process, "its HTTP port", opened).await?;
+        }
+        Ok((Channel::Grpc(Box::new(talk.link)), capabilities, functions, ids))
+    }
+
+    async fn handler_steps(&self, process: &mut Process, mut port: Port) -> Result<Steps, String> {
+        let functions: Vec<_> = self.scan().await?.into_iter().map(|candidate| candidate.function).collect();
+        let opened = port.opened(process.group());
+        let protected = self.listening(process, "the port in FUNCTIONS_CUSTOMHANDLER_PORT", opened).await?;
+        protected.map_err(|error| format!("its port can't be protected: {error}"))?;
+        let loaded = functions.iter().filter(|function| function.load_error.is_none());
+        let ids =
+            loaded.map(|function| (function.metadata.id.clone(), function.metadata.id.clone())).collect();
+        let handler = Handler::new(port, self.app, &functions, self.options, Arc::clone(self.lines));
+        Ok((Channel::to_handler(handler, self.options.in_flight), Able::default(), functions, ids))
+    }
+
+    /// Waits for `opened`, unless the process exits or takes too long.
+    async fn listening<T>(
+        &self,
+        process: &mut Process,
+        port: &str,
+        opened: impl Future<Output = T>,
+    ) -> Result<T, String> {
+        let limit = self.options.limits.start;
+        tokio::select! {
+            opened = tokio::time::timeout(limit, opened) => {
+                opened.map_err(|_| format!("it did not listen on {port} within {limit:?}"))
+            }
+            status = process.ended() => Err(format!("it {} before it listened on {port}", describe(status))),
+        }
     }
 
     async fn hello<'p>(
@@ -90,6 +145,10 @@ impl Starter<'_> {
             status = process.ended() => return Err(format!("it {} before it connected", describe(status))),
         };
         let mut talk = StartupStream { process, link, lines: Arc::clone(self.lines) };
+        if self.language == Language::Dotnet {
+            // The gRPC server has authenticated it by this message.
+            return Ok(talk);
+        }
         let start = talk.answer(limit, "hello", |content| match content {
             Content::StartStream(start) => Some(start),
             _ => None,
@@ -149,12 +208,12 @@ impl Starter<'_> {
     }
 
     async fn scan(&self) -> Result<Vec<Candidate>, String> {
-        let root = self.root.to_owned();
-        let work = tokio::task::spawn_blocking(move || function_json::functions(&root));
+        let (root, language) = (self.root.to_owned(), self.language);
+        let work = tokio::task::spawn_blocking(move || function_json::functions(&root, language));
         let found = work.await.map_err(|error| error.to_string())??;
         let candidates = found.into_iter().map(|one| {
             let message = match &one.script {
-                Ok(script) => Some(metadata_to(&one.metadata, script, self.language)),
+                Ok(script) => Some(metadata_to(&one.metadata, script, language.name())),
                 Err(_) => None,
             };
             let function = LoadedFunction { metadata: one.metadata, load_error: one.script.err() };
@@ -209,14 +268,18 @@ impl Starter<'_> {
 }
 
 type Able = (Capabilities, Option<SocketAddr>);
-type Steps = (Link, Able, Vec<LoadedFunction>, HashMap<String, String>);
+type Steps = (Channel, Able, Vec<LoadedFunction>, HashMap<String, String>);
 
-fn candidate(message: rpc::RpcFunctionMetadata) -> Candidate {
+fn candidate(mut message: rpc::RpcFunctionMetadata) -> Candidate {
     // A worker that couldn't load a part of the app says so in the status of an entry of its own.
     let refused =
         message.status.clone().and_then(|status| succeeded(Some(status), "it can't be loaded").err());
     match function_from(&message) {
         Ok(metadata) => {
+            // Without worker indexing, .NET reports only raw bindings, but needs the map to load a function.
+            if message.bindings.is_empty() {
+                message.bindings = metadata_to(&metadata, "", "").bindings;
+            }
             Candidate { function: LoadedFunction { metadata, load_error: refused }, message: Some(message) }
         }
         Err(error) => {

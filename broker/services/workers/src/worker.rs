@@ -1,6 +1,6 @@
 //! The interface between the functions engine and the workers that run functions.
 //!
-//! Called by `broker/services/functions`; implemented by the Python and Node workers of this crate and by
+//! Called by `broker/services/functions`; implemented by the worker processes of this crate and by
 //! `broker/services/wasm`. An invocation is *at most once* per call of [`Worker::invoke`]: whether to repeat
 //! it is the engine's decision, and [`WorkerError::may_have_run`] says when it is safe.
 
@@ -23,7 +23,7 @@ pub type StreamBody = UnsyncBoxBody<Bytes, io::Error>;
 /// A request whose body may still be arriving, and the channel for its response.
 #[derive(Debug)]
 pub struct HttpStream {
-    /// The request, its target in the caller's words.
+    /// The request, its target in the caller's words. An extension of the type `IpAddr` is the caller's address.
     pub request: Request<StreamBody>,
     /// Receives the response as soon as it starts, and is dropped if there is none. The caller closes it when it
     /// disconnects.
@@ -107,7 +107,7 @@ impl WorkerError {
 /// An app that runs.
 #[async_trait]
 pub trait Worker: Send + Sync {
-    /// Which kind it is: `python`, `node`, `wasm`.
+    /// Which kind it is: `wasm`, or the name of a language.
     fn kind(&self) -> &'static str;
 
     /// The app's functions, those that didn't load among them.
@@ -163,7 +163,7 @@ pub trait LogSink: Send + Sync {
 /// A way to run apps.
 #[async_trait]
 pub trait WorkerKind: Send + Sync {
-    /// Its name: `python`, `node`, `wasm`.
+    /// Its name: `wasm`, or the name of a language.
     fn name(&self) -> &'static str;
 
     /// Whether the app in this folder is written for it.

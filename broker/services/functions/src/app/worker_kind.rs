@@ -1,0 +1,69 @@
+//! Chooses the kind of worker for an app that is being deployed, or explains why there is none.
+
+use std::sync::Arc;
+
+use fleetline_workers::{AppFolder, Language, WorkerKind};
+
+use crate::context::Core;
+use crate::error::FunctionsError;
+
+/// The feature level from which a manifest may name Java, C# or a custom handler.
+const MORE_LANGUAGES_LEVEL: u32 = 3;
+
+/// This call blocks, because it reads the app's files.
+pub(super) fn choose(core: &Core, app: &AppFolder) -> Result<Arc<dyn WorkerKind>, FunctionsError> {
+    let Some(kind) = core.kinds.iter().find(|kind| kind.fits(app)) else {
+        let is_wasm = app
+            .settings
+            .get("FUNCTIONS_WORKER_RUNTIME")
+            .is_some_and(|name| name.eq_ignore_ascii_case("wasm"));
+        return Err(FunctionsError::Invalid(match Language::of(app) {
+            Ok(language) => missing(language.name(), "this node"),
+            Err(_) if is_wasm => missing("wasm", "this node"),
+            Err(unsupported) => unsupported.to_string(),
+        }));
+    };
+    check_level(kind.name(), core.hub.metadata().release.level)?;
+    Ok(Arc::clone(kind))
+}
+
+fn check_level(kind: &str, level: u32) -> Result<(), FunctionsError> {
+    let is_new = matches!(Language::named(kind), Some(Language::Java | Language::Dotnet | Language::Custom));
+    if is_new && level < MORE_LANGUAGES_LEVEL {
+        return Err(FunctionsError::Invalid(format!(
+            "{kind} workers need feature level {MORE_LANGUAGES_LEVEL}, but the cluster is at level {level}: finish \
+             the upgrade of all nodes first"
+        )));
+    }
+    Ok(())
+}
+
+/// Says that a kind of worker is missing on `nodes`, and how to install it.
+pub(super) fn missing(kind: &str, nodes: &str) -> String {
+    let runtime = match kind {
+        "wasm" => return format!("the WebAssembly runtime is unavailable on {nodes} (see the node's log)"),
+        "java" => "install a JDK, ",
+        "dotnet-isolated" => "install the ASP.NET Core runtime, ",
+        _ => "",
+    };
+    format!(
+        "{kind} workers are missing on {nodes} ({runtime}run `fleetline functions workers install DIR`, then start the \
+         node with `--workers DIR`)"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_new_kinds_wait_for_level_3() {
+        for kind in ["java", "dotnet-isolated", "custom"] {
+            assert!(check_level(kind, 2).unwrap_err().to_string().contains("feature level 3"));
+            check_level(kind, 3).unwrap();
+        }
+        for kind in ["python", "node", "wasm"] {
+            check_level(kind, 1).unwrap();
+        }
+    }
+}

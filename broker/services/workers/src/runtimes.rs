@@ -1,0 +1,243 @@
+//! The language runtimes of a node, and the program, arguments and environment that start an app in each language.
+//!
+//! Called by `host.rs`, which adds the connection to the node and the sandbox. These functions block.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use crate::custom_handler::Description;
+use crate::file_access::FileAccess;
+use crate::function_json::files;
+use crate::language::Language;
+use crate::options::Options;
+use crate::process::version_of;
+use crate::worker::AppFolder;
+use crate::{dotnet, executable, java, network_filter, sandbox, trust};
+
+/// A worker's `PATH`, unless the app's settings set it.
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+pub(crate) struct Runtimes {
+    options: Options,
+    launchers: PathBuf,
+    /// For workers of another user.
+    reach: Option<FileAccess>,
+    node: Option<PathBuf>,
+    java_home: Option<PathBuf>,
+    dotnet: Option<PathBuf>,
+    python_version: OnceLock<String>,
+    node_version: OnceLock<String>,
+}
+
+/// How to start an app. The worker's user can access all of these paths.
+#[derive(Default)]
+pub(crate) struct Command {
+    pub(crate) program: PathBuf,
+    pub(crate) arguments: Vec<String>,
+    pub(crate) environment: BTreeMap<String, String>,
+    /// The app's files.
+    pub(crate) root: PathBuf,
+    /// The working directory.
+    pub(crate) folder: PathBuf,
+    /// The paths that the sandbox opens. An app must not be able to choose them.
+    pub(crate) read: Vec<PathBuf>,
+}
+
+impl Command {
+    pub(crate) fn set(&mut self, name: &str, value: impl Into<String>) {
+        self.environment.insert(name.to_owned(), value.into());
+    }
+
+    /// Adds an item to a variable that holds a comma-separated list.
+    fn append(&mut self, name: &str, item: &str) {
+        let list = self.environment.entry(name.to_owned()).or_default();
+        list.extend([if list.is_empty() { "" } else { "," }, item]);
+    }
+
+    /// Sets a variable unless the app's settings have it.
+    pub(crate) fn set_default(&mut self, name: &str, value: impl Into<String>) {
+        self.environment.entry(name.to_owned()).or_insert_with(|| value.into());
+    }
+}
+
+impl Runtimes {
+    pub(crate) fn find(options: Options, launchers: PathBuf, reach: Option<FileAccess>) -> Self {
+        Self {
+            node: executable::of_node(&options.node),
+            java_home: java_home(),
+            dotnet: dotnet::installation(),
+            python_version: OnceLock::new(),
+            node_version: OnceLock::new(),
+            options,
+            launchers,
+            reach,
+        }
+    }
+
+    /// Whether the node can run apps in this language.
+    pub(crate) fn has(&self, language: Language) -> bool {
+        match language {
+            Language::Python => executable::of_node(&self.options.python).is_some(),
+            Language::Node => self.node.is_some() && self.options.node_modules.is_dir(),
+            Language::Java => self.java_home.is_some() && java::is_installed(&self.java_packages()),
+            // A self-contained C# app brings its runtime.
+            Language::Dotnet | Language::Custom => true,
+        }
+    }
+
+    /// The environment has the app's settings and the variables that the Azure Functions host adds, but nothing of the
+    /// node's own environment.
+    pub(crate) fn command(
+        &self,
+        language: Language,
+        app: &AppFolder,
+        home: &Path,
+    ) -> Result<Command, String> {
+        let root = app
+            .root
+            .canonicalize()
+            .map_err(|error| format!("the app's folder {}: {error}", app.root.display()))?;
+        let root = self.accessible(&root, FileAccess::to)?;
+        let mut command = Command {
+            environment: app.settings.clone(),
+            read: vec![root.clone(), self.launchers.clone()],
+            folder: root.clone(),
+            root: root.clone(),
+            ..Command::default()
+        };
+        command.set_default("PATH", DEFAULT_PATH);
+        command.set_default("LANG", "C.UTF-8");
+        for (name, value) in trust::variables(&self.launchers) {
+            command.set_default(name, value);
+        }
+        command.set("FUNCTIONS_WORKER_DIRECTORY", text(&self.launchers.join(language.name())));
+        command.set("FUNCTIONS_APPLICATION_DIRECTORY", text(&root));
+        command.set("FUNCTIONS_WORKER_RUNTIME", language.name());
+        command.set("AzureWebJobsScriptRoot", text(&root));
+        command.set("HOME", text(home));
+        command.set("TMPDIR", text(home));
+        match language {
+            Language::Python => self.python(&mut command),
+            Language::Node => self.node(&mut command),
+            Language::Java => self.java(&mut command, home),
+            Language::Dotnet => self.dotnet(&mut command),
+            Language::Custom => custom(&mut command, app),
+        }?;
+        Ok(command)
+    }
+
+    fn python(&self, command: &mut Command) -> Result<(), String> {
+        self.interpreter(command, &self.options.python, &self.python_version)?;
+        command.arguments.push(text(&self.launchers.join("python/worker.py")));
+        // As in Azure.
+        command.set_default("PYTHON_THREADPOOL_THREAD_COUNT", "1000");
+        // The app's directory is read-only.
+        command.set_default("PYTHONDONTWRITEBYTECODE", "1");
+        Ok(())
+    }
+
+    fn node(&self, command: &mut Command) -> Result<(), String> {
+        self.interpreter(command, self.node.as_ref().unwrap_or(&self.options.node), &self.node_version)?;
+        let packages = self.accessible(&self.options.node_modules, FileAccess::to_packages)?;
+        command.set("FLEETLINE_NODE_MODULES", text(&packages));
+        command.read.push(packages);
+        if command.environment.contains_key(network_filter::VARIABLE) {
+            // In each thread, and in processes that it forks.
+            command.arguments.extend(["--require".to_owned(), text(&self.launchers.join("node/network.js"))]);
+        }
+        // The heap is most of what Node holds; the rest is buffers and code.
+        command.arguments.push(format!("--max-old-space-size={}", (self.options.memory >> 20) * 3 / 4));
+        command.arguments.push(text(&self.launchers.join("node/worker.js")));
+        Ok(())
+    }
+
+    fn interpreter(
+        &self,
+        command: &mut Command,
+        program: &Path,
+        known: &OnceLock<String>,
+    ) -> Result<(), String> {
+        let version = known.get().cloned().map_or_else(|| version_of(program), Ok)?;
+        command.set("FUNCTIONS_WORKER_RUNTIME_VERSION", known.get_or_init(|| version));
+        command.program = self.accessible(program, FileAccess::to_program)?;
+        command.read.extend(sandbox::of_program(&command.program));
+        Ok(())
+    }
+
+    fn java(&self, command: &mut Command, home: &Path) -> Result<(), String> {
+        let installation = self.java_home.as_ref().ok_or("`java` is neither in JAVA_HOME nor in PATH")?;
+        let installation = self.accessible(installation, FileAccess::to)?;
+        let packages = self.accessible(&self.java_packages(), FileAccess::to)?;
+        command.program = installation.join("bin/java");
+        command.arguments = java::arguments(&packages, home, self.options.memory, &command.environment);
+        // Distributions keep a JDK's configuration in /etc.
+        let configuration = files(Path::new("/etc")).filter(|path| text(path).starts_with("/etc/java"));
+        command.read.extend(configuration.chain([installation, packages]));
+        command.read.extend(["/etc/crypto-policies", "/etc/pki/ca-trust/extracted"].map(PathBuf::from));
+        Ok(())
+    }
+
+    /// `PREFIX/java`, next to `PREFIX/node/node_modules`.
+    fn java_packages(&self) -> PathBuf {
+        self.options.node_modules.parent().unwrap_or(Path::new("")).with_file_name("java")
+    }
+
+    fn dotnet(&self, command: &mut Command) -> Result<(), String> {
+        match dotnet::Entry::read(&command.root)? {
+            dotnet::Entry::SelfContained(program) => command.program = program,
+            dotnet::Entry::Assembly(assembly) => {
+                let installation = self.dotnet.as_ref().ok_or(
+                    "the .NET runtime is missing on this node: install the ASP.NET Core runtime so that `dotnet` is in \
+                     PATH or DOTNET_ROOT and restart the node, or publish the app with `--self-contained`",
+                )?;
+                // An SDK in the same directory is large, and not needed.
+                let runtime =
+                    |reach: &FileAccess, path: &Path| reach.to_parts(path, &["dotnet", "host", "shared"]);
+                let installation = self.accessible(installation, runtime)?;
+                command.program = installation.join("dotnet");
+                command.arguments.push(assembly);
+                command.read.push(installation);
+            }
+        }
+        for (name, value) in dotnet::defaults(self.options.memory) {
+            command.set_default(name, value);
+        }
+        command.set("FUNCTIONS_WORKER_DIRECTORY", text(&command.root));
+        // The connection to the node must not go through the app's proxy.
+        let name = if command.environment.contains_key("no_proxy") { "no_proxy" } else { "NO_PROXY" };
+        command.append(name, "127.0.0.1");
+        Ok(())
+    }
+
+    /// The path itself, or a copy that the worker's user can access.
+    fn accessible(
+        &self,
+        path: &Path,
+        how: impl FnOnce(&FileAccess, &Path) -> io::Result<PathBuf>,
+    ) -> Result<PathBuf, String> {
+        let found = self.reach.as_ref().map_or_else(|| Ok(path.to_owned()), |reach| how(reach, path));
+        found.map_err(|error| format!("what the app needs can't be given to its worker: {error}"))
+    }
+}
+
+fn java_home() -> Option<PathBuf> {
+    let named = std::env::var_os("JAVA_HOME").map(|home| Path::new(&home).join("bin/java"));
+    let mut programs = named.into_iter().chain(executable::of_node(Path::new("java")));
+    programs.find_map(|program| Some(program.canonicalize().ok()?.parent()?.parent()?.to_owned()))
+}
+
+fn custom(command: &mut Command, app: &AppFolder) -> Result<(), String> {
+    // Go listens with Multipath TCP by default, and such a socket takes no packet filter.
+    command.append("GODEBUG", "multipathtcp=0");
+    command.set("FUNCTIONS_APP_ROOT_PATH", text(&command.root));
+    let Description { program, arguments, folder } =
+        Description::read(app, &command.root, &command.environment)?;
+    (command.program, command.arguments, command.folder) = (program, arguments, folder);
+    Ok(())
+}
+
+fn text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}
