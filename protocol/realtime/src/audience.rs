@@ -34,10 +34,7 @@ impl Audience<'_> {
     pub fn accepts(&self, aud: &str) -> bool {
         match *self {
             Audience::Any => true,
-            Audience::Client { endpoints, hub } => {
-                let is_ours = |url: &Url<'_>| url.is_at(endpoints) && is_client_path(url.path);
-                Url::split(aud).filter(is_ours).is_some_and(|url| names_hub(url.query, hub))
-            }
+            Audience::Client { endpoints, hub } => is_hub_url(aud, endpoints, "/client", hub),
             Audience::Rest { endpoints, path, query } => Url::split(aud)
                 .filter(|url| url.is_at(endpoints))
                 .is_some_and(|url| is_same_path(url.path, path) && is_query_of(url.query, query)),
@@ -89,8 +86,13 @@ fn without_port(origin: &str) -> &str {
     split.map_or(origin, |(rest, _)| rest)
 }
 
-fn is_client_path(path: &str) -> bool {
-    path.trim_end_matches('/').eq_ignore_ascii_case("/client")
+/// Whether `aud` is `{endpoint}{path}/?hub={hub}`.
+pub(crate) fn is_hub_url(aud: &str, endpoints: &[String], path: &str, hub: &str) -> bool {
+    Url::split(aud).is_some_and(|url| {
+        url.is_at(endpoints)
+            && url.path.trim_end_matches('/').eq_ignore_ascii_case(path)
+            && names_hub(url.query, hub)
+    })
 }
 
 fn names_hub(raw_query: &str, hub: &str) -> bool {

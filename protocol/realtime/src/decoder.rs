@@ -89,7 +89,7 @@ impl Decoder {
         Ok(None)
     }
 
-    fn next_body(&mut self) -> Result<Option<Bytes>, DecodeError> {
+    pub(crate) fn next_body(&mut self) -> Result<Option<Bytes>, DecodeError> {
         let Some(frame) = self.find()? else {
             self.kept.extend_from_slice(&self.input);
             self.input.clear();

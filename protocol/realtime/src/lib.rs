@@ -16,6 +16,7 @@
 #![deny(missing_docs)]
 
 pub mod access_key;
+pub mod app_server;
 pub mod audience;
 pub mod connection_id;
 pub mod connection_string;

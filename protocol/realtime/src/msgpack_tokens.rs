@@ -232,6 +232,10 @@ impl Pack {
         written(encode::write_str(&mut self.0, text));
     }
 
+    pub(crate) fn bin(&mut self, bytes: &[u8]) {
+        written(encode::write_bin(&mut self.0, bytes));
+    }
+
     pub(crate) fn str_or_nil(&mut self, text: Option<&str>) {
         match text {
             Some(text) => self.str(text),

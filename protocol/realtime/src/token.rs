@@ -12,7 +12,8 @@ use serde_json::{Map, Value};
 use thiserror::Error;
 
 use crate::access_key::{AccessKey, AccessKeys, Algorithm};
-use crate::audience::Audience;
+use crate::app_server::claim_types;
+use crate::audience::{Audience, is_hub_url};
 use crate::limits::{CLAIMS_MAX, CLOCK_SKEW_SECS, TOKEN_BYTES_MAX};
 use crate::negotiate::Transport;
 
@@ -126,6 +127,54 @@ pub fn verify(
     audience: Audience<'_>,
     now_secs: u64,
 ) -> Result<Claims, TokenError> {
+    verify_with(token, keys, now_secs, |aud| {
+        matches!(audience, Audience::Any) || texts(aud).iter().any(|aud| audience.accepts(aud))
+    })
+}
+
+/// Checks an app server's token, whose audience must be `{endpoint}/server/?hub={hub}`.
+pub fn verify_server(
+    token: &str,
+    keys: &AccessKeys,
+    endpoints: &[String],
+    hub: &str,
+    now_secs: u64,
+) -> Result<Claims, TokenError> {
+    verify_with(token, keys, now_secs, |aud| {
+        texts(aud).iter().any(|aud| is_hub_url(aud, endpoints, "/server", hub))
+    })
+}
+
+/// Whether one of the keys has signed the token, which may have expired.
+pub fn is_signed_by(token: &str, keys: &AccessKeys) -> bool {
+    open(token, keys).is_ok()
+}
+
+/// The claims of a verified client token as an app server expects them: with those of the service, and with .NET's long
+/// claim types.
+pub fn app_claims(token: &str, keys: &AccessKeys) -> Result<Vec<Claim>, TokenError> {
+    let claims = open(token, keys)?;
+    // An app that uses a short name as its name or role claim type looks for exactly that name.
+    let kept = ["asrs.s.nt", "asrs.s.rt"].map(|name| claims.get(name).and_then(Value::as_str));
+    let mut items = Vec::new();
+    for (name, value) in &claims {
+        // These describe the token. An SDK that took them for the user's would see an anonymous user as signed in.
+        if OWN_KINDS.contains(&name.as_str()) || name == "iss" {
+            continue;
+        }
+        let expanded = claim_types::expand(name).filter(|_| !kept.contains(&Some(name.as_str())));
+        let kind = expanded.as_ref().unwrap_or(name);
+        items.extend(texts(value).into_iter().map(|value| Claim { kind: kind.clone(), value }));
+    }
+    Ok(items)
+}
+
+fn verify_with(
+    token: &str,
+    keys: &AccessKeys,
+    now_secs: u64,
+    accepts: impl FnOnce(&Value) -> bool,
+) -> Result<Claims, TokenError> {
     let claims = open(token, keys)?;
     let expires_at_secs = claims.get("exp").and_then(seconds).ok_or(TokenError::NoExpiry)?;
     if expires_at_secs <= now_secs {
@@ -136,7 +185,7 @@ pub fn verify(
         return Err(TokenError::NotYetValid);
     }
     let aud = claims.get("aud").unwrap_or(&Value::Null);
-    if !matches!(audience, Audience::Any) && !texts(aud).iter().any(|aud| audience.accepts(aud)) {
+    if !accepts(aud) {
         return Err(TokenError::Audience);
     }
     read(&claims, expires_at_secs)

@@ -1,6 +1,7 @@
 //! Tests of the crate through its public names, one module per subject.
 #![allow(clippy::unwrap_used)]
 
+mod app_server;
 mod differential;
 mod golden;
 mod handshake;
