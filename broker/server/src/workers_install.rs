@@ -1,6 +1,8 @@
-//! `fleetline functions workers install`: installs the Python and Node workers on a machine without a checkout.
+//! `fleetline functions workers install`: installs the Python, Node and Java workers on a machine without a checkout.
 //!
 //! The binary embeds the script that a checkout uses, so the packages and their versions are listed in one place.
+
+use std::io;
 
 use fleetline_cli::{CliError, InstallArgs};
 use tokio::process::Command;
@@ -10,18 +12,30 @@ const SETUP: &str = include_str!("../../services/workers/setup.sh");
 /// Runs the script, which prints its progress.
 pub async fn install(args: &InstallArgs) -> Result<(), CliError> {
     let folder = std::path::absolute(&args.folder)?;
-    let installed = Command::new("bash").arg("-c").arg(SETUP).arg("setup").arg(&folder).status().await;
-    let installed = installed.map_err(|error| CliError::Failed(format!("bash can't be run: {error}")))?;
-    if !installed.success() {
+    // Checked first, because the directory may not be writable in an image without a shell.
+    Command::new("bash").args(["-c", ":"]).status().await.map_err(|error| no_shell(&error))?;
+    let sources = folder.join(".sources");
+    let java = fleetline_workers::write_java_sources(&sources)
+        .map_err(|error| CliError::Failed(format!("can't write to {}: {error}", folder.display())))?;
+    let installed = Command::new("bash").args(["-c", SETUP, "setup"]).arg(&folder).arg(java).status().await;
+    std::fs::remove_dir_all(&sources)?;
+    if !installed?.success() {
         return Err(CliError::Failed(format!(
-            "{} is not complete\nhint: Python with venv, Node with npm, and the registries of both are needed; on Debian \
-             `apt install python3-venv nodejs npm`. Run this again then",
+            "{} is not complete\nhint: each language needs its tools and its package registry. Fix the errors above and run \
+             this again, or choose languages, for example with WORKER_LANGUAGES=python,node",
             folder.display()
         )));
     }
     println!(
-        "The Python and Node workers are installed in {0}. To use them: `fleetline serve --workers {0}`",
+        "The workers are installed in {0}. To use them: `fleetline serve --workers {0}`",
         folder.display()
     );
     Ok(())
+}
+
+fn no_shell(error: &io::Error) -> CliError {
+    CliError::Failed(format!(
+        "bash can't be run: {error}\nhint: the small container image has no shell and no language runtimes. Use the image \
+         built from packaging/Containerfile, which includes the Python and Node workers"
+    ))
 }

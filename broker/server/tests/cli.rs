@@ -300,6 +300,7 @@ fn workers_are_installed() {
     let install = || {
         let mut install = command(&["functions", "workers", "install", path("workers").to_str().unwrap()]);
         install.env("PYTHON", path("python")).env("NPM", path("npm")).env("SAID", path("said"));
+        install.env("JAVA_HOME", path("no-jdk")).env_remove("MVN");
         let installed = install.current_dir(folder.path()).output().unwrap();
         assert!(installed.status.success(), "{installed:?}");
         std::fs::read_to_string(path("said")).unwrap()
@@ -309,7 +310,9 @@ fn workers_are_installed() {
     assert_eq!(install(), said, "what is there isn't installed again");
     std::fs::remove_file(path("npm")).unwrap();
     let mut without = command(&["functions", "workers", "install", path("other").to_str().unwrap()]);
+    without.env("JAVA_HOME", path("no-jdk")).env("SAID", path("said"));
     let without = without.env("PYTHON", path("python")).env("NPM", path("npm")).output().unwrap();
     assert_eq!(without.status.code(), Some(1), "{without:?}");
     assert!(text(&without.stderr).contains("hint: "), "{without:?}");
+    assert!(path("other/python/bin/python").is_file(), "Python is installed although npm is missing");
 }

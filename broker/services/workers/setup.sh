@@ -1,65 +1,145 @@
 #!/usr/bin/env bash
-# Makes the folder that Python and Node workers run from: a venv with azure-functions, grpcio and
-# protobuf, and a node_modules with @azure/functions and @grpc/grpc-js, all unmodified and pinned.
+# Installs what Python, Node and Java workers run with. All packages are unmodified and pinned.
 #
 #   broker/services/workers/setup.sh [PREFIX]      default: target/workers of this checkout
 #
+#   PREFIX/python   a venv with azure-functions, grpcio and protobuf
+#   PREFIX/node     a node_modules with @azure/functions 3 and 4, and @grpc/grpc-js
+#   PREFIX/java     the compiled launcher, and the packages of launchers/java/pom.xml
+#
 # `fleetline functions workers install` runs this very text, without a checkout.
 #
-# Run again it does nothing, unless a version below or the interpreter has changed. PYTHON and NPM
-# name other interpreters than those of the system.
+# Each language is installed by itself, and only if something has changed. A language whose tools are missing is
+# skipped, unless you ask for it: by listing it in WORKER_LANGUAGES, or by naming its tool in PYTHON, NPM or MVN.
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]:-.}")" && pwd)
 prefix=${1:-"$here/../../../target/workers"}
+# The binary passes a directory with the Java launcher's sources and the protocol's definition.
+java_source=${2:-"$here/launchers/java"}
+protocol=${2:-"$here/../../../protocol/worker/proto"}/worker.proto
+
+# The exit status of an installation whose tools are missing.
+readonly MISSING=69
+missing() { echo "setup: $1" >&2; exit "$MISSING"; }
+
+# is_current LANGUAGE STAMP
+is_current() { [ -d "$prefix/$1" ] && [ "$(cat "$prefix/$1.stamp" 2>/dev/null)" = "$2" ]; }
+
+# begin LANGUAGE: empties its directory. A failed installation leaves nothing that a node would take for a worker.
+begin() {
+  directory=$prefix/$1
+  echo "setup: installing the $1 worker into $directory"
+  rm -rf "$directory" "$directory.stamp"
+  mkdir "$directory"
+  trap '[ -e "$directory.stamp" ] || rm -rf "$directory"' EXIT
+}
+
+install_python() {
+  local python=${PYTHON:-} candidate stamp
+  # A worker runs as another user when the node is root, so an interpreter below someone's home is the second choice.
+  if [ -z "$python" ]; then
+    for candidate in /usr/bin/python3 "$(command -v python3 || true)"; do
+      if [ -x "$candidate" ] && "$candidate" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 9))' 2>/dev/null; then
+        python=$candidate
+        break
+      fi
+    done
+  fi
+  command -v "$python" >/dev/null || missing "Python functions need Python 3.9 or later with venv: install python3-venv, or set PYTHON"
+
+  # Azure's worker has python-dateutil and six, and packages such as azure-iot-hub import them without declaring them.
+  local packages=(grpcio==1.85.3 protobuf==7.36.2 python-dateutil==2.9.0.post0 six==1.17.0)
+  if "$python" -c 'import sys; sys.exit(sys.version_info < (3, 13))'; then
+    # From 3.13 on the request handlers are published as packages of their own. Version 1's brings a
+    # top-level package `tests` along, which would hide an app's.
+    packages+=(azure-functions==2.3.0 azure-functions-runtime==1.3.0 azure-functions-runtime-v1==1.2.0)
+  else
+    packages+=(azure-functions==1.26.0)
+  fi
+  stamp="$python $("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])') ${packages[*]}"
+  if is_current python "$stamp"; then return; fi
+  begin python
+  "$python" -m venv "$directory"
+  "$directory/bin/python" -m pip install --quiet --disable-pip-version-check "${packages[@]}"
+  rm -rf "$directory"/lib/python*/site-packages/tests
+  echo "$stamp" >"$directory.stamp"
+}
+
+install_node() {
+  local npm=${NPM:-npm}
+  local packages=(@azure/functions@4.16.5 azure-functions-v3@npm:@azure/functions@3.5.1 @grpc/grpc-js@1.14.7 @grpc/proto-loader@0.8.1)
+  command -v "$npm" >/dev/null || missing "Node functions need npm: install nodejs and npm, or set NPM"
+  if is_current node "${packages[*]}"; then return; fi
+  begin node
+  echo '{"name":"fleetline-workers","private":true}' >"$directory/package.json"
+  "$npm" install --prefix "$directory" --loglevel error --no-audit --no-fund --ignore-scripts --save-exact "${packages[@]}"
+  echo "${packages[*]}" >"$directory.stamp"
+}
+
+install_java() {
+  local mvn=${MVN:-mvn} jdk=${JAVA_HOME:+$JAVA_HOME/bin/} stamp lints
+  local javac=("${jdk}javac" -J-XX:TieredStopAtLevel=1 --release 17 -encoding UTF-8 -proc:none)
+  { command -v "$mvn" && "${javac[@]}" --version; } >/dev/null 2>&1 ||
+    missing "Java functions need JDK 17 or later and Maven: install default-jdk-headless and maven, or set JAVA_HOME and MVN"
+  # The tests set JAVAC_LINTS. A newer compiler's new warning must not stop a user's installation.
+  read -ra lints <<<"${JAVAC_LINTS:-}"
+  stamp="$(cat "$java_source"/*.java "$java_source/pom.xml" "$protocol" | sha256sum) ${lints[*]}"
+  if is_current java "$stamp"; then return; fi
+  begin java
+  mkdir "$directory"/{build,annotations}
+  cp "$java_source"/*.java "$java_source/pom.xml" "$protocol" "$directory/build"
+  "$mvn" --quiet --batch-mode --file "$directory/build/pom.xml" \
+    org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies \
+    -Dprotoc.platform="linux-$(uname -m | sed s/aarch64/aarch_64/)" -DoutputDirectory="$directory/lib"
+  cd "$directory/build"
+  mv ../lib/azure-functions-java-library-*.jar ../annotations
+  mv ../lib/protoc-*.exe protoc
+  chmod +x protoc
+
+  "${jdk}jar" --extract --file ../lib/protobuf-javalite-*.jar google/protobuf
+  echo 'option java_package = "fleetline.worker"; option java_outer_classname = "Rpc";' >>worker.proto
+  ./protoc --java_out=lite:. worker.proto
+  "${javac[@]}" -nowarn -cp '../lib/*' -d classes fleetline/worker/Rpc.java
+  "${javac[@]}" "${lints[@]}" -cp 'classes:../lib/*' -d classes ./*.java
+
+  printf 'Premain-Class: fleetline.worker.NetworkAgent\nCan-Retransform-Classes: true\n' >manifest
+  "${jdk}jar" --create --file ../boot.jar -C classes fleetline/worker/NetworkFilter.class
+  "${jdk}jar" --create --no-compress --file ../worker.jar --manifest manifest -C classes .
+  rm -r "$directory/build"
+  echo "$stamp" >"$directory.stamp"
+}
+
+declare -A named_tool=([python]=${PYTHON:-} [node]=${NPM:-} [java]=${MVN:-})
+IFS=', ' read -ra languages <<<"${WORKER_LANGUAGES:-python,node,java}"
+for language in "${languages[@]}"; do
+  case $language in
+    python | node | java) ;;
+    *) echo "setup: WORKER_LANGUAGES has \"$language\", but the languages are python, node and java" >&2; exit 1 ;;
+  esac
+done
 mkdir -p "$prefix"
 prefix=$(cd "$prefix" && pwd)
 
-# A worker runs as `nobody` when the node is root, so an interpreter below someone's home is the
-# second choice.
-python=${PYTHON:-}
-if [ -z "$python" ]; then
-  for candidate in /usr/bin/python3 "$(command -v python3 || true)"; do
-    if [ -x "$candidate" ] && "$candidate" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 9))' 2>/dev/null; then
-      python=$candidate
-      break
-    fi
-  done
-fi
-[ -n "$python" ] || { echo "setup: no Python of 3.9 or later with venv found; set PYTHON" >&2; exit 1; }
-npm=${NPM:-npm}
-command -v "$npm" >/dev/null || { echo "setup: no npm found; set NPM" >&2; exit 1; }
-
-version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
-pip_packages=(grpcio==1.85.3 protobuf==7.36.2)
-if "$python" -c 'import sys; sys.exit(sys.version_info < (3, 13))'; then
-  # From 3.13 on the request handlers are published as packages of their own. Version 1's brings a
-  # top-level package `tests` along, which would hide an app's.
-  pip_packages+=(azure-functions==2.3.0 azure-functions-runtime==1.3.0 azure-functions-runtime-v1==1.2.0)
-else
-  pip_packages+=(azure-functions==1.26.0)
-fi
-npm_packages=(@azure/functions@4.16.5 @grpc/grpc-js@1.14.7 @grpc/proto-loader@0.8.1)
-
-python_stamp="$python $version ${pip_packages[*]}"
-if [ "$(cat "$prefix/python.stamp" 2>/dev/null || true)" != "$python_stamp" ]; then
-  echo "setup: Python packages into $prefix/python"
-  rm -rf "$prefix/python"
-  "$python" -m venv "$prefix/python"
-  "$prefix/python/bin/python" -m pip install --quiet --disable-pip-version-check "${pip_packages[@]}"
-  rm -rf "$prefix"/python/lib/python*/site-packages/tests
-  echo "$python_stamp" > "$prefix/python.stamp"
-fi
-
-node_stamp="${npm_packages[*]}"
-if [ "$(cat "$prefix/node.stamp" 2>/dev/null || true)" != "$node_stamp" ]; then
-  echo "setup: Node packages into $prefix/node"
-  rm -rf "$prefix/node"
-  mkdir -p "$prefix/node"
-  echo '{"name":"fleetline-workers","private":true}' > "$prefix/node/package.json"
-  "$npm" install --prefix "$prefix/node" --loglevel error --no-audit --no-fund --ignore-scripts --save-exact "${npm_packages[@]}"
-  echo "$node_stamp" > "$prefix/node.stamp"
-fi
+installed=() failed=()
+for language in "${languages[@]}"; do
+  # Not in a condition, where bash would ignore `set -e`.
+  set +e
+  (set -e; "install_$language")
+  status=$?
+  set -e
+  if [ "$status" = 0 ]; then
+    installed+=("$language")
+  elif [ -z "${WORKER_LANGUAGES:-}${named_tool[$language]}" ] && [[ $status = "$MISSING" || $language = java ]]; then
+    # Users of Python and Node need no access to Maven Central, even if their machine has Maven.
+    echo "setup: skipped: $language" >&2
+  else
+    failed+=("$language")
+  fi
+done
 
 # Readable for the user that workers run as, whatever this shell's umask is.
 chmod -R go+rX "$prefix"
+echo "setup: workers for: ${installed[*]:-no language}"
+[ ${#failed[@]} = 0 ] || { echo "setup: failed: ${failed[*]}" >&2; exit 1; }
+[ ${#installed[@]} != 0 ]

@@ -1,9 +1,10 @@
-//! The launcher scripts for Python and Node, which are embedded in this binary and written to disk to run.
+//! The launchers, which are embedded in this binary. A node writes the scripts for Python and Node to disk to run
+//! them. The Java launcher is compiled when the workers are installed.
 
 use std::fs;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use fleetline_worker::rpc::{DESCRIPTOR, PROTO};
 
@@ -13,7 +14,7 @@ macro_rules! files {
     };
 }
 
-const FILES: [(&str, &str); 20] = files![
+const FILES: [(&str, &str); 21] = files![
     "python/worker.py",
     "python/fleetline_worker/__init__.py",
     "python/fleetline_worker/calls.py",
@@ -34,9 +35,39 @@ const FILES: [(&str, &str); 20] = files![
     "node/link.js",
     "node/network.js",
     "node/resolve.mjs",
+    "node/v3.js",
 ];
 
-/// Writes all launchers and the protocol's definition below `folder`, readable for every user.
+const JAVA_FILES: [(&str, &str); 14] = files![
+    "java/App.java",
+    "java/AppJar.java",
+    "java/FunctionMethod.java",
+    "java/HttpRequest.java",
+    "java/HttpResponse.java",
+    "java/Invocation.java",
+    "java/InvocationLogger.java",
+    "java/Link.java",
+    "java/Main.java",
+    "java/NetworkAgent.java",
+    "java/NetworkFilter.java",
+    "java/TrustStore.java",
+    "java/Values.java",
+    "java/pom.xml",
+];
+
+/// Writes the files from which `setup.sh` builds the Java launcher below `folder`, and returns their directory.
+///
+/// # Errors
+/// If a file can't be written.
+pub fn write_java_sources(folder: &Path) -> io::Result<PathBuf> {
+    for (path, content) in &JAVA_FILES {
+        write_file(folder, path, content.as_bytes())?;
+    }
+    write_file(folder, "java/worker.proto", PROTO.as_bytes())?;
+    Ok(folder.join("java"))
+}
+
+/// Writes the scripts and the protocol's definition below `folder`, readable for every user.
 pub(crate) fn write(folder: &Path) -> io::Result<()> {
     for (path, content) in &FILES {
         write_file(folder, path, content.as_bytes())?;
@@ -45,7 +76,8 @@ pub(crate) fn write(folder: &Path) -> io::Result<()> {
     write_file(folder, "node/worker.proto", PROTO.as_bytes())
 }
 
-fn write_file(folder: &Path, path: &str, content: &[u8]) -> io::Result<()> {
+/// Writes a file below `folder` that every user can read.
+pub(crate) fn write_file(folder: &Path, path: &str, content: &[u8]) -> io::Result<()> {
     let whole = folder.join(path);
     if let Some(parent) = whole.parent() {
         fs::create_dir_all(parent)?;
@@ -69,7 +101,8 @@ mod tests {
         let listed = std::process::Command::new("bash").arg(script).arg(source).output().unwrap();
         assert!(listed.status.success(), "{listed:?}");
         let found: Vec<&str> = str::from_utf8(&listed.stdout).unwrap().lines().collect();
-        let mut embedded: Vec<_> = FILES.iter().map(|(path, _)| (*path).to_owned()).collect();
+        let mut embedded: Vec<_> =
+            FILES.iter().chain(&JAVA_FILES).map(|(path, _)| (*path).to_owned()).collect();
         embedded.sort();
         assert_eq!(embedded, found);
     }

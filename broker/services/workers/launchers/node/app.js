@@ -1,10 +1,13 @@
 'use strict';
-// An app of the v4 model: loads its entry files, says which functions they have registered, calls them.
+// An app: loads its entry files, says which functions they have registered (model v4), and calls them. If they have
+// registered none, the node finds the functions by their function.json (model v3, see `v3.js`).
 
 const fs = require('fs');
 const Module = require('module');
 const path = require('path');
 const { pathToFileURL } = require('url');
+
+const v3 = require('./v3');
 
 // What this worker understands.
 const capabilities = () => ({
@@ -43,13 +46,19 @@ class App {
   async load(root) {
     this.root = root;
     this.addPackages();
+    const hasFunctionJson = v3.hasFunctionJson(root);
     this.core.isOpen = true;
     try {
-      for (const file of this.entryFiles()) await this.loadFile(file);
+      for (const file of this.entryFiles(hasFunctionJson)) await this.loadFile(file);
     } finally {
       this.core.isOpen = false;
     }
     if (this.functions.size === 0 && this.errors.length > 0) throw this.errors[0].error;
+    if (this.functions.size === 0 && hasFunctionJson) {
+      v3.setUpModel(this.packages);
+      // Kept here, because a script that loads version 4 of the package may replace the current model.
+      this.v3Model = this.core.model;
+    }
     await this.core.runHooks('appStart', { hookData: {}, appHookData: this.core.appHookData, functionAppDirectory: root });
   }
 
@@ -64,30 +73,45 @@ class App {
     }
   }
 
-  entryFiles() {
+  entryFiles(hasFunctionJson) {
     const file = path.join(this.root, 'package.json');
     let main = 'index.js';
     if (fs.existsSync(file)) {
-      const described = JSON.parse(fs.readFileSync(file, 'utf8'));
+      const described = JSON.parse(fs.readFileSync(file, 'utf8').trim() || '{}');
       this.isModule = described.type === 'module';
       main = described.main || main;
     }
     const found = expand(this.root, main);
+    if (hasFunctionJson) {
+      // In model v3, "main" often names no file. Without a package.json, an index.js may be any other program.
+      return found.filter((entry) => fs.existsSync(file) || fs.readFileSync(entry, 'utf8').includes('@azure/functions'));
+    }
     if (found.length === 0) {
       throw new Error(`no file matches the "main" of package.json: ${main}`);
     }
     return found;
   }
 
+  importFile(file) {
+    const isModule = file.endsWith('.mjs') || (this.isModule && !file.endsWith('.cjs'));
+    return isModule ? import(pathToFileURL(file).href) : require(file);
+  }
+
+  /** Loads the script of a v3 function. A v4 function is loaded already. */
+  async loadFunction({ functionId, metadata }) {
+    if (this.v3Model) {
+      const callback = v3.findHandler(await this.importFile(metadata.scriptFile), metadata.entryPoint);
+      this.functions.set(functionId, { metadata, callback });
+    } else if (!this.functions.has(functionId)) {
+      throw new Error(`there is no function ${functionId}`);
+    }
+  }
+
   /** One file that can't be loaded doesn't take the functions of the others along, unless the app asks. */
   async loadFile(file) {
     const name = path.relative(this.root, file).split(path.sep).join('/');
     try {
-      if (file.endsWith('.mjs') || (this.isModule && !file.endsWith('.cjs'))) {
-        await import(pathToFileURL(file).href);
-      } else {
-        require(file);
-      }
+      await this.importFile(file);
     } catch (error) {
       const wrapped = error instanceof Error ? error : new Error(String(error));
       wrapped.message = `the worker was unable to load "${name}": ${wrapped.message}`;
@@ -152,9 +176,10 @@ class App {
         link.log(context.level, category, context.message, request.invocationId, `Function.${name}`);
       },
     };
-    const model = core.model.getInvocationModel(coreContext);
+    const model = (this.v3Model || core.model).getInvocationModel(coreContext);
     const { context, inputs } = await model.getArguments();
     invocationContext = context;
+    if (this.v3Model) v3.completeContext(context, metadata.bindings, request);
 
     coreContext.state = 'preInvocationHooks';
     const before = { hookData, appHookData: core.appHookData, invocationContext: context, inputs, functionCallback: callback };

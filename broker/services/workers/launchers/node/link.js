@@ -153,12 +153,12 @@ class Link {
   }
 
   async on_functionsMetadataRequest() {
+    if (this.app.v3Model) return { functionMetadataResponse: { useDefaultMetadataIndexing: true, result: success() } };
     return { functionMetadataResponse: { functionMetadataResults: this.app.metadata(), result: success() } };
   }
 
   async on_functionLoadRequest(request) {
-    const known = this.app.functions.has(request.functionId);
-    const result = known ? success() : failure(new Error(`there is no function ${request.functionId}`));
+    const result = await this.app.loadFunction(request).then(success, failure);
     return { functionLoadResponse: { functionId: request.functionId, result } };
   }
 

@@ -5,7 +5,7 @@
 // the secret that lets this process in at the node; the pipe then stays open as the life line: when it
 // ends, the node is gone, and so is this process, whatever its functions are doing.
 //
-// Runs unmodified `@azure/functions` 4 (the v4 model) with `@grpc/grpc-js`; `core.js` is the module
+// Runs unmodified `@azure/functions` 3 and 4 with `@grpc/grpc-js`; `core.js` is the module
 // `@azure/functions-core` that the package expects from its host.
 
 const fs = require('fs');
