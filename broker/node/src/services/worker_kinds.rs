@@ -1,17 +1,28 @@
-//! Finds out which languages this node can run functions in: WebAssembly, Python and Node.
+//! Finds out which languages this node can run functions in, and lets their workers call the hub.
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
+use fleetline_cluster::ControlState;
 use fleetline_config::NodeConfig;
+use fleetline_raft_group::Blocking;
 use fleetline_wasm::{WasmHost, WasmKind, WasmOptions};
 use fleetline_workers::{Options as WorkerOptions, RunAs, WorkerKind, Workers};
+use tokio::sync::watch;
+
+use crate::pki::ca_rotation::Authorities;
+use crate::pki::certificates::Certificates;
+use crate::storage::data_dir::FrontPorts;
+
+/// The longest time between two checks of the CAs that workers trust.
+const TRUST_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The kinds of workers that this node has.
 pub(crate) struct Kinds {
     pub(super) kinds: Vec<Arc<dyn WorkerKind>>,
     /// Closes the workers' gate when it is dropped.
-    _workers: Option<Workers>,
+    workers: Option<Arc<Workers>>,
 }
 
 impl Kinds {
@@ -19,7 +30,7 @@ impl Kinds {
     pub(crate) async fn find(config: &NodeConfig, scratch: &Path) -> Kinds {
         let mut kinds: Vec<Arc<dyn WorkerKind>> = Vec::new();
         if !config.functions {
-            return Kinds { kinds, _workers: None };
+            return Kinds { kinds, workers: None };
         }
         let own = config.functions_cache.as_os_str().is_empty();
         let cache = if own { scratch.join("compiled") } else { config.functions_cache.clone() };
@@ -29,7 +40,7 @@ impl Kinds {
             Err(error) => tracing::warn!(%error, "WebAssembly functions can't run on this node"),
         }
         if config.workers.as_os_str().is_empty() {
-            return Kinds { kinds, _workers: None };
+            return Kinds { kinds, workers: None };
         }
         let mut options = WorkerOptions::of_prefix(&scratch.join("workers"), &config.workers);
         if config.functions_trusted {
@@ -37,13 +48,57 @@ impl Kinds {
         }
         match Workers::start_for_node(options, &config.data).await {
             Ok(workers) => {
-                kinds.extend([workers.python(), workers.node()]);
-                Kinds { kinds, _workers: Some(workers) }
+                kinds.extend(workers.kinds());
+                Kinds { kinds, workers: Some(Arc::new(workers)) }
             }
             Err(error) => {
-                tracing::warn!(%error, "Python and Node functions can't run on this node");
-                Kinds { kinds, _workers: None }
+                tracing::warn!(%error, "only WebAssembly functions can run on this node");
+                Kinds { kinds, workers: None }
             }
+        }
+    }
+
+    /// Opens the front ends' ports to workers, and makes workers trust the hub's CAs. Call it before an app starts. The
+    /// returned task follows CA rotations.
+    pub(crate) async fn allow_hub(
+        &self,
+        ports: FrontPorts,
+        certificates: Arc<Certificates>,
+        mut changes: watch::Receiver<Arc<ControlState>>,
+    ) -> Option<impl Future<Output = ()> + use<>> {
+        let workers = self.workers.clone()?;
+        let FrontPorts { mqtt, mqtt_plain, amqp, amqp_plain, kafka, kafka_plain, https, http_plain } = ports;
+        let public = [mqtt, mqtt_plain, amqp, amqp_plain, kafka, kafka_plain, https, http_plain];
+        workers.open_ports(&public.into_iter().flatten().collect::<Vec<_>>());
+        let mut trust = Trust { workers, certificates, written: String::new() };
+        let state = changes.borrow_and_update().clone();
+        trust.update(&state).await;
+        Some(async move {
+            // The files of an external PKI change without a change of the cluster's state.
+            while !matches!(tokio::time::timeout(TRUST_INTERVAL, changes.changed()).await, Ok(Err(_))) {
+                let state = changes.borrow_and_update().clone();
+                trust.update(&state).await;
+            }
+        })
+    }
+}
+
+/// The CAs that workers trust.
+struct Trust {
+    workers: Arc<Workers>,
+    certificates: Arc<Certificates>,
+    written: String,
+}
+
+impl Trust {
+    async fn update(&mut self, state: &ControlState) {
+        let of_cluster = || Authorities::of(state).ok().map(|authorities| authorities.trusted);
+        let current = self.certificates.own_authority().or_else(of_cluster);
+        let Some(pem) = current.filter(|pem| *pem != self.written) else { return };
+        let workers = self.workers.clone();
+        match Blocking::Pool.run(move || workers.trust(&pem).map(|()| pem)).await {
+            Ok(pem) => self.written = pem,
+            Err(error) => tracing::warn!(%error, "the hub's CA could not be written for function workers"),
         }
     }
 }

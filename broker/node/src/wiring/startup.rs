@@ -75,6 +75,7 @@ impl Node {
         let doors = Listeners::open(config)?;
         let ports = doors.ports();
         doors.log_addresses();
+        let worker_trust = kinds.allow_hub(ports, certs.clone(), node.control.watch()).await;
         let services = NodeServices::new(ServiceParts {
             config,
             scratch: &scratch,
@@ -105,9 +106,12 @@ impl Node {
         let readers = Arc::new(CountingHub { hub: hub.clone(), given });
         let front = start_native_frontend(config, data, node.rights.clone(), certs, readers)?;
         let ops = start_ops(config, hub.clone(), metrics).await?;
-        let mut tasks = tasks::start(&node, &hub, ports);
+        let mut tasks = tasks::start(&node, &hub, forwarding_hub.clone(), ports);
         devices.start(&mut tasks);
         services.start(&mut tasks);
+        if let Some(task) = worker_trust {
+            tasks.spawn(task);
+        }
         tasks.spawn(forwarding_hub.follow());
         tracing::info!(node = %driver.node(), client = %front.local_addr(), peers = %config.peer_listen, ops = %ops.local_addr(), "node is running");
         let stop_spread = config.stop_spread.duration();

@@ -1,4 +1,4 @@
-//! Blocks an app's access to the node's own TCP ports and to link-local addresses.
+//! Blocks an app's access to the node's internal TCP ports and to link-local addresses.
 //!
 //! The node's internal ports listen on loopback, which apps can reach, and the operations port has no authentication.
 //! Clouds serve a machine's credentials at link-local addresses. Two mechanisms block an app:
@@ -6,7 +6,9 @@
 //! | what | holds | by |
 //! |---|---|---|
 //! | the kernel (`sandbox`, Linux 6.7 and later) | every program | port, on every machine: so only ports that are nobody else's |
-//! | the launcher (`launchers/*/network.*`) | what Python and Node connect themselves | address and port |
+//! | the launcher (`network.*`, `NetworkFilter.java`) | what Python, Node and Java connect themselves | address and port |
+//!
+//! Every port that the node listens on is internal, except the ports for devices and services ([`Network::open`]).
 //!
 //! Not blocked: protocols other than TCP, connections from an app's native code to well-known ports, and the hub at
 //! other nodes' addresses. An app can request more access with the setting [`SETTING`]. An app without a name
@@ -22,7 +24,7 @@ use parking_lot::Mutex;
 use crate::sandbox::Ports;
 
 /// The setting of an app that opens all of the network to it, with the value `all`.
-const SETTING: &str = "FLEETLINE_NETWORK";
+pub(crate) const SETTING: &str = "FLEETLINE_NETWORK";
 /// The variable that tells the launcher which ports are blocked. Without it, nothing is blocked.
 pub(crate) const VARIABLE: &str = "FLEETLINE_CLOSED_PORTS";
 /// Well-known ports that other servers use too, and that are therefore blocked only by address.
@@ -34,7 +36,11 @@ const LISTENING: &str = "0A";
 
 /// The closed ports, as the last process got them.
 #[derive(Default)]
-pub(crate) struct Network(Mutex<Option<Known>>);
+pub(crate) struct Network {
+    known: Mutex<Option<Known>>,
+    /// The ports on which the hub authenticates its clients.
+    public: Mutex<Vec<u16>>,
+}
 
 struct Known {
     at: Instant,
@@ -58,14 +64,20 @@ pub(crate) fn is_held(settings: &BTreeMap<String, String>) -> bool {
 }
 
 impl Network {
+    /// Lets processes that start from now on connect to these ports of the node.
+    pub(crate) fn open(&self, ports: &[u16]) {
+        self.public.lock().extend_from_slice(ports);
+        *self.known.lock() = None;
+    }
+
     /// The currently blocked ports. `gate` is the port that workers connect to. This call blocks.
     pub(crate) fn closed(&self, gate: u16, kernel_can: bool) -> Closed {
-        let mut known = self.0.lock();
+        let mut known = self.known.lock();
         if let Some(found) = known.as_ref().filter(|found| found.at.elapsed() < GOOD_FOR) {
             return found.closed.clone();
         }
         let mut ports = listening(Path::new("/proc/self"));
-        ports.remove(&gate);
+        ports.retain(|port| *port != gate && !self.public.lock().contains(port));
         let same = known.take().map(|before| before.closed).filter(|before| before.ports == ports);
         let closed = same.unwrap_or_else(|| {
             let inner: Vec<u16> = ports.iter().copied().filter(|port| !COMMON.contains(port)).collect();
@@ -118,6 +130,17 @@ mod tests {
         assert!(found.contains(&port) && !found.contains(&connection.local_addr().unwrap().port()));
         drop((listener, connection));
         assert!(!listening(Path::new("/proc/self")).contains(&port));
+    }
+
+    #[test]
+    fn only_public_ports_are_opened() {
+        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let ports = listeners.each_ref().map(|listener| listener.local_addr().unwrap().port());
+        let network = Network::default();
+        let closed = || ports.map(|port| network.closed(0, false).ports.contains(&port));
+        assert_eq!(closed(), [true, true]);
+        network.open(&ports[..1]);
+        assert_eq!(closed(), [false, true]);
     }
 
     #[test]
