@@ -24,6 +24,7 @@ use fleetline_types::NodeId;
 use futures::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::app_servers::MODE_CHANGED;
 use crate::connection::long_polling::LongPollingTask;
 use crate::connection::websocket::SocketTask;
 use crate::connection::{Core, Shared, Start};
@@ -219,6 +220,11 @@ impl Clients {
             Ok(()) => {}
             Err(InsertError::Taken) => return Err((409, Bytes::new())),
             Err(InsertError::Full) => return Err((503, Bytes::from_static(b"too many connections"))),
+        }
+        // Checked after the insertion, so that a concurrent change of the mode either is seen here or finds the member.
+        if member.tunnel.is_none() && self.shared.settings.now().is_default_mode(&call.hub) {
+            self.registry.remove(&member);
+            return Err((503, MODE_CHANGED.into()));
         }
         let mut options = self.session;
         options.limits.message_bytes_max = self.message_bytes_max();

@@ -29,6 +29,7 @@ use fleetline_signalr::upstream::UpstreamEvent;
 use fleetline_signalr::{Message, Protocol};
 use futures::future::BoxFuture;
 
+use crate::app_servers::AppServers;
 use crate::clock::Clock;
 use crate::events::{EventPayload, Events, Reply};
 use crate::limits::RealtimeLimits;
@@ -42,10 +43,12 @@ use crate::stats::Stats;
 mod calls;
 mod client_streams;
 pub(crate) mod long_polling;
+mod relayed;
 pub(crate) mod websocket;
 
 use calls::Task;
 use client_streams::Uploads;
+use relayed::Relay;
 
 /// How long a close request waits for earlier messages that the client doesn't read.
 const END_WAIT_MS: u64 = 5_000;
@@ -72,6 +75,7 @@ pub(crate) struct Shared {
     pub(crate) settings: Arc<Live>,
     presence: Arc<Presence>,
     events: Arc<Events>,
+    app_servers: Arc<AppServers>,
     stats: Arc<Stats>,
     clock: Clock,
     backlog_max: usize,
@@ -84,13 +88,24 @@ impl Shared {
         settings: Arc<Live>,
         presence: Arc<Presence>,
         events: Arc<Events>,
+        app_servers: Arc<AppServers>,
         stats: Arc<Stats>,
         clock: Clock,
         limits: &RealtimeLimits,
     ) -> Shared {
         let RealtimeLimits { backlog_max, queue_bytes_max, upload_bytes_max, .. } = *limits;
         let backlog_max = backlog_max.max(1);
-        Shared { settings, presence, events, stats, clock, backlog_max, queue_bytes_max, upload_bytes_max }
+        Shared {
+            settings,
+            presence,
+            events,
+            app_servers,
+            stats,
+            clock,
+            backlog_max,
+            queue_bytes_max,
+            upload_bytes_max,
+        }
     }
 
     /// Milliseconds of the clock of sessions and timers.
@@ -115,6 +130,8 @@ pub(crate) struct Core {
     shared: Arc<Shared>,
     member: Arc<Member>,
     session: Session,
+    /// Present in default mode, where it takes the session's place.
+    relay: Option<Box<Relay>>,
     protocol: Option<Protocol>,
     is_resumable: bool,
     phase: Phase,
@@ -146,6 +163,7 @@ impl Core {
         let now = start.shared.now_ms();
         Core {
             session: Session::new(start.options, start.transport, start.reconnect, now).evicting(),
+            relay: start.member.tunnel.is_some().then(Box::default),
             shared: start.shared,
             member: start.member,
             protocol: None,
@@ -185,7 +203,9 @@ impl Core {
 
     /// Whether nothing should be read for now.
     pub(crate) fn is_busy(&self) -> bool {
-        self.phase == Phase::Joining || self.is_backed_up()
+        self.phase == Phase::Joining
+            || self.is_backed_up()
+            || self.relay.as_deref().is_some_and(Relay::is_full)
     }
 
     fn is_backed_up(&self) -> bool {
@@ -231,7 +251,10 @@ impl Core {
 
     /// Brings a payload of the transport.
     pub(crate) fn receive(&mut self, payload: Bytes) {
-        self.session.receive(self.shared.now_ms(), payload);
+        match &mut self.relay {
+            Some(relay) => relay.receive(payload),
+            None => self.session.receive(self.shared.now_ms(), payload),
+        }
     }
 
     /// Records a write: no ping is needed for a while, and the client is reading.
@@ -264,7 +287,9 @@ impl Core {
     pub(crate) fn deadline_ms(&self) -> Option<u64> {
         let ping = self.is_backed_up().then(|| self.last_ping_ms.saturating_add(self.keep_alive_ms));
         let over = self.over_since_ms.map(|since| since.saturating_add(self.client_timeout_ms));
-        [self.session.deadline_ms(), self.close_at_ms, self.end_at_ms, ping, over].into_iter().flatten().min()
+        let session =
+            self.session.deadline_ms().filter(|_| self.relay.is_none() || self.phase == Phase::Handshake);
+        [session, self.close_at_ms, self.end_at_ms, ping, over].into_iter().flatten().min()
     }
 
     /// Does everything that is possible now. Returns `true` if something changed, so that another step may do more.
@@ -273,13 +298,16 @@ impl Core {
             return false;
         }
         let now = self.shared.now_ms();
-        self.keep_alive_behind_work(now);
-        self.look_at_own_frames(now);
-        self.session.on_deadline(now);
         if self.close_at_ms.is_some_and(|at| at <= now) {
             self.close_at_ms = None;
             self.member.outbox.end(End::Expired);
         }
+        if self.relay.is_some() {
+            return self.step_relayed(cx, now);
+        }
+        self.keep_alive_behind_work(now);
+        self.look_at_own_frames(now);
+        self.session.on_deadline(now);
         let mut moved = self.poll_work(cx, now);
         moved |= self.drain(now);
         if self.is_resumable && self.phase == Phase::Open {
@@ -299,7 +327,7 @@ impl Core {
             return false;
         };
         let at = *self.end_at_ms.get_or_insert(now.saturating_add(END_WAIT_MS));
-        if waits && now < at {
+        if waits && now < at && self.phase == Phase::Open {
             return false;
         }
         self.end_at_ms = None;
@@ -354,10 +382,23 @@ impl Core {
             End::Slow => (Some("the client does not read fast enough".to_owned()), true),
             End::Ordered(reason) => (reason, false),
             End::Shutdown => (Some("the server is shutting down".to_owned()), true),
+            // The app has sent its own close message, if it wanted one.
+            End::Over if self.relay.is_some() && self.phase == Phase::Open => {
+                self.ended = Some(CloseReason::ServerClosed);
+                return;
+            }
             End::Over => (None, false),
+            End::Retry(reason) => {
+                log::client_refused(&self.member, &reason);
+                (Some(reason.to_owned()), true)
+            }
             End::Expired => (Some("the access token has expired".to_owned()), true),
         };
-        self.session.close(error, may_return);
+        if self.relay.is_some() {
+            self.close_relayed(error, may_return);
+        } else {
+            self.session.close(error, may_return);
+        }
     }
 
     /// Takes the session's output while there is room for it.
@@ -467,7 +508,9 @@ impl Core {
         while self.out.len() < FRAMES_AHEAD_MAX
             && !self.is_over()
             && !self.is_busy()
-            && self.member.outbox.take_if(|message| self.session.send(now, message.encoded()) == Sent::Taken)
+            && self.member.outbox.take_if(|message| {
+                message.encoded().is_none_or(|message| self.session.send(now, message) == Sent::Taken)
+            })
         {
             moved = true;
             self.drain(now);
@@ -489,6 +532,9 @@ impl Core {
         self.member.mailbox.close();
         self.member.asked.close();
         self.shared.presence.leave(&self.member);
+        if self.relay.is_some() {
+            return self.finish_relayed().await;
+        }
         if self.phase != Phase::Open {
             return;
         }

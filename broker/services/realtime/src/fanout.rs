@@ -170,17 +170,13 @@ impl Fanout {
             }
             Target::Key(key) => {
                 let Some(members) = self.registry.members(key) else { return };
-                let mut from = Some(0);
-                while let Some(at) = from {
-                    from = members.visit(at, |member| {
+                members
+                    .visit_all(|member| {
                         if !is_excluded(member) {
                             visit(member);
                         }
-                    });
-                    if from.is_some() {
-                        tokio::task::yield_now().await;
-                    }
-                }
+                    })
+                    .await;
             }
         }
     }

@@ -19,11 +19,17 @@ pub(crate) struct Outgoing(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    encoded: Encoded,
     /// About how many bytes it has in either protocol.
     weight: usize,
-    json: OnceLock<Bytes>,
-    msgpack: OnceLock<Bytes>,
+    content: Content,
+}
+
+#[derive(Debug)]
+enum Content {
+    /// A message for clients of any protocol, with its frames.
+    Encoded { encoded: Encoded, json: OnceLock<Bytes>, msgpack: OnceLock<Bytes> },
+    /// An app server's bytes for clients of one protocol. They follow the frame's `head` bytes.
+    Verbatim { frame: Bytes, head: usize },
 }
 
 impl Outgoing {
@@ -33,7 +39,15 @@ impl Outgoing {
                 Message::Invocation(call) => call.target.len() + call.arguments.array().raw().len(),
                 _ => 0,
             };
-        Outgoing(Arc::new(Shared { encoded, weight, json: OnceLock::new(), msgpack: OnceLock::new() }))
+        let content = Content::Encoded { encoded, json: OnceLock::new(), msgpack: OnceLock::new() };
+        Outgoing(Arc::new(Shared { weight, content }))
+    }
+
+    /// Complete messages that an app server has encoded. Only clients of that protocol may get them.
+    pub(crate) fn verbatim(framing: Protocol, payload: &[u8]) -> Outgoing {
+        let content =
+            Content::Verbatim { frame: framed(payload, opcode(framing)), head: head_len(payload.len()) };
+        Outgoing(Arc::new(Shared { weight: OVERHEAD + payload.len(), content }))
     }
 
     /// Its size for the purpose of limits, whichever protocol its readers use.
@@ -41,22 +55,36 @@ impl Outgoing {
         self.0.weight
     }
 
-    pub(crate) fn encoded(&self) -> &Encoded {
-        &self.0.encoded
+    /// Its weight, divided among those who hold it.
+    pub(crate) fn share(&self) -> usize {
+        self.0.weight / Arc::strong_count(&self.0)
+    }
+
+    /// The message, unless it is an app server's.
+    pub(crate) fn encoded(&self) -> Option<&Encoded> {
+        match &self.0.content {
+            Content::Encoded { encoded, .. } => Some(encoded),
+            Content::Verbatim { .. } => None,
+        }
     }
 
     /// The whole frame of a WebSocket.
     pub(crate) fn frame(&self, protocol: Protocol) -> &Bytes {
-        let cell = match protocol {
-            Protocol::Json => &self.0.json,
-            Protocol::MessagePack => &self.0.msgpack,
-        };
-        cell.get_or_init(|| framed(&self.0.encoded.bytes(protocol), opcode(protocol)))
+        match &self.0.content {
+            Content::Encoded { encoded, json, msgpack } => {
+                let cell = if protocol == Protocol::Json { json } else { msgpack };
+                cell.get_or_init(|| framed(&encoded.bytes(protocol), opcode(protocol)))
+            }
+            Content::Verbatim { frame, .. } => frame,
+        }
     }
 
     /// The message without a frame.
     pub(crate) fn payload(&self, protocol: Protocol) -> Bytes {
-        self.0.encoded.bytes(protocol)
+        match &self.0.content {
+            Content::Encoded { encoded, .. } => encoded.bytes(protocol),
+            Content::Verbatim { frame, head } => frame.slice(*head..),
+        }
     }
 }
 

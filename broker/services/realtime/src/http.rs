@@ -1,8 +1,9 @@
-//! The HTTP routes of SignalR hubs: clients at `/client`, and back ends at `/api`.
+//! The HTTP routes of SignalR hubs: clients at `/client`, app servers at `/server/`, and back ends at `/api`.
 //!
 //! ```text
 //!   /client/negotiate                 POST           negotiate.rs
 //!   /client/                          GET POST DELETE  transports.rs
+//!   /server/                          GET            server.rs
 //!   /api/health /api/hubs/… /api/v1/… rest.rs
 //! ```
 //!
@@ -27,9 +28,11 @@ mod negotiate;
 mod refusal;
 mod reply;
 mod rest;
+mod server;
 mod transports;
 
 const CLIENT_TOKEN: &str = "a SignalR token for the SignalR hub";
+const SERVER_TOKEN: &str = "a SignalR token for an app server of the SignalR hub";
 const BACKEND_TOKEN: &str = "a SignalR token for the request's URL";
 
 /// The handlers verify tokens of the SignalR access key, which grant no permission on the IoT hub.
@@ -38,6 +41,7 @@ const ROUTES: &[Route] = &[
     Route::checked_by_handler("GET /client", CLIENT_TOKEN, "Open a connection, or poll for messages"),
     Route::checked_by_handler("POST /client", CLIENT_TOKEN, "Send messages on a connection"),
     Route::checked_by_handler("DELETE /client", CLIENT_TOKEN, "Close a connection"),
+    Route::checked_by_handler("GET /server/", SERVER_TOKEN, "Open an app server's connection"),
     Route::public("HEAD /api/health", "Check the service's health"),
     Route::checked_by_handler("any /api/hubs/{hub}/*", BACKEND_TOKEN, "The Azure SignalR REST API"),
     Route::checked_by_handler(
@@ -52,6 +56,7 @@ const ROUTES: &[Route] = &[
 enum Place {
     Negotiate,
     Client,
+    Server,
     Rest,
 }
 
@@ -60,6 +65,10 @@ fn place(path: &str) -> Option<Place> {
         Some("/negotiate" | "/negotiate/") => return Some(Place::Negotiate),
         Some("" | "/") => return Some(Place::Client),
         Some(_) | None => {}
+    }
+    // Only the SDK's exact path, because a function app may use the prefix `server`.
+    if path == "/server/" {
+        return Some(Place::Server);
     }
     let rest = path.strip_prefix("/api/")?;
     (rest == "health" || rest.starts_with("hubs/") || rest.starts_with("v1/")).then_some(Place::Rest)
@@ -89,8 +98,11 @@ impl HttpMount for Realtime {
             let uri = request.uri().clone();
             let mut response = match (place(request.uri().path()), request.method()) {
                 (Some(_), &Method::OPTIONS) => cors::preflight(request.headers()),
-                (Some(Place::Negotiate), _) => negotiate::answer(&self, &settings, &request),
-                (Some(Place::Client), _) => transports::answer(&self, &settings, request).await,
+                (Some(Place::Negotiate), _) => {
+                    negotiate::answer(&self, &settings, &request.into_parts().0).await
+                }
+                (Some(Place::Client), _) => transports::answer(&self, &settings, request, peer.address).await,
+                (Some(Place::Server), _) => server::answer(&self, &settings, request, peer.address),
                 (Some(Place::Rest), _) => rest::answer(&self, &settings, request).await,
                 (None, _) => reply::empty(StatusCode::NOT_FOUND),
             };

@@ -110,6 +110,10 @@ impl Invoker {
     }
 
     async fn invoke_here(&self, member: &Arc<Member>, ask: &Invoke) -> Result<Option<Bytes>, InvokeError> {
+        if member.tunnel.is_some() {
+            let text = "in default mode, only an app server can ask a client for a result";
+            return Err(InvokeError::Arguments(text.to_owned()));
+        }
         let mut waiting = member.asked.begin().map_err(|error| match error {
             NotAsked::Over => InvokeError::Gone,
             NotAsked::TooMany => InvokeError::Busy,

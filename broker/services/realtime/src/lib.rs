@@ -1,5 +1,5 @@
-//! SignalR hubs, compatible with Azure SignalR Service in serverless mode. Connected clients get messages by hub,
-//! user, group or connection.
+//! SignalR hubs, compatible with Azure SignalR Service in serverless and default mode. Connected clients get messages
+//! by hub, user, group or connection.
 //!
 //! ```text
 //!   clients ───► http ───────► connection (one task each) ──► events: functions, upstreams
@@ -17,8 +17,10 @@
 //!   http                                              routes for clients and back ends
 //!   service                                           the API for this node; constructs the parts
 //!   peer_handler                                      the API for other nodes
-//!   clients, groups, group_listing, invoke, bridge    operations across all nodes
+//!   clients, invoke, bridge                           operations across all nodes
 //!   connection                                        a client's session, one task each
+//!   app_servers                                       default mode: server connections and tunnels
+//!   groups, group_listing                             groups across all nodes
 //!   publish, presence                                 routing of messages; joins and leaves
 //!   lookup, interest, fanout, peer_backlog, events    finding members, and delivering to them
 //!   registry, directory, peers                        local members, remote members, calls
@@ -36,10 +38,11 @@
 //! 6. No node has all the state. A member is known where its socket is, and the leader of a key's partition knows
 //!    which nodes have members of that key.
 //!
-//! Not here: the protocol's encoding (`fleetline-signalr`), TLS and listeners (`fleetline-gateway`), and app servers
-//! (Azure's default mode). The only durable state is the groups of users and the checkpoints of bridges.
+//! Not here: the protocol's encoding (`fleetline-signalr`), and TLS and listeners (`fleetline-gateway`). The only
+//! durable state is the modes of hubs, the groups of users and the checkpoints of bridges.
 #![deny(missing_docs)]
 
+mod app_servers;
 mod bridge;
 mod bridge_rule;
 mod clients;
@@ -81,6 +84,7 @@ mod stats;
 #[cfg(test)]
 mod testkit;
 mod tokens;
+mod tunnel;
 mod upstream;
 mod user_groups;
 mod websocket_frame;

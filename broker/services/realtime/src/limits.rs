@@ -121,3 +121,56 @@ impl RealtimeLimits {
         }
     }
 }
+
+/// The content of a queue.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Load {
+    pub(crate) bytes: usize,
+    pub(crate) items: usize,
+}
+
+impl Load {
+    /// Counts one more item.
+    pub(crate) fn add(&mut self, bytes: usize) {
+        self.bytes += bytes;
+        self.items += 1;
+    }
+
+    pub(crate) fn reaches(self, limit: Load) -> bool {
+        self.bytes >= limit.bytes || self.items >= limit.items
+    }
+}
+
+/// The limits of a queue that many clients in default mode share.
+pub(crate) struct QueueLimits {
+    /// From here on, senders that can wait do so.
+    pub(crate) busy: Load,
+    /// Here the queue is given up. There is room for all clients of a node to disconnect at once.
+    pub(crate) max: Load,
+}
+
+/// The queue of one server connection.
+pub(crate) const SERVER_QUEUE: QueueLimits = QueueLimits {
+    busy: Load { bytes: 1 << 20, items: 8_192 },
+    max: Load { bytes: 32 << 20, items: 262_144 },
+};
+/// The queue to one other node.
+pub(crate) const LINK_QUEUE: QueueLimits = QueueLimits {
+    busy: Load { bytes: 8 << 20, items: 32_768 },
+    max: Load { bytes: 64 << 20, items: 262_144 },
+};
+/// The largest message from an app server, in all its protocols together.
+pub(crate) const APP_MESSAGE_BYTES_MAX: usize = 16 << 20;
+/// How many times larger a client's queue is in default mode. It also holds the results and streams of the app, which
+/// can't be slowed down for one client.
+pub(crate) const APP_QUEUE_FACTOR: usize = 16;
+/// How many times a serverless client's limit all longer queues of a node may take together.
+pub(crate) const LONG_QUEUES_FACTOR: usize = 512;
+/// The request headers of a client in default mode, which are kept while it is connected.
+pub(crate) const APP_HEADER_BYTES_MAX: usize = 16 << 10;
+/// The server connections of a node. An app server opens five for each hub.
+pub(crate) const SERVER_CONNECTIONS_MAX: usize = 4_096;
+/// The unanswered requests of a server connection before it isn't read any more.
+pub(crate) const SERVER_REQUESTS_MAX: usize = 4_096;
+/// The calls from one node that wait for one client's results.
+pub(crate) const PENDING_RESULTS_MAX: usize = 1_024;

@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 
 use fleetline_hub::log_limit::LogLimit;
+use fleetline_types::NodeId;
 use http::StatusCode;
 
 use crate::member::Member;
@@ -28,5 +29,26 @@ pub(crate) fn client_refused(member: &Member, reason: &dyn Display) {
     if let Some(suppressed) = LIMIT.allow((hub, user, &reason)) {
         let connection = member.id.as_str();
         tracing::warn!(hub, connection, ?user, ?reason, suppressed, "a SignalR client is refused");
+    }
+}
+
+/// A server connection was refused, or has ended abnormally.
+pub(crate) fn server_failed(hub: &str, server: SocketAddr, reason: &str) {
+    if let Some(suppressed) = LIMIT.allow((hub, server.ip(), reason)) {
+        tracing::warn!(hub, %server, ?reason, suppressed, "a connection of a SignalR app server is closed");
+    }
+}
+
+/// A message of an app server wasn't executed, or its outcome is unknown.
+pub(crate) fn server_message_dropped(hub: &str, reason: &str) {
+    if let Some(suppressed) = LIMIT.allow((hub, reason)) {
+        tracing::warn!(hub, ?reason, suppressed, "a request of a SignalR app server has failed");
+    }
+}
+
+/// The link to a node has failed, and may have lost this many messages.
+pub(crate) fn link_reset(node: NodeId, messages: usize, reason: &str) {
+    if let Some(suppressed) = LIMIT.allow((node, reason)) {
+        tracing::warn!(%node, messages, ?reason, suppressed, "SignalR app servers have lost contact with a node");
     }
 }

@@ -11,10 +11,14 @@ use fleetline_signalr::token::Claim;
 use parking_lot::Mutex;
 
 use crate::key::Key;
-use crate::limits::RealtimeLimits;
+use crate::limits::{APP_QUEUE_FACTOR, RealtimeLimits};
 use crate::mailbox::Mailbox;
 use crate::outbox::Outbox;
 use crate::pending_invocations::PendingInvocations;
+use crate::tunnel::{Route, Tunnel};
+
+/// Header names with their values.
+pub(crate) type Headers = Box<[(String, Vec<String>)]>;
 
 /// What is known of a client from its token and its request. Kept for upstreams and functions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,6 +29,8 @@ pub(crate) struct ClientInfo {
     pub(crate) claims: Vec<Claim>,
     /// The query of its request, without `?` and without secrets.
     pub(crate) query: String,
+    /// The request's headers if the client is for an app server. `claims` is then in the app server's form too.
+    pub(crate) app_headers: Option<Headers>,
 }
 
 /// Where a connection is a member.
@@ -62,6 +68,8 @@ pub(crate) struct Member {
     /// The invocations that wait for this client's result.
     pub(crate) asked: PendingInvocations,
     pub(crate) places: Mutex<Places>,
+    /// Present in default mode.
+    pub(crate) tunnel: Option<Box<Tunnel>>,
 }
 
 impl Member {
@@ -72,17 +80,28 @@ impl Member {
         transport: Transport,
         limits: &RealtimeLimits,
     ) -> Member {
+        let tunnel = client.app_headers.is_some().then(Box::default);
+        let factor = if tunnel.is_some() { APP_QUEUE_FACTOR } else { 1 };
         Member {
+            tunnel,
             id,
             hub,
             client,
             transport,
             is_resumable: AtomicBool::new(false),
-            outbox: Outbox::new(limits.queue_bytes_max, limits.queue_messages_max),
+            outbox: Outbox::new(
+                limits.queue_bytes_max.saturating_mul(factor),
+                limits.queue_messages_max.saturating_mul(factor),
+            ),
             mailbox: Mailbox::default(),
             asked: PendingInvocations::default(),
             places: Mutex::default(),
         }
+    }
+
+    /// Where its app server is connected, once it has one.
+    pub(crate) fn route(&self) -> Option<Route> {
+        self.tunnel.as_ref()?.route.get().copied()
     }
 
     /// The key of its hub.

@@ -15,6 +15,8 @@ use crate::framed_message::Outgoing;
 /// The capacity that an empty queue may keep: enough for small bursts, and small compared with the rest of a
 /// connection.
 const KEPT_CAPACITY: usize = 8;
+/// A transport takes no further message beyond this size, because taken messages no longer count toward any limit.
+const TAKEN_BYTES_MAX: usize = 1 << 20;
 
 /// Why the connection has to end.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +31,8 @@ pub(crate) enum End {
     Over,
     /// Its access token has expired, and demands that the connection closes.
     Expired,
+    /// It can't continue for this reason, but the client may connect again.
+    Retry(&'static str),
 }
 
 /// How a push went.
@@ -48,6 +52,15 @@ struct State {
     bytes: usize,
     end: Option<End>,
     waker: Option<Waker>,
+}
+
+impl State {
+    fn overflow(&mut self) -> Option<Waker> {
+        self.end = Some(End::Slow);
+        self.messages = VecDeque::new();
+        self.bytes = 0;
+        self.waker.take()
+    }
 }
 
 /// The messages of one client.
@@ -75,10 +88,7 @@ impl Outbox {
             if state.messages.len() >= self.messages_max as usize
                 || (state.bytes + message.weight() > self.bytes_max && !state.messages.is_empty())
             {
-                state.end = Some(End::Slow);
-                state.messages = VecDeque::new();
-                state.bytes = 0;
-                let waker = state.waker.take();
+                let waker = state.overflow();
                 drop(guard);
                 wake(waker);
                 return Pushed::Overflowed;
@@ -113,10 +123,14 @@ impl Outbox {
     pub(crate) fn take(&self, count: usize, waker: &Waker, mut into: impl FnMut(Outgoing)) {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        let taken = count.min(state.messages.len());
-        for message in state.messages.drain(..taken) {
+        let enough = state.bytes.saturating_sub(TAKEN_BYTES_MAX);
+        for _ in 0..count {
+            let Some(message) = state.messages.pop_front() else { break };
             state.bytes -= message.weight();
             into(message);
+            if state.bytes <= enough {
+                break;
+            }
         }
         if state.messages.is_empty() && state.messages.capacity() > KEPT_CAPACITY {
             state.messages = VecDeque::new();
@@ -142,6 +156,22 @@ impl Outbox {
         let mut state = self.state.lock();
         remember(&mut state.waker, waker);
         (state.end.clone(), !state.messages.is_empty())
+    }
+
+    /// Drops the waiting messages, and ends the connection as too slow.
+    pub(crate) fn overflow(&self) {
+        let waker = self.state.lock().overflow();
+        wake(waker);
+    }
+
+    /// This client's share of the memory of the waiting messages.
+    pub(crate) fn memory(&self) -> usize {
+        self.state.lock().messages.iter().map(Outgoing::share).sum()
+    }
+
+    /// The most bytes that may wait.
+    pub(crate) fn bytes_max(&self) -> usize {
+        self.bytes_max
     }
 
     /// Bytes that wait.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_types::NodeId;
 
+use crate::app_servers::AppServers;
 use crate::clients::Clients;
 use crate::group_listing::Listing;
 use crate::groups::Groups;
@@ -17,8 +18,9 @@ use crate::publish::Publisher;
 pub(crate) struct PeerHandler {
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) lookup: Arc<Lookup>,
-    pub(crate) groups: Groups,
-    pub(crate) listing: Listing,
+    pub(crate) groups: Arc<Groups>,
+    pub(crate) listing: Arc<Listing>,
+    pub(crate) app_servers: Arc<AppServers>,
     pub(crate) invoker: Invoker,
     pub(crate) clients: Arc<Clients>,
 }
@@ -44,6 +46,9 @@ impl PeerHandler {
             Ask::Client(request) => self.clients.on_request(request).await,
             Ask::Invoke(ask) => self.invoker.on_invoke(ask).await,
             Ask::List(ask) => self.listing.on_list(&ask),
+            Ask::Relay(batch) => {
+                Answer { relayed: Some(self.app_servers.on_batch(from, batch).await), ..Answer::done() }
+            }
         }
     }
 }

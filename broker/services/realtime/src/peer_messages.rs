@@ -13,6 +13,8 @@ use crate::command::{Action, Command, Target};
 use crate::framed_message::Outgoing;
 use crate::key::Key;
 
+pub(crate) mod relay;
+
 /// The only method of this service. The protobuf field of [`Ask`] identifies the request.
 pub(crate) const CALL: Method<Call, Answer> =
     Method::unnumbered(ServiceId::REALTIME, Codec::protobuf(), Codec::protobuf());
@@ -20,7 +22,7 @@ pub(crate) const CALL: Method<Call, Answer> =
 /// A request of one node to another.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Call {
-    #[prost(oneof = "Ask", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "Ask", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     pub(crate) ask: Option<Ask>,
 }
 
@@ -61,6 +63,9 @@ pub(crate) enum Ask {
     /// Which members of a key do you have? Answered by `listed` and `next`.
     #[prost(message, tag = "11")]
     List(List),
+    /// The traffic of default mode. Answered by `relayed`.
+    #[prost(message, tag = "12")]
+    Relay(relay::RelayBatch),
 }
 
 /// Commands, in the order in which their origin took them.
@@ -295,6 +300,18 @@ pub(crate) struct ClientRequest {
     /// Time to its next poll, if its token says one.
     #[prost(uint64, tag = "13")]
     pub(crate) poll_grace_ms: u64,
+    /// The request's headers for the app server. There is at least one in default mode, and none in serverless mode.
+    #[prost(message, repeated, tag = "14")]
+    pub(crate) app_headers: Vec<WireHeader>,
+}
+
+/// A header of a client's request.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct WireHeader {
+    #[prost(string, tag = "1")]
+    pub(crate) name: String,
+    #[prost(string, repeated, tag = "2")]
+    pub(crate) values: Vec<String>,
 }
 
 impl ClientRequest {
@@ -361,6 +378,8 @@ pub(crate) struct Answer {
     /// The slot where the list goes on; 0: it is complete.
     #[prost(uint64, tag = "8")]
     pub(crate) next: u64,
+    #[prost(message, optional, tag = "9")]
+    pub(crate) relayed: Option<relay::RelayAnswer>,
 }
 
 impl Answer {
@@ -433,10 +452,11 @@ impl WireCommand {
 
 /// Only invocations travel between nodes, because every published message is an invocation.
 fn message_of(message: &Outgoing) -> Option<WireMessage> {
-    match message.encoded().as_message() {
+    let encoded = message.encoded()?;
+    match encoded.as_message() {
         HubMessage::Invocation(call) => {
             let arguments = call.arguments.array().to_json().unwrap_or_else(|_| Bytes::from_static(b"[]"));
-            let packed = message.encoded().packed_arguments().cloned();
+            let packed = encoded.packed_arguments().cloned();
             Some(WireMessage { target: call.target.clone(), arguments, packed })
         }
         _ => None,
@@ -466,8 +486,9 @@ mod tests {
         let back = back.command().expect("order");
         assert_eq!((&back.target, &back.excluded), (&command.target, &command.excluded));
         let Action::Send(sent) = back.action else { panic!("not a message") };
-        assert_eq!(sent.encoded().json(), message.encoded().json());
-        assert_eq!(sent.encoded().msgpack(), message.encoded().msgpack());
+        let (sent, message) = (sent.encoded().unwrap(), message.encoded().unwrap());
+        assert_eq!(sent.json(), message.json());
+        assert_eq!(sent.msgpack(), message.msgpack());
 
         let close = Command {
             target: Target::Connection { hub: "chat".into(), id: "c".into() },

@@ -110,6 +110,15 @@ impl Members {
         (to < slots.entries.len()).then_some(to)
     }
 
+    /// Visits all members, and yields between chunks.
+    pub(crate) async fn visit_all(&self, mut visit: impl FnMut(&Arc<Member>)) {
+        let mut from = 0;
+        while let Some(next) = self.visit(from, &mut visit) {
+            from = next;
+            tokio::task::yield_now().await;
+        }
+    }
+
     /// At most `limit` members from slot `from` on, and the slot of the next one if there is one.
     pub(crate) fn page(&self, mut from: usize, limit: usize) -> (Vec<Arc<Member>>, Option<usize>) {
         let mut members = Vec::new();
@@ -202,6 +211,11 @@ impl Registry {
     /// The connections of one of [`CONNECTION_SHARDS`] parts.
     pub(crate) fn part(&self, part: usize) -> Vec<Arc<Member>> {
         self.connections[part % CONNECTION_SHARDS].lock().values().cloned().collect()
+    }
+
+    /// All connections. No lock is held between two items.
+    pub(crate) fn all(&self) -> impl Iterator<Item = Arc<Member>> {
+        (0..CONNECTION_SHARDS).flat_map(|part| self.part(part))
     }
 
     /// Hubs that have a connection here, at most `limit`.

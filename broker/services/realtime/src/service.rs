@@ -10,12 +10,14 @@ use bytes::Bytes;
 use fleetline_hub::cluster::{Cluster, ServiceCallHandler, ServiceId};
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_runtime::Service;
+use fleetline_runtime::health::Finding;
 use fleetline_runtime::rpc::Router;
 use fleetline_signalr::Encoded;
 use fleetline_types::NodeId;
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant, MissedTickBehavior, interval};
 
+use crate::app_servers::{AppServers, Parts};
 use crate::bridge::Bridges;
 use crate::clients::Clients;
 use crate::clock::Clock;
@@ -104,17 +106,40 @@ impl Realtime {
         // From clients to their user's code.
         let upstream = Upstream::new(cluster.address_rule(), &limits);
         let events = Arc::new(Events::new(settings.clone(), stats.clone(), upstream, &limits));
-        let shared =
-            Shared::new(settings.clone(), presence.clone(), events.clone(), stats.clone(), clock, &limits);
+        let groups = Arc::new(Groups::new(
+            peers.clone(),
+            registry.clone(),
+            lookup.clone(),
+            presence.clone(),
+            memberships,
+        ));
+        let listing = Arc::new(Listing::new(peers.clone(), registry.clone(), lookup.clone()));
+        let app_servers = Arc::new(AppServers::new(
+            Parts {
+                peers: peers.clone(),
+                settings: settings.clone(),
+                registry: registry.clone(),
+                presence: presence.clone(),
+                lookup: lookup.clone(),
+                groups: groups.clone(),
+                listing: listing.clone(),
+                stats: stats.clone(),
+            },
+            limits.queue_bytes_max,
+        ));
+        let shared = Shared::new(
+            settings.clone(),
+            presence.clone(),
+            events.clone(),
+            app_servers.clone(),
+            stats.clone(),
+            clock,
+            &limits,
+        );
         let parts = Arc::new(PeerHandler {
-            groups: Groups::new(
-                peers.clone(),
-                registry.clone(),
-                lookup.clone(),
-                presence.clone(),
-                memberships,
-            ),
-            listing: Listing::new(peers.clone(), registry.clone(), lookup.clone()),
+            groups,
+            listing,
+            app_servers,
             invoker: Invoker::new(
                 peers.clone(),
                 registry.clone(),
@@ -167,8 +192,13 @@ impl Realtime {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut part = 0;
         let mut refreshed = Instant::now();
+        let mut enforced = None;
         loop {
             self.settings.reload().await;
+            let current = self.settings.now();
+            if enforced.replace(current.version) != Some(current.version) {
+                self.parts.app_servers.on_settings(&current);
+            }
             tokio::select! {
                 _ = tick.tick() => {
                     let refresh = refreshed.elapsed() >= self.interest_refresh;
@@ -187,6 +217,7 @@ impl Realtime {
 
     fn look_after(&self, part: usize) {
         self.parts.lookup.forget_old();
+        self.parts.app_servers.maintain();
         let members = self.registry.part(part);
         self.presence.end_memberships(&members);
         self.queued.lock()[part] = members.iter().map(|member| member.outbox.bytes()).sum();
@@ -358,13 +389,14 @@ impl Realtime {
         self.stats.sent_to_consoles()
     }
 
-    /// Disconnects all clients, so that they reconnect to another node.
+    /// Disconnects all clients and app servers, so that they reconnect to another node.
     pub fn shut_down(&self) {
         for part in 0..CONNECTION_SHARDS {
             for member in self.registry.part(part) {
                 member.outbox.end(End::Shutdown);
             }
         }
+        self.parts.app_servers.shut_down();
     }
 
     /// Where connections and members are.
@@ -382,6 +414,20 @@ impl Realtime {
         &self.tokens
     }
 
+    /// Default mode.
+    pub(crate) fn app_servers(&self) -> &Arc<AppServers> {
+        &self.parts.app_servers
+    }
+
+    /// The settings with every change that any node has acknowledged, if the control group can confirm that.
+    pub(crate) async fn latest_settings(&self) -> Arc<Settings> {
+        if let Err(error) = self.cluster.refresh_settings().await {
+            tracing::debug!(%error, "the settings may be out of date");
+        }
+        self.settings.refresh();
+        self.settings.now()
+    }
+
     /// The current settings.
     pub(crate) fn settings(&self) -> Arc<Settings> {
         self.settings.now()
@@ -396,6 +442,10 @@ impl Service for Realtime {
 
     fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {
         Some(self)
+    }
+
+    fn health_issues(&self) -> Vec<Finding> {
+        self.parts.app_servers.health_issues()
     }
 
     async fn drain(&self) {

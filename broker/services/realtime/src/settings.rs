@@ -26,14 +26,14 @@ use fleetline_signalr::connection_id::ConnectionKey;
 use fleetline_signalr::limits::{MESSAGE_BYTES_MAX, MESSAGE_BYTES_MIN};
 use fleetline_signalr::negotiate::Transport;
 use fleetline_signalr::upstream::{UpstreamSettings, Upstreams};
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockUpgradableReadGuard};
 use ring::hmac;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use crate::bridge_rule::{Bridge, BridgeSettings};
-use crate::console_hub::ConsoleKey;
+use crate::console_hub::{CONSOLE_HUB, ConsoleKey};
 
 /// The name of the setting.
 pub const SETTING: &str = "realtime";
@@ -42,6 +42,19 @@ pub const SETTING: &str = "realtime";
 const BRIDGES_MAX: usize = 64;
 /// Other names of the service.
 const ENDPOINTS_MAX: usize = 64;
+
+/// The feature level from which every node knows default mode.
+pub(crate) const DEFAULT_MODE_LEVEL: u32 = 3;
+
+/// Who handles the clients of a hub. A hub without a mode is serverless until an app server connects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Mode {
+    /// App servers.
+    Default,
+    /// Functions and upstreams.
+    Serverless,
+}
 
 /// What one hub may have.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -92,6 +105,7 @@ pub(crate) struct Settings {
     /// The largest message from a client, if the setting says it.
     pub(crate) message_bytes_max: Option<usize>,
     pub(crate) hubs: BTreeMap<String, HubOptions>,
+    pub(crate) modes: BTreeMap<String, Mode>,
     pub(crate) upstreams: Upstreams,
     /// The addresses that upstreams may have.
     pub(crate) upstream_scope: Scope,
@@ -130,11 +144,21 @@ impl Settings {
         let message_bytes: Option<usize> = stored.take("maxMessageBytes").flatten();
         self.message_bytes_max = message_bytes.map(|bytes| bytes.clamp(MESSAGE_BYTES_MIN, MESSAGE_BYTES_MAX));
         let hubs: BTreeMap<String, Value> = stored.take("hubs").unwrap_or_default();
+        let mode = |(name, value): (&String, &Value)| {
+            Some((name.to_lowercase(), read_part::<Option<Mode>>(name, value["mode"].clone())??))
+        };
+        self.modes = hubs.iter().filter_map(mode).collect();
+        self.modes.remove(CONSOLE_HUB);
         let hub = |(name, value): (String, Value)| Some((name.to_lowercase(), read_part(&name, value)?));
         self.hubs = hubs.into_iter().filter_map(hub).collect();
         self.upstreams = upstreams(stored.take("upstreams").unwrap_or_default());
         self.upstream_scope = crate::upstream::scope(stored.take("internalUpstreams").unwrap_or(Some(false)));
         self.bridges = bridges(stored.take("bridges").unwrap_or_default());
+    }
+
+    /// Whether every client of the hub needs an app server.
+    pub(crate) fn is_default_mode(&self, hub: &str) -> bool {
+        self.modes.get(hub) == Some(&Mode::Default)
     }
 
     /// Transports that clients of a hub may use, the best first.
@@ -192,9 +216,12 @@ impl Live {
 
     /// Reads the setting again if it has changed.
     pub(crate) fn refresh(&self) {
+        // The lock keeps a concurrent caller from replacing newer settings with older settings.
+        let current = self.read.upgradable_read();
         let raw = self.cluster.setting(SETTING);
-        if raw.version != self.now().version {
-            *self.read.write() = Arc::new(Settings::read(&raw));
+        if raw.version != current.version {
+            let settings = Arc::new(Settings::read(&raw));
+            *RwLockUpgradableReadGuard::upgrade(current) = settings;
         }
     }
 }

@@ -85,6 +85,17 @@ impl Tokens {
         token::verify(token, keys, audience, self.now_secs())
     }
 
+    /// The same for an app server's token.
+    pub(crate) fn verify_server(
+        &self,
+        token: &str,
+        keys: &AccessKeys,
+        endpoints: &[String],
+        hub: &str,
+    ) -> Result<Claims, TokenError> {
+        token::verify_server(token, keys, endpoints, hub, self.now_secs())
+    }
+
     /// The connection string for backends and bindings. `None` as long as there are no keys.
     pub(crate) fn connection_string(&self) -> Option<String> {
         let settings = self.settings.now();

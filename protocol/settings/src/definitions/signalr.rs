@@ -5,7 +5,7 @@
 use fleetline_signalr::limits::{MESSAGE_BYTES_MAX, MESSAGE_BYTES_MIN};
 use serde_json::Value;
 
-use crate::{Choice, Problem, Property, Schema, Setting, checks, object, one_of};
+use crate::{Choice, LevelRequirement, Problem, Property, Schema, Setting, checks, object, one_of};
 
 /// The maximum number of conditions and fields in a bridge. Each is evaluated for every record.
 const BRIDGE_PARTS_MAX: usize = 64;
@@ -23,6 +23,7 @@ pub const SIGNALR: Setting = Setting::new("realtime", "SignalR hubs: keys, upstr
 }"#,
     )
     .with_check(check_bridges)
+    .needs_level(LevelRequirement { level: 3, feature: "the modes of SignalR hubs", applies_to: has_modes })
     .verbatim();
 
 const TEXT: Schema = Schema::text(checks::any);
@@ -87,11 +88,23 @@ const TRANSPORT: Schema = Schema::choice(
     checks::transport,
 );
 
-const HUB: Schema = object![Property::new(
-    "transports",
-    "The transports that clients can use. If empty, all are allowed.",
-    Schema::list(&TRANSPORT, Schema::UNLIMITED),
-)];
+const MODE: Schema = one_of![
+    "default" => "App servers handle all clients.",
+    "serverless" => "Functions and upstreams handle the clients, and app servers are refused.",
+];
+
+const HUB: Schema = object![
+    Property::new(
+        "transports",
+        "The transports that clients can use. If empty, all are allowed.",
+        Schema::list(&TRANSPORT, Schema::UNLIMITED),
+    ),
+    Property::new(
+        "mode",
+        "A hub without a mode is serverless, until its first app server sets `default`.",
+        MODE
+    ),
+];
 
 /// The names are capitalized as in Azure SignalR Service.
 const UPSTREAM: Schema = object![
@@ -156,6 +169,10 @@ const FILTER: Schema = object![
         Schema::map("PATH", checks::any, &Schema::JSON, Schema::UNLIMITED),
     ),
 ];
+
+fn has_modes(signalr: &Value) -> bool {
+    signalr["hubs"].as_object().is_some_and(|hubs| hubs.values().any(|hub| hub["mode"].is_string()))
+}
 
 fn check_bridges(signalr: &Value, out: &mut Vec<Problem>) {
     let count = |value: &Value| match value {

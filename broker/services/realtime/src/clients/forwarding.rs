@@ -5,12 +5,13 @@ use std::time::Duration;
 use fleetline_signalr::token::Claim;
 
 use super::{ClientCall, PollKind, Verb};
-use crate::member::ClientInfo;
-use crate::peer_messages::{ClientRequest, WireClaim};
+use crate::member::{ClientInfo, Headers};
+use crate::peer_messages::{ClientRequest, WireClaim, WireHeader};
 
 /// Encodes a request for the owner of the connection.
 pub(super) fn to_wire(call: &ClientCall, verb: Verb) -> ClientRequest {
     let claim = |claim: &Claim| WireClaim { kind: claim.kind.clone(), value: claim.value.clone() };
+    let headers = call.client.app_headers.iter().flatten().cloned();
     let mut request = ClientRequest {
         connection: call.connection.clone(),
         hub: call.hub.clone(),
@@ -18,6 +19,7 @@ pub(super) fn to_wire(call: &ClientCall, verb: Verb) -> ClientRequest {
         has_user: call.client.user.is_some(),
         claims: call.client.claims.iter().map(claim).collect(),
         query: call.client.query.clone(),
+        app_headers: headers.map(|(name, values)| WireHeader { name, values }).collect(),
         handshake_ms: call.handshake_timeout_ms.unwrap_or_default(),
         poll_grace_ms: call.poll_grace_ms.unwrap_or_default(),
         close_at_secs: call.close_at_secs.unwrap_or_default(),
@@ -52,6 +54,8 @@ pub(super) fn from_wire(request: ClientRequest, wait: Duration) -> Option<(Clien
     };
     let claim = |claim: WireClaim| Claim { kind: claim.kind, value: claim.value };
     let some = |number: u64| (number > 0).then_some(number);
+    let headers: Headers =
+        request.app_headers.into_iter().map(|header| (header.name, header.values)).collect();
     let call = ClientCall {
         connection: request.connection,
         hub: request.hub,
@@ -59,6 +63,7 @@ pub(super) fn from_wire(request: ClientRequest, wait: Duration) -> Option<(Clien
             user: request.has_user.then_some(request.user),
             claims: request.claims.into_iter().map(claim).collect(),
             query: request.query,
+            app_headers: (!headers.is_empty()).then_some(headers),
         },
         handshake_timeout_ms: some(request.handshake_ms),
         poll_grace_ms: some(request.poll_grace_ms),
@@ -79,7 +84,8 @@ mod tests {
     #[test]
     fn requests_survive_the_way() {
         let claims = vec![Claim { kind: "role".to_owned(), value: "admin".to_owned() }];
-        let known = ClientInfo { user: Some(String::new()), claims, query: "a=b".to_owned() };
+        let app_headers = Some([("accept".to_owned(), vec!["a".to_owned(), "b".to_owned()])].into());
+        let known = ClientInfo { user: Some(String::new()), claims, query: "a=b".to_owned(), app_headers };
         let verbs = [
             Verb::Poll(PollKind::Long),
             Verb::Poll(PollKind::FirstEvents),

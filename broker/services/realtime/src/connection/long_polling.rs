@@ -58,7 +58,7 @@ impl LongPollingTask {
         let timer = Box::pin(sleep_until(core.shared.clock.instant(now)));
         LongPollingTask {
             polls: Polls::new(options, now),
-            queue: PollQueue::new(core.shared.queue_bytes_max),
+            queue: PollQueue::new(core.member.outbox.bytes_max()),
             reader: Reader::None,
             room: None,
             timer,

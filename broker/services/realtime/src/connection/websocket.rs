@@ -350,7 +350,8 @@ impl SocketTask {
     async fn end(mut self: Box<Self>) {
         // From now on, the hub no longer has this connection.
         self.core.shared.presence.leave(&self.core.member);
-        if self.core.is_resumable() {
+        // An app server must not see the same connection ID twice.
+        if self.core.is_resumable() || self.core.member.tunnel.is_some() {
             self.core.shared.presence.bury(&self.core.member);
         }
         if let Some(socket) = self.socket.take() {

@@ -1,14 +1,16 @@
-//! Authenticates clients and back ends by tokens that are signed with the access keys.
+//! Authenticates clients, app servers and back ends by tokens that are signed with the access keys.
 
 use fleetline_hub::http::mount::Body;
+use fleetline_signalr::access_key::AccessKeys;
 use fleetline_signalr::audience::Audience;
 use fleetline_signalr::names::HubName;
-use fleetline_signalr::token::Claims;
-use http::header::{AUTHORIZATION, HOST, HeaderMap, WWW_AUTHENTICATE};
+use fleetline_signalr::token::{self, Claims, TokenError};
+use http::header::{AUTHORIZATION, HOST, HeaderMap, UPGRADE, WWW_AUTHENTICATE};
 use http::{Response, StatusCode, Uri};
 
 use super::reply;
 use crate::console_hub::{self, CONSOLE_HUB};
+use crate::service::Realtime;
 use crate::settings::Settings;
 use crate::tokens::Tokens;
 
@@ -21,6 +23,8 @@ pub(super) struct Caller {
     pub(super) query: String,
     /// What it names as `id`.
     pub(super) id: Option<String>,
+    /// Whether its hub is in default mode. The items of `claims` are then in the app server's form.
+    pub(super) needs_app_server: bool,
 }
 
 /// The value of a parameter, decoded. The first counts.
@@ -31,30 +35,67 @@ pub(super) fn parameter(query: &str, wanted: &str) -> Option<String> {
 }
 
 /// Checks a client's request.
-pub(super) fn client(
-    tokens: &Tokens,
+pub(super) async fn client(
+    realtime: &Realtime,
     settings: &Settings,
     uri: &Uri,
     headers: &HeaderMap,
 ) -> Result<Caller, Box<Response<Body>>> {
     let query = uri.query().unwrap_or_default();
-    let hub = parameter(query, "hub").unwrap_or_default();
-    let hub = HubName::parse(&hub)
-        .map_err(|error| Box::new(reply::text(StatusCode::BAD_REQUEST, error.to_string())))?;
+    let tokens = realtime.tokens();
+    let hub = hub_of(query)?;
     let token = bearer(headers).map(str::to_owned).or_else(|| parameter(query, "access_token"));
     let endpoints = endpoints(tokens, settings, headers);
     let audience = Audience::Client { endpoints: &endpoints, hub: hub.as_str() };
-    let mut claims = check(tokens, settings, token.as_deref(), audience)?;
+    let mut claims = check(settings, token.as_deref(), |token, keys| tokens.verify(token, keys, audience))?;
+    let id = parameter(query, "id");
+    // Polls and posts open their connection on the node that has negotiated it.
+    let may_open = id.is_none() || headers.contains_key(UPGRADE);
+    let mut needs_app_server = settings.is_default_mode(hub.as_str());
+    if may_open && !settings.modes.contains_key(hub.as_str()) && query.contains("&asrs.op=") {
+        // An app server has sent this client, so another node may just have stored the mode.
+        needs_app_server = realtime.latest_settings().await.is_default_mode(hub.as_str());
+    }
+    if needs_app_server {
+        claims.items = check(settings, token.as_deref(), token::app_claims)?;
+    }
     if hub.as_str() == CONSOLE_HUB {
         if !settings.console_key.as_ref().is_some_and(|key| key.has_made(&claims)) {
-            let text = "this hub is reserved for the console, which issues its own tokens";
-            return Err(Box::new(reply::text(StatusCode::FORBIDDEN, text)));
+            return Err(reserved());
         }
         console_hub::strip(&mut claims);
     }
     let is_secret = |part: &&str| !part.starts_with("access_token=") && !part.starts_with("id=");
     let kept: Vec<&str> = query.split('&').filter(is_secret).collect();
-    Ok(Caller { hub, claims, query: kept.join("&"), id: parameter(query, "id") })
+    Ok(Caller { hub, claims, query: kept.join("&"), id, needs_app_server })
+}
+
+/// Checks an app server's request, and returns its hub, its token and the token's claims.
+pub(super) fn app_server(
+    tokens: &Tokens,
+    settings: &Settings,
+    uri: &Uri,
+    headers: &HeaderMap,
+) -> Result<(HubName, String, Claims), Box<Response<Body>>> {
+    let hub = hub_of(uri.query().unwrap_or_default())?;
+    let endpoints = endpoints(tokens, settings, headers);
+    let token = bearer(headers);
+    let claims =
+        check(settings, token, |token, keys| tokens.verify_server(token, keys, &endpoints, hub.as_str()))?;
+    if hub.as_str() == CONSOLE_HUB {
+        return Err(reserved());
+    }
+    Ok((hub, token.unwrap_or_default().to_owned(), claims))
+}
+
+fn hub_of(query: &str) -> Result<HubName, Box<Response<Body>>> {
+    HubName::parse(&parameter(query, "hub").unwrap_or_default())
+        .map_err(|error| Box::new(reply::text(StatusCode::BAD_REQUEST, error.to_string())))
+}
+
+fn reserved() -> Box<Response<Body>> {
+    let text = "this hub is reserved for the console, which issues its own tokens";
+    Box::new(reply::text(StatusCode::FORBIDDEN, text))
 }
 
 /// Checks a backend's request.
@@ -68,7 +109,7 @@ pub(super) fn backend(
     let path = uri.path();
     let query = uri.query().unwrap_or_default();
     let audience = Audience::Rest { endpoints: &endpoints, path, query };
-    check(tokens, settings, bearer(headers), audience).map(drop)
+    check(settings, bearer(headers), |token, keys| tokens.verify(token, keys, audience)).map(drop)
 }
 
 fn bearer(headers: &HeaderMap) -> Option<&str> {
@@ -88,18 +129,17 @@ fn endpoints(tokens: &Tokens, settings: &Settings, headers: &HeaderMap) -> Vec<S
     endpoints
 }
 
-fn check(
-    tokens: &Tokens,
+fn check<T>(
     settings: &Settings,
     token: Option<&str>,
-    audience: Audience<'_>,
-) -> Result<Claims, Box<Response<Body>>> {
+    verify: impl FnOnce(&str, &AccessKeys) -> Result<T, TokenError>,
+) -> Result<T, Box<Response<Body>>> {
     let Some(keys) = &settings.keys else {
         let text = "the SignalR access keys haven't been generated yet";
         return Err(Box::new(reply::text(StatusCode::SERVICE_UNAVAILABLE, text)));
     };
     let checked = match token {
-        Some(token) => tokens.verify(token, keys, audience).map_err(|error| error.to_string()),
+        Some(token) => verify(token, keys).map_err(|error| error.to_string()),
         None => Err("a token is required".to_owned()),
     };
     checked.map_err(|error| {

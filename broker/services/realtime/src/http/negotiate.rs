@@ -7,17 +7,18 @@ use fleetline_hub::http::mount::Body;
 use fleetline_signalr::connection_id::ConnectionToken;
 use fleetline_signalr::negotiate::{self, NegotiateRequest, Transport};
 use fleetline_signalr::token::Claims;
-use http::{Method, Request, Response, StatusCode};
+use http::request::Parts;
+use http::{Method, Response, StatusCode};
 
 use super::{access, reply};
 use crate::service::Realtime;
 use crate::settings::Settings;
 
-pub(super) fn answer<B>(realtime: &Realtime, settings: &Settings, request: &Request<B>) -> Response<Body> {
-    if request.method() != Method::POST {
+pub(super) async fn answer(realtime: &Realtime, settings: &Settings, request: &Parts) -> Response<Body> {
+    if request.method != Method::POST {
         return reply::empty(StatusCode::METHOD_NOT_ALLOWED);
     }
-    let caller = match access::client(realtime.tokens(), settings, request.uri(), request.headers()) {
+    let caller = match access::client(realtime, settings, &request.uri, &request.headers).await {
         Ok(caller) => caller,
         Err(refusal) => return *refusal,
     };
@@ -25,7 +26,13 @@ pub(super) fn answer<B>(realtime: &Realtime, settings: &Settings, request: &Requ
     let id = realtime.clients().mint();
     let token = ConnectionToken::mint(key, &id);
     let transports = allowed(settings, caller.hub.as_str(), &caller.claims);
-    let asked = NegotiateRequest::parse(request.uri().query().unwrap_or_default());
+    let mut asked = NegotiateRequest::parse(request.uri.query().unwrap_or_default());
+    if caller.needs_app_server {
+        asked.use_stateful_reconnect = false;
+        if let Err(reason) = realtime.app_servers().choose(caller.hub.as_str(), &caller.claims.items).await {
+            return reply::text(StatusCode::SERVICE_UNAVAILABLE, reason);
+        }
+    }
     reply::json(StatusCode::OK, negotiate::answer(asked, &id, &token, &transports))
 }
 

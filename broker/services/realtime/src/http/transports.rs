@@ -5,6 +5,7 @@
 //! it was connected. Any other node answers that the connection doesn't exist, and the client reconnects.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,8 +35,9 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use super::access::Caller;
 use super::{access, negotiate, reply};
 use crate::clients::{ClientCall, Clients, PollKind, StatusBody, Verb, refusal};
+use crate::limits::APP_HEADER_BYTES_MAX;
 use crate::mailbox::Socket;
-use crate::member::ClientInfo;
+use crate::member::{ClientInfo, Headers};
 use crate::service::Realtime;
 use crate::settings::Settings;
 
@@ -48,8 +50,9 @@ pub(super) async fn answer(
     realtime: &Arc<Realtime>,
     settings: &Settings,
     mut request: Request<Incoming>,
+    address: SocketAddr,
 ) -> Response<Body> {
-    let caller = match access::client(realtime.tokens(), settings, request.uri(), request.headers()) {
+    let caller = match access::client(realtime, settings, request.uri(), request.headers()).await {
         Ok(caller) => caller,
         Err(refusal) => return *refusal,
     };
@@ -63,7 +66,13 @@ pub(super) async fn answer(
         Ok(found) => found,
         Err(refused) => return respond(refusal(refused)),
     };
-    let call = client_call(id.as_str(), caller.hub.as_str(), &caller);
+    let mut call = client_call(id.as_str(), caller.hub.as_str(), &caller);
+    if caller.needs_app_server {
+        match app_headers(request.headers(), address) {
+            Ok(headers) => call.client.app_headers = Some(headers),
+            Err(answer) => return respond(answer),
+        }
+    }
     if let Wish::Connect(asked) = wish {
         let allowed = negotiate::allowed(settings, caller.hub.as_str(), &caller.claims);
         if !allowed.contains(&asked) {
@@ -124,11 +133,33 @@ fn client_call(id: &str, hub: &str, caller: &Caller) -> ClientCall {
             user: caller.claims.user_id.clone(),
             claims: caller.claims.items.clone(),
             query: caller.query.clone(),
+            app_headers: None,
         },
         handshake_timeout_ms: caller.claims.handshake_timeout_ms,
         poll_grace_ms: caller.claims.poll_grace_ms,
         close_at_secs: caller.claims.close_at_secs,
     }
+}
+
+/// The headers that an app sees of a client. They exclude credentials for this host, and those that the SDK trusts
+/// because it expects them from the service.
+fn app_headers(headers: &HeaderMap, address: SocketAddr) -> Result<Headers, StatusBody> {
+    let mut kept = vec![("X-Forwarded-For".to_owned(), vec![address.ip().to_canonical().to_string()])];
+    let mut bytes = 0;
+    for name in headers.keys().map(HeaderName::as_str) {
+        if matches!(name, "authorization" | "cookie" | "x-forwarded-for") || name.starts_with("asrs-") {
+            continue;
+        }
+        let values = headers.get_all(name).into_iter();
+        let values: Vec<_> =
+            values.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).collect();
+        bytes += name.len() + values.iter().map(String::len).sum::<usize>();
+        if bytes > APP_HEADER_BYTES_MAX {
+            return Err((431, format!("the headers have more than {APP_HEADER_BYTES_MAX} bytes").into()));
+        }
+        kept.push((name.to_owned(), values));
+    }
+    Ok(kept.into())
 }
 
 fn respond((status, body): StatusBody) -> Response<Body> {
@@ -152,7 +183,7 @@ async fn read(body: Incoming, limit: usize) -> Result<Bytes, StatusBody> {
 }
 
 /// The key of a handshake (RFC 6455 §4.2.1); `None` when the request isn't one that we speak.
-fn handshake_key(headers: &HeaderMap) -> Option<String> {
+pub(super) fn handshake_key(headers: &HeaderMap) -> Option<String> {
     let has_word = |name: HeaderName, word: &str| {
         let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
         values.flat_map(|value| value.split(',')).any(|found| found.trim().eq_ignore_ascii_case(word))
@@ -169,7 +200,7 @@ fn accept_key(key: &str) -> String {
     STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, text.as_bytes()))
 }
 
-async fn switched(upgrade: OnUpgrade) -> Option<Socket> {
+pub(super) async fn switched(upgrade: OnUpgrade) -> Option<Socket> {
     match tokio::time::timeout(UPGRADE_WAIT, upgrade).await {
         Ok(Ok(upgraded)) => Some(Box::new(TokioIo::new(upgraded))),
         Ok(Err(error)) => {
@@ -180,7 +211,7 @@ async fn switched(upgrade: OnUpgrade) -> Option<Socket> {
     }
 }
 
-fn switching(key: &str) -> Response<Body> {
+pub(super) fn switching(key: &str) -> Response<Body> {
     let mut response = reply::empty(StatusCode::SWITCHING_PROTOCOLS);
     reply::put(&mut response, CONNECTION, "Upgrade");
     reply::put(&mut response, UPGRADE, "websocket");

@@ -1,7 +1,9 @@
 //! The tier over pipes in memory: clients, backends, nodes.
 
+mod app_server;
 mod bridges;
 mod client;
+mod default_mode;
 mod events;
 mod nodes;
 mod polling;
