@@ -42,11 +42,6 @@ impl HttpError {
         HttpError::new(ErrorCode::ServerError, text)
     }
 
-    /// A feature of Azure IoT Hub that Fleetline lacks.
-    pub(super) fn unsupported(what: &str) -> HttpError {
-        HttpError::new(ErrorCode::FeatureNotSupported, format!("{what} are not supported by this hub"))
-    }
-
     /// The HTTP status. An unsupported feature gets 501: with 404, .NET reports that the job or configuration doesn't exist,
     /// and Node reports nothing.
     pub(super) fn status(&self) -> StatusCode {

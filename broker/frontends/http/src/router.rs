@@ -5,7 +5,7 @@
 
 use fleetline_access::http_request::{self, Origin};
 use fleetline_access::route::{self, Auth, Found, NoRoute, Query, Route};
-use fleetline_hub::http::reserved_paths::is_reserved;
+use fleetline_hub::http::reserved_paths::is_hub_path;
 use fleetline_iothub::errors::ErrorCode;
 use http::Method;
 
@@ -157,27 +157,18 @@ fn check_version(query: &Query) -> Result<(), HttpError> {
 fn find(method: &Method, path: &str) -> Result<Found<(Api, Handler)>, HttpError> {
     let path = if websocket::is_default_path(path) { "/mqtt" } else { events::without_repeated_suffix(path) };
     route::find(endpoints(), method.as_str(), path).map_err(|error| match error {
-        NoRoute::NotFound => match other_azure_service(path) {
-            Some(feature) => HttpError::unsupported(feature),
-            None if is_registration(path) => {
-                HttpError::new(ErrorCode::IotHubUnauthorized, "the hub has no such ID scope")
-            }
-            None => HttpError::new(ErrorCode::GenericNotFound, error.to_string()),
-        },
+        NoRoute::NotFound if is_registration(path) => {
+            HttpError::new(ErrorCode::IotHubUnauthorized, "the hub has no such ID scope")
+        }
+        NoRoute::NotFound => HttpError::new(ErrorCode::GenericNotFound, error.to_string()),
         NoRoute::MethodNotAllowed => HttpError::new(ErrorCode::GenericMethodNotAllowed, error.to_string()),
         NoRoute::Invalid(text) => HttpError::invalid(text),
     })
 }
 
-/// The feature that a client is probably looking for at a path that no function app has claimed.
-fn other_azure_service(path: &str) -> Option<&'static str> {
-    // ASP.NET Core back ends connect here.
-    has_segment(path, 1, "server").then_some("servers of SignalR's default mode")
-}
-
 /// Whether a path looks like a registration. The provisioning service has claimed those with a known ID scope.
 fn is_registration(path: &str) -> bool {
-    has_segment(path, 2, "registrations") && !is_reserved(path)
+    has_segment(path, 2, "registrations") && !is_hub_path(path)
 }
 
 fn has_segment(path: &str, at: usize, word: &str) -> bool {
@@ -234,7 +225,7 @@ mod tests {
             assert_eq!(find(&method, &path).unwrap().route, route);
             let is_for_senders = route.path.starts_with("/{stream}/");
             assert!(
-                is_reserved(&path) || is_for_senders || ["/mqtt", "/openapi.json"].contains(&path.as_str()),
+                is_hub_path(&path) || is_for_senders || ["/mqtt", "/openapi.json"].contains(&path.as_str()),
                 "{path}"
             );
         }
@@ -254,7 +245,6 @@ mod tests {
             ("GET", "/devices/D1/nothing", ErrorCode::GenericNotFound),
             ("PATCH", "/devices/D1", ErrorCode::GenericMethodNotAllowed),
             ("GET", "/devices/D1/messages/events", ErrorCode::GenericMethodNotAllowed),
-            ("POST", "/server/", ErrorCode::FeatureNotSupported),
             ("PUT", "/other/registrations/D1/register", ErrorCode::IotHubUnauthorized),
         ];
         for (method, path, code) in rows {

@@ -13,7 +13,7 @@ use fleetline_dps::{DpsCode, DpsError};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::{Body, HttpMount, PeerInfo};
 use fleetline_hub::http::reply::{self, JSON};
-use fleetline_hub::http::reserved_paths::is_reserved;
+use fleetline_hub::http::reserved_paths::is_hub_path;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestRequest, json_response};
 use fleetline_hub::provisioning::Registrar;
 use fleetline_iothub::model::{IfMatch, from_object, json_text, parse_if_match};
@@ -123,7 +123,7 @@ impl HttpMount for Mount {
     fn claims(&self, method: &Method, path: &str) -> bool {
         let mut segments = path.split('/').skip(1);
         let (first, second) = (segments.next().unwrap_or_default(), segments.next().unwrap_or_default());
-        let is_scope = || (is_generated_scope(first) || self.0.has_scope(first)) && !is_reserved(path);
+        let is_scope = || (is_generated_scope(first) || self.0.has_scope(first)) && !is_hub_path(path);
         let is_ours = COLLECTIONS.iter().any(|collection| collection.eq_ignore_ascii_case(first))
             || (first, second) == ("hub", "provisioning")
             || (second.eq_ignore_ascii_case("registrations") && is_scope());

@@ -308,7 +308,6 @@ async fn versions_paths_and_what_is_not_here() {
         ("GET", "/nothing?api-version=2021-04-12", 404, "GenericNotFound"),
         ("PATCH", "/devices?api-version=2021-04-12", 405, "GenericMethodNotAllowed"),
         ("PUT", "/0ne1/registrations/d/register?api-version=2021-06-01", 401, "IotHubUnauthorized"),
-        ("GET", "/server/?hub=chat", 501, "FeatureNotSupported"),
     ];
     for (method, target, status, code) in rows {
         let reply = world.connect().call(method, target, &[&owner], b"").await;

@@ -19,7 +19,7 @@ use fleetline_devices::{DeviceView, Op, Report};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::{Body, HttpMount, PeerInfo, Unencrypted};
 use fleetline_hub::http::reply::{self, JSON};
-use fleetline_hub::http::reserved_paths::is_reserved;
+use fleetline_hub::http::reserved_paths::is_hub_path;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult};
 use fleetline_runtime::Service;
 use fleetline_twins::{DocumentLimits, parse_patch};
@@ -72,7 +72,7 @@ impl HttpMount for Ddi {
         // Function apps and SignalR have their paths below `api`.
         rest.starts_with("controller/v1/")
             && !tenant.eq_ignore_ascii_case("api")
-            && !is_reserved(tenant)
+            && !is_hub_path(tenant)
             && self.0.claims(method, path)
     }
 
