@@ -13,6 +13,7 @@
 //!
 //! Device certificates are handled in `broker/hub`.
 
+mod app_hosts;
 mod expiry;
 mod files;
 pub(crate) mod refresh;
@@ -31,6 +32,7 @@ use fleetline_types::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
+use self::app_hosts::AppCertificates;
 use self::files::{Files, PemFiles};
 use crate::error::NodeError;
 use crate::pki::ca_rotation::{Authorities, is_signed_by};
@@ -48,6 +50,8 @@ pub(crate) struct Certificates {
     hosts: Mutex<Vec<String>>,
     live: LiveTls,
     front: Arc<LiveKey>,
+    /// Chooses between `front` and the certificate of a function app.
+    apps: Arc<AppCertificates>,
     /// The additional certificate for clients that support only RSA.
     rsa: Mutex<Option<RsaPair>>,
     /// Notified when the first RSA-only client connects before that certificate exists.
@@ -98,7 +102,8 @@ impl Certificates {
         front.when_unsuited(move || tell.notify_one());
         let record_max =
             usize::try_from(config.tls_record_max.0).ok().filter(|bytes| *bytes < TLS_RECORD_MAX);
-        Ok(Arc::new(Certificates {
+        Ok(Arc::new_cyclic(|this| Certificates {
+            apps: Arc::new(AppCertificates::new(front.clone(), this.clone())),
             files,
             rsa: Mutex::new(rsa),
             rsa_wanted,
@@ -123,7 +128,7 @@ impl Certificates {
     /// `config`, with the device front ends' certificate that is current at each handshake.
     pub(crate) fn of_front(&self, config: &rustls::ServerConfig) -> Arc<rustls::ServerConfig> {
         let mut config = config.clone();
-        config.cert_resolver = self.front.clone();
+        config.cert_resolver = self.apps.clone();
         config.max_fragment_size = self.record_max;
         Arc::new(config)
     }
@@ -228,6 +233,7 @@ impl Certificates {
         let replaced = self.live.replace(&texts.bundle, texts.crl.as_deref());
         replaced.map_err(|error| self.files.wrong(&error))?;
         self.front.set(front);
+        self.apps.clear();
         Ok(())
     }
 

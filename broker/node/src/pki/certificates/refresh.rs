@@ -20,6 +20,7 @@ const RSA_AFTER: Duration = Duration::from_secs(300);
 
 /// Checks the files every 30 seconds, on SIGHUP and when the cluster's CA changes, until the node stops.
 pub(crate) async fn run(certificates: Arc<Certificates>, control: Control) {
+    certificates.apps.follow(control.watch());
     let mut hangup = match signal(SignalKind::hangup()) {
         Ok(hangup) => Some(hangup),
         Err(error) => {

@@ -1,0 +1,103 @@
+//! Certificates for the host names of function apps, `APP.HOST`.
+//!
+//! The front ends call this at each TLS handshake. A client that asks for an app's host name gets a certificate for that name
+//! from the cluster's CA. It is issued at first use, stays in memory, and is replaced when the node's own certificate changes.
+//!
+//! The node's own certificate doesn't list the apps, because small devices would have to buffer all their names. A wildcard
+//! wouldn't do, because clients reject `*.localhost`. An operator's own certificate is always served unchanged.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, OnceLock, Weak};
+
+use fleetline_auth::{LiveKey, Role, certified_key};
+use fleetline_cluster::ControlState;
+use fleetline_functions::APP_SETTING_PREFIX;
+use fleetline_hub::log_limit::LogLimit;
+use parking_lot::Mutex;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use tokio::sync::watch;
+
+use super::Certificates;
+use crate::pki::ca_rotation::Authorities;
+
+/// Resolves a server name to an app's certificate, or else to the usual certificate of the front ends.
+pub(super) struct AppCertificates {
+    front: Arc<LiveKey>,
+    node: Weak<Certificates>,
+    state: OnceLock<watch::Receiver<Arc<ControlState>>>,
+    /// By host name. There is at most one entry for each pair of an app and a name of the hub.
+    issued: Mutex<BTreeMap<String, Arc<CertifiedKey>>>,
+}
+
+impl AppCertificates {
+    pub(super) fn new(front: Arc<LiveKey>, node: Weak<Certificates>) -> AppCertificates {
+        AppCertificates { front, node, state: OnceLock::new(), issued: Mutex::default() }
+    }
+
+    /// Starts to serve the apps of this control state.
+    pub(super) fn follow(&self, state: watch::Receiver<Arc<ControlState>>) {
+        self.state.get_or_init(|| state);
+    }
+
+    /// Forgets all certificates, because the node's certificate was due or its CA has changed.
+    pub(super) fn clear(&self) {
+        self.issued.lock().clear();
+    }
+
+    fn of_host(&self, host: &str) -> Option<Arc<CertifiedKey>> {
+        static LOG: LogLimit = LogLimit::new();
+        let state = self.state.get()?;
+        let domain = domain_of_app(&state.borrow(), host)?;
+        let node = self.node.upgrade().filter(|node| node.files.uses_node_certificate())?;
+        let is_hub = |name: &str| node.hosts.lock().iter().any(|own| own.eq_ignore_ascii_case(name));
+        if is_hub(host) || !is_hub(domain) {
+            return None;
+        }
+        let mut issued = self.issued.lock();
+        if let Some(key) = issued.get(host) {
+            return Some(key.clone());
+        }
+        // Read the CA under the lock, so that no certificate of a former CA is added after `clear`.
+        let state = state.borrow().clone();
+        issued.retain(|host, _| domain_of_app(&state, host).is_some());
+        match issue(&state, &Role::Node(node.node), host) {
+            Ok(key) => Some(issued.entry(host.to_owned()).or_insert(key).clone()),
+            Err(error) => {
+                if let Some(suppressed) = LOG.allow(host) {
+                    tracing::warn!(host, error, suppressed, "a function app's certificate can't be issued");
+                }
+                None
+            }
+        }
+    }
+}
+
+/// The rest of a host name whose first label is a deployed app.
+fn domain_of_app<'a>(state: &ControlState, host: &'a str) -> Option<&'a str> {
+    let (app, domain) = host.split_once('.')?;
+    let setting = state.hub.get(&format!("{APP_SETTING_PREFIX}{app}"))?;
+    (!setting.value.is_empty()).then_some(domain)
+}
+
+fn issue(state: &ControlState, role: &Role, host: &str) -> Result<Arc<CertifiedKey>, String> {
+    let authorities = Authorities::of(state).map_err(|error| error.to_string())?;
+    let bundle = authorities.signer().and_then(|signer| signer.issue(role, &[host.to_owned()]));
+    let key = bundle.and_then(|bundle| certified_key(&bundle.certificate_pem, &bundle.key_pem));
+    key.map_err(|error| error.to_string())
+}
+
+impl ResolvesServerCert for AppCertificates {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let of_app = hello.server_name().and_then(|host| self.of_host(host));
+        let usable = of_app.filter(|found| found.key.choose_scheme(hello.signature_schemes()).is_some());
+        usable.or_else(|| self.front.resolve(hello))
+    }
+}
+
+impl fmt::Debug for AppCertificates {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("AppCertificates")
+    }
+}
