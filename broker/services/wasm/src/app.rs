@@ -16,7 +16,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use fleetline_worker::{Binding, FunctionMetadata, RetryPolicy, RetryStrategy};
+use fleetline_worker::{Binding, FunctionMetadata, RetryPolicy, RetryStrategy, app_json};
 use serde_json::{Map, Value as Json};
 
 use crate::error::WasmError;
@@ -152,9 +152,9 @@ fn time_span(text: &str) -> Option<Duration> {
 fn read_json(folder: &Path) -> Result<Map<String, Json>, WasmError> {
     let path = folder.join("function.json");
     let text = read(&path, FUNCTION_JSON_BYTES_MAX)?;
-    // Editors of Windows put a mark first, which isn't JSON.
-    let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&text);
-    serde_json::from_slice(text).map_err(|error| WasmError::FunctionJson { path, reason: error.to_string() })
+    let object =
+        app_json(&text).and_then(|json| serde_json::from_value(json).map_err(|error| error.to_string()));
+    object.map_err(|reason| WasmError::FunctionJson { path, reason })
 }
 
 /// Reads a component.
