@@ -5,12 +5,15 @@
 //! | `/functions/apps…` | management, with a token of a policy that may write the registry and connect as a service |
 //! | `/apps/{app}/{prefix}/…` | functions with HTTP triggers; `{prefix}` is `api` unless `host.json` says otherwise |
 //! | `/apps/{app}/runtime/webhooks/eventgrid` | events for functions with Event Grid triggers |
-//! | `/api/…`, `/runtime/webhooks/…` | the same, when the first label of the `Host` is the app's name |
+//! | `/apps/{app}/admin/…` | the host's status, and timer functions that run on request |
+//! | `/api/…`, `/admin/…`, `/runtime/webhooks/…` | the same, when the first label of the `Host` is the app's name |
 //!
 //! Under the hub's own host names, `/api/health`, `/api/hubs/…` and `/api/v1/…` belong to SignalR, and a path with a
 //! reserved first segment (`fleetline_hub::http::reserved_paths`) never belongs to an app. An app's own host name has only that app's
 //! paths ([`Functions::owner`]). The hub's tokens aren't passed to apps (`tokens`).
 
+mod admin;
+mod cors;
 mod event_grid;
 pub(crate) mod forwarding;
 mod logs;
@@ -26,7 +29,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use fleetline_access::route::Route;
 use fleetline_hub::http::mount::{Body, HttpMount, PeerInfo};
-use fleetline_hub::http::reserved_paths::is_reserved;
+use fleetline_hub::http::reserved_paths::{is_hub_path, is_reserved};
 use fleetline_hub::http::rest::RestApi;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Method, Request, Response, header};
@@ -35,10 +38,16 @@ use hyper::body::{Body as _, Incoming};
 
 use crate::app::{App, Outstanding};
 use crate::config::route::{query, segments};
+use crate::deploy::local::LOCAL_REVISION;
 use crate::ids::same_secret;
 use crate::service::Functions;
+use admin::AdminRoute;
+use cors::Cors;
 use management::Management;
 use reply::Refusal;
+
+/// The size limit of the body of an `/admin` request.
+const ADMIN_BODY_MAX: usize = 16 << 10;
 
 /// The routes of the apps' own functions.
 const APP_ROUTES: &[Route] = &[
@@ -46,6 +55,16 @@ const APP_ROUTES: &[Route] = &[
         "any /apps/{app}/runtime/webhooks/eventgrid",
         "a function key",
         "Deliver Event Grid events to a function",
+    ),
+    Route::checked_by_handler(
+        "GET /apps/{app}/admin/host/status",
+        "the master key",
+        "Get the status of an app's host",
+    ),
+    Route::checked_by_handler(
+        "POST /apps/{app}/admin/functions/{function}",
+        "the master key",
+        "Run a timer function now",
     ),
     Route::checked_by_handler(
         "any /apps/{app}/*",
@@ -111,10 +130,21 @@ impl HttpMount for Functions {
     }
 
     fn owns(&self, host: &str, path: &str) -> bool {
-        // The console isn't served at an app's host name, because its page would share the app's origin.
-        let is_any = || begins(path, "/runtime/webhooks") || begins(path, "/console");
-        let is_of = |app: Arc<App>| app.host.route_prefix.is_empty() || is_of_prefix(&app, path);
-        self.owner(host).is_some_and(|app| is_any() || is_of(app))
+        let Some(app) = self.app_at(host) else { return false };
+        if begins(path, "/admin") && segments(path).is_some_and(|path| AdminRoute::of(&app, &path).is_some())
+        {
+            return true;
+        }
+        if self.owner(host).is_some() {
+            // The console isn't served at an app's host name, because its page would share the app's origin.
+            let is_any = begins(path, "/runtime/webhooks") || begins(path, "/console");
+            return is_any || app.host.route_prefix.is_empty() || is_of_prefix(&app, path);
+        }
+        // The app shares this host name with the hub. Its routes come before all paths that aren't reserved.
+        is_of_prefix(&app, path)
+            && !is_realtime(path)
+            && !is_reserved(path)
+            && segments(path).is_some_and(|path| trigger::has_route(&app, &path))
     }
 
     fn claims(&self, _method: &Method, path: &str) -> bool {
@@ -125,8 +155,8 @@ impl HttpMount for Functions {
         if begins(path, "/runtime/webhooks") {
             return self.any_app(|_| true);
         }
-        // An app that was deployed before prefixes were validated may use a reserved segment.
-        !is_realtime(path) && !is_reserved(path) && self.any_app(|app| is_of_prefix(app, path))
+        // An app's prefix must not hide the hub's own routes under other host names.
+        !is_realtime(path) && !is_hub_path(path) && self.any_app(|app| is_of_prefix(app, path))
     }
 
     fn routes(&self) -> Vec<&'static Route> {
@@ -161,12 +191,23 @@ fn is_of_prefix(app: &App, path: &str) -> bool {
 }
 
 impl Functions {
+    /// The app for a request without `/apps/{app}`: the app that the host's first label names, or else the app under
+    /// local development.
+    fn app_at(&self, host: &str) -> Option<Arc<App>> {
+        let label = host.split(['.', ':']).next().unwrap_or_default();
+        let is_local = |app: &App| app.revision.starts_with(LOCAL_REVISION);
+        // This also runs for each request of a device, so most hosts must return here.
+        if !self.any_app(|app| app.name.eq_ignore_ascii_case(label) || is_local(app)) {
+            return None;
+        }
+        self.app(&label.to_ascii_lowercase()).or_else(|| self.apps().into_iter().find(|app| is_local(app)))
+    }
+
     /// The app that owns this host name: the first label is the app's name, and the host isn't one of the hub's own
     /// names.
     fn owner(&self, host: &str) -> Option<Arc<App>> {
         let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
         let label = name.split('.').next().unwrap_or_default();
-        // This also runs for each request of a device, so most hosts must return here.
         if !self.any_app(|app| app.name.eq_ignore_ascii_case(label)) {
             return None;
         }
@@ -203,14 +244,17 @@ impl Functions {
                 let is_own = owner.is_some_and(|owner| owner.name == app.name);
                 let is_apart = !is_own && !settings.access.trusted_apps.contains(&app.name);
                 drop(settings);
-                let answer = match sandbox::check(&request.headers) {
-                    Err(refusal) if is_apart => Err(refusal),
+                let cors = Cors::of(&app, &request.headers);
+                let answer = match (sandbox::check(&request.headers), cors.preflight(&app, &request)) {
+                    (Err(refusal), _) if is_apart => Err(refusal),
+                    (_, Some(answer)) => answer,
                     _ => self.answer_of(&app, &path, request, body, &peer).await,
                 };
                 let mut response = answer.unwrap_or_else(Refusal::into_response);
                 for (name, value) in &app.host.http_headers {
                     response.headers_mut().entry(name).or_insert_with(|| value.clone());
                 }
+                cors.add_headers(response.headers_mut());
                 if is_apart {
                     sandbox::set_apart(&mut response);
                 }
@@ -236,9 +280,14 @@ impl Functions {
                 read(body, options.http_body_max, options.http_body_timeout, Some(&outstanding)).await?;
             return self.webhook(app, &spec, request).await;
         }
+        let address = peer.address.ip().to_string();
+        if let Some(route) = AdminRoute::of(app, path) {
+            // An unread body would close the connection.
+            read(body, ADMIN_BODY_MAX, options.http_body_timeout, None).await?;
+            return self.admin(app, route, request, path, &address).await;
+        }
         let admitted = self.admit(app, &request, path)?;
         let outstanding = self.enter_http(app)?;
-        let address = peer.address.ip().to_string();
         if app.streams_http && app.can_run() {
             let body = body.map_err(std::io::Error::other).boxed_unsync();
             return self.pass_http(app, request, body, (admitted, outstanding), &address).await;
@@ -257,8 +306,7 @@ impl Functions {
                 None => Place::Nobody,
             });
         }
-        let label = host.split(['.', ':']).next().unwrap_or_default().to_ascii_lowercase();
-        Ok(match self.app(&label) {
+        Ok(match self.app_at(host) {
             Some(app) => Place::App { app, path: all },
             None => Place::Nobody,
         })

@@ -8,12 +8,11 @@ use std::time::Duration;
 pub struct FunctionsOptions {
     /// The directory where apps are unpacked, by the hash of their archive. It is only a cache.
     pub scratch: PathBuf,
-    /// Bytes of an archive. Default 32 MiB: an app with its packages; it is held in memory while it is
-    /// stored and unpacked.
+    /// Bytes of an archive. Default 1 GiB, as in Azure. An archive is streamed through a temporary file.
     pub archive_bytes_max: usize,
-    /// Bytes of an app's unpacked files. Default 512 MiB, so that a small archive can't fill the disk.
+    /// Bytes of an app's unpacked files. Default 4 GiB, so that a small archive can't fill the disk.
     pub unpacked_bytes_max: u64,
-    /// Files and folders of an app. Default 50,000: a folder of packages of Node has tens of thousands.
+    /// Files and folders of an app. Default 200,000: a folder of packages of Node has tens of thousands.
     pub unpacked_files_max: usize,
     /// Versions of an app that are kept, the active one included. Default 5.
     pub versions_kept: usize,
@@ -41,7 +40,7 @@ pub struct FunctionsOptions {
     /// The total bytes of one app's request bodies, beyond which requests get 429. Default 128 MiB. Anyone can call an
     /// anonymous function.
     pub http_bodies_max: usize,
-    /// How long an HTTP body may take. Default 60 s.
+    /// How long an HTTP body may take, and how long the upload of an archive may stall. Default 60 s.
     pub http_body_timeout: Duration,
     /// How long a worker lives without an invocation. Default 5 minutes.
     pub idle_stop: Duration,
@@ -77,9 +76,9 @@ impl FunctionsOptions {
     pub fn new(scratch: impl Into<PathBuf>) -> FunctionsOptions {
         FunctionsOptions {
             scratch: scratch.into(),
-            archive_bytes_max: 32 << 20,
-            unpacked_bytes_max: 512 << 20,
-            unpacked_files_max: 50_000,
+            archive_bytes_max: 1 << 30,
+            unpacked_bytes_max: 4 << 30,
+            unpacked_files_max: 200_000,
             versions_kept: 5,
             apps_max: 64,
             function_timeout: Duration::from_secs(5 * 60),
@@ -137,3 +136,7 @@ pub(crate) const APP_KEYS_MAX: usize = 128;
 pub(crate) const FUNCTIONS_MAX: usize = 200;
 /// Bytes of what the hub stores about an app's functions.
 pub(crate) const METADATA_BYTES_MAX: usize = 1 << 20;
+/// The app setting with the web origins that may call the app.
+pub(crate) const CORS_ORIGINS: &str = "CORS_ALLOWED_ORIGINS";
+/// The app setting that allows those origins to send credentials.
+pub(crate) const CORS_CREDENTIALS: &str = "CORS_SUPPORT_CREDENTIALS";

@@ -12,8 +12,9 @@ use crate::app::{host_json, index};
 use crate::config::host_json::HostJson;
 use crate::context::Printer;
 use crate::deploy::management::DEFAULT_KEY;
-use crate::deploy::validate::{check_prefix, judge};
+use crate::deploy::validate::{admit_external, check_prefix, judge};
 use crate::error::FunctionsError;
+use crate::options::{CORS_CREDENTIALS, CORS_ORIGINS};
 use crate::service::{Functions, LocalApp};
 use crate::storage::archive::belongs;
 use crate::storage::blobs::BlobRef;
@@ -21,6 +22,10 @@ use crate::storage::manifest::{Manifest, Version, check_name};
 
 /// How often the files are checked for changes.
 const FILE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often changing files are checked before they are loaded anyway. A log file in the directory may never stop changing.
+const SETTLE_POLLS_MAX: u32 = 20;
+/// The start of the revision of an app that runs from a local directory.
+pub(crate) const LOCAL_REVISION: &str = "local-";
 /// The most files that are checked for changes.
 const FILES_MAX: usize = 20_000;
 /// Directories of installed packages, which aren't checked for changes.
@@ -48,10 +53,11 @@ impl Functions {
         drop(self.core.printer.set(print));
         let mut loaded: Option<u64> = None;
         loop {
-            let watched = folder.clone();
-            let own = own.clone();
-            let seen = tokio::task::spawn_blocking(move || fingerprint(&watched, &own)).await;
-            let seen = seen.map_err(|error| FunctionsError::Disk(error.to_string()))?;
+            let seen = settled(loaded, || {
+                let (folder, own) = (folder.clone(), own.clone());
+                tokio::task::spawn_blocking(move || fingerprint(&folder, &own))
+            });
+            let seen = seen.await.map_err(|error| FunctionsError::Disk(error.to_string()))?;
             if loaded != Some(seen) {
                 if loaded.is_some() {
                     self.core.say(
@@ -86,6 +92,7 @@ impl Functions {
             &self.core.topic_streams(),
             &self.core.stream_names(),
         )?;
+        admit_external(&mut stored, self.core.devices.feature_level());
         let names: Vec<String> = stored.functions().into_iter().map(|(metadata, _)| metadata.name).collect();
         let version = Version {
             version: 1,
@@ -101,7 +108,7 @@ impl Functions {
         let is_first = before.is_none();
         manifest.keys = before.unwrap_or_default();
         self.complete_keys(&mut manifest.keys, &names);
-        let revision = format!("local-{seen:016x}");
+        let revision = format!("{LOCAL_REVISION}{seen:016x}");
         let key = manifest.keys.host.get(DEFAULT_KEY).filter(|_| is_first).cloned();
         let name_of = name.to_owned();
         let folder = folder.to_owned();
@@ -116,7 +123,24 @@ impl Functions {
     }
 }
 
-/// `Values` of `local.settings.json`.
+/// The fingerprint of the files. If it differs from `loaded`, this waits until two checks in a row agree, because an editor
+/// or a compiler may still be writing.
+async fn settled<F, E>(loaded: Option<u64>, mut check: impl FnMut() -> F) -> Result<u64, E>
+where
+    F: Future<Output = Result<u64, E>>,
+{
+    let mut before = loaded;
+    for _ in 1..SETTLE_POLLS_MAX {
+        let seen = check().await?;
+        if before.replace(seen) == Some(seen) {
+            return Ok(seen);
+        }
+        tokio::time::sleep(FILE_POLL_INTERVAL).await;
+    }
+    check().await
+}
+
+/// The app settings in `local.settings.json`: its `Values`, and the CORS options of `Host`.
 async fn local_settings(folder: &Path) -> Result<BTreeMap<String, String>, FunctionsError> {
     let text = match tokio::fs::read(folder.join("local.settings.json")).await {
         Ok(text) => text,
@@ -124,14 +148,28 @@ async fn local_settings(folder: &Path) -> Result<BTreeMap<String, String>, Funct
         Err(error) => return Err(error.into()),
     };
     let json = crate::app::saved_json("local.settings.json", &text)?;
-    let values = json.get("Values").and_then(Json::as_object);
+    if member(&json, "IsEncrypted").and_then(Json::as_bool) == Some(true) {
+        return Err(FunctionsError::Invalid(
+            "local.settings.json is encrypted: run `func settings decrypt`".to_owned(),
+        ));
+    }
+    let values = member(&json, "Values").and_then(Json::as_object).into_iter().flatten();
     let text = |value: &Json| match value {
         Json::String(text) => text.clone(),
         other => other.to_string(),
     };
-    Ok(values
-        .map(|values| values.iter().map(|(name, value)| (name.clone(), text(value))).collect())
-        .unwrap_or_default())
+    let cors = [(CORS_ORIGINS, "CORS"), (CORS_CREDENTIALS, "CORSCredentials")].into_iter().filter_map(
+        |(name, option)| {
+            let value = member(member(&json, "Host")?, option).filter(|value| !value.is_null())?;
+            Some((name.to_owned(), text(value)))
+        },
+    );
+    Ok(cors.chain(values.map(|(name, value)| (name.clone(), text(value)))).collect())
+}
+
+/// A member of an object. Its case doesn't matter, as in the Azure Functions Core Tools.
+fn member<'a>(object: &'a Json, name: &str) -> Option<&'a Json> {
+    object.as_object()?.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
 
 /// A number that changes when a file changes. The node's data directory, which contains `own`, may be inside the app's
@@ -170,6 +208,24 @@ fn fingerprint(folder: &Path, own: &Path) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn files_are_loaded_when_they_have_stopped_changing() {
+        for (checks, expected) in [(vec![1], 1), (vec![2, 3, 4, 4], 4), ((101..200).collect(), 120)] {
+            let mut checks = checks.into_iter();
+            assert_eq!(settled(Some(1), || std::future::ready(checks.next().ok_or(()))).await, Ok(expected));
+        }
+    }
+
+    #[tokio::test]
+    async fn cors_options_become_settings() {
+        let folder = tempfile::tempdir().unwrap();
+        let text = r#"{"Values": {"A": 1,}, /* b */ "Host": {"cors": "http://a,http://b", "CORSCredentials": true}}"#;
+        std::fs::write(folder.path().join("local.settings.json"), format!("\u{feff}{text}")).unwrap();
+        let settings = local_settings(folder.path()).await.unwrap();
+        let found = ["A", CORS_ORIGINS, CORS_CREDENTIALS].map(|name| settings[name].as_str());
+        assert_eq!(found, ["1", "http://a,http://b", "true"]);
+    }
 
     #[test]
     fn changes_are_seen() {

@@ -9,22 +9,24 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use futures::StreamExt;
 use serde_json::{Value as Json, json};
 
-use crate::app::{host_json, index, unpack};
+use crate::app::{host_json, index};
 use crate::config::host_json::HostJson;
 use crate::config::spec::Trigger;
-use crate::deploy::validate::{check_prefix, judge, private_names};
+use crate::deploy::validate::{admit_external, check_prefix, judge, private_names};
 use crate::error::FunctionsError;
-use crate::ids::sha256_hex;
 use crate::logs::KeptLine;
 use crate::options::{APP_KEYS_MAX, APP_SETTINGS_BYTES_MAX, APP_SETTINGS_MAX};
 use crate::rpc::{AppNumbers, LogQuery, PeerAnswer, PeerCall};
 use crate::service::Functions;
 use crate::stats::FunctionNumbers;
-use crate::storage::blobs;
+use crate::storage::archive::Limits;
+use crate::storage::archive_file::ArchiveFile;
 use crate::storage::function_metadata::StoredApp;
 use crate::storage::manifest::{self, Keys, Manifest, Version, check_name};
+use crate::storage::{blobs, unpacked};
 
 /// The size of a key in bytes, as in the Azure Functions host.
 const KEY_BYTES: usize = 40;
@@ -54,23 +56,42 @@ impl Functions {
         archive: Bytes,
         added: BTreeMap<String, String>,
     ) -> Result<u64, FunctionsError> {
-        check_name(app)?;
         let options = &self.core.options;
-        if archive.len() > options.archive_bytes_max {
-            let text = format!(
-                "the archive has {} bytes, the limit is {}",
-                archive.len(),
-                options.archive_bytes_max
-            );
-            return Err(FunctionsError::TooLarge(text));
-        }
+        let pieces = futures::stream::iter([Ok::<_, FunctionsError>(archive)]).boxed();
+        let archive =
+            ArchiveFile::receive(&options.scratch, options.archive_bytes_max as u64, pieces).await?;
+        self.deploy_file(app, archive, added).await
+    }
+
+    /// Like [`Functions::deploy_with`], for an archive in a file.
+    pub(crate) async fn deploy_file(
+        self: &Arc<Self>,
+        app: &str,
+        mut archive: ArchiveFile,
+        added: BTreeMap<String, String>,
+    ) -> Result<u64, FunctionsError> {
+        check_name(app)?;
         let _deploying = self.deploying.lock().await;
+        let outcome = self.add_version(app, &mut archive, added).await;
+        if matches!(outcome, Err(FunctionsError::Invalid(_) | FunctionsError::Worker(_))) {
+            unpacked::discard(&self.core, &archive.sha256).await;
+        }
+        outcome
+    }
+
+    async fn add_version(
+        self: &Arc<Self>,
+        app: &str,
+        archive: &mut ArchiveFile,
+        added: BTreeMap<String, String>,
+    ) -> Result<u64, FunctionsError> {
+        let options = &self.core.options;
         let apps = manifest::all(self.core.cluster.as_ref());
         if !apps.contains_key(app) && apps.len() >= options.apps_max {
             return Err(FunctionsError::TooLarge(format!("the limit of {} apps is reached", apps.len())));
         }
-        let folder = options.scratch.join("apps").join(sha256_hex(&archive));
-        unpack(&self.core, archive.clone(), folder.clone()).await?;
+        let limits = Limits::new(options).at(self.core.devices.feature_level());
+        let folder = unpacked::unpack(&self.core, archive, limits).await?;
         check_prefix(&HostJson::read(&host_json(&folder).await?, options))?;
         let mut settings = apps.get(app).map(|manifest| manifest.settings.clone()).unwrap_or_default();
         settings.extend(added.clone());
@@ -89,10 +110,11 @@ impl Functions {
             &self.core.topic_streams(),
             &self.core.stream_names(),
         )?;
+        admit_external(&mut stored, self.core.devices.feature_level());
         let private_groups = self.private_groups(app, &stored, &settings).await?;
         let devices = self.core.devices.as_ref();
         let metadata = blobs::put(devices, &stored.encode()?).await?;
-        let blob = match blobs::put(devices, &archive).await {
+        let blob = match blobs::put_file(devices, archive).await {
             Ok(blob) => blob,
             Err(error) => {
                 blobs::remove(devices, &metadata).await;
@@ -182,11 +204,7 @@ impl Functions {
         let missing = || FunctionsError::NotFound(format!("version {wanted} of app {app}"));
         let version = found.version(wanted).ok_or_else(missing)?.clone();
         let devices = self.core.devices.as_ref();
-        let folder = self.core.options.scratch.join("apps").join(&version.archive.sha256);
-        if !tokio::fs::try_exists(&folder).await? {
-            let bytes = blobs::get(devices, app, &version.archive).await?;
-            unpack(&self.core, bytes, folder.clone()).await?;
-        }
+        let folder = unpacked::fetch(&self.core, app, &version.archive).await?;
         let used = settings.unwrap_or(&found.settings);
         // An app that was deployed before validation and isolation existed keeps running without them.
         let before = self.stored(app, &version).await?;
@@ -196,6 +214,7 @@ impl Functions {
             let private = before.map(|before| private_names(&before, &found.settings)).unwrap_or_default();
             let streams = &self.core.stream_names() - &private;
             judge(&mut stored, used, &self.core.event_hub_names(), &self.core.topic_streams(), &streams)?;
+            admit_external(&mut stored, self.core.devices.feature_level());
         }
         let private_groups = self.private_groups(app, &stored, used).await?;
         let metadata = blobs::put(devices, &stored.encode()?).await?;
@@ -487,8 +506,8 @@ fn function_json(
 ) -> Json {
     let numbers = sums.get(&spec.name).cloned().unwrap_or_default();
     let state = match (&spec.trigger, spec.disabled) {
-        (Err(_), _) => "broken",
-        (Ok(_), true) => "disabled",
+        (_, true) => "disabled",
+        (Err(_), false) => "broken",
         (Ok(_), false) => "enabled",
     };
     let url = match spec.active() {

@@ -7,6 +7,7 @@
 //!
 //! The limits on outstanding requests and on body sizes also apply here.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 
 use super::WebRequest;
+use super::admin::AdminRoute;
 use super::reply::{Refusal, full};
 use super::tokens::withhold;
 use crate::app::App;
@@ -111,19 +113,28 @@ impl Functions {
         };
         // A node of an earlier release doesn't remove these headers.
         withhold(&mut request.headers, &self.core.devices.settings());
-        let entered = self.admit(&app, &request, &passed.route);
-        let entered = entered.and_then(|admitted| Ok((admitted, self.enter_http(&app)?)));
-        let answer = match entered {
-            Ok(entered) if app.streams_http => {
-                let body = Full::new(std::mem::take(&mut request.body));
-                let body = body.map_err(|never| match never {}).boxed_unsync();
-                self.pass_http(&app, request, body, entered, &passed.address).await
-            }
-            Ok(entered) => self.run_http(&app, request, entered, &passed.route, &passed.address).await,
-            Err(refusal) => Err(refusal),
-        };
+        let answer = self.run_forwarded(&app, request, &passed.route, &passed.address).await;
         let (head, body) = answer.unwrap_or_else(Refusal::into_response).into_parts();
         let body = body.collect().await.map_err(|error| error.to_string())?.to_bytes();
         Ok(ForwardedResponse { status: head.status.as_u16().into(), headers: to_wire(&head.headers), body })
+    }
+
+    async fn run_forwarded(
+        &self,
+        app: &Arc<App>,
+        mut request: WebRequest,
+        path: &[String],
+        address: &str,
+    ) -> Result<Response<Body>, Refusal> {
+        if let Some(route) = AdminRoute::of(app, path) {
+            return self.admin(app, route, request, path, address).await;
+        }
+        let entered = (self.admit(app, &request, path)?, self.enter_http(app)?);
+        if app.streams_http {
+            let body = Full::new(std::mem::take(&mut request.body));
+            let body = body.map_err(|never| match never {}).boxed_unsync();
+            return self.pass_http(app, request, body, entered, address).await;
+        }
+        self.run_http(app, request, entered, path, address).await
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -12,12 +13,23 @@ use fleetline_access::route::Route;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::reply::empty;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult, json_response};
+use futures::StreamExt;
 use http::StatusCode;
+use http_body_util::BodyExt;
+use hyper::body::{Body as _, Incoming};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use tokio::sync::Semaphore;
 
 use crate::service::Functions;
+use crate::storage::archive_file::{ArchiveFile, check_size};
+
+/// The size limit of every request body except an archive.
+const JSON_BYTES_MAX: usize = 1 << 20;
+
+/// Limits the uploaded archives on this node's disk. Further uploads wait in their connections.
+static UPLOADS: Semaphore = Semaphore::const_new(4);
 
 /// The management API of the functions service.
 pub(super) struct Management(pub(super) Arc<Functions>);
@@ -50,7 +62,7 @@ impl RestApi for Management {
             Route::new(
                 "POST /functions/apps/{app}",
                 Action::WriteFunctions,
-                "Deploy an app from a tar.gz archive",
+                "Deploy an app from a zip or tar.gz archive",
             )
             .audited(Kind::Hub, "deploy app"),
             |api, request| Box::pin(api.deploy(request)),
@@ -149,11 +161,31 @@ impl Management {
     }
 
     async fn deploy(self: Arc<Self>, mut request: RestRequest) -> RestResult {
-        let archive = self.body(&mut request).await?;
         let settings = added_settings(&request)?;
+        let body = request.take_body().ok_or_else(|| RestError::invalid("the request has no archive"))?;
+        let upload = UPLOADS.acquire().await;
+        let archive = self.receive(body).await?;
         let app = request.params.get("app");
-        let version = self.0.deploy_with(app, archive, settings).await?;
+        let name = app.to_owned();
+        // A task finishes even if the caller disconnects, so it leaves no half-stored archive in the cluster.
+        let deploying = tokio::spawn(async move {
+            let _upload = upload;
+            self.0.deploy_file(&name, archive, settings).await
+        });
+        let version = deploying
+            .await
+            .map_err(|error| RestError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))??;
         Ok(json_response(StatusCode::CREATED, &json!({ "name": app, "version": version })))
+    }
+
+    /// Writes an uploaded archive to a file. A slow upload is accepted as long as it makes progress.
+    async fn receive(&self, body: Incoming) -> Result<ArchiveFile, RestError> {
+        let options = &self.0.core.options;
+        let bytes_max = options.archive_bytes_max as u64;
+        check_size(body.size_hint().lower(), bytes_max)?;
+        let pause_max = options.http_body_timeout;
+        let pieces = futures::stream::try_unfold(body, move |body| next_piece(body, pause_max)).boxed();
+        ArchiveFile::receive(&options.scratch, bytes_max, pieces).await
     }
 
     async fn delete(self: Arc<Self>, request: RestRequest) -> RestResult {
@@ -208,8 +240,17 @@ impl Management {
 
     async fn body(&self, request: &mut RestRequest) -> Result<Bytes, RestError> {
         let options = &self.0.core.options;
-        request.read_body_within(options.archive_bytes_max, options.http_body_timeout).await
+        request.read_body_within(JSON_BYTES_MAX, options.http_body_timeout).await
     }
+}
+
+async fn next_piece(mut body: Incoming, pause_max: Duration) -> Result<Option<(Bytes, Incoming)>, RestError> {
+    let stalled = |_| RestError::new(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time");
+    let Some(frame) = tokio::time::timeout(pause_max, body.frame()).await.map_err(stalled)? else {
+        return Ok(None);
+    };
+    let frame = frame.map_err(|error| RestError::invalid(format!("the body can't be read: {error}")))?;
+    Ok(Some((frame.into_data().unwrap_or_default(), body)))
 }
 
 /// The app settings that come with a deployment. The body is the archive, so they are in a header, as JSON in Base64.

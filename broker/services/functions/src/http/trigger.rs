@@ -15,6 +15,7 @@ use fleetline_worker::{Cookie, HttpMessage, SameSite, Value};
 use fleetline_workers::HttpStream;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Limited};
 use serde_json::{Map, Value as Json, json};
 use tokio::sync::oneshot;
 
@@ -41,10 +42,7 @@ impl Functions {
         path: &[String],
     ) -> Result<Admitted, Refusal> {
         let nothing = || Refusal::not_found("no function has this route");
-        let prefix: Vec<&str> = app.host.route_prefix.split('/').filter(|part| !part.is_empty()).collect();
-        let fits = path.len() >= prefix.len()
-            && prefix.iter().zip(path).all(|(wanted, found)| found.eq_ignore_ascii_case(wanted));
-        let rest = path.get(prefix.len()..).filter(|_| fits).ok_or_else(nothing)?;
+        let rest = after_prefix(app, path).ok_or_else(nothing)?;
         let mut found = Vec::new();
         for spec in &app.functions {
             if let Some(Trigger::Http(http)) = spec.active()
@@ -103,8 +101,8 @@ impl Functions {
         outcome.map(answer).map_err(refusal)
     }
 
-    /// Runs a request in a worker with HTTP streams. The response starts when the function starts it. If the caller
-    /// disconnects, the function is notified and continues.
+    /// Runs a request in a worker with HTTP streams. The response starts when the function starts it, unless it
+    /// [waits for outputs](waits_for_outputs). If the caller disconnects, the function is notified and continues.
     pub(crate) async fn pass_http(
         &self,
         app: &Arc<App>,
@@ -123,12 +121,27 @@ impl Functions {
         let mut request = Request::new(body);
         *request.uri_mut() = target.parse().map_err(|_| Refusal::bad("the path can't be read"))?;
         (*request.method_mut(), *request.headers_mut()) = (method, headers);
+        // The worker's proxy passes it on as `X-Forwarded-For`.
+        if let Ok(caller) = address.parse::<std::net::IpAddr>() {
+            request.extensions_mut().insert(caller);
+        }
         let (sender, begun) = oneshot::channel();
         let stream = Some(HttpStream { request, answer: sender });
         call_of.terms = InvokeOptions { request: Some(outstanding), stream, ..InvokeOptions::default() };
+        let is_held = waits_for_outputs(app, &spec);
         let app = app.clone();
         let called = tokio::spawn(async move { call(&app, &spec, call_of).await });
         match begun.await {
+            Ok(response) if is_held => {
+                let (head, body) = response.into_parts();
+                // The function may not end before its response has been read.
+                let body = Limited::new(body, self.core.options.http_body_max).collect().await;
+                let body = body.map_err(|error| {
+                    Refusal::failed(format!("the function's response can't be buffered: {error}"))
+                })?;
+                called.await.map_err(|error| Refusal::failed(error.to_string()))?.map_err(refusal)?;
+                Ok(Response::from_parts(head, full(body.to_bytes())))
+            }
             Ok(response) => Ok(response),
             // There is no response: the function has failed, or has returned nothing.
             Err(_) => match called.await {
@@ -149,6 +162,30 @@ impl Functions {
             Ok(Arc::new(outstanding))
         }
     }
+}
+
+/// Whether a streamed response is held back until the function's other outputs are delivered, because it acknowledges them.
+/// Node and Python apps turn streaming on deliberately, and rely on it together with the hub's own outputs.
+fn waits_for_outputs(app: &App, spec: &FunctionSpec) -> bool {
+    let has_chosen_streaming = matches!(app.kind.as_str(), "node" | "python");
+    let mut others = spec.outputs().filter(|binding| !binding.is("http"));
+    others.any(|binding| !has_chosen_streaming || spec.external.contains_key(&binding.name))
+}
+
+/// The segments of a path after the app's route prefix.
+fn after_prefix<'a>(app: &App, path: &'a [String]) -> Option<&'a [String]> {
+    app.host.route_prefix.split('/').filter(|part| !part.is_empty()).try_fold(path, |rest, wanted| {
+        let (first, rest) = rest.split_first()?;
+        first.eq_ignore_ascii_case(wanted).then_some(rest)
+    })
+}
+
+/// Whether one of the app's functions has this path, with any method.
+pub(super) fn has_route(app: &App, path: &[String]) -> bool {
+    let Some(rest) = after_prefix(app, path) else { return false };
+    app.functions
+        .iter()
+        .any(|spec| matches!(spec.active(), Some(Trigger::Http(http)) if http.route.matches(rest).is_some()))
 }
 
 /// Converts a function's outputs into a response.
@@ -324,8 +361,6 @@ fn cookie_text(cookie: &Cookie) -> String {
 
 #[cfg(test)]
 mod tests {
-    use http_body_util::BodyExt;
-
     use super::*;
 
     async fn parts(message: HttpMessage) -> (u16, Vec<(String, String)>, Bytes) {

@@ -1,4 +1,4 @@
-//! Packs and unpacks the `tar.gz` archives of apps. An archive is untrusted input.
+//! Packs apps as `tar.gz`, and unpacks `tar.gz` and zip archives. An archive is untrusted input.
 //!
 //! Invariants of unpacking:
 //! 1. Nothing is written outside the given directory. Entries must be regular files or directories with relative
@@ -8,74 +8,171 @@
 //!
 //! These functions block, so call them on a blocking thread.
 
+mod zip_file;
+
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, Read, Seek, SeekFrom, Write};
 use std::path::{Component, Path, PathBuf};
 
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tar::{Archive, Builder, EntryType, Header};
 
 use crate::error::FunctionsError;
+use crate::ids::number_of;
 use crate::options::FunctionsOptions;
 
 /// The deepest nesting of directories.
 const DEPTH_MAX: usize = 64;
 /// Bytes of one name in an archive.
 const NAME_BYTES_MAX: usize = 1024;
+/// From this feature level on, every node can unpack zip files, wrapping directories and large archives.
+const EXTENDED_LEVEL: u32 = 3;
+/// The largest archive below that level.
+const LEGACY_ARCHIVE_BYTES_MAX: u64 = 32 << 20;
+
+/// One of these is held while a directory is created or removed. There are many, so that a large app rarely delays another.
+static LOCKS: [Mutex<()>; 64] = [const { Mutex::new(()) }; 64];
+
+/// What an archive may contain.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    bytes_max: u64,
+    files_max: usize,
+    /// Whether a node of release 0.2.0 must be able to unpack the archive.
+    is_legacy: bool,
+}
+
+impl Limits {
+    /// The limits of this release.
+    pub(crate) fn new(options: &FunctionsOptions) -> Limits {
+        Limits {
+            bytes_max: options.unpacked_bytes_max,
+            files_max: options.unpacked_files_max,
+            is_legacy: false,
+        }
+    }
+
+    /// The limits for a new archive in a cluster at this feature level.
+    pub(crate) fn at(self, level: u32) -> Limits {
+        if level >= EXTENDED_LEVEL {
+            return self;
+        }
+        Limits {
+            bytes_max: self.bytes_max.min(512 << 20),
+            files_max: self.files_max.min(50_000),
+            is_legacy: true,
+        }
+    }
+
+    fn require_extended(&self, what: &str) -> Result<(), FunctionsError> {
+        if self.is_legacy {
+            return Err(bad(format!(
+                "{what} needs feature level {EXTENDED_LEVEL}; see `fleetline cluster upgrade`"
+            )));
+        }
+        Ok(())
+    }
+}
 
 fn bad(text: impl Into<String>) -> FunctionsError {
     FunctionsError::Invalid(format!("the archive can't be used: {}", text.into()))
 }
 
 /// Unpacks an archive into `folder`, which appears once it is complete.
-pub(crate) fn unpack(bytes: &[u8], folder: &Path, options: &FunctionsOptions) -> Result<(), FunctionsError> {
+pub(crate) fn unpack(
+    content: impl BufRead + Seek,
+    folder: &Path,
+    limits: &Limits,
+) -> Result<(), FunctionsError> {
     // Several callers may need the directory at once. All but the first find it complete.
-    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-    let _turn = ONE_AT_A_TIME.lock();
+    let (_turn, unfinished) = lock(folder)?;
     if folder.is_dir() {
         return Ok(());
     }
-    let parent = folder
-        .parent()
-        .ok_or_else(|| FunctionsError::Disk("there is no directory to unpack it in".to_owned()))?;
-    fs::create_dir_all(parent)?;
-    let name = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let unfinished = parent.join(format!(".{name}.{}", std::process::id()));
-    if unfinished.exists() {
-        fs::remove_dir_all(&unfinished)?;
-    }
-    fs::create_dir(&unfinished)?;
-    let outcome =
-        unpack_into(bytes, &unfinished, options).and_then(|()| Ok(fs::rename(&unfinished, folder)?));
-    if outcome.is_err() {
-        // If this fails, the next attempt also recognizes the leftovers as unfinished.
-        drop(fs::remove_dir_all(&unfinished));
-        // Another caller may have been faster.
-        if folder.is_dir() {
-            return Ok(());
-        }
-    }
+    fs::create_dir_all(&unfinished)?;
+    let outcome = unpack_into(content, &unfinished, limits).and_then(|root| Ok(fs::rename(root, folder)?));
+    // If this fails, the next call removes the leftovers.
+    drop(fs::remove_dir_all(&unfinished));
     outcome
 }
 
-fn unpack_into(bytes: &[u8], folder: &Path, options: &FunctionsOptions) -> Result<(), FunctionsError> {
+/// Removes an unpacked directory. Nobody finds it partly removed.
+pub(crate) fn remove(folder: &Path) -> io::Result<()> {
+    let (_turn, unfinished) = lock(folder)?;
+    fs::rename(folder, &unfinished)?;
+    fs::remove_dir_all(unfinished)
+}
+
+/// Locks `folder`, and returns a free path next to it to work in. Removes the files that a crash has left there.
+fn lock(folder: &Path) -> io::Result<(MutexGuard<'static, ()>, PathBuf)> {
+    let index = number_of(folder.as_os_str().as_encoded_bytes()) as usize % LOCKS.len();
+    let turn = LOCKS[index].lock();
+    let unfinished = folder.with_file_name(format!(".unfinished-{index}"));
+    if unfinished.exists() {
+        fs::remove_dir_all(&unfinished)?;
+    }
+    Ok((turn, unfinished))
+}
+
+/// Unpacks an archive of either format, and returns the app's directory.
+fn unpack_into(
+    mut content: impl BufRead + Seek,
+    folder: &Path,
+    limits: &Limits,
+) -> Result<PathBuf, FunctionsError> {
+    let size = content.seek(SeekFrom::End(0))?;
+    if limits.is_legacy && size > LEGACY_ARCHIVE_BYTES_MAX {
+        return Err(FunctionsError::TooLarge(format!(
+            "the archive has {size} bytes, the limit is {LEGACY_ARCHIVE_BYTES_MAX}; a larger archive needs feature level \
+             {EXTENDED_LEVEL}, see `fleetline cluster upgrade`"
+        )));
+    }
+    content.rewind()?;
+    let mut target =
+        Target { root: folder, limits, bytes_left: limits.bytes_max, entries: 0, folders: BTreeSet::new() };
+    let is_zip = content.fill_buf()?.starts_with(b"PK");
+    if is_zip {
+        limits.require_extended("a zip file")?;
+        zip_file::unpack(content, &mut target)?;
+    } else if content.fill_buf()?.starts_with(b"\x1f\x8b") {
+        unpack_tar(content, &mut target)?;
+    } else {
+        return Err(bad("it is neither a zip file nor a tar.gz file"));
+    }
+    if target.entries == 0 {
+        return Err(bad("it is empty"));
+    }
+    match app_root(folder)? {
+        Some(root) if root != folder => limits.require_extended("an app inside a directory").map(|()| root),
+        None if is_zip => Err(bad("it has no host.json at its top or in its only directory")),
+        _ => Ok(folder.to_owned()),
+    }
+}
+
+/// The directory with `host.json`: `folder` itself, or a directory that is only wrapped in others.
+fn app_root(folder: &Path) -> io::Result<Option<PathBuf>> {
+    if folder.join("host.json").is_file() {
+        return Ok(Some(folder.to_owned()));
+    }
+    let mut entries = fs::read_dir(folder)?.collect::<Result<Vec<_>, _>>()?;
+    entries.retain(|entry| belongs(&entry.file_name().to_string_lossy()));
+    match entries.as_slice() {
+        [only] if only.path().is_dir() => app_root(&only.path()),
+        _ => Ok(None),
+    }
+}
+
+fn unpack_tar(content: impl Read, target: &mut Target<'_>) -> Result<(), FunctionsError> {
     // One byte more than allowed shows that it is too much. Headers and padding count too.
-    let most = options.unpacked_bytes_max.saturating_add(options.unpacked_files_max as u64 * 2048);
-    let mut archive = Archive::new(GzDecoder::new(bytes).take(most.saturating_add(1)));
-    let mut left = options.unpacked_bytes_max;
-    let mut made = BTreeSet::new();
-    let mut count = 0;
-    let entries = archive.entries().map_err(|error| bad(error.to_string()))?;
-    for entry in entries {
+    let most = target.limits.bytes_max.saturating_add(target.limits.files_max as u64 * 2048);
+    let mut archive = Archive::new(GzDecoder::new(content).take(most.saturating_add(1)));
+    for entry in archive.entries().map_err(|error| bad(error.to_string()))? {
         let mut entry = entry.map_err(|error| bad(error.to_string()))?;
-        count += 1;
-        if count > options.unpacked_files_max {
-            return Err(bad(format!("more than {} entries", options.unpacked_files_max)));
-        }
+        target.count_entry()?;
         let kind = entry.header().entry_type();
         if matches!(kind, EntryType::XGlobalHeader | EntryType::XHeader) {
             continue;
@@ -83,24 +180,15 @@ fn unpack_into(bytes: &[u8], folder: &Path, options: &FunctionsOptions) -> Resul
         let name = entry.path().map_err(|error| bad(error.to_string()))?.into_owned();
         let path = inside(&name)?;
         match kind {
-            EntryType::Directory => make_folders(folder, &path, &mut made, options)?,
+            EntryType::Directory => target.make_folders(&path)?,
             EntryType::Regular | EntryType::Continuous => {
-                if path.as_os_str().is_empty() {
-                    return Err(bad("a file without a name"));
-                }
-                if let Some(parent) = path.parent() {
-                    make_folders(folder, parent, &mut made, options)?;
-                }
                 let is_executable = entry.header().mode().is_ok_and(|mode| mode & 0o111 != 0);
-                left = write_file(&folder.join(&path), &mut entry, left, is_executable)?;
+                target.write_file(&path, &mut entry, is_executable)?;
             }
             other => return Err(bad(format!("{} is a link or a device ({other:?})", name.display()))),
         }
     }
-    match count {
-        0 => Err(bad("it is empty")),
-        _ => Ok(()),
-    }
+    Ok(())
 }
 
 /// The name as a path inside of a folder.
@@ -125,47 +213,66 @@ fn inside(name: &Path) -> Result<PathBuf, FunctionsError> {
     }
 }
 
-fn make_folders(
-    root: &Path,
-    path: &Path,
-    made: &mut BTreeSet<PathBuf>,
-    options: &FunctionsOptions,
-) -> Result<(), FunctionsError> {
-    if path.as_os_str().is_empty() || made.contains(path) {
-        return Ok(());
-    }
-    fs::create_dir_all(root.join(path)).map_err(|error| bad(format!("{}: {error}", path.display())))?;
-    for folder in path.ancestors().filter(|folder| !folder.as_os_str().is_empty()) {
-        made.insert(folder.to_owned());
-    }
-    if made.len() > options.unpacked_files_max {
-        Err(bad(format!("more than {} folders", options.unpacked_files_max)))
-    } else {
+/// The directory that an archive is unpacked into. Its methods take paths from [`inside`], and enforce the limits.
+struct Target<'a> {
+    root: &'a Path,
+    limits: &'a Limits,
+    bytes_left: u64,
+    entries: usize,
+    folders: BTreeSet<PathBuf>,
+}
+
+impl Target<'_> {
+    fn count_entry(&mut self) -> Result<(), FunctionsError> {
+        self.entries += 1;
+        if self.entries > self.limits.files_max {
+            return Err(bad(format!("more than {} entries", self.limits.files_max)));
+        }
         Ok(())
+    }
+
+    fn make_folders(&mut self, path: &Path) -> Result<(), FunctionsError> {
+        if path.as_os_str().is_empty() || self.folders.contains(path) {
+            return Ok(());
+        }
+        fs::create_dir_all(self.root.join(path)).map_err(|error| bad_entry(path, error))?;
+        self.folders
+            .extend(path.ancestors().filter(|folder| !folder.as_os_str().is_empty()).map(Path::to_owned));
+        if self.folders.len() > self.limits.files_max {
+            return Err(bad(format!("more than {} folders", self.limits.files_max)));
+        }
+        Ok(())
+    }
+
+    fn write_file(
+        &mut self,
+        path: &Path,
+        from: impl Read,
+        is_executable: bool,
+    ) -> Result<(), FunctionsError> {
+        self.make_folders(path.parent().ok_or_else(|| bad("a file without a name"))?)?;
+        let whole = self.root.join(path);
+        // A duplicate name could be used to write through an earlier entry.
+        let mut file = fs::File::create_new(&whole).map_err(|error| bad_entry(path, error))?;
+        let written = io::copy(&mut from.take(self.bytes_left.saturating_add(1)), &mut file)
+            .map_err(|error| bad_entry(path, error))?;
+        if written > self.bytes_left {
+            return Err(bad(format!(
+                "it is too large when it is unpacked: the limit is {} bytes",
+                self.limits.bytes_max
+            )));
+        }
+        self.bytes_left -= written;
+        file.flush()?;
+        Ok(set_mode(&whole, is_executable)?)
     }
 }
 
-/// Writes a file of at most `left` bytes, and returns the remaining budget.
-fn write_file(
-    path: &Path,
-    from: &mut impl Read,
-    left: u64,
-    is_executable: bool,
-) -> Result<u64, FunctionsError> {
-    // A duplicate name could be used to write through an earlier entry.
-    let mut file = fs::OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .open(path)
-        .map_err(|error| bad(format!("{}: {error}", path.display())))?;
-    let written = io::copy(&mut from.take(left.saturating_add(1)), &mut file)
-        .map_err(|error| bad(format!("{}: {error}", path.display())))?;
-    if written > left {
-        return Err(bad("it is too large when it is unpacked"));
+fn bad_entry(path: &Path, error: io::Error) -> FunctionsError {
+    match error.kind() {
+        io::ErrorKind::StorageFull => error.into(),
+        _ => bad(format!("{}: {error}", path.display())),
     }
-    file.flush()?;
-    set_mode(path, is_executable)?;
-    Ok(left - written)
 }
 
 #[cfg(unix)]
@@ -180,7 +287,7 @@ fn set_mode(_: &Path, _: bool) -> io::Result<()> {
 }
 
 /// Packs a folder. Files and folders only; what begins with a dot is left out, except
-/// `.python_packages`, and so is `__pycache__` and `local.settings.json`. The same folder gives the same
+/// `.python_packages` and `.azurefunctions`, and so is `__pycache__` and `local.settings.json`. The same folder gives the same
 /// bytes.
 ///
 /// # Errors
@@ -212,7 +319,7 @@ pub fn pack(folder: &Path, options: &FunctionsOptions) -> Result<Vec<u8>, Functi
 
 /// Whether a file or folder of this name belongs to an app.
 pub(crate) fn belongs(name: &str) -> bool {
-    let hidden = name.starts_with('.') && name != ".python_packages";
+    let hidden = name.starts_with('.') && !matches!(name, ".python_packages" | ".azurefunctions");
     !hidden && name != "__pycache__" && name != "local.settings.json"
 }
 
@@ -259,7 +366,15 @@ fn is_executable(_: &fs::Metadata) -> bool {
 mod tests {
     use super::*;
 
-    fn options() -> FunctionsOptions {
+    pub(super) fn unpack(
+        bytes: &[u8],
+        folder: &Path,
+        options: &FunctionsOptions,
+    ) -> Result<(), FunctionsError> {
+        super::unpack(io::Cursor::new(bytes), folder, &Limits::new(options))
+    }
+
+    pub(super) fn options() -> FunctionsOptions {
         FunctionsOptions {
             unpacked_bytes_max: 10_000,
             unpacked_files_max: 20,
@@ -288,7 +403,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn refused(bytes: &[u8], part: &str) {
+    pub(super) fn refused(bytes: &[u8], part: &str) {
         let scratch = tempfile::tempdir().unwrap();
         let folder = scratch.path().join("in/app");
         let error = unpack(bytes, &folder, &options()).unwrap_err().to_string();
@@ -324,6 +439,24 @@ mod tests {
         let mut cut = archive(&[("a", file, &[7; 9_000])]);
         cut.truncate(cut.len() / 2);
         refused(&cut, "archive");
+    }
+
+    #[test]
+    fn new_forms_need_level_3() {
+        let scratch = tempfile::tempdir().unwrap();
+        let at = |level, bytes: &[u8]| {
+            super::unpack(
+                io::Cursor::new(bytes),
+                &scratch.path().join("out"),
+                &Limits::new(&options()).at(level),
+            )
+        };
+        let wrapped = archive(&[("app/host.json", EntryType::Regular, b"{}")]);
+        for bytes in [wrapped.clone(), b"PK".to_vec(), vec![0; (32 << 20) + 1]] {
+            assert!(at(2, &bytes).unwrap_err().to_string().contains("needs feature level 3"));
+        }
+        at(3, &wrapped).unwrap();
+        assert!(scratch.path().join("out/host.json").is_file());
     }
 
     /// A few kilobytes that unpack to gigabytes are stopped at the bound, not at the end.

@@ -51,6 +51,9 @@ pub(crate) struct StoredApp {
     /// (`broker/services/workers`). Apps from before isolation keep their access, also in later versions.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_held: bool,
+    /// The app's storage, Cosmos DB and Event Grid bindings were accepted at deployment. Written from feature level 3 on.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_external_bindings: bool,
     /// Its worker takes HTTP requests as streams.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) streams_http: bool,
@@ -98,6 +101,7 @@ impl StoredApp {
             host,
             is_judged: false,
             is_held: false,
+            has_external_bindings: false,
             streams_http,
             named_streams: BTreeSet::new(),
             functions,

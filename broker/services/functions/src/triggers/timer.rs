@@ -118,6 +118,55 @@ pub(crate) async fn run(app: Arc<App>, spec: Arc<FunctionSpec>, trigger: TimerTr
     }
 }
 
+/// Runs a timer function once in the background, outside of its schedule and without retries.
+pub(crate) fn start_now(
+    app: &Arc<App>,
+    spec: &Arc<FunctionSpec>,
+    trigger: &TimerTrigger,
+    terms: InvokeOptions,
+) {
+    let row = TimerRow { tick: app.core.now_ms(), ..TimerRow::default() };
+    let once = tick_call(app.core.guid(), trigger, &row, None, terms);
+    app.core.say(
+        &app.name,
+        &spec.name,
+        LogLevel::Information,
+        "the function was started through the admin API",
+    );
+    let (app, spec) = (app.clone(), spec.clone());
+    // `call` logs and counts a failure.
+    tokio::spawn(async move { drop(call(&app, &spec, once).await) });
+}
+
+fn tick_call(
+    id: String,
+    trigger: &TimerTrigger,
+    row: &TimerRow,
+    retry: Option<RetryContext>,
+    terms: InvokeOptions,
+) -> Call {
+    let next = trigger.schedule.next(row.tick);
+    let moment = |ms: u64| if ms == 0 { "0001-01-01T00:00:00Z".to_owned() } else { iso(ms) };
+    let value = json!({
+        "Schedule": { "AdjustForDST": true },
+        "ScheduleStatus": {
+            "Last": moment(row.last),
+            "LastUpdated": moment(row.last),
+            "Next": next.map(iso),
+        },
+        "IsPastDue": row.late,
+    });
+    Call {
+        id,
+        value: Value::json(&value),
+        metadata: Vec::new(),
+        fields: serde_json::Map::new(),
+        body: value.as_object().cloned().unwrap_or_default(),
+        retry,
+        terms,
+    }
+}
+
 impl Timer {
     /// Takes and runs a tick that is due. Returns the time until the next check.
     async fn look(&mut self, stop: &mut Stop) -> Result<Duration, FunctionsError> {
@@ -320,26 +369,8 @@ impl Timer {
     }
 
     fn call(&self, row: &TimerRow, retry: Option<RetryContext>, terms: InvokeOptions) -> Call {
-        let next = self.trigger.schedule.next(row.tick);
-        let moment = |ms: u64| if ms == 0 { "0001-01-01T00:00:00Z".to_owned() } else { iso(ms) };
-        let value = json!({
-            "Schedule": { "AdjustForDST": true },
-            "ScheduleStatus": {
-                "Last": moment(row.last),
-                "LastUpdated": moment(row.last),
-                "Next": next.map(iso),
-            },
-            "IsPastDue": row.late,
-        });
-        Call {
-            id: guid_of(&["timer", &self.app.name, &self.spec.name, &row.tick.to_string()]),
-            value: Value::json(&value),
-            metadata: Vec::new(),
-            fields: serde_json::Map::new(),
-            body: value.as_object().cloned().unwrap_or_default(),
-            retry,
-            terms,
-        }
+        let id = guid_of(&["timer", &self.app.name, &self.spec.name, &row.tick.to_string()]);
+        tick_call(id, &self.trigger, row, retry, terms)
     }
 
     async fn read(&self) -> Result<Option<(TimerRow, u64)>, FunctionsError> {

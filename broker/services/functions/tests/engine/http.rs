@@ -1,5 +1,7 @@
 //! The HTTP doors: management, functions, webhooks, as raw HTTP over the mount.
 
+mod host;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
