@@ -1,4 +1,4 @@
-//! `fleetline cluster`: the two subcommands for cluster keys. All other subcommands are in `client/cli`.
+//! `fleetline cluster`: the subcommands for cluster keys, and those that the released `ClusterCommand` of `client/cli` lacks.
 
 use clap::Subcommand;
 use fleetline_cli::{CliError, ClusterCommand, ContextArgs};
@@ -24,6 +24,11 @@ pub enum ClusterCommands {
     Key,
     #[command(flatten)]
     Running(ClusterCommand),
+    /// Allows a restored hub to call out: starts MQTT bridges, routes, timer and stream functions, and SignalR upstreams.
+    ///
+    /// Example: `fleetline cluster resume`, once the original hub is off for good. Don't run it on a trial copy, which
+    /// would then take messages from the live hub's bridges and repeat its calls.
+    Resume,
 }
 
 /// Runs a `cluster` command.
@@ -38,6 +43,7 @@ pub async fn run(context: &ContextArgs, command: ClusterCommands) -> Result<(), 
             print!("{}", serde_json::from_str::<String>(&report).map_err(failed)?);
             Ok(())
         }
+        ClusterCommands::Resume => fleetline_cli::resume_cluster(context).await,
         ClusterCommands::Running(command) => fleetline_cli::cluster(context, command).await,
     }
 }

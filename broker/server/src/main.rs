@@ -69,6 +69,8 @@ enum Command {
     #[command(flatten)]
     Hub(Box<HubCommand>),
     #[command(flatten)]
+    Fleet(Box<fleetline_cli::FleetCommand>),
+    #[command(flatten)]
     Firmware(fleetline_cli::FirmwareCommand),
     #[command(flatten)]
     Routing(Box<fleetline_cli::RoutingCommand>),
@@ -128,6 +130,7 @@ fn main() -> ExitCode {
             Command::Cluster(command) => cluster::run(&arguments.context, command).await,
             Command::Stream(args) => args.run(&arguments.context).await,
             Command::Hub(command) => hub(&arguments.context, *command).await,
+            Command::Fleet(command) => command.run(&arguments.context).await,
             Command::Firmware(command) => command.run(&arguments.context).await,
             Command::Routing(command) => command.run(&arguments.context).await,
             Command::Demo(args) => fleetline_demo::run(args).await,

@@ -215,11 +215,6 @@ pub enum ClusterCommand {
         #[arg(last = true, required = true, value_name = "COMMAND")]
         command: Vec<String>,
     },
-    /// Allows a restored hub to call out: starts MQTT bridges, routes, timer and stream functions, and SignalR upstreams.
-    ///
-    /// Example: `fleetline cluster resume`, once the original hub is off for good. Don't run it on a trial copy, which
-    /// would then take messages from the live hub's bridges and repeat its calls.
-    Resume,
     /// Explains how to create a cluster. A node creates it automatically on its first start.
     Init,
     /// Explains how to join a node. A node joins when it starts with a token or seeds.
@@ -261,6 +256,19 @@ pub(crate) async fn run(context: &ContextArgs, command: ClusterCommand) -> Resul
         Err(error) => Err(explain(&admin, error).await),
         done => done,
     }
+}
+
+/// Runs `fleetline cluster resume`.
+///
+/// # Errors
+/// The cause of the failure, with a hint.
+pub async fn resume(context: &ContextArgs) -> Result<(), CliError> {
+    let admin = context.connect().await?.admin();
+    if let Err(error) = admin.change(ClusterChange::Resume).await {
+        return Err(explain(&admin, error.into()).await);
+    }
+    say!("outbound activity is allowed: MQTT bridges, functions and SignalR upstreams run");
+    Ok(())
 }
 
 /// Adds a remedy to the error when the control group has no majority. A command then has an unknown outcome, or finds
@@ -322,10 +330,6 @@ async fn execute(admin: &Admin, command: ClusterCommand) -> Result<(), CliError>
                 None => admin.metadata().await?.move_rate,
             };
             say!("each node sends replicas to other nodes {}", show_move_rate(is));
-        }
-        ClusterCommand::Resume => {
-            admin.change(ClusterChange::Resume).await?;
-            say!("outbound activity is allowed: MQTT bridges, functions and SignalR upstreams run");
         }
         ClusterCommand::Moves { json } => return moves::run(admin, json).await,
         ClusterCommand::Compare { wait, json } => return compare::run(admin, wait, json).await,

@@ -38,7 +38,28 @@ pub struct DeviceArgs {
     #[command(flatten)]
     hub: HubArgs,
     #[command(subcommand)]
-    command: DeviceCommand,
+    command: Command,
+}
+
+// New commands go here, because the released `DeviceCommand` can't gain variants.
+#[derive(Subcommand, Debug)]
+enum Command {
+    #[command(flatten)]
+    Device(Box<DeviceCommand>),
+    /// Writes all devices and modules, with their keys and twins, to a file.
+    #[command(after_help = "Examples:
+  fleetline device export devices.txt
+  fleetline device export - --exclude-keys | jq -r .id
+
+The file has the format of Azure IoT Hub's devices.txt: one JSON object on each line.")]
+    Export(ExportArgs),
+    /// Imports devices and modules, with their keys and twins, from a file.
+    #[command(after_help = "Examples:
+  fleetline device import devices.txt --dry-run
+      Checks every line and shows a preview.
+  fleetline device import devices.txt --yes
+      Creates the identities, and overwrites those that exist. If any line is invalid, nothing changes.")]
+    Import(ImportArgs),
 }
 
 /// Commands on devices.
@@ -140,25 +161,19 @@ This command authenticates with the certificate in the context directory, not wi
   fleetline device monitor
   fleetline device create thermostat-7; fleetline device simulate thermostat-7 --every 500")]
     Simulate(SimulateArgs),
-    /// Writes all devices and modules, with their keys and twins, to a file.
-    #[command(after_help = "Examples:
-  fleetline device export devices.txt
-  fleetline device export - --exclude-keys | jq -r .id
-
-The file has the format of Azure IoT Hub's devices.txt: one JSON object on each line.")]
-    Export(ExportArgs),
-    /// Imports devices and modules, with their keys and twins, from a file.
-    #[command(after_help = "Examples:
-  fleetline device import devices.txt --dry-run
-      Checks every line and shows a preview.
-  fleetline device import devices.txt --yes
-      Creates the identities, and overwrites those that exist. If any line is invalid, nothing changes.")]
-    Import(ImportArgs),
 }
 
 pub(crate) async fn run(context: &ContextArgs, args: DeviceArgs) -> Result<(), CliError> {
     let rest = || args.hub.find(context).map(Rest::new);
-    match args.command {
+    let command = match args.command {
+        Command::Device(command) => *command,
+        Command::Export(args) => {
+            eprintln!("identities exported: {}", export::run(&mut rest()?, &args).await?);
+            return Ok(());
+        }
+        Command::Import(args) => return import::run(&mut rest()?, &args, &mut |line| say!("{line}")).await,
+    };
+    match command {
         DeviceCommand::Create(args) => say!("{}", identity::create(&mut rest()?, &args).await?),
         DeviceCommand::List(args) => list::run(&mut rest()?, &args, &mut |line| say!("{line}")).await?,
         DeviceCommand::Show { id, json } => say!("{}", identity::show(&mut rest()?, &id, json).await?),
@@ -176,10 +191,6 @@ pub(crate) async fn run(context: &ContextArgs, args: DeviceArgs) -> Result<(), C
         DeviceCommand::Modules { id, command } => {
             say!("{}", identity::modules(&mut rest()?, &id, command).await?);
         }
-        DeviceCommand::Export(args) => {
-            eprintln!("identities exported: {}", export::run(&mut rest()?, &args).await?)
-        }
-        DeviceCommand::Import(args) => import::run(&mut rest()?, &args, &mut |line| say!("{line}")).await?,
         DeviceCommand::Simulate(args) => {
             simulate::run(&mut rest()?, &args, &mut |line| say!("{line}")).await?
         }

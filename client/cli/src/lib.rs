@@ -28,6 +28,7 @@ mod error;
 mod fake_hub;
 mod file_body;
 mod firmware;
+mod fleet;
 mod functions;
 mod http_errors;
 mod hub;
@@ -52,7 +53,7 @@ use clap::Subcommand;
 
 pub use audit::AuditArgs;
 pub use client_certificates::{ClientCommand, CreateClientArgs};
-pub use cluster::ClusterCommand;
+pub use cluster::{ClusterCommand, resume as resume_cluster};
 pub use configurations::ConfigArgs;
 pub use console::{ConsoleAddresses, ConsoleArgs, addresses as console_addresses};
 pub use context::ContextArgs;
@@ -63,6 +64,7 @@ pub use device::{
 pub use enroll::EnrollArgs;
 pub use error::CliError;
 pub use firmware::FirmwareCommand;
+pub use fleet::FleetCommand;
 pub use functions::{
     DeployArgs, Deployed, FunctionOf, FunctionsArgs, FunctionsCommand, InstallArgs, KeysArgs, LogsArgs,
     SettingsArgs, StartArgs, WorkersCommand, deploy, name_of as app_name_of,
@@ -86,18 +88,8 @@ pub use wait_for_node::Starting;
 pub enum HubCommand {
     /// Manages devices, twins, direct methods and messages, and monitors telemetry.
     Device(DeviceArgs),
-    /// Manages device provisioning: enrollments and registrations.
-    Enroll(EnrollArgs),
-    /// Runs a query over twins or job results.
-    Query(QueryArgs),
     /// Prints a connection string: of a policy, a device or a module.
     ConnectionString(ConnectionStringArgs),
-    /// Changes the twins of many devices, or invokes a method on them.
-    Job(JobArgs),
-    /// Manages the indexes that make queries of twins fast.
-    Index(IndexArgs),
-    /// Manages automatic device configurations and IoT Edge deployments.
-    Config(ConfigArgs),
     /// Deploys and manages function apps.
     Functions(FunctionsArgs),
     /// Manages hub settings, policy keys and device CAs.
@@ -139,15 +131,10 @@ pub async fn stream(context: &ContextArgs, command: StreamCommand) -> Result<(),
 pub async fn hub(context: &ContextArgs, command: HubCommand) -> Result<(), CliError> {
     match command {
         HubCommand::Device(args) => device::run(context, args).await,
-        HubCommand::Enroll(args) => enroll::run(context, args).await,
-        HubCommand::Query(args) => query::run(context, &args).await,
         HubCommand::ConnectionString(args) => {
             say!("{}", device::connection_string(context, &args).await?);
             Ok(())
         }
-        HubCommand::Job(args) => jobs::run(context, args).await,
-        HubCommand::Index(args) => indexes::run(context, args).await,
-        HubCommand::Config(args) => configurations::run(context, args).await,
         HubCommand::Functions(args) => functions::run(context, args).await,
         HubCommand::Hub(args) => hub_settings::run(context, args).await,
         HubCommand::Realtime(args) => signalr::run(context, &args),
@@ -155,5 +142,20 @@ pub async fn hub(context: &ContextArgs, command: HubCommand) -> Result<(), CliEr
         HubCommand::Console(args) => console::run(context, &args),
         HubCommand::Audit(args) => audit::run(context, &args).await,
         HubCommand::Client(command) => client_certificates::run(context, command).await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn count<T: Subcommand>() -> usize {
+        T::augment_subcommands(clap::Command::new("test")).get_subcommands().count()
+    }
+
+    /// Programs written against 0.2.0 may match these enums exhaustively. Put a new command into another enum.
+    #[test]
+    fn released_enums_gain_no_commands() {
+        assert_eq!([count::<HubCommand>(), count::<DeviceCommand>(), count::<ClusterCommand>()], [9, 11, 19]);
     }
 }

@@ -289,7 +289,7 @@ pub(super) fn parsed<A: Args>(words: &[&str]) -> A {
 mod tests {
     use clap::{CommandFactory, Parser};
 
-    use super::super::DeviceCommand;
+    use super::super::{Command, DeviceArgs, DeviceCommand};
     use crate::ContextArgs;
 
     #[derive(Parser, Debug)]
@@ -308,7 +308,7 @@ mod tests {
         });
         let words = ["fleetline".to_owned(), "device".to_owned()].into_iter().chain(words);
         match Tool::try_parse_from(words).map_err(|error| error.to_string())?.command {
-            crate::HubCommand::Device(args) => Ok(args.command),
+            crate::HubCommand::Device(DeviceArgs { command: Command::Device(command), .. }) => Ok(*command),
             other => panic!("{other:?}"),
         }
     }
