@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use clap::{Args, Subcommand};
 use fleetline_saved::escape;
 use http::{HeaderName, Method};
@@ -55,15 +54,18 @@ pub struct FunctionsArgs {
 /// Commands on function apps.
 #[derive(Subcommand, Debug)]
 pub enum FunctionsCommand {
-    /// Deploys the function app in a directory, and waits until it runs.
+    /// Deploys the function app in a directory or an archive, and waits until it runs.
     #[command(after_help = "Examples:
   fleetline functions deploy examples/flights/alarm
       Deploys the app as `alarm`, the directory's name.
   fleetline functions deploy . --app fleet --setting LIMIT=2000 --setting REGION=eu
+  fleetline functions deploy shop.zip
 
-The directory holds an Azure Functions app (Python v1 or v2, Node v4) or WebAssembly components, and a host.json.
+The directory holds a host.json and an Azure Functions app (Python, Node.js, C# isolated, Java or a custom handler),
+or WebAssembly components. For C#, deploy the output of `dotnet publish`. Build Java and TypeScript before you deploy.
 Install dependencies first, with `pip install -r requirements.txt --target .python_packages/lib/site-packages` or
-`npm install --omit=dev`. Files listed in .funcignore are not deployed. Neither is local.settings.json: use --setting.")]
+`npm install --omit=dev`. Files listed in .funcignore are not deployed. Neither is local.settings.json: use --setting.
+An archive is stored with all its files, so leave secrets out of it.")]
     Deploy(DeployArgs),
     /// Lists all apps.
     List {
@@ -123,7 +125,7 @@ Install dependencies first, with `pip install -r requirements.txt --target .pyth
 The command starts its own node in --data, and telemetry sent to that node triggers the functions.
 Settings come from local.settings.json. Press Ctrl-C to stop.")]
     Start(StartArgs),
-    /// Manages the language workers that Python and Node functions need. WebAssembly needs no worker.
+    /// Manages the language workers that Python, Node and Java functions need. WebAssembly needs no worker.
     #[command(subcommand)]
     Workers(WorkersCommand),
 }
@@ -131,12 +133,14 @@ Settings come from local.settings.json. Press Ctrl-C to stop.")]
 /// Commands on what functions run with.
 #[derive(Subcommand, Debug)]
 pub enum WorkersCommand {
-    /// Installs the workers from PyPI and npm into a directory, or updates them after an upgrade.
+    /// Installs the Python, Node and Java workers into a directory, or updates them after an upgrade.
     #[command(after_help = "Example:
   fleetline functions workers install ./workers
   fleetline serve --workers ./workers
 
-Requires Python 3.9 or later with venv, and Node with npm. Set PYTHON and NPM to use other installations.")]
+Python needs version 3.9 or later with venv, Node needs npm, and Java needs JDK 17 or later and Maven. A language whose
+tools are missing is skipped. Set WORKER_LANGUAGES (for example to python,node) to choose languages, and PYTHON, NPM,
+JAVA_HOME or MVN to use other installations.")]
     Install(InstallArgs),
 }
 
@@ -151,10 +155,10 @@ pub struct InstallArgs {
 /// The arguments of `functions deploy`.
 #[derive(Args, Debug)]
 pub struct DeployArgs {
-    /// The app's directory.
+    /// The app's directory, or a zip or tar.gz file of it.
     #[arg(default_value = ".")]
     folder: PathBuf,
-    /// The app's name: lowercase letters, digits and hyphens. Default: the directory's name.
+    /// The app's name: lowercase letters, digits and hyphens. Default: the name of the directory or file.
     #[arg(long, value_parser = app_name)]
     app: Option<String>,
     /// An app setting. Can be repeated. Other settings stay unchanged.
@@ -232,7 +236,7 @@ pub struct StartArgs {
     /// The data directory of the local node.
     #[arg(long, value_name = "DIR", default_value = "./fleetline-data")]
     pub data: PathBuf,
-    /// Directory with the Python and Node workers, from `fleetline functions workers install`.
+    /// Directory with the language workers, from `fleetline functions workers install`.
     #[arg(long, value_name = "DIR")]
     pub workers: Option<PathBuf>,
     /// Address for HTTP without TLS, for functions with HTTP triggers.
@@ -299,7 +303,7 @@ async fn execute(
             out(format!("{app} is at version {}", answer["version"]));
         }
         FunctionsCommand::Delete { app } => {
-            rest.call(Call::new(Method::DELETE, &place(&[&app]))).await?;
+            rest.call(Call::new(Method::DELETE, &place(&[&app])).hub_waits(DEPLOY_MAX)).await?;
             out(format!("{app} is removed"));
         }
         FunctionsCommand::Settings(args) => {
@@ -352,11 +356,10 @@ pub async fn deploy(
         }
         return Ok(Deployed::Already(version));
     }
-    let files = packed.files;
-    let kib = packed.bytes.len().div_ceil(1024);
-    say(format!("{app}: sending {files} files, {kib} KiB; the hub starts a worker to find the functions"));
+    let kib = packed.size.div_ceil(1024);
+    say(format!("{app}: sending {kib} KiB; the hub starts a worker to find the functions"));
     let mut call =
-        Call::new(Method::POST, &place(&[app])).bytes(Bytes::from(packed.bytes)).hub_waits(DEPLOY_MAX);
+        Call::new(Method::POST, &place(&[app])).file(&packed.path, packed.size).hub_waits(DEPLOY_MAX);
     if !set.is_empty() {
         call = call.header(SETTINGS_HEADER, &settings_header(set)?)?;
     }
@@ -463,13 +466,17 @@ async fn deploy_and_show(
         }
     }
     out(show::status(&found));
-    match show::broken(&found).as_slice() {
-        [] => Ok(()),
-        broken => Err(CliError::Failed(format!(
-            "some functions can't run:\n  {}\nhint: `fleetline functions rollback {app}` restores the previous version",
-            broken.join("\n  ")
-        ))),
+    let broken = show::broken(&found);
+    if broken.is_empty() {
+        return Ok(());
     }
+    let mut versions = found["versions"].as_array().into_iter().flatten();
+    let hint = if versions.any(|version| version["version"].as_u64() < found["activeVersion"].as_u64()) {
+        format!("`fleetline functions rollback {app}` restores the previous version")
+    } else {
+        "correct them, and deploy the app again".to_owned()
+    };
+    Err(CliError::Failed(format!("some functions can't run:\n  {}\nhint: {hint}", broken.join("\n  "))))
 }
 
 /// On standard error; invisible where that is no terminal.
@@ -482,14 +489,16 @@ fn spinner() -> ProgressBar {
     bar
 }
 
-/// The app's name when none is given: that of its folder.
+/// The app's name when none is given: that of its directory, or of its archive without the extension.
 ///
 /// # Errors
 /// When the folder's name can't be one.
 pub fn name_of(folder: &Path) -> Result<String, CliError> {
     let whole = std::path::absolute(folder)?;
     let name = whole.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase().replace('_', "-");
-    app_name(&name).map_err(|error| CliError::Usage(format!("{error}\nhint: name the app with --app")))
+    let stem = [".zip", ".tar.gz", ".tgz"].into_iter().find_map(|extension| name.strip_suffix(extension));
+    app_name(stem.unwrap_or(&name))
+        .map_err(|error| CliError::Usage(format!("{error}\nhint: name the app with --app")))
 }
 
 async fn status(

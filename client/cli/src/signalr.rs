@@ -20,7 +20,7 @@ pub enum RealtimeCommand {
     /// Prints the SignalR connection string, for servers and bindings.
     #[command(after_help = "Example:
   export AzureSignalRConnectionString=\"$(fleetline signalr connection-string)\"
-      Endpoint=…;AccessKey=…;Version=1.0; for the Azure SignalR server SDKs and bindings, in serverless mode.
+      Endpoint=…;AccessKey=…;Version=1.0; for the Azure SignalR server SDKs and bindings.
 
 Keep it secret: its access key allows sending to every client of every SignalR hub.")]
     ConnectionString,

@@ -1,28 +1,31 @@
-//! Packs an app's directory into a `tar.gz` archive, which the hub stores as a version of the app.
+//! Packs an app's directory into a `tar.gz` archive, which the hub stores as a version of the app. An existing
+//! archive is sent unchanged.
 //!
-//! These files are excluded: names that start with a dot (except `.python_packages`), `__pycache__`,
+//! These files are excluded: names that start with a dot (see [`belongs`] for the exceptions), `__pycache__`,
 //! `local.settings.json` (it holds local secrets), a node's data directory (`fleetline functions start` creates it in
 //! the working directory, with keys), and the matches of `.funcignore`. Packages (`node_modules`, `.python_packages`)
 //! are included, because nodes install nothing.
 //!
 //! Invariant: the same files give the same bytes, so an app that hasn't changed is known by its hash.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use ring::digest::{SHA256, digest};
+use ring::digest::{Context, SHA256};
 use tar::{Builder, EntryType, Header};
+use tempfile::NamedTempFile;
 
 use super::ignore::Ignore;
 use crate::CliError;
 
 /// The maximum bytes of an archive that a hub accepts.
-const ARCHIVE_BYTES_MAX: usize = 32 << 20;
+const ARCHIVE_BYTES_MAX: u64 = 1 << 30;
 /// The maximum number of files that a hub accepts.
-const FILES_MAX: usize = 50_000;
+const FILES_MAX: usize = 200_000;
 /// The maximum directory depth, which also stops symlink loops.
 const DEPTH_MAX: usize = 64;
 /// The hint for an app that is too large.
@@ -31,18 +34,40 @@ const SMALLER: &str = "hint: list the files that the app doesn't need at run tim
 /// A packed app.
 pub(crate) struct Packed {
     /// The archive.
-    pub(crate) bytes: Vec<u8>,
+    pub(crate) path: PathBuf,
+    /// Its size in bytes.
+    pub(crate) size: u64,
     /// Its SHA-256, in hex: the hub knows versions by it.
     pub(crate) sha256: String,
-    /// How many files are in it.
-    pub(crate) files: usize,
+    /// Deletes an archive that was packed here.
+    _temporary: Option<NamedTempFile>,
 }
 
-/// Packs a folder. Blocking.
+/// Packs a directory, or takes an existing archive. Blocking.
 ///
 /// # Errors
 /// If the directory is not a function app, cannot be read, or exceeds the hub's limits.
-pub(crate) fn pack(folder: &Path) -> Result<Packed, CliError> {
+pub(crate) fn pack(source: &Path) -> Result<Packed, CliError> {
+    let is_folder = fs::metadata(source).map_err(|error| unreadable(source, &error))?.is_dir();
+    let temporary = is_folder.then(|| pack_folder(&java_output(source), ARCHIVE_BYTES_MAX)).transpose()?;
+    let path = temporary.as_ref().map_or(source, NamedTempFile::path).to_owned();
+    let file = File::open(&path).map_err(|error| unreadable(&path, &error))?;
+    let size = checked_size(&file, ARCHIVE_BYTES_MAX)?;
+    Ok(Packed { path, size, sha256: sha256_of(file)?, _temporary: temporary })
+}
+
+/// The app that Maven or Gradle has built in a Java project, if there is exactly one. Otherwise `folder` itself.
+fn java_output(folder: &Path) -> PathBuf {
+    let tools = [("pom.xml", "target"), ("build.gradle", "build"), ("build.gradle.kts", "build")];
+    let used = tools.into_iter().filter(|(project, _)| folder.join(project).is_file());
+    let outputs =
+        used.filter_map(|(_, output)| fs::read_dir(folder.join(output).join("azure-functions")).ok());
+    let mut apps: Vec<PathBuf> = outputs.flatten().flatten().map(|entry| entry.path()).collect();
+    apps.retain(|app| app.join("host.json").is_file());
+    if apps.len() == 1 { apps.remove(0) } else { folder.to_owned() }
+}
+
+fn pack_folder(folder: &Path, bytes_max: u64) -> Result<NamedTempFile, CliError> {
     if !folder.join("host.json").is_file() {
         return Err(CliError::Failed(format!(
             "{} is not a function app: it has no host.json\nhint: give the app's directory; the \
@@ -53,31 +78,45 @@ pub(crate) fn pack(folder: &Path) -> Result<Packed, CliError> {
     let ignore = Ignore::read(folder)?;
     let mut files = Vec::new();
     collect(folder, Path::new(""), &ignore, &mut files)?;
-    let mut builder = Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
+    let mut builder = Builder::new(GzEncoder::new(NamedTempFile::new()?, Compression::default()));
     for (path, is_executable) in &files {
-        let content = fs::read(folder.join(path)).map_err(|error| unreadable(&folder.join(path), &error))?;
+        let whole = folder.join(path);
+        let file = File::open(&whole).map_err(|error| unreadable(&whole, &error))?;
+        let size = file.metadata()?.len();
+        let mut content = file.take(size);
         let mut header = Header::new_gnu();
-        header.set_size(content.len() as u64);
+        header.set_size(size);
         header.set_mode(if *is_executable { 0o755 } else { 0o644 });
         header.set_mtime(0);
         header.set_entry_type(EntryType::Regular);
-        builder.append_data(&mut header, path, content.as_slice())?;
-        check_size(builder.get_ref().get_ref().len())?;
+        builder.append_data(&mut header, path, &mut content)?;
+        if content.limit() > 0 {
+            return Err(CliError::Failed(format!("{} has changed while it was packed", whole.display())));
+        }
+        checked_size(builder.get_ref().get_ref().as_file(), bytes_max)?;
     }
-    let bytes = builder.into_inner()?.finish()?;
-    check_size(bytes.len())?;
-    let sha256 = HEXLOWER.encode(digest(&SHA256, &bytes).as_ref());
-    Ok(Packed { bytes, sha256, files: files.len() })
+    Ok(builder.into_inner()?.finish()?)
 }
 
-fn check_size(bytes: usize) -> Result<(), CliError> {
-    if bytes > ARCHIVE_BYTES_MAX {
+fn sha256_of(file: File) -> io::Result<String> {
+    let mut reader = BufReader::new(file);
+    let mut hash = Context::new(&SHA256);
+    while !reader.fill_buf()?.is_empty() {
+        hash.update(reader.buffer());
+        reader.consume(reader.buffer().len());
+    }
+    Ok(HEXLOWER.encode(hash.finish().as_ref()))
+}
+
+fn checked_size(archive: &File, bytes_max: u64) -> Result<u64, CliError> {
+    let size = archive.metadata()?.len();
+    if size > bytes_max {
         Err(CliError::Failed(format!(
             "the packed app is larger than {} MiB, the hub's limit\n{SMALLER}",
-            ARCHIVE_BYTES_MAX >> 20
+            bytes_max >> 20
         )))
     } else {
-        Ok(())
+        Ok(size)
     }
 }
 
@@ -85,9 +124,13 @@ fn unreadable(path: &Path, error: &std::io::Error) -> CliError {
     CliError::Failed(format!("{} can't be read: {error}", path.display()))
 }
 
-/// Whether a file or folder of this name belongs to an app.
-fn belongs(name: &str) -> bool {
-    let hidden = name.starts_with('.') && name != ".python_packages";
+/// Whether a file or directory belongs to an app. Installed packages keep code in hidden directories, such as `.libs` and
+/// `.prisma`, and `dotnet publish` writes `.azurefunctions`.
+fn belongs(path: &Path, name: &str, is_folder: bool) -> bool {
+    let is_package = path.iter().any(|part| part == "node_modules" || part == ".python_packages");
+    let is_code = is_package && !matches!(name, ".bin" | ".cache" | ".git" | ".pnpm");
+    let is_needed = is_folder && (is_code || name == ".azurefunctions");
+    let hidden = name.starts_with('.') && !is_needed;
     !hidden && name != "__pycache__" && name != "local.settings.json"
 }
 
@@ -109,10 +152,12 @@ fn collect(
             CliError::Failed(format!("{}: only names in UTF-8 can be packed", entry.path().display()))
         })?;
         // Symlinks are followed, because the app needs their targets.
-        let metadata = fs::metadata(entry.path()).map_err(|error| unreadable(&entry.path(), &error))?;
-        if !belongs(name) || ignore.matches(&path, metadata.is_dir()) {
+        let metadata = fs::metadata(entry.path());
+        let is_folder = metadata.as_ref().is_ok_and(fs::Metadata::is_dir);
+        if !belongs(&path, name, is_folder) || ignore.matches(&path, is_folder) {
             continue;
         }
+        let metadata = metadata.map_err(|error| unreadable(&entry.path(), &error))?;
         if metadata.is_dir() {
             if is_of_node(&entry.path()) {
                 continue;
@@ -152,8 +197,6 @@ fn is_executable(_: &fs::Metadata) -> bool {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::io::Read;
-
     use super::*;
 
     /// A folder with these files.
@@ -187,6 +230,10 @@ pub(crate) mod tests {
             ("function_app.py", "app"),
             ("node_modules/a/index.js", "a"),
             (".python_packages/lib/b.py", "b"),
+            (".azurefunctions/a.dll", "a"),
+            ("node_modules/.prisma/index.js", "a"),
+            ("node_modules/.bin/tool", "x"),
+            ("node_modules/a/.env", "secret"),
             ("local.settings.json", "secret"),
             ("__pycache__/x.pyc", "x"),
             (".git/config", "x"),
@@ -198,16 +245,45 @@ pub(crate) mod tests {
             ("KEEP.md", "k"),
         ]);
         let packed = pack(folder.path()).unwrap();
-        let names: Vec<String> = unpacked(&packed.bytes).into_iter().map(|(name, _)| name).collect();
+        let names: Vec<String> =
+            unpacked(&fs::read(&packed.path).unwrap()).into_iter().map(|(name, _)| name).collect();
         let expected = [
+            ".azurefunctions/a.dll",
             ".python_packages/lib/b.py",
             "KEEP.md",
             "function_app.py",
             "host.json",
+            "node_modules/.prisma/index.js",
             "node_modules/a/index.js",
         ];
         assert_eq!(names, expected);
-        assert_eq!(packed.files, 5);
+    }
+
+    #[test]
+    fn a_java_project_is_packed_from_its_build_output() {
+        let project = folder(&[
+            ("pom.xml", ""),
+            ("host.json", "source"),
+            ("target/azure-functions/a/host.json", "built"),
+        ]);
+        let packed = pack(project.path()).unwrap();
+        assert_eq!(
+            unpacked(&fs::read(&packed.path).unwrap()),
+            [("host.json".to_owned(), "built".to_owned())]
+        );
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn programs_stay_executable() {
+        use std::os::unix::fs::PermissionsExt;
+        let app = folder(&[("handler", ""), ("host.json", "{}")]);
+        fs::set_permissions(app.path().join("handler"), fs::Permissions::from_mode(0o700)).unwrap();
+        let packed = pack(app.path()).unwrap();
+        let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(File::open(&packed.path).unwrap()));
+        let modes: Vec<u32> =
+            archive.entries().unwrap().map(|entry| entry.unwrap().header().mode().unwrap()).collect();
+        assert_eq!(modes, [0o755, 0o644]);
     }
 
     /// The same files give the same archive, whenever they were written; another byte gives another one.
@@ -234,9 +310,12 @@ pub(crate) mod tests {
         assert!(error(&round).contains("again/again/again"));
         let large = folder(&[("host.json", "{}")]);
         // Noise, which doesn't get smaller.
-        let mut noise = vec![0; ARCHIVE_BYTES_MAX + 1];
+        let mut noise = vec![0; 2 << 20];
         getrandom::fill(&mut noise).unwrap();
         fs::write(large.path().join("noise"), noise).unwrap();
-        assert!(error(&large).contains("larger than 32 MiB"));
+        assert!(pack_folder(large.path(), 1 << 20).unwrap_err().to_string().contains("larger than 1 MiB"));
+        let archive = NamedTempFile::new().unwrap();
+        archive.as_file().set_len(ARCHIVE_BYTES_MAX + 1).unwrap();
+        assert!(pack(archive.path()).err().unwrap().to_string().contains("larger than 1024 MiB"));
     }
 }

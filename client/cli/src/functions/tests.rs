@@ -115,11 +115,17 @@ async fn refused_and_broken_apps() {
         said(201, r#"{"version":7}"#),
         said(200, &broken),
         said(200, &broken),
+        said(200, RUNS),
+        said(201, r#"{"version":7}"#),
+        said(200, &broken),
+        said(200, &broken.replace(r#""versions":["#, r#""versions":[{"version":6},"#)),
     ])
     .await;
     let mut rest = hub.rest();
     let refused = done(&mut rest, &line).await.unwrap_err().to_string();
     assert!(refused.starts_with("no worker takes this app (status 400)"), "{refused}");
+    let first = done(&mut rest, &line).await.unwrap_err().to_string();
+    assert!(first.contains("f: no such binding") && !first.contains("rollback"), "{first}");
     let failed = done(&mut rest, &line).await.unwrap_err().to_string();
     assert!(failed.contains("f: no such binding") && failed.contains("rollback a"), "{failed}");
 }
