@@ -43,10 +43,13 @@ async fn started(starting: &mut JoinSet<Result<(), NodeError>>) -> Result<(), No
 
 /// The voters with which a partition's group is created.
 ///
-/// A named stream takes writes as soon as it exists, so all its replicas vote from the start, and every write needs a
-/// majority of them. Other partitions start on their first node, and the reconciler adds the other replicas.
+/// The partitions of named streams and MQTT topics are created on demand, and take writes at once. So all their replicas
+/// vote from the start, and every write needs a majority. Device partitions are created with the cluster's first node, and
+/// the reconciler adds the other replicas.
+///
+/// This needs no feature level. Only one node creates a group, and nodes of any release learn the voters from its log.
 fn first_voters(partition: PartitionId, placement: &Placement) -> BTreeSet<NodeId> {
-    let count = if partition.stream_number().is_some() { placement.replicas.len() } else { 1 };
+    let count = if partition.is_of_devices() { 1 } else { placement.replicas.len() };
     placement.replicas.iter().copied().take(count).collect()
 }
 
@@ -251,13 +254,21 @@ mod tests {
         assert_eq!(started, partitions);
     }
 
-    /// The first node can't commit alone. With one of the two other nodes it can.
     #[tokio::test]
     async fn a_new_stream_needs_a_majority_of_its_replicas() {
+        check_needs_majority(PartitionId::of_stream(0, 0)).await;
+    }
+
+    #[tokio::test]
+    async fn a_new_topic_partition_needs_a_majority_of_its_replicas() {
+        check_needs_majority(PartitionId::of_topics(0)).await;
+    }
+
+    /// The first node can't commit alone. With one of the two other nodes it can.
+    async fn check_needs_majority(partition: PartitionId) {
         let network = MemNetwork::new(MemOptions::default());
         let one = test_kit::start(&network, 1).await.0;
         let two = test_kit::start(&network, 2).await.0;
-        let partition = PartitionId::of_stream(0, 0);
         let replicas = [1, 2, 3].map(NodeId);
         let placement = Placement { replicas: replicas.to_vec(), leaving: Vec::new(), epoch: 1, reached: 0 };
         let state = ControlState { placements: [(partition, placement)].into(), ..ControlState::default() };

@@ -109,8 +109,8 @@ impl Planner {
     /// Returns whether the control group has accepted the change.
     async fn propose_change(&self, change: PlacementChange) -> bool {
         let PlacementChange { partition, mut replicas, expected_epoch } = change;
-        if expected_epoch == 0 && partition.stream_number().is_some() {
-            // The first node creates the partition's group, so a node that is down would keep the stream unusable.
+        if expected_epoch == 0 && !partition.is_of_devices() {
+            // The first node creates the partition's group, so a node that is down would keep it unusable.
             replicas.sort_by_key(|node| *node != self.driver.node() && !self.driver.transport().is_up(*node));
         }
         let command = ControlCommand::SetPlacement { partition, replicas, expected_epoch };

@@ -3,8 +3,8 @@
 //! They are created with the first client, the first bridge, or the first request that publishes or listens. That caller
 //! waits for them, so the nodes place and replicate them without the usual pauses.
 //!
-//! Invariant: a new partition begins with one replica. Every node that sees the partitions appear holds its clients back until
-//! the partitions have all their replicas, so that no acknowledged message is on one disk only.
+//! Every node that sees the partitions appear holds its clients back until each partition has a leader and all its voters. A
+//! partition has all its voters from the start, unless a node of release 0.2.0 has created it during a rolling upgrade.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -178,13 +178,13 @@ impl<'a> Layout<'a> {
         let ids: Vec<PartitionId> = self.partitions.keys().copied().collect();
         for id in ids {
             let mut replicas = self.partitions.remove(&id).unwrap_or_default();
-            let is_new_stream = replicas.is_empty() && id.stream_number().is_some();
+            let is_new_on_demand = replicas.is_empty() && !id.is_of_devices();
             self.shrink(&mut replicas, &mut loads);
             self.substitute(&mut replicas, &mut loads);
             self.grow(&mut replicas, &mut loads);
-            if is_new_stream {
+            if is_new_on_demand {
                 self.complete(&mut replicas, &mut loads);
-                // Otherwise one node would lead the whole stream, and balancing would move the leaders of other partitions.
+                // Otherwise one node would lead all new partitions, and balancing would move the leaders of other partitions.
                 let led = self.led();
                 replicas.sort_by_key(|node| led.get(node).copied().unwrap_or(usize::MAX));
             }
@@ -248,8 +248,9 @@ impl<'a> Layout<'a> {
         }
     }
 
-    /// Gives a new stream's partition its full number of replicas, with lost nodes if there are too few usable nodes.
-    /// Otherwise a stream that is created while one of three nodes is lost would acknowledge writes with one copy.
+    /// Gives a new partition its full number of replicas, with lost nodes if there are too few usable nodes.
+    /// Otherwise a stream or the MQTT topics would acknowledge writes with one copy, if they are created while one of
+    /// three nodes is lost.
     fn complete(&self, replicas: &mut Vec<NodeId>, loads: &mut BTreeMap<NodeId, usize>) {
         let staying = self.state.nodes.iter().filter(|(_, member)| !member.draining);
         let mut spare: Vec<NodeId> = staying.map(|(id, _)| *id).filter(|id| !replicas.contains(id)).collect();

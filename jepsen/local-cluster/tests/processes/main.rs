@@ -19,5 +19,6 @@ mod settings;
 mod slow_links;
 mod succession;
 mod together;
+mod topic_partitions;
 mod trust;
 mod upgrade;

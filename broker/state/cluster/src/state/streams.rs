@@ -49,6 +49,7 @@ mod tests {
 
     use fleetline_state::StateStore;
     use fleetline_state::memory::MemState;
+    use fleetline_topics::partitioning::PARTITIONS_SETTING;
     use fleetline_types::NodeId;
     use fleetline_types::streams::{STREAMS_LEVEL, StreamRetention};
 
@@ -121,12 +122,14 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_node_does_not_lower_the_replicas_of_a_new_stream() {
+    fn a_lost_node_does_not_lower_the_replicas_of_new_streams_and_topics() {
         let mut hub = Hub::new();
+        let name = PARTITIONS_SETTING.to_owned();
+        hub.apply(&ControlCommand::PutHubSetting { name, value: "3".into(), expected_version: 0 });
         assert!(hub.put(&with_stream(4)));
         let mut changes = plan(&hub.state, &BTreeSet::from([NodeId(1)]), 100);
-        changes.retain(|change| change.partition.stream_number().is_some());
-        assert_eq!(changes.len(), 4);
+        changes.retain(|change| !change.partition.is_of_devices());
+        assert_eq!(changes.len(), 7);
         for PlacementChange { replicas, .. } in changes {
             assert!(replicas.len() == 3 && replicas[0] != NodeId(1), "{replicas:?}");
         }
