@@ -10,6 +10,7 @@
 //! visible record.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -158,15 +159,37 @@ async fn search(
     hub: &Arc<dyn Hub>,
     (partition, event_hub): (PartitionId, Option<&str>),
     low: u64,
-    mut high: u64,
+    high: u64,
     budget: &mut u64,
 ) -> Result<(u64, Option<Last>), HubError> {
+    let mut last = None;
+    let visit = |stored: &StoredBatch| {
+        last = last_shown(stored, event_hub).or(last);
+        last.is_some()
+    };
+    let reached = search_backwards(hub, partition, low..high, budget, visit).await?;
+    Ok((last.map_or(reached, |last| last.offset), last))
+}
+
+/// Visits the batches of `range` in growing steps from its end, and in ascending order within a step. The search ends
+/// after the step in which `visit` returns true or `budget` bytes have been read. Returns the lowest offset reached.
+///
+/// # Errors
+/// Those of reading.
+pub async fn search_backwards(
+    hub: &Arc<dyn Hub>,
+    partition: PartitionId,
+    range: Range<u64>,
+    budget: &mut u64,
+    mut visit: impl FnMut(&StoredBatch) -> bool,
+) -> Result<u64, HubError> {
+    let Range { start: low, end: mut high } = range;
+    let mut is_found = false;
     let mut step = 1;
-    while high > low && *budget > 0 {
+    while !is_found && high > low && *budget > 0 {
         let begin = high.saturating_sub(step).max(low);
         let mut next = begin;
         let mut first = begin;
-        let mut last = None;
         while next < high {
             let reply = match read(hub, partition, next).await {
                 // Retention was faster.
@@ -179,17 +202,14 @@ async fn search(
             for stored in &reply.batches {
                 first = first.min(stored.base_offset.0);
                 *budget = budget.saturating_sub(stored.batch.len() as u64);
-                last = last_shown(stored, event_hub).or(last);
+                is_found |= stored.base_offset.0 < high && visit(stored);
             }
             next = reply.next.0;
-        }
-        if let Some(last) = last {
-            return Ok((last.offset, Some(last)));
         }
         high = first;
         step = (step * 8).min(STEP_MAX);
     }
-    Ok((high, None))
+    Ok(high)
 }
 
 /// Reads records that the leader has reported to exist.

@@ -46,7 +46,10 @@ const LABELED: &[(&str, &[Values])] = &[
     ("fleetline_http_requests_total", &[("kind", HTTP_KINDS), ("status", HTTP_STATUSES)]),
     (
         "fleetline_kafka_ended_total",
-        &[("reason", "closed idle login malformed not_reading revoked socket stopping unacknowledged")],
+        &[(
+            "reason",
+            "closed idle login malformed not_reading revoked socket stalled stopping unacknowledged",
+        )],
     ),
     ("fleetline_kafka_refused_total", &[]),
     ("fleetline_kafka_requests_total", &[]),

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use fleetline_access::audit::{AuditEvent, Kind, Outcome};
-use fleetline_access::decision::{AuditTrail, Denied};
+use fleetline_access::audit::{Kind, Outcome};
+use fleetline_access::decision::Denied;
 use fleetline_access::{Action, LoginError, Resource};
 use fleetline_hub::named_streams::{
     self, ChangeError, STREAM_PARTITIONS_DEFAULT, StreamError, StreamRetention,
@@ -33,14 +33,7 @@ pub(crate) async fn audited<T>(
     change: impl Future<Output = Result<T, Refusal>>,
 ) -> Result<T, Refusal> {
     let (devices, login) = (&client.front.devices, client.login);
-    let mut trail = AuditTrail::new(devices.audit(), devices.now_ms(), || AuditEvent {
-        kind: Kind::Hub,
-        caller: login.caller(),
-        address: login.address.ip(),
-        action,
-        object: name.to_owned(),
-        request: String::new(),
-    });
+    let mut trail = client.audit_trail(Kind::Hub, action, name);
     let is_covered = login.covers(&devices.settings(), name);
     let principal = if is_covered { Ok(login.principal.clone()) } else { Err(LoginError::Forbidden) };
     trail.decide(principal, Action::WriteStreams, Resource::Stream(name)).await.map_err(

@@ -7,10 +7,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use fleetline_access::peer::PeerInfo;
 use fleetline_access::settings::{AccessSettings, Versions};
-use fleetline_access::{Action, Resource};
 use fleetline_kafka::{
     ApiVersionsResponse, ErrorCode, ListGroupsResponse, ProduceRequest, ProduceResponse, Request,
     RequestHeader, Response,
@@ -25,10 +23,10 @@ use crate::brokers::Listener;
 use crate::client::Client;
 use crate::errors::End;
 use crate::fetch::Fetcher;
-use crate::groups::Caller;
+use crate::memory::Kind;
 use crate::produce::{self, Producing};
-use crate::socket::{Incoming, Socket};
-use crate::{KafkaFront, admin, configs, login, metadata, offsets};
+use crate::socket::{Frame, Incoming, Socket};
+use crate::{KafkaFront, admin, configs, group_access, login, metadata, offsets};
 
 /// The maximum size of a request. Java and librdkafka send at most 1 MiB by default.
 const REQUEST_BYTES_MAX: usize = 32 << 20;
@@ -36,6 +34,8 @@ const REQUEST_BYTES_MAX: usize = 32 << 20;
 const IN_FLIGHT_MAX: usize = 16;
 /// Reading pauses while the batches in flight have this many bytes.
 const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
+/// The memory that is reserved while a list of groups or configs is built.
+const LISTING_BYTES: usize = 2 << 20;
 /// How long a connection may have no request. It is Apache Kafka's default, and clients close theirs a little sooner.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -48,7 +48,10 @@ where
     let mut socket = Socket::new(io);
     let end = match login::log_in(&front, &mut socket, peer.address).await {
         Ok(login) => {
-            Connection::new(Client { front: &front, login: &login, listener }, &mut socket).run().await
+            let account = front.memory.account(login.policy(), peer.address.ip());
+            socket.set_account(account.clone());
+            let client = Client { front: &front, login: &login, listener, account: &account };
+            Connection::new(client, &mut socket).run().await
         }
         Err(end) => end,
     };
@@ -115,14 +118,14 @@ impl<'a, IO: AsyncRead + AsyncWrite + Unpin> Connection<'a, IO> {
 
     async fn answer_requests(&mut self) -> Result<Infallible, End> {
         loop {
-            let frame = self.next_frame().await?;
+            let Frame { bytes, memory: _memory } = self.next_frame().await?;
             self.watch.check(self.client)?;
-            match Incoming::decode(frame)? {
+            match Incoming::decode(bytes)? {
                 Incoming::Request(header, request) => {
                     metrics::counter!("fleetline_kafka_requests_total", "request" => header.api_key.name())
                         .increment(1);
                     match *request {
-                        Request::Produce(request) => self.begin_produce(header, request),
+                        Request::Produce(request) => self.begin_produce(header, request).await?,
                         request => self.answer_alone(&header, request).await?,
                     }
                 }
@@ -135,7 +138,7 @@ impl<'a, IO: AsyncRead + AsyncWrite + Unpin> Connection<'a, IO> {
     }
 
     /// Waits for the next frame, and meanwhile answers the Produce requests in flight.
-    async fn next_frame(&mut self) -> Result<Bytes, End> {
+    async fn next_frame(&mut self) -> Result<Frame, End> {
         loop {
             let is_idle = self.in_flight.is_empty();
             let has_room = self.in_flight.len() < IN_FLIGHT_MAX && self.in_flight_bytes < IN_FLIGHT_BYTES_MAX;
@@ -150,12 +153,28 @@ impl<'a, IO: AsyncRead + AsyncWrite + Unpin> Connection<'a, IO> {
         }
     }
 
-    fn begin_produce(&mut self, header: RequestHeader, request: ProduceRequest) {
+    async fn begin_produce(&mut self, header: RequestHeader, request: ProduceRequest) -> Result<(), End> {
+        // The size of the batches is known only after their conversion.
+        let mut memory = loop {
+            let produced = tokio::select! {
+                biased;
+                memory = self.client.account.reserve(Kind::Batches, 0) => break memory,
+                Some(produced) = self.in_flight.next() => produced,
+                end = self.watch.ended(self.client) => return Err(end),
+            };
+            self.acknowledge(produced).await?;
+        };
+        self.watch.check(self.client)?;
         let wants_response = request.acks != 0;
         let (bytes, response) = self.producing.begin(self.client, header.version, request);
+        memory.resize(bytes);
         self.in_flight_bytes += bytes;
-        let produced = async move { Produced { header, response: response.await, wants_response, bytes } };
-        self.in_flight.push_back(Box::pin(produced));
+        self.in_flight.push_back(Box::pin(async move {
+            let response = response.await;
+            drop(memory);
+            Produced { header, response, wants_response, bytes }
+        }));
+        Ok(())
     }
 
     async fn acknowledge(&mut self, produced: Produced) -> Result<(), End> {
@@ -202,6 +221,11 @@ async fn answer(
     header: &RequestHeader,
     request: Request,
 ) -> Result<Response, End> {
+    // As with Fetch, these responses can be much larger than their requests.
+    let is_listing =
+        matches!(request, Request::ListGroups(_) | Request::DescribeGroups(_) | Request::DescribeConfigs(_));
+    let _memory =
+        if is_listing { Some(client.account.reserve(Kind::Responses, LISTING_BYTES).await) } else { None };
     Ok(match request {
         Request::ApiVersions(_) => ApiVersionsResponse::supported(ErrorCode::NONE).into(),
         Request::Metadata(request) => metadata::describe(client, request).await.into(),
@@ -220,20 +244,10 @@ async fn answer(
         Request::ListGroups(_) if !client.front.brokers.layout(client.listener).await.is_first() => {
             ListGroupsResponse::default().into()
         }
-        request => answer_for_group(client, header, request)
+        request => group_access::answer(client, header, request)
             .await
             .ok_or_else(|| End::Login("a connection can log in only once".to_owned()))?,
     })
-}
-
-/// Returns `None` for a request that is not about consumer groups.
-async fn answer_for_group(client: Client<'_>, header: &RequestHeader, request: Request) -> Option<Response> {
-    let settings = client.front.devices.settings();
-    let host = client.address().ip().to_string();
-    let may_read = |topic: &str| client.login.may(&settings, Action::ReadEvents, topic);
-    let may_use_groups = client.login.principal.may(Action::ReadEvents, Resource::AnyStream);
-    let caller = Caller { host: &host, may_use_groups, may_read: &may_read };
-    client.front.groups.handle(&caller, header, request).await
 }
 
 /// Notices when a connection must end because the node stops or the client's permissions have changed.

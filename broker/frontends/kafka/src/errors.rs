@@ -23,6 +23,8 @@ pub(crate) enum End {
     Idle,
     #[error("the client doesn't read its responses")]
     NotReading,
+    #[error("the client has stalled in a request or a response, while other connections wait for memory")]
+    Stalled,
     #[error("the node is stopping")]
     Stopping,
     #[error(transparent)]
@@ -46,6 +48,7 @@ impl End {
             End::Idle => ("idle", true),
             End::Stopping => ("stopping", true),
             End::NotReading => ("not_reading", false),
+            End::Stalled => ("stalled", false),
             End::Frame(_) | End::Request(_) => ("malformed", false),
             End::Login(_) => ("login", false),
             End::Revoked => ("revoked", false),

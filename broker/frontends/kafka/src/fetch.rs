@@ -6,14 +6,16 @@
 //! 1. The response has every requested partition, and never an empty batch.
 //! 2. A consumer that has all records of its topic is at the reported end, even if hidden records follow.
 //! 3. An offset is called out of range only if a majority confirms that, because consumers then skip records.
-//! 4. In the device stream, an offset before the start continues at the start. A consumer's position stays before
-//!    hidden records, so retention can pass it although the consumer has missed nothing.
+//! 4. An offset before the start is out of range only if the consumer has lost a record (`retention`). Otherwise the
+//!    consumer continues at the start.
+//! 5. While a request waits for records, it reserves only the memory of the records that it has.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_access::Action;
+use fleetline_batch::limits::BATCH_BYTES_MAX;
 use fleetline_batch::{BatchError, BatchReader};
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::{Hub, HubError, ReadFrom, ReadReply, StoredBatch};
@@ -30,8 +32,10 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::brokers::Placement;
 use crate::client::Client;
 use crate::errors::Refusal;
+use crate::memory::{Kind, Reservation};
 use crate::records::{self, Delivery};
 use crate::topics::{self, Topic};
+use crate::{KafkaFront, retention};
 
 /// The first version of Fetch with the current record format.
 const FIRST_VERSION: i16 = 4;
@@ -102,14 +106,17 @@ impl Fetcher {
                 opened.push(cursor.map(|cursor| cursors.push(cursor)));
             }
         }
-        let hub = client.front.hub.as_ref();
+        let front = client.front;
         let deadline =
             Instant::now() + Duration::from_millis(request.max_wait_ms.max(0) as u64).min(WAIT_MAX);
-        read_available(hub, &mut cursors, (request.max_bytes.max(1) as usize).min(RESPONSE_BYTES_MAX)).await;
+        let room = (request.max_bytes.max(1) as usize).min(RESPONSE_BYTES_MAX);
+        let read_bytes = cursors.iter().map(Cursor::read_bytes).max().unwrap_or(0);
+        let mut memory = client.account.reserve(Kind::Responses, read_bytes).await;
+        read_available(front, &mut cursors, room, &mut memory).await;
         let min_bytes = (request.min_bytes.max(0) as usize).min(RESPONSE_BYTES_MAX);
         if opened.iter().all(Result::is_ok) && !is_enough(&cursors, min_bytes) {
-            wait_for_records(hub, &mut cursors, min_bytes, deadline).await;
-            refuse_unreachable(hub, &mut cursors);
+            wait_for_records(front, &mut cursors, min_bytes, deadline, &mut memory).await;
+            refuse_unreachable(front.hub.as_ref(), &mut cursors);
         }
         self.response(client, &request, opened, cursors)
     }
@@ -198,16 +205,24 @@ fn open(client: Client<'_>, version: i16, name: &str) -> Result<Topic, Refusal> 
     topics::open(client, Action::ReadEvents, name)
 }
 
-/// Reads the partitions in the order of the request, without waiting, until the response is full.
-async fn read_available(hub: &dyn Hub, cursors: &mut [Cursor<'_>], mut room: usize) {
+/// Reads the partitions in the order of the request, without waiting, until the response or the memory is full.
+async fn read_available(
+    front: &KafkaFront,
+    cursors: &mut [Cursor<'_>],
+    room: usize,
+    memory: &mut Reservation,
+) {
+    let mut taken = 0;
     for cursor in cursors {
-        if room == 0 {
-            return;
+        if taken >= room || (taken > 0 && !memory.may_grow()) {
+            break;
         }
-        cursor.bytes_max = cursor.bytes_max.min(room);
+        cursor.bytes_max = cursor.bytes_max.min(room - taken);
+        memory.resize(taken + cursor.read_bytes());
         let mut bytes = cursor.bytes_max as u64;
         for _ in 0..=SKIP_READS_MAX {
-            let result = read(hub, cursor.partition, cursor.next, bytes, Duration::ZERO).await;
+            let result =
+                read(front, cursor.topic, cursor.partition, cursor.next, bytes, Duration::ZERO).await;
             cursor.take(result);
             if !cursor.writer.is_empty() || !cursor.has_more() || cursor.failure.is_some() {
                 break;
@@ -215,8 +230,9 @@ async fn read_available(hub: &dyn Hub, cursors: &mut [Cursor<'_>], mut room: usi
             bytes = SKIP_READ_BYTES;
             tokio::task::yield_now().await;
         }
-        room = room.saturating_sub(cursor.bytes());
+        taken += cursor.bytes();
     }
+    memory.resize(taken);
 }
 
 /// Whether to respond without waiting.
@@ -228,11 +244,17 @@ fn is_enough(cursors: &[Cursor<'_>], min_bytes: usize) -> bool {
     cursors.iter().any(is_urgent) || cursors.iter().map(Cursor::bytes).sum::<usize>() >= min_bytes
 }
 
-async fn wait_for_records(hub: &dyn Hub, cursors: &mut [Cursor<'_>], min_bytes: usize, deadline: Instant) {
+async fn wait_for_records(
+    front: &KafkaFront,
+    cursors: &mut [Cursor<'_>],
+    min_bytes: usize,
+    deadline: Instant,
+    memory: &mut Reservation,
+) {
     let mut reads = FuturesUnordered::new();
     for (index, cursor) in cursors.iter().enumerate() {
         if cursor.failure.is_none() {
-            reads.push(read_until(hub, index, cursor.partition, cursor.next, cursor.bytes_max, deadline));
+            reads.push(read_until(front, index, cursor, deadline));
         }
     }
     while Instant::now() < deadline {
@@ -240,13 +262,18 @@ async fn wait_for_records(hub: &dyn Hub, cursors: &mut [Cursor<'_>], min_bytes: 
             // If all partitions are busy, an early response would only make the consumer ask again.
             return sleep_until(deadline).await;
         };
+        if !memory.may_grow() {
+            // The consumer's next request waits for its turn, and reads these records again.
+            return;
+        }
         cursors[index].take(result);
+        memory.resize(cursors.iter().map(Cursor::bytes).sum());
         if is_enough(cursors, min_bytes) {
             return;
         }
         let cursor = &cursors[index];
         if cursor.failure.is_none() {
-            reads.push(read_until(hub, index, cursor.partition, cursor.next, cursor.bytes_max, deadline));
+            reads.push(read_until(front, index, cursor, deadline));
         }
     }
 }
@@ -263,30 +290,37 @@ fn refuse_unreachable(hub: &dyn Hub, cursors: &mut [Cursor<'_>]) {
     }
 }
 
-async fn read_until(
-    hub: &dyn Hub,
+fn read_until<'a>(
+    front: &'a KafkaFront,
     index: usize,
-    partition: PartitionId,
-    from: u64,
-    bytes: usize,
+    cursor: &Cursor<'a>,
     deadline: Instant,
-) -> (usize, Result<ReadReply, Refusal>) {
+) -> impl Future<Output = (usize, Result<ReadReply, Refusal>)> + use<'a> {
+    let Cursor { topic, partition, next, bytes_max, .. } = *cursor;
     let wait = deadline.saturating_duration_since(Instant::now());
-    (index, read(hub, partition, from, bytes as u64, wait).await)
+    async move { (index, read(front, topic, partition, next, bytes_max as u64, wait).await) }
 }
 
 /// Reads a partition. The error has one of the few codes that Java accepts in a Fetch response.
 async fn read(
-    hub: &dyn Hub,
+    front: &KafkaFront,
+    topic: &Topic,
     partition: PartitionId,
     mut from: u64,
     bytes: u64,
     wait: Duration,
 ) -> Result<ReadReply, Refusal> {
+    let hub = front.hub.as_ref();
     let mut error = loop {
         match hub.read(partition, Offset(from), bytes, wait).await {
             Ok(reply) => return Ok(reply),
-            Err(HubError::OffsetGone { start, .. }) if partition.is_of_devices() && start.0 > from => {
+            Err(HubError::OffsetGone { asked, start }) if start.0 > from => {
+                let lost = retention::has_lost(front.devices.as_ref(), topic, partition, Offset(from)..start);
+                match Box::pin(lost).await {
+                    Ok(false) => {}
+                    Ok(true) => break HubError::OffsetGone { asked, start },
+                    Err(error) => break error,
+                }
                 static LOG: LogLimit = LogLimit::new();
                 if let Some(suppressed) = LOG.allow(partition) {
                     tracing::info!(%partition, from, %start, suppressed, "a Kafka consumer continues at the oldest retained record");
@@ -318,6 +352,11 @@ impl Cursor<'_> {
     /// The bytes of the converted records.
     fn bytes(&self) -> usize {
         if self.writer.is_empty() { 0 } else { self.writer.len() }
+    }
+
+    /// The memory to reserve for a read. A batch is read whole, whatever limit the consumer has set.
+    fn read_bytes(&self) -> usize {
+        BATCH_BYTES_MAX.max(2 * self.bytes_max)
     }
 
     /// Whether the partition has records that have not been looked at.

@@ -17,6 +17,8 @@
 //! 1. A member gets its assignment, and a commit is acknowledged, only after the change is stored.
 //! 2. Every write is a compare-and-set on the group's document. A coordinator whose view is out of date therefore changes
 //!    nothing, and loads the group again.
+//! 3. A group belongs to the policy that created it or last joined it. A policy that is restricted to streams can use no
+//!    other group. The coordinator checks that, so two policies can't both claim a new group.
 //!
 //! Not here: FindCoordinator, and the hub's own consumer groups, which are separate.
 
@@ -41,9 +43,9 @@ use fleetline_kafka::{ApiKey, DeleteGroupsRequest, ErrorCode, RequestHeader};
 use fleetline_runtime::leader::{leader_of, while_leading};
 use fleetline_types::{NodeId, PartitionId, Term, partition_of_key};
 
-use self::coordinator::{Coordinators, Job};
+use self::coordinator::{Coordinators, Job, Sender};
 pub use self::documents::DOCUMENTS;
-pub(crate) use self::requests::Caller;
+pub(crate) use self::requests::{Caller, distinct};
 use crate::topics::Topics;
 
 /// How often a leader looks for groups that have expired.
@@ -106,12 +108,20 @@ impl Groups {
                 client_id: None,
             };
             let request = DeleteGroupsRequest { groups_names: vec![group.clone()] }.into();
-            let job = Job { header, request, host: String::new(), only_if_expired: true };
+            let job = Job { header, request, sender: Sender::default(), only_if_expired: true };
             // A group that is still in use stays, and the next sweep repeats a deletion that has failed.
             let _ = self.coordinators.submit(partition, &group, job).await;
         }
         Ok(())
     }
+}
+
+/// Refuses a restricted policy a group that belongs to another policy.
+fn refuse_foreign(group: &str, policy: &str, owner: &str) -> ErrorCode {
+    let reason = format!(
+        "the policy {policy:?} is restricted to streams, and the group belongs to the policy {owner:?}"
+    );
+    refuse(group, ErrorCode::GROUP_AUTHORIZATION_FAILED, &reason)
 }
 
 /// Logs why a request is refused, because group responses have no field for a reason. Returns `code`.

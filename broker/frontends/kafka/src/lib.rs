@@ -17,6 +17,7 @@
 //!    sends to a partition are stored in their order.
 //! 3. A batch is acknowledged only after a majority of the replicas has it on disk.
 //! 4. Every node serves every partition and group. Metadata names the leaders only to save a hop.
+//! 5. Large buffers count against budgets of the client, its policy and the node (`memory`).
 //!
 //! Not supported: transactions, fetch sessions, leader epochs and the compact encodings.
 #![deny(missing_docs)]
@@ -28,12 +29,15 @@ mod configs;
 mod connection;
 mod errors;
 mod fetch;
+mod group_access;
 mod groups;
 mod login;
+mod memory;
 mod metadata;
 mod offsets;
 mod produce;
 mod records;
+mod retention;
 mod socket;
 #[cfg(test)]
 mod tests;
@@ -52,6 +56,8 @@ pub use crate::brokers::{Advertised, Listener};
 pub use crate::connection::serve;
 pub use crate::groups::DOCUMENTS;
 use crate::groups::Groups;
+use crate::memory::Memory;
+pub use crate::retention::before_trim;
 use crate::topics::Topics;
 
 /// The dependencies of [`KafkaFront`].
@@ -78,6 +84,7 @@ pub struct KafkaFront {
     topics: Arc<Topics>,
     groups: Arc<Groups>,
     ends: LastEnqueuedCache,
+    memory: Memory,
 }
 
 impl KafkaFront {
@@ -93,6 +100,7 @@ impl KafkaFront {
             topics: Topics::new(cluster.clone()),
             groups: Groups::new(cluster.clone()),
             ends: LastEnqueuedCache::new(false),
+            memory: Memory::new(),
             cluster,
         })
     }

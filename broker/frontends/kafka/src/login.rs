@@ -100,6 +100,10 @@ impl Login {
             && self.credential.verify(settings).as_ref() == Some(&self.principal)
     }
 
+    pub(crate) fn policy(&self) -> &str {
+        &self.credential.policy
+    }
+
     /// The client's name in the audit log.
     pub(crate) fn caller(&self) -> String {
         format!("policy {}", self.credential.policy)
@@ -153,7 +157,7 @@ async fn exchange<IO: AsyncRead + AsyncWrite + Unpin>(
 ) -> Result<Login, End> {
     let mut has_mechanism = false;
     loop {
-        let (header, request) = match Incoming::decode(socket.read_frame(FRAME_BYTES_MAX).await?)? {
+        let (header, request) = match Incoming::decode(socket.read_frame(FRAME_BYTES_MAX).await?.bytes)? {
             Incoming::Request(header, request) => (header, *request),
             Incoming::LaterApiVersions(correlation_id) => {
                 socket.offer_versions(correlation_id).await?;
@@ -177,7 +181,7 @@ async fn exchange<IO: AsyncRead + AsyncWrite + Unpin>(
                 socket.respond(&header, response.into()).await?;
                 if has_mechanism && header.version == 0 {
                     // After version 0, the token and its empty answer have no header.
-                    let token = socket.read_frame(FRAME_BYTES_MAX).await?;
+                    let token = socket.read_frame(FRAME_BYTES_MAX).await?.bytes;
                     let login = authenticate(front, address, &token).await.map_err(End::Login)?;
                     socket.write(&[0; 4]).await?;
                     return Ok(login);

@@ -38,6 +38,8 @@ const FIRST_VERSION: i16 = 3;
 const FIRST_ZSTD_VERSION: i16 = 7;
 /// The maximum bytes of one request's batches after decompression. The producer must send the rest again.
 const REQUEST_BYTES_MAX: usize = 32 << 20;
+/// The estimated memory for the append and the result of one partition, apart from its batch.
+const PARTITION_BYTES: usize = 512;
 /// Kafka's sequence numbers wrap around at this value.
 const SEQUENCE_WRAP: u64 = 1 << 31;
 /// Set in every stored producer ID, which therefore is never 0 (no deduplication).
@@ -95,7 +97,7 @@ struct Finished {
 }
 
 impl Producing {
-    /// Converts a request's batches. Returns their size, and a future that appends them.
+    /// Converts a request's batches. Returns the memory that they take, and a future that appends them.
     pub(crate) fn begin<'a>(
         &mut self,
         client: Client<'a>,
@@ -116,6 +118,7 @@ impl Producing {
                 };
                 appends.push((index, append));
             }
+            size.stored += PARTITION_BYTES * appends.len().max(1);
             topics.push(produce_topic(client, data.name, appends));
         }
         let response = async move {

@@ -3,6 +3,7 @@
 mod admin;
 mod fetch;
 mod login;
+mod memory;
 mod metadata;
 mod produce;
 
@@ -68,6 +69,14 @@ impl World {
 
     async fn client(&self, policy: &str) -> TestClient {
         TestClient::logged_in(&self.front, &connection_string(policy)).await
+    }
+
+    /// Adds a policy that is restricted to the stream of the same name.
+    fn restrict(&self, name: &str) {
+        let mut policies = serde_json::to_value(&self.hub.settings().policies).unwrap();
+        policies[name] = policies["service"].clone();
+        policies[name]["streams"] = serde_json::json!([name]);
+        self.hub.put("policies", policies.to_string());
     }
 
     fn bodies(&self, partition: PartitionId) -> Vec<Bytes> {

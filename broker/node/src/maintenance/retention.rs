@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_env::Monotonic;
-use fleetline_partition::{LogRetention, RetentionPolicy};
+use fleetline_hub::cluster::Cluster;
+use fleetline_native::HubError;
+use fleetline_partition::{LogRetention, Partition, RetentionPolicy};
 use fleetline_raft_driver::Driver;
 use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{GroupId, PartitionId};
@@ -32,8 +34,19 @@ fn policy_of(
     (!own.keep_all).then_some(RetentionPolicy { time, bytes: own.bytes.unwrap_or(hub.bytes) })
 }
 
+async fn trim(cluster: &dyn Cluster, partition: &Partition, policy: RetentionPolicy) -> Result<(), HubError> {
+    let Some(point) = partition.due_trim(policy).await? else { return Ok(()) };
+    fleetline_kafka_front::before_trim(cluster, partition.id(), point.expected_start..point.first_kept).await;
+    partition.trim_to(point).await
+}
+
 /// Runs until the node stops.
-pub(crate) async fn run(driver: Arc<Driver>, control: Control, hosting: Arc<LocalReplicas>) {
+pub(crate) async fn run(
+    driver: Arc<Driver>,
+    control: Control,
+    hosting: Arc<LocalReplicas>,
+    cluster: Arc<dyn Cluster>,
+) {
     let mut control_log = LogRetention::default();
     let begun = Instant::now();
     let mut ticks = ticks(Duration::from_secs(10));
@@ -50,7 +63,7 @@ pub(crate) async fn run(driver: Arc<Driver>, control: Control, hosting: Arc<Loca
                 continue;
             }
             if let Some(policy) = policy_of(partition.id(), &control.streams(), policy)
-                && let Err(error) = partition.trim(policy).await
+                && let Err(error) = trim(cluster.as_ref(), &partition, policy).await
             {
                 tracing::warn!(partition = %partition.id(), %error, "stream was not trimmed");
             }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use fleetline_hub::cluster::Cluster;
 use tokio::task::JoinSet;
 
 use crate::health::catch_up::CatchUp;
@@ -21,7 +22,12 @@ use crate::wiring::registration::Registration;
 use crate::wiring::replication::Replication;
 
 /// The tasks run until the returned set is dropped.
-pub(super) fn start(node: &Replication, hub: &Arc<NodeHub>, ports: FrontPorts) -> JoinSet<()> {
+pub(super) fn start(
+    node: &Replication,
+    hub: &Arc<NodeHub>,
+    cluster: Arc<dyn Cluster>,
+    ports: FrontPorts,
+) -> JoinSet<()> {
     let Replication { config, data, identity, driver, control, hosting, .. } = node;
     let admin = &hub.admin;
     let mut tasks = JoinSet::new();
@@ -33,7 +39,7 @@ pub(super) fn start(node: &Replication, hub: &Arc<NodeHub>, ports: FrontPorts) -
         failed: node.failed.clone(),
     };
     supervisor.start(config.flush_every.duration(), &mut tasks);
-    tasks.spawn(retention::run(driver.clone(), control.clone(), hosting.clone()));
+    tasks.spawn(retention::run(driver.clone(), control.clone(), hosting.clone(), cluster));
     tasks.spawn(retained_messages::run(control.clone(), hosting.clone()));
 
     let reconciler = Arc::new(Reconciler::new(

@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use fleetline_native::HubError;
-use fleetline_streams::{StreamCommand, StreamQuery};
+use fleetline_streams::{StreamCommand, StreamQuery, TrimPoint};
 use fleetline_types::{Offset, mutant};
 
 use crate::log_retention::LogRetention;
@@ -28,17 +28,32 @@ impl Partition {
     /// # Errors
     /// Those of a proposal.
     pub async fn trim(&self, policy: RetentionPolicy) -> Result<(), HubError> {
+        match self.due_trim(policy).await? {
+            Some(point) => self.trim_to(point).await,
+            None => Ok(()),
+        }
+    }
+
+    /// The first step of [`Partition::trim`]: finds the records that the policy wants deleted. Followers find none.
+    ///
+    /// # Errors
+    /// When the state can't be read.
+    pub async fn due_trim(&self, policy: RetentionPolicy) -> Result<Option<TrimPoint>, HubError> {
         let old = self.older_than(policy.time).await?;
         let log = self.parts.log.as_ref();
         let now = self.parts.clock.monotonic();
         let expired_before = self.log_retention.lock().look(&self.parts.group, log, policy, now);
         if !self.parts.group.is_leader() {
-            return Ok(());
+            return Ok(None);
         }
-        let point = self.query().trim_point_with_log(old, policy.bytes, expired_before);
-        let Some(point) = point.map_err(state_error)? else {
-            return Ok(());
-        };
+        self.query().trim_point_with_log(old, policy.bytes, expired_before).map_err(state_error)
+    }
+
+    /// The second step of [`Partition::trim`]: deletes the records, unless another trim has moved the start meanwhile.
+    ///
+    /// # Errors
+    /// Those of a proposal.
+    pub async fn trim_to(&self, point: TrimPoint) -> Result<(), HubError> {
         let command = StreamCommand::Trim {
             expected_start: point.expected_start,
             first_kept: point.first_kept,

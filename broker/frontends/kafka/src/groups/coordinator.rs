@@ -25,8 +25,8 @@ use tokio::time::Instant;
 use super::documents::{GroupRow, MembersRow};
 use super::membership::{Client, Membership, Outcome, Reply};
 use super::offsets::Changes;
-use super::refuse;
 use super::store::Store;
+use super::{refuse, refuse_foreign};
 use crate::topics::Topics;
 
 /// The most groups that a node coordinates at a time.
@@ -38,12 +38,21 @@ const QUEUE_MAX: usize = 4096;
 /// How long the task of a stored group without members waits for further requests.
 const IDLE_TIME: Duration = Duration::from_secs(30);
 
+/// The client that has sent a request. The default is the hub itself.
+#[derive(Default)]
+pub(super) struct Sender {
+    /// Its IP address.
+    pub(super) host: String,
+    pub(super) policy: String,
+    /// Whether it may use only the groups of its policy.
+    pub(super) is_restricted: bool,
+}
+
 /// A request about a single group.
 pub(super) struct Job {
     pub(super) header: RequestHeader,
     pub(super) request: Request,
-    /// The client's address.
-    pub(super) host: String,
+    pub(super) sender: Sender,
     /// Makes a DeleteGroups leave the group alone unless its retention time has passed.
     pub(super) only_if_expired: bool,
 }
@@ -247,6 +256,16 @@ impl Coordinator {
 
     async fn handle(&mut self, job: Job, reply: Reply) -> Result<(), AskError> {
         let now = Instant::now();
+        let Sender { policy, is_restricted, .. } = &job.sender;
+        let owner = &self.store.row().owner;
+        if *is_restricted && self.is_counted && policy != owner {
+            self.membership.respond(reply, Err(refuse_foreign(&self.group, policy, owner)));
+            return Ok(());
+        }
+        // A join takes the group over. Otherwise a restricted policy could create a group before its real users do.
+        if !self.is_counted || matches!(job.request, Request::JoinGroup(_)) {
+            self.store.set_owner(policy).await?;
+        }
         let outcome: Outcome = match &job.request {
             Request::JoinGroup(request) => return self.join(&job, request, reply).await,
             Request::SyncGroup(request) => {
@@ -284,7 +303,7 @@ impl Coordinator {
         self.shared.devices.random(&mut random);
         let client = Client {
             id: job.header.client_id.as_deref().unwrap_or_default(),
-            host: &job.host,
+            host: &job.sender.host,
             version: job.header.version,
             random: u128::from_be_bytes(random),
         };

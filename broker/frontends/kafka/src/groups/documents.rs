@@ -12,6 +12,8 @@ use fleetline_runtime::{Codec, Table};
 use fleetline_types::PartitionId;
 use prost::Message;
 
+use crate::retention::TRIMS;
+
 /// A group, by its name. Every write of the group is conditional on this document.
 pub(super) const GROUPS: Table<GroupRow> = Table::new("kafka/g/", Codec::protobuf());
 /// The encoded [`MembersRow`] of a group, cut into numbered parts that each fit into a document.
@@ -21,12 +23,14 @@ pub(super) const OFFSETS: Table<OffsetRow> = Table::new("kafka/o/", Codec::proto
 /// An upper estimate of the number of groups in the partition, under the key `groups`.
 pub(super) const COUNTS: Table<u64> = Table::new("kafka/count/", Codec::json());
 
-/// What a restore does with the documents of Kafka consumer groups.
+/// What a restore does with the documents of the Kafka front end.
 pub const DOCUMENTS: &[DocumentKind] = &[
     GROUPS.after_restore(AfterRestore::Keep),
     MEMBERS.after_restore(AfterRestore::Delete),
     OFFSETS.after_restore(AfterRestore::Rewrite(convert_offset)),
     COUNTS.after_restore(AfterRestore::Keep),
+    // Positions from before the restore continue at the oldest record.
+    TRIMS.after_restore(AfterRestore::Delete),
 ];
 
 /// The start of the keys of a group's members and offsets.
@@ -48,6 +52,9 @@ pub(super) struct GroupRow {
     /// The time of the last commit or change of members, in milliseconds since 1970.
     #[prost(uint64, tag = "4")]
     pub(super) updated_ms: u64,
+    /// The name of the policy that created the group or last joined it.
+    #[prost(string, tag = "5")]
+    pub(super) owner: String,
 }
 
 /// The members of a group.
@@ -124,11 +131,17 @@ mod tests {
     use fleetline_devices::Condition;
 
     use super::*;
+    use crate::retention::{KEY, TrimsRow};
 
     #[test]
     fn the_stored_forms_match_their_samples() {
-        let group =
-            GroupRow { protocol_type: "consumer".into(), generation: 2, member_parts: 1, updated_ms: 9 };
+        let group = GroupRow {
+            protocol_type: "consumer".into(),
+            generation: 2,
+            member_parts: 1,
+            updated_ms: 9,
+            owner: "o".into(),
+        };
         let member = MemberRow {
             id: "m".into(),
             instance_id: Some("i".into()),
@@ -142,12 +155,14 @@ mod tests {
         let members =
             MembersRow { members: vec![member], protocol: "p".into(), leader: "m".into(), is_stable: true };
         let offset = OffsetRow { partition: 1, offset: 7, metadata: "z".into() };
+        let trims = TrimsRow { deleted: [(String::new(), 3)].into(), planned: [("t".to_owned(), 4)].into() };
         let (prefix, always) = (key_prefix("app"), Condition::upsert);
         let written = [
             GROUPS.operation("app", always(), Some(&group)),
             MEMBERS.operation(&format!("{prefix}00"), always(), Some(&Bytes::from(members.encode_to_vec()))),
             OFFSETS.operation(&format!("{prefix}devices/1"), always(), Some(&offset)),
             COUNTS.operation("groups", always(), Some(&1)),
+            TRIMS.operation(KEY, always(), Some(&trims)),
         ];
         let written: Vec<_> = written.iter().map(|put| (put.name.as_str(), &put.value[..])).collect();
         let samples: Vec<_> =

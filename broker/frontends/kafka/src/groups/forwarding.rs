@@ -1,7 +1,7 @@
 //! Takes a request about one group to the node that coordinates the group.
 //!
 //! Clients can't always reach that node: it may be behind a load balancer, or have no Kafka listener. The node that has
-//! the client's connection authorizes the request before it forwards it.
+//! the client's connection authorizes the request before it forwards it. The coordinator checks the group's owner.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use fleetline_runtime::rpc::{Method, Router, ServiceId};
 use fleetline_types::NodeId;
 use prost::Message;
 
-use super::coordinator::Job;
+use super::coordinator::{Job, Sender};
 use super::membership::Outcome;
 use super::{Groups, refuse};
 
@@ -39,6 +39,12 @@ struct Forwarded {
     /// A Kafka request without its size.
     #[prost(bytes = "bytes", tag = "3")]
     frame: Bytes,
+    /// The client's policy.
+    #[prost(string, tag = "4")]
+    policy: String,
+    /// Whether the client may use only the groups of its policy.
+    #[prost(bool, tag = "5")]
+    is_restricted: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -61,20 +67,21 @@ impl Groups {
     pub(super) async fn coordinate(
         &self,
         group: &str,
-        host: &str,
+        sender: Sender,
         header: &RequestHeader,
         request: Request,
     ) -> Outcome {
         let node = self.coordinator(group).ok_or(ErrorCode::NOT_COORDINATOR)?;
         if node == self.cluster.node() {
-            let job = Job { header: header.clone(), request, host: host.to_owned(), only_if_expired: false };
+            let job = Job { header: header.clone(), request, sender, only_if_expired: false };
             return self.coordinators.submit(self.partition_of(group), group, job).await;
         }
         let api_key = request.api_key();
         let waits_for_members = matches!(api_key, ApiKey::JoinGroup | ApiKey::SyncGroup);
         let timeout = if waits_for_members { REBALANCE_TIMEOUT } else { REQUEST_TIMEOUT };
         let frame = encode_request(header, &request).slice(4..);
-        let forwarded = Forwarded { group: group.to_owned(), host: host.to_owned(), frame };
+        let Sender { host, policy, is_restricted } = sender;
+        let forwarded = Forwarded { group: group.to_owned(), host, frame, policy, is_restricted };
         // A coordinator that has stalled never answers, but it loses its leadership.
         let moved = wait_for(&*self.cluster, || (self.coordinator(group) != Some(node)).then_some(()));
         let answer = tokio::select! {
@@ -93,10 +100,11 @@ impl Groups {
     }
 
     async fn on_forwarded(self: Arc<Self>, _from: NodeId, forwarded: Forwarded) -> Result<Answer, String> {
-        let Forwarded { group, host, frame } = forwarded;
+        let Forwarded { group, host, frame, policy, is_restricted } = forwarded;
+        let sender = Sender { host, policy, is_restricted };
         let (header, request) = decode_request(frame).map_err(|error| error.to_string())?;
         let version = header.version;
-        let job = Job { header, request, host, only_if_expired: false };
+        let job = Job { header, request, sender, only_if_expired: false };
         Ok(match self.coordinators.submit(self.partition_of(&group), &group, job).await {
             Ok(response) => {
                 Answer { error_code: 0, frame: encode_response(0, version, &response).slice(4..) }

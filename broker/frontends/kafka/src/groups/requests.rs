@@ -1,11 +1,12 @@
 //! The entry point for group requests: checks the caller's permissions, and builds each response.
 //!
-//! Groups span the hub, so a caller that may read any topic may use any group. It can commit, fetch and delete offsets
-//! only in the topics that it may read.
+//! A caller that is restricted to streams may use only the groups of its policy. Any caller can commit, fetch and delete
+//! offsets only in the topics that it may read.
 
 use std::collections::BTreeSet;
 
 use fleetline_devices::FLEET_LEVEL;
+use fleetline_hub::devices::hub::AskError;
 use fleetline_kafka::{
     DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest,
     DescribeGroupsResponse, DescribedGroup, ErrorCode, HeartbeatResponse, JoinGroupResponse,
@@ -16,9 +17,11 @@ use fleetline_kafka::{
 };
 use fleetline_types::PartitionId;
 
+use super::coordinator::Sender;
+use super::documents::GROUPS;
 use super::membership::Outcome;
 use super::offsets::Committed;
-use super::{Groups, refuse, store};
+use super::{Groups, refuse, refuse_foreign, store};
 
 /// The most bytes of a group's name. Event Hubs has the same limit.
 pub(super) const GROUP_NAME_BYTES_MAX: usize = 256;
@@ -27,6 +30,10 @@ pub(super) const GROUP_NAME_BYTES_MAX: usize = 256;
 pub(crate) struct Caller<'a> {
     /// Its IP address.
     pub(crate) host: &'a str,
+    /// The name of its policy.
+    pub(crate) policy: &'a str,
+    /// Whether it may use only the groups of its policy.
+    pub(crate) is_restricted: bool,
     /// Whether it may read at least one topic.
     pub(crate) may_use_groups: bool,
     /// Whether it may read the topic with this name.
@@ -110,7 +117,12 @@ impl Groups {
         request: Request,
     ) -> Outcome {
         self.check(caller, group)?;
-        self.coordinate(group, caller.host, header, request).await
+        let sender = Sender {
+            host: caller.host.to_owned(),
+            policy: caller.policy.to_owned(),
+            is_restricted: caller.is_restricted,
+        };
+        self.coordinate(group, sender, header, request).await
     }
 
     async fn commit_offsets(
@@ -157,8 +169,15 @@ impl Groups {
 
     async fn committed(&self, caller: &Caller<'_>, group: &str) -> Result<Committed, ErrorCode> {
         self.check(caller, group)?;
-        let committed = Committed::read(&*self.devices, self.partition_of(group), group).await;
-        committed.map_err(|error| refuse(group, ErrorCode::COORDINATOR_LOAD_IN_PROGRESS, &error))
+        let partition = self.partition_of(group);
+        let unreadable = |error: AskError| refuse(group, ErrorCode::COORDINATOR_LOAD_IN_PROGRESS, &error);
+        if caller.is_restricted
+            && let Some(row) = GROUPS.get(&*self.devices, partition, group).await.map_err(unreadable)?.value
+            && row.owner != caller.policy
+        {
+            return Err(refuse_foreign(group, caller.policy, &row.owner));
+        }
+        Committed::read(&*self.devices, partition, group).await.map_err(unreadable)
     }
 
     async fn fetch_offsets(&self, caller: &Caller<'_>, request: OffsetFetchRequest) -> OffsetFetchResponse {
@@ -232,7 +251,7 @@ impl Groups {
             .await
     }
 
-    /// The groups of the whole hub. A caller that may not use groups sees none, as with Apache Kafka.
+    /// The groups that the caller may use. Other groups cause no error, as with Apache Kafka.
     async fn list(&self, caller: &Caller<'_>) -> Result<Vec<ListedGroup>, ErrorCode> {
         let mut listed = Vec::new();
         if !caller.may_use_groups {
@@ -243,7 +262,10 @@ impl Groups {
             for group in
                 groups.map_err(|error| refuse("", ErrorCode::COORDINATOR_LOAD_IN_PROGRESS, &error))?
             {
-                listed.push(ListedGroup { group_id: group.key, protocol_type: group.value.protocol_type });
+                if !caller.is_restricted || group.value.owner == caller.policy {
+                    listed
+                        .push(ListedGroup { group_id: group.key, protocol_type: group.value.protocol_type });
+                }
             }
         }
         Ok(listed)
@@ -256,7 +278,7 @@ fn expected<R: TryFrom<Response>>(outcome: Outcome) -> Result<R, ErrorCode> {
 }
 
 /// The names in their order, without repetitions.
-fn distinct(mut names: Vec<String>) -> Vec<String> {
+pub(crate) fn distinct(mut names: Vec<String>) -> Vec<String> {
     let mut seen = BTreeSet::new();
     names.retain(|name| seen.insert(name.clone()));
     names

@@ -78,6 +78,15 @@ impl Store {
         Ok(count <= GROUPS_PER_PARTITION_MAX)
     }
 
+    /// Gives the group to a policy. A new group stores its owner with its first write.
+    pub(super) async fn set_owner(&mut self, policy: &str) -> Result<(), AskError> {
+        if self.row.owner == policy {
+            return Ok(());
+        }
+        policy.clone_into(&mut self.row.owner);
+        if self.exists() { self.write(Some(self.row.clone()), Vec::new()).await } else { Ok(()) }
+    }
+
     /// Replaces the generation and the members in one log entry.
     pub(super) async fn write_members(
         &mut self,
@@ -94,6 +103,7 @@ impl Store {
             generation,
             member_parts: parts.len() as u32,
             updated_ms: self.devices.now_ms(),
+            owner: self.row.owner.clone(),
         };
         self.write(Some(row), changes).await
     }

@@ -1,6 +1,7 @@
 //! Tests of consumer groups on the in-memory hub, with tokio's paused clock.
 
 mod offsets;
+mod owners;
 mod rebalance;
 
 use std::sync::Arc;
@@ -21,7 +22,13 @@ const TOPIC: &str = "hub";
 const SESSION: Duration = Duration::from_secs(10);
 const REBALANCE: Duration = Duration::from_secs(60);
 
-const OWNER: Caller<'static> = Caller { host: "192.0.2.7", may_use_groups: true, may_read: &read_all };
+const OWNER: Caller<'static> = Caller {
+    host: "192.0.2.7",
+    policy: "service",
+    is_restricted: false,
+    may_use_groups: true,
+    may_read: &read_all,
+};
 
 fn read_all(_: &str) -> bool {
     true

@@ -1,12 +1,14 @@
-//! Creating, changing and deleting topics.
+//! Creating, changing and deleting topics, and the audit log.
 
 use fleetline_access::audit::Audit;
 use fleetline_hub::named_streams::RETENTION_MS_MAX;
 use fleetline_kafka::{
     AlterConfigsRequest, AlterConfigsResource, AlterConfigsResponse, ConfigChange, ConfigEntry,
-    CreatableTopic, CreateTopicsRequest, CreateTopicsResponse, DeleteTopicsRequest, DeleteTopicsResponse,
-    DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResponse, IncrementalAlterConfigsRequest,
-    IncrementalAlterConfigsResource, IncrementalAlterConfigsResponse,
+    CreatableTopic, CreateTopicsRequest, CreateTopicsResponse, DeleteGroupsRequest, DeleteGroupsResponse,
+    DeleteTopicsRequest, DeleteTopicsResponse, DescribeConfigsRequest, DescribeConfigsResource,
+    DescribeConfigsResponse, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource,
+    IncrementalAlterConfigsResponse, OffsetCommitPartition, OffsetCommitRequest, OffsetCommitResponse,
+    OffsetCommitTopic, OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteTopic,
 };
 
 use super::*;
@@ -144,16 +146,52 @@ async fn changes_need_their_permission_and_are_audited() {
 
     // A read waits for the writes before it.
     audit.read(0, 1).await.unwrap();
-    let lines = |name: &str| {
-        let text = std::fs::read_to_string(directory.path().join(format!("{name}-00000001.jsonl"))).unwrap();
-        let summary = |line: &str| {
-            let line: serde_json::Value = serde_json::from_str(line).unwrap();
-            ["caller", "action", "object", "outcome"]
-                .map(|field| line[field].as_str().unwrap().to_owned())
-                .join(", ")
-        };
-        text.lines().map(summary).collect::<Vec<_>>()
-    };
+    let lines = |name: &str| audit_lines(directory.path(), name);
     assert_eq!(lines("hub"), ["policy iothubowner, create stream, alarms, done"]);
     assert_eq!(lines("refused")[0], "policy service, delete stream, alarms, refused");
+}
+
+#[tokio::test]
+async fn deletions_of_groups_and_offsets_are_audited() {
+    let world = World::new();
+    world.stream("alarms").await;
+    world.restrict("alarms");
+    (0..2).for_each(|partition| world.hub.lead(PartitionId(partition), Some(1)));
+    let directory = tempfile::tempdir().unwrap();
+    let audit = Audit::open(directory.path(), false).unwrap();
+    *world.hub.audit.lock() = Some(audit.clone());
+    let mut client = world.client("service").await;
+    let topics =
+        vec![OffsetCommitTopic { name: "alarms".into(), partitions: vec![OffsetCommitPartition::default()] }];
+    let commit = OffsetCommitRequest { group_id: "app".into(), topics, ..Default::default() };
+    let _: OffsetCommitResponse = client.call(commit).await;
+
+    let deletion = DeleteGroupsRequest { groups_names: vec!["app".into()] };
+    let refused: DeleteGroupsResponse = world.client("alarms").await.call(deletion).await;
+    assert_eq!(refused.results[0].error_code, ErrorCode::GROUP_AUTHORIZATION_FAILED);
+    let topics = vec![OffsetDeleteTopic { name: "alarms".into(), partitions: vec![9, 0] }];
+    let _: OffsetDeleteResponse = client.call(OffsetDeleteRequest { group_id: "app".into(), topics }).await;
+    let groups_names = vec!["app".into(), "missing".into()];
+    let _: DeleteGroupsResponse = client.call(DeleteGroupsRequest { groups_names }).await;
+
+    audit.read(0, 1).await.unwrap();
+    let expected = [
+        "policy service, delete Kafka offsets, app, done",
+        "policy service, delete Kafka group, app, done",
+        "policy service, delete Kafka group, missing, failed",
+    ];
+    assert_eq!(audit_lines(directory.path(), "devices"), expected);
+    assert_eq!(audit_lines(directory.path(), "refused"), ["policy alarms, delete Kafka group, app, refused"]);
+}
+
+/// A summary of each line in the first audit file with this name.
+fn audit_lines(directory: &std::path::Path, name: &str) -> Vec<String> {
+    let text = std::fs::read_to_string(directory.join(format!("{name}-00000001.jsonl"))).unwrap();
+    let summary = |line: &str| {
+        let line: serde_json::Value = serde_json::from_str(line).unwrap();
+        ["caller", "action", "object", "outcome"]
+            .map(|field| line[field].as_str().unwrap().to_owned())
+            .join(", ")
+    };
+    text.lines().map(summary).collect()
 }

@@ -48,6 +48,21 @@ fn store_event(world: &World) {
     world.hub.store(FIRST, events_batch(first, &events).unwrap()).unwrap();
 }
 
+/// Stores a copy of an MQTT message for the topic "machines".
+fn store_copy(world: &World) {
+    let system = [(SystemProperty::MessageSource.number(), TOPICS_SOURCE.as_bytes())];
+    let properties = [(EVENT_HUB_PROPERTY.as_bytes(), b"machines".as_slice())];
+    let copy =
+        RecordRef { device: b"site/1", system: &system, properties: &properties, ..RecordRef::default() };
+    store(world, FIRST, &copy);
+}
+
+/// Deletes records of the first partition, as a node's retention does.
+async fn trim(world: &World, start: u64, first_kept: u64) {
+    crate::before_trim(world.hub.node(1).as_ref(), FIRST, Offset(start)..Offset(first_kept)).await;
+    world.hub.trim(FIRST.0, first_kept);
+}
+
 fn offsets(response: &FetchPartitionResponse) -> Vec<i64> {
     fetched(response).iter().map(|record| record.offset).collect()
 }
@@ -113,11 +128,7 @@ async fn a_long_run_of_hidden_records_is_read_once() {
     for _ in 0..12 {
         store_telemetry(&world, FIRST, &vec![0; 900_000]);
     }
-    let system = [(SystemProperty::MessageSource.number(), TOPICS_SOURCE.as_bytes())];
-    let properties = [(EVENT_HUB_PROPERTY.as_bytes(), b"machines".as_slice())];
-    let copy =
-        RecordRef { device: b"site/1", system: &system, properties: &properties, ..RecordRef::default() };
-    store(&world, FIRST, &copy);
+    store_copy(&world);
     let mut client = world.client("service").await;
     let mut responses = Vec::new();
     for _ in 0..3 {
@@ -191,11 +202,35 @@ async fn a_consumer_continues_after_retention_has_deleted_hidden_records() {
     store_event(&world);
     let position = world.client("service").await.fetch(HUB, 0).await.high_watermark;
     assert_eq!(position, 1);
-    world.hub.trim(0, 2);
+    trim(&world, 0, 2).await;
     assert!(offsets(&world.client("service").await.fetch(HUB, position).await).is_empty());
     store_telemetry(&world, FIRST, b"b");
     let response = world.client("service").await.fetch(HUB, position).await;
     assert_eq!((offsets(&response), response.log_start_offset), (vec![3], 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_consumer_that_has_lost_records_of_its_topic_is_out_of_range() {
+    let world = World::new();
+    world.hub.put("topic-streams", r#"{"machines":["site/#"]}"#);
+    store_copy(&world);
+    store_event(&world);
+    store_telemetry(&world, FIRST, b"a");
+    store_event(&world);
+    store_event(&world);
+    store_copy(&world);
+    trim(&world, 0, 2).await;
+    trim(&world, 2, 4).await;
+    trim(&world, 4, 5).await;
+    for _ in 0..2 {
+        let mut client = world.client("service").await;
+        for (topic, last_deleted) in [(HUB, 2), ("machines", 0)] {
+            assert_eq!(client.fetch(topic, last_deleted).await.error_code, ErrorCode::OFFSET_OUT_OF_RANGE);
+            assert_eq!(offsets(&client.fetch(topic, last_deleted + 1).await), [5], "{topic}");
+        }
+        // Nothing changes if a leader prepares a trim and then fails.
+        crate::before_trim(world.hub.node(1).as_ref(), FIRST, Offset(5)..Offset(6)).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

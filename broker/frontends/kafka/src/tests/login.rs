@@ -93,10 +93,7 @@ async fn the_entity_path_and_the_policy_limit_the_topics() {
     let world = World::new();
     world.stream("alarms").await;
     world.stream("orders").await;
-    let mut policies = serde_json::to_value(&world.hub.settings().policies).unwrap();
-    policies["alarms"] = policies["service"].clone();
-    policies["alarms"]["streams"] = serde_json::json!(["alarms"]);
-    world.hub.put("policies", policies.to_string());
+    world.restrict("alarms");
     let with_path = format!("{};EntityPath=Alarms", connection_string("service"));
     for password in [with_path, connection_string("alarms")] {
         let mut client = TestClient::logged_in(&world.front, &password).await;

@@ -1,11 +1,11 @@
-//! Golden samples of the documents of consumer groups, with every field set.
+//! Golden samples of the documents of the Kafka front end, with every field set.
 //!
 //! The test of `documents.rs` compares them with what it encodes. `jepsen/releases` includes this file, and stores the
 //! samples in the data of each release. A sample must never change after a release.
 
 /// The name and the value of each document.
 pub(crate) const DOCUMENTS: &[(&str, &str)] = &[
-    ("kafka/g/app", "\x0a\x08consumer\x10\x02\x18\x01\x20\x09"),
+    ("kafka/g/app", "\x0a\x08consumer\x10\x02\x18\x01\x20\x09\x2a\x01o"),
     (
         "kafka/m/3:app/00",
         concat!(
@@ -15,4 +15,5 @@ pub(crate) const DOCUMENTS: &[(&str, &str)] = &[
     ),
     ("kafka/o/3:app/devices/1", "\x08\x01\x10\x07\x1a\x01z"),
     ("kafka/count/groups", "1"),
+    ("kafka/trim/ends", "\x0a\x02\x10\x03\x12\x05\x0a\x01t\x10\x04"),
 ];

@@ -7,7 +7,7 @@ use fleetline_hub::memory::Fate;
 use fleetline_hub::named_streams::{self, StreamRetention};
 use fleetline_kafka::*;
 
-use super::{Consumer, GROUP, Node, PARTITION, TOPIC, commit_request, hub, pass};
+use super::{Consumer, GROUP, Node, OWNER, PARTITION, TOPIC, commit_request, hub, pass};
 use crate::groups::documents::{COUNTS, GROUPS, GroupRow};
 use crate::groups::store::GROUPS_PER_PARTITION_MAX;
 use crate::groups::{Caller, DOCUMENTS, SWEEP_INTERVAL};
@@ -159,7 +159,7 @@ async fn callers_touch_only_the_offsets_of_topics_that_they_may_read() {
     for (may_use_groups, code) in
         [(true, ErrorCode::TOPIC_AUTHORIZATION_FAILED), (false, ErrorCode::GROUP_AUTHORIZATION_FAILED)]
     {
-        let caller = Caller { host: "192.0.2.8", may_use_groups, may_read: &may_read };
+        let caller = Caller { host: "192.0.2.8", may_use_groups, may_read: &may_read, ..OWNER };
         let response = node.ask_as(&caller, 7, commit_request(GROUP, TOPIC, 9).into()).await;
         assert_eq!(
             OffsetCommitResponse::try_from(response).unwrap().topics[0].partitions[0].error_code,
