@@ -4,7 +4,7 @@ import json
 import subprocess
 from typing import Any
 
-from confluent_kafka import KafkaError, KafkaException, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewPartitions, NewTopic
 
 from kit import WAIT_S, case, equal, expect, main, runner, until
@@ -162,6 +162,45 @@ def failover() -> None:
     for index in range(4):
         found = [number for (partition, _), number in sorted(values.items()) if partition == index]
         equal(found, list(range(index, count, 4)), f"partition {index}")
+
+
+@case("kafka.python.large_requests", KIND)
+def large_requests() -> None:
+    """One client writes and reads more bytes than its share of the node's memory."""
+    topic, sender = new_topic("py-large", 2), Sender(settings())
+    values = [bytes([number]) * 900_000 for number in range(45)]
+    for number, value in enumerate(values):
+        sender.send(topic, value=value, partition=number % 2)
+    sender.flush()
+    messages = read_until("the records", [reader(settings(), topic, 2)], lambda found: len(found) >= len(values))
+    assert sorted(one.value() for one in messages) == values, "the values differ"
+
+
+@case("kafka.python.retention", "lone/kafka-retention")
+def retention() -> None:
+    """After retention, `auto.offset.reset` applies only to a consumer that has lost a record."""
+    device, topic = runner.device(prefix="retention")["deviceId"], hub_topic()
+    send_telemetry(device, "deleted")
+    watcher = reader(settings(), topic, 4)
+    [first] = read_until("the first message", [watcher], bool)
+    # Retention keeps the newest batch, so it takes two events to delete one.
+    for count in (1, 2):
+        expect("PATCH", f"/twins/{device}", body={"tags": {"count": count}})
+        runner.made(device=device, source="twinChangeEvents", count=count)
+    runner.fleetline(arguments=["cluster", "retention", "1s", "1GiB"])
+    partition, caught_up = TopicPartition(topic, first.partition()), first.offset() + 1
+    until("the deletion of the twin event", lambda: watcher.get_watermark_offsets(partition, WAIT_S)[0] > caught_up)
+    runner.fleetline(arguments=["cluster", "retention", "1d", "1GiB"])
+    send_telemetry(device, "kept")
+
+    def next_message(offset: int) -> Any:
+        consumer = Consumer({**settings(), "group.id": unique("group"), "auto.offset.reset": "error"})
+        consumer.assign([TopicPartition(topic, first.partition(), offset)])
+        return consumer.poll(WAIT_S)
+
+    equal(next_message(caught_up).value(), b"kept", "the message of a consumer that had caught up")
+    error = next_message(first.offset()).error()
+    equal(error and error.name(), "_AUTO_OFFSET_RESET", "the error of a consumer that has lost a message")
 
 
 def kcat(*arguments: str, text: str = "") -> str:
