@@ -2,7 +2,9 @@
 //!
 //! Not here: I/O.
 
+pub(crate) mod blob_pattern;
 pub(crate) mod expression;
+pub(crate) mod external_binding;
 pub(crate) mod host_json;
 pub(crate) mod ncrontab;
 pub(crate) mod retry;

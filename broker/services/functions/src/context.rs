@@ -12,6 +12,8 @@ use fleetline_worker::{LogLevel, LogLine};
 use fleetline_workers::WorkerKind;
 use parking_lot::Mutex;
 
+use crate::external::External;
+use crate::external::outages::Outages;
 use crate::ids::hex;
 use crate::logs::{AppLogs, KeptLine};
 use crate::mqtt_api::TopicsOut;
@@ -36,6 +38,8 @@ pub(crate) struct Core {
     pub(crate) run: String,
     pub(crate) printer: OnceLock<Printer>,
     pub(crate) plain_groups: PlainGroups,
+    pub(crate) external: External,
+    pub(crate) outages: Outages,
     stats: Mutex<BTreeMap<(String, String), Arc<FunctionStats>>>,
     logs: Mutex<BTreeMap<String, Arc<AppLogs>>>,
 }
@@ -58,6 +62,8 @@ impl Core {
         let stats = Mutex::default();
         let logs = Mutex::default();
         Arc::new(Core {
+            external: External::new(cluster.clone()),
+            outages: Outages::default(),
             cluster,
             hub,
             devices,

@@ -4,6 +4,7 @@
 //! (`storage`). Every node hosts all apps (`service`, `app`), and starts a worker (`broker/services/workers`,
 //! `broker/services/wasm`) only on demand. The stream, timers and SignalR clients invoke functions through `triggers`;
 //! HTTP requests and webhooks do so through `http`. `bindings` provides their inputs and delivers their outputs.
+//! `external` has the clients for Azure Storage, Cosmos DB and Event Grid.
 //!
 //! Invariants:
 //! 1. The outputs of a batch for its own partition are committed with its checkpoint, exactly once (P15). All other
@@ -23,6 +24,7 @@ mod context;
 mod deploy;
 mod documents;
 mod error;
+mod external;
 mod http;
 mod ids;
 mod logs;

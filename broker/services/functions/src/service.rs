@@ -3,6 +3,7 @@
 //! ```text
 //!  settings function-app/* ─► reconcile ─► App + supervisor per app
 //!                                            ├ scaler per stream function ─► member ─► runs
+//!                                            ├ listener per queue or blob function
 //!                                            └ timer per timer function
 //!  HTTP mount, realtime events, calls of other nodes ─► App
 //! ```
@@ -18,6 +19,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::http::mount::HttpMount;
+use fleetline_runtime::health::Finding;
 use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_runtime::{Service, outbound};
 use fleetline_worker::LogLevel;
@@ -27,17 +29,18 @@ use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::app::{App, AppParts, Source};
+use crate::config::external_binding::service_of;
 use crate::config::spec::Trigger;
 use crate::context::Core;
 use crate::error::FunctionsError;
 use crate::mqtt_api::TopicsOut;
 use crate::options::FunctionsOptions;
 use crate::signalr_api::RealtimeOut;
-use crate::storage::blobs;
 use crate::storage::function_metadata::StoredApp;
 use crate::storage::manifest::{self, Keys, Manifest};
+use crate::storage::{blobs, unpacked};
 use crate::triggers::stream::{GroupNames, ScalingOrders, Stop, StreamFunction, scale};
-use crate::triggers::timer;
+use crate::triggers::{blob, queue, timer};
 
 /// How often the service stops idle workers and retries apps that failed to load.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -73,7 +76,7 @@ impl Hosted {
     }
 }
 
-/// Runs an app's stream triggers and timers.
+/// Runs an app's stream triggers, storage triggers and timers.
 async fn supervise(app: Arc<App>, orders: Arc<ScalingOrders>, mut stop: Stop, previous: Option<Hosted>) {
     if let Some(previous) = previous {
         previous.retire().await;
@@ -88,6 +91,12 @@ async fn supervise(app: Arc<App>, orders: Arc<ScalingOrders>, mut stop: Stop, pr
     for spec in &app.functions {
         if let Some(function) = StreamFunction::new(&app, spec) {
             tasks.spawn(scale(function, orders.clone(), stop.clone()));
+        }
+        if let Some(Trigger::Queue(_) | Trigger::Blob(_)) = spec.active() {
+            tasks.spawn(queue::run(app.clone(), spec.clone(), stop.clone()));
+        }
+        if let Some(Trigger::Blob(_)) = spec.active() {
+            tasks.spawn(blob::watch(app.clone(), spec.clone(), stop.clone()));
         }
         if let Some(Trigger::Timer(timer)) = spec.active() {
             tasks.spawn(timer::run(app.clone(), spec.clone(), timer.as_ref().clone(), stop.clone()));
@@ -107,7 +116,23 @@ async fn supervise(app: Arc<App>, orders: Arc<ScalingOrders>, mut stop: Stop, pr
     };
     drop(tokio::time::timeout(grace, all).await);
     tasks.shutdown().await;
+    app.core.outages.forget_app(&app.name);
     app.stop().await;
+}
+
+/// Keeps the queue and blob triggers of an app from an earlier release inactive. An upgrade must not make an app take
+/// messages from a queue that another system may be reading.
+fn keep_old_triggers_inactive(stored: &mut StoredApp) {
+    if stored.has_external_bindings {
+        return;
+    }
+    for (function, error) in stored.functions() {
+        if error.is_none() && function.trigger().and_then(service_of).is_some() {
+            let reason =
+                "the app was deployed before queue and blob triggers were supported; deploy it again";
+            stored.leave_out(&function.name, reason.to_owned());
+        }
+    }
 }
 
 /// An app that is developed on this machine.
@@ -151,6 +176,10 @@ impl Service for Functions {
 
     fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {
         Some(self)
+    }
+
+    fn health_issues(&self) -> Vec<Finding> {
+        self.core.outages.issues(self.core.now_ms())
     }
 
     async fn drain(&self) {
@@ -291,13 +320,14 @@ impl Functions {
         let version = manifest
             .active()
             .ok_or_else(|| FunctionsError::NotFound(format!("an active version of app {name}")))?;
-        let (source, stored) = match local {
+        let (source, mut stored) = match local {
             Some(local) if local.name == name => (Source::Folder(local.folder.clone()), local.stored.clone()),
             _ => {
                 let bytes = blobs::get(self.core.devices.as_ref(), name, &version.metadata).await?;
                 (Source::Stored(version.archive.clone()), StoredApp::decode(name, &bytes)?)
             }
         };
+        keep_old_triggers_inactive(&mut stored);
         Ok(AppParts {
             name: name.to_owned(),
             revision: revision.to_owned(),
@@ -363,9 +393,7 @@ impl Functions {
             if name.starts_with('.') || named.contains(name.as_str()) {
                 continue;
             }
-            if let Err(error) = tokio::fs::remove_dir_all(entry.path()).await {
-                tracing::debug!(%error, folder = name, "an unpacked app can't be removed");
-            }
+            unpacked::discard(&self.core, &name).await;
         }
     }
 }

@@ -6,6 +6,7 @@
 //! | `signalRConnectionInfo` | `{"url","accessToken"}` for `hubName` and `userId`, with those claims of `idToken` that `claimTypeList` names |
 //! | `signalRNegotiation` | `{"endpoints":[…]}` with the same as each one's `connectionInfo`, for functions that choose one |
 //! | `signalREndpoints` | a list of endpoints, for functions that choose where an output goes |
+//! | `blob`, `table`, `cosmosDB` | see `external_inputs.rs` |
 //!
 //! An app in Azure may have several SignalR services, called endpoints. Here the hub is the only endpoint.
 
@@ -22,9 +23,12 @@ use fleetline_types::partition_of_key;
 use fleetline_worker::{Binding, Value};
 use serde_json::{Map, Value as Json, json};
 
+use crate::bindings::caller::Caller;
+use crate::bindings::{dotnet, external_inputs};
 use crate::config::expression::Scope;
-use crate::config::spec::FunctionSpec;
 use crate::context::Core;
+use crate::external::ExternalError;
+use crate::external::input_budget::Reservation;
 use crate::options::REQUEST_RETRIES;
 use crate::signalr_api::ConnectionInfo;
 
@@ -37,20 +41,39 @@ pub(crate) enum InputError {
     /// The binding is wrong, or the trigger lacks a value. A retry fails too.
     #[error("input {name}: {reason}")]
     Wrong { name: String, reason: String },
-    /// The hub doesn't answer now.
+    /// The hub or an external service doesn't answer now.
     #[error("input {name}: {reason}")]
     Passing { name: String, reason: String },
 }
 
-/// Values of all inputs, by name.
+/// Values of all inputs, by name. Also completes the trigger's metadata for the function's worker.
+///
+/// Keep the reservation until the worker has answered.
 pub(crate) async fn read(
-    core: &Core,
-    spec: &FunctionSpec,
+    caller: Caller<'_>,
     scope: &Scope,
-) -> Result<Vec<(String, Value)>, InputError> {
+    metadata: &mut Vec<(String, Value)>,
+) -> Result<(Vec<(String, Value)>, Reservation), InputError> {
+    let Caller { core, spec, .. } = caller;
+    let mut reservation = Reservation::default();
+    if let Some(external) = spec.external.values().flatten().next() {
+        // A function doesn't start if its outputs couldn't be delivered.
+        core.external.check_allowed().map_err(|error| external_error(&external.binding, error))?;
+        let bytes: usize = spec.external.values().flatten().map(|input| input.input_bytes_max()).sum();
+        let reserved = spec.input_budget.reserve(bytes).await;
+        reservation = reserved.map_err(|error| external_error(&external.binding, error))?;
+    }
+    if caller.is_dotnet {
+        dotnet::unquote(metadata);
+    }
     let mut values = Vec::new();
     for binding in spec.inputs() {
-        let value = if binding.is("twin") {
+        let value = if let Some(input) = spec.external.get(&binding.name) {
+            let input = input.as_ref().map_err(|reason| wrong(binding, reason))?;
+            // Boxed, so that the invocations of other functions don't carry this large future.
+            let reading = Box::pin(external_inputs::read(caller, input, scope, metadata));
+            reading.await.map_err(|error| external_error(binding, error))?
+        } else if binding.is("twin") {
             twin(core, binding, scope).await?
         } else if binding.is("signalRConnectionInfo") {
             Value::json(&told(&connection_info(core, binding, scope)?))
@@ -67,7 +90,15 @@ pub(crate) async fn read(
         };
         values.push((binding.name.clone(), value));
     }
-    Ok(values)
+    reservation.shrink_to(values.iter().map(|(_, value)| value.size()).sum());
+    Ok((values, reservation))
+}
+
+fn external_error(binding: &Binding, error: ExternalError) -> InputError {
+    match error {
+        ExternalError::Unavailable(reason) => InputError::Passing { name: binding.name.clone(), reason },
+        ExternalError::Rejected(reason) => wrong(binding, reason),
+    }
 }
 
 fn wrong(binding: &Binding, reason: impl Into<String>) -> InputError {

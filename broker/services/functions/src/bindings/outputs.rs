@@ -7,12 +7,15 @@
 //! | `command` | `{"deviceId","body"\|"bodyBase64",…}`; with `deviceId` in the binding, the value is the body |
 //! | `eventHub` | a body; an object with `bodyBase64` is an event with `deviceId`, `properties`, `contentType` |
 //! | `mqtt` | a payload; an object with `payload` or `payloadBase64` is a message with `topic`, `retain` |
+//! | `blob`, `queue`, `table`, `cosmosDB`, `eventGrid` | see `outputs/external.rs` |
 //! | `http`, `$return` | the response |
 //!
 //! Each value may be a list. Node sends JSON, Python sends text, and WebAssembly components send both. Numbers keep
 //! their exact digits.
 //!
 //! A value that can't be parsed fails the invocation, and none of its outputs is delivered.
+
+mod external;
 
 use std::collections::BTreeMap;
 
@@ -24,6 +27,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
+use crate::bindings::writes::Write;
 use crate::config::expression::Scope;
 use crate::config::spec::FunctionSpec;
 use crate::mqtt_api::TopicMessage;
@@ -89,6 +93,8 @@ pub(crate) struct EventEffect {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Produced {
     pub(crate) effects: Vec<Effect>,
+    /// The outputs for external services.
+    pub(crate) writes: Vec<Write>,
     pub(crate) response: Option<HttpMessage>,
     /// Changes of the function's state; `None` in it removes a key.
     pub(crate) state: BTreeMap<String, Option<Bytes>>,
@@ -110,12 +116,12 @@ pub(crate) fn produced(
         }
         // Outputs without a binding are dropped, as in the Azure Functions host.
         if let Some(binding) = spec.outputs().find(|binding| binding.name == name) {
-            take(&mut all, binding, scope, value)?;
+            take(&mut all, spec, binding, scope, value)?;
         }
     }
     if let Some(value) = result.returned {
         match spec.outputs().find(|binding| binding.name == RETURN) {
-            Some(binding) => take(&mut all, binding, scope, value)?,
+            Some(binding) => take(&mut all, spec, binding, scope, value)?,
             // The answer to a request may come without a binding (Node).
             None => match value {
                 Value::Http(message) => all.response = Some(*message),
@@ -126,17 +132,33 @@ pub(crate) fn produced(
     Ok(all)
 }
 
-fn take(all: &mut Produced, binding: &Binding, scope: &Scope, value: Value) -> Result<(), String> {
+fn too_many() -> String {
+    format!("more than {EFFECTS_MAX} effects")
+}
+
+fn take(
+    all: &mut Produced,
+    spec: &FunctionSpec,
+    binding: &Binding,
+    scope: &Scope,
+    value: Value,
+) -> Result<(), String> {
     let failed = |reason: String| format!("output {} ({}): {reason}", binding.name, binding.kind);
     if binding.is("http") {
         all.response = Some(response(value));
         return Ok(());
     }
+    if let Some(output) = spec.external.get(&binding.name) {
+        let output = output.as_ref().map_err(|reason| failed(reason.clone()))?;
+        let room = EFFECTS_MAX.saturating_sub(all.effects.len() + all.writes.len());
+        all.writes.extend(external::writes(output, scope, value, room).map_err(&failed)?);
+        return Ok(());
+    }
     let reader = Reader::of(binding, scope).map_err(&failed)?;
     let items = items(value, binding.is("eventHub") || binding.is("mqtt")).map_err(&failed)?;
     for item in items {
-        if all.effects.len() >= EFFECTS_MAX {
-            return Err(failed(format!("more than {EFFECTS_MAX} effects")));
+        if all.effects.len() + all.writes.len() >= EFFECTS_MAX {
+            return Err(failed(too_many()));
         }
         all.effects.extend(reader.read(item).map_err(&failed)?);
     }
@@ -297,15 +319,21 @@ fn some(text: Option<String>) -> Option<String> {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct SignalRItem<'a> {
+    #[serde(alias = "Target")]
     target: Option<String>,
-    #[serde(borrow)]
+    #[serde(borrow, alias = "Arguments")]
     arguments: Option<&'a RawValue>,
-    action: Option<String>,
+    #[serde(borrow, alias = "Action")]
+    action: Option<&'a RawValue>,
+    #[serde(alias = "UserId")]
     user_id: Option<String>,
+    #[serde(alias = "GroupName")]
     group_name: Option<String>,
+    #[serde(alias = "ConnectionId")]
     connection_id: Option<String>,
     /// The endpoints, from the input `signalREndpoints`, that get the message. There is only one, and a function may
     /// choose none.
+    #[serde(alias = "Endpoints")]
     endpoints: Option<Vec<IgnoredAny>>,
 }
 
@@ -339,7 +367,7 @@ fn signalr(hub: &str, raw: &RawValue) -> Result<Option<Effect>, String> {
         (None, Some(user)) => Member::User(user),
         (None, None) => return Err("a group action has neither userId nor connectionId".to_owned()),
     };
-    let action = match (action.to_ascii_lowercase().as_str(), group) {
+    let action = match (action.get().trim_matches('"').to_ascii_lowercase().as_str(), group) {
         // .NET's enum as a number, too.
         ("add" | "0", Some(group)) => GroupAction::Add(member, group),
         ("remove" | "1", Some(group)) => GroupAction::Remove(member, group),
@@ -367,7 +395,7 @@ struct TwinItem<'a> {
 
 #[derive(Deserialize)]
 struct TwinProperties<'a> {
-    #[serde(borrow)]
+    #[serde(borrow, alias = "Desired")]
     desired: Option<&'a RawValue>,
 }
 

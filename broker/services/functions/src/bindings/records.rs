@@ -15,7 +15,7 @@
 //! |---|---|
 //! | `eventHubTrigger` | telemetry, and the hub's events whose message source its `sources` names |
 //! | `twinTrigger` | changes of twins |
-//! | `eventGridTrigger` | lifecycle and connection events of devices |
+//! | `eventGridTrigger` | lifecycle and connection events of devices; their telemetry if the trigger names that event type |
 //!
 //! No trigger gets poison records (`functionPoison`). A function doesn't get the records that it wrote itself, unless
 //! its binding has `own`. Records written to an event hub of another name go only to functions that read that name.
@@ -30,9 +30,11 @@ use fleetline_hub::devices::record_origin::{OUTPUT_SOURCE, TOPICS_SOURCE, event_
 use fleetline_hub::grid::{self, GridSource};
 use fleetline_hub::visible::is_hub_event;
 use fleetline_iothub::bag::SystemProperty;
+use fleetline_routes::{Message, Output};
+use fleetline_types::{Offset, PartitionId, TimestampMs};
 use fleetline_worker::{Events, Value};
-use serde_json::Value as Json;
 use serde_json::value::RawValue;
+use serde_json::{Value as Json, json};
 
 use crate::bindings::record_metadata;
 use crate::config::expression::Fields;
@@ -42,6 +44,7 @@ use crate::config::spec::{DataType, StreamKind, StreamTrigger};
 pub(crate) const POISON_SOURCE: &str = "functionPoison";
 /// Property of a record that a function has made: the app and the function that made it.
 pub(crate) const ORIGIN_PROPERTY: &str = "iothub-function";
+const TELEMETRY_TYPE: &str = "Microsoft.Devices.DeviceTelemetry";
 const TWIN_SOURCE: &str = "twinChangeEvents";
 const HUB_SOURCES: [&str; 2] = ["deviceLifecycleEvents", "deviceConnectionStateEvents"];
 
@@ -78,6 +81,13 @@ impl StreamRecord {
         self.view.system().find(|(id, _)| *id == source).map(|(_, value)| value)
     }
 
+    /// Whether a device has sent it.
+    fn is_telemetry(&self) -> bool {
+        self.source().is_none_or(|source| source == "Telemetry")
+            && !is_hub_event(&self.view)
+            && sender(&self.view).is_some()
+    }
+
     fn property(&self, name: &str) -> Option<Bytes> {
         self.view.properties().find(|(found, _)| found == name.as_bytes()).map(|(_, value)| value)
     }
@@ -102,6 +112,9 @@ pub(crate) fn wanted(trigger: &StreamTrigger, origin: &str, record: &StreamRecor
     };
     match trigger.kind {
         StreamKind::Twins => is_source(TWIN_SOURCE),
+        StreamKind::HubEvents if record.is_telemetry() => {
+            trigger.types.iter().any(|kind| kind.eq_ignore_ascii_case(TELEMETRY_TYPE))
+        }
         StreamKind::HubEvents if trigger.sources.is_empty() => {
             HUB_SOURCES.iter().any(|source| is_source(source)) && type_is_wanted(trigger, record)
         }
@@ -158,6 +171,7 @@ pub(crate) struct TriggerData {
 /// One record.
 pub(crate) fn one(trigger: &StreamTrigger, origin: &Origin, record: &StreamRecord) -> TriggerData {
     let (value, metadata) = match trigger.kind {
+        StreamKind::HubEvents if record.is_telemetry() => return telemetry_event(origin, record),
         StreamKind::HubEvents => {
             let data = ("data".to_owned(), Value::json(&grid::event_data(&origin.host, &record.view)));
             let source =
@@ -168,6 +182,57 @@ pub(crate) fn one(trigger: &StreamTrigger, origin: &Origin, record: &StreamRecor
         _ => (single_value(trigger.data_type, &record.view.body), record_metadata::of_one(origin, record)),
     };
     TriggerData { trace_parent: trace_parent(record), body: body_of(record), ..data(value, metadata) }
+}
+
+/// A device's message as an Event Grid event.
+fn telemetry_event(origin: &Origin, record: &StreamRecord) -> TriggerData {
+    let message = Output::new(Message {
+        origin: fleetline_routes::Origin::Devices,
+        partition: PartitionId(origin.partition),
+        offset: Offset(record.offset),
+        enqueued: TimestampMs(record.enqueued_ms),
+        record: record.view.clone(),
+    });
+    let source = GridSource { host: &origin.host, partition: origin.partition, offset: record.offset };
+    let mut event = grid::grid_event(source, &record.view);
+    event["eventType"] = TELEMETRY_TYPE.into();
+    // This fails only for JSON that is nested too deeply or has a number out of range.
+    event["data"] = serde_json::to_value(fleetline_routes::grid::message_data(&message))
+        .unwrap_or_else(|_| json!({ "body": data_encoding::BASE64.encode(&record.view.body) }));
+    let given = data(Value::json(&event), vec![("data".to_owned(), Value::json(&event["data"]))]);
+    // Binding expressions can name the event's attributes, and the device.
+    event["deviceId"] = record.device().into();
+    let body = Fields::later(move || event.as_object().cloned().unwrap_or_default());
+    TriggerData { trace_parent: trace_parent(record), body, ..given }
+}
+
+/// The records as AMQP messages, for a C# parameter of type `EventData` or `EventData[]`.
+pub(crate) fn amqp(
+    trigger: &StreamTrigger,
+    parameter: &str,
+    origin: &Origin,
+    records: &[StreamRecord],
+) -> TriggerData {
+    let encode = |record: &StreamRecord| {
+        Bytes::from(fleetline_amqp_front::encode_event(&record.view, record.offset, record.enqueued_ms))
+    };
+    let mut given = match records {
+        [record] if !trigger.many => TriggerData {
+            trace_parent: trace_parent(record),
+            body: body_of(record),
+            ..data(Value::Bytes(encode(record)), record_metadata::of_one(origin, record))
+        },
+        _ => data(
+            Value::BytesList(records.iter().map(encode).collect()),
+            record_metadata::of_many(origin, records),
+        ),
+    };
+    given.metadata.push(fleetline_worker::deferred(
+        parameter,
+        "AzureEventHubsEventData",
+        "application/octet-stream",
+    ));
+    given
 }
 
 /// Several records.

@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 
 use serde_json::{Map, Value as Json};
 
+use crate::ids::{guid_of, number_of};
 use crate::time_format::iso;
 
 /// Why an expression has no value.
@@ -20,6 +21,9 @@ pub enum ExpressionError {
     /// An unmatched brace.
     #[error("{0:?} has an unmatched brace")]
     Brace(String),
+    /// A value that would change the meaning of a filter.
+    #[error("{0:?} is not a number or a Boolean; put the filter's binding expression in single quotes")]
+    Unquoted(String),
 }
 
 /// Replaces each `%NAME%` by the setting of that name. What isn't set stays as it is.
@@ -95,12 +99,35 @@ pub(crate) struct Scope {
     pub(crate) now_ms: u64,
     /// Random numbers for GUIDs; each use draws a new one from it.
     pub(crate) seed: u64,
+    /// Tells invocations with the same ID apart. IDs recur in other hubs, and when offsets are reused after a restore.
+    pub(crate) salt: u64,
     pub(crate) function: String,
 }
 
 impl Scope {
+    /// The scope for one element of an output that is stored outside the hub. Its GUIDs recur only if the same
+    /// invocation writes the same content again, so they never make an element overwrite another element.
+    pub(crate) fn for_element(&self, binding: &str, index: usize, content: &[u8]) -> Scope {
+        let identity = format!("{}/{}/{binding}/{index}/{}", self.seed, self.salt, number_of(content));
+        Scope { seed: number_of(identity.as_bytes()), ..self.clone() }
+    }
+
+    /// The GUID with this number. Expressions count from 1.
+    pub(crate) fn guid(&self, number: u64) -> String {
+        guid_of(&["rand", &self.seed.to_string(), &number.to_string()])
+    }
+
     /// Replaces the expressions in `text`.
     pub(crate) fn expand(&self, text: &str) -> Result<String, ExpressionError> {
+        self.expand_with(text, |_, value| Ok(value))
+    }
+
+    /// Like [`Scope::expand`], but inserts the result of `escape`, which gets the text so far and the value.
+    pub(crate) fn expand_with(
+        &self,
+        text: &str,
+        mut escape: impl FnMut(&str, String) -> Result<String, ExpressionError>,
+    ) -> Result<String, ExpressionError> {
         if !text.contains(['{', '}']) {
             return Ok(text.to_owned());
         }
@@ -121,7 +148,8 @@ impl Scope {
                 return Err(ExpressionError::Brace(text.to_owned()));
             };
             drawn += 1;
-            out.push_str(&self.value(name.trim(), drawn)?);
+            let value = escape(&out, self.value(name.trim(), drawn)?)?;
+            out.push_str(&value);
             rest = after;
         }
         out.push_str(rest);
@@ -135,7 +163,7 @@ impl Scope {
         };
         match word.to_ascii_lowercase().as_str() {
             "rand-guid" | "sys.randguid" => {
-                let guid = crate::ids::guid_of(&["rand", &self.seed.to_string(), &drawn.to_string()]);
+                let guid = self.guid(drawn);
                 // .NET's formats: N has no dashes.
                 return Ok(match format {
                     Some("N" | "n") => guid.replace('-', ""),
@@ -240,6 +268,7 @@ mod tests {
             body: object(json!({ "site": { "name": "Köln" }, "ok": true, "a.b": "whole" })),
             now_ms: 1_795_500_938_123,
             seed: 7,
+            salt: 0,
             function: "fn".into(),
         }
     }
@@ -273,6 +302,23 @@ mod tests {
         let (one, other) = both.split_once(' ').unwrap();
         assert!(one.len() == 36 && other.len() == 32 && one.replace('-', "") != other);
         assert_eq!(scope().expand("{rand-guid} {rand-guid:N}").unwrap(), both);
+    }
+
+    #[test]
+    fn stored_elements_share_a_guid_only_with_their_repetition() {
+        let guid = |scope: Scope, binding, index, content: &str| {
+            scope.for_element(binding, index, content.as_bytes()).expand("{rand-guid}").unwrap()
+        };
+        let first = guid(scope(), "out", 0, "a");
+        assert_eq!(first, guid(scope(), "out", 0, "a"));
+        let others = [
+            guid(Scope { seed: 8, ..scope() }, "out", 0, "a"),
+            guid(Scope { salt: 1, ..scope() }, "out", 0, "a"),
+            guid(scope(), "other", 0, "a"),
+            guid(scope(), "out", 1, "a"),
+            guid(scope(), "out", 0, "b"),
+        ];
+        assert!(!others.contains(&first));
     }
 
     #[test]

@@ -7,6 +7,7 @@ use http::header::STRICT_TRANSPORT_SECURITY;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use serde_json::Value as Json;
 
+use crate::external::queues::Encoding;
 use crate::options::{EVENT_BATCH_MAX, FunctionsOptions};
 use crate::time_format::{parse_iso, parse_span};
 
@@ -40,6 +41,39 @@ pub(crate) struct HostJson {
     /// Headers that are added to each response that lacks them.
     pub(crate) http_headers: HeaderMap,
     pub(crate) log_levels: LogLevels,
+    pub(crate) queues: QueueOptions,
+}
+
+/// `extensions.queues`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct QueueOptions {
+    pub(crate) batch_size: usize,
+    /// The next batch is received when at most this many messages are in progress.
+    pub(crate) new_batch_threshold: usize,
+    /// A message that fails at this delivery is poison.
+    pub(crate) dequeue_count_max: u64,
+    /// How long a failed message stays hidden.
+    pub(crate) retry_delay: Duration,
+    pub(crate) polling_interval_max: Duration,
+    pub(crate) encoding: Encoding,
+}
+
+impl QueueOptions {
+    fn read(json: &Json) -> QueueOptions {
+        let option = |name: &str| at(json, &["extensions", "queues", name]);
+        let number = |name: &str| option(name).and_then(Json::as_u64);
+        let batch_size = number("batchSize").unwrap_or(16).clamp(1, 32);
+        let polling = option("maxPollingInterval").and_then(span).unwrap_or(Duration::from_secs(2));
+        let encoding = option("messageEncoding").and_then(Json::as_str).unwrap_or_default();
+        QueueOptions {
+            batch_size: batch_size as usize,
+            new_batch_threshold: number("newBatchThreshold").unwrap_or(batch_size / 2).min(1000) as usize,
+            dequeue_count_max: number("maxDequeueCount").unwrap_or(5),
+            retry_delay: option("visibilityTimeout").and_then(span).unwrap_or_default(),
+            polling_interval_max: polling.clamp(Duration::from_millis(100), Duration::from_secs(60)),
+            encoding: if encoding.eq_ignore_ascii_case("none") { Encoding::Plain } else { Encoding::Base64 },
+        }
+    }
 }
 
 /// Which log lines are kept, from `logging.logLevel`. By default all lines are kept.
@@ -124,6 +158,7 @@ impl HostJson {
             http_concurrency: limit("maxConcurrentRequests"),
             http_outstanding: limit("maxOutstandingRequests"),
             http_headers: headers(http),
+            queues: QueueOptions::read(json),
             log_levels: LogLevels::read(at(json, &["logging", "logLevel"])),
         }
     }

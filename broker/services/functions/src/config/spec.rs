@@ -10,9 +10,16 @@ use std::sync::Arc;
 use fleetline_worker::{Binding, FunctionMetadata};
 use serde_json::Value as Json;
 
+use crate::config::blob_pattern::BlobPattern;
 use crate::config::expression::json_with_settings;
+use crate::config::external_binding::{
+    BLOB_PATH, DEFAULT_STORAGE, ExternalBinding, flag, required, service_of,
+};
 use crate::config::ncrontab::Schedule;
 use crate::config::route::Route;
+use crate::external::connection::{Connection, Service, Settings, setting};
+use crate::external::input_budget::InputBudget;
+use crate::external::queues::queue_name;
 
 /// How a record's body is given to a function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +52,7 @@ pub(crate) struct StreamTrigger {
     /// The lower-case message sources of the hub events that the trigger also gets. For a trigger on hub events, they
     /// replace the default.
     pub(crate) sources: Vec<String>,
-    /// Event types of Event Grid that it gets; lower case. Empty: all.
+    /// Event types of Event Grid that it gets; lower case. Empty: all except telemetry.
     pub(crate) types: Vec<String>,
     /// The function also gets the records that it wrote itself.
     pub(crate) own: bool,
@@ -95,6 +102,25 @@ pub(crate) struct SignalRTrigger {
     pub(crate) parameters: Vec<String>,
 }
 
+/// Messages of a storage queue.
+#[derive(Clone, Debug)]
+pub(crate) struct QueueTrigger {
+    pub(crate) source: Arc<ExternalBinding>,
+    pub(crate) queue: String,
+    pub(crate) poison_queue: String,
+}
+
+/// New and changed blobs.
+#[derive(Clone, Debug)]
+pub(crate) struct BlobTrigger {
+    pub(crate) source: Arc<ExternalBinding>,
+    pub(crate) pattern: BlobPattern,
+    /// Where the trigger keeps its work queue and its poison queue.
+    pub(crate) queues: Connection,
+    /// Where it records the blobs that it has seen.
+    pub(crate) receipts: Connection,
+}
+
 /// What starts a function.
 #[derive(Clone, Debug)]
 pub(crate) enum Trigger {
@@ -102,6 +128,8 @@ pub(crate) enum Trigger {
     Http(HttpTrigger),
     Timer(Box<TimerTrigger>),
     SignalR(SignalRTrigger),
+    Queue(QueueTrigger),
+    Blob(Box<BlobTrigger>),
 }
 
 /// A function.
@@ -117,6 +145,9 @@ pub(crate) struct FunctionSpec {
     /// An Event Grid trigger also answers webhooks.
     pub(crate) is_webhook: bool,
     pub(crate) disabled: bool,
+    /// The inputs and outputs that use external services, by name. `Err` says why a binding can't be used.
+    pub(crate) external: BTreeMap<String, Result<Arc<ExternalBinding>, String>>,
+    pub(crate) input_budget: InputBudget,
 }
 
 impl FunctionSpec {
@@ -141,7 +172,14 @@ impl FunctionSpec {
         // As in the Azure Functions host, an app setting can also disable a function.
         let off = settings.get(&format!("AzureWebJobs.{}.Disabled", metadata.name));
         let off = off.is_some_and(|value| value.eq_ignore_ascii_case("true") || value == "1");
+        let external =
+            metadata.bindings.iter().filter(|binding| !binding.is_trigger()).filter_map(|binding| {
+                let read = ExternalBinding::read(service_of(binding)?, binding, settings);
+                Some((binding.name.clone(), read.map(Arc::new)))
+            });
         FunctionSpec {
+            external: external.collect(),
+            input_budget: InputBudget::default(),
             name: metadata.name.clone(),
             metadata,
             parameter,
@@ -182,7 +220,19 @@ fn trigger(
         return Ok(Trigger::Stream(stream(binding, StreamKind::Twins)));
     }
     if binding.is("eventGridTrigger") {
-        return Ok(Trigger::Stream(StreamTrigger { many: false, ..stream(binding, StreamKind::HubEvents) }));
+        let mut trigger = StreamTrigger { many: false, ..stream(binding, StreamKind::HubEvents) };
+        // In Azure, a subscription outside the app's code chooses the types.
+        if let Some(types) = setting(settings, &format!("AzureWebJobs.{function}.EventTypes")) {
+            trigger.types = words(types);
+        }
+        return Ok(Trigger::Stream(trigger));
+    }
+    let named = |reason: String| format!("trigger {} ({}): {reason}", binding.name, binding.kind);
+    if binding.is("queueTrigger") {
+        return queue(binding, settings).map(Trigger::Queue).map_err(named);
+    }
+    if binding.is("blobTrigger") {
+        return blob(binding, settings).map(|blob| Trigger::Blob(Box::new(blob))).map_err(named);
     }
     if binding.is("httpTrigger") {
         return http(function, binding).map(Trigger::Http);
@@ -209,11 +259,7 @@ fn stream(binding: &Binding, kind: StreamKind) -> StreamTrigger {
         Some(Json::Array(list)) => {
             list.iter().filter_map(Json::as_str).map(str::to_ascii_lowercase).collect::<Vec<_>>()
         }
-        Some(Json::String(text)) => text
-            .split(',')
-            .map(|part| part.trim().to_ascii_lowercase())
-            .filter(|part| !part.is_empty())
-            .collect(),
+        Some(Json::String(text)) => words(text),
         _ => Vec::new(),
     };
     StreamTrigger {
@@ -313,13 +359,29 @@ fn signalr(binding: &Binding) -> Result<SignalRTrigger, String> {
     })
 }
 
-/// A boolean, or a boolean in a string.
-pub(crate) fn flag(binding: &Binding, key: &str) -> Option<bool> {
-    match binding.property(key)? {
-        Json::Bool(flag) => Some(*flag),
-        Json::String(text) => text.to_ascii_lowercase().parse().ok(),
-        _ => None,
-    }
+fn queue(binding: &Binding, settings: &Settings) -> Result<QueueTrigger, String> {
+    let source = Arc::new(ExternalBinding::read(Service::Queue, binding, settings)?);
+    let queue = queue_name(required(binding, &["queueName"])?)?;
+    // A queue's name has at most 63 characters.
+    let poison_queue = format!("{}-poison", queue[..queue.len().min(56)].trim_end_matches('-'));
+    Ok(QueueTrigger { source, queue, poison_queue })
+}
+
+fn blob(binding: &Binding, settings: &Settings) -> Result<BlobTrigger, String> {
+    let source = Arc::new(ExternalBinding::read(Service::Blob, binding, settings)?);
+    let pattern = BlobPattern::parse(required(binding, BLOB_PATH)?)?;
+    let queues =
+        Connection::read(Service::Queue, &source.connection.setting, settings).or_else(|reason| {
+            Connection::read(Service::Queue, DEFAULT_STORAGE, settings)
+                .map_err(|_| format!("a blob trigger needs a queue, but {reason}"))
+        })?;
+    let receipts = Connection::read(Service::Blob, &queues.setting, settings)?;
+    Ok(BlobTrigger { source, pattern, queues, receipts })
+}
+
+/// The words of a comma-separated list, in lower case.
+fn words(text: &str) -> Vec<String> {
+    text.split(',').map(|part| part.trim().to_ascii_lowercase()).filter(|part| !part.is_empty()).collect()
 }
 
 #[cfg(test)]
@@ -374,7 +436,11 @@ mod tests {
     fn what_can_not_run_says_why() {
         let reason = |bindings: Json| spec(bindings).trigger.unwrap_err();
         assert_eq!(reason(json!([])), "the function has no trigger");
-        assert!(reason(json!([{ "type": "blobTrigger", "name": "b" }])).contains("blobTrigger"));
+        assert!(reason(json!([{ "type": "kafkaTrigger", "name": "b" }])).contains("kafkaTrigger"));
+        assert_eq!(
+            reason(json!([{ "type": "blobTrigger", "name": "b" }])),
+            "trigger b (blobTrigger): the app setting AzureWebJobsStorage is missing or empty"
+        );
         assert!(
             reason(json!([{ "type": "timerTrigger", "name": "b", "schedule": "often" }])).contains("fields")
         );

@@ -5,8 +5,8 @@
 //!
 //! The known event hubs are: the hub itself under each of its names, those of `topic-streams`, the named streams, and each
 //! name that one function of the app writes and another reads (a private step). The first match counts. A trigger with
-//! an unknown name reads the event hub that its connection string names. If that is a named stream, the same holds for
-//! outputs and for bindings without a name.
+//! an unknown name reads the event hub that its connection string names. The same holds for outputs, and for bindings
+//! without a name if the event hub is a named stream. Between two named streams, the connection string decides.
 //!
 //! Invariant: an app that was stored before validation existed keeps running unchanged, also with new settings and
 //! after a rollback ([`StoredApp::is_judged`]).
@@ -16,16 +16,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use fleetline_hub::http::reserved_paths::is_reserved;
 use fleetline_worker::Binding;
 
+use crate::config::external_binding::service_of;
 use crate::config::host_json::HostJson;
 use crate::config::spec::{FunctionSpec, event_hub};
 use crate::error::FunctionsError;
+use crate::external::connection::{field, setting};
 use crate::storage::function_metadata::StoredApp;
 
 /// The supported input bindings (`bindings/inputs.rs`).
-pub(crate) const INPUTS: [&str; 4] =
-    ["twin", "signalRConnectionInfo", "signalRNegotiation", "signalREndpoints"];
+pub(crate) const INPUTS: [&str; 7] =
+    ["twin", "signalRConnectionInfo", "signalRNegotiation", "signalREndpoints", "blob", "table", "cosmosDB"];
 /// The supported output bindings (`bindings/outputs.rs`).
-pub(crate) const OUTPUTS: [&str; 6] = ["twin", "command", "eventHub", "mqtt", "signalR", "http"];
+pub(crate) const OUTPUTS: [&str; 11] = [
+    "twin",
+    "command",
+    "eventHub",
+    "mqtt",
+    "signalR",
+    "http",
+    "blob",
+    "queue",
+    "table",
+    "cosmosDB",
+    "eventGrid",
+];
+/// The feature level from which all nodes support the bindings for external services.
+const EXTERNAL_LEVEL: u32 = 3;
 /// The event hub name that every hub accepts.
 const STREAM: &str = "messages/events";
 
@@ -71,9 +87,19 @@ pub(crate) fn judge(
         if is_step {
             continue;
         }
-        let by_connection =
-            || entity_path(one.binding, settings).is_some_and(|name| known(&name, names) == STREAM);
-        if one.name == STREAM || (!one.is_output && by_connection()) {
+        let path = entity_path(one.binding, settings).map(|path| known(&path, names));
+        if let Some(path) =
+            path.as_ref().filter(|path| !one.is_output && one.name != STREAM && topics.contains(path))
+        {
+            stored.set_event_hub(one.function, &one.binding.name, path);
+            continue;
+        }
+        // An output that just shares a trigger's connection isn't meant to feed that trigger.
+        let is_shared = |other: &Use<'_>| {
+            !other.is_output && other.binding.text("connection") == one.binding.text("connection")
+        };
+        let would_loop = one.is_output && uses.iter().any(is_shared);
+        if one.name == STREAM || (path.as_deref() == Some(STREAM) && !would_loop) {
             // The code that reads and writes records knows only one name of the hub.
             if event_hub(one.binding.text("eventHubName").unwrap_or_default(), own).is_some() {
                 stored.set_event_hub(one.function, &one.binding.name, STREAM);
@@ -99,6 +125,25 @@ pub(crate) fn judge(
     }
 }
 
+/// Accepts the app's bindings for external services, if the cluster's feature `level` allows them. Otherwise leaves their
+/// functions out, because a node of the previous release would make their records poison.
+pub(crate) fn admit_external(stored: &mut StoredApp, level: u32) {
+    for (function, _) in stored.functions().into_iter().filter(|(_, error)| error.is_none()) {
+        let Some(binding) = function.bindings.iter().find(|binding| service_of(binding).is_some()) else {
+            continue;
+        };
+        if level >= EXTERNAL_LEVEL {
+            stored.has_external_bindings = true;
+        } else {
+            let reason = format!(
+                "bindings of type {} need feature level {EXTERNAL_LEVEL}; deploy the app again after the cluster's upgrade",
+                binding.kind
+            );
+            stored.leave_out(&function.name, reason);
+        }
+    }
+}
+
 /// The named stream that a binding means, by its own name or by its connection string.
 fn named_stream(
     one: &Use<'_>,
@@ -106,13 +151,14 @@ fn named_stream(
     settings: &BTreeMap<String, String>,
     streams: &BTreeSet<String>,
 ) -> Option<String> {
+    let path = entity_path(one.binding, settings).map(|path| path.to_ascii_lowercase());
+    let path = path.filter(|path| streams.contains(path));
     if streams.contains(&one.name) {
-        return Some(one.name.clone());
+        return path.or_else(|| Some(one.name.clone()));
     }
     let is_unnamed = one.binding.text("eventHubName").unwrap_or_default().trim().is_empty();
     let is_unknown = one.name != STREAM && !is_step;
-    let path = entity_path(one.binding, settings)?.to_ascii_lowercase();
-    ((is_unnamed || is_unknown) && streams.contains(&path)).then_some(path)
+    path.filter(|_| is_unnamed || is_unknown)
 }
 
 /// The event hub names of a deployed app that didn't mean named streams. They keep their meaning when the app gets new
@@ -149,6 +195,9 @@ pub(crate) fn check_prefix(host: &HostJson) -> Result<(), FunctionsError> {
 fn unsupported(spec: &FunctionSpec) -> Option<String> {
     let wrong = |way: &str, binding: &Binding, known: &[&str]| {
         let is_known = known.iter().any(|kind| binding.is(kind));
+        if let Some(Err(reason)) = spec.external.get(&binding.name).filter(|_| is_known) {
+            return Some(format!("{way} {} ({}): {reason}", binding.name, binding.kind));
+        }
         (!is_known).then(|| {
             let name = &binding.name;
             let kind = &binding.kind;
@@ -190,11 +239,7 @@ fn known(name: &str, names: &[String]) -> String {
 
 /// `EntityPath` of the connection string in the setting that a binding names.
 fn entity_path(binding: &Binding, settings: &BTreeMap<String, String>) -> Option<String> {
-    let name = binding.text("connection")?;
-    let text = settings.get(name).or_else(|| settings.get(&format!("AzureWebJobs{name}")))?;
-    let mut parts = text.split(';').filter_map(|part| part.split_once('='));
-    let found = parts.find(|(key, _)| key.trim().eq_ignore_ascii_case("EntityPath"));
-    found.map(|(_, value)| value.trim().to_owned()).filter(|value| !value.is_empty())
+    field(setting(settings, binding.text("connection")?)?, "EntityPath").map(str::to_owned)
 }
 
 #[cfg(test)]
@@ -210,8 +255,7 @@ mod tests {
         let function = |(name, from, to): &(&str, &str, &str)| {
             let trigger =
                 json!({ "type": "eventHubTrigger", "name": "e", "eventHubName": from, "connection": "Hub" });
-            let output =
-                json!({ "type": "eventHub", "direction": "OUT", "name": "$return", "eventHubName": to });
+            let output = json!({ "type": "eventHub", "direction": "OUT", "name": "$return", "eventHubName": to, "connection": "Out" });
             loaded(name, [trigger, output].into_iter().filter(|json| json["eventHubName"] != "-"))
         };
         let functions: Vec<LoadedFunction> = functions.iter().map(function).collect();
@@ -220,7 +264,7 @@ mod tests {
             settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let names = ["hub".to_owned(), "other".to_owned()];
         let topics = ["machines".to_owned()];
-        let streams = BTreeSet::from(["alarms".to_owned()]);
+        let streams = BTreeSet::from(["alarms".to_owned(), "audit".to_owned()]);
         judge(&mut stored, &settings, &names, &topics, &streams)
             .map(|()| stored)
             .map_err(|error| error.to_string())
@@ -246,6 +290,8 @@ mod tests {
             (&[("f", "hub", "mid"), ("g", "Mid", "-")], &[]),
             // The connection string says where a trigger reads.
             (&[("f", "src", "-")], &[("Hub", "Endpoint=sb://hub.example/;EntityPath=hub")]),
+            (&[("f", "src", "-")], &[("ConnectionStrings:hub", "EntityPath=Machines")]),
+            (&[("f", "alarms", "dst")], &[("Out", "EntityPath=hub")]),
         ] {
             judged(functions, settings).unwrap();
         }
@@ -261,6 +307,7 @@ mod tests {
             (&[("f", "hub", "alarms"), ("g", "alarms", "-")], &[]),
             (&[("f", "", "-")], &connection),
             (&[("f", "src", "-")], &connection),
+            (&[("f", "audit", "-")], &connection),
         ] {
             let stored = judged(functions, settings).unwrap();
             let text = String::from_utf8(stored.encode().unwrap().to_vec()).unwrap();
@@ -307,9 +354,9 @@ mod tests {
             ),
             loaded(
                 "writes",
-                [http.clone(), json!({ "type": "queue", "direction": "out", "name": "q" })].into_iter(),
+                [http.clone(), json!({ "type": "serviceBus", "direction": "out", "name": "q" })].into_iter(),
             ),
-            loaded("reads", [http, json!({ "type": "blob", "direction": "in", "name": "b" })].into_iter()),
+            loaded("reads", [http, json!({ "type": "sql", "direction": "in", "name": "b" })].into_iter()),
         ];
         let mut stored = StoredApp::new(json!({}), &functions, false).unwrap();
         judge(&mut stored, &BTreeMap::new(), &[], &[], &BTreeSet::new()).unwrap();
@@ -319,11 +366,12 @@ mod tests {
         let expected = [
             None,
             text(
-                "output q is of type queue, which isn't supported; outputs can be twin, command, eventHub, mqtt, signalR, http",
+                "output q is of type serviceBus, which isn't supported; outputs can be twin, command, eventHub, mqtt, signalR, http, \
+                 blob, queue, table, cosmosDB, eventGrid",
             ),
             text(
-                "input b is of type blob, which isn't supported; inputs can be twin, signalRConnectionInfo, \
-                 signalRNegotiation, signalREndpoints",
+                "input b is of type sql, which isn't supported; inputs can be twin, signalRConnectionInfo, \
+                 signalRNegotiation, signalREndpoints, blob, table, cosmosDB",
             ),
         ];
         assert!(again.is_judged && errors == expected, "{errors:?}");

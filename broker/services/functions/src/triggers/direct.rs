@@ -1,10 +1,10 @@
-//! Invocations that don't come from the stream: HTTP requests, timers, webhooks and SignalR clients.
+//! Invocations that don't come from the stream: HTTP requests, timers, webhooks, queues, blobs and SignalR clients.
 //!
 //! There is no checkpoint to commit with, so all outputs are delivered directly, before the caller learns of success.
 //! They are delivered at least once if the caller retries.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use fleetline_settings::definitions::event_hubs::EVENT_HUBS;
 use fleetline_worker::{FunctionError, Invocation, LogLevel, Outcome, RetryContext, Value};
@@ -12,11 +12,16 @@ use serde_json::{Map, Value as Json};
 
 use crate::app::{App, InvokeError, InvokeOptions};
 use crate::bindings::delivery::Delivery;
-use crate::bindings::inputs;
 use crate::bindings::outputs::{Produced, produced};
 use crate::bindings::placement::Cause;
+use crate::bindings::{dotnet, inputs, writes};
 use crate::config::expression::Scope;
-use crate::config::spec::FunctionSpec;
+use crate::config::spec::{FunctionSpec, Trigger};
+use crate::external::ExternalError;
+use crate::triggers::caller;
+
+/// How long the outputs for an unavailable service are retried while a client waits for the response.
+const CLIENT_PATIENCE: Duration = Duration::from_secs(5);
 
 /// What a trigger gives.
 pub(crate) struct Call {
@@ -31,6 +36,26 @@ pub(crate) struct Call {
     pub(crate) terms: InvokeOptions,
 }
 
+impl Call {
+    /// A call without a value yet. The properties of `object` are its metadata, which binding expressions can name too.
+    pub(super) fn with_metadata(id: String, object: Json) -> Call {
+        let fields = if let Json::Object(fields) = object { fields } else { Map::new() };
+        let value = |json: &Json| {
+            json.as_str().map_or_else(|| Value::json(json), |text| Value::Text(text.to_owned()))
+        };
+        let metadata = fields.iter().map(|(name, json)| (name.clone(), value(json))).collect();
+        Call {
+            id,
+            value: Value::Null,
+            metadata,
+            fields,
+            body: Map::new(),
+            retry: None,
+            terms: InvokeOptions::default(),
+        }
+    }
+}
+
 /// Why there is no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CallError {
@@ -43,7 +68,7 @@ pub(crate) enum CallError {
     /// It took too long; it may have run.
     #[error("{0}")]
     TimedOut(String),
-    /// It did not run; later it may.
+    /// It did not run, or the service of an output is unavailable. A later call may succeed.
     #[error("{0}")]
     NotRun(String),
 }
@@ -70,31 +95,40 @@ async fn invoke(app: &Arc<App>, spec: &FunctionSpec, call: Call) -> Result<Produ
         body: call.body.into(),
         now_ms: core.now_ms(),
         seed: crate::ids::number_of(call.id.as_bytes()),
+        salt: if spec.external.is_empty() { 0 } else { core.random_number() },
         function: spec.name.clone(),
     };
+    let caller = caller(app, spec);
+    let mut metadata = call.metadata;
     let mut inputs = vec![(spec.parameter.clone(), call.value)];
-    inputs.extend(inputs::read(core, spec, &scope).await.map_err(|error| match error {
-        inputs::InputError::Wrong { .. } => wrong(error.to_string()),
-        inputs::InputError::Passing { .. } => CallError::NotRun(error.to_string()),
-    })?);
+    let (more, reservation) =
+        inputs::read(caller, &scope, &mut metadata).await.map_err(|error| match error {
+            inputs::InputError::Wrong { .. } => wrong(error.to_string()),
+            inputs::InputError::Passing { .. } => CallError::NotRun(error.to_string()),
+        })?;
+    inputs.extend(more);
     let invocation = Invocation {
         id: call.id.clone(),
         function: String::new(),
         inputs,
-        metadata: call.metadata,
+        metadata,
         trace_parent: None,
         retry: call.retry,
     };
-    let result = app.invoke(spec, invocation, call.terms).await.map_err(|missed| match missed {
+    let mut result = app.invoke(spec, invocation, call.terms).await.map_err(|missed| match missed {
         InvokeError::NotRun(reason) => CallError::NotRun(reason),
         InvokeError::Refused(reason) => wrong(reason),
         InvokeError::TimedOut(reason) => CallError::TimedOut(reason),
         InvokeError::Crashed { reason, was_alone } => CallError::Crashed { reason, was_alone },
     })?;
+    drop(reservation);
     match result.outcome.clone() {
         Outcome::Success => {}
         Outcome::Failure(error) => return Err(CallError::Failed(error)),
         Outcome::Cancelled => return Err(CallError::NotRun("the worker cancelled it".to_owned())),
+    }
+    if caller.is_dotnet {
+        dotnet::respell_outputs(spec, &mut result);
     }
     let mut all = produced(spec, &scope, result).map_err(wrong)?;
     let hub = core.hub_name();
@@ -113,6 +147,18 @@ async fn invoke(app: &Arc<App>, spec: &FunctionSpec, call: Call) -> Result<Produ
         now_ms: core.now_ms(),
     };
     let placed = cause.place(std::mem::take(&mut all.effects)).map_err(wrong)?;
+    let patience = match spec.trigger {
+        Ok(Trigger::Queue(_) | Trigger::Blob(_)) => Duration::MAX,
+        Ok(Trigger::Timer(_)) => app.host.function_timeout,
+        _ => CLIENT_PATIENCE,
+    };
+    let started = Instant::now();
+    writes::deliver(caller, &all.writes, &|| started.elapsed() >= patience).await.map_err(
+        |error| match error {
+            ExternalError::Unavailable(reason) => CallError::NotRun(reason),
+            ExternalError::Rejected(reason) => wrong(reason),
+        },
+    )?;
     let deadline = Instant::now() + app.host.function_timeout;
     let appender = app.appenders.lock().pop().unwrap_or_default();
     let doer = Delivery {

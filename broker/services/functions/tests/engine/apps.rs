@@ -215,9 +215,9 @@ async fn broken_functions() {
     let functions = json!([
         { "name": "good", "bindings": [{ "type": "httpTrigger", "name": "r", "route": "x/{id}" }] },
         { "name": "unloaded", "bindings": [{ "type": "httpTrigger", "name": "r" }], "loadError": "ImportError" },
-        { "name": "blob", "bindings": [{ "type": "blobTrigger", "name": "b" }] },
+        { "name": "kafka", "bindings": [{ "type": "kafkaTrigger", "name": "b" }] },
         { "name": "queue", "bindings": [
-            { "type": "eventHubTrigger", "name": "e" }, { "type": "queue", "direction": "OUT", "name": "q" },
+            { "type": "eventHubTrigger", "name": "e" }, { "type": "serviceBus", "direction": "OUT", "name": "q" },
         ] },
     ]);
     rig.deploy("app", functions).await;
@@ -241,10 +241,11 @@ async fn broken_functions() {
     let expected = [
         ("disabled", ""),
         ("broken", "ImportError"),
-        ("broken", "triggers of type blobTrigger are not supported"),
+        ("broken", "triggers of type kafkaTrigger are not supported"),
         (
             "broken",
-            "output q is of type queue, which isn't supported; outputs can be twin, command, eventHub, mqtt, signalR, http",
+            "output q is of type serviceBus, which isn't supported; outputs can be twin, command, eventHub, mqtt, signalR, http, \
+             blob, queue, table, cosmosDB, eventGrid",
         ),
     ];
     assert_eq!(found, expected);

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod apps;
+mod external;
 mod fakes;
 mod groups;
 mod http;

@@ -16,7 +16,7 @@ fn spec() -> FunctionSpec {
         { "type": "eventHub", "direction": "out", "name": "keyed", "partitionKey": "k" },
         { "type": "mqtt", "direction": "out", "name": "free" },
         { "type": "mqtt", "direction": "out", "name": "lamp", "topic": "lamp/set", "retain": "true" },
-        { "type": "queue", "direction": "out", "name": "queue" },
+        { "type": "serviceBus", "direction": "out", "name": "queue" },
         { "type": "http", "direction": "out", "name": "$return" },
     ]);
     let parse = |raw: &serde_json::Value| Binding::parse(raw.as_object().unwrap().clone()).unwrap();

@@ -270,3 +270,21 @@ fn who_gets_what() {
     let types = vec!["microsoft.devices.devicedeleted".to_owned()];
     assert_eq!(found(&StreamTrigger { types, ..grid }, "a/f"), [0; 6]);
 }
+
+#[test]
+fn event_grid_triggers_get_telemetry_on_request() {
+    let default = trigger(StreamKind::HubEvents, DataType::Any);
+    let asking = StreamTrigger { types: vec![TELEMETRY_TYPE.to_ascii_lowercase()], ..default.clone() };
+    let sent = telemetry(7, r#"{"t":21}"#);
+    let written =
+        record(8, endpoints::TELEMETRY, &[(SystemProperty::MessageSource, OUTPUT_SOURCE)], &[], b"{}");
+    assert!(wanted(&asking, "a/f", &sent));
+    assert!(!wanted(&default, "a/f", &sent) && !wanted(&asking, "a/f", &written));
+    for (body, expected) in
+        [(r#"{"t":21}"#, json!({ "t": 21 })), ("on", json!("b24=")), ("1e999", json!("MWU5OTk="))]
+    {
+        let Value::Json(event) = one(&asking, &ORIGIN, &telemetry(7, body)).value else { panic!("{body}") };
+        let event: Json = serde_json::from_slice(&event).unwrap();
+        assert_eq!((&event["eventType"], &event["data"]["body"]), (&json!(TELEMETRY_TYPE), &expected));
+    }
+}

@@ -17,17 +17,22 @@ use fleetline_worker::{FunctionError, Invocation, InvocationResult, LogLevel, Ou
 
 use super::{Stop, StreamFunction};
 use crate::app::{InvokeError, InvokeOptions};
+use crate::bindings::dotnet;
 use crate::bindings::inputs::{self, InputError};
 use crate::bindings::outputs::{Produced, STATE, produced};
 use crate::bindings::placement::{Cause, Placed};
 use crate::bindings::records::TriggerData;
+use crate::bindings::writes::Write;
 use crate::config::expression::Scope;
 use crate::config::retry;
+use crate::triggers::caller;
 
 /// What is to be tried.
 pub(crate) struct Job {
     /// The same whenever the same records come again.
     pub(crate) id: String,
+    /// When the first record was stored.
+    pub(crate) enqueued_ms: u64,
     pub(crate) partition: fleetline_types::PartitionId,
     pub(crate) data: TriggerData,
     /// The device of all its records, if they have the same device.
@@ -41,6 +46,7 @@ pub(crate) struct Job {
 pub(crate) enum Attempted {
     Done {
         placed: Placed,
+        writes: Vec<Write>,
         state: BTreeMap<String, Option<Bytes>>,
     },
     /// It is given up, for this reason.
@@ -76,7 +82,7 @@ pub(crate) async fn attempt(function: &StreamFunction, job: Job, stop: &mut Stop
             policy.map(|policy| RetryContext { count, max: retry::max_on_wire(policy), error: last.clone() });
         let terms = InvokeOptions { apart, events: job.data.events.clone(), ..InvokeOptions::default() };
         let wait = match once(function, &job, context, terms).await {
-            Ok((placed, state)) => return Attempted::Done { placed, state },
+            Ok((placed, writes, state)) => return Attempted::Done { placed, writes, state },
             Err(Failed::Function(error)) => {
                 function.stats.failed(function.core.now_ms(), &error.message);
                 function.core.say(
@@ -120,7 +126,7 @@ pub(crate) async fn attempt(function: &StreamFunction, job: Job, stop: &mut Stop
     }
 }
 
-type Wanted = (Placed, BTreeMap<String, Option<Bytes>>);
+type Wanted = (Placed, Vec<Write>, BTreeMap<String, Option<Bytes>>);
 
 async fn once(
     function: &StreamFunction,
@@ -136,16 +142,20 @@ async fn once(
         now_ms: core.now_ms(),
         // GUIDs of expressions stay the same when the records come again.
         seed: crate::ids::number_of(job.id.as_bytes()),
+        salt: job.enqueued_ms,
         function: spec.name.clone(),
     };
+    let caller = caller(&function.app, spec);
+    let mut metadata = job.data.metadata.clone();
     let mut inputs = vec![(spec.parameter.clone(), job.data.value.clone())];
-    match inputs::read(core, spec, &scope).await {
-        Ok(more) => inputs.extend(more),
+    let (more, _reservation) = match inputs::read(caller, &scope, &mut metadata).await {
+        Ok(read) => read,
         Err(InputError::Passing { name, reason }) => {
             return Err(Failed::NotRun(format!("input {name}: {reason}")));
         }
         Err(error @ InputError::Wrong { .. }) => return Err(Failed::Function(error_of(error.to_string()))),
-    }
+    };
+    inputs.extend(more);
     if let Some(state) = &job.state {
         inputs.push((STATE.to_owned(), state.clone()));
     }
@@ -153,11 +163,14 @@ async fn once(
         id: job.id.clone(),
         function: String::new(),
         inputs,
-        metadata: job.data.metadata.clone(),
+        metadata,
         trace_parent: job.data.trace_parent.clone(),
         retry,
     };
-    let result = function.app.invoke(spec, invocation, terms).await.map_err(failed)?;
+    let mut result = function.app.invoke(spec, invocation, terms).await.map_err(failed)?;
+    if caller.is_dotnet {
+        dotnet::respell_outputs(spec, &mut result);
+    }
     let all = succeeded(function, &scope, result)?;
     let hub = core.hub_name();
     let streams = function.app.current_streams();
@@ -175,7 +188,7 @@ async fn once(
         now_ms: core.now_ms(),
     };
     let placed = cause.place(all.effects).map_err(|reason| Failed::Function(error_of(reason)))?;
-    Ok((placed, all.state))
+    Ok((placed, all.writes, all.state))
 }
 
 fn succeeded(function: &StreamFunction, scope: &Scope, result: InvocationResult) -> Result<Produced, Failed> {

@@ -28,8 +28,11 @@ use crate::bindings::delivery::{Appender, Delivery};
 use crate::bindings::placement::{self, Outside, Placed};
 use crate::bindings::records::{self, Origin, StreamRecord, TriggerData};
 use crate::bindings::state::KeyedState;
+use crate::bindings::writes::{self, Write};
 use crate::config::host_json::Initial;
+use crate::external::ExternalError;
 use crate::ids::guid_of;
+use crate::triggers::caller;
 
 /// How a run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -218,6 +221,16 @@ impl Run {
     fn data(&self, records: &[StreamRecord]) -> TriggerData {
         let trigger = &self.function.trigger;
         let origin = &self.origin;
+        let spec = &self.function.spec;
+        let caller = caller(&self.function.app, spec);
+        if spec
+            .metadata
+            .bindings
+            .iter()
+            .any(|binding| caller.defers(binding) && binding.is("eventHubTrigger"))
+        {
+            return records::amqp(trigger, &spec.parameter, origin, records);
+        }
         let takes_events = self.function.app.takes_events();
         let events = takes_events.then(|| records::events(trigger, origin, records)).flatten();
         events.unwrap_or_else(|| match records {
@@ -260,6 +273,27 @@ impl Run {
         })
     }
 
+    /// Delivers the outputs for external services, and returns the number of poison records.
+    ///
+    /// If a service rejects an output, the records are kept as poison, but all other outputs still take effect. The
+    /// cause may be just a row that an interrupted attempt has stored with a different timestamp.
+    async fn write(&self, writes: &[Write], records: &[StreamRecord]) -> Result<u64, Ended> {
+        let StreamFunction { core, app, spec, stats, .. } = self.function.as_ref();
+        match writes::deliver(caller(app, spec), writes, &|| self.stop.is_set()).await {
+            Ok(()) => Ok(0),
+            Err(ExternalError::Unavailable(_)) => Err(Ended::Released),
+            Err(ExternalError::Rejected(reason)) => {
+                stats.failed(core.now_ms(), &reason);
+                let Settled { own, poisoned, .. } = self.poison(records, &reason).await?;
+                // The commit may have no room for them.
+                let changes =
+                    own.into_iter().map(|op| Outside::Change(self.partition, Box::new(op))).collect();
+                self.deliver(changes).await?;
+                Ok(poisoned)
+            }
+        }
+    }
+
     /// All records in one invocation. When their effects don't fit into one entry, they are in the cursor again.
     async fn many(
         &mut self,
@@ -274,6 +308,7 @@ impl Run {
         let same = records.iter().all(|record| record.view.device == *device);
         let job = Job {
             id: self.id_of(first),
+            enqueued_ms: first.enqueued_ms,
             partition: self.partition,
             data: self.data(&records),
             device: same.then(|| first.device()).flatten(),
@@ -281,7 +316,7 @@ impl Run {
         };
         let mut stop = self.stop.clone();
         let outcome = attempt(&function, job, &mut stop).await;
-        let result = match self.settle(outcome, &self.state, next).await? {
+        let result = match self.settle(outcome, &records, &self.state, next).await? {
             Ok(result) => result,
             Err(GivenUp::TooLarge { reason, share }) if records.len() > 1 => {
                 size.too_large(records.len(), share);
@@ -302,11 +337,12 @@ impl Run {
     async fn settle(
         &self,
         outcome: Attempted,
+        records: &[StreamRecord],
         state: &KeyedState,
         next: u64,
     ) -> Result<Result<Settled, GivenUp>, Ended> {
-        let (placed, changes) = match outcome {
-            Attempted::Done { placed, state } => (placed, state),
+        let (placed, writes, changes) = match outcome {
+            Attempted::Done { placed, writes, state } => (placed, writes, state),
             Attempted::Poison(reason) => return Ok(Err(GivenUp::Poison(reason))),
             Attempted::Stopped => return Err(Ended::Released),
         };
@@ -320,9 +356,10 @@ impl Run {
         if let Err(reason) = placement::check(&commit) {
             return Ok(Err(GivenUp::TooLarge { reason, share }));
         }
+        let poisoned = self.write(&writes, records).await?;
         self.deliver(outside).await?;
         let own = commit.changes.ops.into_iter().filter_map(|item| item.op).collect();
-        Ok(Ok(Settled { share, own, state: changes, poisoned: 0 }))
+        Ok(Ok(Settled { share, own, state: changes, poisoned }))
     }
 
     /// An invocation for each record.
@@ -384,13 +421,14 @@ impl Run {
         let function = &self.function;
         let job = Job {
             id: self.id_of(record),
+            enqueued_ms: record.enqueued_ms,
             partition: self.partition,
             data: self.data(std::slice::from_ref(record)),
             device: record.device(),
             state: function.app.keeps_state().then(|| state.input()),
         };
         let outcome = attempt(function, job, &mut self.stop.clone()).await;
-        match self.settle(outcome, state, next).await? {
+        match self.settle(outcome, std::slice::from_ref(record), state, next).await? {
             Ok(result) => Ok(result),
             Err(GivenUp::Poison(reason) | GivenUp::TooLarge { reason, .. }) => {
                 self.poison(std::slice::from_ref(record), &reason).await

@@ -1,0 +1,204 @@
+//! The bindings for Azure Storage, Cosmos DB and Event Grid: their connections, and the resources that they name.
+//!
+//! Invariant: the value of a binding expression can't change the structure of a path, a filter or a query. It is escaped
+//! or passed as a parameter, or else it fails the invocation.
+
+use fleetline_worker::Binding;
+use serde_json::Value as Json;
+
+use crate::config::expression::{ExpressionError, Scope};
+use crate::external::blobs::BlobPath;
+use crate::external::connection::{Connection, Service, Settings};
+use crate::external::cosmos::{Container, IfMissing, resource_id};
+use crate::external::queues::queue_name;
+use crate::external::tables::{literal, table_name};
+use crate::external::{INPUT_BYTES_MAX, ITEM_BYTES_MAX};
+
+/// The setting of a storage binding without a `connection`.
+pub(crate) const DEFAULT_STORAGE: &str = "AzureWebJobsStorage";
+/// The names of a property in different languages and versions of the extensions.
+pub(crate) const BLOB_PATH: &[&str] = &["path", "blobPath"];
+const CONTAINER: &[&str] = &["containerName", "collectionName"];
+
+const SERVICES: [(&str, Service); 7] = [
+    ("blob", Service::Blob),
+    ("blobTrigger", Service::Blob),
+    ("queue", Service::Queue),
+    ("queueTrigger", Service::Queue),
+    ("table", Service::Table),
+    ("cosmosDB", Service::Cosmos),
+    ("eventGrid", Service::EventGrid),
+];
+
+/// The service of a binding, or `None` if the hub itself serves the binding.
+pub(crate) fn service_of(binding: &Binding) -> Option<Service> {
+    SERVICES.into_iter().find(|(kind, _)| binding.is(kind)).map(|(_, service)| service)
+}
+
+/// A binding with its connection.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct ExternalBinding {
+    pub(crate) binding: Binding,
+    pub(crate) connection: Connection,
+}
+
+fn optional<'a>(binding: &'a Binding, names: &[&str]) -> Option<&'a str> {
+    names.iter().find_map(|name| binding.text(name).filter(|text| !text.is_empty()))
+}
+
+pub(crate) fn required<'a>(binding: &'a Binding, names: &[&str]) -> Result<&'a str, String> {
+    optional(binding, names).ok_or_else(|| format!("the binding has no {}", names.join(" or ")))
+}
+
+fn expand(scope: &Scope, text: &str) -> Result<String, String> {
+    scope.expand(text).map_err(|error| error.to_string())
+}
+
+impl ExternalBinding {
+    /// Resolves the connection, and checks all names that don't depend on an invocation.
+    pub(crate) fn read(
+        service: Service,
+        binding: &Binding,
+        settings: &Settings,
+    ) -> Result<ExternalBinding, String> {
+        let named = optional(binding, &["connection", "connectionStringSetting"]);
+        let connection = match service {
+            Service::EventGrid => Connection::topic(
+                required(binding, &["topicEndpointUri"])?,
+                required(binding, &["topicKeySetting"])?,
+                settings,
+            ),
+            Service::Cosmos if named.is_none() => {
+                Connection::read(service, "CosmosDBConnectionString", settings)
+                    .or_else(|_| Connection::read(service, "CosmosDB", settings))
+            }
+            _ => Connection::read(service, named.unwrap_or(DEFAULT_STORAGE), settings),
+        }?;
+        let external = ExternalBinding { binding: binding.clone(), connection };
+        external.check_names()?;
+        Ok(external)
+    }
+
+    fn check_names(&self) -> Result<(), String> {
+        let check = |names: &[&str], check: fn(&str) -> Result<String, String>| {
+            let name = required(&self.binding, names)?;
+            if name.contains('{') { Ok(()) } else { check(name).map(drop) }
+        };
+        match self.connection.service {
+            Service::Blob => {
+                let path = required(&self.binding, BLOB_PATH)?;
+                if path.split('/').next().is_some_and(|container| container.contains('{')) {
+                    return Ok(());
+                }
+                if BlobPath::parse(&self.connection, path)?.name.is_empty() && self.binding.is_output() {
+                    return Err(format!("the path {path:?} names no blob"));
+                }
+                Ok(())
+            }
+            Service::Queue => check(&["queueName"], queue_name),
+            Service::Table => check(&["tableName"], table_name),
+            // A `CosmosClient` parameter needs no names.
+            Service::Cosmos if self.binding.supports_deferred() => Ok(()),
+            Service::Cosmos => check(&["databaseName"], resource_id).and(check(CONTAINER, resource_id)),
+            Service::EventGrid => Ok(()),
+        }
+    }
+
+    /// The largest value that the binding can pass to its function.
+    pub(crate) fn input_bytes_max(&self) -> usize {
+        let has = |name: &str| optional(&self.binding, &[name]).is_some();
+        match self.connection.service {
+            _ if self.binding.is_output() => 0,
+            Service::Table if has("partitionKey") && has("rowKey") => ITEM_BYTES_MAX,
+            Service::Cosmos if has("id") => ITEM_BYTES_MAX,
+            _ => INPUT_BYTES_MAX,
+        }
+    }
+
+    /// An optional property, with its expressions expanded.
+    pub(crate) fn text(&self, scope: &Scope, name: &str) -> Result<Option<String>, String> {
+        optional(&self.binding, &[name]).map(|text| expand(scope, text)).transpose()
+    }
+
+    /// An optional number. Some languages write 0 or -1 for a number that isn't set.
+    pub(crate) fn number(&self, scope: &Scope, name: &str) -> Result<Option<u64>, String> {
+        let number = match self.text(scope, name)? {
+            Some(text) => Some(text.parse::<i64>().map_err(|_| format!("{name} is {text:?}, not a number"))?),
+            None => self.binding.property(name).and_then(Json::as_i64),
+        };
+        Ok(number.filter(|number| *number > 0).map(i64::unsigned_abs))
+    }
+
+    pub(crate) fn blob_path(&self, scope: &Scope) -> Result<BlobPath, String> {
+        let path = required(&self.binding, BLOB_PATH)?;
+        match path.split_once('/').filter(|(container, _)| !container.ends_with(':')) {
+            Some((container, name)) => BlobPath::new(&expand(scope, container)?, &expand(scope, name)?),
+            // The whole path is a URL, or an expression such as `{data.url}`.
+            None => BlobPath::parse(&self.connection, &expand(scope, path)?),
+        }
+    }
+
+    pub(crate) fn queue(&self, scope: &Scope) -> Result<String, String> {
+        queue_name(&expand(scope, required(&self.binding, &["queueName"])?)?)
+    }
+
+    pub(crate) fn table(&self, scope: &Scope) -> Result<String, String> {
+        table_name(&expand(scope, required(&self.binding, &["tableName"])?)?)
+    }
+
+    /// A table's OData filter. Outside a string literal, an expression must be a number or a Boolean.
+    pub(crate) fn filter(&self, scope: &Scope) -> Result<Option<String>, String> {
+        let Some(filter) = optional(&self.binding, &["filter"]) else { return Ok(None) };
+        let expanded = scope.expand_with(filter, |before, value| {
+            if before.matches('\'').count() % 2 == 1 {
+                Ok(literal(&value))
+            } else if value.parse::<f64>().is_ok_and(f64::is_finite) || value.parse::<bool>().is_ok() {
+                Ok(value)
+            } else {
+                Err(ExpressionError::Unquoted(value))
+            }
+        });
+        expanded.map(Some).map_err(|error| error.to_string())
+    }
+
+    pub(crate) fn container(&self, scope: &Scope) -> Result<Container, String> {
+        let database = required(&self.binding, &["databaseName"])?;
+        let name = required(&self.binding, CONTAINER)?;
+        let if_missing = if flag(&self.binding, "createIfNotExists") == Some(true) {
+            let path = optional(&self.binding, &["partitionKey"]).unwrap_or("id");
+            let throughput =
+                self.number(scope, "containerThroughput")?.or(self.number(scope, "collectionThroughput")?);
+            IfMissing::Create { partition_key: format!("/{}", path.trim_start_matches('/')), throughput }
+        } else if database.contains('{') || name.contains('{') {
+            IfMissing::Reject
+        } else {
+            IfMissing::Wait
+        };
+        let database = resource_id(&expand(scope, database)?)?;
+        Ok(Container { database, name: resource_id(&expand(scope, name)?)?, if_missing })
+    }
+
+    /// The Cosmos DB query. The values of its expressions are appended to `parameters`.
+    pub(crate) fn sql_query(
+        &self,
+        scope: &Scope,
+        parameters: &mut Vec<(String, String)>,
+    ) -> Result<Option<String>, String> {
+        let Some(query) = optional(&self.binding, &["sqlQuery"]) else { return Ok(None) };
+        let expanded = scope.expand_with(query, |_, value| {
+            let name = format!("@p{}", parameters.len());
+            parameters.push((name.clone(), value));
+            Ok(name)
+        });
+        expanded.map(Some).map_err(|error| error.to_string())
+    }
+}
+
+/// A boolean, or a boolean in a string.
+pub(crate) fn flag(binding: &Binding, key: &str) -> Option<bool> {
+    match binding.property(key)? {
+        Json::Bool(flag) => Some(*flag),
+        Json::String(text) => text.to_ascii_lowercase().parse().ok(),
+        _ => None,
+    }
+}
