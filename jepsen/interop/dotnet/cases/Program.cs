@@ -11,6 +11,12 @@ if (args is ["--list"])
     return 0;
 }
 
+if (args is ["--signalr-clients"])
+{
+    await RemoteClients.Serve();
+    return 0;
+}
+
 try
 {
     await cases.Single(known => known.Name == args[0]).Run();
