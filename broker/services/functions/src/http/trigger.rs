@@ -329,7 +329,8 @@ fn body(value: Option<Value>) -> (Bytes, Option<&'static str>) {
 
 /// RFC 6265 §4.1.1.
 fn cookie_text(cookie: &Cookie) -> String {
-    let clean = |text: &str| text.replace([';', '\r', '\n'], "");
+    // Only these are encoded, because an app may have encoded its value already.
+    let clean = |text: &str| text.replace(';', "%3B").replace('\r', "%0D").replace('\n', "%0A");
     let mut text = format!("{}={}", clean(&cookie.name), clean(&cookie.value));
     let mut add = |name: &str, value: String| text.push_str(&format!("; {name}{value}"));
     if let Some(domain) = &cookie.domain {
@@ -416,7 +417,7 @@ mod tests {
         };
         assert_eq!(
             cookie_text(&cookie),
-            "a=b evil; Path=/; Expires=Tue, 24 Nov 2026 06:15:38 GMT; Max-Age=60; Secure; HttpOnly; SameSite=Strict"
+            "a=b%3B evil%0D%0A; Path=/; Expires=Tue, 24 Nov 2026 06:15:38 GMT; Max-Age=60; Secure; HttpOnly; SameSite=Strict"
         );
     }
 }
