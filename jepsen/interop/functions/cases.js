@@ -1,4 +1,4 @@
-// Function apps written for the cloud, in Python (v2) and Node (v4), and one of WebAssembly, deployed by `fleetline functions
+// Function apps written for the cloud, in Python (v2), Node (v3, v4) and Java, and one of WebAssembly, deployed by `fleetline functions
 // deploy`: what starts their functions, what these see, and what their outputs do. Devices are `azure-iot-device`, pages
 // `@microsoft/signalr`, which comes in by the app's own `negotiate`.
 'use strict';
@@ -205,8 +205,9 @@ async function checkTicks(language) {
   assert(ticks.every(isLater) && ticks.every((tick) => tick % 2000 === 0), `ticks ${ticks}`);
 }
 
-test('functions.node.timer', () => checkTicks('node'), 'tiers/node');
-test('functions.wasm.timer', () => checkTicks('wasm'), 'tiers/wasm');
+for (const language of Object.keys(APPS).filter((name) => name !== 'python')) {
+  test(`functions.${language}.timer`, () => checkTicks(language), `tiers/${language}`);
+}
 test('functions.cluster.python.timer', () => checkTicks('python'), 'tiers-cluster');
 
 const DEVELOPED = `import logging

@@ -6,25 +6,39 @@ const fs = require('node:fs');
 const os = require('node:os');
 const path = require('node:path');
 const { Message } = require('azure-iot-device');
-const { Inbox, assert, newDevice, runner, until, within } = require('../node/kit');
+const { Inbox, assert, hub: hubContext, newDevice, runner, until, within } = require('../node/kit');
 const { opened } = require('../node/kit_device');
 const { Service, started } = require('../node/kit_realtime');
 
+// What `build_apps.sh` has built.
+const BUILT = path.resolve(__dirname, '../../../target/interop/apps');
 // A Python function gives text, and the client gets text; Node gives a number. `setup.sh` makes the component.
 const APPS = {
   python: { folder: path.join(__dirname, 'apps/python_v2'), devices: 'fpy', sum: '3' },
   node: { folder: path.join(__dirname, 'apps/node_v4'), devices: 'fjs', sum: 3 },
+  node_v3: { folder: path.join(__dirname, 'apps/node_v3'), devices: 'fv3', sum: 3 },
+  java: { folder: path.join(BUILT, 'java/target/azure-functions/interop'), devices: 'fja', sum: 3 },
+  dotnet: { folder: path.join(BUILT, '../dotnet/built/published/functions-hub'), devices: 'fcs', sum: 3 },
+  custom: { folder: path.join(BUILT, 'go_handler'), devices: 'fgo', sum: 3 },
   wasm: { folder: path.resolve(__dirname, '../../../target/interop/wasm'), devices: 'fwa' },
 };
+// Apps that use a service SDK, and have only a few functions.
+const SDK_APPS = {
+  typescript: { folder: path.join(BUILT, 'typescript'), devices: 'fts' },
+  python_sdk: { folder: path.join(BUILT, 'python_sdk'), devices: 'fsd' },
+};
 // Those with processes of their own, files, and every kind of binding.
-const PROCESSES = ['python', 'node'];
+const PROCESSES = ['python', 'node', 'node_v3', 'java', 'dotnet', 'custom'];
 
 /// The app of a language, deployed. It is there once for all cases of a hub.
 async function deployed(language) {
-  const { folder, devices } = APPS[language];
-  const name = `interop-${language}`;
+  const { folder, devices } = APPS[language] ?? SDK_APPS[language];
+  const name = `interop-${language.replace('_', '-')}`;
   const hub = `functions${language}`;
-  await runner('deploy', { folder, app: name, settings: { DEVICES: devices, REALTIME_HUB: hub } });
+  // The Java SDK requires a dot in the host name.
+  const SERVICE = hubContext().connectionStrings.iothubowner.replace('localhost', '127.0.0.1');
+  const settings = { DEVICES: devices, REALTIME_HUB: hub, SERVICE };
+  await runner('deploy', { folder, app: name, settings });
   const service = await Service.of();
   return { name, hub, devices, service, base: `${service.base}/apps/${name}/api` };
 }
