@@ -48,9 +48,9 @@ pub(super) async fn client(
     let endpoints = endpoints(tokens, settings, headers);
     let audience = Audience::Client { endpoints: &endpoints, hub: hub.as_str() };
     let mut claims = check(settings, token.as_deref(), |token, keys| tokens.verify(token, keys, audience))?;
-    let id = parameter(query, "id");
+    let mut id = parameter(query, "id");
     // Polls and posts open their connection on the node that has negotiated it.
-    let may_open = id.is_none() || headers.contains_key(UPGRADE);
+    let may_open = uri.path().contains("/negotiate") || headers.contains_key(UPGRADE);
     let mut needs_app_server = settings.is_default_mode(hub.as_str());
     if may_open && !settings.modes.contains_key(hub.as_str()) && query.contains("&asrs.op=") {
         // An app server has sent this client, so another node may just have stored the mode.
@@ -65,8 +65,13 @@ pub(super) async fn client(
         }
         console_hub::strip(&mut claims);
     }
-    let is_secret = |part: &&str| !part.starts_with("access_token=") && !part.starts_with("id=");
-    let kept: Vec<&str> = query.split('&').filter(is_secret).collect();
+    let mut kept: Vec<&str> = query.split('&').filter(|part| !part.starts_with("access_token=")).collect();
+    if !needs_app_server {
+        kept.retain(|part| !part.starts_with("id="));
+    } else if let Some(last) = kept.iter().rposition(|part| part.starts_with("id=")) {
+        // The redirect repeats the app's query, which may have an `id` of its own. The client appends its token.
+        id = parameter(kept.remove(last), "id");
+    }
     Ok(Caller { hub, claims, query: kept.join("&"), id, needs_app_server })
 }
 

@@ -6,13 +6,13 @@ use std::time::Duration;
 use fleetline_hub::cluster::Cluster;
 use fleetline_realtime::{Realtime, RealtimeOptions, SETTING};
 use fleetline_runtime::Service;
-use fleetline_signalr::Message;
+use fleetline_signalr::{Message, Protocol};
 use rmpv::Value;
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
-use crate::app_server::{AppServer, NORMAL, WEAK, call, items, knock, payloads, token};
-use crate::client::{Client, client_token, request, rest, send};
+use crate::app_server::{AppServer, HANDSHAKE, NORMAL, WEAK, call, items, knock, payloads, token};
+use crate::client::{Client, Wants, client_token, negotiate, open, request, rest, send};
 use crate::world::{ENDPOINT, Node, World};
 
 async fn cluster(count: u64) -> (Arc<World>, Vec<Node>) {
@@ -110,6 +110,18 @@ async fn the_app_gets_long_claim_types_and_no_token() {
     assert_eq!(open[2], Value::Map(vec![(role.into(), "r".into()), (role.into(), "w".into())]));
     assert_eq!(open[3]["X-Forwarded-For"], items!["127.0.0.1"]);
     assert_eq!(open[4].as_str(), Some("?hub=chat&app=1"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_query_of_an_app_may_have_its_own_id() {
+    let (world, nodes) = cluster(1).await;
+    let mut server = AppServer::start(&world, &nodes[0], "a").await;
+    let (_, token) = negotiate(&world, &nodes[0], "chat", None).await;
+    let ids = format!("5&id={token}");
+    let socket = open(&world, &nodes[0], &Wants { id: Some(&ids), ..Wants::of("chat") }).await.unwrap();
+    let mut client = Client::on(socket, Protocol::Json);
+    client.write(HANDSHAKE.into()).await;
+    assert_eq!(server.text(4, 4).await, "?hub=chat&id=5&app=1");
 }
 
 #[tokio::test(start_paused = true)]
