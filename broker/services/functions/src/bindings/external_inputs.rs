@@ -39,14 +39,17 @@ pub(crate) async fn read(
 
 /// Content in the form of the binding's `dataType`. By default it is text if it is valid UTF-8.
 pub(crate) fn content_value(binding: &Binding, content: Bytes) -> Value {
+    let text = |text: &str| Value::Text(text.trim_start_matches('\u{feff}').to_owned());
     if binding.text_is("dataType", "string") {
-        return Value::Text(String::from_utf8_lossy(&content).trim_start_matches('\u{feff}').to_owned());
+        return text(&String::from_utf8_lossy(&content));
     }
     if binding.text_is("dataType", "binary") || binding.text_is("dataType", "stream") {
         return Value::Bytes(content);
     }
-    String::from_utf8(content.into())
-        .map_or_else(|error| Value::Bytes(error.into_bytes().into()), Value::Text)
+    match std::str::from_utf8(&content) {
+        Ok(valid) => text(valid),
+        Err(_) => Value::Bytes(content),
+    }
 }
 
 /// The address of a blob or a container, for a C# worker.
@@ -149,4 +152,19 @@ async fn cosmos(
     serde_json::to_vec(&found)
         .map(|json| Value::Json(json.into()))
         .map_err(|error| Rejected(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_text_loses_its_byte_order_mark() {
+        let read = |data_type: &str| {
+            let raw = json!({ "type": "blob", "name": "b", "dataType": data_type });
+            content_value(&Binding::parse(raw.as_object().unwrap().clone()).unwrap(), "\u{feff}1".into())
+        };
+        assert_eq!(read(""), Value::Text("1".into()));
+        assert_eq!(read("binary"), Value::Bytes("\u{feff}1".into()));
+    }
 }

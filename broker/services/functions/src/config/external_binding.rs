@@ -54,6 +54,18 @@ fn expand(scope: &Scope, text: &str) -> Result<String, String> {
     scope.expand(text).map_err(|error| error.to_string())
 }
 
+/// Gives each `{DateTime}` in a blob's path the format that it has in Azure.
+fn with_time_format(path: &str) -> String {
+    const EXPRESSION: &str = "{datetime}";
+    let mut changed = path.to_owned();
+    for (at, _) in path.to_ascii_lowercase().rmatch_indices(EXPRESSION) {
+        if !path[..at].ends_with('{') {
+            changed.replace_range(at..at + EXPRESSION.len(), "{datetime:yyyy-MM-ddTHH-mm-ssZ}");
+        }
+    }
+    changed
+}
+
 impl ExternalBinding {
     /// Resolves the connection, and checks all names that don't depend on an invocation.
     pub(crate) fn read(
@@ -130,7 +142,7 @@ impl ExternalBinding {
     }
 
     pub(crate) fn blob_path(&self, scope: &Scope) -> Result<BlobPath, String> {
-        let path = required(&self.binding, BLOB_PATH)?;
+        let path = &with_time_format(required(&self.binding, BLOB_PATH)?);
         match path.split_once('/').filter(|(container, _)| !container.ends_with(':')) {
             Some((container, name)) => BlobPath::new(&expand(scope, container)?, &expand(scope, name)?),
             // The whole path is a URL, or an expression such as `{data.url}`.
@@ -200,5 +212,16 @@ pub(crate) fn flag(binding: &Binding, key: &str) -> Option<bool> {
         Json::Bool(flag) => Some(*flag),
         Json::String(text) => text.to_ascii_lowercase().parse().ok(),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_in_blob_paths() {
+        let path = with_time_format("{DateTime}/{{DateTime}}/{datetime:yyyy}");
+        assert_eq!(Scope::default().expand(&path).unwrap(), "1970-01-01T00-00-00Z/{DateTime}/1970");
     }
 }

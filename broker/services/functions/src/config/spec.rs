@@ -223,7 +223,7 @@ fn trigger(
         let mut trigger = StreamTrigger { many: false, ..stream(binding, StreamKind::HubEvents) };
         // In Azure, a subscription outside the app's code chooses the types.
         if let Some(types) = setting(settings, &format!("AzureWebJobs.{function}.EventTypes")) {
-            trigger.types = words(types);
+            trigger.types = event_types(types)?;
         }
         return Ok(Trigger::Stream(trigger));
     }
@@ -379,6 +379,34 @@ fn blob(binding: &Binding, settings: &Settings) -> Result<BlobTrigger, String> {
     Ok(BlobTrigger { source, pattern, queues, receipts })
 }
 
+/// Parses the app setting that chooses the events of an Event Grid trigger.
+fn event_types(text: &str) -> Result<Vec<String>, String> {
+    const KNOWN: [&str; 11] = [
+        "DeviceTelemetry",
+        "DeviceCreated",
+        "DeviceDeleted",
+        "DeviceConnected",
+        "DeviceDisconnected",
+        "ModuleCreated",
+        "ModuleDeleted",
+        "ModuleConnected",
+        "ModuleDisconnected",
+        "TwinUpdated",
+        "TwinReplaced",
+    ];
+    let types = words(text);
+    for kind in &types {
+        let name = kind.strip_prefix("microsoft.devices.").unwrap_or_default();
+        if !KNOWN.iter().any(|known| known.eq_ignore_ascii_case(name)) {
+            let known = KNOWN.join(", ");
+            return Err(format!(
+                "EventTypes has the unknown type {kind:?}; use Microsoft.Devices.NAME with {known}"
+            ));
+        }
+    }
+    Ok(types)
+}
+
 /// The words of a comma-separated list, in lower case.
 fn words(text: &str) -> Vec<String> {
     text.split(',').map(|part| part.trim().to_ascii_lowercase()).filter(|part| !part.is_empty()).collect()
@@ -446,6 +474,12 @@ mod tests {
         );
         let misspelt = json!([{ "type": "httpTrigger", "name": "r", "authLevel": "anonymus" }]);
         assert!(reason(misspelt).contains("anonymus"));
+    }
+
+    #[test]
+    fn a_misspelled_event_type_is_refused() {
+        assert_eq!(event_types(" Microsoft.Devices.DeviceTelemetry,").unwrap().len(), 1);
+        assert!(event_types("Microsoft.Devices.DeviceTelemtry").unwrap_err().contains("DeviceTelemetry"));
     }
 
     #[test]
