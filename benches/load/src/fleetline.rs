@@ -61,21 +61,21 @@ pub async fn start_with(
     listeners: &[&str],
     more: &[String],
 ) -> Outcome<Cluster> {
-    start_binary(&beside("fleetline")?, nodes, partitions, listeners, more).await
+    start_binary(Servers::new()?, &beside("fleetline")?, nodes, partitions, listeners, more).await
 }
 
-/// The same with a given binary.
+/// The same with a given binary, in the folder and with the environment of `servers`.
 ///
 /// # Errors
 /// As [`start`].
 pub async fn start_binary(
+    mut servers: Servers,
     binary: &Path,
     nodes: usize,
     partitions: u32,
     listeners: &[&str],
     more: &[String],
 ) -> Outcome<Cluster> {
-    let mut servers = Servers::new()?;
     let options = [&["--listen", "--peer-listen", "--ops-listen"], listeners].concat();
     let addresses: Vec<String> =
         free_ports(options.len() * nodes)?.iter().map(|port| format!("127.0.0.1:{port}")).collect();

@@ -16,6 +16,7 @@ pub mod listen;
 mod path;
 mod peers;
 mod publisher;
+mod toolchain;
 mod websocket;
 
 use self::apps::Kind;
@@ -29,12 +30,15 @@ const MESSAGE_BYTES: usize = 100;
 const BROADCASTS: [(&str, usize); 2] = [("broadcast-1000", 1_000), ("broadcast-10000", 10_000)];
 const PATHS: [(&str, By); 2] =
     [("device-to-browser", By::Function), ("device-to-browser-bridge", By::Bridge)];
-const COLD: [(&str, Kind); 3] =
-    [("cold-wasm", Kind::Wasm), ("cold-python", Kind::Python), ("cold-node", Kind::Node)];
-const WARM: [(&str, Kind); 3] =
-    [("warm-wasm", Kind::Wasm), ("warm-python", Kind::Python), ("warm-node", Kind::Node)];
-const TRIGGER: [(&str, Kind); 3] =
-    [("trigger-wasm", Kind::Wasm), ("trigger-python", Kind::Python), ("trigger-node", Kind::Node)];
+/// The names of the cold, warm and trigger case of each kind of worker.
+const FUNCTIONS: [(Kind, [&str; 3]); 6] = [
+    (Kind::Wasm, ["cold-wasm", "warm-wasm", "trigger-wasm"]),
+    (Kind::Python, ["cold-python", "warm-python", "trigger-python"]),
+    (Kind::Node, ["cold-node", "warm-node", "trigger-node"]),
+    (Kind::CSharp, ["cold-csharp", "warm-csharp", "trigger-csharp"]),
+    (Kind::Java, ["cold-java", "warm-java", "trigger-java"]),
+    (Kind::Go, ["cold-go", "warm-go", "trigger-go"]),
+];
 /// Records that a function gets at a time: what apps have that don't say, and more.
 const BATCHES: [usize; 2] = [100, 1_000];
 const SYSTEMS: [System; 3] = [System::Fleetline, System::Ws, System::SocketIo];
@@ -66,17 +70,29 @@ pub async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
             report.print(Line::of(name, system.name(), FSYNC, path::measure(by, duration).await))?;
         }
     }
-    for (name, kind) in COLD.into_iter().filter(|(name, _)| arguments.wants(name)) {
+    for (name, kind) in FUNCTIONS
+        .into_iter()
+        .map(|(kind, [cold, _, _])| (cold, kind))
+        .filter(|(name, _)| arguments.wants(name))
+    {
         for system in arguments.turns(name, &only_ours) {
             report.print(Line::of(name, system.name(), MEMORY, functions::cold(kind).await))?;
         }
     }
-    for (name, kind) in WARM.into_iter().filter(|(name, _)| arguments.wants(name)) {
+    for (name, kind) in FUNCTIONS
+        .into_iter()
+        .map(|(kind, [_, warm, _])| (warm, kind))
+        .filter(|(name, _)| arguments.wants(name))
+    {
         for system in arguments.turns(name, &only_ours) {
             report.print(Line::of(name, system.name(), MEMORY, functions::warm(kind, duration).await))?;
         }
     }
-    for (name, kind) in TRIGGER.into_iter().filter(|(name, _)| arguments.wants(name)) {
+    for (name, kind) in FUNCTIONS
+        .into_iter()
+        .map(|(kind, [_, _, trigger])| (trigger, kind))
+        .filter(|(name, _)| arguments.wants(name))
+    {
         for system in arguments.turns(name, &only_ours) {
             for batch in BATCHES {
                 let measured = functions::trigger(kind, batch, duration).await;

@@ -25,6 +25,8 @@ pub struct Servers {
     children: Vec<Child>,
     /// How each was started.
     commands: Vec<(PathBuf, Vec<OsString>)>,
+    /// Additional variables for each process.
+    pub environment: Vec<(&'static str, OsString)>,
 }
 
 impl Servers {
@@ -33,7 +35,7 @@ impl Servers {
         let dir = std::env::current_exe()?.with_file_name("../bench-data");
         std::fs::create_dir_all(&dir)?;
         let root = tempfile::tempdir_in(dir.canonicalize()?)?;
-        Ok(Servers { root, children: Vec::new(), commands: Vec::new() })
+        Ok(Servers { root, children: Vec::new(), commands: Vec::new(), environment: Vec::new() })
     }
 
     /// The folder.
@@ -59,6 +61,7 @@ impl Servers {
         let (program, arguments) = &self.commands[number];
         let child = Command::new(program)
             .args(arguments)
+            .envs(self.environment.iter().cloned())
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)

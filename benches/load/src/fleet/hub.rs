@@ -14,7 +14,7 @@ use super::{Options, PAGE_ROWS, Work, expect};
 use crate::fleetline::{self, Cluster};
 use crate::load::Measured;
 use crate::mqtt::dial;
-use crate::process::beside;
+use crate::process::{Servers, beside};
 use crate::report::Line;
 use crate::{Outcome, System};
 
@@ -57,8 +57,15 @@ impl Hub {
     pub async fn start(options: &Options, twins: Twins) -> Outcome<Hub> {
         let binary = options.binary.clone().map_or_else(|| beside("fleetline"), Ok)?;
         let nodes = options.nodes.into();
-        let mut cluster =
-            fleetline::start_binary(&binary, nodes, fleetline::partitions(), &LISTENERS, &[]).await?;
+        let mut cluster = fleetline::start_binary(
+            Servers::new()?,
+            &binary,
+            nodes,
+            fleetline::partitions(),
+            &LISTENERS,
+            &[],
+        )
+        .await?;
         let (owner, authority) = crate::mqtt::hub::owner(&mut cluster).await?;
         let mut command = tokio::process::Command::new(&binary);
         command.args(["cluster", "retention"]).args(RETENTION).arg("--context").arg(&cluster.context);

@@ -2,6 +2,8 @@
 //!
 //! Components are written as text with the canonical layout of `broker/services/wasm/wit/fleetline.wit`, so that none of a
 //! language's runtime is in them: what is measured is the tier, not a compiler.
+//!
+//! The sources in C#, Java and Go are in `apps/`, and `toolchain` compiles them.
 
 use std::path::Path;
 
@@ -24,6 +26,12 @@ pub enum Kind {
     Python,
     /// A process with the Node model v4.
     Node,
+    /// A C# app in the isolated worker model.
+    CSharp,
+    /// A JVM with the Java launcher.
+    Java,
+    /// A custom handler in Go.
+    Go,
 }
 
 /// What an app does.
@@ -37,20 +45,45 @@ pub enum Job {
     Forward,
 }
 
+impl Job {
+    /// The name of the function in the compiled apps.
+    ///
+    /// # Errors
+    /// When they have no such function.
+    pub fn function(self) -> Outcome<&'static str> {
+        match self {
+            Job::Hello => Ok("hello"),
+            Job::Take => Ok("take"),
+            Job::Forward => Err("forwarding is written as a component only".into()),
+        }
+    }
+}
+
 /// Writes an app into a folder; it gets `batch` records at the most at a time.
 ///
 /// # Errors
 /// When files can't be written, or there is no such app.
 pub fn write(folder: &Path, kind: Kind, job: Job, batch: usize) -> Outcome<()> {
     std::fs::create_dir_all(folder)?;
-    let host = json!({ "version": "2.0", "extensions": { "eventHubs": { "maxEventBatchSize": batch } } });
-    std::fs::write(folder.join("host.json"), host.to_string())?;
+    let mut host = json!({ "version": "2.0", "extensions": { "eventHubs": { "maxEventBatchSize": batch } } });
+    let mut definition = json!({ "bindings": bindings(job) });
     match kind {
         Kind::Wasm => {
-            let function = folder.join("function");
-            std::fs::create_dir_all(&function)?;
-            std::fs::write(function.join("function.json"), json!({ "bindings": bindings(job) }).to_string())?;
-            std::fs::write(function.join("function.wasm"), component(job)?)?;
+            write_function(folder, "function", &definition)?;
+            std::fs::write(folder.join("function/function.wasm"), component(job)?)?;
+        }
+        // The build generates the definitions.
+        Kind::CSharp => {}
+        Kind::Java => {
+            definition["scriptFile"] = json!("../bench.jar");
+            definition["entryPoint"] = json!(format!("bench.Functions.{}", job.function()?));
+            write_function(folder, job.function()?, &definition)?;
+        }
+        Kind::Go => {
+            let description = json!({ "defaultExecutablePath": "handler" });
+            host["customHandler"] =
+                json!({ "description": description, "enableForwardingHttpRequest": true });
+            write_function(folder, job.function()?, &definition)?;
         }
         Kind::Python => std::fs::write(folder.join("function_app.py"), python(job)?)?,
         Kind::Node => {
@@ -61,7 +94,12 @@ pub fn write(folder: &Path, kind: Kind, job: Job, batch: usize) -> Outcome<()> {
             std::fs::write(folder.join("app.js"), node(job)?)?;
         }
     }
-    Ok(())
+    Ok(std::fs::write(folder.join("host.json"), host.to_string())?)
+}
+
+fn write_function(app: &Path, name: &str, definition: &Value) -> std::io::Result<()> {
+    std::fs::create_dir_all(app.join(name))?;
+    std::fs::write(app.join(name).join("function.json"), definition.to_string())
 }
 
 fn bindings(job: Job) -> Value {
@@ -190,7 +228,7 @@ mod tests {
     #[test]
     fn apps_are_written() {
         let folder = tempfile::tempdir().unwrap();
-        for kind in [Kind::Wasm, Kind::Python, Kind::Node] {
+        for kind in [Kind::Wasm, Kind::Python, Kind::Node, Kind::Java, Kind::Go] {
             for job in [Job::Hello, Job::Take, Job::Forward] {
                 let written = write(&folder.path().join(format!("{kind:?}{job:?}")), kind, job, 100);
                 assert_eq!(written.is_ok(), kind == Kind::Wasm || job != Job::Forward, "{kind:?} {job:?}");

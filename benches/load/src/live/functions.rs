@@ -1,5 +1,6 @@
 //! What functions cost: the first call of an app, calls of one that is there, and records from the stream.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use fleetline_client::PartitionId;
@@ -8,9 +9,11 @@ use tokio::time::{Instant, sleep};
 use super::apps::{self, GROUP, Job, Kind};
 use super::http::Caller;
 use super::hub::Hub;
+use super::toolchain;
 use crate::Outcome;
 use crate::fleetline::{fill, partitions};
 use crate::load::{Flight, Load, Measured, Shape, Tally, Target, run};
+use crate::process::Servers;
 
 /// Calls at a time.
 const CALLS_IN_FLIGHT: usize = 32;
@@ -30,12 +33,22 @@ fn starts(kind: Kind) -> usize {
 
 /// Records that wait for a function: more than it takes in seconds, so that it never waits.
 fn backlog(kind: Kind, duration: Duration) -> u64 {
-    let per_s = if kind == Kind::Wasm { 500_000 } else { 100_000 };
+    let per_s = match kind {
+        Kind::Wasm => 500_000,
+        Kind::CSharp | Kind::Java | Kind::Go => 200_000,
+        Kind::Python | Kind::Node => 100_000,
+    };
     per_s * (duration + WARM_UP).as_secs().clamp(1, 10)
 }
 
-async fn hub(kind: Kind) -> Outcome<Hub> {
-    Hub::start(kind != Kind::Wasm).await
+/// Builds an app, and starts a node that can run it. Returns the node and the app's folder.
+async fn prepare(kind: Kind, job: Job, batch: usize) -> Outcome<(Hub, PathBuf)> {
+    let mut servers = Servers::new()?;
+    let folder = servers.root().join("app");
+    let options = toolchain::install_worker(kind)?;
+    apps::write(&folder, kind, job, batch)?;
+    servers.environment.extend(toolchain::compile(&folder, kind, job)?);
+    Ok((Hub::start_with(servers, &options).await?, folder))
 }
 
 /// The first call of an app of which no worker runs: each of a fresh app, as a deployment leaves it (its files
@@ -44,9 +57,7 @@ async fn hub(kind: Kind) -> Outcome<Hub> {
 /// # Errors
 /// When an app can't be deployed or called.
 pub async fn cold(kind: Kind) -> Outcome<Measured> {
-    let mut hub = hub(kind).await?;
-    let folder = hub.cluster.servers.root().join("app");
-    apps::write(&folder, kind, Job::Hello, 1)?;
+    let (mut hub, folder) = prepare(kind, Job::Hello, 1).await?;
     let mut tally = Tally::new()?;
     for number in 0..starts(kind) {
         let app = format!("cold-{number}");
@@ -70,9 +81,7 @@ pub async fn cold(kind: Kind) -> Outcome<Measured> {
 /// # Errors
 /// When it can't be deployed, or no call succeeds.
 pub async fn warm(kind: Kind, duration: Duration) -> Outcome<Measured> {
-    let mut hub = hub(kind).await?;
-    let folder = hub.cluster.servers.root().join("app");
-    apps::write(&folder, kind, Job::Hello, 1)?;
+    let (mut hub, folder) = prepare(kind, Job::Hello, 1).await?;
     hub.deploy("warm", &folder).await?;
     let caller = Caller::new(hub.http, "/apps/warm/api/hello");
     let load = Load { bytes: 0, duration, flight: Flight::Eager };
@@ -84,9 +93,7 @@ pub async fn warm(kind: Kind, duration: Duration) -> Outcome<Measured> {
 /// # Errors
 /// When it doesn't begin.
 pub async fn trigger(kind: Kind, batch: usize, duration: Duration) -> Outcome<Measured> {
-    let mut hub = hub(kind).await?;
-    let folder = hub.cluster.servers.root().join("app");
-    apps::write(&folder, kind, Job::Take, batch)?;
+    let (mut hub, folder) = prepare(kind, Job::Take, batch).await?;
     let records = fill(&hub.cluster.client, RECORD_BYTES, backlog(kind, duration)).await?;
     hub.deploy("take", &folder).await?;
     let begun = Instant::now();
@@ -101,13 +108,16 @@ pub async fn trigger(kind: Kind, batch: usize, duration: Duration) -> Outcome<Me
     let begun = Instant::now();
     let before = taken(&hub).await?;
     let mut now = before;
-    while begun.elapsed() < duration && now < records {
+    // With large batches, a short measurement can pass without a checkpoint. It then lasts until the next checkpoint.
+    while now < records && begun.elapsed() < if now == before { BEGIN_MAX } else { duration } {
         sleep(PROGRESS_POLL_INTERVAL).await;
         now = taken(&hub).await?;
     }
     let seconds = begun.elapsed().as_secs_f64();
     let count = (now - before) as f64;
     let cpu = hub.cluster.servers.cpu_seconds()? - cpu_before;
+    // Checkpoints also move past records whose invocations have failed.
+    hub.check_no_failures("take").await?;
     if count == 0.0 {
         return Err(
             format!("the function took {before} records before it was measured, and none then").into()

@@ -1,8 +1,7 @@
 //! Fleetline with its real-time tier and functions: one node, and what callers of it need.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 use std::time::Duration;
 
 use fleetline_cli::{Call, ContextArgs, HubArgs, Rest};
@@ -18,7 +17,7 @@ use super::clients::Clients;
 use super::publisher::{Entrance, Publisher};
 use super::websocket::Opening;
 use crate::fleetline::{self, Cluster, partitions};
-use crate::process::Servers;
+use crate::process::{Servers, beside};
 use crate::{Outcome, stamp};
 
 /// The realtime hub.
@@ -45,18 +44,23 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// Starts it; with `workers` it can run functions in Python and Node.
+    /// Starts a node that runs only WebAssembly functions.
     ///
     /// # Errors
-    /// When the node or what its workers need can't be had.
-    pub async fn start(workers: bool) -> Outcome<Hub> {
-        let more = if workers {
-            vec!["--workers".to_owned(), install_workers()?.display().to_string()]
-        } else {
-            Vec::new()
-        };
+    /// When the node doesn't start.
+    pub async fn start() -> Outcome<Hub> {
+        Hub::start_with(Servers::new()?, &[]).await
+    }
+
+    /// Starts a node as a process of `servers`, with further options of `serve`.
+    ///
+    /// # Errors
+    /// When the node doesn't start.
+    pub async fn start_with(servers: Servers, options: &[String]) -> Outcome<Hub> {
+        let binary = beside("fleetline")?;
         let listeners = ["--http-plain-listen", "--mqtt-plain-listen", "--https-listen"];
-        let mut cluster = fleetline::start_with(1, partitions(), &listeners, &more).await?;
+        let mut cluster =
+            fleetline::start_binary(servers, &binary, 1, partitions(), &listeners, options).await?;
         let [http, mqtt, https] = [0, 1, 2].map(|at| cluster.listeners[0][at].parse());
         let connection = realtime_connection(&cluster.context, &mut cluster.servers).await?;
         let key = AccessKey::new(&connection.access_key.ok_or("no access key")?)?;
@@ -117,6 +121,16 @@ impl Hub {
         Ok(())
     }
 
+    /// Checks the status of an app with one function.
+    ///
+    /// # Errors
+    /// When an invocation has failed.
+    pub async fn check_no_failures(&mut self, app: &str) -> Outcome<()> {
+        let status = self.rest.call(Call::new(Method::GET, &["functions", "apps", app])).await?.json()?;
+        let function = &status["functions"][0];
+        if function["failures"] == 0 { Ok(()) } else { Err(format!("invocations failed: {function}").into()) }
+    }
+
     /// Deploys the function app in a folder.
     ///
     /// # Errors
@@ -132,7 +146,7 @@ impl Hub {
 /// # Errors
 /// When one can't connect.
 pub async fn broadcast(count: usize, bytes: usize) -> Outcome<(Servers, Broadcast<Publisher>)> {
-    let hub = Hub::start(false).await?;
+    let hub = Hub::start().await?;
     let clients = Clients::open(hub.http, &hub.opening().into(), count).await?;
     let entrance = Entrance::Request(hub.request(&stamp::text(bytes)));
     let publisher = Publisher::open(hub.http, &entrance).await?;
@@ -151,19 +165,4 @@ async fn realtime_connection(context: &Path, servers: &mut Servers) -> Outcome<C
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     Err("the node names no realtime hubs".into())
-}
-
-/// The folder with what Python and Node functions need. `broker/services/workers/setup.sh` makes it and does nothing when it
-/// is there.
-fn install_workers() -> Outcome<PathBuf> {
-    let build = std::env::current_exe()?.with_file_name("..").canonicalize()?;
-    let script = build.join("../broker/services/workers/setup.sh");
-    let folder = build.join("workers");
-    let output = Command::new(&script).arg(&folder).output();
-    let output = output.map_err(|error| format!("{}: {error}", script.display()))?;
-    if output.status.success() {
-        Ok(folder)
-    } else {
-        Err(format!("workers: {}", String::from_utf8_lossy(&output.stderr).trim()).into())
-    }
 }

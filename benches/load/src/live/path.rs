@@ -51,7 +51,7 @@ pub enum By {
 /// # Errors
 /// When nothing arrives at any rate.
 pub async fn measure(by: By, duration: Duration) -> Outcome<Measured> {
-    let mut hub = Hub::start(false).await?;
+    let mut hub = Hub::start().await?;
     match by {
         By::Function => {
             let folder = hub.cluster.servers.root().join("app");
