@@ -23,10 +23,20 @@ const RETURN: &str = "$return";
 /// The trigger metadata that holds a time.
 const TIMES: [&str; 4] = ["EnqueuedTimeUtc", "InsertionTime", "ExpirationTime", "NextVisibleTime"];
 
+/// A value in a request.
+#[derive(serde::Serialize)]
+#[serde(untagged)]
+enum Encoded<'a> {
+    /// Keeps its text, and so the order of its members and the precision of its numbers.
+    Object(&'a RawValue),
+    Other(Json),
+}
+
 /// The body of the request that runs `invocation`. `now` is the current time in ISO 8601.
 #[must_use]
 pub fn request(invocation: &Invocation, now: &str) -> Bytes {
-    let mut data = Map::new();
+    let mut data = BTreeMap::new();
+    let mut given = BTreeMap::new();
     let mut metadata = Map::new();
     let mut is_http = false;
     for (name, value) in &invocation.inputs {
@@ -44,11 +54,11 @@ pub fn request(invocation: &Invocation, now: &str) -> Bytes {
             continue;
         }
         let value = match (TIMES.contains(&name.as_str()), value) {
-            (true, Value::Text(time)) => json!(time),
-            (true, Value::Json(time)) => serde_json::from_slice(time).unwrap_or_default(),
+            (true, Value::Text(time)) => Encoded::Other(json!(time)),
+            (true, Value::Json(time)) => Encoded::Other(serde_json::from_slice(time).unwrap_or_default()),
             _ => encode(value),
         };
-        metadata.insert(name.clone(), value);
+        given.insert(name.clone(), value);
     }
     let system = json!({ "MethodName": invocation.function, "UtcNow": now, "RandGuid": invocation.id });
     metadata.insert("sys".to_owned(), system);
@@ -57,16 +67,21 @@ pub fn request(invocation: &Invocation, now: &str) -> Bytes {
         let retry = json!({ "RetryCount": retry.count, "MaxRetryCount": retry.max, "Exception": exception });
         metadata.insert("RetryContext".to_owned(), retry);
     }
-    Json::from_iter([("Data", data), ("Metadata", metadata)]).to_string().into()
+    given.extend(metadata.into_iter().map(|(name, value)| (name, Encoded::Other(value))));
+    let body = BTreeMap::from([("Data", data), ("Metadata", given)]);
+    serde_json::to_vec(&body).expect("all keys are strings").into()
 }
 
-fn encode(value: &Value) -> Json {
-    match value {
+fn encode(value: &Value) -> Encoded<'_> {
+    if let Value::Json(text) = value
+        && text.trim_ascii_start().starts_with(b"{")
+        && let Ok(object) = serde_json::from_slice(text)
+    {
+        return Encoded::Object(object);
+    }
+    Encoded::Other(match value {
         Value::Null => Json::Null,
-        Value::Json(text) => {
-            let object = serde_json::from_slice(text).map(Json::Object);
-            object.unwrap_or_else(|_| String::from_utf8_lossy(text).into())
-        }
+        Value::Json(text) => String::from_utf8_lossy(text).into(),
         Value::Bytes(bytes) => BASE64.encode(bytes).into(),
         Value::Http(message) => http_request(message),
         Value::Text(text) => quoted(&json!(text)),
@@ -76,7 +91,7 @@ fn encode(value: &Value) -> Json {
         Value::BytesList(list) => quoted(&list.iter().map(|bytes| BASE64.encode(bytes)).collect()),
         Value::IntList(list) => quoted(&json!(list)),
         Value::DoubleList(list) => quoted(&json!(list)),
-    }
+    })
 }
 
 fn quoted(value: &Json) -> Json {
@@ -216,8 +231,10 @@ mod tests {
             (Value::TextList(vec!["a".into()]), json!("[\"a\"]")),
             (Value::Bytes(vec![255].into()), json!("/w==")),
         ] {
-            assert_eq!(encode(&value), expected);
+            assert_eq!(json!(encode(&value)), expected);
         }
+        let exact = r#"{"b":123456789012345678901234567890,"a":1.10}"#;
+        assert_eq!(serde_json::to_string(&encode(&Value::Json(exact.into()))).unwrap(), exact);
     }
 
     fn read(body: &str) -> Result<(InvocationResult, Vec<String>), ConvertError> {

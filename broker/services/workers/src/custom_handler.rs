@@ -153,6 +153,8 @@ enum RequestError {
     Http(#[from] http::Error),
     #[error("{}", http_proxy::INVALID_TARGET)]
     Path,
+    #[error("the request's path has an encoded slash")]
+    EncodedSlash,
     #[error("it has {size} bytes, allowed are {most}")]
     TooLarge { size: usize, most: usize },
 }
@@ -160,6 +162,10 @@ enum RequestError {
 /// The caller's own request, for `enableForwardingHttpRequest`.
 fn forwarded_request(message: &HttpMessage) -> Result<Request<Bytes>, RequestError> {
     let url: Uri = message.url.parse().map_err(http::Error::from)?;
+    // Many servers decode a path before they route it, and would run a function whose key the node hasn't checked.
+    if url.path().contains("%2F") || url.path().contains("%2f") {
+        return Err(RequestError::EncodedSlash);
+    }
     let target = url.path_and_query().map_or("/", |target| target.as_str());
     let (prefix, target) = http_proxy::split_target(target).ok_or(RequestError::Path)?;
     let mut request = Request::builder().method(message.method.as_str()).uri(target);
@@ -173,7 +179,7 @@ fn forwarded_request(message: &HttpMessage) -> Result<Request<Bytes>, RequestErr
     })?;
     let headers = request.headers_mut();
     http_proxy::rewrite_headers(headers);
-    http_proxy::replace_header(headers, "x-forwarded-prefix", prefix);
+    http_proxy::replace_header(headers, "x-forwarded-prefix", &prefix);
     // The node has read the whole body.
     headers.remove(header::EXPECT);
     headers.remove(header::CONTENT_LENGTH);
@@ -202,4 +208,19 @@ fn relayed(response: Response<Bytes>) -> InvocationResult {
 fn failure(message: String) -> InvocationResult {
     let outcome = Outcome::Failure(FunctionError { message, ..FunctionError::default() });
     InvocationResult { outcome, outputs: Vec::new(), returned: None }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_with_an_encoded_slash_is_not_forwarded() {
+        let get = |target: &str| {
+            let url = format!("https://hub.example{target}");
+            forwarded_request(&HttpMessage { method: "GET".to_owned(), url, ..HttpMessage::default() })
+        };
+        assert!(matches!(get("/api/a%2Fb"), Err(RequestError::EncodedSlash)));
+        assert_eq!(get("/apps/x/api/a?b=%2F").unwrap().uri(), "/api/a?b=%2F");
+    }
 }

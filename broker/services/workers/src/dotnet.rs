@@ -6,6 +6,9 @@ use std::path::{Path, PathBuf};
 use crate::executable;
 use crate::function_json::{files, read_json};
 
+/// The kind of apps that include the runtime. It is a separate kind, because nodes without .NET can run it.
+pub(crate) const SELF_CONTAINED: &str = "dotnet-self-contained";
+
 /// The worker's entry point, according to the app's `worker.config.json`.
 pub(crate) enum Entry {
     /// A program that includes the runtime.
@@ -17,14 +20,22 @@ pub(crate) enum Entry {
 impl Entry {
     pub(crate) fn read(root: &Path) -> Result<Self, String> {
         let config = read_json(&root.join("worker.config.json"))?;
-        let text = |key: &str| config["description"][key].as_str().unwrap_or_default();
         let missing = |name: &str| format!("worker.config.json names {name:?}, which is not in the app");
-        if let Some(name) = text("defaultExecutablePath").strip_prefix("{WorkerRoot}") {
+        if let Some(name) = own_program(&config) {
             return executable::of_app(root, name)?.map(Self::SelfContained).ok_or_else(|| missing(name));
         }
-        let name = text("defaultWorkerPath");
+        let name = config["description"]["defaultWorkerPath"].as_str().unwrap_or_default();
         if root.join(name).is_file() { Ok(Self::Assembly(name.to_owned())) } else { Err(missing(name)) }
     }
+}
+
+/// Whether the app names a program of its own instead of `dotnet`.
+pub(crate) fn is_self_contained(root: &Path) -> bool {
+    read_json(&root.join("worker.config.json")).is_ok_and(|config| own_program(&config).is_some())
+}
+
+fn own_program(config: &serde_json::Value) -> Option<&str> {
+    config["description"]["defaultExecutablePath"].as_str()?.strip_prefix("{WorkerRoot}")
 }
 
 /// The directory with the program `dotnet` and its runtimes.

@@ -41,7 +41,7 @@ const SPARE_MESSAGES: usize = 16;
 /// Random bytes of a secret.
 const SECRET_BYTES: usize = 32;
 /// Streams without headers whose first message is read at a time, and how long that message may take.
-const MOST_UNIDENTIFIED: usize = 4;
+const MOST_UNIDENTIFIED: usize = 16;
 const HELLO_LIMIT: std::time::Duration = std::time::Duration::from_secs(30);
 const ID_HEADER: &str = "fleetline-worker";
 const SECRET_HEADER: &str = "fleetline-secret";
@@ -262,8 +262,11 @@ impl Shared {
         if self.expected.lock().is_empty() {
             return None;
         }
-        let _turn = self.unidentified.acquire().await.ok()?;
-        let message = tokio::time::timeout(HELLO_LIMIT, inbound.message()).await.ok()?.ok()??;
+        let first = async {
+            let _turn = self.unidentified.acquire().await.ok()?;
+            inbound.message().await.ok()?
+        };
+        let message = tokio::time::timeout(HELLO_LIMIT, first).await.ok()??;
         let Content::StartStream(start) = message.content? else { return None };
         start.worker_id.split_once('-').map(|(id, secret)| (id.to_owned(), secret.to_owned()))
     }

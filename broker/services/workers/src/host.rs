@@ -8,10 +8,12 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use fleetline_worker::LogLevel;
+use parking_lot::Mutex;
 
 use crate::cgroup;
 use crate::custom_handler::{Port, Protection};
 use crate::disk_limit::{self, Used};
+use crate::dotnet;
 use crate::file_access::{self, FileAccess, Scratch};
 use crate::grpc_server::{GrpcServer, Ticket, random_hex};
 use crate::language::Language;
@@ -48,6 +50,8 @@ pub(crate) struct Host {
     network: Network,
     port_rules: PortRules,
     handler_ports: Protection,
+    /// The ports of the node that apps need, which may lie in the range for handlers.
+    open_ports: Mutex<Vec<u16>>,
     runtimes: Runtimes,
     _scratch: Scratch,
     /// File permissions keep workers out of the node's data directory (`shared_temp`).
@@ -104,6 +108,7 @@ impl Workers {
         let watch = Arc::new(Watch::default());
         tokio::spawn(memory_limit::run(Arc::downgrade(&watch)));
         let host = Host {
+            open_ports: Mutex::new(vec![gate.address().port()]),
             options,
             gate,
             watch,
@@ -124,6 +129,7 @@ impl Workers {
     /// Lets apps connect to these ports of the node, which must authenticate their clients.
     pub fn open_ports(&self, ports: &[u16]) {
         self.host.network.open(ports);
+        self.host.open_ports.lock().extend(ports);
     }
 
     /// Makes the workers that start from now on trust the hub's CAs. This call blocks.
@@ -135,7 +141,10 @@ impl Workers {
     #[must_use]
     pub fn kinds(&self) -> Vec<Arc<dyn WorkerKind>> {
         let installed = Language::ALL.into_iter().filter(|language| self.host.runtimes.has(*language));
-        installed.map(|language| self.kind(language)).collect()
+        let host = Arc::clone(&self.host);
+        let self_contained: Arc<dyn WorkerKind> =
+            Arc::new(Kind { host, language: Language::Dotnet, is_self_contained: true });
+        installed.map(|language| self.kind(language)).chain([self_contained]).collect()
     }
 
     /// Apps in Python.
@@ -169,23 +178,26 @@ impl Workers {
     }
 
     fn kind(&self, language: Language) -> Arc<dyn WorkerKind> {
-        Arc::new(Kind { host: Arc::clone(&self.host), language })
+        Arc::new(Kind { host: Arc::clone(&self.host), language, is_self_contained: false })
     }
 }
 
 struct Kind {
     host: Arc<Host>,
     language: Language,
+    is_self_contained: bool,
 }
 
 #[async_trait]
 impl WorkerKind for Kind {
     fn name(&self) -> &'static str {
-        self.language.name()
+        if self.is_self_contained { dotnet::SELF_CONTAINED } else { self.language.name() }
     }
 
     fn fits(&self, app: &AppFolder) -> bool {
         Language::of(app) == Ok(self.language)
+            && (self.language != Language::Dotnet
+                || dotnet::is_self_contained(&app.root) == self.is_self_contained)
     }
 
     async fn start(&self, app: AppFolder, logs: Arc<dyn LogSink>) -> Result<Arc<dyn Worker>, WorkerError> {
@@ -341,10 +353,11 @@ impl Host {
         let of_node = if language.has_launcher() {
             closed.rules
         } else {
+            self.port_rules.warn_of_multipath();
             Some(self.port_rules.closing(port_rules::strict(&closed.ports, &app.settings))?)
         };
-        let of_handlers =
-            self.handler_ports.reserved().map(|ports| self.port_rules.closing(ports)).transpose()?;
+        let reserved = self.handler_ports.reserved(&self.open_ports.lock());
+        let of_handlers = reserved.map(|ports| self.port_rules.closing(ports)).transpose()?;
         Ok(of_node.into_iter().chain(of_handlers).collect())
     }
 

@@ -46,15 +46,20 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
 ///
 /// Returns `None` if the path has a `.` or `..` segment. The worker might resolve that path to another function than
 /// the one whose key the node has checked.
-pub(crate) fn split_target(target: &str) -> Option<(&str, String)> {
-    let path = target.split('?').next().unwrap_or_default();
+pub(crate) fn split_target(target: &str) -> Option<(String, String)> {
+    let (path, query) = target.split_at(target.find('?').unwrap_or(target.len()));
     let decoded = path.to_ascii_lowercase().replace("%2e", ".").replace("%2f", "/").replace("%5c", "/");
     if decoded.split(['/', '\\']).any(|segment| matches!(segment, "." | "..")) {
         return None;
     }
-    let app = path.strip_prefix("/apps/").and_then(|rest| rest.split('/').next());
-    let (prefix, rest) = target.split_at(app.map_or(0, |app| "/apps/".len() + app.len()));
-    Some((prefix, format!("/{}", rest.trim_start_matches('/'))))
+    // The node ignores empty segments when it chooses the function.
+    let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
+    let (prefix, route) = match segments.as_slice() {
+        ["apps", app, route @ ..] => (format!("/apps/{app}"), route),
+        route => (String::new(), route),
+    };
+    let slash = if path.ends_with('/') && !route.is_empty() { "/" } else { "" };
+    Some((prefix, format!("/{}{slash}{query}", route.join("/"))))
 }
 
 /// The error message for a target that [`split_target`] rejects.
@@ -66,9 +71,14 @@ mod tests {
 
     #[test]
     fn the_prefix_is_removed_and_dot_segments_are_rejected() {
-        assert_eq!(split_target("/apps/a/api/b?c=/../"), Some(("/apps/a", "/api/b?c=/../".to_owned())));
-        assert_eq!(split_target("/apps/a?b"), Some(("/apps/a", "/?b".to_owned())));
-        assert_eq!(split_target("/api/a.b"), Some(("", "/api/a.b".to_owned())));
+        for (target, prefix, rest) in [
+            ("/apps/a/api/b?c=/../", "/apps/a", "/api/b?c=/../"),
+            ("/apps/a?b", "/apps/a", "/?b"),
+            ("//apps/a/api//b/", "/apps/a", "/api/b/"),
+            ("/api/a.b", "", "/api/a.b"),
+        ] {
+            assert_eq!(split_target(target), Some((prefix.to_owned(), rest.to_owned())));
+        }
         for target in ["/api/a/../b", "/api/a/%2E%2e/b", "/api/a/..%2Fb"] {
             assert_eq!(split_target(target), None, "{target}");
         }

@@ -29,7 +29,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::http_proxy::{INVALID_TARGET, remove_hop_by_hop, replace_header, rewrite_headers, split_target};
 use crate::language::Language;
@@ -46,6 +46,8 @@ const LAST_WAIT: Duration = Duration::from_millis(250);
 /// How long a function that has returned may take to start its response. A function that returns nothing never starts
 /// it.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
+/// How long a result may take after a 4xx response of ASP.NET Core, before the invocation is cancelled.
+const CANCEL_WAIT: Duration = Duration::from_secs(1);
 
 /// The address of a worker's HTTP server. The app controls this value, so only loopback addresses are accepted.
 pub(crate) fn address(uri: &str) -> Result<SocketAddr, String> {
@@ -107,6 +109,7 @@ impl Session {
                 }
             }
         };
+        let mut rejected = None;
         if let Some(id) = aspnet_id.filter(|_| outcome.is_none()) {
             match &head {
                 // ASP.NET Core also sends an empty 200 when the function has thrown.
@@ -117,6 +120,7 @@ impl Session {
                     }
                     outcome = Some(ended);
                 }
+                Some(response) if response.status().is_client_error() => rejected = Some(id),
                 Some(_) => {}
                 // A closed connection doesn't cancel the function's token.
                 None => self.cancel(id),
@@ -130,6 +134,9 @@ impl Session {
         loop {
             if !is_open {
                 connection.0.abort();
+                if let Some(id) = rejected.take().filter(|_| outcome.is_none()) {
+                    return self.result_after_rejection(id, result).await;
+                }
             }
             if (!is_open || Instant::now() >= deadline)
                 && let Some(outcome) = outcome.take()
@@ -145,6 +152,28 @@ impl Session {
                 () = sleep_until(deadline), if outcome.is_some() => {}
             }
         }
+    }
+
+    /// ASP.NET Core rejects some requests itself, and their invocations keep waiting for them. If such an invocation
+    /// reached its time limit, any caller could have the worker replaced.
+    async fn result_after_rejection(
+        &self,
+        id: String,
+        mut result: oneshot::Receiver<Result<InvocationResult, WorkerError>>,
+    ) -> Result<InvocationResult, WorkerError> {
+        // If the response was the function's own, its result follows at once.
+        if let Ok(ended) = timeout(CANCEL_WAIT, &mut result).await {
+            return ended.unwrap_or_else(|_| Err(ended_early()));
+        }
+        self.cancel(id.clone());
+        if let Ok(Ok(ended)) = timeout(ANSWER_WAIT, result).await
+            && (ended.is_err() || is_success(&ended))
+        {
+            return ended;
+        }
+        let refused = Err(WorkerError::Refused("ASP.NET Core has rejected the request".to_owned()));
+        self.answer(&id, refused.clone());
+        refused
     }
 }
 
@@ -250,11 +279,10 @@ fn for_worker(mut request: Request<StreamBody>, address: SocketAddr, id: &str) -
 
 /// ASP.NET Core routes requests itself, and takes the caller's URL and address from headers.
 fn for_aspnet(request: &mut Request<StreamBody>) -> Option<()> {
-    let uri = request.uri().clone();
-    let (prefix, target) = split_target(uri.path_and_query()?.as_str())?;
+    let (prefix, target) = split_target(request.uri().path_and_query()?.as_str())?;
     *request.uri_mut() = target.parse().ok()?;
     let caller = request.extensions().get::<IpAddr>().map(IpAddr::to_string).unwrap_or_default();
-    replace_header(request.headers_mut(), "x-forwarded-prefix", prefix);
+    replace_header(request.headers_mut(), "x-forwarded-prefix", &prefix);
     replace_header(request.headers_mut(), "x-forwarded-for", &caller);
     Some(())
 }

@@ -82,8 +82,8 @@ impl Runtimes {
             Language::Python => executable::of_node(&self.options.python).is_some(),
             Language::Node => self.node.is_some() && self.options.node_modules.is_dir(),
             Language::Java => self.java_home.is_some() && java::is_installed(&self.java_packages()),
-            // A self-contained C# app brings its runtime.
-            Language::Dotnet | Language::Custom => true,
+            Language::Dotnet => self.dotnet.is_some(),
+            Language::Custom => true,
         }
     }
 
@@ -188,10 +188,8 @@ impl Runtimes {
         match dotnet::Entry::read(&command.root)? {
             dotnet::Entry::SelfContained(program) => command.program = program,
             dotnet::Entry::Assembly(assembly) => {
-                let installation = self.dotnet.as_ref().ok_or(
-                    "the .NET runtime is missing on this node: install the ASP.NET Core runtime so that `dotnet` is in \
-                     PATH or DOTNET_ROOT and restart the node, or publish the app with `--self-contained`",
-                )?;
+                let installation =
+                    self.dotnet.as_ref().ok_or("`dotnet` is neither in DOTNET_ROOT nor in PATH")?;
                 // An SDK in the same directory is large, and not needed.
                 let runtime =
                     |reach: &FileAccess, path: &Path| reach.to_parts(path, &["dotnet", "host", "shared"]);

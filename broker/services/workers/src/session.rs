@@ -206,7 +206,7 @@ impl Session {
     }
 
     /// Answers a call, if it is still there.
-    fn answer(&self, id: &str, result: Result<InvocationResult, WorkerError>) {
+    pub(crate) fn answer(&self, id: &str, result: Result<InvocationResult, WorkerError>) {
         let call = self.calls.lock().remove(id);
         if let Some(call) = call {
             // The caller may have given up, so a failed send is ignored.

@@ -28,7 +28,7 @@ pub(super) fn choose(core: &Core, app: &AppFolder) -> Result<Arc<dyn WorkerKind>
 }
 
 fn check_level(kind: &str, level: u32) -> Result<(), FunctionsError> {
-    let is_new = matches!(Language::named(kind), Some(Language::Java | Language::Dotnet | Language::Custom));
+    let is_new = matches!(kind, "java" | "custom") || kind.starts_with("dotnet");
     if is_new && level < MORE_LANGUAGES_LEVEL {
         return Err(FunctionsError::Invalid(format!(
             "{kind} workers need feature level {MORE_LANGUAGES_LEVEL}, but the cluster is at level {level}: finish \
@@ -43,7 +43,7 @@ pub(super) fn missing(kind: &str, nodes: &str) -> String {
     let runtime = match kind {
         "wasm" => return format!("the WebAssembly runtime is unavailable on {nodes} (see the node's log)"),
         "java" => "install a JDK, ",
-        "dotnet-isolated" => "install the ASP.NET Core runtime, ",
+        "dotnet-isolated" => "install the ASP.NET Core runtime in PATH or DOTNET_ROOT, ",
         _ => "",
     };
     format!(
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn only_new_kinds_wait_for_level_3() {
-        for kind in ["java", "dotnet-isolated", "custom"] {
+        for kind in ["java", "dotnet-isolated", "dotnet-self-contained", "custom"] {
             assert!(check_level(kind, 2).unwrap_err().to_string().contains("feature level 3"));
             check_level(kind, 3).unwrap();
         }

@@ -72,9 +72,9 @@ impl Protection {
         }
     }
 
-    /// The ports that must be closed to all apps.
-    pub(crate) fn reserved(self) -> Option<Vec<u16>> {
-        (self != Self::SocketFilter).then(|| RESERVED.collect())
+    /// The ports that must be closed to all apps. The node itself listens on `open`.
+    pub(crate) fn reserved(self, open: &[u16]) -> Option<Vec<u16>> {
+        (self != Self::SocketFilter).then(|| RESERVED.filter(|port| !open.contains(port)).collect())
     }
 }
 
@@ -239,4 +239,16 @@ fn admit(listeners: &[Socket], source: Option<u16>) -> io::Result<()> {
         keep_bytes(0),
     ];
     listeners.iter().try_for_each(|listener| listener.attach_filter(&program))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_ports_that_need_it_are_reserved() {
+        assert_eq!(Protection::SocketFilter.reserved(&[]), None);
+        let reserved = Protection::Reserved.reserved(&[64_001]).unwrap();
+        assert_eq!(reserved[..2], [64_000, 64_002]);
+    }
 }
