@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Builds the .NET cases and the examples of docs/dotnet.md into target/interop/dotnet. Does nothing if they are current.
+# Builds the .NET cases, the apps in apps/ and the examples of docs/dotnet.md into target/interop/dotnet. Does nothing if
+# they are current. `build.sh APP OUT` only publishes the project in the absolute path APP, and prints the path of `dotnet`.
 #
 # The SDK is the installed .NET 10 SDK, or else comes from conda-forge. Packages come from NuGet, or only from the
 # folder that FLEETLINE_NUGET_PACKAGES names.
@@ -20,7 +21,10 @@ built=$home/built
 export DOTNET_CLI_TELEMETRY_OPTOUT=1 DOTNET_NOLOGO=1 DOTNET_CLI_WORKLOAD_UPDATE_NOTIFY_DISABLE=1 DOTNET_CLI_UI_LANGUAGE=en
 export DOTNET_GENERATE_ASPNET_CERTIFICATE=false DOTNET_SYSTEM_GLOBALIZATION_INVARIANT=1
 
+only_app=${1:-}
+
 skip() {
+  if [ -n "$only_app" ]; then echo "$1" >&2; exit 1; fi
   rm -rf "$built"
   echo "setup: no .NET cases: $1" >&2
   echo "$1" >"$home/missing"
@@ -71,12 +75,40 @@ restore() {
 # compile PROJECT FOLDER
 compile() { "$dotnet" build "$1" --no-restore --output "$2" --verbosity quiet --disable-build-servers >&2; }
 
+# publish APP FOLDER
+publish() {
+  restore "$1"
+  "$dotnet" publish "$1" --configuration Release --no-restore --output "$2" --verbosity quiet --disable-build-servers >&2
+}
+
+# Publishes each app that has changed. An app can include the binding attributes of apps/functions.
+publish_apps() {
+  local app name sum
+  ln -sfn "$dotnet" "$built/dotnet"
+  rm -rf "$built/apps"
+  cp -r "$source/apps" "$built"
+  for app in "$built"/apps/*/; do
+    name=$(basename "$app")
+    sum=$(find "$app" "$dotnet" "$built/Directory.Build.props" "$built"/apps/{.editorconfig,functions/*Binding*.cs} -maxdepth 1 -type f -exec sha256sum {} + | sort | sha256sum)
+    if [ "$(cat "$built/published/$name.made_of" 2>/dev/null)" = "$sum" ]; then continue; fi
+    echo "setup: the C# app $name" >&2
+    rm -rf "$built/published/$name"{,.made_of}
+    publish "$app" "$built/published/$name"
+    echo "$sum" >"$built/published/$name.made_of"
+  done
+}
+
 find_sdk
+if [ -n "$only_app" ]; then
+  publish "$only_app" "$2"
+  echo "$dotnet"
+  exit 0
+fi
 made_of=$({ echo "$dotnet"; cat "$source"/{build.sh,.editorconfig,Directory.Build.props} "$source"/cases/*.cs*; sed -n '/^```/,/^```/p' "$page"; } | sha256sum)
-if [ "$(cat "$built/.made_of" 2>/dev/null)" = "$made_of" ]; then exit 0; fi
+if [ "$(cat "$built/.made_of" 2>/dev/null)" = "$made_of" ]; then publish_apps; exit 0; fi
 
 echo "setup: cases in C#" >&2
-rm -rf "$built" "$home/missing"
+rm -rf "$built"/{.made_of,interop,bin,cases,examples} "$home/missing"
 mkdir -p "$built/examples"
 # The build works on a copy, because it writes next to the sources. The examples get the same analyzers as the cases.
 cp -r "$source"/{.editorconfig,Directory.Build.props,cases} "$built"
@@ -91,3 +123,4 @@ done
 printf '#!/usr/bin/env bash\nDOTNET_SYSTEM_GLOBALIZATION_INVARIANT=1 exec %q %q "$@"\n' "$dotnet" "$built/bin/Cases.dll" >"$built/interop"
 chmod +x "$built/interop"
 echo "$made_of" >"$built/.made_of"
+publish_apps

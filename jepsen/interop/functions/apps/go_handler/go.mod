@@ -1,0 +1,3 @@
+module fleetline/handler
+
+go 1.24
