@@ -244,6 +244,7 @@ for job in "${jobs[@]}"; do wait "$job"; done
 # What functions run with, and what `fleetline demo` shows.
 examples/flights/prepare.sh >&2
 jepsen/interop/functions/build_apps.sh >&2
+benches/load/src/live/apps/build.sh check >&2
 
 # The WebAssembly app: its component, made by the tool of the samples, beside the folders of its functions.
 wasm_source=jepsen/interop/functions/apps/wasm
