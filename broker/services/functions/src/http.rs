@@ -178,6 +178,11 @@ impl HttpMount for Functions {
     }
 }
 
+/// Whether `fleetline functions start` runs this app from a local directory.
+fn is_local(app: &App) -> bool {
+    app.revision.starts_with(LOCAL_REVISION)
+}
+
 fn begins(path: &str, prefix: &str) -> bool {
     path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
@@ -195,7 +200,6 @@ impl Functions {
     /// local development.
     fn app_at(&self, host: &str) -> Option<Arc<App>> {
         let label = host.split(['.', ':']).next().unwrap_or_default();
-        let is_local = |app: &App| app.revision.starts_with(LOCAL_REVISION);
         // This also runs for each request of a device, so most hosts must return here.
         if !self.any_app(|app| app.name.eq_ignore_ascii_case(label) || is_local(app)) {
             return None;
@@ -242,7 +246,8 @@ impl Functions {
                 let settings = self.core.devices.settings();
                 tokens::withhold(&mut request.headers, &settings);
                 let is_own = owner.is_some_and(|owner| owner.name == app.name);
-                let is_apart = !is_own && !settings.access.trusted_apps.contains(&app.name);
+                let is_apart =
+                    !is_own && !is_local(&app) && !settings.access.trusted_apps.contains(&app.name);
                 drop(settings);
                 let cors = Cors::of(&app, &request.headers);
                 let answer = match (sandbox::check(&request.headers), cors.preflight(&app, &request)) {

@@ -5,7 +5,7 @@
 //! (Content Security Policy 3, `sandbox`), and loses the headers that reach beyond its own path. Under its own host
 //! name an app has its own origin, and needs none of this.
 //!
-//! The apps that the setting `access` lists in `trustedApps` are exempt.
+//! The apps that the setting `access` lists in `trustedApps` are exempt, and so is the app under local development.
 
 use fleetline_hub::http::mount::Body;
 use http::{HeaderMap, HeaderValue, Response, header};

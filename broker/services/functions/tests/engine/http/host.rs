@@ -100,7 +100,8 @@ async fn a_local_app_answers_under_every_host_name() {
     std::fs::write(folder.path().join("functions.json"), functions().to_string()).unwrap();
     let task = tokio::spawn(web.tier.clone().run_local("dev", folder.path().to_owned(), Arc::new(|_| {})));
     rig.world.until(|| web.tier.owns("localhost:7071", "/api/hello/anna")).await;
-    assert_eq!(web.call("GET", "/api/hello/anna", &[("host", "localhost:7071")], "").await.status, 204);
+    let reply = web.call("GET", "/api/hello/anna", &[("host", "localhost:7071")], "").await;
+    assert_eq!((reply.status, reply.headers.get("content-security-policy")), (204, None));
     task.abort();
 }
 
