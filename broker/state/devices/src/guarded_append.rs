@@ -21,8 +21,8 @@ use crate::strict_decode;
 
 const HEAD_KIND: u8 = 0x44;
 const VERSION: u8 = 1;
-/// The maximum bytes of a guard's value, which is part of the entry's head.
-const VALUE_BYTES_MAX: usize = 1024;
+/// The maximum bytes of a guard's value, which is part of the entry's head. A head has less than 64 KiB.
+const VALUE_BYTES_MAX: usize = 60 << 10;
 
 /// Appends a batch if the change of a document succeeds.
 #[derive(Clone, PartialEq, Eq, Message)]
