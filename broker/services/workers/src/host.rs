@@ -353,7 +353,6 @@ impl Host {
         let of_node = if language.has_launcher() {
             closed.rules
         } else {
-            self.port_rules.warn_of_multipath();
             Some(self.port_rules.closing(port_rules::strict(&closed.ports, &app.settings))?)
         };
         let reserved = self.handler_ports.reserved(&self.open_ports.lock());

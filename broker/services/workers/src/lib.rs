@@ -48,6 +48,7 @@ mod runtimes;
 mod sandbox;
 mod session;
 mod shared_temp;
+mod socket_filter;
 mod start;
 mod trust;
 mod worker;

@@ -5,7 +5,6 @@
 //! ports, and port 80, on which clouds serve a machine's credentials at a link-local address.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 
@@ -27,22 +26,9 @@ pub(crate) fn strict(internal: &BTreeSet<u16>, settings: &BTreeMap<String, Strin
 #[derive(Default)]
 pub(crate) struct PortRules {
     kept: Mutex<BTreeMap<Vec<u16>, Ports>>,
-    warned: OnceLock<()>,
 }
 
 impl PortRules {
-    /// Warns once if apps can use Multipath TCP, which Landlock doesn't restrict. This call blocks.
-    pub(crate) fn warn_of_multipath(&self) {
-        self.warned.get_or_init(|| {
-            if std::fs::read("/proc/sys/net/mptcp/enabled").is_ok_and(|value| value.starts_with(b"1")) {
-                tracing::warn!(
-                    "C# apps and custom handlers can reach this node's internal ports with Multipath TCP; if you \
-                     don't trust them, run `sysctl net.mptcp.enabled=0`"
-                );
-            }
-        });
-    }
-
     /// The rules that close these ports. This call blocks.
     pub(crate) fn closing(&self, ports: Vec<u16>) -> Result<Ports, String> {
         let mut kept = self.kept.lock();

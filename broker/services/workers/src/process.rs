@@ -156,7 +156,14 @@ impl Process {
                 // It has ended already: that is found where its stream is waited for.
                 Ok(_) | Err(rustix::io::Errno::SRCH) => {}
                 // A lower hard limit of the node's own holds as well.
-                Err(rustix::io::Errno::PERM) => {}
+                Err(rustix::io::Errno::PERM)
+                    if rustix::process::getrlimit(resource).maximum.is_some_and(|own| own < bound) => {}
+                Err(rustix::io::Errno::PERM) => {
+                    static WARNED: std::sync::Once = std::sync::Once::new();
+                    WARNED.call_once(|| {
+                        tracing::warn!("can't set the resource limits of function workers: a root node needs CAP_SYS_RESOURCE");
+                    });
+                }
                 Err(error) => return Err(error.into()),
             }
         }

@@ -28,6 +28,8 @@ use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
+use crate::socket_filter;
+
 /// The Landlock version that is requested where available. Only the first version is required.
 const WANTED: ABI = ABI::V10;
 
@@ -163,6 +165,9 @@ impl Confinement {
             RulesetStatus::NotEnforced => Err(io::Error::other("the kernel did not apply the app's sandbox")),
             RulesetStatus::PartiallyEnforced | RulesetStatus::FullyEnforced => Ok(()),
         }?;
+        if !self.ports.is_empty() {
+            socket_filter::apply();
+        }
         for ports in &self.ports {
             ports.0.try_clone()?.restrict_self().map_err(|error| io::Error::other(error.to_string()))?;
         }
@@ -363,5 +368,16 @@ mod tests {
         };
         assert_eq!(said(&open).await, b"connected\n");
         assert_eq!(said(&closed).await, b"");
+
+        let address = socket2::SockAddr::from(closed.local_addr().unwrap());
+        let other_ways = std::thread::spawn(move || {
+            use socket2::{Domain, Protocol, Socket, Type};
+            Confinement { ports, ..Confinement::default() }.enter().unwrap();
+            let multipath = Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::MPTCP));
+            let plain = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+            let fast_open = plain.send_to_with_flags(b"x", &address, libc::MSG_FASTOPEN);
+            [multipath.unwrap_err(), fast_open.unwrap_err()].map(|error| error.raw_os_error())
+        });
+        assert_eq!(other_ways.join().unwrap(), [Some(libc::EPROTONOSUPPORT); 2]);
     }
 }
