@@ -36,7 +36,7 @@ mod tests;
 
 pub use fleetline_settings::definitions::routing as setting;
 pub use message::{Message, Origin};
-pub use output::Output;
+pub use output::{Output, Scope};
 pub use position::Position;
 pub use rules::{Counts, FALLBACK_ROUTE, InvalidRule, RouteCount, Rules};
 pub use template::Template;

@@ -29,12 +29,27 @@ pub struct Output {
     pub is_last: bool,
     /// The name of the route that made it.
     pub route: Arc<str>,
+    /// The part of the message that it stands for.
+    pub scope: Scope,
     /// The JSON object that replaces the body, if the route has `select`.
     pub selected: Option<Bytes>,
     /// Added application properties. They replace the message's properties of the same name.
     pub enrichments: Vec<(String, String)>,
     /// Why the output can't be delivered. It must then become a dead letter.
     pub defect: Option<String>,
+}
+
+/// The part of a message that an output stands for. When a parked output is resent, the outputs of that part replace it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Scope {
+    /// The element with this index in the array that the route's `each` names.
+    Element(u32),
+    /// Everything that its route makes from the message.
+    #[default]
+    Route,
+    /// Everything that all routes of the endpoint make from the message.
+    Message,
 }
 
 impl Output {
@@ -46,6 +61,7 @@ impl Output {
             fingerprint: 0,
             is_last: true,
             route: "".into(),
+            scope: Scope::Route,
             selected: None,
             enrichments: Vec::new(),
             defect: None,

@@ -38,7 +38,7 @@ pub(crate) enum Outcome {
     /// The message matches a route without `select`.
     Unchanged,
     /// One JSON object for each output, with the index of its array element. The list is not empty.
-    Selected(Vec<(u32, Bytes)>),
+    Selected(Vec<(Option<u32>, Bytes)>),
     /// The message matches, but its outputs exceed a limit.
     Defect(String),
 }
@@ -103,7 +103,7 @@ impl Rule {
         let Some(each) = &self.parsed.each else {
             let selected = select.project(row, SELECTED_BYTES_MAX);
             return selected
-                .map_or_else(|| self.too_large(), |object| Outcome::Selected(vec![(0, object.into())]));
+                .map_or_else(|| self.too_large(), |object| Outcome::Selected(vec![(None, object.into())]));
         };
         if let Some(Value::Array(items)) = each.value(row).as_deref() {
             return self.select_items(select, row, items);
@@ -129,7 +129,7 @@ impl Rule {
             }
             let Some(object) = select.project(&row, room) else { return self.too_large() };
             room -= object.len();
-            objects.push((item, object.into()));
+            objects.push((Some(item), object.into()));
         }
         if objects.is_empty() { Outcome::NoMatch } else { Outcome::Selected(objects) }
     }

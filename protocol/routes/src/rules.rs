@@ -10,7 +10,7 @@ use crate::message::into_text;
 use crate::row::MessageRow;
 use crate::rule::{Outcome, Rule, stable_hash};
 use crate::setting::{BUILT_IN, BuiltIn, Enrichment, EnrichmentValue, Route, Routing, Source};
-use crate::{Message, Origin, Output};
+use crate::{Message, Origin, Output, Scope};
 
 /// The name under which the fallback route is counted.
 pub const FALLBACK_ROUTE: &str = "$fallback";
@@ -206,18 +206,18 @@ impl Sink<'_> {
                 self.has_unchanged = true;
                 // This output is the same for every route.
                 self.add_to_fingerprint(0, 0);
-                self.push(rule, None, None);
+                self.push(rule, Scope::Route, None, None);
             }
             Outcome::NoMatch | Outcome::Unchanged => {}
             Outcome::Selected(objects) => {
                 for (item, object) in objects {
-                    self.add_to_fingerprint(rule.identity, item);
-                    self.push(rule, Some(object), None);
+                    self.add_to_fingerprint(rule.identity, item.unwrap_or(0));
+                    self.push(rule, item.map_or(Scope::Route, Scope::Element), Some(object), None);
                 }
             }
             Outcome::Defect(reason) => {
                 self.add_to_fingerprint(rule.identity, u32::MAX);
-                self.push(rule, None, Some(reason));
+                self.push(rule, Scope::Route, None, Some(reason));
             }
         }
     }
@@ -243,7 +243,7 @@ impl Sink<'_> {
     }
 
     /// Adds an output. Beyond the limit, one output with a defect replaces all outputs of the message.
-    fn push(&mut self, rule: &Rule, selected: Option<Bytes>, defect: Option<String>) {
+    fn push(&mut self, rule: &Rule, scope: Scope, selected: Option<Bytes>, defect: Option<String>) {
         if self.is_full() {
             return;
         }
@@ -253,6 +253,7 @@ impl Sink<'_> {
             fingerprint: 0,
             is_last: true,
             route: rule.name.clone(),
+            scope,
             selected,
             enrichments: self.rules.enrich(self.row.twin),
             defect,
@@ -273,7 +274,8 @@ impl Sink<'_> {
             self.outputs.truncate(self.first);
             let reason =
                 format!("the routes make more than {OUTPUT_BYTES_MAX} bytes of outputs from this message");
-            output = Output { index: 0, selected: None, defect: Some(reason), ..output };
+            output =
+                Output { index: 0, scope: Scope::Message, selected: None, defect: Some(reason), ..output };
         }
         self.outputs.push(output);
     }

@@ -9,7 +9,7 @@ use fleetline_batch::RecordRef;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use crate::{Message, Origin, Output};
+use crate::{Message, Origin, Output, Scope};
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -114,7 +114,8 @@ impl TryFrom<StoredOutput> for Output {
             message,
             index: stored.index,
             fingerprint: stored.fingerprint.map_or(0, NonZeroU32::get),
-            // A parked output is resent alone.
+            // A parked output is resent alone. Its scope is stored next to it.
+            scope: Scope::default(),
             is_last: true,
             route: stored.route.into(),
             selected: stored.selected.map(|selected| selected.0),

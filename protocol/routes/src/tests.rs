@@ -9,7 +9,7 @@ use fleetline_types::{Offset, PartitionId, TimestampMs};
 use serde_json::{Value, json};
 
 use crate::setting::Routing;
-use crate::{Counts, Message, Origin, Output, Position, RouteCount, Rules, Template};
+use crate::{Counts, Message, Origin, Output, Position, RouteCount, Rules, Scope, Template};
 
 fn message(origin: Origin, record: &RecordRef<'_>) -> Message {
     let record = record.alone().unwrap();
@@ -238,7 +238,7 @@ fn the_outputs_of_all_routes_for_one_message_are_limited() {
     let enrichments = ["a", "b", "c"].map(enrichment);
     for rules in [copies(50), rules(json!({ "routes": [route], "enrichments": enrichments }), "e")] {
         let outputs = evaluate(&rules, &message).0;
-        assert_eq!((outputs.len(), outputs[0].index), (1, 0));
+        assert_eq!((outputs.len(), outputs[0].index, outputs[0].scope), (1, 0, Scope::Message));
         assert!(outputs[0].defect.as_ref().unwrap().contains("more than 8388608 bytes"));
     }
 }
@@ -330,6 +330,7 @@ fn the_stored_form_of_an_output_is_pinned() {
         index: 2,
         fingerprint: 9,
         is_last: true,
+        scope: Scope::Route,
         route: "r".into(),
         selected: Some("{}".into()),
         enrichments: vec![("k".to_owned(), "v".to_owned())],

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use fleetline_devices::after_restore::documents::Offsets;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
-use fleetline_routes::Output;
+use fleetline_routes::{Output, Scope};
 use fleetline_runtime::documents::{Versioned, hub_error};
 use fleetline_runtime::{Codec, Table};
 use fleetline_types::{PartitionId, mutant};
@@ -64,6 +64,8 @@ pub(crate) struct Parked {
     /// The output's position among the outputs of that record.
     pub(crate) index: u32,
     pub(crate) route: String,
+    #[serde(default)]
+    scope: Scope,
     /// The device ID, topic or partition key.
     pub(crate) key: String,
     pub(crate) enqueued_ms: u64,
@@ -86,6 +88,7 @@ impl Parked {
             offset: Some(output.message.offset.0),
             index: output.index,
             route: output.route.to_string(),
+            scope: output.scope,
             key: String::from_utf8_lossy(output.message.key()).into_owned(),
             enqueued_ms: output.message.enqueued.0,
             parked_ms: now_ms,
@@ -104,6 +107,16 @@ impl Parked {
             parked.output = None;
         }
         parked
+    }
+
+    /// Whether this parked message stands for an output of a new evaluation. The index can't tell, because a changed route or
+    /// twin shifts it.
+    pub(crate) fn stands_for(&self, output: &Output) -> bool {
+        match self.scope {
+            Scope::Element(_) => *output.route == *self.route && output.scope == self.scope,
+            Scope::Route => *output.route == *self.route,
+            Scope::Message => true,
+        }
     }
 
     /// Records a failed attempt, and schedules the next attempt or makes this a dead letter.

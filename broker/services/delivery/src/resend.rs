@@ -85,21 +85,11 @@ impl Resender {
 
     /// Returns the message if it stays parked. A failure of the endpoint doesn't count as an attempt.
     async fn resend(&self, pipeline: &Pipeline, mut parked: Parked) -> Result<Option<Parked>, Failure> {
-        let output = self.evaluate_again(pipeline, &parked).await?.or_else(|| parked.output.clone());
-        let outcome = match (output, &pipeline.target) {
-            (None, _) => Err(Failure::refused(
-                "the message was too large to keep, and the log or the routes no longer provide it",
-            )),
-            (Some(Output { defect: Some(defect), .. }), _) => Err(Failure::refused(defect)),
-            (Some(_), Target::Own(_)) => {
-                Err(Failure::refused("this kind of endpoint can't resend messages: replay the endpoint"))
-            }
-            (Some(output), Target::Batches(outlet)) => {
-                let outputs = [output];
-                let _permit = outlet.admit().await;
-                outlet.deliver(Batch { partition: self.partition, outputs: &outputs, is_resend: true }).await
-            }
-        };
+        let mut outputs = self.evaluate_again(pipeline, &parked).await?;
+        if outputs.is_empty() {
+            outputs.extend(parked.output.clone());
+        }
+        let outcome = self.deliver(&pipeline.target, &outputs).await;
         let Err(failure) = outcome else { return Ok(None) };
         let retry = match failure {
             Failure::Refused { .. } => Retry::Never,
@@ -113,17 +103,37 @@ impl Resender {
         Ok(Some(parked))
     }
 
-    /// The output as today's routes make it, if the log still has its record. A corrected route thereby repairs its dead letters.
-    async fn evaluate_again(&self, pipeline: &Pipeline, parked: &Parked) -> Result<Option<Output>, HubError> {
-        let Some(offset) = parked.offset.map(Offset) else { return Ok(None) };
+    async fn deliver(&self, target: &Target, mut outputs: &[Output]) -> Result<(), Failure> {
+        if outputs.is_empty() {
+            return Err(Failure::refused(
+                "the message was too large to keep, and the log or the routes no longer provide it",
+            ));
+        }
+        if let Some(defect) = outputs.iter().find_map(|output| output.defect.as_ref()) {
+            return Err(Failure::refused(defect));
+        }
+        let Target::Batches(outlet) = target else {
+            return Err(Failure::refused("this kind of endpoint can't resend messages: replay the endpoint"));
+        };
+        while !outputs.is_empty() {
+            let (batch, rest) = outputs.split_at(outlet.batch_len(outputs));
+            let _permit = outlet.admit().await;
+            outlet.deliver(Batch { partition: self.partition, outputs: batch, is_resend: true }).await?;
+            outputs = rest;
+        }
+        Ok(())
+    }
+
+    /// The outputs as today's routes make them, if the log still has their record. A corrected route thereby repairs its dead letters.
+    async fn evaluate_again(&self, pipeline: &Pipeline, parked: &Parked) -> Result<Vec<Output>, HubError> {
+        let Some(offset) = parked.offset.map(Offset) else { return Ok(Vec::new()) };
         let (hub, devices) = (self.endpoint.cluster.hub(), self.endpoint.cluster.devices());
         let mut page = Page::read(&*hub, self.partition, offset, 1, Duration::ZERO).await?;
         if page.skipped > 0 {
-            return Ok(None);
+            return Ok(Vec::new());
         }
         page.next = page.next.min(Offset(offset.0 + 1));
         let selection = Selector::new(&*devices, &pipeline.rules, &self.origin).select(&page, offset).await?;
-        let mut outputs = selection.outputs.into_iter();
-        Ok(outputs.find(|output| output.index == parked.index && *output.route == *parked.route))
+        Ok(selection.outputs.into_iter().filter(|output| parked.stands_for(output)).collect())
     }
 }

@@ -12,7 +12,8 @@ pub(crate) const DOCUMENTS: &[(&str, &str)] = &[
     (
         "route/parked/db/00000000000000000007-0000001",
         concat!(
-            r#"{"offset":7,"index":1,"route":"r","key":"d","enqueuedMs":2,"parkedMs":3,"reason":"why","failedMs":4,"#,
+            r#"{"offset":7,"index":1,"route":"r","scope":{"element":6},"#,
+            r#""key":"d","enqueuedMs":2,"parkedMs":3,"reason":"why","failedMs":4,"#,
             r#""attempts":2,"retries":1,"nextAttemptMs":5,"output":{"origin":"devices","partition":0,"offset":7,"#,
             r#""enqueuedMs":2,"key":"ZA==","timeMs":1,"flags":1,"system":[[1,"bQ=="]],"properties":[["YQ==","Yg=="]],"#,
             r#""body":"e30=","index":1,"fingerprint":9,"route":"r","selected":"e30=","enrichments":[["k","v"]],"defect":"why"}}"#,

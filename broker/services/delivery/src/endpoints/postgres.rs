@@ -33,9 +33,11 @@ const LINGER: Duration = Duration::from_millis(200);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts a transaction. The server ends the transaction of a frozen node, which would otherwise keep the position locked.
+/// Until then, the lock timeout makes the endpoint's health show the wait.
 /// A commit must be on disk before the checkpoint passes its rows, whatever the server's default is.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; \
     SET LOCAL statement_timeout = '90s'; \
+    SET LOCAL lock_timeout = '15s'; \
     SET LOCAL idle_in_transaction_session_timeout = '60s'; \
     SELECT set_config('synchronous_commit', 'local', true) WHERE current_setting('synchronous_commit') = 'off'";
 
@@ -217,9 +219,9 @@ async fn create_if_missing(client: &Client, table: &str, columns: &str) -> Resul
 }
 
 /// Whether a row causes this error: a data exception (class 22), a violated constraint (23), or a value that exceeds a
-/// limit of the server (54), such as deeply nested JSON.
+/// limit of the server (54), such as deeply nested JSON. Triggers refuse a row with `RAISE EXCEPTION` (P0001).
 fn is_caused_by_row(state: &SqlState) -> bool {
-    ["22", "23", "54"].into_iter().any(|class| state.code().starts_with(class))
+    ["22", "23", "54", "P0001"].into_iter().any(|class| state.code().starts_with(class))
 }
 
 fn refused_or_failed(error: tokio_postgres::Error) -> Failure {

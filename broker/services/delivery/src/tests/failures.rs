@@ -209,19 +209,45 @@ async fn an_endpoint_that_cannot_be_opened_keeps_its_messages() {
     assert!(issues(&world).is_empty());
 }
 
+fn elements_where(condition: &str) -> Value {
+    routing(json!({ "each": "$body.all", "condition": condition, "select": "$item AS n" }))
+}
+
 /// After the change, the index of the delivered output belongs to an output that both versions of the route make.
 #[tokio::test(start_paused = true)]
 async fn a_route_that_changes_inside_a_message_loses_no_output() {
     let (world, mock) = start(one_by_one(), 1);
-    let route =
-        |condition| routing(json!({ "each": "$body.all", "condition": condition, "select": "$item AS n" }));
-    world.configure(route("$item > 0"));
+    world.configure(elements_where("$item > 0"));
     mock.fail_on("2", Failure::endpoint("down"));
     send(&world.hub, "d", r#"{"all":[1,2,3]}"#);
     mock.expect(&[r#"{"n":1}"#]).await;
-    world.configure(route("$item > 1"));
+    world.configure(elements_where("$item > 1"));
     let calls = mock.calls();
     until(async || mock.calls() > calls + 1).await;
     mock.accept_all();
+    mock.expect(&[r#"{"n":1}"#, r#"{"n":2}"#, r#"{"n":3}"#]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_resent_dead_letter_keeps_its_array_element() {
+    let (world, mock) = start(Limits::default(), 1);
+    world.configure(elements_where("$item > 0"));
+    mock.fail_on("2", Failure::refused("violates a constraint"));
+    send(&world.hub, "d", r#"{"all":[1,2,3]}"#);
+    mock.expect(&[r#"{"n":1}"#, r#"{"n":3}"#]).await;
+    mock.accept_all();
+    world.configure(elements_where("$item > 1"));
+    assert_eq!(post(&world, "dead-letters/resend", json!({ "all": true })).await.1["count"], 1);
+    mock.expect(&[r#"{"n":1}"#, r#"{"n":3}"#, r#"{"n":2}"#]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_that_had_too_many_outputs_is_resent_whole() {
+    let (world, mock) = start(one_by_one(), 1);
+    world.configure(elements_where("$item > 0"));
+    send(&world.hub, "d", &json!({ "all": Vec::from_iter(1..=1001) }).to_string());
+    until(async || parked(&world).await.len() == 1).await;
+    world.configure(elements_where("$item < 4"));
+    assert_eq!(post(&world, "dead-letters/resend", json!({ "all": true })).await.1["count"], 1);
     mock.expect(&[r#"{"n":1}"#, r#"{"n":2}"#, r#"{"n":3}"#]).await;
 }

@@ -69,9 +69,12 @@ fn an_output_without_fields_is_refused() {
 
 #[test]
 fn only_errors_that_a_row_causes_refuse_it() {
-    for state in
-        [SqlState::INVALID_TEXT_REPRESENTATION, SqlState::UNIQUE_VIOLATION, SqlState::STATEMENT_TOO_COMPLEX]
-    {
+    for state in [
+        SqlState::INVALID_TEXT_REPRESENTATION,
+        SqlState::UNIQUE_VIOLATION,
+        SqlState::STATEMENT_TOO_COMPLEX,
+        SqlState::RAISE_EXCEPTION,
+    ] {
         assert!(is_caused_by_row(&state), "{state:?}");
     }
     for state in [SqlState::UNDEFINED_COLUMN, SqlState::INVALID_PASSWORD, SqlState::DISK_FULL] {
