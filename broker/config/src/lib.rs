@@ -148,7 +148,7 @@ pub struct NodeConfig {
     pub functions: bool,
     /// Whether functions may run with the node's own privileges. If off, functions that can't be isolated don't start.
     pub functions_trusted: bool,
-    /// The directory with the Python and Node workers (from `broker/services/workers/setup.sh`). Empty: only WebAssembly
+    /// The directory with the language workers (from `broker/services/workers/setup.sh`). Empty: only WebAssembly
     /// functions run.
     pub workers: PathBuf,
     /// Where compiled WebAssembly components are kept; nodes of one user may share it. Empty: in the data directory.

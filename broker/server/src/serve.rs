@@ -67,7 +67,7 @@ pub struct ServeArgs {
     /// Address for Kafka clients without TLS: off or address:port.
     #[arg(long, value_name = "ADDR:PORT")]
     pub kafka_plain_listen: Option<FrontListen>,
-    /// Directory with the Python and Node workers, from `fleetline functions workers install`.
+    /// Directory with the Python, Node and Java workers, from `fleetline functions workers install`.
     #[arg(long, value_name = "DIR")]
     pub workers: Option<PathBuf>,
     /// Cache directory for compiled WebAssembly components. Default: in the data directory.
