@@ -39,7 +39,7 @@ mod responses;
 mod rows;
 pub mod search;
 mod state;
-mod strict_decode;
+pub mod strict_decode;
 
 pub use command::*;
 pub use credential_check::{ProofError, check_proof};

@@ -14,7 +14,7 @@ use prost::Message;
 ///
 /// # Errors
 /// For bytes of another form, and for a field that this release doesn't know: the replica must stop.
-pub(crate) fn read<M: Message + Default>(what: &'static str, bytes: &[u8]) -> Result<M, DecodeError> {
+pub fn read<M: Message + Default>(what: &'static str, bytes: &[u8]) -> Result<M, DecodeError> {
     let message = M::decode(bytes).map_err(|_| DecodeError::Invalid { what, reason: "malformed" })?;
     if message.encoded_len() == bytes.len() { Ok(message) } else { Err(DecodeError::UnknownField { what }) }
 }

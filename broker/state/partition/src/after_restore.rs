@@ -1,5 +1,6 @@
 //! Rewrites a partition's rows after a restore or a recovery. The crate that owns a row decides how it changes
-//! (`after_restore` in `broker/state/streams` and `broker/state/devices`). This module combines the two.
+//! (`after_restore` in `broker/state/streams` and `broker/state/devices`, and `reset_claim` in `broker/state/runs`).
+//! This module combines them.
 //!
 //! Called by `broker/node` (`after_restore`, `recovery`), and by the simulation.
 
@@ -7,6 +8,7 @@ use bytes::Bytes;
 use fleetline_codec::DecodeError;
 use fleetline_devices::OUTBOX_PRODUCER;
 use fleetline_devices::after_restore::{Renewal, Wishes, raise_versions};
+use fleetline_runs::reset_claim;
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
 use fleetline_streams::after_restore::{Shift, move_stream};
 use fleetline_types::{GroupId, PartitionId, ProducerId};
@@ -23,7 +25,14 @@ pub fn renew_numbers(
     now_ms: u64,
 ) -> Result<(), StateError> {
     move_stream(store, partition, shift, |_| true)?;
+    release_runs(store, partition)?;
     raise_versions(store, GroupId::of_partition(partition), now_ms)
+}
+
+fn release_runs(store: &dyn StateStore, partition: PartitionId) -> Result<(), StateError> {
+    let mut out = StateBatch::default();
+    reset_claim(store, partition, &mut out)?;
+    if out.ops.is_empty() { Ok(()) } else { store.write(out) }
 }
 
 /// Rewrites the rows of one partition after a restore.
@@ -44,6 +53,7 @@ impl PartitionRenewal {
     /// When a row can't be read or written.
     pub fn in_place(&mut self, store: &dyn StateStore, shift: Shift) -> Result<(), StateError> {
         move_stream(store, self.partition, shift, |producer| producer.0 == OUTBOX_PRODUCER)?;
+        release_runs(store, self.partition)?;
         self.devices.in_place(store)
     }
 
@@ -59,6 +69,7 @@ impl PartitionRenewal {
         out: &mut StateBatch,
     ) -> Result<(), StateError> {
         if rows.is_empty() {
+            reset_claim(store, self.partition, out)?;
             return self.devices.end(store, out);
         }
         for (kind, key, row) in rows {

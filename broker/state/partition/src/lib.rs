@@ -35,6 +35,7 @@ mod repairs;
 mod replica_digest;
 mod retention;
 mod retention_policy;
+mod runs;
 mod time;
 mod topics;
 
@@ -49,4 +50,5 @@ pub use published::{Effects, Published};
 pub use recent_batches::Recent;
 pub use replica_digest::{Marks, RowsDigest};
 pub use retention_policy::RetentionPolicy;
+pub use runs::{run_entry, run_result};
 pub use time::HubTime;

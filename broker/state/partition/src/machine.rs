@@ -10,6 +10,7 @@ use fleetline_devices::{
     Once,
 };
 use fleetline_raft_group::{Command, Machine, MachineError, Reply};
+use fleetline_runs::{RunCommit, RunState};
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
 use fleetline_streams::{Head, StreamCommand, StreamError, StreamLimits, StreamReply, StreamState};
 use fleetline_types::{GroupId, LogId, Offset, PartitionId, mutant};
@@ -20,7 +21,7 @@ use crate::published::{Effects, Published};
 use crate::quota::{self, Documents, Quota, Upkeep};
 use crate::recent_batches::Recent;
 use crate::replica_digest::Marks;
-use crate::{guarded_append, topics};
+use crate::{guarded_append, runs, topics};
 
 /// Hands a group's commands to `broker/state/streams` and `broker/state/devices`, and publishes the ends of the
 /// stream that readers may see: those of a whole round.
@@ -31,6 +32,7 @@ pub struct PartitionMachine {
     levels: Levels,
     store: Arc<dyn StateStore>,
     state: Option<(StreamState, DeviceState)>,
+    runs: RunState,
     /// Of a partition of topics; loaded by the first entry that needs it.
     quota: Option<Quota>,
     head: watch::Sender<Head>,
@@ -73,6 +75,7 @@ impl PartitionMachine {
             partitions,
             limits,
             levels: Levels::default(),
+            runs: RunState::new(store.clone(), partition),
             store,
             state: None,
             quota: None,
@@ -148,6 +151,13 @@ impl PartitionMachine {
                 let (streams, devices) = self.state();
                 let mut documents = Documents { devices, id, out };
                 let reply = guarded_append::apply(partition, streams, &mut documents, quota, command)?;
+                Ok(Reply(prost::Message::encode_to_vec(&reply).into()))
+            }
+            head if RunCommit::is_head(head) => {
+                let (streams, devices) =
+                    self.state.as_mut().expect("invariant: a group loads its machine before it applies");
+                let mut documents = Documents { devices, id, out };
+                let reply = runs::apply(&mut self.runs, streams, &mut documents, quota, command)?;
                 Ok(Reply(prost::Message::encode_to_vec(&reply).into()))
             }
             head if Upkeep::is_head(head) => {
@@ -271,6 +281,7 @@ impl Machine for PartitionMachine {
         let streams = StreamState::load(store, self.partition, self.partitions, self.limits)?;
         let devices = DeviceState::load(self.store.clone(), self.partition)?;
         self.state = Some((streams, devices));
+        self.runs.published();
         self.quota = None;
         self.groups_changed = true;
         self.recent.forget();
@@ -304,6 +315,7 @@ impl Machine for PartitionMachine {
     }
 
     fn published(&mut self, id: LogId) {
+        self.runs.published();
         if std::mem::take(&mut self.marked) {
             match self.store.snapshot(GroupId::of_partition(self.partition)) {
                 Ok(rows) => self.marks.keep(id, rows),

@@ -2,6 +2,9 @@
 //! at all, once for each record.
 #![allow(clippy::unwrap_used)]
 
+#[path = "commits/runs.rs"]
+mod runs;
+
 use std::sync::Arc;
 
 use bytes::Bytes;

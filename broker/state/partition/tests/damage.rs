@@ -1,4 +1,5 @@
 //! Readers of a replica whose disk has lost entries: they get all that another replica has, and not much later.
+//! Workflow runs on a replica whose disk is full.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -9,16 +10,18 @@ use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
 use fleetline_env::memory::{ManualClock, MemDisk};
 use fleetline_log::NodeLog;
 use fleetline_log::memory::MemLog;
+use fleetline_native::HubError;
 use fleetline_partition::{HubTime, Partition, PartitionMachine, PartitionParts};
 use fleetline_raft_driver::{Driver, DriverOptions};
 use fleetline_raft_group::{Blocking, GroupConfig, SnapshotStore};
 use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
 use fleetline_raft_transport::{PeerAddress, PeerTransport};
+use fleetline_runs::{Question, RunCommit, RunFilter, RunHead, RunId, RunRequest, RunStatus, Turn};
 use fleetline_snapshot::{SnapshotDir, SnapshotOptions};
 use fleetline_state::StateStore;
 use fleetline_state::memory::MemState;
 use fleetline_streams::StreamLimits;
-use fleetline_types::{GroupId, LogIndex, NodeId, Offset, PartitionId, TimestampMs};
+use fleetline_types::{GroupId, LogIndex, NodeId, Offset, PartitionId, Term, TimestampMs};
 use tokio::time::Instant;
 
 const P: PartitionId = PartitionId(0);
@@ -91,4 +94,33 @@ async fn a_lost_log_is_read_at_a_good_pace() {
     }
     let took = begun.elapsed();
     assert!(took < Duration::from_secs(10), "{BATCHES} batches took {took:?}");
+}
+
+/// A refused turn doesn't use up its commit's number.
+#[tokio::test(start_paused = true)]
+async fn a_full_disk_refuses_turns_but_lets_history_be_deleted() {
+    let network = MemNetwork::new(MemOptions::default());
+    let Replica { log, partition, _driver } = replica(&network, NodeId(1)).await;
+    partition.group().initialize(&BTreeSet::from([NodeId(1)])).await.unwrap();
+    while partition.read_barrier().await.is_err() {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    partition.follow_level(3).await.unwrap();
+    let claim = RunCommit::claim(Term(1));
+    let first = |epoch| RunCommit { epoch, number: 1, ..RunCommit::default() };
+    let run = |epoch| {
+        let head =
+            RunHead { id: RunId::new(P, epoch, 0), status: RunStatus::Failed.into(), ..RunHead::default() };
+        RunCommit { turns: vec![Turn { head, ..Turn::default() }], ..first(epoch) }
+    };
+    let list = RunRequest { question: Some(Question::List(RunFilter::default())), local: false };
+    partition.commit_runs(&claim).await.unwrap();
+    partition.commit_runs(&run(1)).await.unwrap();
+
+    log.set_full(true);
+    partition.commit_runs(&claim).await.unwrap();
+    assert!(matches!(partition.commit_runs(&run(2)).await, Err(HubError::DiskFull(_))));
+    let drops = vec![partition.ask_runs(list.clone()).await.unwrap().heads[0].id];
+    partition.commit_runs(&RunCommit { drops, ..first(2) }).await.unwrap();
+    assert!(partition.ask_runs(list).await.unwrap().heads.is_empty());
 }

@@ -101,19 +101,32 @@ impl StreamState {
         next: Offset,
         out: &mut StateBatch,
     ) -> StreamReply {
-        let named = StreamCommand::Checkpoint { group: group.to_owned(), epoch, next };
-        let judged = named.check().and_then(|()| {
-            // Of another owner's commit, the epoch is what is wrong.
-            let own = self.checkpoints.get(group).filter(|row| row.epoch == epoch);
-            match own.and_then(|row| row.next) {
-                Some(done) if !self.follows(done, first) && !mutant("records may be committed again") => {
-                    situation("results come for records that are done");
-                    Err(StreamError::OutOfSequence { expected: done.0, given: first.0 })
-                }
-                _ => self.checkpoint(group, epoch, next, out),
+        self.check_commit(group, epoch, first, next)
+            .and_then(|()| self.checkpoint(group, epoch, next, out))
+            .unwrap_or_else(StreamReply::Refused)
+    }
+
+    /// Checks the checkpoint of a commit without storing it.
+    ///
+    /// # Errors
+    /// The refusal that [`StreamState::commit_checkpoint`] would return.
+    pub fn check_commit(
+        &self,
+        group: &str,
+        epoch: u64,
+        first: Offset,
+        next: Offset,
+    ) -> Result<(), StreamError> {
+        StreamCommand::Checkpoint { group: group.to_owned(), epoch, next }.check()?;
+        // Of another owner's commit, the epoch is what is wrong.
+        let own = self.checkpoints.get(group).filter(|row| row.epoch == epoch);
+        match own.and_then(|row| row.next) {
+            Some(done) if !self.follows(done, first) && !mutant("records may be committed again") => {
+                situation("results come for records that are done");
+                Err(StreamError::OutOfSequence { expected: done.0, given: first.0 })
             }
-        });
-        judged.unwrap_or_else(StreamReply::Refused)
+            _ => self.movable_checkpoint(group, epoch, next).map(drop),
+        }
     }
 
     /// Deletes the checkpoint of a group that no longer reads this partition. Requires the epoch of the last claim,
@@ -264,13 +277,13 @@ impl StreamState {
         Ok(StreamReply::Claimed(Claimed { epoch, member, next: row.next, end: self.head.next }))
     }
 
-    fn checkpoint(
-        &mut self,
+    /// The group's checkpoint, if the owner of `epoch` may move it to `next`.
+    fn movable_checkpoint(
+        &self,
         group: &str,
         epoch: u64,
         next: Offset,
-        out: &mut StateBatch,
-    ) -> Result<StreamReply, StreamError> {
+    ) -> Result<CheckpointRow, StreamError> {
         let row = self.checkpoints.get(group).copied();
         let row = row.ok_or_else(|| StreamError::NotFound(format!("claim of consumer group {group}")))?;
         if epoch != row.epoch && !mutant("an owner that was replaced may store checkpoints") {
@@ -281,6 +294,17 @@ impl StreamState {
             let text = format!("checkpoint {next} is beyond the end of the stream, {}", self.head.next);
             return Err(StreamError::Invalid(text));
         }
+        Ok(row)
+    }
+
+    fn checkpoint(
+        &mut self,
+        group: &str,
+        epoch: u64,
+        next: Offset,
+        out: &mut StateBatch,
+    ) -> Result<StreamReply, StreamError> {
+        let row = self.movable_checkpoint(group, epoch, next)?;
         if row.next.is_none_or(|before| before < next) || mutant("a checkpoint may go back") {
             self.put_checkpoint(group, CheckpointRow { next: Some(next), ..row }, out);
         } else {
