@@ -32,6 +32,7 @@ pub mod rate_limits;
 pub mod record_origin;
 pub mod refusals;
 pub mod revocation;
+pub mod runs;
 
 use std::sync::Arc;
 

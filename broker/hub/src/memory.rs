@@ -241,6 +241,14 @@ impl MemoryHub {
         self.changes.send_modify(|changes| *changes += 1);
     }
 
+    /// Checks that the journals, indexes, counters and plans of all partitions match their workflow runs.
+    ///
+    /// # Errors
+    /// Names the first row that doesn't match.
+    pub fn check_runs(&self) -> Result<(), HubError> {
+        self.partitions.iter().try_for_each(Partition::check_runs)
+    }
+
     /// Lets time pass.
     pub fn advance(&self, ms: u64) {
         self.passed_ms.fetch_add(ms, Ordering::SeqCst);

@@ -9,6 +9,7 @@ use fleetline_access::audit::Audit;
 use fleetline_devices::{
     ConnectionPlace, DeviceAnswer, DeviceCommand, DeviceKey, DeviceReply, ErrorReply, Op, Request, Wake,
 };
+use fleetline_runs::{Committed, RunAnswer, RunCommit, RunRequest};
 use fleetline_types::{NodeId, PartitionId, Term};
 use tokio::sync::watch;
 
@@ -80,6 +81,19 @@ pub trait DeviceHub: Send + Sync + 'static {
     /// The leader of a partition of a named stream and its term, as far as this node knows.
     fn stream_leader(&self, _partition: PartitionId) -> Option<(NodeId, Term)> {
         None
+    }
+
+    /// Proposes a commit of workflow runs to a partition that this node leads. It is never forwarded or retried.
+    ///
+    /// # Errors
+    /// After `Unknown`, the same commit may be sent again. After any other error, this attempt has changed nothing.
+    async fn commit_runs(&self, _partition: PartitionId, _commit: &RunCommit) -> Result<Committed, HubError> {
+        Err(HubError::Invalid("this hub doesn't store workflow runs".to_owned()))
+    }
+
+    /// Reads the workflow runs of a partition.
+    async fn ask_runs(&self, _partition: PartitionId, _request: RunRequest) -> Result<RunAnswer, HubError> {
+        Err(HubError::Invalid("this hub doesn't store workflow runs".to_owned()))
     }
 
     /// Proposes a change and returns its reply. A refusal is an error.

@@ -11,6 +11,7 @@ use fleetline_access::audit::Audit;
 use fleetline_batch::BatchHeader;
 use fleetline_devices::{ConnectionPlace, DeviceAnswer};
 use fleetline_partition::{assigned, claimed, described, joining};
+use fleetline_runs::{Committed, RunAnswer, RunCommit, RunRequest};
 use fleetline_streams::{StreamCommand, StreamReply};
 use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{MemberId, NodeId, Offset, PartitionId, Term};
@@ -325,6 +326,34 @@ impl DeviceHub for MemoryNode {
         }
         self.hub.asks.ready().await?;
         self.hub.questions.meet(move || hub.answer(partition, request)).await
+    }
+
+    async fn commit_runs(&self, partition: PartitionId, commit: &RunCommit) -> Result<Committed, HubError> {
+        self.reaches().await?;
+        self.hub.led(partition)?;
+        let (leader, _) = self.hub.leader_and_term(partition).unwrap_or_default();
+        if leader != Some(self.node) {
+            return Err(HubError::NotLeader { what: format!("partition {}", partition.0), leader });
+        }
+        let hub = self.hub.clone();
+        let commit = commit.clone();
+        let apply = move || {
+            let partition = hub.partition(partition)?;
+            let committed = partition.commit_runs(&commit, hub.now_ms())?;
+            hub.perform(partition)?;
+            Ok(committed)
+        };
+        self.hub.asks.meet(apply).await
+    }
+
+    async fn ask_runs(&self, partition: PartitionId, request: RunRequest) -> Result<RunAnswer, HubError> {
+        self.reaches().await?;
+        if !request.local {
+            self.hub.led(partition)?;
+        }
+        let question = request.question.ok_or_else(|| HubError::Invalid("no question".to_owned()))?;
+        let hub = self.hub.clone();
+        self.hub.questions.meet(move || hub.partition(partition)?.ask_runs(&question)).await
     }
 
     async fn call_gateway(&self, node: NodeId, call: GatewayCall) -> Result<GatewayAnswer, HubError> {

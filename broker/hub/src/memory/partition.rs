@@ -11,8 +11,9 @@ use fleetline_batch::BatchHeader;
 use fleetline_devices::{
     Commit, CommitReply, DeviceCommand, DeviceQuery, DeviceReply, Effect, FLEET_LEVEL, GuardedAppend, Once,
 };
-use fleetline_partition::{PartitionMachine, Published, guarded_entry, stream_error};
+use fleetline_partition::{PartitionMachine, Published, guarded_entry, run_entry, run_result, stream_error};
 use fleetline_raft_group::{Command, Machine};
+use fleetline_runs::{Committed, Question, RunAnswer, RunCommit, RunQuery};
 use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
 use fleetline_streams::{Head, StreamCommand, StreamLimits, StreamQuery, StreamReply};
@@ -163,6 +164,19 @@ impl Partition {
             StreamReply::Refused(error) => Err(stream_error(error)),
             _ => Ok(reply.changes.unwrap_or_default()),
         }
+    }
+
+    pub(super) fn commit_runs(&self, commit: &RunCommit, now_ms: u64) -> Result<Committed, HubError> {
+        let Command { head, body } = run_entry(commit, self.streams().level().map_err(broken)?, now_ms)?;
+        run_result(commit, &self.apply(head, body)?)
+    }
+
+    pub(super) fn ask_runs(&self, question: &Question) -> Result<RunAnswer, HubError> {
+        RunQuery::new(self.store.as_ref(), self.id).answer(question).map_err(broken)
+    }
+
+    pub(super) fn check_runs(&self) -> Result<(), HubError> {
+        fleetline_runs::check_rows(self.store.as_ref(), self.id).map_err(broken)
     }
 
     /// Reads as every replica does: whole batches, at least one when there is one.
