@@ -30,7 +30,14 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 # Options of a node, its collector of logs, its object store and its service manager.
 REMOVED = ("FLEETLINE_", "OTEL_", "AWS_", "AZURE_", "NOTIFY_SOCKET")
 # These are options of the tests.
-KEPT = ("FLEETLINE_BIN", "FLEETLINE_OLD_BIN", "FLEETLINE_DENY", "FLEETLINE_NUGET_PACKAGES", "FLEETLINE_WASM_SAMPLES")
+KEPT = (
+    "FLEETLINE_BIN",
+    "FLEETLINE_OLD_BIN",
+    "FLEETLINE_DENY",
+    "FLEETLINE_NUGET_PACKAGES",
+    "FLEETLINE_WASM_SAMPLES",
+    "FLEETLINE_WORKFLOW_CORPUS",
+)
 # Seconds that processes get to end after SIGTERM, and after SIGKILL.
 GRACE_S = 10
 # Seconds that an installation of system packages gets to finish. A stopped dpkg needs a repair by hand.

@@ -4,6 +4,7 @@ Used by `run.py`. Cases mostly wait, for each other, for disks and for timers, s
 begins when the processors have been idle for a part of the last moment, whoever uses them. A few always run.
 
 Invariants: each case runs once. A hub that no waiting case needs ends at once, since nodes cost something even at rest.
+For the same reason, no hub starts while another hub is idle and has cases left.
 """
 
 import collections
@@ -20,7 +21,11 @@ from .site import Over, Ready, Result, Site
 IDLE_MIN = 0.15
 LOOK_S = 0.3
 # For each core so many run in any case: others may keep the machine busy, and most cases wait more than they compute.
-ALWAYS = 4
+ALWAYS = 3
+# The limit for each core. Cases that all wait at one moment may all compute at the next.
+AT_MOST = 6
+# A browser draws live pages all the time, so its case counts as several.
+BROWSER_WEIGHT = 3
 # What a case takes, more or less, until a run has shown it: it only decides what comes first. By the ends of names, for
 # those that wait for time to pass, and by the kinds of hubs. A component in JavaScript takes long to compile.
 SECONDS_BY_END = {
@@ -123,8 +128,11 @@ class Schedule:
         for site in self._sites:
             if site.is_ready and not site.running and not self._waiting[site.kind]:
                 site.end()
-        while (next_one := self._next()) and self._has_room():
+        while next_one := self._next():
             kind, site = next_one
+            is_idle = site is not None and not site.running
+            if not is_idle and not self._has_room():
+                break
             if site:
                 site.run(self._waiting[kind].popleft())
             else:
@@ -138,7 +146,9 @@ class Schedule:
     def _has_room(self) -> bool:
         # What only begins counts too: a hub that starts is busy.
         begun = sum(max(len(site.running), not site.is_ready) for site in self._sites)
-        return begun < ALWAYS * self._cores or self._load.has_room()
+        browsers = sum(name.startswith("browser.") for site in self._sites for name in site.running)
+        begun += (BROWSER_WEIGHT - 1) * browsers
+        return begun < ALWAYS * self._cores or (begun < AT_MOST * self._cores and self._load.has_room())
 
     def _next(self) -> tuple[str, Site | None] | None:
         """What is the most urgent of what can begin: a case on this hub, or a further hub of this kind."""
@@ -148,6 +158,8 @@ class Schedule:
                 continue
             sites = [site for site in self._sites if site.kind == kind]
             free = [site for site in sites if site.is_ready and (kind in SHARED or not site.running)]
+            if idle := next((site for site in free if not site.running), None):
+                return kind, idle
             # How long it would take as things are.
             left = sum(self._seconds(case) for case in waiting)
             if kind in SHARED:

@@ -99,6 +99,8 @@ def _serve(pipe: Connection, kind: str, name: str, cases: list[Case], binary: st
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    # Linux may share the processors between sessions. Each case has a session, so the nodes of each hub need one too.
+    os.setsid()
     if apart and not namespace.enter():
         pipe.send(Over(failure="no network of its own"))
         return
