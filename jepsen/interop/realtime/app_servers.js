@@ -41,7 +41,7 @@ async function exercise(servers, clients) {
     assert.strictEqual(await within('Echo', client.invoke('Echo', long)), long);
     await reaches(clients, client, 'ToAll');
     for (const server of servers) {
-      const answer = await within('a client result', fetch(`${server.url}/ask/${client.id}`));
+      const answer = await within(`the result of ${client.name}`, fetch(`${server.url}/ask/${client.id}`));
       assert.strictEqual(await answer.text(), `why ${client.name}`);
     }
   }

@@ -88,7 +88,14 @@ class JavaScriptClients {
     this.connections.push(connection);
     const client = new Client(name, (method, ...args) => connection.invoke(method, ...args));
     for (const event of ['welcome', 'message', 'left']) connection.on(event, client[event].put);
-    connection.on('question', (/** @type {string} */ question) => `${question} ${name}`);
+    const proceed = new Inbox();
+    connection.on('proceed', () => {
+      proceed.put(true);
+    });
+    connection.on('question', async (/** @type {string} */ question) => {
+      await proceed.next(`"proceed" at ${name}`);
+      return `${question} ${name}`;
+    });
     connection.onclose(client.closed.put);
     await connection.start();
     return client;

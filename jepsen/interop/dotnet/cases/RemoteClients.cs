@@ -52,7 +52,13 @@ internal static class RemoteClients
         connection.On<string>("welcome", id => Report(name, "welcome", id));
         connection.On<string>("message", text => Report(name, "message", text));
         connection.On<string, string?>("left", (id, _) => Report(name, "left", id));
-        connection.On<string, string>("question", question => $"{question} {name}");
+        var proceed = new SemaphoreSlim(0);
+        connection.On("proceed", () => { proceed.Release(); });
+        connection.On<string, string>("question", async question =>
+        {
+            await proceed.WaitAsync();
+            return $"{question} {name}";
+        });
         connection.Closed += error => Task.Run(() => Report(name, "closed", error?.Message));
         return connection;
     }

@@ -17,7 +17,13 @@ var app = builder.Build();
 app.MapHub<Chat>("/chat");
 
 // A client result, asked for by a server that need not carry the client.
-app.MapGet("/ask/{id}", (string id, IHubContext<Chat> hub, CancellationToken cancel) =>
-    hub.Clients.Client(id).InvokeAsync<string>("question", "why", cancel));
+app.MapGet("/ask/{id}", async (string id, IHubContext<Chat> hub, CancellationToken cancel) =>
+{
+    // The SDK registers a call after sending it, and drops a result that arrives in between.
+    // So the client holds its result until it gets "proceed".
+    var result = hub.Clients.Client(id).InvokeAsync<string>("question", "why", cancel);
+    await hub.Clients.Client(id).SendAsync("proceed", cancel);
+    return await result;
+});
 
 app.Run();
