@@ -1,0 +1,27 @@
+//! Values and expressions of the Logic Apps workflow language (`docs/workflows-language.md`).
+//!
+//! A [`Template`] is a JSON value whose strings may contain expressions. It is parsed once, and then evaluated against a
+//! [`Context`], which supplies the run's data, the time and random numbers. A [`Budget`] limits every evaluation.
+//!
+//! This crate does no I/O, and knows nothing about actions or their order.
+
+mod budget;
+mod context;
+pub mod document;
+mod error;
+mod evaluate;
+mod functions;
+mod json;
+mod number_format;
+pub mod syntax;
+mod template;
+pub mod time;
+mod value;
+
+pub use budget::{BYTES_MAX, Budget, OPERATIONS_MAX};
+pub use context::{Context, FixedContext, Source};
+pub use error::{Error, closest};
+pub use evaluate::{access, call, call_within};
+pub use functions::function_names;
+pub use template::{Reference, Template};
+pub use value::{DEPTH_MAX, Object, Value};
