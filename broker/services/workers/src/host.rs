@@ -128,8 +128,7 @@ impl Workers {
 
     /// Lets apps connect to these ports of the node, which must authenticate their clients.
     pub fn open_ports(&self, ports: &[u16]) {
-        self.host.network.open(ports);
-        self.host.open_ports.lock().extend(ports);
+        self.host.open_ports(ports);
     }
 
     /// Makes the workers that start from now on trust the hub's CAs. This call blocks.
@@ -200,6 +199,10 @@ impl WorkerKind for Kind {
                 || dotnet::is_self_contained(&app.root) == self.is_self_contained)
     }
 
+    fn open_port(&self, port: u16) {
+        self.host.open_ports(&[port]);
+    }
+
     async fn start(&self, app: AppFolder, logs: Arc<dyn LogSink>) -> Result<Arc<dyn Worker>, WorkerError> {
         let options = &self.host.options;
         let lines = Arc::new(Lines::new(logs, options.line_bytes, options.lines_per_second));
@@ -254,6 +257,11 @@ fn prepare_scratch(scratch: &Path) -> io::Result<(PathBuf, PathBuf)> {
 }
 
 impl Host {
+    fn open_ports(&self, ports: &[u16]) {
+        self.network.open(ports);
+        self.open_ports.lock().extend(ports);
+    }
+
     /// Starts a process and takes it through all steps.
     pub(crate) async fn start_process(
         self: &Arc<Self>,

@@ -14,7 +14,7 @@ macro_rules! files {
     };
 }
 
-const FILES: [(&str, &str); 21] = files![
+const FILES: [(&str, &str); 22] = files![
     "python/worker.py",
     "python/fleetline_worker/__init__.py",
     "python/fleetline_worker/calls.py",
@@ -32,6 +32,7 @@ const FILES: [(&str, &str); 21] = files![
     "node/worker.js",
     "node/app.js",
     "node/core.js",
+    "node/durable.js",
     "node/link.js",
     "node/network.js",
     "node/resolve.mjs",

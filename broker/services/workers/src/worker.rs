@@ -169,6 +169,9 @@ pub trait WorkerKind: Send + Sync {
     /// Whether the app in this folder is written for it.
     fn fits(&self, app: &AppFolder) -> bool;
 
+    /// Lets the apps that start from now on connect to a port of the node, which must authenticate its clients.
+    fn open_port(&self, _port: u16) {}
+
     /// Starts the app and loads its functions.
     async fn start(&self, app: AppFolder, logs: Arc<dyn LogSink>) -> Result<Arc<dyn Worker>, WorkerError>;
 }

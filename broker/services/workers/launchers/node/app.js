@@ -7,6 +7,7 @@ const Module = require('module');
 const path = require('path');
 const { pathToFileURL } = require('url');
 
+const durable = require('./durable');
 const v3 = require('./v3');
 
 // What this worker understands.
@@ -197,6 +198,7 @@ class App {
     await core.runHooks('postInvocation', after);
     coreContext.state = undefined;
     if (after.error !== null && after.error !== undefined) throw after.error;
+    if (durable.isOrchestrator(metadata)) durable.dropRepeatedActions(after.result);
     return toMessage(await model.getResponse(context, after.result));
   }
 
