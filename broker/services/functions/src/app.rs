@@ -29,6 +29,7 @@ use fleetline_worker::{Events, Invocation, InvocationResult, LogLine};
 use fleetline_workers::{AppFolder, HttpStream, LogSink, Worker, WorkerError};
 use parking_lot::{Mutex, RwLock};
 use serde_json::Value as Json;
+use tokio::sync::Semaphore;
 use tracing::Instrument;
 
 use self::worker_slot::WorkerSlot;
@@ -36,6 +37,7 @@ use crate::bindings::delivery::Appender;
 use crate::config::host_json::{HostJson, LogLevels};
 use crate::config::spec::FunctionSpec;
 use crate::context::Core;
+use crate::durable::is_client;
 use crate::error::FunctionsError;
 use crate::storage::blobs::BlobRef;
 use crate::storage::function_metadata::StoredApp;
@@ -148,6 +150,8 @@ pub(crate) struct App {
     host_json: Json,
     main: Arc<WorkerSlot>,
     apart: Arc<WorkerSlot>,
+    /// Limits the running activities, so that a fan-out leaves room for the app's other functions.
+    pub(crate) activities: Semaphore,
     /// Idle appenders for invocations that don't come from the stream. The pool grows to the peak concurrency.
     pub(crate) appenders: Mutex<Vec<Appender>>,
     /// The HTTP requests that are running or queued, and the bytes of their bodies.
@@ -219,7 +223,9 @@ impl App {
         };
         let functions = stored.functions().into_iter().map(read).collect();
         let concurrency = core.options.concurrency.max(1);
+        let activities = host.activities.unwrap_or(concurrency / 2).clamp(1, concurrency);
         Arc::new(App {
+            activities: Semaphore::new(activities),
             functions,
             private_groups,
             host,
@@ -408,6 +414,9 @@ impl App {
         let app = AppFolder { root, settings, host_json: self.host_json.clone() };
         let kind = self.core.kinds.iter().find(|kind| kind.name() == self.kind);
         let kind = kind.ok_or_else(|| failed(self.missing_workers("this node")))?;
+        if self.functions.iter().any(|spec| spec.trigger.is_ok() && spec.inputs().any(is_client)) {
+            self.core.durable.listen(&self.core.kinds).await.map_err(|error| failed(error.to_string()))?;
+        }
         kind.start(app, self.sink()).await
     }
 
@@ -417,6 +426,14 @@ impl App {
         let levels = self.host.log_levels.clone();
         Arc::new(Sink { core, app: self.name.clone(), running, levels })
     }
+}
+
+/// Says why no node has run a function. `app` is `None` if this node doesn't host the app.
+pub(crate) fn no_node_runs(app: Option<&App>) -> String {
+    app.map_or_else(
+        || "no reachable node hosts the app".to_owned(),
+        |app| app.missing_workers("all reachable nodes"),
+    )
 }
 
 /// The directory of the app's files on this node. Downloads and unpacks the archive if necessary.

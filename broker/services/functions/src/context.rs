@@ -12,6 +12,7 @@ use fleetline_worker::{LogLevel, LogLine};
 use fleetline_workers::WorkerKind;
 use parking_lot::Mutex;
 
+use crate::durable::DurableClients;
 use crate::external::External;
 use crate::external::outages::Outages;
 use crate::ids::hex;
@@ -40,6 +41,9 @@ pub(crate) struct Core {
     pub(crate) plain_groups: PlainGroups,
     pub(crate) external: External,
     pub(crate) outages: Outages,
+    /// The URL under which clients reach this node, without a path.
+    pub(crate) origin: OnceLock<String>,
+    pub(crate) durable: DurableClients,
     stats: Mutex<BTreeMap<(String, String), Arc<FunctionStats>>>,
     logs: Mutex<BTreeMap<String, Arc<AppLogs>>>,
 }
@@ -64,6 +68,8 @@ impl Core {
         Arc::new(Core {
             external: External::new(cluster.clone()),
             outages: Outages::default(),
+            origin: OnceLock::new(),
+            durable: DurableClients::default(),
             cluster,
             hub,
             devices,
@@ -116,6 +122,11 @@ impl Core {
     /// The host name that the hub has for itself.
     pub(crate) fn host_name(&self) -> String {
         self.devices.settings().host_name.clone()
+    }
+
+    /// The URL under which clients reach this node, without a path.
+    pub(crate) fn origin(&self) -> String {
+        self.origin.get().cloned().unwrap_or_else(|| format!("https://{}", self.host_name()))
     }
 
     /// The hub's name: the first label of its host name.
@@ -179,6 +190,12 @@ impl Core {
             function,
             LogLine { invocation: None, level, category, message: message.into(), is_system: true },
         );
+    }
+
+    /// Counts and logs an output that the hub has rejected.
+    pub(crate) fn output_refused(&self, app: &str, function: &str, reason: &str) {
+        self.stats(app, function).effects_refused(1);
+        self.say(app, function, LogLevel::Warning, format!("an effect was refused: {reason}"));
     }
 
     pub(crate) fn backoff(&self) -> Backoff {

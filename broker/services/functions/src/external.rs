@@ -197,7 +197,7 @@ fn unreadable(error: impl std::fmt::Display) -> ExternalError {
 }
 
 /// The text as a path segment or a query value.
-fn escaped(text: &str) -> PercentEncode<'_> {
+pub(crate) fn escaped(text: &str) -> PercentEncode<'_> {
     utf8_percent_encode(text, ESCAPED)
 }
 

@@ -5,6 +5,7 @@
 //! | `/functions/apps…` | management, with a token of a policy that may write the registry and connect as a service |
 //! | `/apps/{app}/{prefix}/…` | functions with HTTP triggers; `{prefix}` is `api` unless `host.json` says otherwise |
 //! | `/apps/{app}/runtime/webhooks/eventgrid` | events for functions with Event Grid triggers |
+//! | `/apps/{app}/runtime/webhooks/durabletask/…` | the management API of Durable Functions |
 //! | `/apps/{app}/admin/…` | the host's status, and timer functions that run on request |
 //! | `/api/…`, `/admin/…`, `/runtime/webhooks/…` | the same, when the first label of the `Host` is the app's name |
 //!
@@ -14,12 +15,13 @@
 
 mod admin;
 mod cors;
+mod durable;
 mod event_grid;
 pub(crate) mod forwarding;
 mod logs;
 mod management;
 mod reply;
-mod sandbox;
+pub(crate) mod sandbox;
 mod tokens;
 mod trigger;
 
@@ -55,6 +57,11 @@ const APP_ROUTES: &[Route] = &[
         "any /apps/{app}/runtime/webhooks/eventgrid",
         "a function key",
         "Deliver Event Grid events to a function",
+    ),
+    Route::checked_by_handler(
+        "any /apps/{app}/runtime/webhooks/durabletask/*",
+        "the key for Durable Functions or the master key",
+        "Manage orchestration instances",
     ),
     Route::checked_by_handler(
         "GET /apps/{app}/admin/host/status",
@@ -278,6 +285,9 @@ impl Functions {
         peer: &PeerInfo,
     ) -> Result<Response<Body>, Refusal> {
         let options = &self.core.options;
+        if let Some(path) = durable::route(path) {
+            return self.manage_instances(app, path, request, body).await;
+        }
         if path.first().is_some_and(|first| first.eq_ignore_ascii_case("runtime")) {
             let spec = self.admit_webhook(app, &request, &path[1..])?;
             let outstanding = self.enter_http(app)?;

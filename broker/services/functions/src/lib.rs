@@ -4,7 +4,7 @@
 //! (`storage`). Every node hosts all apps (`service`, `app`), and starts a worker (`broker/services/workers`,
 //! `broker/services/wasm`) only on demand. The stream, timers and SignalR clients invoke functions through `triggers`;
 //! HTTP requests and webhooks do so through `http`. `bindings` provides their inputs and delivers their outputs.
-//! `external` has the clients for Azure Storage, Cosmos DB and Event Grid.
+//! `external` has the clients for Azure Storage, Cosmos DB and Event Grid. The workflows service uses `workflow_api`.
 //!
 //! Invariants:
 //! 1. The outputs of a batch for its own partition are committed with its checkpoint, exactly once (P15). All other
@@ -23,6 +23,7 @@ mod config;
 mod context;
 mod deploy;
 mod documents;
+mod durable;
 mod error;
 mod external;
 mod http;
@@ -39,6 +40,7 @@ mod stats;
 mod storage;
 mod time_format;
 mod triggers;
+pub mod workflow_api;
 
 pub use config::ncrontab::{Schedule, ScheduleError};
 pub use context::Printer;

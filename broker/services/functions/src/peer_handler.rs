@@ -9,7 +9,7 @@ use fleetline_hub::cluster::ServiceCallHandler;
 use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_types::NodeId;
 
-use crate::rpc::{AppNumbers, CONTROL, FORWARD_HTTP, PeerAnswer, PeerCall};
+use crate::rpc::{AppNumbers, CONTROL, DURABLE_CALL, FORWARD_HTTP, PeerAnswer, PeerCall};
 use crate::service::Functions;
 
 #[async_trait]
@@ -24,6 +24,7 @@ impl Functions {
         Router::new(ServiceId::FUNCTIONS, this)
             .on(CONTROL, async |functions, _, call| Ok(functions.answer_peer(call)))
             .on(FORWARD_HTTP, async |functions, _, request| functions.on_forwarded(request).await)
+            .on(DURABLE_CALL, async |functions, _, call| Ok(functions.on_durable_call(call).await))
     }
 
     fn answer_peer(&self, call: PeerCall) -> PeerAnswer {

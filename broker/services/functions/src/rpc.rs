@@ -1,4 +1,4 @@
-//! The calls between nodes: scaling orders, statistics and logs in JSON, and forwarded HTTP requests in protobuf.
+//! The calls between nodes: scaling orders, statistics and logs in JSON, and forwarded invocations in protobuf.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +17,9 @@ pub(crate) const CONTROL: Method<PeerCall, PeerAnswer> =
 /// Runs an HTTP trigger for a node that has no suitable worker (`http/forwarding.rs`).
 pub(crate) const FORWARD_HTTP: Method<ForwardedRequest, ForwardedResponse> =
     Method::new(ServiceId::FUNCTIONS, 0, Codec::protobuf(), Codec::protobuf());
+/// Runs an orchestrator or an activity for a node that has no suitable worker (`triggers/durable.rs`).
+pub(crate) const DURABLE_CALL: Method<DurableCall, DurableReply> =
+    Method::new(ServiceId::FUNCTIONS, 1, Codec::protobuf(), Codec::protobuf());
 
 /// Tells a node how many nodes should process a function.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,6 +100,9 @@ pub(crate) struct ForwardedRequest {
     /// The caller's address.
     #[prost(string, tag = "8")]
     pub(crate) address: String,
+    /// The function that a workflow calls by name, without a route or a key. Sent from feature level 3 on.
+    #[prost(string, tag = "9")]
+    pub(crate) function: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -108,4 +114,62 @@ pub(crate) struct ForwardedResponse {
     pub(crate) headers: Vec<Header>,
     #[prost(bytes = "bytes", tag = "3")]
     pub(crate) body: Bytes,
+}
+
+/// An invocation of an orchestrator or an activity.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct DurableCall {
+    /// The app.
+    #[prost(string, tag = "1")]
+    pub app: String,
+    /// The name of the orchestrator or the activity.
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// Whether it is an activity.
+    #[prost(bool, tag = "3")]
+    pub is_activity: bool,
+    /// The invocation ID, which is the same in every repetition.
+    #[prost(string, tag = "4")]
+    pub id: String,
+    /// The ID of the orchestration instance.
+    #[prost(string, tag = "5")]
+    pub instance: String,
+    /// The trigger's value, as JSON.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub input: Bytes,
+}
+
+/// The exception of an orchestrator or an activity.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct DurableFailure {
+    /// Its message.
+    #[prost(string, tag = "1")]
+    pub message: String,
+    /// Its stack trace, if there is one.
+    #[prost(string, tag = "2")]
+    pub stack: String,
+    /// Its type, if it is known.
+    #[prost(string, tag = "3")]
+    pub kind: String,
+}
+
+/// How a [`DurableCall`] has ended.
+#[derive(Clone, PartialEq, Eq, prost::Oneof)]
+pub enum DurableOutcome {
+    /// The return value, as JSON.
+    #[prost(bytes = "bytes", tag = "1")]
+    Returned(Bytes),
+    /// The function threw an exception, timed out, or doesn't exist.
+    #[prost(message, tag = "2")]
+    Failed(DurableFailure),
+    /// There is no result for this reason, which isn't the function's fault. The function may have run.
+    #[prost(string, tag = "3")]
+    TryAgain(String),
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct DurableReply {
+    /// `None`: this node can't run it either.
+    #[prost(oneof = "DurableOutcome", tags = "1, 2, 3")]
+    pub(crate) outcome: Option<DurableOutcome>,
 }

@@ -29,6 +29,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::app::{App, AppParts, Source};
+use crate::bindings::delivery::Appender;
 use crate::config::external_binding::service_of;
 use crate::config::spec::Trigger;
 use crate::context::Core;
@@ -36,9 +37,10 @@ use crate::error::FunctionsError;
 use crate::mqtt_api::TopicsOut;
 use crate::options::FunctionsOptions;
 use crate::signalr_api::RealtimeOut;
+use crate::storage::blobs::APP_BLOBS;
 use crate::storage::function_metadata::StoredApp;
 use crate::storage::manifest::{self, Keys, Manifest};
-use crate::storage::{blobs, unpacked};
+use crate::storage::unpacked;
 use crate::triggers::stream::{GroupNames, ScalingOrders, Stop, StreamFunction, scale};
 use crate::triggers::{blob, queue, timer};
 
@@ -164,6 +166,8 @@ pub struct Functions {
     /// An app that is developed on this machine.
     local: Mutex<Option<LocalApp>>,
     pub(crate) wake: Notify,
+    /// Idle appenders for the outputs of workflows. The pool grows to the peak concurrency.
+    pub(crate) appenders: Mutex<Vec<Appender>>,
     /// Held while something is deployed: folders that no app names yet are left alone.
     pub(crate) deploying: tokio::sync::Mutex<()>,
 }
@@ -202,6 +206,7 @@ impl Functions {
             hosted: RwLock::default(),
             local: Mutex::default(),
             wake: Notify::new(),
+            appenders: Mutex::default(),
             deploying: tokio::sync::Mutex::default(),
         });
         cluster.serve_service(ServiceId::FUNCTIONS, functions.clone());
@@ -211,6 +216,12 @@ impl Functions {
     /// Sets where functions publish MQTT messages. Only the first call has an effect.
     pub fn publish_to(&self, topics: Arc<dyn TopicsOut>) {
         drop(self.core.topics.set(topics));
+    }
+
+    /// Sets the URL under which clients reach this node, such as `https://hub.example:8443`. Only the first call has an
+    /// effect.
+    pub fn set_origin(&self, origin: String) {
+        drop(self.core.origin.set(origin));
     }
 
     /// Follows the cluster's apps until it is dropped; apps end with it.
@@ -323,7 +334,7 @@ impl Functions {
         let (source, mut stored) = match local {
             Some(local) if local.name == name => (Source::Folder(local.folder.clone()), local.stored.clone()),
             _ => {
-                let bytes = blobs::get(self.core.devices.as_ref(), name, &version.metadata).await?;
+                let bytes = APP_BLOBS.get(self.core.devices.as_ref(), name, &version.metadata).await?;
                 (Source::Stored(version.archive.clone()), StoredApp::decode(name, &bytes)?)
             }
         };

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use fleetline_types::Backoff;
 use fleetline_worker::{Binding, LogLevel};
+use parking_lot::RwLock;
 
 use crate::config::spec::FunctionSpec;
 use crate::context::Core;
 use crate::external::ExternalError;
 use crate::external::queues::Encoding;
+use crate::storage::manifest::Keys;
 
 /// The delays between attempts during an outage.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
@@ -18,6 +20,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from
 pub(crate) struct Caller<'a> {
     pub(crate) core: &'a Core,
     pub(crate) app: &'a str,
+    pub(crate) keys: &'a RwLock<Keys>,
     pub(crate) spec: &'a FunctionSpec,
     pub(crate) is_dotnet: bool,
     pub(crate) queue_encoding: Encoding,

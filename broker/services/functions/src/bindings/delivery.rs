@@ -13,13 +13,11 @@ use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::retry::is_transient;
 use fleetline_types::{Backoff, PartitionId, ProducerId, TimestampMs};
-use fleetline_worker::LogLevel;
 use tokio::sync::Mutex;
 
 use crate::bindings::placement::Outside;
 use crate::context::Core;
 use crate::signalr_api::RealtimeError;
-use crate::stats::FunctionStats;
 
 /// The delays between attempts.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -51,9 +49,8 @@ pub(crate) enum DeliveryError {
 /// Delivers outputs outside a commit.
 pub(crate) struct Delivery<'a> {
     pub(crate) core: &'a Core,
-    pub(crate) app: &'a str,
-    pub(crate) function: &'a str,
-    pub(crate) stats: &'a FunctionStats,
+    /// Gets the reason for each output that the hub rejects.
+    pub(crate) on_refused: &'a (dyn Fn(&str) + Send + Sync),
     pub(crate) appender: &'a Appender,
     /// Checked between attempts.
     pub(crate) must_stop: &'a (dyn Fn() -> bool + Send + Sync),
@@ -178,8 +175,7 @@ impl Delivery<'_> {
     }
 
     fn refused(&self, reason: &str) {
-        self.stats.effects_refused(1);
-        self.core.say(self.app, self.function, LogLevel::Warning, format!("an effect was refused: {reason}"));
+        (self.on_refused)(reason);
     }
 }
 

@@ -6,6 +6,7 @@
 //! | `signalRConnectionInfo` | `{"url","accessToken"}` for `hubName` and `userId`, with those claims of `idToken` that `claimTypeList` names |
 //! | `signalRNegotiation` | `{"endpoints":[…]}` with the same as each one's `connectionInfo`, for functions that choose one |
 //! | `signalREndpoints` | a list of endpoints, for functions that choose where an output goes |
+//! | `durableClient` | the addresses of the management API of Durable Functions |
 //! | `blob`, `table`, `cosmosDB` | see `external_inputs.rs` |
 //!
 //! An app in Azure may have several SignalR services, called endpoints. Here the hub is the only endpoint.
@@ -27,6 +28,7 @@ use crate::bindings::caller::Caller;
 use crate::bindings::{dotnet, external_inputs};
 use crate::config::expression::Scope;
 use crate::context::Core;
+use crate::durable::{ManagementUrls, client_binding, is_client};
 use crate::external::ExternalError;
 use crate::external::input_budget::Reservation;
 use crate::options::REQUEST_RETRIES;
@@ -84,6 +86,8 @@ pub(crate) async fn read(
             Value::json(&json!({ "endpoints": [endpoint] }))
         } else if binding.is("signalREndpoints") {
             Value::json(&json!([endpoint(&connection_info(core, binding, scope)?)]))
+        } else if is_client(binding) {
+            Box::pin(durable_client(caller, binding)).await?
         } else {
             // Only an app that was stored before deployments were validated gets here (`deploy/validate.rs`).
             return Err(wrong(binding, format!("inputs of type {} are not supported", binding.kind)));
@@ -110,6 +114,15 @@ fn expanded(binding: &Binding, scope: &Scope, key: &str) -> Result<Option<String
     text.map(|text| scope.expand(text).map_err(|error| wrong(binding, error.to_string()))).transpose()
 }
 
+async fn durable_client(caller: Caller<'_>, binding: &Binding) -> Result<Value, InputError> {
+    let Caller { core, app, keys, .. } = caller;
+    let passing =
+        |error: std::io::Error| InputError::Passing { name: binding.name.clone(), reason: error.to_string() };
+    let listener = core.durable.listen(&core.kinds).await.map_err(passing)?;
+    let urls = ManagementUrls::new(&core.origin(), app, &keys.read().durable);
+    Ok(Value::Text(client_binding(listener, app, &urls).to_string()))
+}
+
 async fn twin(core: &Core, binding: &Binding, scope: &Scope) -> Result<Value, InputError> {
     let device = match expanded(binding, scope, "deviceId")? {
         Some(device) => device,
@@ -131,7 +144,11 @@ async fn twin(core: &Core, binding: &Binding, scope: &Scope) -> Result<Value, In
     }
 }
 
-fn twin_json(view: &DeviceView) -> Result<Json, String> {
+/// A twin as the service API has it.
+///
+/// # Errors
+/// When the stored twin can't be decoded.
+pub fn twin_json(view: &DeviceView) -> Result<Json, String> {
     let section = |bytes: &[u8]| Section::decode(bytes).map_err(|error| error.to_string());
     let desired = section(&view.twin.desired)?;
     let reported = section(&view.twin.reported)?;

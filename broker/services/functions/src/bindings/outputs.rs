@@ -237,7 +237,7 @@ fn elements(raw: Box<RawValue>) -> Result<Vec<Item>, String> {
 }
 
 /// How one binding's elements are read.
-enum Reader {
+pub(crate) enum Reader {
     SignalR { hub: String },
     Twin { device: Option<String> },
     Command { device: Option<String> },
@@ -275,6 +275,15 @@ impl Reader {
             return Ok(Reader::Mqtt { topic: expanded("topic")?, retain });
         }
         Err("outputs of this type are not supported".to_owned())
+    }
+
+    /// Reads a JSON value, which may be a list.
+    pub(crate) fn read_json(&self, json: Bytes) -> Result<Vec<Effect>, String> {
+        let items = items(Value::Json(json), false)?;
+        if items.len() > EFFECTS_MAX {
+            return Err(too_many());
+        }
+        items.into_iter().filter_map(|item| self.read(item).transpose()).collect()
     }
 
     /// `None`: nothing is to be done.

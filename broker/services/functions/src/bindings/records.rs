@@ -45,8 +45,8 @@ pub(crate) const POISON_SOURCE: &str = "functionPoison";
 /// Property of a record that a function has made: the app and the function that made it.
 pub(crate) const ORIGIN_PROPERTY: &str = "iothub-function";
 const TELEMETRY_TYPE: &str = "Microsoft.Devices.DeviceTelemetry";
-const TWIN_SOURCE: &str = "twinChangeEvents";
-const HUB_SOURCES: [&str; 2] = ["deviceLifecycleEvents", "deviceConnectionStateEvents"];
+pub(crate) const TWIN_SOURCE: &str = "twinChangeEvents";
+pub(crate) const HUB_SOURCES: [&str; 2] = ["deviceLifecycleEvents", "deviceConnectionStateEvents"];
 
 /// A record with its offset and time.
 #[derive(Clone, Debug)]
@@ -69,11 +69,6 @@ impl StreamRecord {
 
     pub(crate) fn size(&self) -> usize {
         self.view.body.len() + self.view.device.len() + 64
-    }
-
-    fn system(&self, property: SystemProperty) -> Option<String> {
-        let mut found = self.view.system().filter(|(id, _)| *id == property.number());
-        found.next().map(|(_, value)| String::from_utf8_lossy(&value).into_owned())
     }
 
     fn source(&self) -> Option<Bytes> {
@@ -178,7 +173,9 @@ pub(crate) fn one(trigger: &StreamTrigger, origin: &Origin, record: &StreamRecor
                 GridSource { host: &origin.host, partition: origin.partition, offset: record.offset };
             (Value::json(&grid::grid_event(source, &record.view)), vec![data])
         }
-        StreamKind::Twins => (Value::json(&twin_change(record)), record_metadata::of_one(origin, record)),
+        StreamKind::Twins => {
+            (Value::json(&twin_change(&record.view)), record_metadata::of_one(origin, record))
+        }
         _ => (single_value(trigger.data_type, &record.view.body), record_metadata::of_one(origin, record)),
     };
     TriggerData { trace_parent: trace_parent(record), body: body_of(record), ..data(value, metadata) }
@@ -238,7 +235,9 @@ pub(crate) fn amqp(
 /// Several records.
 pub(crate) fn many(trigger: &StreamTrigger, origin: &Origin, records: &[StreamRecord]) -> TriggerData {
     let value = match trigger.kind {
-        StreamKind::Twins => Value::json(&Json::Array(records.iter().map(twin_change).collect())),
+        StreamKind::Twins => {
+            Value::json(&Json::Array(records.iter().map(|record| twin_change(&record.view)).collect()))
+        }
         _ => many_values(trigger.data_type, records),
     };
     data(value, record_metadata::of_many(origin, records))
@@ -296,12 +295,15 @@ fn body_of(record: &StreamRecord) -> Fields {
 }
 
 /// A twin change, with the device ID added for functions that don't read the trigger's metadata.
-fn twin_change(record: &StreamRecord) -> Json {
-    let mut change: Json = serde_json::from_slice(&record.view.body).unwrap_or_default();
+pub fn twin_change(record: &RecordView) -> Json {
+    let text = |bytes: &[u8]| Json::from(String::from_utf8_lossy(bytes));
+    let mut change: Json = serde_json::from_slice(&record.body).unwrap_or_default();
     if let Json::Object(change) = &mut change {
-        change.insert("deviceId".to_owned(), record.device().into());
-        if let Some(module) = record.system(SystemProperty::ConnectionModuleId) {
-            change.insert("moduleId".to_owned(), module.into());
+        change.insert("deviceId".to_owned(), sender(record).map_or(Json::Null, |device| text(&device)));
+        if let Some((_, module)) =
+            record.system().find(|(id, _)| *id == SystemProperty::ConnectionModuleId.number())
+        {
+            change.insert("moduleId".to_owned(), text(&module));
         }
     }
     change

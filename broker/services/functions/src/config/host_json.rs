@@ -42,6 +42,8 @@ pub(crate) struct HostJson {
     pub(crate) http_headers: HeaderMap,
     pub(crate) log_levels: LogLevels,
     pub(crate) queues: QueueOptions,
+    /// The activities of Durable Functions that run at a time on one node.
+    pub(crate) activities: Option<usize>,
 }
 
 /// `extensions.queues`.
@@ -147,7 +149,9 @@ impl HostJson {
         let prefix = http.and_then(|http| at(http, &["routePrefix"])).and_then(Json::as_str).unwrap_or("api");
         let limit =
             |name: &str| number(http, &[name]).map(|limit| usize::try_from(limit).unwrap_or(usize::MAX));
+        let activities = number(Some(json), &["extensions", "durableTask", "maxConcurrentActivityFunctions"]);
         HostJson {
+            activities: activities.and_then(|count| usize::try_from(count).ok()),
             function_timeout: timeout(json, options),
             route_prefix: prefix.trim_matches('/').to_owned(),
             event_batch,

@@ -130,6 +130,10 @@ pub(crate) enum Trigger {
     SignalR(SignalRTrigger),
     Queue(QueueTrigger),
     Blob(Box<BlobTrigger>),
+    /// An orchestrator of Durable Functions, with the name that clients start.
+    Orchestration(String),
+    /// An activity of Durable Functions, with the name that orchestrators call.
+    Activity(String),
 }
 
 /// A function.
@@ -242,6 +246,17 @@ fn trigger(
     }
     if binding.is("signalRTrigger") {
         return signalr(binding).map(Trigger::SignalR);
+    }
+    let name_in =
+        |key: &str| binding.text(key).filter(|name| !name.is_empty()).unwrap_or(function).to_owned();
+    if binding.is("orchestrationTrigger") {
+        return Ok(Trigger::Orchestration(name_in("orchestration")));
+    }
+    if binding.is("activityTrigger") {
+        return Ok(Trigger::Activity(name_in("activity")));
+    }
+    if binding.is("entityTrigger") {
+        return Err("durable entities (entityTrigger) are not supported".to_owned());
     }
     Err(format!("triggers of type {} are not supported", binding.kind))
 }

@@ -12,7 +12,7 @@ use crate::app::{host_json, index};
 use crate::config::host_json::HostJson;
 use crate::context::Printer;
 use crate::deploy::management::DEFAULT_KEY;
-use crate::deploy::validate::{admit_external, check_prefix, judge};
+use crate::deploy::validate::{admit_durable, admit_external, check_prefix, judge};
 use crate::error::FunctionsError;
 use crate::options::{CORS_CREDENTIALS, CORS_ORIGINS};
 use crate::service::{Functions, LocalApp};
@@ -93,6 +93,7 @@ impl Functions {
             &self.core.stream_names(),
         )?;
         admit_external(&mut stored, self.core.devices.feature_level());
+        let is_durable = admit_durable(&mut stored, &worker, self.core.devices.feature_level());
         let names: Vec<String> = stored.functions().into_iter().map(|(metadata, _)| metadata.name).collect();
         let version = Version {
             version: 1,
@@ -107,7 +108,7 @@ impl Functions {
         let before = self.local_keys();
         let is_first = before.is_none();
         manifest.keys = before.unwrap_or_default();
-        self.complete_keys(&mut manifest.keys, &names);
+        self.complete_keys(&mut manifest.keys, &names, is_durable);
         let revision = format!("{LOCAL_REVISION}{seen:016x}");
         let key = manifest.keys.host.get(DEFAULT_KEY).filter(|_| is_first).cloned();
         let name_of = name.to_owned();

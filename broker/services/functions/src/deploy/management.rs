@@ -15,7 +15,8 @@ use serde_json::{Value as Json, json};
 use crate::app::{host_json, index};
 use crate::config::host_json::HostJson;
 use crate::config::spec::Trigger;
-use crate::deploy::validate::{admit_external, check_prefix, judge, private_names};
+use crate::deploy::validate::{admit_durable, admit_external, check_prefix, judge, private_names};
+use crate::durable;
 use crate::error::FunctionsError;
 use crate::logs::KeptLine;
 use crate::options::{APP_KEYS_MAX, APP_SETTINGS_BYTES_MAX, APP_SETTINGS_MAX};
@@ -24,9 +25,10 @@ use crate::service::Functions;
 use crate::stats::FunctionNumbers;
 use crate::storage::archive::Limits;
 use crate::storage::archive_file::ArchiveFile;
+use crate::storage::blobs::{APP_BLOBS, BlobRef};
 use crate::storage::function_metadata::StoredApp;
 use crate::storage::manifest::{self, Keys, Manifest, Version, check_name};
-use crate::storage::{blobs, unpacked};
+use crate::storage::unpacked;
 
 /// The size of a key in bytes, as in the Azure Functions host.
 const KEY_BYTES: usize = 40;
@@ -111,13 +113,14 @@ impl Functions {
             &self.core.stream_names(),
         )?;
         admit_external(&mut stored, self.core.devices.feature_level());
+        let is_durable = admit_durable(&mut stored, &worker, self.core.devices.feature_level());
         let private_groups = self.private_groups(app, &stored, &settings).await?;
         let devices = self.core.devices.as_ref();
-        let metadata = blobs::put(devices, &stored.encode()?).await?;
-        let blob = match blobs::put_file(devices, archive).await {
+        let metadata = APP_BLOBS.put(devices, &stored.encode()?).await?;
+        let blob = match APP_BLOBS.put_file(devices, archive).await {
             Ok(blob) => blob,
             Err(error) => {
-                blobs::remove(devices, &metadata).await;
+                APP_BLOBS.remove(devices, &metadata).await;
                 return Err(error);
             }
         };
@@ -140,7 +143,7 @@ impl Functions {
             manifest.private_groups.clone_from(&private_groups);
             let surplus = manifest.versions.len().saturating_sub(kept);
             manifest.versions.drain(..surplus);
-            self.complete_keys(&mut manifest.keys, &names);
+            self.complete_keys(&mut manifest.keys, &names, is_durable);
             Ok(Some(manifest))
         };
         let functions = self.functions_before(app).await;
@@ -216,8 +219,9 @@ impl Functions {
             judge(&mut stored, used, &self.core.event_hub_names(), &self.core.topic_streams(), &streams)?;
             admit_external(&mut stored, self.core.devices.feature_level());
         }
+        let is_durable = admit_durable(&mut stored, &worker, self.core.devices.feature_level());
         let private_groups = self.private_groups(app, &stored, used).await?;
-        let metadata = blobs::put(devices, &stored.encode()?).await?;
+        let metadata = APP_BLOBS.put(devices, &stored.encode()?).await?;
         let names: Vec<String> = stored.functions().into_iter().map(|(metadata, _)| metadata.name).collect();
         let change = |before: Option<Manifest>| {
             let mut manifest = before.ok_or_else(missing)?;
@@ -232,7 +236,7 @@ impl Functions {
             manifest.active = wanted;
             manifest.settings = used.clone();
             manifest.private_groups.clone_from(&private_groups);
-            self.complete_keys(&mut manifest.keys, &names);
+            self.complete_keys(&mut manifest.keys, &names, is_durable);
             Ok(Some(manifest))
         };
         self.change(app, change, std::slice::from_ref(&metadata)).await.map(drop)
@@ -244,7 +248,7 @@ impl Functions {
         app: &str,
         version: &Version,
     ) -> Result<Option<StoredApp>, FunctionsError> {
-        let bytes = blobs::get(self.core.devices.as_ref(), app, &version.metadata).await;
+        let bytes = APP_BLOBS.get(self.core.devices.as_ref(), app, &version.metadata).await;
         match bytes.and_then(|bytes| StoredApp::decode(app, &bytes)) {
             Ok(stored) => Ok(Some(stored)),
             Err(FunctionsError::Damaged { .. }) => Ok(None),
@@ -274,7 +278,7 @@ impl Functions {
     }
 
     /// Generates a key for one function, or without a function for all of them. The name `_master` replaces the master
-    /// key.
+    /// key, and `durabletask_extension` replaces the key for Durable Functions.
     ///
     /// # Errors
     /// When there are too many, or the cluster doesn't answer.
@@ -297,6 +301,7 @@ impl Functions {
                     of.insert(name.to_owned(), key.clone());
                 }
                 (None, "_master") => keys.master.clone_from(&key),
+                (None, durable::KEY_NAME) if !keys.durable.is_empty() => keys.durable.clone_from(&key),
                 (None, _) => drop(keys.host.insert(name.to_owned(), key.clone())),
             }
             let count = keys.host.len() + keys.functions.values().map(BTreeMap::len).sum::<usize>();
@@ -323,7 +328,7 @@ impl Functions {
         &self,
         app: &str,
         change: F,
-        new: &[blobs::BlobRef],
+        new: &[BlobRef],
     ) -> Result<Option<Manifest>, FunctionsError>
     where
         F: Fn(Option<Manifest>) -> Result<Option<Manifest>, FunctionsError> + Send + Sync,
@@ -334,7 +339,7 @@ impl Functions {
                 let kept = after.as_ref().map(Manifest::blobs).unwrap_or_default();
                 let before = before.map(|manifest| manifest.blobs()).unwrap_or_default();
                 for blob in before.iter().filter(|blob| !kept.contains(blob)) {
-                    blobs::remove(devices, blob).await;
+                    APP_BLOBS.remove(devices, blob).await;
                 }
                 self.wake.notify_one();
                 Ok(after)
@@ -343,7 +348,7 @@ impl Functions {
                 // If the outcome is unknown, the setting may refer to the new blobs.
                 if !matches!(&error, FunctionsError::Hub(error) if !error.is_definite()) {
                     for blob in new {
-                        blobs::remove(devices, blob).await;
+                        APP_BLOBS.remove(devices, blob).await;
                     }
                 }
                 Err(error)
@@ -358,7 +363,10 @@ impl Functions {
     }
 
     /// Generates missing keys, and drops the keys of functions that no longer exist.
-    pub(crate) fn complete_keys(&self, keys: &mut Keys, functions: &[String]) {
+    pub(crate) fn complete_keys(&self, keys: &mut Keys, functions: &[String], is_durable: bool) {
+        if is_durable && keys.durable.is_empty() {
+            keys.durable = self.new_key();
+        }
         if keys.master.is_empty() {
             keys.master = self.new_key();
         }

@@ -13,11 +13,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use fleetline_devices::{Commit, Request};
 use fleetline_hub::devices::hub::answered;
 use fleetline_hub::stream::HubError;
-use fleetline_runtime::Table;
 use fleetline_types::PartitionId;
 use futures::StreamExt;
 use tokio::time::{Instant, sleep};
@@ -26,34 +24,37 @@ use crate::bindings::state::STATE;
 use crate::error::FunctionsError;
 use crate::rpc::{PeerAnswer, PeerCall};
 use crate::service::Functions;
-use crate::storage::blobs::{self, CHUNKS};
+use crate::storage::blobs::{APP_BLOBS, remove_below};
 use crate::storage::function_metadata::StoredApp;
 use crate::storage::manifest::{self, Manifest};
 use crate::triggers::stream::{group_of, private_prefix};
 use crate::triggers::timer::{self, TIMERS};
 
-/// The documents that are listed at a time for deletion.
-const DELETE_PAGE_SIZE: u32 = 32;
 /// Partitions that are asked at once.
 const PARTITIONS_AT_ONCE: usize = 16;
-/// The age at which an unreferenced archive is deleted. It exceeds the duration of any deployment.
-const ORPHAN_AGE_MS: u64 = 60 * 60 * 1000;
 /// How long to wait for all nodes to stop an app, and how often to ask them.
 const STOP_TIMEOUT_AND_POLL_INTERVAL: (Duration, Duration) =
     (Duration::from_secs(10), Duration::from_millis(50));
 
 impl Functions {
-    /// Deletes an app: its versions, settings and keys, and its functions' timers, state and checkpoints.
+    /// Deletes an app: its versions, settings and keys, and its functions' timers, state, checkpoints and
+    /// orchestration instances.
     ///
     /// # Errors
     /// When the app doesn't exist, or the cluster doesn't answer.
     pub async fn delete(self: &Arc<Self>, app: &str) -> Result<(), FunctionsError> {
-        let functions = self.functions_ever(app, &self.manifest(app)?).await.0;
+        let manifest = self.manifest(app)?;
+        let functions = self.functions_ever(app, &manifest).await.0;
         self.change(app, |_| Ok(None), &[]).await?;
         self.until_run(app, "").await;
         self.forget_functions(app, &functions).await;
         for partition in self.core.all_partitions() {
-            self.remove_below(STATE, partition, &format!("{app}/")).await;
+            remove_below(self.core.devices.as_ref(), STATE, partition, &format!("{app}/")).await;
+        }
+        if let Some(api) = self.core.durable.api().filter(|_| !manifest.keys.durable.is_empty()) {
+            // A task, because this may take longer than the caller waits.
+            let app = app.to_owned();
+            drop(tokio::spawn(async move { api.forget_app(&app).await }).await);
         }
         Ok(())
     }
@@ -85,7 +86,13 @@ impl Functions {
                 this.forget_functions(&app, &gone).await;
                 for partition in this.core.all_partitions() {
                     for function in &gone {
-                        this.remove_below(STATE, partition, &format!("{app}/{function}/")).await;
+                        remove_below(
+                            this.core.devices.as_ref(),
+                            STATE,
+                            partition,
+                            &format!("{app}/{function}/"),
+                        )
+                        .await;
                     }
                 }
             }
@@ -97,7 +104,9 @@ impl Functions {
     async fn forget_functions(&self, app: &str, functions: &BTreeSet<String>) {
         for function in functions {
             let (partition, key) = timer::locate(app, function, self.core.devices.partitions());
-            self.remove_document(TIMERS, partition, &key).await;
+            if let Err(error) = TIMERS.delete(self.core.devices.as_ref(), partition, &key).await {
+                tracing::debug!(%error, "the timer of a removed function couldn't be deleted");
+            }
         }
         let is_gone = |group: &str| {
             functions.iter().any(|function| {
@@ -113,7 +122,7 @@ impl Functions {
         let mut names = BTreeSet::new();
         let mut is_whole = true;
         for version in &manifest.versions {
-            let bytes = blobs::get(self.core.devices.as_ref(), app, &version.metadata).await;
+            let bytes = APP_BLOBS.get(self.core.devices.as_ref(), app, &version.metadata).await;
             match bytes.and_then(|bytes| StoredApp::decode(app, &bytes)) {
                 Ok(stored) => names.extend(stored.functions().into_iter().map(|(metadata, _)| metadata.name)),
                 Err(error) => {
@@ -167,47 +176,12 @@ impl Functions {
         }
     }
 
-    async fn remove_document<T>(&self, table: Table<T>, partition: PartitionId, key: &str) {
-        if let Err(error) = table.delete(self.core.devices.as_ref(), partition, key).await {
-            tracing::debug!(%error, "a document of a removed app couldn't be deleted");
-        }
-    }
-
-    /// Deletes the documents whose keys start with `prefix`. Gives up if the partition doesn't answer.
-    async fn remove_below(&self, table: Table<Bytes>, partition: PartitionId, prefix: &str) {
-        let mut scan = table.scan(self.core.devices.as_ref(), partition, prefix).page_size(DELETE_PAGE_SIZE);
-        while let Ok(Some(page)) = scan.next_page().await {
-            for entry in page {
-                self.remove_document(table, partition, &entry.key).await;
-            }
-        }
-    }
-
     /// Deletes the archives that no app refers to, once they are too old to belong to a deployment in progress.
     async fn remove_left_archives(&self) {
-        let old = self.core.now_ms().saturating_sub(ORPHAN_AGE_MS);
-        for partition in self.core.partitions() {
-            let mut from = String::new();
-            loop {
-                // The first chunk of an archive is enough to tell its ID and its age.
-                let mut scan =
-                    CHUNKS.scan(self.core.devices.as_ref(), partition, "").starting_at(&from).page_size(1);
-                let Some(chunk) = scan.next_page().await.ok().flatten().and_then(|mut page| page.pop())
-                else {
-                    break;
-                };
-                let Some((archive, _)) = chunk.key.rsplit_once('/') else { break };
-                let is_referenced = || {
-                    let apps = manifest::all(self.core.cluster.as_ref());
-                    apps.values().flat_map(Manifest::blobs).any(|blob| blob.id == archive)
-                };
-                if chunk.changed_ms < old && !is_referenced() {
-                    tracing::info!(archive, "deleting an archive that no app refers to");
-                    self.remove_below(CHUNKS, partition, &format!("{archive}/")).await;
-                }
-                // `~` sorts after every chunk number.
-                from = format!("{archive}/~");
-            }
-        }
+        let is_referenced = |id: &str| {
+            let apps = manifest::all(self.core.cluster.as_ref());
+            apps.values().flat_map(Manifest::blobs).any(|blob| blob.id == id)
+        };
+        APP_BLOBS.remove_orphans(self.core.devices.as_ref(), is_referenced).await;
     }
 }

@@ -19,13 +19,22 @@ use fleetline_worker::Binding;
 use crate::config::external_binding::service_of;
 use crate::config::host_json::HostJson;
 use crate::config::spec::{FunctionSpec, event_hub};
+use crate::durable::is_client;
 use crate::error::FunctionsError;
 use crate::external::connection::{field, setting};
 use crate::storage::function_metadata::StoredApp;
 
 /// The supported input bindings (`bindings/inputs.rs`).
-pub(crate) const INPUTS: [&str; 7] =
-    ["twin", "signalRConnectionInfo", "signalRNegotiation", "signalREndpoints", "blob", "table", "cosmosDB"];
+pub(crate) const INPUTS: [&str; 8] = [
+    "twin",
+    "signalRConnectionInfo",
+    "signalRNegotiation",
+    "signalREndpoints",
+    "blob",
+    "table",
+    "cosmosDB",
+    "durableClient",
+];
 /// The supported output bindings (`bindings/outputs.rs`).
 pub(crate) const OUTPUTS: [&str; 11] = [
     "twin",
@@ -42,6 +51,8 @@ pub(crate) const OUTPUTS: [&str; 11] = [
 ];
 /// The feature level from which all nodes support the bindings for external services.
 const EXTERNAL_LEVEL: u32 = 3;
+/// The feature level from which partitions store orchestration instances.
+const DURABLE_LEVEL: u32 = 3;
 /// The event hub name that every hub accepts.
 const STREAM: &str = "messages/events";
 
@@ -144,6 +155,29 @@ pub(crate) fn admit_external(stored: &mut StoredApp, level: u32) {
     }
 }
 
+/// Leaves out the Durable Functions that can't run with this kind of `worker` or at this feature `level`. Returns
+/// whether any Durable Function remains.
+pub(crate) fn admit_durable(stored: &mut StoredApp, worker: &str, level: u32) -> bool {
+    let is_durable = |binding: &Binding| {
+        is_client(binding) || binding.is("orchestrationTrigger") || binding.is("activityTrigger")
+    };
+    let mut functions = stored.functions();
+    functions.retain(|(function, error)| error.is_none() && function.bindings.iter().any(is_durable));
+    let reason = if !matches!(worker, "python" | "node") {
+        format!("Durable Functions are supported only for Python and Node, not for {worker} workers")
+    } else if level < DURABLE_LEVEL {
+        format!(
+            "Durable Functions need feature level {DURABLE_LEVEL}; deploy the app again after the cluster's upgrade"
+        )
+    } else {
+        return !functions.is_empty();
+    };
+    for (function, _) in functions {
+        stored.leave_out(&function.name, reason.clone());
+    }
+    false
+}
+
 /// The named stream that a binding means, by its own name or by its connection string.
 fn named_stream(
     one: &Use<'_>,
@@ -207,7 +241,10 @@ fn unsupported(spec: &FunctionSpec) -> Option<String> {
             )
         })
     };
-    let input = spec.inputs().find_map(|binding| wrong("input", binding, &INPUTS));
+    let input = spec
+        .inputs()
+        .filter(|binding| !is_client(binding))
+        .find_map(|binding| wrong("input", binding, &INPUTS));
     input.or_else(|| spec.outputs().find_map(|binding| wrong("output", binding, &OUTPUTS)))
 }
 
@@ -343,6 +380,24 @@ mod tests {
         }
     }
 
+    #[test]
+    fn durable_functions_need_python_or_node_and_level_3() {
+        for (worker, level, refusal) in [
+            ("python", 3, None),
+            ("node", 2, Some("feature level 3")),
+            ("java", 3, Some("not for java workers")),
+            ("dotnet-isolated", 3, Some("not for dotnet-isolated workers")),
+        ] {
+            let functions = ["orchestrationTrigger", "httpTrigger"]
+                .map(|kind| loaded(kind, [json!({ "type": kind, "name": "t" })].into_iter()));
+            let mut stored = StoredApp::new(json!({}), &functions, false).unwrap();
+            assert_eq!(admit_durable(&mut stored, worker, level), refusal.is_none());
+            let errors: Vec<_> = stored.functions().into_iter().map(|(_, error)| error).collect();
+            assert_eq!((errors[0].is_some(), errors[1].is_some()), (refusal.is_some(), false));
+            assert!(errors[0].as_deref().unwrap_or_default().contains(refusal.unwrap_or_default()));
+        }
+    }
+
     /// A function with a binding that isn't supported is left out, with a reason, and the others stay.
     #[test]
     fn bindings() {
@@ -371,7 +426,7 @@ mod tests {
             ),
             text(
                 "input b is of type sql, which isn't supported; inputs can be twin, signalRConnectionInfo, \
-                 signalRNegotiation, signalREndpoints, blob, table, cosmosDB",
+                 signalRNegotiation, signalREndpoints, blob, table, cosmosDB, durableClient",
             ),
         ];
         assert!(again.is_judged && errors == expected, "{errors:?}");

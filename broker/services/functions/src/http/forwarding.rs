@@ -15,14 +15,15 @@ use bytes::Bytes;
 use fleetline_hub::http::mount::Body;
 use fleetline_hub::stream::HubError;
 use fleetline_types::NodeId;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
-use http_body_util::{BodyExt, Full};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
+use http_body_util::{BodyExt, Full, Limited};
 
 use super::WebRequest;
 use super::admin::AdminRoute;
 use super::reply::{Refusal, full};
 use super::tokens::withhold;
-use crate::app::App;
+use super::trigger::Admitted;
+use crate::app::{App, no_node_runs};
 use crate::config::route::query;
 use crate::rpc::{FORWARD_HTTP, ForwardedRequest, ForwardedResponse, Header};
 use crate::service::Functions;
@@ -68,13 +69,59 @@ impl Functions {
             headers: to_wire(&request.headers),
             body: request.body,
             address: address.to_owned(),
+            function: String::new(),
         };
-        let limit = app.host.function_timeout + FORWARDING_MARGIN;
+        self.forward(Some(app), passed).await
+    }
+
+    /// Runs a function for a workflow, on this node if it can.
+    pub(crate) async fn call_by_name(
+        &self,
+        app: &str,
+        function: &str,
+        request: Request<Bytes>,
+    ) -> Response<Bytes> {
+        let (mut head, body) = request.into_parts();
+        if let Ok(host) = HeaderValue::try_from(self.core.host_name()) {
+            head.headers.insert(http::header::HOST, host);
+        }
+        let passed = ForwardedRequest {
+            app: app.to_owned(),
+            method: head.method.as_str().to_owned(),
+            path: head.uri.path().to_owned(),
+            raw_query: head.uri.query().unwrap_or_default().to_owned(),
+            headers: to_wire(&head.headers),
+            body,
+            function: function.to_owned(),
+            ..ForwardedRequest::default()
+        };
+        let answer = match self.app(app) {
+            Some(app) if app.can_run() => self.run_forwarded(&app, passed).await,
+            Some(app) => self.forward(Some(&app), passed).await,
+            None if self.manifest(app).is_ok() => self.forward(None, passed).await,
+            None => Err(Refusal::not_found(format!("there is no function app {app}"))),
+        };
+        let (head, body) = answer.unwrap_or_else(Refusal::into_response).into_parts();
+        match Limited::new(body, self.core.options.http_body_max).collect().await {
+            Ok(body) => Response::from_parts(head, body.to_bytes()),
+            Err(error) => {
+                let mut response =
+                    Response::new(format!("the function's response can't be read: {error}").into());
+                *response.status_mut() = StatusCode::BAD_GATEWAY;
+                response
+            }
+        }
+    }
+
+    /// `app` is `None` if this node doesn't host the app.
+    async fn forward(&self, app: Option<&App>, passed: ForwardedRequest) -> Result<Response<Body>, Refusal> {
+        let limit = app.map_or(self.core.options.function_timeout_max, |app| app.host.function_timeout)
+            + FORWARDING_MARGIN;
         let cluster = &self.core.cluster;
         let others = cluster.alive().into_iter().filter(|node| *node != cluster.node());
         let mut others: Vec<NodeId> = others.collect();
-        let helped = NodeId(app.helper.load(Ordering::Relaxed));
-        others.sort_by_key(|node| *node != helped);
+        let helped = app.map(|app| NodeId(app.helper.load(Ordering::Relaxed)));
+        others.sort_by_key(|node| Some(*node) != helped);
         for node in others {
             let answer = match FORWARD_HTTP.call(cluster.as_ref(), node, &passed, limit).await {
                 Ok(answer) => answer,
@@ -89,13 +136,15 @@ impl Functions {
             else {
                 continue;
             };
-            app.helper.store(node.0, Ordering::Relaxed);
+            if let Some(app) = app {
+                app.helper.store(node.0, Ordering::Relaxed);
+            }
             let mut response = Response::new(full(answer.body));
             *response.status_mut() = status;
             *response.headers_mut() = from_wire(answer.headers);
             return Ok(response);
         }
-        Err(Refusal::unavailable(app.missing_workers("all reachable nodes")))
+        Err(Refusal::unavailable(no_node_runs(app)))
     }
 
     /// Runs a function for another node, if this one can.
@@ -103,17 +152,7 @@ impl Functions {
         let Some(app) = self.app(&passed.app).filter(|app| app.can_run()) else {
             return Ok(ForwardedResponse::default());
         };
-        let mut request = WebRequest {
-            method: Method::from_bytes(passed.method.as_bytes()).map_err(|error| error.to_string())?,
-            path: passed.path,
-            query: query(&passed.raw_query),
-            raw_query: passed.raw_query,
-            headers: from_wire(passed.headers),
-            body: passed.body,
-        };
-        // A node of an earlier release doesn't remove these headers.
-        withhold(&mut request.headers, &self.core.devices.settings());
-        let answer = self.run_forwarded(&app, request, &passed.route, &passed.address).await;
+        let answer = self.run_forwarded(&app, passed).await;
         let (head, body) = answer.unwrap_or_else(Refusal::into_response).into_parts();
         let body = body.collect().await.map_err(|error| error.to_string())?.to_bytes();
         Ok(ForwardedResponse { status: head.status.as_u16().into(), headers: to_wire(&head.headers), body })
@@ -122,14 +161,28 @@ impl Functions {
     async fn run_forwarded(
         &self,
         app: &Arc<App>,
-        mut request: WebRequest,
-        path: &[String],
-        address: &str,
+        passed: ForwardedRequest,
     ) -> Result<Response<Body>, Refusal> {
+        let mut request = WebRequest {
+            method: Method::from_bytes(passed.method.as_bytes())
+                .map_err(|error| Refusal::bad(error.to_string()))?,
+            path: passed.path,
+            query: query(&passed.raw_query),
+            raw_query: passed.raw_query,
+            headers: from_wire(passed.headers),
+            body: passed.body,
+        };
+        // A node of an earlier release doesn't remove these headers.
+        withhold(&mut request.headers, &self.core.devices.settings());
+        let (path, address) = (&passed.route, &passed.address);
         if let Some(route) = AdminRoute::of(app, path) {
             return self.admin(app, route, request, path, address).await;
         }
-        let entered = (self.admit(app, &request, path)?, self.enter_http(app)?);
+        let admitted = match passed.function.as_str() {
+            "" => self.admit(app, &request, path)?,
+            function => Admitted::by_name(app, function)?,
+        };
+        let entered = (admitted, self.enter_http(app)?);
         if app.streams_http {
             let body = Full::new(std::mem::take(&mut request.body));
             let body = body.map_err(|never| match never {}).boxed_unsync();

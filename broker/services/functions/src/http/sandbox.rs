@@ -29,7 +29,7 @@ pub(super) fn check(headers: &HeaderMap) -> Result<(), Refusal> {
 }
 
 /// Sandboxes a response. The app's own policy stays too, and browsers enforce both.
-pub(super) fn set_apart(response: &mut Response<Body>) {
+pub fn set_apart(response: &mut Response<Body>) {
     let headers = response.headers_mut();
     for name in FAR_REACHING {
         headers.remove(name);

@@ -33,6 +33,16 @@ pub(crate) struct Admitted {
     parameters: Vec<(String, String)>,
 }
 
+impl Admitted {
+    /// Admits a workflow's call of a function, which needs neither a route nor a key.
+    pub(super) fn by_name(app: &App, function: &str) -> Result<Admitted, Refusal> {
+        let spec = app.function(function).filter(|spec| matches!(spec.active(), Some(Trigger::Http(_))));
+        let missing =
+            || Refusal::not_found(format!("app {} has no enabled HTTP function {function}", app.name));
+        Ok(Admitted { spec: spec.ok_or_else(missing)?.clone(), parameters: Vec::new() })
+    }
+}
+
 impl Functions {
     /// Finds the function of a path, and authorizes the caller.
     pub(crate) fn admit(

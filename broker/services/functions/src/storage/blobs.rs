@@ -8,7 +8,7 @@
 //!
 //! A blob is in the partition of its hash. Its ID has a random suffix, so it belongs to one version of one app, and
 //! deleting it can't affect a concurrent deployment of the same bytes. Reads are verified against the hash. An
-//! interrupted deployment leaves unreferenced chunks, which `deploy/removal.rs` deletes.
+//! interrupted deployment leaves unreferenced chunks, which [`BlobStore::remove_orphans`] deletes.
 
 use std::path::Path;
 use std::time::Duration;
@@ -31,19 +31,26 @@ use crate::options::{CHUNK_BYTES, CHUNKS_AT_ONCE, REQUEST_RETRIES};
 
 /// The chunks that are written concurrently.
 const WRITES_AT_ONCE: usize = 16;
-/// The time limit for storing a blob. It is shorter than the age at which `deploy/removal.rs` deletes unreferenced chunks.
+/// The time limit for storing a blob. It is shorter than [`ORPHAN_AGE_MS`].
 const STORE_TIMEOUT: Duration = Duration::from_secs(45 * 60);
+/// The age at which an unreferenced archive is deleted. It exceeds the duration of any deployment.
+const ORPHAN_AGE_MS: u64 = 60 * 60 * 1000;
 
 /// The chunks of all blobs, by `<blob ID>/<chunk number>`.
 pub(crate) const CHUNKS: Table<Bytes> = Table::new("fn/a/", Codec::RAW);
+/// The archives and the metadata of function apps.
+pub(crate) const APP_BLOBS: BlobStore = BlobStore::new(CHUNKS);
 
 /// A blob's ID, with its expected hash and size.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct BlobRef {
-    pub(crate) id: String,
-    pub(crate) sha256: String,
-    pub(crate) size: u64,
+pub struct BlobRef {
+    /// The hash with a random suffix.
+    pub id: String,
+    /// The hash, in lower-case hex.
+    pub sha256: String,
+    /// The size in bytes.
+    pub size: u64,
 }
 
 impl BlobRef {
@@ -69,124 +76,197 @@ impl BlobRef {
     }
 }
 
-/// Stores bytes.
-pub(crate) async fn put(devices: &dyn DeviceHub, bytes: &Bytes) -> Result<BlobRef, FunctionsError> {
-    store(devices, sha256_hex(bytes), bytes.len() as u64, std::io::Cursor::new(bytes.clone())).await
+/// Stores blobs in the documents of one table.
+#[derive(Clone, Copy)]
+pub struct BlobStore {
+    chunks: Table<Bytes>,
 }
 
-/// Stores an archive, with only a few chunks in memory.
-pub(crate) async fn put_file(
-    devices: &dyn DeviceHub,
-    file: &mut ArchiveFile,
-) -> Result<BlobRef, FunctionsError> {
-    let content = file.open().await?;
-    store(devices, file.sha256.clone(), file.size, content).await
-}
-
-async fn store(
-    devices: &dyn DeviceHub,
-    sha256: String,
-    size: u64,
-    content: impl AsyncRead + Unpin,
-) -> Result<BlobRef, FunctionsError> {
-    let mut random = [0; 4];
-    devices.random(&mut random);
-    let blob = BlobRef { id: format!("{sha256}-{}", hex(&random)), sha256, size };
-    let error = match tokio::time::timeout(STORE_TIMEOUT, write_chunks(devices, &blob, content)).await {
-        Ok(Ok(())) => None,
-        Ok(Err(error)) => Some(error),
-        Err(_) => Some(HubError::Unavailable("the cluster stores the archive too slowly".to_owned()).into()),
-    };
-    let Some(error) = error else { return Ok(blob) };
-    remove(devices, &blob).await;
-    Err(error)
-}
-
-async fn write_chunks(
-    devices: &dyn DeviceHub,
-    blob: &BlobRef,
-    mut content: impl AsyncRead + Unpin,
-) -> Result<(), FunctionsError> {
-    let partition = blob.partition(devices);
-    let mut writes = FuturesUnordered::new();
-    for number in 0..blob.chunks() {
-        let left = blob.size - number * CHUNK_BYTES as u64;
-        let mut value = vec![0; left.min(CHUNK_BYTES as u64) as usize];
-        content.read_exact(&mut value).await?;
-        let (key, value) = (blob.chunk_key(number), Bytes::from(value));
-        writes.push(async move {
-            retry(REQUEST_RETRIES, || CHUNKS.upsert(devices, partition, &key, &value)).await
-        });
-        if writes.len() == WRITES_AT_ONCE {
-            writes.next().await.transpose()?;
-        }
+impl BlobStore {
+    /// A store that has this table to itself.
+    pub const fn new(chunks: Table<Bytes>) -> BlobStore {
+        BlobStore { chunks }
     }
-    while let Some(written) = writes.next().await {
-        written?;
+
+    /// Stores bytes.
+    ///
+    /// # Errors
+    /// When the cluster doesn't answer.
+    pub async fn put(self, devices: &dyn DeviceHub, bytes: &Bytes) -> Result<BlobRef, FunctionsError> {
+        self.store(devices, sha256_hex(bytes), bytes.len() as u64, std::io::Cursor::new(bytes.clone())).await
     }
-    Ok(())
-}
 
-/// Reads a small blob and checks it.
-pub(crate) async fn get(devices: &dyn DeviceHub, app: &str, blob: &BlobRef) -> Result<Bytes, FunctionsError> {
-    let bytes: BytesMut = read_pages(devices, app, blob).try_collect().await?;
-    blob.verify(app, &sha256_hex(&bytes))?;
-    Ok(bytes.freeze())
-}
+    /// Stores an archive, with only a few chunks in memory.
+    pub(crate) async fn put_file(
+        self,
+        devices: &dyn DeviceHub,
+        file: &mut ArchiveFile,
+    ) -> Result<BlobRef, FunctionsError> {
+        let content = file.open().await?;
+        self.store(devices, file.sha256.clone(), file.size, content).await
+    }
 
-/// Downloads a blob into a temporary file in `scratch`, and checks it.
-pub(crate) async fn get_file(
-    devices: &dyn DeviceHub,
-    app: &str,
-    blob: &BlobRef,
-    scratch: &Path,
-) -> Result<ArchiveFile, FunctionsError> {
-    let file = ArchiveFile::receive(scratch, blob.size, read_pages(devices, app, blob)).await?;
-    blob.verify(app, &file.sha256)?;
-    Ok(file)
-}
+    async fn store(
+        self,
+        devices: &dyn DeviceHub,
+        sha256: String,
+        size: u64,
+        content: impl AsyncRead + Unpin,
+    ) -> Result<BlobRef, FunctionsError> {
+        let mut random = [0; 4];
+        devices.random(&mut random);
+        let blob = BlobRef { id: format!("{sha256}-{}", hex(&random)), sha256, size };
+        let error =
+            match tokio::time::timeout(STORE_TIMEOUT, self.write_chunks(devices, &blob, content)).await {
+                Ok(Ok(())) => None,
+                Ok(Err(error)) => Some(error),
+                Err(_) => {
+                    Some(HubError::Unavailable("the cluster stores the archive too slowly".to_owned()).into())
+                }
+            };
+        let Some(error) = error else { return Ok(blob) };
+        self.remove(devices, &blob).await;
+        Err(error)
+    }
 
-/// The unverified content of a blob, [`CHUNKS_AT_ONCE`] chunks at a time.
-fn read_pages<'a>(
-    devices: &'a dyn DeviceHub,
-    app: &'a str,
-    blob: &'a BlobRef,
-) -> BoxStream<'a, Result<Bytes, FunctionsError>> {
-    let scan = CHUNKS.scan(devices, blob.partition(devices), &format!("{}/", blob.id));
-    let scan = scan.page_size(CHUNKS_AT_ONCE as u32).retries(REQUEST_RETRIES);
-    let missing = move |number: u64| FunctionsError::Damaged {
-        app: app.to_owned(),
-        reason: format!("part {number} of {} is missing", blob.chunks()),
-    };
-    let pages = stream::try_unfold((scan, 0_u64), move |(mut scan, mut number)| async move {
-        if number >= blob.chunks() {
-            return Ok(None);
-        }
-        let mut page = BytesMut::new();
-        for chunk in scan.next_page().await?.ok_or_else(|| missing(number))? {
-            if chunk.key != blob.chunk_key(number) {
-                return Err(missing(number));
+    async fn write_chunks(
+        self,
+        devices: &dyn DeviceHub,
+        blob: &BlobRef,
+        mut content: impl AsyncRead + Unpin,
+    ) -> Result<(), FunctionsError> {
+        let partition = blob.partition(devices);
+        let mut writes = FuturesUnordered::new();
+        for number in 0..blob.chunks() {
+            let left = blob.size - number * CHUNK_BYTES as u64;
+            let mut value = vec![0; left.min(CHUNK_BYTES as u64) as usize];
+            content.read_exact(&mut value).await?;
+            let (key, value) = (blob.chunk_key(number), Bytes::from(value));
+            writes.push(async move {
+                retry(REQUEST_RETRIES, || self.chunks.upsert(devices, partition, &key, &value)).await
+            });
+            if writes.len() == WRITES_AT_ONCE {
+                writes.next().await.transpose()?;
             }
-            page.extend_from_slice(&chunk.value);
-            number += 1;
         }
-        Ok(Some((page.freeze(), (scan, number))))
-    });
-    pages.boxed()
+        while let Some(written) = writes.next().await {
+            written?;
+        }
+        Ok(())
+    }
+
+    /// Reads a small blob of an app and checks it.
+    ///
+    /// # Errors
+    /// When the blob is missing or damaged, or the cluster doesn't answer.
+    pub async fn get(
+        self,
+        devices: &dyn DeviceHub,
+        app: &str,
+        blob: &BlobRef,
+    ) -> Result<Bytes, FunctionsError> {
+        let bytes: BytesMut = self.read_pages(devices, app, blob).try_collect().await?;
+        blob.verify(app, &sha256_hex(&bytes))?;
+        Ok(bytes.freeze())
+    }
+
+    /// Downloads a blob into a temporary file in `scratch`, and checks it.
+    pub(crate) async fn get_file(
+        self,
+        devices: &dyn DeviceHub,
+        app: &str,
+        blob: &BlobRef,
+        scratch: &Path,
+    ) -> Result<ArchiveFile, FunctionsError> {
+        let file = ArchiveFile::receive(scratch, blob.size, self.read_pages(devices, app, blob)).await?;
+        blob.verify(app, &file.sha256)?;
+        Ok(file)
+    }
+
+    /// The unverified content of a blob, [`CHUNKS_AT_ONCE`] chunks at a time.
+    fn read_pages<'a>(
+        self,
+        devices: &'a dyn DeviceHub,
+        app: &'a str,
+        blob: &'a BlobRef,
+    ) -> BoxStream<'a, Result<Bytes, FunctionsError>> {
+        let scan = self.chunks.scan(devices, blob.partition(devices), &format!("{}/", blob.id));
+        let scan = scan.page_size(CHUNKS_AT_ONCE as u32).retries(REQUEST_RETRIES);
+        let missing = move |number: u64| FunctionsError::Damaged {
+            app: app.to_owned(),
+            reason: format!("part {number} of {} is missing", blob.chunks()),
+        };
+        let pages = stream::try_unfold((scan, 0_u64), move |(mut scan, mut number)| async move {
+            if number >= blob.chunks() {
+                return Ok(None);
+            }
+            let mut page = BytesMut::new();
+            for chunk in scan.next_page().await?.ok_or_else(|| missing(number))? {
+                if chunk.key != blob.chunk_key(number) {
+                    return Err(missing(number));
+                }
+                page.extend_from_slice(&chunk.value);
+                number += 1;
+            }
+            Ok(Some((page.freeze(), (scan, number))))
+        });
+        pages.boxed()
+    }
+
+    /// Deletes a blob, on a best-effort basis.
+    pub async fn remove(self, devices: &dyn DeviceHub, blob: &BlobRef) {
+        let partition = blob.partition(devices);
+        let removals = (0..blob.chunks()).map(|number| {
+            let key = blob.chunk_key(number);
+            async move { retry(REQUEST_RETRIES, || self.chunks.delete(devices, partition, &key)).await }
+        });
+        let mut removals = stream::iter(removals).buffer_unordered(WRITES_AT_ONCE);
+        while let Some(removed) = removals.next().await {
+            if let Err(error) = removed {
+                tracing::warn!(blob = blob.id, %error, "chunks of an app's archive couldn't be deleted");
+                return;
+            }
+        }
+    }
+
+    /// Deletes the blobs whose IDs aren't referenced, once they are too old to belong to a deployment in progress. Skips
+    /// a partition that doesn't answer.
+    pub async fn remove_orphans(self, devices: &dyn DeviceHub, is_referenced: impl Fn(&str) -> bool) {
+        let old = devices.now_ms().saturating_sub(ORPHAN_AGE_MS);
+        for partition in (0..devices.partitions()).map(PartitionId) {
+            let mut from = String::new();
+            loop {
+                // The first chunk of a blob is enough to tell its ID and its age.
+                let mut scan = self.chunks.scan(devices, partition, "").starting_at(&from).page_size(1);
+                let Some(chunk) = scan.next_page().await.ok().flatten().and_then(|mut page| page.pop())
+                else {
+                    break;
+                };
+                let Some((archive, _)) = chunk.key.rsplit_once('/') else { break };
+                if chunk.changed_ms < old && !is_referenced(archive) {
+                    tracing::info!(archive, "deleting an archive that no app refers to");
+                    remove_below(devices, self.chunks, partition, &format!("{archive}/")).await;
+                }
+                // `~` sorts after every chunk number.
+                from = format!("{archive}/~");
+            }
+        }
+    }
 }
 
-/// Deletes a blob, on a best-effort basis.
-pub(crate) async fn remove(devices: &dyn DeviceHub, blob: &BlobRef) {
-    let partition = blob.partition(devices);
-    let removals = (0..blob.chunks()).map(|number| {
-        let key = blob.chunk_key(number);
-        async move { retry(REQUEST_RETRIES, || CHUNKS.delete(devices, partition, &key)).await }
-    });
-    let mut removals = stream::iter(removals).buffer_unordered(WRITES_AT_ONCE);
-    while let Some(removed) = removals.next().await {
-        if let Err(error) = removed {
-            tracing::warn!(blob = blob.id, %error, "chunks of a function app's archive couldn't be deleted");
-            return;
+/// Deletes the documents whose keys start with `prefix`. Gives up if the partition doesn't answer.
+pub(crate) async fn remove_below(
+    devices: &dyn DeviceHub,
+    table: Table<Bytes>,
+    partition: PartitionId,
+    prefix: &str,
+) {
+    let mut scan = table.scan(devices, partition, prefix).page_size(CHUNKS_AT_ONCE as u32);
+    while let Ok(Some(page)) = scan.next_page().await {
+        for entry in page {
+            if let Err(error) = table.delete(devices, partition, &entry.key).await {
+                tracing::debug!(%error, "a document of a removed app couldn't be deleted");
+            }
         }
     }
 }

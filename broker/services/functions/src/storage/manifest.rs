@@ -43,6 +43,10 @@ pub(crate) struct Keys {
     pub(crate) host: BTreeMap<String, String>,
     /// May call one function; by function and name.
     pub(crate) functions: BTreeMap<String, BTreeMap<String, String>>,
+    /// May call the management API of Durable Functions, and nothing else. Only an app that has had Durable Functions has
+    /// this key, so it is written from feature level 3 on.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) durable: String,
 }
 
 /// An app.
@@ -207,11 +211,12 @@ mod tests {
         let text = r#"{"versions":[{"version":3,"archive":{"id":"aa-01","sha256":"aa","size":70000},
             "metadata":{"id":"bb-02","sha256":"bb","size":10},"worker":"python","atMs":5}],"active":3,
             "lastVersion":3,"settings":{"A":"b"},"disabled":["f"],
-            "keys":{"master":"m","host":{"default":"h"},"functions":{"f":{"default":"k"}}},"later":1}"#;
+            "keys":{"master":"m","host":{"default":"h"},"functions":{"f":{"default":"k"}},"durable":"d"},"later":1}"#;
         let setting =
             RawSetting { name: "function-app/x".into(), version: 1, value: text.as_bytes().to_vec().into() };
         let manifest = read(&setting).unwrap().unwrap();
         assert_eq!(manifest.active().unwrap().archive.size, 70_000);
+        assert_eq!(manifest.keys.durable, "d");
         let again = serde_json::to_vec(&manifest).unwrap();
         assert_eq!(read(&RawSetting { value: again.into(), ..setting }).unwrap().unwrap(), manifest);
         let other = Manifest { keys: Keys::default(), ..manifest.clone() };

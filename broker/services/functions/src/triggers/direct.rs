@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use fleetline_settings::definitions::event_hubs::EVENT_HUBS;
 use fleetline_worker::{FunctionError, Invocation, LogLevel, Outcome, RetryContext, Value};
-use serde_json::{Map, Value as Json};
+use serde_json::{Map, Value as Json, json};
 
 use crate::app::{App, InvokeError, InvokeOptions};
 use crate::bindings::delivery::Delivery;
@@ -17,6 +17,7 @@ use crate::bindings::placement::Cause;
 use crate::bindings::{dotnet, inputs, writes};
 use crate::config::expression::Scope;
 use crate::config::spec::{FunctionSpec, Trigger};
+use crate::durable::ORCHESTRATOR_STATE_MARK;
 use crate::external::ExternalError;
 use crate::triggers::caller;
 
@@ -78,11 +79,14 @@ pub(crate) async fn call(app: &Arc<App>, spec: &FunctionSpec, call: Call) -> Res
     let outcome = invoke(app, spec, call).await;
     if let Err(error) = &outcome {
         let stats = app.core.stats(&app.name, &spec.name);
+        let text = error.to_string();
+        // An orchestrator appends its state, which holds the inputs of all its activities.
+        let text = text.split(ORCHESTRATOR_STATE_MARK).next().unwrap_or_default();
         match error {
             CallError::NotRun(reason) => stats.note_error(app.core.now_ms(), reason),
-            error => stats.failed(app.core.now_ms(), &error.to_string()),
+            _ => stats.failed(app.core.now_ms(), text),
         }
-        app.core.say(&app.name, &spec.name, LogLevel::Error, format!("an invocation failed: {error}"));
+        app.core.say(&app.name, &spec.name, LogLevel::Error, format!("an invocation failed: {text}"));
     }
     outcome
 }
@@ -148,7 +152,7 @@ async fn invoke(app: &Arc<App>, spec: &FunctionSpec, call: Call) -> Result<Produ
     };
     let placed = cause.place(std::mem::take(&mut all.effects)).map_err(wrong)?;
     let patience = match spec.trigger {
-        Ok(Trigger::Queue(_) | Trigger::Blob(_)) => Duration::MAX,
+        Ok(Trigger::Queue(_) | Trigger::Blob(_) | Trigger::Activity(_)) => Duration::MAX,
         Ok(Trigger::Timer(_)) => app.host.function_timeout,
         _ => CLIENT_PATIENCE,
     };
@@ -163,9 +167,7 @@ async fn invoke(app: &Arc<App>, spec: &FunctionSpec, call: Call) -> Result<Produ
     let appender = app.appenders.lock().pop().unwrap_or_default();
     let doer = Delivery {
         core,
-        app: &app.name,
-        function: &spec.name,
-        stats: &core.stats(&app.name, &spec.name),
+        on_refused: &|reason| core.output_refused(&app.name, &spec.name, reason),
         appender: &appender,
         must_stop: &|| Instant::now() >= deadline,
     };
@@ -173,4 +175,22 @@ async fn invoke(app: &Arc<App>, spec: &FunctionSpec, call: Call) -> Result<Produ
     app.appenders.lock().push(appender);
     done.map_err(|error| CallError::TimedOut(error.to_string()))?;
     Ok(all)
+}
+
+/// A return value as JSON text; empty if there is no value.
+pub(super) fn returned_json(value: Option<Value>) -> bytes::Bytes {
+    match value {
+        None | Some(Value::Null) => bytes::Bytes::new(),
+        Some(Value::Json(json)) => json,
+        Some(Value::Text(text)) => Json::from(text).to_string().into(),
+        Some(Value::Int(number)) => number.to_string().into(),
+        Some(Value::Double(number)) => json!(number).to_string().into(),
+        Some(Value::Bytes(bytes)) => {
+            Json::from(String::from_utf8_lossy(&bytes).into_owned()).to_string().into()
+        }
+        Some(Value::TextList(list)) => json!(list).to_string().into(),
+        Some(Value::IntList(list)) => json!(list).to_string().into(),
+        Some(Value::DoubleList(list)) => json!(list).to_string().into(),
+        Some(Value::BytesList(_) | Value::Http(_)) => bytes::Bytes::new(),
+    }
 }

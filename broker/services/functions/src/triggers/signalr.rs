@@ -9,7 +9,7 @@ use crate::app::{App, InvokeOptions};
 use crate::config::spec::{FunctionSpec, SignalRTrigger, Trigger};
 use crate::service::Functions;
 use crate::signalr_api::{ClientEvent, ClientReply};
-use crate::triggers::direct::{Call, CallError, call};
+use crate::triggers::direct::{Call, CallError, call, returned_json};
 
 impl Functions {
     /// Handles a SignalR client's connect, disconnect or method call. Returns the reply for the client, or `None` if
@@ -21,7 +21,7 @@ impl Functions {
             Ok(produced) => {
                 let value =
                     produced.returned.or_else(|| produced.response.and_then(|response| response.body));
-                ClientReply::Result(result(value))
+                ClientReply::Result(returned_json(value))
             }
             // The client gets the exception's message, as with Azure's extension.
             Err(CallError::Failed(error)) => ClientReply::Error(error.message),
@@ -91,23 +91,5 @@ fn client_call(id: String, trigger: &SignalRTrigger, event: ClientEvent) -> Call
         body,
         retry: None,
         terms: InvokeOptions::default(),
-    }
-}
-
-/// A return value as JSON text; text that is JSON already stays as it is.
-fn result(value: Option<Value>) -> bytes::Bytes {
-    match value {
-        None | Some(Value::Null) => bytes::Bytes::new(),
-        Some(Value::Json(json)) => json,
-        Some(Value::Text(text)) => Json::from(text).to_string().into(),
-        Some(Value::Int(number)) => number.to_string().into(),
-        Some(Value::Double(number)) => json!(number).to_string().into(),
-        Some(Value::Bytes(bytes)) => {
-            Json::from(String::from_utf8_lossy(&bytes).into_owned()).to_string().into()
-        }
-        Some(Value::TextList(list)) => json!(list).to_string().into(),
-        Some(Value::IntList(list)) => json!(list).to_string().into(),
-        Some(Value::DoubleList(list)) => json!(list).to_string().into(),
-        Some(Value::BytesList(_) | Value::Http(_)) => bytes::Bytes::new(),
     }
 }

@@ -10,4 +10,5 @@ mod named_streams;
 mod scaling;
 mod stream;
 mod timers;
+mod workflow_api;
 mod world;

@@ -259,11 +259,12 @@ impl Run {
     /// Delivers the outputs that can't be part of the commit.
     async fn deliver(&self, outside: Vec<Outside>) -> Result<(), Ended> {
         let stop = self.stop.clone();
+        let function = &self.function;
         let delivery = Delivery {
-            core: &self.function.core,
-            app: &self.function.app.name,
-            function: &self.function.spec.name,
-            stats: &self.function.stats,
+            core: &function.core,
+            on_refused: &|reason| {
+                function.core.output_refused(&function.app.name, &function.spec.name, reason)
+            },
             appender: &self.appender,
             must_stop: &move || stop.is_set(),
         };

@@ -77,7 +77,7 @@ async fn the_master_key_runs_a_timer_now() {
 #[tokio::test(flavor = "multi_thread")]
 async fn apps_keep_paths_that_the_hub_uses_too() {
     let prefixes = "streams routing routingEndpointsHealth subscriptions enrollments enrollmentGroups registrations \
-                    updates DEFAULT/controller/v1 admin/functions";
+                    updates workflows DEFAULT/controller/v1 admin/functions";
     let functions = json!([{ "name": "own", "bindings": [{ "type": "httpTrigger", "name": "r", "authLevel": "anonymous" }] }]);
     for prefix in prefixes.split(' ') {
         let (rig, web) = rig(handler(|_, _| outputs(&[]))).await;
