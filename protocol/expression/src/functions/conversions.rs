@@ -6,7 +6,7 @@ use base64::Engine;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
 use url::{Position, Url};
 
-use super::{Arguments, Function};
+use super::{Arguments, Function, MANY};
 use crate::document;
 use crate::error::{Result, quoted};
 use crate::value::{BASE64, Value, decode_base64};
@@ -36,8 +36,8 @@ pub(super) static FUNCTIONS: &[Function] = &[
     Function::new("dataUriToBinary", 1..=1, data_uri_to_binary),
     Function::new("decodeDataUri", 1..=1, data_uri_to_binary),
     Function::new("dataUriToString", 1..=1, data_uri_to_string),
-    Function::new("uriComponent", 1..=1, uri_component),
-    Function::new("encodeUriComponent", 1..=1, uri_component),
+    Function::new("uriComponent", 1..=MANY, uri_component),
+    Function::new("encodeUriComponent", 1..=MANY, uri_component),
     Function::new("uriComponentToString", 1..=1, uri_component_to_string),
     Function::new("decodeUriComponent", 1..=1, uri_component_to_string),
     Function::new("uriComponentToBinary", 1..=1, |a| {
@@ -134,8 +134,9 @@ fn data_uri_to_string(a: &mut Arguments<'_>) -> Result<Value> {
     Ok(String::from_utf8_lossy(&bytes).into())
 }
 
+/// Azure documents one argument, but published definitions pass several and expect them to be joined.
 fn uri_component(a: &mut Arguments<'_>) -> Result<Value> {
-    let bytes = bytes(&a.values[0]);
+    let bytes = a.values.iter().map(bytes).collect::<Vec<_>>().concat();
     let encoded = percent_encoding::percent_encode(&bytes, ESCAPED);
     a.budget.check_room(encoded.clone().map(str::len).sum())?;
     Ok(encoded.to_string().into())
