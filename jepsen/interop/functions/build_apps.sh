@@ -32,7 +32,10 @@ compile_go() {
 export MAVEN_OPTS="-XX:TieredStopAtLevel=1 ${MAVEN_OPTS:-}"
 WORKER_LANGUAGES=java JAVAC_LINTS="-Xlint:all -Werror" broker/services/workers/setup.sh
 build typescript compile_typescript
-build python_sdk "$PWD/target/interop/venv/bin/pip" install --quiet --disable-pip-version-check --no-compile \
-  --requirement requirements.txt --target .python_packages/lib/site-packages
+for app in python_sdk python_durable; do
+  build "$app" "$PWD/target/interop/venv/bin/pip" install --quiet --disable-pip-version-check --no-compile \
+    --requirement requirements.txt --target .python_packages/lib/site-packages
+done
+build node_durable npm install --loglevel error --no-audit --no-fund --ignore-scripts
 build java mvn --quiet --batch-mode package
 if [ ! -e target/interop/go/missing ]; then build go_handler compile_go; fi

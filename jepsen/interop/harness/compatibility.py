@@ -144,6 +144,7 @@ FUNCTION_FEATURES = {
     "twin_and_command": "Twin and command outputs",
     "topics": "MQTT output",
     "own_hub": "Calls to the app's own hub",
+    "durable": "Durable Functions",
     "poison": "Poison records",
     "worker_killed": "Exactly-once effects after a killed worker",
     "node_killed": "Exactly-once effects after a killed node",
