@@ -1,0 +1,253 @@
+//! Presents the journal of a run to users. Nothing in the result contains hidden data or credentials.
+
+use std::sync::Arc;
+
+use fleetline_expression::Value;
+use fleetline_expression::time::format_ms;
+use serde::Serialize;
+
+use crate::journal::Damaged;
+use crate::plan::Plan;
+use crate::redact::redact;
+use crate::run::Run;
+use crate::run::state::State;
+use crate::step::{Failure, Status, StepId};
+
+/// Steps inside skipped containers take no room in the journal, so a loop could have millions. This many are listed.
+const DERIVED_STEPS_MAX: usize = 20_000;
+
+/// A run with its steps. Times are in ISO 8601.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct History {
+    /// The run's status.
+    pub status: Status,
+    /// When the trigger fired.
+    pub start_time: String,
+    /// When the run ended.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub end_time: Option<String>,
+    /// The run's tracking ID.
+    pub client_tracking_id: String,
+    /// Why the run failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<Failure>,
+    /// The definition's evaluated `outputs`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outputs: Option<Value>,
+    /// The outputs of the `Response` action.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub response: Option<Value>,
+    /// The trigger.
+    pub trigger: StepView,
+    /// The steps that have a status, in the order of their start.
+    pub steps: Vec<StepView>,
+}
+
+/// A trigger, or one action in one iteration.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct StepView {
+    /// The name in the definition.
+    pub name: String,
+    /// The type in the definition.
+    #[serde(rename = "type")]
+    pub type_name: String,
+    /// The step's status.
+    pub status: Status,
+    /// A name for the result, such as `OK` or `NotFound`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub code: Option<String>,
+    /// Why the step failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<Failure>,
+    /// When the step began.
+    pub start_time: String,
+    /// When the step ended.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub end_time: Option<String>,
+    /// When the step will continue or time out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub due_time: Option<String>,
+    /// The iterations that the step belongs to, beginning with the outermost loop.
+    pub repetition_indexes: Vec<Repetition>,
+    /// How many iterations a loop has begun.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub iteration_count: Option<u32>,
+    /// The evaluated inputs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub inputs: Option<Value>,
+    /// The outputs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outputs: Option<Value>,
+    /// Whether the inputs are secure data.
+    pub inputs_hidden: bool,
+    /// Whether the outputs are secure data.
+    pub outputs_hidden: bool,
+    /// The evaluated `trackedProperties`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tracked_properties: Option<Value>,
+    /// The attempts that failed and were retried.
+    pub retry_history: Vec<Attempt>,
+}
+
+/// One iteration of a loop.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Repetition {
+    /// The loop's name.
+    pub scope_name: String,
+    /// The iteration, from 0.
+    pub item_index: u32,
+}
+
+/// A call that failed and was retried.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Attempt {
+    /// When the call was made.
+    pub start_time: String,
+    /// When it failed.
+    pub end_time: String,
+    /// The error's code.
+    pub code: String,
+    /// Why it failed.
+    pub error: Failure,
+}
+
+/// Reads a journal. Without content, the result has no inputs, outputs or error messages.
+pub fn history(
+    plan: Arc<Plan>,
+    turns: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    with_content: bool,
+) -> Result<History, Damaged> {
+    Ok(History::of(&Run::fold(plan, turns)?, with_content))
+}
+
+impl History {
+    pub(crate) fn of(run: &Run, with_content: bool) -> History {
+        let state = &run.state;
+        let viewer = Viewer { state, with_content };
+        History {
+            status: run.status(),
+            start_time: format_ms(state.origin.time_ms),
+            end_time: run.status().has_ended().then(|| format_ms(state.now_ms)),
+            client_tracking_id: run.tracking_id().to_owned(),
+            error: run.error().map(|error| viewer.error(error)),
+            outputs: viewer.content(&state.ending.outputs, state.plan.hides_outputs),
+            response: state.response.and_then(|id| viewer.step(id).outputs),
+            trigger: viewer.trigger(),
+            steps: viewer.listed_steps().into_iter().map(|id| viewer.step(id)).collect(),
+        }
+    }
+}
+
+struct Viewer<'a> {
+    state: &'a State,
+    with_content: bool,
+}
+
+impl Viewer<'_> {
+    fn content(&self, value: &Value, is_hidden: bool) -> Option<Value> {
+        (self.with_content && !is_hidden && !value.is_null()).then(|| redact(value))
+    }
+
+    fn error(&self, error: &Failure) -> Failure {
+        let message = self.content(&Value::from(&error.message), false).unwrap_or_default();
+        Failure { code: error.code.clone(), message: message.to_text().into_owned() }
+    }
+
+    fn trigger(&self) -> StepView {
+        let State { plan, origin, .. } = self.state;
+        let name = origin.firing.trigger.as_str();
+        StepView {
+            name: name.to_owned(),
+            type_name: plan.definition()["triggers"][name]["type"].to_text().into_owned(),
+            status: Status::Succeeded,
+            code: Some("OK".into()),
+            start_time: format_ms(origin.time_ms),
+            end_time: Some(format_ms(origin.time_ms)),
+            outputs: self.content(&origin.firing.outputs, plan.hides_trigger),
+            outputs_hidden: plan.hides_trigger,
+            ..StepView::default()
+        }
+    }
+
+    /// The order and start time of a step. A step that never began takes them from its container.
+    fn start(&self, id: StepId) -> (usize, i64) {
+        let state = self.state;
+        let recorded =
+            std::iter::successors(Some(id), |inner| state.parent(*inner)).find_map(|id| state.steps.get(&id));
+        recorded.map_or((usize::MAX, state.now_ms), |step| (step.order, step.start_ms))
+    }
+
+    fn listed_steps(&self) -> Vec<StepId> {
+        let state = self.state;
+        let actions = &state.plan.actions;
+        let frames = state.frames.iter().map(|(number, frame)| (*number, Some(frame.owner.action())));
+        let possible = std::iter::once((0, None)).chain(frames).flat_map(|(frame, owner)| {
+            let inside = owner.map_or(0..actions.len(), |owner| owner + 1..actions[owner].end);
+            inside.map(move |action| (StepId::new(frame, action), owner))
+        });
+        // The actions of a loop without iterations are listed once, in the frame of that loop.
+        let derived = possible.filter(|(id, owner)| {
+            let mut loops = std::iter::successors(state.action(*id).enclosing_loop, |inner| {
+                actions[*inner].enclosing_loop
+            })
+            .take_while(|inner| Some(*inner) != *owner);
+            !state.steps.contains_key(id)
+                && loops.all(|inner| {
+                    state.steps.get(&id.with_action(inner)).is_none_or(|step| step.frames.is_empty())
+                })
+                && state.status(*id).is_some()
+        });
+        let derived = derived.map(|(id, _)| id).take(DERIVED_STEPS_MAX);
+        let mut listed: Vec<StepId> = state.steps.keys().copied().chain(derived).collect();
+        listed.sort_by_cached_key(|id| self.start(*id).0);
+        listed
+    }
+
+    fn step(&self, id: StepId) -> StepView {
+        let state = self.state;
+        let action = state.action(id);
+        let repetitions = state.frames_around(id.frame()).map(|(_, frame)| Repetition {
+            scope_name: state.action(frame.owner).name.clone(),
+            item_index: frame.index as u32,
+        });
+        let mut view = StepView {
+            name: action.name.clone(),
+            type_name: action.type_name.to_owned(),
+            status: Status::Skipped,
+            code: state.code(id),
+            start_time: format_ms(self.start(id).1),
+            repetition_indexes: repetitions.collect(),
+            inputs_hidden: action.hides_inputs,
+            outputs_hidden: action.hides_outputs,
+            ..StepView::default()
+        };
+        view.repetition_indexes.reverse();
+        let Some(step) = state.steps.get(&id) else {
+            return StepView { end_time: Some(view.start_time.clone()), ..view };
+        };
+        let active = state.active.get(&id);
+        let waits = active.is_some_and(|active| active.wake_ms.is_some() || active.exchange.is_subscribed);
+        let attempts = step.attempts.iter().map(|(start_ms, end_ms, error)| Attempt {
+            start_time: format_ms(*start_ms),
+            end_time: format_ms(*end_ms),
+            code: error.code.clone(),
+            error: self.error(error),
+        });
+        StepView {
+            status: if waits { Status::Waiting } else { step.status },
+            error: step.error.as_deref().map(|error| self.error(error)),
+            end_time: step.status.has_ended().then(|| format_ms(step.end_ms)),
+            due_time: active.and_then(|active| active.due_ms()).map(format_ms),
+            iteration_count: action.is_loop().then_some(step.frames.len() as u32),
+            inputs: self.content(&step.inputs, action.hides_inputs),
+            outputs: self.content(&step.outputs, action.hides_outputs),
+            tracked_properties: self.content(&step.tracked, action.is_hidden()),
+            retry_history: attempts.collect(),
+            ..view
+        }
+    }
+}

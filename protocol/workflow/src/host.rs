@@ -1,0 +1,43 @@
+//! What the interpreter needs from the program that runs it.
+
+use fleetline_expression::Value;
+
+use crate::step::StepId;
+
+/// The values that are never stored in a plan. Expressions read them when they are evaluated.
+#[derive(Clone, Default)]
+pub struct Secrets {
+    /// The secure parameters, as an object.
+    pub parameters: Value,
+    /// The app settings, as an object.
+    pub settings: Value,
+}
+
+impl std::fmt::Debug for Secrets {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Secrets").finish_non_exhaustive()
+    }
+}
+
+/// The source of time, randomness, secrets and URLs.
+pub trait Host {
+    /// The time in Unix milliseconds. A turn reads it once.
+    fn now_ms(&mut self) -> i64;
+
+    /// A uniformly distributed number.
+    fn random(&mut self) -> u64;
+
+    /// The current secrets of the workflow.
+    fn secrets(&self) -> &Secrets;
+
+    /// The signed URL that completes a webhook step. Without a step, the URL of the workflow's trigger.
+    fn callback_url(&self, run: &str, step: Option<StepId>) -> String;
+
+    /// Reports the work of an evaluation, for a host that has no clock to limit it with.
+    fn spend(&mut self, _operations: usize) {}
+
+    /// Whether the turn should end now. It is asked after each step, so every turn makes progress.
+    fn should_yield(&mut self) -> bool {
+        false
+    }
+}

@@ -1,0 +1,198 @@
+//! The interpreter: advances one run by turns.
+//!
+//! A turn changes the state only by recording events, and [`Run::fold`] applies the same events with the same code. Among
+//! the steps that can proceed, the step with the lowest ID goes first. So a run that is restored from its journal
+//! continues exactly as it would have without the interruption.
+
+mod begin;
+mod calls;
+mod compute;
+mod resubmit;
+mod scope;
+pub(crate) mod state;
+mod turn;
+mod variables;
+
+use std::sync::Arc;
+
+pub(crate) use compute::{foreach_width, response, until_work, wait_due_ms};
+use fleetline_expression::Value;
+use state::State;
+
+use crate::call::{Call, CallId, Outcome};
+use crate::host::Host;
+use crate::journal::{self, Damaged, Event, Firing, Origin, Work};
+use crate::plan::Plan;
+use crate::step::{Failure, Status, StepId};
+
+/// Something that has happened to a run since its last turn.
+#[derive(Clone, Debug)]
+pub enum Input {
+    /// A call has ended.
+    Result {
+        /// The call.
+        call: CallId,
+        /// Its result.
+        outcome: Outcome,
+    },
+    /// The callback URL of a webhook step was called.
+    Callback {
+        /// The step.
+        step: StepId,
+        /// The request's `headers` and `body`.
+        outputs: Value,
+    },
+    /// The run is cancelled. No error handler runs.
+    Cancel,
+    /// The run fails for a reason outside its definition. No error handler runs.
+    Fail(Failure),
+}
+
+/// The result of a turn. Nothing in it may take effect before `events` are stored.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Turn {
+    /// The next entry of the journal. It is empty if nothing has changed.
+    pub events: Vec<u8>,
+    /// The calls to make.
+    pub calls: Vec<Call>,
+    /// Earlier calls whose results are no longer needed.
+    pub abandoned: Vec<CallId>,
+    /// The answer to the request that started the run: `{statusCode, headers, body}`.
+    pub response: Option<Value>,
+    /// When the run needs its next turn even without an input.
+    pub due_ms: Option<i64>,
+    /// Whether the turn ended at a limit, so that the next turn can follow at once.
+    pub is_ready: bool,
+    /// The run's status after the turn.
+    pub status: Status,
+}
+
+/// One execution of a workflow.
+pub struct Run {
+    pub(crate) state: State,
+    /// Events that have been applied, but not yet returned by a turn.
+    unstored: Vec<u8>,
+    /// The size of all earlier turns.
+    stored_bytes: usize,
+}
+
+impl std::fmt::Debug for Run {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Run").field("id", &self.id()).field("status", &self.status()).finish_non_exhaustive()
+    }
+}
+
+impl Run {
+    /// Creates a run. Its first turn records the trigger.
+    pub fn start(plan: Arc<Plan>, id: &str, version: &str, firing: Firing, now_ms: i64) -> Run {
+        let origin = Origin { run: id.to_owned(), version: version.to_owned(), time_ms: now_ms, firing };
+        let mut unstored = Vec::new();
+        Event::Triggered(origin.clone()).append_to(&mut unstored);
+        Run { state: State::new(plan, origin), unstored, stored_bytes: 0 }
+    }
+
+    /// Restores a run from the events of all its turns.
+    pub fn fold(plan: Arc<Plan>, turns: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<Run, Damaged> {
+        let no_trigger = || Damaged("the journal doesn't begin with a trigger".into());
+        let mut state: Option<State> = None;
+        let mut stored_bytes = 0;
+        for turn in turns {
+            stored_bytes += turn.as_ref().len();
+            for event in journal::decode(turn.as_ref())? {
+                match (&mut state, event) {
+                    (Some(state), event) => state.apply(event)?,
+                    (None, Event::Triggered(origin)) => state = Some(State::new(plan.clone(), origin)),
+                    (None, _) => return Err(no_trigger()),
+                }
+            }
+        }
+        let mut state = state.ok_or_else(no_trigger)?;
+        state.next_move();
+        Ok(Run { state, unstored: Vec::new(), stored_bytes })
+    }
+
+    /// Records the inputs, and runs steps until all of them wait or the turn reaches a limit.
+    ///
+    /// An input that is late or repeated is ignored.
+    pub fn turn(&mut self, inputs: Vec<Input>, host: &mut dyn Host) -> Turn {
+        let effects = turn::take(self, inputs, host);
+        self.complete(effects)
+    }
+
+    /// A first turn that records the trigger and runs no step, for a run that has to wait for other runs.
+    pub fn hold(&mut self) -> Turn {
+        Turn { due_ms: None, is_ready: false, ..self.complete(Turn::default()) }
+    }
+
+    fn complete(&mut self, effects: Turn) -> Turn {
+        let events = std::mem::take(&mut self.unstored);
+        self.stored_bytes += events.len();
+        let is_ready = self.state.next_move().is_some();
+        Turn { events, is_ready, due_ms: self.due_ms(), status: self.status(), ..effects }
+    }
+
+    /// Applies an event and adds it to the current turn, or does neither.
+    fn record(&mut self, event: Event) -> Result<(), Damaged> {
+        let length = self.unstored.len();
+        event.append_to(&mut self.unstored);
+        self.state.apply(event).inspect_err(|_| self.unstored.truncate(length))
+    }
+
+    /// The calls that were returned by earlier turns and have no result yet.
+    pub fn open_calls(&self) -> Vec<Call> {
+        let open = self.state.active.iter().filter(|(id, active)| active.open_call(**id).is_some());
+        open.filter_map(|(id, _)| calls::describe(&self.state, *id)).collect()
+    }
+
+    /// Whether the step is a webhook that still waits.
+    pub fn accepts_callback(&self, step: StepId) -> bool {
+        self.state.active.get(&step).is_some_and(|active| matches!(active.work, Work::Webhook { .. }))
+    }
+
+    /// `Running`, `Succeeded`, `Failed` or `Cancelled`.
+    pub fn status(&self) -> Status {
+        self.state.ending.status
+    }
+
+    /// When the run needs its next turn even without an input.
+    pub fn due_ms(&self) -> Option<i64> {
+        self.state.due_ms()
+    }
+
+    /// The outputs of the `Response` action, once it has run.
+    pub fn response(&self) -> Option<&Value> {
+        self.state.response.map(|step| &self.state.steps[&step].outputs)
+    }
+
+    /// Why the run failed. The text contains no hidden data.
+    pub fn error(&self) -> Option<&Failure> {
+        self.state.ending.error.as_ref()
+    }
+
+    /// What started the run.
+    pub fn firing(&self) -> &Firing {
+        &self.state.origin.firing
+    }
+
+    /// The run's ID.
+    pub fn id(&self) -> &str {
+        &self.state.origin.run
+    }
+
+    /// The tracking ID that the trigger gave, or else the run's ID.
+    pub fn tracking_id(&self) -> &str {
+        self.state.tracking_id()
+    }
+
+    /// The plan that the run started with.
+    pub fn plan(&self) -> &Arc<Plan> {
+        &self.state.plan
+    }
+
+    /// An estimate of the memory that the run uses, without its plan.
+    pub fn memory_bytes(&self) -> usize {
+        // The constant stands for the first node of each map.
+        5000 + 4 * (self.stored_bytes + self.unstored.len())
+            + 2 * size_of::<state::Step>() * self.state.steps.len()
+    }
+}

@@ -1,0 +1,150 @@
+//! What deployment refuses, and what it warns of.
+
+use fleetline_workflow::connectors::ConnectionKind;
+use fleetline_workflow::project::Problem;
+use fleetline_workflow::{Bindings, Checked};
+use serde_json::{Value as Json, json};
+
+use crate::kit::*;
+
+/// Checks a definition in which `action` follows the action `Check`.
+fn deploy(trigger: Json, action: Json) -> Checked {
+    let bindings = Bindings {
+        app: "plant",
+        connections: [("Mail".to_owned(), ConnectionKind::Smtp)].into(),
+        allow_unbound: false,
+        check_url: Some(&|url| {
+            if url.contains("erp.invalid") { Ok(()) } else { Err(format!("{url} is not allowed")) }
+        }),
+        has_function: Some(&|_, _| false),
+    };
+    let source =
+        definition(json!({ "Check": variable("string"), "Other": ok(), "Step": after("Check", action) }));
+    check_text(&with(source, "triggers.Start", trigger).to_string(), &bindings)
+}
+
+fn request() -> Json {
+    json!({ "type": "Request" })
+}
+
+fn assert_only(problems: &[Problem], expected: &str) {
+    assert!(matches!(problems, [only] if only.to_string().contains(expected)), "{expected}: {problems:?}");
+}
+
+#[test]
+fn each_mistake_in_an_action_gives_one_problem() {
+    let in_loop = |action| foreach("@range(0, 1)", json!({ "Inner": action }));
+    let nested = (0..17).fold(ok(), |inner, level| scope(json!({ format!("L{level}"): inner })));
+    let many = scope((0..498).map(|number| (format!("N{number}"), ok())).collect());
+    let declare = action("InitializeVariable", json!({ "variables": [{ "name": "w", "type": "string" }] }));
+    for (action, expected) in [
+        (action("Xslt", json!({})), "Step: actions of type Xslt are not supported"),
+        (action("Compos", json!({})), "did you mean Compose?"),
+        (json!({}), "with a type"),
+        (compose("@greather(1, 2)"), "did you mean greater?"),
+        (compose("@xpath(1, 2)"), "xpath"),
+        (compose("@body('Chek')"), "there is no action Chek; did you mean Check?"),
+        (compose("@variables('count')"), "there is no variable count"),
+        (compose("@items('Step')"), "there is no Foreach loop Step"),
+        (compose("@item()"), "item() is only available"),
+        (compose("@result('Check')"), "contains no actions"),
+        (compose("@parameters('limit')"), "parameter limit has no value: --set limit=…"),
+        (compose("@appsetting('URL')"), "setting URL has no value"),
+        (after("Chek", ok()), "runs after Chek, which is not in the same scope; did you mean Check?"),
+        (after("Other:Done", ok()), "must be a list of Succeeded"),
+        (
+            scope(json!({ "A": after("B", ok()), "B": after("C", ok()), "C": after("B", ok()) })),
+            "cycle: B after C after B",
+        ),
+        (scope(json!({ "OTHER": ok() })), "used twice"),
+        (variable("string"), "initialized twice"),
+        (scope(json!({ "Inner": declare })), "top level"),
+        (in_loop(action("Response", json!({}))), "Inner: a Response can't be inside a loop"),
+        (in_loop(action("Terminate", json!({ "runStatus": "Failed" }))), "a Terminate can't"),
+        (with(in_loop(ok()), "runtimeConfiguration.concurrency.repetitions", 51), "from 1 to 50"),
+        (with(until("@true", json!({})), "limit.count", 5001), "from 1 to 5000"),
+        (action("Response", json!({ "statusCode": 302 })), "3xx"),
+        (action("Wait", json!({})), "either inputs.interval or inputs.until"),
+        (action("ParseJson", json!({ "content": 1, "schema": { "type": "text" } })), "the schema is invalid"),
+        (action("Http", json!({ "method": "GET" })), "inputs.uri is missing"),
+        (with(http(), "limit.timeout", "5s"), "ISO 8601"),
+        (with(http(), "inputs.retryPolicy", json!({ "type": "fixed", "count": 91 })), "from 1 to 90"),
+        (
+            with(http(), "inputs.uri", "https://other.invalid/@{triggerBody()}"),
+            "other.invalid/ is not allowed",
+        ),
+        (with(http(), "inputs.uri", "@parameters('key')"), "the URL from a setting or secure parameter"),
+        (with(http(), "inputs.authentication.type", "ManagedServiceIdentity"), "bind identity to oauth"),
+        (with(http(), "inputs.authentication.type", "ClientCertificate"), "client certificates"),
+        (with(http(), "inputs.body.$multipart", json!([])), "multipart"),
+        (managed("'office365'", "post", "/v2/Mail"), "fleetline workflows connect plant office365 smtp"),
+        (managed("'mail'", "get", "/v3/Mail"), "smtp can't do \"get /v3/Mail\""),
+        (hub("reboot", json!({})), "iotHub has no action reboot"),
+        (hub("getTwin", json!({})), "deviceId"),
+        (nested, "more than 16 levels"),
+        (many, "more than 500 actions"),
+    ] {
+        let checked = deploy(request(), action);
+        assert_only(&checked.problems, expected);
+        assert!(checked.workflows.is_empty());
+    }
+}
+
+#[test]
+fn each_mistake_in_a_trigger_gives_one_problem() {
+    let hourly = json!({ "type": "Recurrence", "recurrence": { "frequency": "hour", "interval": 1 } });
+    for (trigger, expected) in [
+        (hourly.clone(), "a Response needs a Request trigger"),
+        (with(hourly, "recurrence.interval", "@parameters('n')"), "parameter n has no value"),
+        (with(request(), "splitOn", "@triggerBody()"), "can't be used with splitOn"),
+        (with(request(), "conditions", json!(["@true"])), "objects with an expression"),
+        (with(request(), "conditions", json!([{ "expression": "@variables('v')" }])), "a trigger can't read"),
+        (http(), "Start: triggers of type Http are not supported"),
+        (hub("mqttMessage", json!({ "topic": "a/#/b" })), "not a topic filter"),
+        (hub("telemetry", json!({ "oneRunPerDevice": "yes" })), "true or false"),
+    ] {
+        assert_only(&deploy(trigger, action("Response", json!({}))).problems, expected);
+    }
+}
+
+#[test]
+fn likely_mistakes_give_warnings() {
+    for (trigger, action, expected) in [
+        (request(), with(http(), "inputs.method", "MERGE"), "not a standard HTTP method"),
+        (request(), with(http(), "inputs.uri", ""), "the URL is empty"),
+        (
+            request(),
+            compose("@{outputs('Check')}@{outputs('Other')}"),
+            "reads Other, which may not have ended",
+        ),
+        (request(), foreach("@range(0, 2)", json!({ "Set": change("Set", "x") })), "parallel iterations"),
+        (
+            request(),
+            action("Function", json!({ "function": { "id": "app/f" } })),
+            "function app/f is not deployed",
+        ),
+        (hub("telemetry", json!({})), managed("'mail'", "post", "/v2/Mail"), "every telemetry message"),
+        (hub("twinChanged", json!({})), hub("updateTwin", json!({ "deviceId": "d" })), "can form a loop"),
+    ] {
+        let checked = deploy(trigger, action);
+        assert_eq!(checked.problems, []);
+        assert_only(&checked.warnings, expected);
+    }
+}
+
+#[test]
+fn all_problems_are_reported_with_file_line_and_step() {
+    let text = r#"{ "definition": {
+        "triggers": { "Poll": { "type": "Batch" } },
+        "actions": { "Try": { "type": "Scope", "actions": {
+            "Map": { "type": "Xslt" },
+            "Log": { "type": "Compose", "inputs": {
+                "a": "@concat(",
+                "b": "@body('Nothing')" },
+              "runAfter": { "Mop": ["Succeeded"] } } } } } } }"#;
+    let problems = check_text(text, &offline()).problems;
+    let places: Vec<_> =
+        problems.iter().map(|problem| (problem.line, problem.step.as_deref().unwrap())).collect();
+    assert_eq!(places, [(2, "Poll"), (4, "Map"), (6, "Log"), (7, "Log"), (8, "Log")]);
+    assert!(problems.iter().all(|problem| problem.file == "flow/workflow.json"));
+}

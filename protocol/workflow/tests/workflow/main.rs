@@ -1,0 +1,13 @@
+//! Tests of the checks and the interpreter, through the crate's public interface.
+
+#![allow(clippy::unwrap_used)]
+
+mod actions;
+mod calls;
+mod checks;
+mod corpus;
+mod journal;
+mod kit;
+mod order;
+mod secrets;
+mod triggers;

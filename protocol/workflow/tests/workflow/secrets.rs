@@ -1,0 +1,84 @@
+//! Secrets reach calls, and never the history or a plan.
+
+use fleetline_workflow::history;
+use serde_json::json;
+
+use crate::kit::*;
+
+#[test]
+fn the_history_shows_no_secret() {
+    let key = "@parameters('key')";
+    let secure = |action, part| with(action, "runtimeConfiguration.secureData.properties", json!([part]));
+    let basic = with(http(), "inputs.authentication", json!({ "type": "Basic", "password": SECRET }));
+    for (first, second) in [
+        (compose(key), compose("@outputs('B')")),
+        (compose("@appsetting('TOKEN')"), compose("@int(outputs(concat('B', '')))")),
+        (change("Set", key), action("Response", json!({ "body": "@variables('v')" }))),
+        (scope(json!({ "Inner": compose(key) })), compose("@result('B')")),
+        (
+            foreach(
+                "@array(parameters('key'))",
+                json!({ "I": compose("@item()"), "J": compose("@items('B')") }),
+            ),
+            ok(),
+        ),
+        (secure(compose(SECRET), "inputs"), with(ok(), "trackedProperties.t", "@outputs('B')")),
+        (secure(with(http(), "inputs.body", SECRET), "inputs"), compose("@actions('B')")),
+        (scope(json!({ "Vault": secure(http(), "outputs") })), compose("@body('Vault')")),
+        (basic, compose("@string(actions('B'))")),
+        (
+            with(http(), "inputs.headers.authorization", SECRET),
+            compose("https://erp.invalid/?a=1&sig=hunter2"),
+        ),
+        (ok(), action("Wait", json!({ "until": { "timestamp": key } }))),
+        (
+            ok(),
+            action(
+                "Terminate",
+                json!({ "runStatus": "Failed", "runError": { "code": key, "message": key } }),
+            ),
+        ),
+    ] {
+        let source = definition(
+            json!({ "A": variable("string"), "Also": ok(), "B": after("A", first), "C": after("B", second) }),
+        );
+        let workflow = compile(&with(source.clone(), "outputs.o.value", "@outputs('C')"));
+        let run =
+            run_workflow(&workflow, json!(1), json!({ "Vault": [{ "error": SECRET }, { "body": SECRET }] }));
+        assert!(String::from_utf8_lossy(&run.journal.concat()).contains(SECRET), "{source}");
+        assert!(!json!(run.history).to_string().contains(SECRET), "{source}");
+        assert_eq!(result(&run, "Also"), json!("ok"));
+    }
+}
+
+#[test]
+fn a_secure_trigger_hides_its_readers() {
+    let source = definition(json!({ "A": compose("@triggerBody()") }));
+    let source =
+        with(source, "triggers.Start.runtimeConfiguration.secureData.properties", json!(["outputs"]));
+    assert!(
+        !json!(run_workflow(&compile(&source), json!(SECRET), json!({})).history)
+            .to_string()
+            .contains(SECRET)
+    );
+}
+
+#[test]
+fn a_secure_parameter_reaches_the_call_but_not_the_plan() {
+    let workflow = compile(&definition(json!({ "A": with(http(), "inputs.body", "@parameters('KEY')") })));
+    assert!(!String::from_utf8_lossy(&workflow.plan.to_bytes()).contains(SECRET));
+    assert_eq!(run_workflow(&workflow, json!(1), json!({})).calls[0].inputs["body"].as_str(), Some(SECRET));
+}
+
+#[test]
+fn without_content_only_the_structure_is_shown() {
+    let workflow = compile(&definition(
+        json!({ "A": scope(json!({ "B": compose("private"), "C": compose("@int('private')") })) }),
+    ));
+    let run = run_workflow(&workflow, json!("private"), json!({}));
+    assert!(step(&run, "C").error.as_ref().unwrap().message.contains("@int('private')"));
+    let shown =
+        json!([history(workflow.plan.clone(), &run.journal, false).unwrap(), workflow.plan.outline()]);
+    assert!(!shown.to_string().contains("private"));
+    assert_eq!(shown[1]["actions"]["A"]["actions"]["B"], json!({ "type": "Compose" }));
+}

@@ -1,0 +1,60 @@
+//! Which runs a trigger starts, and which requests it accepts.
+
+use fleetline_workflow::mock::VirtualHost;
+use fleetline_workflow::{Concurrency, TriggerKind, Workflow};
+use serde_json::{Value as Json, json};
+
+use crate::kit::*;
+
+fn triggered_by(trigger: Json) -> Workflow {
+    compile(&with(definition(json!({})), "triggers.Start", trigger))
+}
+
+#[test]
+fn split_on_starts_a_run_for_each_element_that_meets_the_conditions() {
+    let workflow = triggered_by(json!({ "type": "Request", "splitOn": "@triggerBody()",
+        "conditions": [{ "expression": "@greater(triggerBody(), 1)" }], "correlation": { "clientTrackingId": "n@{triggerBody()}" } }));
+    let fire = |body: Json| {
+        workflow.triggers[0].fire(
+            &workflow.plan,
+            json!({ "body": body }).into(),
+            &mut VirtualHost::new(&workflow, 0),
+        )
+    };
+    let started: Vec<_> =
+        fire(json!([1, 2, null, 3])).unwrap().into_iter().map(|run| (run.outputs, run.tracking_id)).collect();
+    assert_eq!(json!(started), json!([[{ "body": 2 }, "n2"], [{ "body": 3 }, "n3"]]));
+    for (body, count) in [(json!(null), 0), (json!([]), 0), (json!(vec![2; 1000]), 1000)] {
+        assert_eq!(fire(body).unwrap().len(), count);
+    }
+    for (body, error) in
+        [(json!(5), "an array"), (json!([null]), "condition"), (json!(vec![2; 1001]), "limit is 1000")]
+    {
+        assert!(fire(body).unwrap_err().contains(error), "{error}");
+    }
+}
+
+#[test]
+fn a_request_trigger_matches_its_path_and_schema() {
+    let workflow =
+        triggered_by(json!({ "type": "manual", "operationOptions": "EnableSchemaValidation, SingleInstance",
+        "inputs": { "method": "put", "relativePath": "/rooms/{room}", "schema": { "type": "integer" } } }));
+    let trigger = workflow.trigger("START").unwrap();
+    assert_eq!(trigger.concurrency, Some(Concurrency { runs: 1, waiting: 11 }));
+    let TriggerKind::Request(request) = &trigger.kind else { panic!("{trigger:?}") };
+    assert_eq!(request.method.as_deref(), Some("PUT"));
+    assert_eq!(json!(request.match_path(&["Rooms", "7"])), json!({ "room": "7" }));
+    for path in [&["rooms"][..], &["halls", "7"], &["rooms", "7", "8"]] {
+        assert_eq!(request.match_path(path), None);
+    }
+    assert_eq!([json!(1), json!("1")].map(|body| request.validate(&body.into()).is_ok()), [true, false]);
+}
+
+#[test]
+fn the_connection_decides_the_kind_of_a_trigger() {
+    let kind = |trigger| triggered_by(trigger).triggers.remove(0).kind;
+    assert!(matches!(kind(managed("'bus'", "get", "/q/messages/head")), TriggerKind::Stream { .. }));
+    assert!(matches!(kind(managed("'ftp'", "get", "/onnewfile")), TriggerKind::Request(_)));
+    let telemetry = kind(hub("telemetry", json!({ "devices": "b*", "oneRunPerDevice": true })));
+    assert!(matches!(telemetry, TriggerKind::Hub { filter: Some(_), one_run_per_device: true, .. }));
+}
