@@ -33,6 +33,9 @@ pub enum Scope {
     WithLinkLocal,
     /// Only public addresses are allowed.
     PublicOnly,
+    /// For a host that comes from untrusted data. An address that isn't public must be in a listed network other than
+    /// `0.0.0.0/0` and `::/0`, which operators list to allow the internet.
+    PublicOrListed,
 }
 
 /// Why the rule forbids a destination.
@@ -53,6 +56,11 @@ pub enum Refusal {
     /// Refused by [`Scope::PublicOnly`].
     #[error("{0} is not a public address, and the hub setting allows only public addresses")]
     NotPublic(IpAddr),
+    /// Refused by [`Scope::PublicOrListed`].
+    #[error(
+        "{0} is not a public address, and the host comes from data; list its network in the node option outbound_networks to allow it"
+    )]
+    NotPublicOrListed(IpAddr),
 }
 
 /// The address rule of a node. The default has no list of networks and knows no internal ports.
@@ -113,6 +121,10 @@ impl AddressRule {
         if scope == Scope::PublicOnly && !is_public(ip) {
             return Err(Refusal::NotPublic(ip));
         }
+        let names_it = |network: &IpNet| network.prefix_len() > 0 && network.contains(&ip);
+        if scope == Scope::PublicOrListed && !is_public(ip) && !self.networks.iter().any(names_it) {
+            return Err(Refusal::NotPublicOrListed(ip));
+        }
         Ok(())
     }
 
@@ -125,8 +137,11 @@ impl AddressRule {
         Ok(TcpStream::connect(addresses.as_slice()).await?)
     }
 
-    /// The allowed addresses of a host. There is at least one.
-    pub(crate) async fn resolve(
+    /// The allowed addresses of a host. There is at least one. Connect to these addresses, not to the name.
+    ///
+    /// # Errors
+    /// The rule forbids all addresses of the host, or the lookup fails.
+    pub async fn resolve(
         &self,
         host: &str,
         port: u16,
@@ -150,7 +165,7 @@ impl AddressRule {
 
     /// Whether only listed or public addresses are allowed, so that an unknown address must be refused.
     pub(crate) fn is_allowlist(&self, scope: Scope) -> bool {
-        !self.networks.is_empty() || scope == Scope::PublicOnly
+        !self.networks.is_empty() || matches!(scope, Scope::PublicOnly | Scope::PublicOrListed)
     }
 }
 
@@ -283,6 +298,27 @@ mod tests {
         );
         for wrong in ["10.0.0.0/33", "db.example.com", "10.0.0.0/8 10.1.2.3"] {
             assert!(AddressRule::new(wrong, &[]).unwrap_err().contains(wrong));
+        }
+    }
+
+    #[test]
+    fn a_host_from_data_must_be_public_or_in_a_named_network() {
+        for (networks, address, is_allowed) in [
+            ("", "192.0.2.1:80", true),
+            ("", "10.1.2.3:80", false),
+            ("", "[::ffff:127.0.0.1]:80", false),
+            ("10.1.0.0/16", "192.0.2.1:80", false),
+            ("0.0.0.0/0, 10.1.0.0/16", "192.0.2.1:80", true),
+            ("0.0.0.0/0, 10.1.0.0/16", "10.1.2.3:80", true),
+            ("0.0.0.0/0, 10.1.0.0/16", "10.2.0.1:80", false),
+            ("0.0.0.0/0, 10.1.0.0/16", "169.254.7.7:80", false),
+        ] {
+            let rule = AddressRule::new(networks, &[]).unwrap();
+            assert_eq!(
+                check(&rule, address, Scope::PublicOrListed).is_ok(),
+                is_allowed,
+                "{networks}: {address}"
+            );
         }
     }
 
