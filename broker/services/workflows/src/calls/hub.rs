@@ -1,0 +1,167 @@
+//! The actions of the connector `iotHub`.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use fleetline_devices::{Ask, DeviceKey, Request};
+use fleetline_expression::{Object, Value};
+use fleetline_functions::workflow_api::twin_json;
+use fleetline_hub::devices::hub::{AskError, DeviceHub, answered};
+use fleetline_hub::devices::methods::{Invocation, MethodError};
+use fleetline_hub::search::{self, PAGE_ROWS_MAX, PageOptions, Position};
+use fleetline_iothub::errors::ErrorCode;
+use fleetline_iothub::model::CloudToDeviceMethod;
+use fleetline_twins::query::Statement;
+use fleetline_types::partition_of_key;
+use fleetline_workflow::connectors::{Field, FieldType, HubAction};
+
+use super::content::to_bool;
+use super::effect::{Effect, with_encoded};
+use super::outcome::{Failure, Outcome, done_with};
+
+/// A hub action with checked parameters.
+pub(super) enum HubCall {
+    GetTwin(Value),
+    QueryTwins(Value),
+    InvokeMethod(Value),
+    Effect(Effect),
+}
+
+impl HubCall {
+    pub(super) fn new(action: HubAction, parameters: &Value) -> Result<HubCall, Failure> {
+        let mut parameters = checked(action.parameters(), parameters)?;
+        Ok(HubCall::Effect(match action {
+            HubAction::GetTwin => return Ok(HubCall::GetTwin(parameters)),
+            HubAction::QueryTwins => return Ok(HubCall::QueryTwins(parameters)),
+            HubAction::InvokeMethod => return Ok(HubCall::InvokeMethod(parameters)),
+            HubAction::UpdateTwin => Effect::Twin(parameters),
+            HubAction::SendCommand => Effect::Command(with_encoded(parameters, "body")?),
+            HubAction::SendEvent => {
+                let stream = parameters["eventHubName"].to_text().into_owned();
+                Effect::Events { stream, events: with_encoded(parameters, "body")? }
+            }
+            HubAction::PublishMqtt => Effect::Mqtt(with_encoded(parameters, "payload")?),
+            HubAction::SendRealtime => {
+                if parameters["arguments"].is_null() {
+                    parameters.insert("arguments", Vec::<Value>::new());
+                }
+                Effect::SignalR(parameters)
+            }
+        }))
+    }
+}
+
+/// If one of these parameters of `sendRealtime` were dropped for being empty, all clients would get the message.
+const RECIPIENTS: [&str; 3] = ["userId", "groupName", "connectionId"];
+
+/// The parameters with the types of their fields. A parameter that is null counts as absent.
+fn checked(fields: &[Field], parameters: &Value) -> Result<Value, Failure> {
+    let names: Vec<&str> = parameters.entries().map(|(name, _)| name.as_str()).collect();
+    let problems = Field::check_names(fields, &names);
+    if !problems.is_empty() {
+        return Err(Failure::invalid(problems.join("; ")));
+    }
+    let mut all = Object::default();
+    for field in fields {
+        let Some(value) = parameters.get(field.name) else { continue };
+        if (field.required || RECIPIENTS.contains(&field.name))
+            && (value.is_null() || value.as_str() == Some(""))
+        {
+            return Err(Failure::invalid(format!("the parameter {} is empty", field.name)));
+        }
+        let (converted, expected) = match (field.kind, value) {
+            (_, Value::Null) => continue,
+            (FieldType::String, Value::Int(number)) => (Some(number.to_string().into()), "a string"),
+            (FieldType::String, _) => (value.as_str().map(|_| value.clone()), "a string"),
+            (FieldType::Integer, _) => (
+                value.to_integer().filter(|number| *number >= 0).map(Value::Int),
+                "a whole number of 0 or more",
+            ),
+            (FieldType::Boolean, _) => (to_bool(value).map(Value::Bool), "true or false"),
+            (FieldType::Object, _) => (value.as_object().map(|_| value.clone()), "an object"),
+            (FieldType::Array, _) => (value.as_array().map(|_| value.clone()), "an array"),
+            (FieldType::Any, _) => (Some(value.clone()), "a value"),
+        };
+        let wrong = || Failure::invalid(format!("the parameter {} must be {expected}", field.name));
+        all.insert(field.name.to_owned(), converted.ok_or_else(wrong)?);
+    }
+    Ok(all.into())
+}
+
+fn key(parameters: &Value) -> DeviceKey {
+    DeviceKey {
+        device: parameters["deviceId"].to_text().into_owned(),
+        module: parameters["moduleId"].to_text().into_owned(),
+    }
+}
+
+fn unreadable(error: impl ToString) -> Failure {
+    Failure::permanent("InvalidResponse", error)
+}
+
+pub(super) async fn get_twin(devices: &dyn DeviceHub, parameters: &Value) -> Outcome {
+    let key = key(parameters);
+    let partition = partition_of_key(key.device.as_bytes(), devices.partitions());
+    let ask = Ask { key: key.clone(), epoch: 0, after: 0, limit: 1 };
+    let answer = answered(devices.ask(partition, Request::Get(ask)).await.map_err(AskError::Hub)?)?;
+    let Some(view) = answer.views.first() else {
+        let code = if key.is_module() { ErrorCode::ModuleNotFound } else { ErrorCode::DeviceNotFound };
+        return Err(Failure::permanent(code.name(), format!("{:.300} is not registered", key.text())));
+    };
+    Ok(done_with(twin_json(view).map_err(unreadable)?.into()))
+}
+
+pub(super) async fn query_twins(devices: &dyn DeviceHub, parameters: &Value) -> Outcome {
+    let statement = Statement::parse(&parameters["query"].to_text()).map_err(Failure::invalid)?;
+    let from = match parameters["continuationToken"].as_str() {
+        None | Some("") => Position::default(),
+        Some(token) => {
+            position(token).ok_or_else(|| Failure::invalid("the continuation token is invalid"))?
+        }
+    };
+    let size =
+        usize::try_from(parameters["maxItemCount"].as_i64().unwrap_or_default()).unwrap_or(PAGE_ROWS_MAX);
+    let page =
+        search::page(devices, &statement, &PageOptions { size, from, ..PageOptions::default() }).await?;
+    let rows: Value = page.rows.iter().map(Value::from_json).collect::<Result<_, _>>().map_err(unreadable)?;
+    // An empty string, unlike null, fits into a string variable.
+    let token =
+        page.next.map(|next| format!("{}.{}.{}", next.partition, next.returned, BASE64.encode(&next.key)));
+    Ok(done_with(Value::object([("value", rows), ("continuationToken", token.unwrap_or_default().into())])))
+}
+
+fn position(token: &str) -> Option<Position> {
+    let (partition, rest) = token.split_once('.')?;
+    let (returned, key) = rest.split_once('.')?;
+    Some(Position {
+        partition: partition.parse().ok()?,
+        returned: returned.parse().ok()?,
+        key: BASE64.decode(key).ok()?.into(),
+    })
+}
+
+pub(super) async fn invoke_method(devices: &dyn DeviceHub, parameters: &Value) -> Outcome {
+    let method: CloudToDeviceMethod =
+        serde_json::from_str(&parameters.to_json()).map_err(Failure::invalid)?;
+    let invocation = Invocation::new(&method)?;
+    let result = invocation.invoke(devices, &key(parameters)).await?;
+    let payload =
+        result.payload.map(|payload| Value::from_json(payload.get())).transpose().map_err(unreadable)?;
+    Ok(done_with(Value::object([
+        ("status", Value::from(result.status)),
+        ("payload", payload.unwrap_or_default()),
+    ])))
+}
+
+impl From<MethodError> for Failure {
+    /// A failure is transient only if the device has certainly not been called.
+    fn from(error: MethodError) -> Failure {
+        match error {
+            MethodError::Ask(error) => error.into(),
+            MethodError::Refused(code, message) => Failure {
+                code: code.name(),
+                message,
+                is_transient: code == ErrorCode::DeviceMaximumInflightMethodExceeded,
+            },
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Tests of the translations that need no server. `jepsen/interop/python/workflow_connectors.py` makes real calls.
+
+use fleetline_expression::Value;
+use fleetline_workflow::connectors::{Chat, ChatFormat, HubAction, ReceiveShape, Stream};
+use http::{HeaderMap, Method};
+use serde_json::json;
+
+use super::approval::{self, Visit};
+use super::effect::Effect;
+use super::hub::HubCall;
+use super::mail::{self, Body};
+use super::{chat, content, html, request, stream};
+
+#[test]
+fn a_body_is_decoded_by_its_content_type() {
+    let decoded = |content_type, body: &[u8]| content::decode(Some(content_type), body).unwrap().to_serde();
+    assert_eq!(decoded("Application/Problem+JSON; charset=utf-8", "\u{feff}[1]".as_bytes()), json!([1]));
+    assert_eq!(decoded("application/json", b"Bad Gateway"), json!("Bad Gateway"));
+    assert_eq!(decoded("text/plain", b"[1]"), json!("[1]"));
+    assert_eq!(decoded("text/plain", b"\xff"), json!({ "$content-type": "text/plain", "$content": "/w==" }));
+    let form = decoded("application/x-www-form-urlencoded", b"a=b+c");
+    assert_eq!(form["$formdata"], json!([{ "key": "a", "value": "b c" }]));
+    assert_eq!(content::encode(&form.into()).unwrap().0, "a=b+c");
+    assert_eq!(content::decode(Some("application/json"), b""), None);
+}
+
+#[test]
+fn a_run_cannot_add_header_lines_or_change_the_framing() {
+    let built = |headers| {
+        request::from_inputs(
+            &json!({ "headers": headers, "body": "x" }).into(),
+            Method::POST,
+            HeaderMap::new(),
+        )
+    };
+    let request = built(
+        json!({ "Host": "a", "Content-Length": 9, "Transfer-Encoding": "chunked", "n": 1, "none": null }),
+    )
+    .unwrap();
+    let expected = json!({ "n": "1", "content-type": "text/plain; charset=utf-8" });
+    assert_eq!(content::headers_value(request.headers()).to_serde(), expected);
+    assert_eq!(
+        built(json!({ "key": "a\r\nb: c" })).unwrap_err().message,
+        "the header key contains a control character"
+    );
+    assert_eq!(built(json!("a: b")).unwrap_err().message, "headers must be an object, but is a string");
+}
+
+#[test]
+fn text_in_a_mail_never_becomes_a_header() {
+    let built = |fields: serde_json::Value| {
+        mail::build(&fields.into(), Body::Plain(String::new()), "hub@example.com", "run-1")
+    };
+    let message = built(json!({ "To": "a@example.com; B <b@example.com>,c@example.com;", "Subject": "hot\r\nBcc: d@example.com" })).unwrap();
+    assert_eq!(message.envelope().to().len(), 3);
+    let text = String::from_utf8(message.formatted()).unwrap();
+    assert!(!text.contains("\nBcc") && text.contains("Message-ID: <run-1@example.com>"), "{text}");
+    for (fields, expected) in [
+        (json!({ "To": "a@example.com\r\nBcc: d@example.com" }), "is not a mail address"),
+        (json!({ "To": " ; " }), "the mail has no recipient"),
+        (json!({ "To": "a@example.com", "Attachments": [{ "Name": "a", "ContentBytes": "?" }] }), "Base64"),
+    ] {
+        let failure = built(fields).unwrap_err();
+        assert!(failure.message.contains(expected) && !failure.is_transient, "{failure:?}");
+    }
+}
+
+#[test]
+fn only_a_post_to_an_approval_link_chooses_its_option() {
+    let message = json!({ "Subject": "<script>", "Options": " <b>&\"now\" ," }).into();
+    let Ok(Body::Html(mail)) = approval::mail_body(&message, "https://hub/callback?sig=1") else {
+        panic!("no HTML")
+    };
+    assert!(!mail.contains("<b>"), "{mail}");
+    let text = html::to_text(&mail);
+    let query = text.split_once("/callback?").unwrap().1.trim_end_matches('>');
+    assert!(query.ends_with("&sig=1"), "{query}");
+    for method in [Method::GET, Method::HEAD, Method::OPTIONS] {
+        let Visit::Page(page) = approval::visit(&method, query) else { panic!("{method} has no page") };
+        let page = String::from_utf8_lossy(page.body());
+        assert!(page.contains("&lt;script&gt;") && !page.contains("<b>"), "{page}");
+    }
+    let Visit::Chosen(outputs) = approval::visit(&Method::POST, query) else { panic!("nothing is chosen") };
+    assert_eq!(outputs["body"]["SelectedOption"].as_str(), Some("<b>&\"now\""));
+    assert!(matches!(approval::visit(&Method::POST, "sig=1"), Visit::Other));
+}
+
+#[test]
+fn html_becomes_readable_text() {
+    let markup = "<style>p{}</style><P class=\"a\">1 < 2 &amp;lt;<br/>see <a href='http://a/?b&amp;c'>this</a></P><li>x</li>";
+    assert_eq!(html::to_text(markup), "1 < 2 &lt;\nsee this <http://a/?b&c>\n- x");
+}
+
+#[test]
+fn a_teams_message_finds_its_channel_and_stays_text_in_slack() {
+    let channels = [("19:a@thread".to_owned(), "http://chat/a".to_owned())].into();
+    let connection = Chat { url: String::new(), channels, format: ChatFormat::Slack };
+    let post = |channel: &str| {
+        let body = json!({ "subject": "Hot", "body": { "content": "<p>&lt;!channel&gt;</p>" } });
+        let path = format!("/v3/beta/teams/t/channels/{channel}/messages");
+        chat::http_inputs(&connection, &json!({ "path": path, "body": body }).into())
+    };
+    let expected =
+        json!({ "method": "POST", "uri": "http://chat/a", "body": { "text": "Hot\n&lt;!channel&gt;" } });
+    assert_eq!(post("19%253Aa%2540thread").unwrap().to_serde(), expected);
+    assert!(post("other").unwrap_err().message.contains("\"other\""));
+}
+
+#[test]
+fn wrong_parameters_of_hub_actions_are_named() {
+    for (action, parameters, expected) in [
+        (HubAction::GetTwin, json!({ "deviceId": null }), "deviceId is empty"),
+        (HubAction::GetTwin, json!({ "device": "a" }), "deviceId is required"),
+        (HubAction::UpdateTwin, json!({ "deviceId": "a", "tags": "{}" }), "tags must be an object"),
+        (HubAction::SendCommand, json!({ "deviceId": "a", "ttlSeconds": -1 }), "ttlSeconds must be"),
+        (HubAction::SendEvent, json!({ "body": 1, "bodyBase64": "" }), "either body or bodyBase64"),
+        (
+            HubAction::SendRealtime,
+            json!({ "hubName": "h", "target": "t", "userId": null }),
+            "userId is empty",
+        ),
+    ] {
+        let failure = HubCall::new(action, &parameters.into()).err().unwrap();
+        assert!(failure.message.contains(expected), "{failure:?}");
+    }
+}
+
+#[test]
+fn only_managed_stream_connectors_use_base64() {
+    for inputs in [
+        json!({ "path": "/alarms/messages", "body": { "ContentData": "aG90", "SessionId": 7 } }),
+        json!({ "parameters": { "eventHubName": "alarms", "partitionKey": "7", "eventDatas": [{ "contentData": "hot" }] } }),
+    ] {
+        let Ok(Effect::Events { stream, events }) = stream::send(&Stream::default(), &inputs.into()) else {
+            panic!("no events")
+        };
+        assert_eq!(
+            (stream.as_str(), events[0]["bodyBase64"].as_str(), events[0]["partitionKey"].as_str()),
+            ("alarms", Some("aG90"), Some("7"))
+        );
+    }
+    let record = Value::from(json!({ "deviceId": "a", "body": [1] }));
+    let received = |shape| stream::trigger_body(shape, &record, b"[1]").to_serde();
+    assert_eq!(received(ReceiveShape::ServiceBus)["ContentData"], "WzFd");
+    assert_eq!(received(ReceiveShape::ServiceBusBuiltIn)[0]["contentData"], json!([1]));
+    assert_eq!(received(ReceiveShape::EventHubs)[0]["ContentData"], json!([1]));
+}
