@@ -1,4 +1,4 @@
-//! Peers from Debian's packages, installed on first use.
+//! Peers from Debian, npm and PyPI, installed on first use.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -39,4 +39,57 @@ pub fn debian(package: &str, path: &'static str) -> Outcome<PathBuf> {
     } else {
         Err(format!("{package} brought no {}", path.display()).into())
     }
+}
+
+/// Installs npm packages into the directory `name` beside the build, and returns that directory.
+///
+/// # Errors
+/// When they can't be installed.
+pub fn npm(name: &str, packages: &[&str]) -> Outcome<PathBuf> {
+    let folder = std::env::current_exe()?.with_file_name(format!("../{name}"));
+    std::fs::create_dir_all(&folder)?;
+    let folder = folder.canonicalize()?;
+    let stamp = folder.join("installed");
+    let wanted = packages.join(" ");
+    if std::fs::read_to_string(&stamp).is_ok_and(|installed| installed == wanted) {
+        return Ok(folder);
+    }
+    eprintln!("installing {wanted} …");
+    std::fs::write(folder.join("package.json"), "{\"private\":true}")?;
+    let npm = Command::new("npm")
+        .args(["install", "--silent", "--no-audit", "--no-fund", "--ignore-scripts", "--save-exact"])
+        .args(packages)
+        .current_dir(&folder)
+        .output()
+        .map_err(|error| format!("npm: {error}"))?;
+    if !npm.status.success() {
+        return Err(format!("npm: {}", String::from_utf8_lossy(&npm.stderr).trim()).into());
+    }
+    std::fs::write(stamp, wanted)?;
+    Ok(folder)
+}
+
+/// Installs a Python package into a virtual environment beside the build, and returns the directory of its programs.
+///
+/// # Errors
+/// When it can't be installed.
+pub fn pip(package: &str) -> Outcome<PathBuf> {
+    let venv = std::env::current_exe()?.with_file_name("../bench-venv");
+    let stamp = venv.join(format!("installed-{package}"));
+    if stamp.is_file() {
+        return Ok(venv.join("bin"));
+    }
+    eprintln!("installing {package} …");
+    let quiet = |program: &Path, arguments: &[&str]| -> Outcome<()> {
+        let output = Command::new(program).args(arguments).output()?;
+        if output.status.success() {
+            Ok(())
+        } else {
+            Err(format!("{}: {}", program.display(), String::from_utf8_lossy(&output.stderr)).into())
+        }
+    };
+    quiet(Path::new("python3"), &["-m", "venv", &venv.display().to_string()])?;
+    quiet(&venv.join("bin/pip"), &["install", "--quiet", package])?;
+    std::fs::write(stamp, "")?;
+    Ok(venv.join("bin"))
 }

@@ -27,6 +27,7 @@ mod results;
 mod routes;
 mod stamp;
 mod topics;
+mod workflows;
 
 use std::time::Duration;
 
@@ -63,6 +64,8 @@ enum What {
     Routes,
     /// Apache Kafka's Java producer and consumer.
     Kafka,
+    /// Workflow runs, their triggers, and their effect on devices.
+    Workflows,
     /// Not a group: a process of ours that holds idle connections.
     #[value(hide = true)]
     Hold,
@@ -96,6 +99,8 @@ struct Arguments {
     system: Option<System>,
     #[command(flatten)]
     fleet: fleet::Options,
+    #[command(flatten)]
+    workflows: workflows::Options,
 }
 
 impl Arguments {
@@ -166,6 +171,9 @@ enum System {
     Postgres,
     /// A client that does an endpoint's work without routing.
     Direct,
+    /// Temporal's development server.
+    Temporal,
+    NodeRed,
 }
 
 impl System {
@@ -184,13 +192,15 @@ impl System {
             System::KafkaDefaults => "kafka-defaults",
             System::Postgres => "postgresql",
             System::Direct => "direct",
+            System::Temporal => "temporal",
+            System::NodeRed => "node-red",
         }
     }
 
     /// What an answer to an append means.
     fn durability(self, nodes: usize) -> &'static str {
         match (self, nodes) {
-            (System::KafkaDefaults, 1) => "memory",
+            (System::KafkaDefaults | System::NodeRed, 1) => "memory",
             (System::KafkaDefaults, _) => "quorum-memory",
             (_, 1) => "fsync",
             _ => "quorum-fsync",
@@ -264,6 +274,7 @@ async fn run(arguments: &Arguments) -> Outcome<()> {
         What::Fleet => fleet::run(arguments, &mut report).await?,
         What::Routes => routes::run(arguments, &mut report).await?,
         What::Kafka => kafka::java::run(arguments, &mut report).await?,
+        What::Workflows => workflows::run(arguments, &mut report).await?,
         What::Hold => return mqtt::hold::serve().await,
         What::Listen => return live::listen::serve().await,
     }

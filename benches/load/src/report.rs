@@ -7,7 +7,7 @@ use serde::Serialize;
 use crate::Outcome;
 use crate::growth;
 use crate::load::Measured;
-use crate::results::{Held, Moved, Noticed};
+use crate::results::{Held, Moved, Noticed, WaitingRuns};
 
 /// One line of output. `skipped` says why there is no result; all figures are zero then.
 #[derive(Default, Serialize)]
@@ -52,6 +52,8 @@ pub struct Line {
     times: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
     peak_rss_mib: Option<u64>,
+    #[serde(flatten)]
+    waiting_runs: Option<WaitingRuns>,
     #[serde(skip_serializing_if = "Option::is_none")]
     skipped: Option<String>,
 }
@@ -199,6 +201,12 @@ impl Line {
     #[must_use]
     pub fn with_peak_rss(self, mib: u64) -> Line {
         Line { peak_rss_mib: Some(mib), ..self }
+    }
+
+    /// With the cost of waiting runs.
+    #[must_use]
+    pub fn with_waiting_runs(self, waiting: WaitingRuns) -> Line {
+        Line { waiting_runs: Some(waiting), ..self }
     }
 
     /// With how many records came at a time.

@@ -19,6 +19,19 @@ pub struct Held {
     pub connects_per_s: f64,
 }
 
+/// The cost of waiting workflow runs.
+#[derive(Clone, Copy, Debug, serde::Serialize)]
+pub struct WaitingRuns {
+    /// The runs that waited.
+    pub runs: u32,
+    /// The most resident memory that they added to a node.
+    pub added_rss_mib: u64,
+    /// The same for the second half of the runs.
+    pub second_half_rss_mib: u64,
+    /// The time from the new leaders' first acknowledgements until every partition had executed a run.
+    pub resumed_ms: u64,
+}
+
 /// Data that went from one place to another.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Moved {

@@ -6,7 +6,7 @@ mod backlog;
 mod destinations;
 mod hub;
 mod ingest;
-mod receiver;
+pub mod receiver;
 
 use crate::{Arguments, Outcome, Report};
 

@@ -2,14 +2,13 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::process::Command;
 
 use super::broadcast::Broadcast;
 use super::clients::Clients;
 use super::publisher::{Entrance, Publisher};
 use super::websocket::Opening;
 use crate::process::{Servers, free_ports};
-use crate::{Outcome, System, stamp};
+use crate::{Outcome, System, install, stamp};
 
 /// What is installed.
 const PACKAGES: [&str; 2] = ["ws@8.23.3", "socket.io@4.8.4"];
@@ -32,31 +31,6 @@ new Server(http, options).on('connection', (from) => from.on('m', (text) => from
 http.listen(Number(process.argv[2]), '127.0.0.1', 1024);
 ";
 
-/// The folder with the packages.
-fn install() -> Outcome<PathBuf> {
-    let folder = std::env::current_exe()?.with_file_name("../bench-node");
-    std::fs::create_dir_all(&folder)?;
-    let folder = folder.canonicalize()?;
-    let stamp = folder.join("installed");
-    let wanted = PACKAGES.join(" ");
-    if std::fs::read_to_string(&stamp).is_ok_and(|installed| installed == wanted) {
-        return Ok(folder);
-    }
-    eprintln!("installing {wanted} …");
-    std::fs::write(folder.join("package.json"), "{\"private\":true}")?;
-    let npm = Command::new("npm")
-        .args(["install", "--silent", "--no-audit", "--no-fund", "--ignore-scripts", "--save-exact"])
-        .args(PACKAGES)
-        .current_dir(&folder)
-        .output()
-        .map_err(|error| format!("npm: {error}"))?;
-    if !npm.status.success() {
-        return Err(format!("npm: {}", String::from_utf8_lossy(&npm.stderr).trim()).into());
-    }
-    std::fs::write(stamp, wanted)?;
-    Ok(folder)
-}
-
 /// Starts a server and connects that many clients.
 ///
 /// # Errors
@@ -76,7 +50,7 @@ pub async fn start(system: System, count: usize, bytes: usize) -> Outcome<(Serve
         }
         other => return Err(format!("{} sends nothing to browsers", other.name()).into()),
     };
-    let script = install()?.join(format!("{}.cjs", system.name()));
+    let script = install::npm("bench-node", &PACKAGES)?.join(format!("{}.cjs", system.name()));
     std::fs::write(&script, program)?;
     let port = free_ports(1)?[0];
     let address = SocketAddr::from(([127, 0, 0, 1], port));
