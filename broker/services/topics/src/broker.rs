@@ -17,7 +17,7 @@ use crate::delivery::tail::Subscriber;
 use crate::delivery::tails::Tails;
 use crate::delivery::topic_index::Page;
 use crate::document_store::DocumentStore;
-use crate::qos0::fast_path::FastPath;
+use crate::qos0::fast_path::{FastPath, StoredFilters};
 use crate::qos0::forwarding::Forwarder;
 use crate::retained::cursor::RetainedCursor;
 use crate::retained::quota::RetainedQuota;
@@ -57,7 +57,12 @@ pub struct Broker {
 
 impl Broker {
     /// Starts the broker's tasks for `count` topic partitions.
-    pub(crate) fn start(cluster: Arc<dyn Cluster>, connections: &Arc<Connections>, count: u32) -> Broker {
+    pub(crate) fn start(
+        cluster: Arc<dyn Cluster>,
+        connections: &Arc<Connections>,
+        count: u32,
+        stored_filters: StoredFilters,
+    ) -> Broker {
         let devices = cluster.devices();
         let options = IngestOptions { batch_bytes: BATCH_BYTES_DEFAULT, ..IngestOptions::default() };
         let (ingest, tasks) = Ingest::into(PartitionId::of_topics(0), count, &devices, connections, options);
@@ -83,7 +88,7 @@ impl Broker {
             clients,
             subscribers,
             shares: Arc::new(SharedSubscriptions::new(cluster.clone(), share_context, tasks.clone())),
-            qos0: FastPath::new(cluster.clone(), tails.clone(), forwarder),
+            qos0: FastPath::new(cluster.clone(), tails.clone(), forwarder, stored_filters),
             retained: Arc::new(RetainedReader::new(devices.clone(), tails.clone(), tasks.clone())),
             retained_quota: RetainedQuota::new(cluster.clone(), count),
             cluster,

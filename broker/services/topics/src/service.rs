@@ -16,7 +16,7 @@ use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_topics::message;
 use fleetline_topics::message::{ONCE, Outgoing};
 use fleetline_types::{NodeId, TimestampMs};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 use crate::bridges::context::BridgeContext;
 use crate::bridges::supervisor::{enabled_bridges, run_bridges};
@@ -29,6 +29,7 @@ use crate::error::{TopicsError, no_partitions};
 use crate::limits::{LISTENERS_MAX, MessageSizeLimit};
 use crate::partition_creation::{Creation, create_partitions};
 use crate::qos0::fast_path::PendingWakeups;
+use crate::qos0::fast_path::StoredFilters;
 use crate::qos0::forwarding::FORWARD;
 use crate::sessions::fencing::SESSION_OWNERS;
 use crate::sessions::handover::{DISCONNECT, HAND_OVER};
@@ -57,6 +58,7 @@ pub struct Topics {
     creation: Creation,
     size_limit: Arc<MessageSizeLimit>,
     refusals: Refusals,
+    stored_filters: StoredFilters,
     /// The messages that this node's clients have sent and received.
     pub traffic: Traffic,
     sys_counters: SysCounters,
@@ -80,12 +82,18 @@ impl Topics {
             broker: OnceLock::new(),
             creation: Creation::default(),
             refusals: Refusals::default(),
+            stored_filters: StoredFilters::default(),
             traffic: Traffic::default(),
             sys_counters: SysCounters::default(),
             listeners: Arc::new(Semaphore::new(LISTENERS_MAX)),
         });
         router(&topics).serve(&*topics.cluster);
         topics
+    }
+
+    /// Stores QoS 0 messages that match `filters`, for a service that reads them from the log. Only the first call counts.
+    pub fn store_matching(&self, filters: watch::Receiver<Vec<String>>) {
+        self.stored_filters.get_or_init(|| filters);
     }
 
     /// Runs the background work: cleanup, bridges and `topic-streams`.
@@ -148,10 +156,14 @@ impl Topics {
             return Some(broker);
         }
         let count = self.creation.partition_count(&*self.cluster)?;
-        Some(
-            self.broker
-                .get_or_init(|| Arc::new(Broker::start(self.cluster.clone(), &self.connections, count))),
-        )
+        Some(self.broker.get_or_init(|| {
+            Arc::new(Broker::start(
+                self.cluster.clone(),
+                &self.connections,
+                count,
+                self.stored_filters.clone(),
+            ))
+        }))
     }
 
     /// Like [`Topics::opened`], but waits until new partitions have all their replicas.

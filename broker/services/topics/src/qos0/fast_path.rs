@@ -1,13 +1,13 @@
 //! Delivers QoS 0 messages directly to their subscribers, without the log.
 //!
 //! Subscribers of this node get them at once, and subscribers of other nodes through `forwarding`. A message is stored as
-//! usual if some reader needs it in the log: `topic-streams`, a bridge, a route, a shared subscription, a subscriber of this node that
-//! is behind, or a node of an earlier release.
+//! usual if some reader needs it in the log: `topic-streams`, a bridge, a route, a workflow, a shared subscription, a subscriber
+//! of this node that is behind, or a node of an earlier release.
 //!
 //! Called by the MQTT front end. Invariant: a publisher's messages in one partition reach subscribers in order, whether they
 //! are stored or not.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
@@ -17,6 +17,7 @@ use fleetline_topics::Message;
 use fleetline_topics::matching::matches;
 use fleetline_topics::message::Outgoing;
 use fleetline_types::{Offset, PartitionId, TimestampMs, mutant, situation};
+use tokio::sync::watch;
 
 use super::forwarding::Forwarder;
 use crate::delivery::mailbox::Mailbox;
@@ -68,17 +69,26 @@ impl EarlierMessages {
     }
 }
 
+/// The filters of topics that another service reads from the log.
+pub(crate) type StoredFilters = Arc<OnceLock<watch::Receiver<Vec<String>>>>;
+
 /// Delivers QoS 0 messages without storing them.
 pub struct FastPath {
     cluster: Arc<dyn Cluster>,
     devices: Arc<dyn DeviceHub>,
     tails: Arc<Tails>,
     pub(crate) forwarder: Arc<Forwarder>,
+    stored_filters: StoredFilters,
 }
 
 impl FastPath {
-    pub(crate) fn new(cluster: Arc<dyn Cluster>, tails: Arc<Tails>, forwarder: Arc<Forwarder>) -> FastPath {
-        FastPath { devices: cluster.devices(), cluster, tails, forwarder }
+    pub(crate) fn new(
+        cluster: Arc<dyn Cluster>,
+        tails: Arc<Tails>,
+        forwarder: Arc<Forwarder>,
+        stored_filters: StoredFilters,
+    ) -> FastPath {
+        FastPath { devices: cluster.devices(), cluster, tails, forwarder, stored_filters }
     }
 
     /// Whether a message would bypass the log, and `before` must first be replaced by the offset from [`FastPath::place`].
@@ -144,12 +154,16 @@ impl FastPath {
         self.forwarder.arrived().await;
     }
 
-    /// Whether a topic's messages go on to an event hub, another broker or the endpoint of a route.
+    /// Whether a topic's messages go on to an event hub, another broker, a workflow or the endpoint of a route.
     fn is_followed(&self, topic: &str) -> bool {
         let settings = self.devices.settings();
         let mut streams = settings.topic_streams.values().flatten();
         let mut bridged = settings.mqtt_bridges.values().flat_map(|bridge| &bridge.to);
         streams.any(|filter| matches(filter, topic))
+            || self
+                .stored_filters
+                .get()
+                .is_some_and(|filters| filters.borrow().iter().any(|filter| matches(filter, topic)))
             || bridged.any(|route| matches(&route.filter, topic))
             || (settings.get(&ROUTING).topic_filters().any(|filter| matches(filter, topic))
                 && !mutant("a routed QoS 0 message bypasses the log"))
