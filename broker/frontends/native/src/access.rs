@@ -118,8 +118,10 @@ pub(crate) fn operation(request: &Request) -> (Action, Resource<'_>) {
             let name = split_group(group).map_or(group.as_str(), |(_, name)| name);
             (Action::UseConsumerGroups, Resource::ConsumerGroup(name))
         }
-        // Moving the checkpoint of a route would make its endpoint skip messages.
-        Request::Claim { group, .. } | Request::Checkpoint { group, .. } if group.starts_with("$route/") => {
+        // Moving the checkpoint of a route or a workflow would make it skip messages.
+        Request::Claim { group, .. } | Request::Checkpoint { group, .. }
+            if group.starts_with("$route/") || group.starts_with("$workflow/") =>
+        {
             (Action::AdministerCluster, Resource::Hub)
         }
         Request::Claim { group, .. }
@@ -255,6 +257,7 @@ mod tests {
         };
         assert_eq!(may(&claim("g")), [true, false, true, true]);
         assert_eq!(may(&claim("$route/db/1")), [false, false, false, true]);
+        assert_eq!(may(&claim("$workflow/plant/alarm")), [false, false, false, true]);
         assert_eq!(may(&join), [true, false, true, true]);
         assert_eq!(may(&checkpoint("other")), [false, false, true, true]);
         assert_eq!(may(&Request::GroupList(PartitionId(0))), [false, false, true, true]);
