@@ -277,6 +277,20 @@ pub const DEFINITIONS: &[Definition] = &[
     counter("fleetline_upload_refused_total", Unit::Count, "Uploads refused at a limit, by limit"),
     gauge("fleetline_upload_writers", Unit::Count, "File and block uploads in progress"),
     gauge("fleetline_upload_writers_max", Unit::Count, "Limit on concurrent uploads; further devices are told to retry"),
+    gauge("fleetline_workflow_calls", Unit::Count, "Calls of workflow steps in flight"),
+    gauge("fleetline_workflow_calls_max", Unit::Count, "Limit on the calls of workflow steps in flight; further calls wait"),
+    gauge("fleetline_workflow_calls_waiting", Unit::Count, "Calls of workflow steps that wait at the limit of the node or of their host"),
+    counter("fleetline_workflow_commits_total", Unit::Count, "Log entries that the workflow engine has committed"),
+    counter("fleetline_workflow_history_deleted_total", Unit::Count, "Ended workflow runs that retention has deleted"),
+    gauge("fleetline_workflow_live_runs", Unit::Count, "Workflow runs that have not ended, by partition that this node leads"),
+    gauge("fleetline_workflow_live_runs_max", Unit::Count, "Limit on the live runs of a partition, half of which one workflow can use; requests get 429 and triggers wait"),
+    gauge("fleetline_workflow_memory_bytes", Unit::Bytes, "Estimated memory of the workflow runs that are executing"),
+    gauge("fleetline_workflow_memory_bytes_max", Unit::Bytes, "Limit on the memory of workflow runs; further runs wait on disk"),
+    counter("fleetline_workflow_records_missed_total", Unit::Count, "Records that retention deleted before a trigger read them, by workflow"),
+    counter("fleetline_workflow_runs_total", Unit::Count, "Workflow runs that have ended, by workflow and status"),
+    histogram("fleetline_workflow_timer_lateness_seconds", Unit::Seconds, "Time from the due time of a stored run until the engine finds it"),
+    counter("fleetline_workflow_trigger_errors_total", Unit::Count, "Records and ticks for which a trigger could not be evaluated, by workflow"),
+    counter("fleetline_workflow_turns_total", Unit::Count, "Committed turns of workflow runs; a turn is the work between two waits"),
 ];
 
 /// Gives the descriptions to the recorder of the calling thread (or process).

@@ -1,0 +1,122 @@
+//! The engine, which executes the runs of the partitions that this node leads.
+//!
+//! ```text
+//! request, tick, record ─► start ─► run ─► turn ─► commits ─► one log entry: journal, cursor, device changes
+//!                                    ▲                              │ committed
+//!                                    └── result, timer, signal ◄── calls
+//! ```
+//!
+//! Invariants:
+//! 1. The partition's rows are the only truth. After a refused commit, the engine drops its memory and claims again.
+//! 2. Nothing leaves the node before the turn that causes it is committed.
+//! 3. A run that only waits uses no memory. A run with an open call is stored as due, so a new leader finds it.
+//! 4. A partition without runs and triggers gets no log entry, and a node without them starts no thread.
+//!
+//! Not here: the meaning of a definition (`fleetline_workflow`), calls (`calls`), and the rows (`fleetline_runs`).
+
+mod caller;
+mod children;
+mod commits;
+mod compute;
+mod decider;
+mod deletion;
+mod handle;
+mod interpreter;
+mod leader;
+mod limits;
+mod messages;
+mod partition;
+mod plans;
+mod planted;
+mod requests;
+mod resources;
+mod retention;
+mod run;
+mod start;
+mod stored;
+#[cfg(test)]
+mod tests;
+mod timers;
+mod triggers;
+mod turn;
+
+use std::sync::Arc;
+
+use fleetline_hub::cluster::Cluster;
+use fleetline_runtime::leader::while_leading;
+use fleetline_runtime::rpc::{Router, ServiceId};
+use tokio::sync::watch;
+
+pub(crate) use self::caller::{CallContext, Caller, Prepared};
+use self::compute::Compute;
+pub(crate) use self::decider::{Decider, Decision, Execution, Input, Payload, Work};
+pub(crate) use self::handle::{Handle, Journal, Response, Start};
+use self::leader::Leaders;
+use self::limits::Limits;
+pub(crate) use self::messages::EngineError;
+use self::resources::Resources;
+use crate::apps::Apps;
+
+/// The engine of one node.
+pub(crate) struct Engine {
+    resources: Arc<Resources>,
+    leaders: Arc<Leaders>,
+    topic_filters: watch::Sender<Vec<String>>,
+}
+
+impl Engine {
+    /// Creates the engine, and answers calls from other nodes. With 0 `threads`, it uses a quarter of the cores.
+    pub(crate) fn new(
+        cluster: Arc<dyn Cluster>,
+        apps: Arc<Apps>,
+        caller: Arc<dyn Caller>,
+        durable: Arc<dyn Decider>,
+        threads: usize,
+    ) -> Arc<Engine> {
+        Engine::with(Resources::new(cluster, apps, caller, durable, Compute::new(threads), Limits::DEFAULT))
+    }
+
+    fn with(resources: Arc<Resources>) -> Arc<Engine> {
+        let leaders = Arc::new(Leaders::new(resources.clone()));
+        Router::new(ServiceId::WORKFLOWS, Arc::downgrade(&leaders))
+            .on(messages::REQUEST, |leaders, _, request| leaders.answer(request))
+            .serve(&*resources.cluster);
+        Arc::new(Engine { resources, leaders, topic_filters: watch::Sender::default() })
+    }
+
+    /// Executes runs until this future is dropped.
+    pub(crate) async fn run(&self) {
+        let partitions = || self.resources.handle.partitions();
+        let lead = |partition, term| self.leaders.clone().lead(partition, term);
+        tokio::select! {
+            biased;
+            () = self.publish_topic_filters() => {}
+            () = while_leading(&*self.resources.cluster, partitions, lead) => {}
+        }
+    }
+
+    /// The filters of the MQTT topics that triggers read.
+    pub(crate) fn topic_filters(&self) -> watch::Receiver<Vec<String>> {
+        self.topic_filters.subscribe()
+    }
+
+    async fn publish_topic_filters(&self) {
+        let mut catalog = self.resources.apps.watch();
+        loop {
+            // An app that isn't loaded yet may read any topic.
+            let is_complete = catalog.borrow_and_update().is_complete;
+            let filters = if is_complete {
+                triggers::records::topic_filters(&self.resources)
+            } else {
+                vec!["#".to_owned()]
+            };
+            self.topic_filters.send_replace(filters);
+            partition::changed(&mut catalog).await;
+        }
+    }
+
+    /// The workflows that have hit a capacity limit or lost records in the last minute, each with the reason.
+    pub(crate) fn stalled(&self) -> Vec<(String, String)> {
+        self.resources.stalled()
+    }
+}

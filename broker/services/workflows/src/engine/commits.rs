@@ -1,0 +1,230 @@
+//! Batches everything that a partition's engine stores into numbered commits.
+//!
+//! Invariants: submissions are applied in order, each completely and once. A commit that may have been proposed is only
+//! ever resent unchanged. A refusal ends the epoch, so a submitter never sees an error. Submitters wait for their
+//! receipts, which limits the queue.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use fleetline_devices::DeviceReply;
+use fleetline_hub::devices::runs::Runs;
+use fleetline_hub::stream::HubError;
+use fleetline_runs::{
+    CHANGES_MAX, Committed, CursorMove, DROPS_MAX, Plan, RunCommit, RunId, TriggerState, Turn,
+};
+use fleetline_runtime::retry::is_transient;
+use fleetline_types::Backoff;
+use futures::StreamExt;
+use futures::stream::FuturesOrdered;
+use prost::Message;
+use tokio::sync::{mpsc, oneshot};
+
+use super::planted::Bug;
+
+const IN_FLIGHT_MAX: usize = 4;
+/// Larger batches would delay the devices' entries behind them. A single submission can exceed this size.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// The replies to a turn's changes. `None` if the answer was lost, so that only the journal has them.
+pub(super) type Replies = Option<Vec<DeviceReply>>;
+
+/// Changes that must be in one log entry.
+#[derive(Default)]
+pub(super) struct Submission {
+    pub(super) turns: Vec<(Turn, oneshot::Sender<Replies>)>,
+    /// The plan of the new runs among `turns`, which all belong to one workflow.
+    pub(super) plan: Option<Plan>,
+    pub(super) cursor: Option<CursorMove>,
+    pub(super) triggers: Option<TriggerState>,
+    pub(super) drops: Vec<RunId>,
+    pub(super) forget: Option<String>,
+}
+
+/// A submission, and the sender of its receipt.
+pub(super) type Queued = (Submission, oneshot::Sender<()>);
+
+#[derive(Default)]
+struct Batch {
+    commit: RunCommit,
+    turn_receipts: Vec<oneshot::Sender<Replies>>,
+    receipts: Vec<oneshot::Sender<()>>,
+    /// An attempt had an unknown outcome.
+    may_be_applied: bool,
+}
+
+impl Batch {
+    fn add(&mut self, (submission, receipt): Queued) {
+        let commit = &mut self.commit;
+        for (turn, receipt) in submission.turns {
+            commit.turns.push(turn);
+            self.turn_receipts.push(receipt);
+        }
+        if let Some(cursor) = submission.cursor {
+            match commit.cursors.iter_mut().find(|earlier| earlier.group == cursor.group) {
+                Some(earlier) => earlier.next = cursor.next,
+                None => commit.cursors.push(cursor),
+            }
+        }
+        commit.plans.extend(submission.plan);
+        commit.triggers.extend(submission.triggers);
+        commit.drops.extend(submission.drops);
+        commit.forget.extend(submission.forget);
+        self.receipts.push(receipt);
+    }
+
+    async fn send(mut self, runs: &Runs) -> (Batch, Result<Committed, HubError>) {
+        let result = runs.commit(&self.commit).await;
+        self.may_be_applied |= result.as_ref().is_err_and(|error| !error.is_definite());
+        (self, result)
+    }
+
+    fn confirm(self, committed: Committed) {
+        metrics::counter!("fleetline_workflow_commits_total").increment(1);
+        metrics::counter!("fleetline_workflow_turns_total").increment(self.turn_receipts.len() as u64);
+        let mut turns = committed.turns.into_iter();
+        for receipt in self.turn_receipts {
+            let _ = receipt.send(turns.next().map(|turn| turn.replies));
+        }
+        for receipt in self.receipts {
+            let _ = receipt.send(());
+        }
+    }
+}
+
+/// Writes the commits of one epoch.
+pub(super) struct Committer {
+    pub(super) epoch: u64,
+    /// The number of the last commit.
+    pub(super) number: u64,
+    /// The plan that the partition keeps for each workflow's next run.
+    pub(super) current_plans: BTreeMap<String, Bytes>,
+    pub(super) incoming: mpsc::UnboundedReceiver<Queued>,
+    pub(super) queue: VecDeque<Queued>,
+    pub(super) is_disk_full: Arc<AtomicBool>,
+}
+
+impl Committer {
+    /// Commits until a commit is refused, and returns that error.
+    pub(super) async fn run(mut self, runs: &Runs) -> HubError {
+        let mut in_flight = FuturesOrdered::new();
+        loop {
+            self.receive();
+            while in_flight.len() < IN_FLIGHT_MAX && !self.queue.is_empty() {
+                in_flight.push_back(self.next_batch().send(runs));
+            }
+            tokio::select! {
+                biased;
+                Some((batch, result)) = in_flight.next() => match result {
+                    Ok(committed) => batch.confirm(committed),
+                    Err(_) => {
+                        let mut open = VecDeque::from([batch]);
+                        while let Some((batch, _)) = in_flight.next().await {
+                            open.push_back(batch);
+                        }
+                        if let Err(error) = self.resend(runs, open).await {
+                            return error;
+                        }
+                    }
+                },
+                Some(queued) = self.incoming.recv() => self.queue.push_back(queued),
+            }
+        }
+    }
+
+    fn receive(&mut self) {
+        self.queue.extend(std::iter::from_fn(|| self.incoming.try_recv().ok()));
+    }
+
+    fn next_batch(&mut self) -> Batch {
+        let mut batch = Batch::default();
+        let mut bytes = 0;
+        let mut changes = 0;
+        while let Some((mut submission, receipt)) = self.queue.pop_front() {
+            if let (Some((turn, _)), Some(plan)) = (submission.turns.first(), &submission.plan)
+                && self.current_plans.get(&turn.head.workflow) == Some(&plan.hash)
+            {
+                submission.plan = None;
+            }
+            bytes += submission.plan.as_ref().map_or(0, Message::encoded_len);
+            for (turn, _) in &submission.turns {
+                bytes += turn.encoded_len();
+                changes += turn.changes.len();
+            }
+            let drops = batch.commit.drops.len() + submission.drops.len();
+            if !batch.receipts.is_empty()
+                && (bytes > BATCH_BYTES_MAX || changes > CHANGES_MAX || drops > DROPS_MAX)
+            {
+                self.queue.push_front((submission, receipt));
+                break;
+            }
+            if let (Some((turn, _)), Some(plan)) = (submission.turns.first(), &submission.plan) {
+                self.current_plans.insert(turn.head.workflow.clone(), plan.hash.clone());
+            }
+            batch.add((submission, receipt));
+            // Apply forgets a workflow last, so nothing that was submitted later may share the commit.
+            if let Some(workflow) = batch.commit.forget.first() {
+                self.current_plans.remove(workflow);
+                break;
+            }
+        }
+        self.number += 1;
+        batch.commit.epoch = self.epoch;
+        batch.commit.number = self.number;
+        batch
+    }
+
+    /// Sends commits one at a time, until all are applied.
+    async fn resend(&mut self, runs: &Runs, mut open: VecDeque<Batch>) -> Result<(), HubError> {
+        let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+        while let Some(batch) = open.pop_front() {
+            let (batch, error) = match batch.send(runs).await {
+                (batch, Ok(committed)) => {
+                    batch.confirm(committed);
+                    continue;
+                }
+                (batch, Err(HubError::Fenced { .. })) if Bug::OldEpochCounts.is_planted() => {
+                    batch.confirm(Committed::default());
+                    continue;
+                }
+                (batch, Err(error)) => (batch, error),
+            };
+            open.push_front(batch);
+            if matches!(error, HubError::DiskFull(_)) {
+                self.is_disk_full.store(true, Ordering::Relaxed);
+                self.put_drops_first(&mut open);
+            } else if !is_transient(&error) {
+                return Err(error);
+            }
+            tokio::time::sleep(backoff.pause()).await;
+        }
+        self.is_disk_full.store(false, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// A full disk still accepts the deletion of history, so that overtakes the commits that wait for space.
+    fn put_drops_first(&mut self, open: &mut VecDeque<Batch>) {
+        if open.iter().any(|batch| batch.may_be_applied) {
+            return;
+        }
+        self.receive();
+        let only_drops =
+            |(submission, _): &Queued| submission.turns.is_empty() && !submission.drops.is_empty();
+        let Some(queued) = self.queue.iter().position(only_drops).and_then(|index| self.queue.remove(index))
+        else {
+            return;
+        };
+        let mut batch = Batch::default();
+        batch.commit.epoch = self.epoch;
+        batch.add(queued);
+        self.number -= open.len() as u64;
+        open.push_front(batch);
+        for batch in open {
+            self.number += 1;
+            batch.commit.number = self.number;
+        }
+    }
+}

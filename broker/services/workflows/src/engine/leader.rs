@@ -1,0 +1,176 @@
+//! The life cycle of the engine in a partition that this node leads, and the dispatch of requests to it.
+//!
+//! A partition is claimed only when it has rows, a trigger or a request. After a refused commit or a panic, all of its
+//! tasks are cancelled and it is claimed again.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use fleetline_hub::log_limit::LogLimit;
+use fleetline_hub::stream::HubError;
+use fleetline_runtime::retry::is_transient;
+use fleetline_types::{Backoff, PartitionId, Term};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::handle::ANSWER_TIMEOUT;
+use super::messages::{Answer, EngineError, Operation, Request};
+use super::partition::{Partition, changed};
+use super::resources::Resources;
+use super::{deletion, requests, retention, timers, triggers};
+
+/// The memory of a node's open requests. Each counts as its size plus an overhead.
+const REQUEST_BYTES_MAX: usize = 128 << 20;
+const REQUEST_OVERHEAD_BYTES: usize = 8 << 10;
+/// How long a request waits for the claim, before its caller looks for the leader again.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+
+/// The partitions that this node leads.
+pub(super) struct Leaders {
+    resources: Arc<Resources>,
+    led: Mutex<BTreeMap<PartitionId, Weak<Leadership>>>,
+    request_bytes: Arc<Semaphore>,
+}
+
+/// One term in one partition.
+struct Leadership {
+    requested: Notify,
+    claimed: watch::Receiver<Option<Arc<Partition>>>,
+}
+
+impl Leaders {
+    pub(super) fn new(resources: Arc<Resources>) -> Leaders {
+        Leaders {
+            resources,
+            led: Mutex::default(),
+            request_bytes: Arc::new(Semaphore::new(REQUEST_BYTES_MAX)),
+        }
+    }
+
+    /// Executes a request. An error means that nothing has changed, and names the partition.
+    pub(super) async fn answer(self: Arc<Self>, request: Request) -> Result<Answer, String> {
+        let id = PartitionId(request.partition);
+        let not_led = || format!("partition {id}");
+        let failed = |error| Ok(Answer { error: Some(error), ..Answer::default() });
+        let bytes = prost::Message::encoded_len(&request) + REQUEST_OVERHEAD_BYTES;
+        let Ok(permit) = self.request_bytes.clone().try_acquire_many_owned(bytes as u32) else {
+            return failed(EngineError::Busy("too many requests to workflows are open".to_owned()));
+        };
+        let leadership = self.led.lock().get(&id).and_then(Weak::upgrade).ok_or_else(not_led)?;
+        let mut claimed = leadership.claimed.clone();
+        if claimed.borrow().is_none() {
+            match request.operation {
+                Some(Operation::Triggers(())) => return Ok(Answer::default()),
+                _ => leadership.requested.notify_one(),
+            }
+        }
+        drop(leadership);
+        let claim = async move { claimed.wait_for(Option::is_some).await.ok()?.clone() };
+        let partition = timeout(CLAIM_TIMEOUT, claim).await.ok().flatten().ok_or_else(not_led)?;
+
+        // The request becomes a task, because a caller that goes away must not cancel it half-way.
+        let limit = Duration::from_millis(request.wait_ms) + ANSWER_TIMEOUT;
+        let (sender, answer) = oneshot::channel();
+        partition.clone().spawn(async move {
+            let _ = sender.send(requests::answer(&partition, request).await);
+            drop(permit);
+        });
+        match timeout(limit, answer).await {
+            Ok(Ok(answer)) => answer,
+            Ok(Err(_)) => failed(EngineError::interrupted()),
+            Err(_) => failed(EngineError::Unknown(format!(
+                "outcome unknown: partition {id} did not commit in time"
+            ))),
+        }
+    }
+
+    /// Executes a partition's runs until this future is dropped.
+    pub(super) async fn lead(self: Arc<Self>, id: PartitionId, term: Term) {
+        static LOG: LogLimit = LogLimit::new();
+        let (publish, claimed) = watch::channel(None);
+        let leadership = Arc::new(Leadership { requested: Notify::new(), claimed });
+        self.led.lock().insert(id, Arc::downgrade(&leadership));
+        tokio::select! {
+            biased;
+            () = leadership.requested.notified() => {}
+            () = self.has_triggers(id) => {}
+            () = self.has_rows(id) => {}
+        }
+        let mut backoff = BACKOFF;
+        loop {
+            let began = Instant::now();
+            let error = Box::pin(self.run_epoch(id, term, &publish)).await;
+            publish.send_replace(None);
+            if is_transient(&error) || matches!(error, HubError::Fenced { .. }) {
+                tracing::debug!(partition = %id, %error, "the workflow engine claims its partition again");
+            } else if LOG.allow(id).is_some() {
+                tracing::warn!(partition = %id, %error, "the workflow engine restarts from the stored runs");
+            }
+            if began.elapsed() > Duration::from_secs(10) {
+                backoff.reset();
+            }
+            sleep(backoff.pause()).await;
+        }
+    }
+
+    /// Returns as soon as an enabled workflow has a trigger in the partition.
+    async fn has_triggers(&self, id: PartitionId) {
+        let mut catalog = self.resources.apps.watch();
+        while !triggers::any_in(&self.resources, id) {
+            changed(&mut catalog).await;
+        }
+    }
+
+    /// Returns only if an earlier leader has left runs or trigger state.
+    async fn has_rows(&self, id: PartitionId) {
+        let runs = self.resources.handle.runs(id);
+        let mut backoff = BACKOFF;
+        loop {
+            match runs.summary("").await {
+                Ok((_, rows)) if rows.iter().any(|row| row.workflow != super::stored::CLOCK_ROW) => return,
+                Ok(_) => std::future::pending().await,
+                Err(_) => sleep(backoff.pause()).await,
+            }
+        }
+    }
+
+    async fn run_epoch(
+        &self,
+        id: PartitionId,
+        term: Term,
+        publish: &watch::Sender<Option<Arc<Partition>>>,
+    ) -> HubError {
+        let (partition, committer, mut spawned) =
+            match Partition::claim(self.resources.clone(), id, term).await {
+                Ok(claimed) => claimed,
+                Err(error) => return error,
+            };
+        let mut tasks = JoinSet::new();
+        tasks.spawn(timers::run(partition.clone()));
+        tasks.spawn(triggers::ticks::run(partition.clone()));
+        tasks.spawn(triggers::streams::run(partition.clone()));
+        tasks.spawn(retention::run(partition.clone()));
+        tasks.spawn(deletion::run(partition.clone()));
+        publish.send_replace(Some(partition.clone()));
+        let supervise = async {
+            loop {
+                tokio::select! {
+                    biased;
+                    Some(ended) = tasks.join_next() => if let Err(error) = ended {
+                        return HubError::Internal(error.to_string());
+                    },
+                    Some(task) = spawned.recv() => drop(tasks.spawn(task)),
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            error = committer.run(&partition.runs) => error,
+            error = supervise => error,
+        }
+    }
+}

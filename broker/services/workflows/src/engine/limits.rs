@@ -1,0 +1,199 @@
+//! The limits that the workflows of a node share: runs in memory, the pace of loops, and calls in flight.
+//!
+//! Invariant: one workflow or one slow host can't use up what the others need.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use metrics::{Gauge, gauge};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use super::decider::{Payload, Work};
+
+const CALLS_MAX: usize = 1024;
+const CALLS_PER_HOST_MAX: usize = 64;
+const CALL_BYTES_MAX: usize = 64 << 20;
+/// An estimate of the task, mailbox and bookkeeping of a run in memory.
+const RUN_OVERHEAD_BYTES: usize = 16 << 10;
+
+/// The limits that tests lower.
+#[derive(Clone, Copy)]
+pub(super) struct Limits {
+    /// The live runs of a partition. One workflow can have half of them.
+    pub(super) live_runs: u64,
+    /// The runs in a node's memory.
+    pub(super) memory_bytes: usize,
+}
+
+impl Limits {
+    pub(super) const DEFAULT: Limits = Limits { live_runs: 100_000, memory_bytes: 64 << 20 };
+
+    pub(super) fn publish(&self) {
+        gauge!("fleetline_workflow_live_runs_max").set(self.live_runs as f64);
+        gauge!("fleetline_workflow_memory_bytes_max").set(self.memory_bytes as f64);
+        gauge!("fleetline_workflow_calls_max").set(CALLS_MAX as f64);
+    }
+}
+
+/// Accounts for the runs in memory. A workflow may use as much as remains free, so the first gets half.
+pub(super) struct Memory {
+    limit: usize,
+    usage: Mutex<Usage>,
+    gauge: Gauge,
+}
+
+#[derive(Default)]
+struct Usage {
+    total: usize,
+    workflows: BTreeMap<Arc<str>, Share>,
+}
+
+#[derive(Default)]
+struct Share {
+    bytes: usize,
+    /// When the last pause of the workflow's looping runs ends.
+    paused_until: Option<Instant>,
+}
+
+impl Memory {
+    pub(super) fn new(limit: usize) -> Arc<Memory> {
+        Arc::new(Memory { limit, usage: Mutex::default(), gauge: gauge!("fleetline_workflow_memory_bytes") })
+    }
+
+    /// The bytes that a workflow uses, and the bytes that are free.
+    pub(super) fn used_and_free(&self, workflow: &str) -> (usize, usize) {
+        let usage = self.usage.lock();
+        (usage.workflows.get(workflow).map_or(0, |share| share.bytes), self.limit.saturating_sub(usage.total))
+    }
+
+    /// Whether another run may be loaded. One run of each workflow always may.
+    pub(super) fn has_room(&self, workflow: &str) -> bool {
+        let (used, free) = self.used_and_free(workflow);
+        used <= free
+    }
+
+    pub(super) fn lease(self: &Arc<Self>, workflow: Arc<str>, bytes: usize) -> Lease {
+        let mut lease = Lease { memory: self.clone(), workflow, bytes: 0 };
+        lease.resize(bytes);
+        lease
+    }
+}
+
+/// The memory of one run.
+pub(super) struct Lease {
+    memory: Arc<Memory>,
+    pub(super) workflow: Arc<str>,
+    bytes: usize,
+}
+
+impl Lease {
+    pub(super) fn resize(&mut self, bytes: usize) {
+        self.set(bytes + RUN_OVERHEAD_BYTES);
+    }
+
+    fn set(&mut self, bytes: usize) {
+        let mut usage = self.memory.usage.lock();
+        usage.total = usage.total - self.bytes + bytes;
+        self.memory.gauge.set(usage.total as f64);
+        let share = usage.workflows.entry(self.workflow.clone()).or_default();
+        share.bytes = share.bytes - self.bytes + bytes;
+        if share.bytes == 0 {
+            usage.workflows.remove(&self.workflow);
+        }
+        self.bytes = bytes;
+    }
+
+    /// Whether the workflow's other runs have grown so far beyond its share that this run should leave memory.
+    pub(super) fn is_excessive(&self) -> bool {
+        let (used, free) = self.memory.used_and_free(&self.workflow);
+        used - self.bytes > 2 * free
+    }
+
+    /// Whether so little memory is in use that a run may stay in memory while it waits.
+    pub(super) fn is_plentiful(&self) -> bool {
+        self.memory.usage.lock().total < self.memory.limit / 8
+    }
+
+    /// When a looping run may continue after a turn that took `cost`. The pauses of a workflow's runs add up, so
+    /// together they use about a tenth of a thread. That also limits their writes to the log that devices use.
+    pub(super) fn pace(&self, cost: Duration) -> Instant {
+        let pause = (cost * 9).clamp(Duration::from_millis(20), Duration::from_millis(200));
+        let now = Instant::now();
+        let mut usage = self.memory.usage.lock();
+        let until = &mut usage.workflows.entry(self.workflow.clone()).or_default().paused_until;
+        *until.insert(until.map_or(now, |until| until.max(now)) + pause)
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// Makes calls wait while too many are in flight.
+pub(super) struct CallLimits {
+    calls: Semaphore,
+    bytes: Semaphore,
+    hosts: Mutex<BTreeMap<String, Weak<Semaphore>>>,
+    waiting: Gauge,
+    in_flight: Gauge,
+}
+
+/// Counts in a gauge until it is dropped.
+struct Counted<'a>(&'a Gauge);
+
+impl<'a> Counted<'a> {
+    fn new(gauge: &'a Gauge) -> Self {
+        gauge.increment(1);
+        Counted(gauge)
+    }
+}
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        self.0.decrement(1);
+    }
+}
+
+impl CallLimits {
+    pub(super) fn new() -> Arc<CallLimits> {
+        Arc::new(CallLimits {
+            calls: Semaphore::new(CALLS_MAX),
+            bytes: Semaphore::new(CALL_BYTES_MAX),
+            hosts: Mutex::default(),
+            waiting: gauge!("fleetline_workflow_calls_waiting"),
+            in_flight: gauge!("fleetline_workflow_calls"),
+        })
+    }
+
+    /// Makes a call, and returns its ID and its result.
+    pub(super) async fn call(self: Arc<Self>, work: Work) -> (u64, Payload) {
+        let Some(host) = work.host else { return (work.id, work.future.await) };
+        let waiting = Counted::new(&self.waiting);
+        // The host comes first, so that the queue of a slow host holds no shared permits.
+        let host = self.host(host);
+        let _host = host.acquire().await;
+        let _call = self.calls.acquire().await;
+        let _bytes = self.bytes.acquire_many(work.bytes.min(CALL_BYTES_MAX) as u32).await;
+        drop(waiting);
+        let _in_flight = Counted::new(&self.in_flight);
+        (work.id, work.future.await)
+    }
+
+    fn host(&self, name: String) -> Arc<Semaphore> {
+        let mut hosts = self.hosts.lock();
+        if let Some(host) = hosts.get(&name).and_then(Weak::upgrade) {
+            return host;
+        }
+        if hosts.len().is_multiple_of(CALLS_MAX) {
+            hosts.retain(|_, host| host.strong_count() > 0);
+        }
+        let host = Arc::new(Semaphore::new(CALLS_PER_HOST_MAX));
+        hosts.insert(name, Arc::downgrade(&host));
+        host
+    }
+}

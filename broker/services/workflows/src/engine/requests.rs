@@ -1,0 +1,316 @@
+//! Executes the requests of a `Handle` on a partition's leader. Each request is a task of the partition.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use fleetline_expression::Value;
+use fleetline_hub::stream::ReadFrom;
+use fleetline_runs::{RunHead, RunId};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::commits::Submission;
+use super::compute::isolated;
+use super::interpreter::TurnHost;
+use super::messages::{Answer, EngineError, Operation, Request, StartRequest, TriggerReport};
+use super::partition::{Message, Partition, changed, received};
+use super::resources::Deployed;
+use super::run::{ask, deliver};
+use super::start::{NewRuns, Origin, start};
+use super::stored::{self, CLOCK_ROW, Detail};
+use super::turn::Run;
+
+/// An error means that nothing has changed, and that the caller should look for the leader again.
+pub(super) async fn answer(partition: &Arc<Partition>, request: Request) -> Result<Answer, String> {
+    let error = match execute(partition, request).await {
+        Ok(answer) => return Ok(answer),
+        Err(error) => error,
+    };
+    if matches!(error, EngineError::NotFound(_) | EngineError::Conflict(_)) {
+        // No commit confirms these answers, and a deposed leader's rows are out of date.
+        let current = partition.resources.handle.runs(partition.id).summary(CLOCK_ROW).await;
+        if !current.is_ok_and(|(engine, _)| engine.epoch == partition.epoch) {
+            // If the epoch is over, this commit is refused and ends it.
+            partition.submit(Submission::default());
+            return Err(format!("partition {}", partition.id));
+        }
+    }
+    Ok(Answer { error: Some(error), ..Answer::default() })
+}
+
+async fn execute(partition: &Arc<Partition>, request: Request) -> Result<Answer, EngineError> {
+    let wait = Duration::from_millis(request.wait_ms);
+    let unknown = || EngineError::Unavailable("the partition's leader runs an earlier release".to_owned());
+    match request.operation.ok_or_else(unknown)? {
+        Operation::Start(start) => return start_requested(partition, start, wait).await,
+        Operation::Response(()) => return response(partition, request.run, wait).await,
+        Operation::Triggers(()) => return trigger_reports(partition).await,
+        Operation::Signal(signal) => {
+            ask(partition, &live_head(partition, request.run).await?, |ack| Message::Signal(signal, ack))
+                .await?;
+        }
+        Operation::Cancel(()) => {
+            ask(partition, &live_head(partition, request.run).await?, Message::Cancel).await?
+        }
+        Operation::Wake(()) => {
+            let head = live_head(partition, request.run).await?;
+            deliver(partition, &mut partition.state.lock(), &head.workflow, head.id, Message::Notify);
+        }
+        Operation::Purge(()) => {
+            if !head(partition, request.run).await?.status().has_ended() {
+                return Err(EngineError::Conflict(format!("run {} has not ended", request.run)));
+            }
+            received(partition.submit(Submission { drops: vec![request.run], ..Submission::default() }))
+                .await;
+        }
+    }
+    Ok(Answer::default())
+}
+
+async fn head(partition: &Partition, run: RunId) -> Result<RunHead, EngineError> {
+    partition.runs.head(run).await?.ok_or_else(|| EngineError::no_run(run))
+}
+
+async fn live_head(partition: &Partition, run: RunId) -> Result<RunHead, EngineError> {
+    partition.check_disk()?;
+    Some(head(partition, run).await?)
+        .filter(|head| !head.status().has_ended())
+        .ok_or_else(|| EngineError::ended(run))
+}
+
+async fn start_requested(
+    partition: &Arc<Partition>,
+    request: StartRequest,
+    wait: Duration,
+) -> Result<Answer, EngineError> {
+    if partition.resources.is_paused() {
+        return Err(EngineError::paused());
+    }
+    let has_own_decider = stored::has_own_decider(&request.workflow);
+    let mut submission = Submission::default();
+    let mut key_lock = None;
+    if !request.key.is_empty() {
+        key_lock = Some(KeyLock::acquire(partition, &request).await);
+        match partition.runs.by_key(&request.workflow, &request.key).await? {
+            Some(first) if !has_own_decider => {
+                drop(key_lock);
+                return Ok(Answer { runs: vec![first.id], ..response(partition, first.id, wait).await? });
+            }
+            Some(earlier) if earlier.status().has_ended() => submission.drops.push(earlier.id),
+            Some(_) => {
+                return Err(EngineError::Conflict(format!(
+                    "a run with the key {:?} is still live",
+                    request.key
+                )));
+            }
+            None => {}
+        }
+    }
+    let new = if has_own_decider {
+        instance(partition, request).await?
+    } else if let Some(old) = request.resubmit {
+        Box::pin(resubmitted(partition, request, old)).await?
+    } else {
+        fired(partition, request).await?
+    };
+    let runs: Vec<RunId> = new.runs.iter().map(|run| run.head.id).collect();
+    let Some(first) = runs.first() else { return Ok(Answer::default()) };
+    let waiter = Waiter::new(partition, *first);
+    received(start(partition, new, submission, None).await?).await;
+    drop(key_lock);
+    Ok(Answer { runs, ..waiter.wait(wait).await })
+}
+
+fn origin(request: &StartRequest) -> Origin {
+    let detail =
+        Detail { keeps_key: true, parent: request.parent, depth: request.depth, ..Detail::default() };
+    Origin { key: request.key.clone(), device: String::new(), detail }
+}
+
+/// Builds new runs on a compute thread.
+async fn build(
+    partition: &Arc<Partition>,
+    workflow: Arc<str>,
+    fill: impl FnOnce(&Partition, &mut NewRuns) -> Result<(), String> + Send + 'static,
+) -> Result<NewRuns, EngineError> {
+    let mut new = NewRuns::new(workflow.clone(), None);
+    let shared = partition.clone();
+    let job = move || isolated(|| fill(&shared, &mut new)).map(|()| new);
+    partition.resources.compute.run(&workflow, job).await.map_err(EngineError::Invalid)
+}
+
+async fn instance(partition: &Arc<Partition>, request: StartRequest) -> Result<NewRuns, EngineError> {
+    build(partition, request.workflow.as_str().into(), move |partition, new| {
+        let origin = origin(&request);
+        let head = RunHead { tracking_id: request.key, ..new.head(partition, &origin) };
+        let execution = partition.resources.decider.start(&head, request.input)?;
+        new.runs.push(Run::new(head, origin.detail, Ok(execution)));
+        Ok(())
+    })
+    .await
+}
+
+async fn enabled(partition: &Partition, request: &StartRequest) -> Result<Deployed, EngineError> {
+    let name = &request.workflow;
+    let deployed = match partition.resources.known(name) {
+        Some(known) if known.app.version == request.version && known.workflow.state.enabled => Some(known),
+        _ => Box::pin(partition.resources.confirmed(name)).await?,
+    };
+    match deployed {
+        Some(deployed) if deployed.workflow.state.enabled => Ok(deployed),
+        Some(_) => Err(EngineError::Conflict(format!("workflow {name} is disabled"))),
+        None => Err(EngineError::NotFound(format!("workflow {name} does not exist"))),
+    }
+}
+
+async fn fired(partition: &Arc<Partition>, request: StartRequest) -> Result<NewRuns, EngineError> {
+    let deployed = enabled(partition, &request).await?;
+    build(partition, request.workflow.as_str().into(), move |partition, new| {
+        let compiled = &deployed.workflow.compiled;
+        let missing = || format!("workflow {} has no trigger {}", request.workflow, request.trigger);
+        let trigger = compiled.trigger(&request.trigger).ok_or_else(missing)?;
+        let outputs = Value::from_json(&request.input).map_err(|error| error.to_string())?;
+        let mut host = TurnHost::new(&partition.resources, Some(&deployed), partition.now_ms());
+        let firings = trigger.fire(&compiled.plan, outputs, &mut host)?;
+        new.concurrency = trigger.concurrency;
+        new.add_firings(partition, &deployed, &origin(&request), firings);
+        Ok(())
+    })
+    .await
+}
+
+async fn resubmitted(
+    partition: &Arc<Partition>,
+    request: StartRequest,
+    old: RunId,
+) -> Result<NewRuns, EngineError> {
+    let deployed = enabled(partition, &request).await?;
+    let journal = partition.resources.handle.read(old).await?;
+    if journal.head.workflow != request.workflow {
+        return Err(EngineError::no_run(old));
+    }
+    let plan = partition.resources.handle.plan(&journal.head).await?;
+    build(partition, request.workflow.as_str().into(), move |partition, new| {
+        let origin = Origin { device: journal.head.device, ..Origin::default() };
+        let old = fleetline_workflow::Run::fold(plan.clone(), &journal.turns).map_err(stored::damaged)?;
+        let trigger = deployed.workflow.compiled.trigger(&old.firing().trigger);
+        new.concurrency = trigger.and_then(|trigger| trigger.concurrency);
+        if let Some(action) = &request.from_action {
+            let head = new.head(partition, &origin);
+            let id = head.id.to_string();
+            let run = fleetline_workflow::Run::resubmit_from(
+                plan,
+                &journal.turns,
+                action,
+                &id,
+                head.updated_ms as i64,
+            )?;
+            new.add(partition, &deployed, &origin, head, run);
+        } else {
+            new.add_firings(partition, &deployed, &origin, vec![old.firing().clone()]);
+        }
+        Ok(())
+    })
+    .await
+}
+
+async fn response(partition: &Arc<Partition>, run: RunId, wait: Duration) -> Result<Answer, EngineError> {
+    // The waiter comes first, so that no response falls between the read and the wait.
+    let waiter = Waiter::new(partition, run);
+    let head = head(partition, run).await?;
+    if Detail::of(&head).has_responded {
+        let (_, rows) = partition.runs.journal(run).await?.ok_or_else(|| EngineError::no_run(run))?;
+        let plan = match partition.resources.plans.get(&head.plan) {
+            Some(plan) => plan,
+            None => partition.resources.handle.plan(&head).await?,
+        };
+        let fold = move || {
+            let run = fleetline_workflow::Run::fold(plan, stored::decode_turns(rows)?.events)
+                .map_err(stored::damaged)?;
+            Ok(run.response().map(|response| Bytes::from(response.to_json())))
+        };
+        let response = partition.resources.compute.run(&head.workflow.into(), || isolated(fold)).await;
+        return Ok(Answer { response: response.map_err(EngineError::Unavailable)?, ..Answer::default() });
+    }
+    if head.status().has_ended() {
+        return Ok(Answer { has_ended: true, ..Answer::default() });
+    }
+    Ok(waiter.wait(wait).await)
+}
+
+async fn trigger_reports(partition: &Partition) -> Result<Answer, EngineError> {
+    let end = partition.resources.cluster.hub().resolve(partition.id, ReadFrom::Latest).await?;
+    let state = partition.state.lock();
+    let reported = state
+        .workflows
+        .iter()
+        .filter(|(_, state)| state.position.is_some() || state.report != TriggerReport::default());
+    let triggers = reported.map(|(name, state)| TriggerReport {
+        workflow: name.clone(),
+        lag: state.position.map_or(0, |next| end.0.saturating_sub(next.0)),
+        ..state.report.clone()
+    });
+    Ok(Answer { triggers: triggers.collect(), ..Answer::default() })
+}
+
+/// Makes starts with the same key wait for each other, so that each sees the previous start's run.
+struct KeyLock<'a> {
+    partition: &'a Partition,
+    key: (String, String),
+}
+
+impl<'a> KeyLock<'a> {
+    async fn acquire(partition: &'a Partition, request: &StartRequest) -> KeyLock<'a> {
+        let key = (request.workflow.clone(), request.key.clone());
+        let mut unlocked = partition.key_unlocked.subscribe();
+        while !partition.state.lock().locked_keys.insert(key.clone()) {
+            changed(&mut unlocked).await;
+        }
+        KeyLock { partition, key }
+    }
+}
+
+impl Drop for KeyLock<'_> {
+    fn drop(&mut self) {
+        self.partition.state.lock().locked_keys.remove(&self.key);
+        self.partition.key_unlocked.send_replace(());
+    }
+}
+
+/// Waits for a run's response. It doesn't keep the run in memory.
+struct Waiter<'a> {
+    partition: &'a Partition,
+    run: RunId,
+    receiver: oneshot::Receiver<Option<Bytes>>,
+}
+
+impl<'a> Waiter<'a> {
+    fn new(partition: &'a Partition, run: RunId) -> Waiter<'a> {
+        let (sender, receiver) = oneshot::channel();
+        partition.state.lock().waiters.entry(run).or_default().push(sender);
+        Waiter { partition, run, receiver }
+    }
+
+    async fn wait(mut self, wait: Duration) -> Answer {
+        if !wait.is_zero()
+            && let Ok(Ok(response)) = timeout(wait, &mut self.receiver).await
+        {
+            return Answer { has_ended: response.is_none(), response, ..Answer::default() };
+        }
+        Answer::default()
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.receiver.close();
+        let mut state = self.partition.state.lock();
+        if let Some(waiters) = state.waiters.get_mut(&self.run) {
+            waiters.retain(|waiter| !waiter.is_closed());
+            if waiters.is_empty() {
+                state.waiters.remove(&self.run);
+            }
+        }
+    }
+}

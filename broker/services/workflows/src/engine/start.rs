@@ -1,0 +1,217 @@
+//! Admits new runs under the limits, and submits their first turns.
+//!
+//! Invariant: the runs of one trigger event are in one log entry, together with the cursor or tick that caused them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use fleetline_runs::{Plan, RunHead, RunStatus};
+use fleetline_workflow::{Concurrency, Firing};
+use prost::Message;
+use tokio::sync::oneshot;
+
+use super::commits::Submission;
+use super::interpreter::Interpreter;
+use super::messages::EngineError;
+use super::partition::{Partition, State, TriggerUpdate};
+use super::resources::Deployed;
+use super::run::{RunTask, Submitted, open_mailbox, release};
+use super::stored::Detail;
+use super::turn::{Cause, Run, TURN_BYTES_MAX};
+
+const TRACKING_ID_BYTES_MAX: usize = 256;
+
+/// The runs of one trigger event, before they are admitted.
+pub(super) struct NewRuns {
+    pub(super) workflow: Arc<str>,
+    pub(super) runs: Vec<Run>,
+    pub(super) plan: Option<Plan>,
+    pub(super) concurrency: Option<Concurrency>,
+}
+
+/// What has started a run.
+#[derive(Clone, Default)]
+pub(super) struct Origin {
+    /// With `splitOn`, only the first run gets the key.
+    pub(super) key: String,
+    pub(super) device: String,
+    pub(super) detail: Detail,
+}
+
+impl NewRuns {
+    pub(super) fn new(workflow: Arc<str>, concurrency: Option<Concurrency>) -> NewRuns {
+        NewRuns { workflow, runs: Vec::new(), plan: None, concurrency }
+    }
+
+    /// The head of another run.
+    pub(super) fn head(&self, partition: &Partition, origin: &Origin) -> RunHead {
+        let id = partition.new_run_id();
+        RunHead {
+            id,
+            workflow: self.workflow.to_string(),
+            updated_ms: id.started_ms,
+            key: if self.runs.is_empty() { origin.key.clone() } else { String::new() },
+            device: origin.device.clone(),
+            ..RunHead::default()
+        }
+    }
+
+    /// Adds a run of the workflow's current version for each firing.
+    pub(super) fn add_firings(
+        &mut self,
+        partition: &Partition,
+        deployed: &Deployed,
+        origin: &Origin,
+        firings: Vec<Firing>,
+    ) {
+        let version = deployed.workflow.version.to_string();
+        for firing in firings {
+            let head = self.head(partition, origin);
+            let plan = deployed.workflow.compiled.plan.clone();
+            let run = fleetline_workflow::Run::start(
+                plan,
+                &head.id.to_string(),
+                &version,
+                firing,
+                head.updated_ms as i64,
+            );
+            self.add(partition, deployed, origin, head, run);
+        }
+    }
+
+    pub(super) fn add(
+        &mut self,
+        partition: &Partition,
+        deployed: &Deployed,
+        origin: &Origin,
+        mut head: RunHead,
+        run: fleetline_workflow::Run,
+    ) {
+        let resources = &partition.resources;
+        let plan = run.plan();
+        let tracking_id = run.tracking_id();
+        head.plan = Bytes::clone(&self.plan.get_or_insert_with(|| resources.plans.encode(plan)).hash);
+        head.tracking_id = tracking_id[..tracking_id.floor_char_boundary(TRACKING_ID_BYTES_MAX)].to_owned();
+        let keeps_key = origin.detail.keeps_key && !head.key.is_empty();
+        let detail = Detail {
+            version: deployed.app.version,
+            discards_success: plan.is_stateless() && !plan.has_async_response() && !keeps_key,
+            keeps_key,
+            concurrency: self.concurrency.map_or(0, |concurrency| concurrency.runs),
+            ..origin.detail.clone()
+        };
+        let interpreter = Interpreter::new(resources.clone(), &head, &detail, Some(deployed.clone()), run);
+        self.runs.push(Run::new(head, detail, Ok(Box::new(interpreter))));
+    }
+}
+
+/// How many more trigger events the workflow can accept now, which is at least 1.
+pub(super) fn capacity(
+    partition: &Partition,
+    state: &mut State,
+    workflow: &str,
+    concurrency: Option<Concurrency>,
+) -> Result<u64, EngineError> {
+    partition.check_disk()?;
+    let limit = partition.resources.limits.live_runs;
+    let live = state.workflow(workflow).live;
+    let free = limit.saturating_sub(state.live).min((limit / 2).saturating_sub(live));
+    if free == 0 {
+        let reason = format!(
+            "partition {} has reached its limit of {limit} live runs, or {} of one workflow",
+            partition.id,
+            limit / 2
+        );
+        partition.resources.report_stall(workflow, &reason);
+        return Err(EngineError::Busy(reason));
+    }
+    let Some(Concurrency { runs, waiting }) = concurrency else { return Ok(free) };
+    match (u64::from(runs) + u64::from(waiting)).saturating_sub(live) {
+        0 => Err(EngineError::Busy(format!(
+            "workflow {workflow} has reached its limit of {runs} concurrent and {waiting} waiting runs"
+        ))),
+        places => Ok(places.min(free)),
+    }
+}
+
+/// An admitted run before its first turn.
+struct Admitted {
+    run: Box<Run>,
+    task: RunTask,
+    lacks_memory: bool,
+}
+
+fn admit(partition: &Arc<Partition>, new: NewRuns) -> Result<Vec<(Admitted, Cause)>, EngineError> {
+    let mut state = partition.state.lock();
+    capacity(partition, &mut state, &new.workflow, new.concurrency)?;
+    // The first turns of several runs could exceed the limits of one commit.
+    let is_split = new.runs.len() > 1;
+    partition.live_gauge.increment(new.runs.len() as f64);
+    let admit_one = |run: Run| {
+        let id = run.head.id;
+        let lacks_memory = !partition.has_memory(&state, &new.workflow);
+        state.live += 1;
+        let workflow = state.workflow(&new.workflow);
+        let limit = run.detail.concurrency;
+        let cause = if limit > 0 && (workflow.running() >= u64::from(limit) || !workflow.waiting.is_empty()) {
+            workflow.waiting.push_back((id, limit));
+            Cause::Hold(RunStatus::Waiting)
+        } else if is_split || lacks_memory {
+            Cause::Hold(RunStatus::Running)
+        } else {
+            Cause::Inputs(Vec::new())
+        };
+        workflow.live += 1;
+        workflow.report.started += 1;
+        let lease = partition.resources.memory.lease(new.workflow.clone(), run.memory_bytes());
+        let task = RunTask::new(partition.clone(), id, open_mailbox(&mut state, id), lease);
+        (Admitted { run: Box::new(run), task, lacks_memory }, cause)
+    };
+    Ok(new.runs.into_iter().map(admit_one).collect())
+}
+
+/// Starts runs in one entry with `submission` and `update`, and returns the receipt. After an error, nothing is stored.
+pub(super) async fn start(
+    partition: &Arc<Partition>,
+    mut new: NewRuns,
+    mut submission: Submission,
+    update: Option<TriggerUpdate>,
+) -> Result<oneshot::Receiver<()>, EngineError> {
+    let workflow = new.workflow.clone();
+    submission.plan = new.plan.take();
+    let admitted = admit(partition, new)?;
+    let ids: Vec<_> = admitted.iter().map(|(admitted, _)| admitted.run.head.id).collect();
+    let shared = partition.clone();
+    let first_turns = move || {
+        let mut started = Vec::new();
+        let mut bytes = 0;
+        for (mut admitted, cause) in admitted {
+            let slice = shared.resources.compute.slice();
+            let taken = admitted.run.take_turn(cause, shared.now_ms(), shared.history_clock_s());
+            admitted.task.cost = slice.elapsed();
+            bytes += taken.turn.as_ref().map_or(0, Message::encoded_len);
+            if bytes > TURN_BYTES_MAX {
+                return None;
+            }
+            started.push((Submitted::new(&admitted.run, taken, &mut submission), admitted));
+        }
+        Some((submission, started))
+    };
+    let Some((submission, started)) = partition.resources.compute.run(&workflow, first_turns).await else {
+        for id in ids.into_iter().rev() {
+            release(partition, &workflow, id);
+            partition.state.lock().active.remove(&id);
+        }
+        return Err(EngineError::Invalid(format!(
+            "the runs of this trigger have more than {TURN_BYTES_MAX} bytes together"
+        )));
+    };
+    let receipt = match update {
+        Some(update) => partition.submit_with(submission, &workflow, update),
+        None => partition.submit(submission),
+    };
+    for (submitted, Admitted { run, task, lacks_memory }) in started {
+        partition.spawn(task.drive(run, submitted, lacks_memory));
+    }
+    Ok(receipt)
+}

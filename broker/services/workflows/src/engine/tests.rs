@@ -1,0 +1,7 @@
+//! Tests of the real engine and the real run state on the in-memory hub, with tokio's paused clock.
+
+mod kit;
+mod limits;
+mod runs;
+mod simulation;
+mod triggers;

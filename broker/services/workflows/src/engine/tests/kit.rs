@@ -1,0 +1,310 @@
+//! Three engines on an in-memory hub, an outside world that records its calls, and short forms of definitions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use fleetline_devices::{DeviceReply, EventRow, SystemPropertyRow, endpoints};
+use fleetline_expression::Value;
+use fleetline_functions::workflow_api::{OutputBinding, OutputOrigin, place_output};
+use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+use fleetline_iothub::bag::SystemProperty;
+use fleetline_runs::{PAGE_MAX, RunFilter, RunHead, RunId, RunStatus};
+use fleetline_types::PartitionId;
+use fleetline_workflow::{Call, History, Outcome, Target};
+use parking_lot::Mutex;
+use serde_json::{Value as Json, json};
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use crate::apps::{Apps, Edit};
+use crate::engine::compute::Compute;
+use crate::engine::handle::{Started, WorkflowStatus};
+use crate::engine::limits::Limits;
+use crate::engine::resources::Resources;
+use crate::engine::{CallContext, Caller, Decider, Engine, EngineError, Execution, Handle, Prepared, Start};
+
+pub(super) const APP: &str = "app";
+pub(super) const FIRST: PartitionId = PartitionId(0);
+
+/// Answers each call with 200 after the delay that [`http`] states. Every hub action emits an event.
+pub(super) struct Outside {
+    hub: Arc<MemoryHub>,
+    pub(super) calls: Mutex<Vec<(RunId, Call)>>,
+}
+
+impl Caller for Outside {
+    fn prepare(self: Arc<Self>, context: &CallContext, call: &Call) -> Prepared {
+        let run = context.run;
+        if matches!(call.target, Target::Hub(_)) {
+            let origin = OutputOrigin {
+                workflow: &context.workflow,
+                id: &call.tracking_id,
+                own: Some(run.partition()),
+                now_ms: context.now_ms,
+            };
+            let body = Value::object([("emitted", call.inputs["parameters"]["body"].clone())]).to_json();
+            let placed =
+                place_output(&*self.hub.node(1), OutputBinding::Event { stream: "" }, body.into(), origin);
+            return Prepared::Changes(placed.unwrap().changes);
+        }
+        let call = call.clone();
+        let host = call.inputs["uri"].to_text().into_owned();
+        let work = Box::pin(async move {
+            let delay_ms = call.inputs["body"]["delay"].as_i64().unwrap_or(0);
+            self.calls.lock().push((run, call));
+            sleep(Duration::from_millis(delay_ms as u64)).await;
+            ok()
+        });
+        Prepared::Remote { host, work }
+    }
+
+    fn changed(&self, _: &Call, replies: &[DeviceReply]) -> Outcome {
+        assert_eq!(replies.iter().map(|reply| &reply.error).collect::<Vec<_>>(), [&None]);
+        ok()
+    }
+}
+
+fn ok() -> Outcome {
+    Outcome::response(json!({"statusCode": 200}).into())
+}
+
+impl Decider for Outside {
+    fn start(&self, _: &RunHead, _: Bytes) -> Result<Box<dyn Execution>, String> {
+        Err("these tests have only workflows".to_owned())
+    }
+
+    fn resume(&self, head: &RunHead, _: &[Bytes]) -> Result<Box<dyn Execution>, String> {
+        self.start(head, Bytes::new())
+    }
+}
+
+pub(super) struct World {
+    pub(super) hub: Arc<MemoryHub>,
+    /// All nodes share the catalog, because its loading uses threads that a seed doesn't control.
+    pub(super) apps: Arc<Apps>,
+    pub(super) outside: Arc<Outside>,
+    /// The handle of node 3, which leads nothing at first.
+    pub(super) handle: Handle,
+    limits: Limits,
+    engines: Mutex<Vec<(Arc<Engine>, JoinHandle<()>)>>,
+}
+
+impl World {
+    /// One partition, with the default limits.
+    pub(super) async fn with(workflows: &[(&str, Json)]) -> World {
+        World::new(1, Limits::DEFAULT, workflows).await
+    }
+
+    pub(super) async fn new(partitions: u32, limits: Limits, workflows: &[(&str, Json)]) -> World {
+        let hub = MemoryHub::new(MemoryOptions {
+            nodes: 3,
+            partitions,
+            events_flow: true,
+            ..MemoryOptions::default()
+        });
+        hub.raise_level(fleetline_runs::LEVEL);
+        let apps = Apps::new(hub.node(1), Box::new(|host| format!("https://{host}")));
+        let loader = apps.clone();
+        tokio::spawn(async move { loader.run().await });
+        let outside = Arc::new(Outside { hub: hub.clone(), calls: Mutex::default() });
+        let world =
+            World { handle: Handle::new(hub.node(3)), engines: Mutex::default(), hub, apps, outside, limits };
+        if !workflows.is_empty() {
+            world.deploy(workflows).await;
+        }
+        *world.engines.lock() = (1..=3).map(|node| world.start_engine(node)).collect();
+        world
+    }
+
+    fn start_engine(&self, node: u64) -> (Arc<Engine>, JoinHandle<()>) {
+        let World { hub, apps, outside, limits, .. } = self;
+        let engine = Engine::with(Resources::new(
+            hub.node(node),
+            apps.clone(),
+            outside.clone(),
+            outside.clone(),
+            Compute::inline(),
+            *limits,
+        ));
+        (engine.clone(), tokio::spawn(async move { engine.run().await }))
+    }
+
+    /// Replaces a node's engine with one that remembers nothing.
+    pub(super) fn crash(&self, node: u64) {
+        std::mem::replace(&mut self.engines.lock()[node as usize - 1], self.start_engine(node)).1.abort();
+    }
+
+    pub(super) fn first_engine(&self) -> Arc<Engine> {
+        self.engines.lock()[0].0.clone()
+    }
+
+    pub(super) async fn deploy(&self, workflows: &[(&str, Json)]) {
+        // The text is inserted into `{"definition":…}`.
+        let text = |(name, definition): &(&str, Json)| {
+            format!(
+                r#"{definition},"kind":"{}""#,
+                if *name == "stateless" { "Stateless" } else { "Stateful" }
+            )
+        };
+        let texts: Vec<String> = workflows.iter().map(text).collect();
+        let named: Vec<_> =
+            workflows.iter().zip(&texts).map(|((name, _), text)| (*name, text.as_str())).collect();
+        crate::apps::tests::deploy(&self.apps, APP, &named).await;
+    }
+
+    pub(super) async fn enable(&self, workflow: &str, enabled: bool, from_ms: Option<u64>) {
+        let mut edit = Edit::existing(&self.apps, APP).await.unwrap();
+        edit.set_enabled(workflow, enabled, from_ms).unwrap();
+        edit.check(None, false).await.unwrap();
+        edit.save().await.unwrap();
+    }
+
+    pub(super) async fn request(
+        &self,
+        workflow: &str,
+        body: Json,
+        key: Option<&str>,
+        wait_s: u64,
+    ) -> Result<Started, EngineError> {
+        let app = self.apps.app(APP).unwrap();
+        let workflow = app.workflow(workflow).unwrap();
+        let outputs = &json!({"body": body}).into();
+        self.handle
+            .start(Start {
+                app: &app,
+                workflow,
+                trigger: "t",
+                outputs,
+                key,
+                wait: Duration::from_secs(wait_s),
+            })
+            .await
+    }
+
+    pub(super) async fn start(&self, workflow: &str) -> RunId {
+        self.request(workflow, json!(0), None, 0).await.unwrap().runs[0]
+    }
+
+    pub(super) fn send(&self, device: &str, body: Json) {
+        let record = EventRow {
+            device: device.to_owned(),
+            endpoints: endpoints::TELEMETRY,
+            system: vec![SystemPropertyRow {
+                id: SystemProperty::ConnectionDeviceId.number().into(),
+                value: device.to_owned(),
+            }],
+            body: body.to_string().into(),
+            ..EventRow::default()
+        };
+        self.hub.store_records(self.hub.partition_of(device), &[record]);
+    }
+
+    /// A workflow's runs, oldest first.
+    pub(super) async fn runs(&self, workflow: &str) -> Vec<RunHead> {
+        let filter =
+            RunFilter { workflow: format!("{APP}/{workflow}"), limit: PAGE_MAX, ..RunFilter::default() };
+        let page = self.handle.list(filter).await;
+        assert!(page.next.is_none() && page.unavailable.is_empty());
+        page.runs.into_iter().rev().collect()
+    }
+
+    pub(super) async fn statuses(&self, workflow: &str) -> Vec<RunStatus> {
+        self.runs(workflow).await.iter().map(RunHead::status).collect()
+    }
+
+    pub(super) async fn status(&self, workflow: &str) -> WorkflowStatus {
+        self.handle.status().await.workflows.remove(&format!("{APP}/{workflow}")).unwrap_or_default()
+    }
+
+    pub(super) async fn history(&self, run: RunId) -> History {
+        let journal = self.handle.read(run).await.unwrap();
+        fleetline_workflow::history(self.handle.plan(&journal.head).await.unwrap(), &journal.turns, true)
+            .unwrap()
+    }
+
+    /// The values that [`emit`] has stored, as text.
+    pub(super) fn emitted(&self) -> Vec<String> {
+        let bodies = self.hub.records().into_iter().filter_map(|record| Value::from_json(&record.body).ok());
+        bodies.filter_map(|body| Some(body.get("emitted")?.to_text().into_owned())).collect()
+    }
+
+    pub(super) fn call_count(&self) -> usize {
+        self.outside.calls.lock().len()
+    }
+}
+
+/// Lets time pass on the paused clock, which moves only when all tasks wait.
+pub(super) async fn pass(seconds: u64) {
+    sleep(Duration::from_secs(seconds)).await;
+}
+
+/// A definition whose actions `a0`, `a1` and so on run in order, even after a failure.
+pub(super) fn chain(trigger: Json, actions: impl IntoIterator<Item = Json>) -> Json {
+    let mut definition = json!({"triggers": {"t": trigger}, "actions": {}});
+    for (index, mut action) in actions.into_iter().enumerate() {
+        if index > 0 {
+            action["runAfter"] = json!({format!("a{}", index - 1): ["Succeeded", "Failed"]});
+        }
+        definition["actions"][format!("a{index}")] = action;
+    }
+    definition
+}
+
+pub(super) fn with(mut object: Json, key: &str, value: Json) -> Json {
+    object[key] = value;
+    object
+}
+
+pub(super) fn limited(trigger: Json, runs: u32, waiting: u32) -> Json {
+    with(
+        trigger,
+        "runtimeConfiguration",
+        json!({"concurrency": {"runs": runs, "maximumWaitingRuns": waiting}}),
+    )
+}
+
+pub(super) fn request() -> Json {
+    json!({"type": "Request"})
+}
+
+pub(super) fn schedule(kind: &str, seconds: u64) -> Json {
+    json!({"type": kind, "recurrence": {"frequency": "Second", "interval": seconds}})
+}
+
+pub(super) fn hub(operation: &str, parameters: Json) -> Json {
+    let provider = json!({"serviceProviderId": "/serviceProviders/iotHub", "operationId": operation});
+    json!({"type": "ServiceProvider", "inputs": {"serviceProviderConfiguration": provider, "parameters": parameters}})
+}
+
+pub(super) fn telemetry() -> Json {
+    hub("telemetry", json!({"devices": "dev-*"}))
+}
+
+pub(super) fn emit(value: &str) -> Json {
+    hub("sendEvent", json!({"body": value}))
+}
+
+/// A call whose inputs differ each time that they are evaluated. Each delay has its own host.
+pub(super) fn http(delay_ms: u64) -> Json {
+    let body = json!({"delay": delay_ms, "nonce": "@guid()"});
+    json!({"type": "Http", "inputs": {"method": "POST", "uri": format!("https://host-{delay_ms}.invalid/"), "body": body}})
+}
+
+pub(super) fn wait(seconds: u64) -> Json {
+    json!({"type": "Wait", "inputs": {"interval": {"count": seconds, "unit": "Second"}}})
+}
+
+pub(super) fn respond(body: &str) -> Json {
+    json!({"type": "Response", "inputs": {"statusCode": 200, "body": body}})
+}
+
+/// The body includes the run's ID, because the in-memory hub's random bytes give only a few thousand different GUIDs.
+pub(super) fn child(workflow: &str) -> Json {
+    let body = "@{workflow().run.name}-@{guid()}";
+    json!({"type": "Workflow", "inputs": {"host": {"workflow": {"id": workflow}}, "body": body}})
+}
+
+pub(super) fn for_each(count: u64, name: &str, action: Json) -> Json {
+    json!({"type": "Foreach", "foreach": format!("@range(0, {count})"), "actions": {name: action}})
+}

@@ -1,0 +1,149 @@
+//! Requests, responses, callbacks, children, deployments and history.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use fleetline_hub::outbound::PAUSED_SETTING;
+use fleetline_runs::RunFilter;
+use fleetline_runs::RunStatus::{Cancelled, Running, Succeeded};
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::kit::*;
+use crate::apps::Edit;
+use crate::engine::limits::Limits;
+use crate::engine::{EngineError, Response};
+
+#[tokio::test(start_paused = true)]
+async fn a_hub_without_workflows_gets_no_entries_and_no_readers() {
+    let world = World::with(&[]).await;
+    world.send("dev-1", json!(1));
+    pass(3600).await;
+    assert!(world.handle.status().await.workflows.is_empty());
+    assert_eq!(world.handle.runs(FIRST).summary("").await.unwrap().0.epoch, 0);
+    assert_eq!(world.hub.counts.reads.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeated_key_gets_the_first_response_from_the_next_leader() {
+    let world =
+        World::with(&[("w", chain(request(), [http(5), http(5), http(5), respond("@guid()")]))]).await;
+    let first = world.request("w", json!(1), Some("key"), 10).await.unwrap();
+    assert!(matches!(first.response, Response::Ready(_)));
+    assert_eq!(world.runs("w").await[0].turns, 4);
+    world.hub.lead(FIRST, Some(2));
+    let second = world.request("w", json!(2), Some("key"), 10).await.unwrap();
+    assert_eq!((second.runs, second.response), (first.runs, first.response));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_first_callback_counts() {
+    let hook = json!({"type": "HttpWebhook", "inputs": {"subscribe": http(0)["inputs"]}});
+    let world = World::with(&[("w", chain(request(), [hook, emit("@body('a0')"), wait(60)]))]).await;
+    let run = world.start("w").await;
+    pass(1).await;
+    let step = world.outside.calls.lock()[0].1.step;
+    let call_back = |body| world.handle.callback(run, step, json!({"body": body}).into());
+    world.hub.lead(FIRST, Some(2));
+    pass(1).await;
+    assert_eq!(call_back("first").await, Ok(()));
+    assert!(matches!(call_back("second").await, Err(EngineError::Conflict(_))));
+    assert!(matches!(world.handle.purge(run).await, Err(EngineError::Conflict(_))));
+    assert_eq!(world.handle.response(run, Duration::from_secs(100)).await, Ok(Response::Missing));
+    assert!(matches!(call_back("late").await, Err(EngineError::Ended(_))));
+    assert_eq!(world.emitted(), ["first"]);
+    world.handle.purge(run).await.unwrap();
+    assert!(matches!(call_back("purged").await, Err(EngineError::NotFound(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_child_wakes_its_parent() {
+    let parent = chain(request(), [child("slow"), respond("@body('a0')")]);
+    let world =
+        World::with(&[("w", parent), ("slow", chain(request(), [wait(1000), respond("late")]))]).await;
+    let began = Instant::now();
+    let response = world.request("w", json!(0), None, 2000).await.unwrap().response;
+    assert!(matches!(response, Response::Ready(response) if response["body"].as_str() == Some("late")));
+    assert_eq!(began.elapsed().as_secs(), 1000);
+    assert_eq!(world.statuses("slow").await, [Succeeded]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn recursion_ends_at_the_depth_limit() {
+    let world =
+        World::with(&[("a", chain(request(), [child("b")])), ("b", chain(request(), [child("a")]))]).await;
+    world.start("a").await;
+    pass(10).await;
+    assert_eq!((world.runs("a").await.len(), world.runs("b").await.len()), (9, 8));
+    assert_eq!(world.status("a").await.failed, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_keeps_its_plan_until_its_workflow_is_deleted() {
+    let version = |text| [("w", chain(telemetry(), [wait(60), emit(text), wait(600)]))];
+    let world = World::with(&version("old")).await;
+    world.send("dev-1", json!(1));
+    pass(1).await;
+    world.deploy(&version("new")).await;
+    world.send("dev-1", json!(2));
+    pass(1).await;
+    world.crash(1);
+    pass(100).await;
+    assert_eq!(world.emitted(), ["old", "new"]);
+
+    Edit::existing(&world.apps, APP).await.unwrap().delete().await.unwrap();
+    pass(10).await;
+    assert_eq!(world.statuses("w").await, [Cancelled; 2]);
+    assert!(fleetline_hub::stream::Hub::group_list(&*world.hub.node(1), FIRST).await.unwrap().is_empty());
+    for head in world.runs("w").await {
+        world.handle.purge(head.id).await.unwrap();
+    }
+    assert_eq!(world.handle.runs(FIRST).summary(APP).await.unwrap().1, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_paused_hub_only_cancels() {
+    let world = World::with(&[("w", chain(request(), [wait(30), http(0)]))]).await;
+    let first = world.start("w").await;
+    world.start("w").await;
+    world.hub.put(PAUSED_SETTING, "2030-01-01T00:00:00Z");
+    world.crash(1);
+    pass(60).await;
+    assert_eq!(world.request("w", json!(0), None, 0).await.unwrap_err(), EngineError::paused());
+    world.handle.cancel(first).await.unwrap();
+    assert_eq!((world.statuses("w").await, world.call_count()), (vec![Cancelled, Running], 0));
+    world.hub.put(PAUSED_SETTING, "");
+    pass(1).await;
+    assert_eq!((world.statuses("w").await, world.call_count()), (vec![Cancelled, Succeeded], 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn pages_merge_all_partitions() {
+    let world = World::new(3, Limits::DEFAULT, &[("w", chain(request(), []))]).await;
+    let mut started = Vec::new();
+    for key in 0..20 {
+        started.insert(0, world.request("w", json!(0), Some(&key.to_string()), 0).await.unwrap().runs[0]);
+        pass(1).await;
+    }
+    let mut listed = Vec::new();
+    let mut before = None;
+    while listed.is_empty() || before.is_some() {
+        let page = world.handle.list(RunFilter { before, limit: 3, ..RunFilter::default() }).await;
+        listed.extend(page.runs.iter().map(|head| head.id));
+        before = page.next;
+    }
+    assert_eq!(listed, started);
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_ages_across_leaders_and_ignores_the_wall_clock() {
+    let world = World::with(&[("w", chain(request(), []))]).await;
+    world.hub.put("workflows", r#"{"historyDays":1}"#);
+    world.start("w").await;
+    world.hub.advance(400 * 86_400_000);
+    pass(23 * 3600).await;
+    assert_eq!(world.statuses("w").await, [Succeeded]);
+    world.hub.lead(FIRST, Some(2));
+    pass(2 * 3600).await;
+    assert_eq!(world.statuses("w").await, []);
+}

@@ -1,0 +1,78 @@
+//! Stream triggers and schedules.
+
+use fleetline_expression::time::parse_ms;
+use serde_json::json;
+
+use super::kit::*;
+
+const BODY: &str = "@triggerBody()['body']";
+
+#[tokio::test(start_paused = true)]
+async fn filters_conditions_and_one_run_per_device() {
+    let trigger = hub("telemetry", json!({"devices": "dev-*", "oneRunPerDevice": true}));
+    let trigger = with(trigger, "conditions", json!([{"expression": "@greater(triggerBody()['body'], 90)"}]));
+    let world = World::with(&[("w", chain(trigger, [emit(BODY), wait(60)]))]).await;
+    for (device, value) in [("dev-1", 20), ("other", 91), ("dev-1", 92), ("dev-1", 93), ("dev-2", 94)] {
+        world.send(device, json!(value));
+    }
+    world.send("dev-3", json!(null));
+    pass(5).await;
+    let status = world.status("w").await;
+    assert_eq!((status.started, status.trigger_errors, status.last_error.is_some()), (2, 1, true));
+    world.hub.lead(FIRST, Some(2));
+    world.send("dev-1", json!(95));
+    pass(60).await;
+    world.send("dev-1", json!(96));
+    pass(1).await;
+    assert_eq!(world.emitted(), ["92", "94", "96"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_limit_of_one_keeps_the_order_and_own_records_start_nothing() {
+    let trigger = limited(hub("telemetry", json!({})), 1, 10);
+    let mut call = http(0);
+    call["inputs"]["body"]["delay"] = json!(BODY);
+    let world = World::with(&[("w", chain(trigger, [call, emit(BODY)]))]).await;
+    for delay_ms in [300, 200, 100] {
+        world.send("dev-1", json!(delay_ms));
+    }
+    pass(1).await;
+    assert_eq!(world.emitted(), ["300", "200", "100"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_enabled_workflow_starts_at_the_end_or_at_a_given_time() {
+    let world = World::with(&[("w", chain(telemetry(), [emit(BODY)]))]).await;
+    let began_ms = world.hub.now_ms();
+    for (number, enabled) in [(1, true), (2, false), (3, true)] {
+        world.enable("w", enabled, None).await;
+        world.send("dev-1", json!(number));
+        pass(5).await;
+    }
+    assert_eq!(world.emitted(), ["1", "3"]);
+    world.enable("w", true, Some(began_ms + 1000)).await;
+    pass(5).await;
+    world.crash(1);
+    pass(5).await;
+    assert_eq!(world.emitted(), ["1", "3", "2", "3"]);
+}
+
+/// The seconds in a field of the trigger's outputs, when the partition has no leader from second 15 to second 55.
+async fn ticks_around_an_outage(kind: &str, field: &str) -> Vec<i64> {
+    let world =
+        World::with(&[("w", chain(schedule(kind, 10), [emit(&format!("@triggerOutputs()['{field}']"))]))])
+            .await;
+    let began_ms = world.hub.now_ms() as i64;
+    pass(15).await;
+    world.hub.lead(FIRST, None);
+    pass(40).await;
+    world.hub.lead(FIRST, Some(2));
+    pass(10).await;
+    world.emitted().iter().map(|time| (parse_ms(time).unwrap() - began_ms) / 1000).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn missed_recurrences_become_one_run_and_missed_windows_are_made_up() {
+    assert_eq!(ticks_around_an_outage("Recurrence", "scheduledTime").await, [0, 10, 50, 60]);
+    assert_eq!(ticks_around_an_outage("SlidingWindow", "windowStartTime").await, [0, 10, 20, 30, 40, 50]);
+}

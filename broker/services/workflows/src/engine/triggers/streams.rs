@@ -1,0 +1,384 @@
+//! Reads a partition's records once for all workflows, and starts their runs.
+//!
+//! Invariants: each workflow has its own checkpoint, which passes a record in the entry that starts the record's runs.
+//! A record that starts nothing costs no write. A workflow at a limit falls behind without delaying the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use fleetline_runs::CursorMove;
+use fleetline_runtime::cursor::{Checkpoint, CursorStore, Start};
+use fleetline_runtime::page::Page;
+use fleetline_types::{Offset, TimestampMs};
+use fleetline_workflow::{Concurrency, Firing, Host, TriggerKind};
+use futures::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::records::{Event, reads, source};
+use crate::engine::commits::Submission;
+use crate::engine::compute::isolated;
+use crate::engine::interpreter::TurnHost;
+use crate::engine::messages::EngineError;
+use crate::engine::partition::{Partition, TriggerUpdate, changed, received, until_read};
+use crate::engine::planted::Bug;
+use crate::engine::resources::Deployed;
+use crate::engine::start::{NewRuns, Origin, capacity, start};
+
+const READ_BYTES: u64 = 64 << 10;
+const IDLE_READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a cursor is stored while its records start nothing, and how soon a failed subscription is retried.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The records whose runs are submitted before the reader waits for their commit.
+const MATCHES_AT_ONCE: u64 = 64;
+
+type Subscribers = BTreeMap<String, Subscriber>;
+
+pub(in crate::engine) async fn run(partition: Arc<Partition>) {
+    partition.resources.unpaused().await;
+    let hub = partition.resources.cluster.hub();
+    let mut catalog = partition.resources.apps.watch();
+    let mut ended = partition.ended.subscribe();
+    let mut subscribers = Subscribers::new();
+    let mut reconcile_at = Some(Instant::now());
+    let mut last_read = None;
+    loop {
+        if reconcile_at.is_some_and(|at| at <= Instant::now()) {
+            catalog.mark_unchanged();
+            let is_complete = reconcile(&partition, &mut subscribers).await;
+            reconcile_at = (!is_complete).then(|| Instant::now() + SAVE_INTERVAL);
+        }
+        ended.mark_unchanged();
+        let mut positions = BTreeSet::new();
+        let mut is_blocked = false;
+        let mut has_chores = reconcile_at.is_some();
+        for subscriber in subscribers.values_mut() {
+            subscriber.save_if_due(&partition);
+            has_chores |= subscriber.saved != subscriber.next;
+            if subscriber.capacity(&partition) > 0 {
+                positions.insert(subscriber.next);
+            } else {
+                is_blocked = true;
+            }
+        }
+        // Workflows at different positions take turns, from the newest position to the oldest.
+        let from =
+            last_read.and_then(|last| positions.range(..last).next_back()).or(positions.last()).copied();
+        last_read = from;
+        let wait = if has_chores { SAVE_INTERVAL } else { IDLE_READ_TIMEOUT };
+        let read_wait = if positions.first() == from.as_ref() { wait } else { Duration::ZERO };
+        let read =
+            until_read(|| Page::read(&*hub, partition.id, from.unwrap_or(Offset(0)), READ_BYTES, read_wait));
+        let unblocked = async {
+            while !subscribers
+                .values()
+                .any(|other| !positions.contains(&other.next) && other.capacity(&partition) > 0)
+            {
+                changed(&mut ended).await;
+            }
+        };
+        let page = tokio::select! {
+            biased;
+            () = changed(&mut catalog) => {
+                reconcile_at = Some(Instant::now());
+                continue;
+            }
+            page = read, if from.is_some() => page,
+            () = unblocked, if is_blocked => continue,
+            () = sleep(wait), if from.is_none() && (is_blocked || has_chores) => continue,
+        };
+        distribute(&partition, &mut subscribers, page).await;
+    }
+}
+
+/// Passes a page to all workflows whose position is in it.
+async fn distribute(partition: &Arc<Partition>, subscribers: &mut Subscribers, page: Page) {
+    let (first, next) = (page.first, page.next);
+    let covered = Offset(first.0 - page.skipped)..next;
+    let mut readers: Vec<_> =
+        subscribers.values_mut().filter(|subscriber| covered.contains(&subscriber.next)).collect();
+    let Some(workflow) = readers.first().map(|reader| reader.workflow.clone()) else { return };
+    let decode = move || page.records().filter_map(|record| Event::new(page.partition, record)).collect();
+    let events: Arc<[Event]> = partition.resources.compute.run(&workflow, decode).await;
+    let mut processing = Vec::new();
+    for reader in &mut readers {
+        reader.skip_gap(partition, first);
+        processing.push(reader.process(partition, &events, next));
+    }
+    join_all(processing).await;
+}
+
+/// Makes the subscribers and the checkpoints match the catalog. Returns `false` if that must be tried again.
+async fn reconcile(partition: &Partition, subscribers: &mut Subscribers) -> bool {
+    let wanted = partition.resources.enabled().into_iter().filter(|deployed| reads(deployed, partition.id));
+    let mut workflows: BTreeMap<_, _> =
+        wanted.map(|deployed| (deployed.workflow.id.clone(), Some(deployed))).collect();
+    for (name, state) in &partition.state.lock().workflows {
+        if state.triggers.stream_since_ms.is_some() {
+            workflows.entry(name.clone()).or_default();
+        }
+    }
+    let mut changes = Vec::new();
+    for (name, deployed) in workflows {
+        match (subscribers.remove(&name), deployed) {
+            (Some(old), Some(deployed))
+                if old.deployed.workflow.state.since_ms == deployed.workflow.state.since_ms =>
+            {
+                subscribers.insert(name, Subscriber { deployed, ..old });
+            }
+            (old, deployed) => changes.push(async move {
+                if old.is_some() {
+                    // The checkpoint must not be read or deleted while a move of it is in flight.
+                    received(partition.submit(Submission::default())).await;
+                }
+                (subscribe(partition, &name, deployed).await, name)
+            }),
+        }
+    }
+    let mut is_complete = true;
+    for (result, name) in join_all(changes).await {
+        match result {
+            Ok(subscriber) => subscribers.extend(subscriber.map(|subscriber| (name, subscriber))),
+            Err(error) => {
+                partition.state.lock().workflow(&name).report.last_error =
+                    Some(format!("the trigger couldn't start: {error}"));
+                is_complete = false;
+            }
+        }
+    }
+    is_complete
+}
+
+fn group(workflow: &str) -> String {
+    format!("$workflow/{workflow}")
+}
+
+/// Claims and positions a workflow's checkpoint, or deletes it if the workflow no longer reads the partition.
+async fn subscribe(
+    partition: &Partition,
+    name: &str,
+    known: Option<Deployed>,
+) -> Result<Option<Subscriber>, EngineError> {
+    let resources = &partition.resources;
+    let stored_since_ms = partition.state.lock().workflow(name).triggers.stream_since_ms;
+    let continues = |deployed: &Deployed| Some(deployed.workflow.state.since_ms) == stored_since_ms;
+    let deployed = match known.filter(continues) {
+        Some(known) => Some(known),
+        // An outdated catalog must not move or delete a checkpoint.
+        None => resources.confirmed(name).await?.filter(|deployed| reads(deployed, partition.id)),
+    };
+    let mut checkpoint = Checkpoint::new(&*resources.cluster, &group(name), partition.id, partition.term);
+    let mut stored = checkpoint.load().await?;
+    let Some(deployed) = deployed else {
+        checkpoint.forget(&*resources.devices).await?;
+        partition.state.lock().workflow(name).position = None;
+        received(partition.submit_with(
+            Submission::default(),
+            name,
+            TriggerUpdate::Stream { since_ms: None },
+        ))
+        .await;
+        return Ok(None);
+    };
+    let next = if let Some(stored) = stored.filter(|_| continues(&deployed)) {
+        stored
+    } else {
+        let state = &deployed.workflow.state;
+        let from = if continues(&deployed) {
+            Start::Latest
+        } else {
+            Start::At(TimestampMs(state.from_ms.unwrap_or(state.since_ms)))
+        };
+        let mut next = from.resolve(&*resources.cluster, partition.id).await?;
+        if state.from_ms.is_none() {
+            // The previous version may have read on for a moment. Its records must not start runs again.
+            next = next.max(stored.unwrap_or(next));
+        } else if stored > Some(next) {
+            // A checkpoint never moves back.
+            checkpoint.forget(&*resources.devices).await?;
+            stored = checkpoint.load().await?;
+        }
+        let cursor = Some(CursorMove { group: group(name), first: stored.unwrap_or(next).0, next: next.0 });
+        let update = TriggerUpdate::Stream { since_ms: Some(state.since_ms) };
+        received(partition.submit_with(Submission { cursor, ..Submission::default() }, name, update)).await;
+        next
+    };
+    partition.state.lock().workflow(name).report.last_error = None;
+    Ok(Some(Subscriber { workflow: name.into(), deployed, next, saved: next, saved_at: Instant::now() }))
+}
+
+/// A workflow that reads the partition.
+struct Subscriber {
+    workflow: Arc<str>,
+    deployed: Deployed,
+    /// The first record that hasn't been processed.
+    next: Offset,
+    /// The checkpoint after all submitted moves.
+    saved: Offset,
+    saved_at: Instant,
+}
+
+/// A record that meets a trigger's conditions.
+struct Match {
+    offset: Offset,
+    origin: Origin,
+    firings: Vec<Firing>,
+}
+
+impl Subscriber {
+    /// Records wait in the stream, so no runs need to be queued.
+    fn concurrency(&self) -> Option<Concurrency> {
+        let triggers =
+            self.deployed.workflow.compiled.triggers.iter().filter(|trigger| source(&trigger.kind).is_some());
+        let runs = triggers.filter_map(|trigger| Some(trigger.concurrency?.runs)).min()?;
+        Some(Concurrency { runs, waiting: 0 })
+    }
+
+    fn capacity(&self, partition: &Partition) -> u64 {
+        capacity(partition, &mut partition.state.lock(), &self.workflow, self.concurrency()).unwrap_or(0)
+    }
+
+    fn move_to(&self, next: Offset) -> Submission {
+        let cursor = CursorMove { group: group(&self.workflow), first: self.saved.0, next: next.0 };
+        Submission { cursor: Some(cursor), ..Submission::default() }
+    }
+
+    fn mark_saved(&mut self, next: Offset) {
+        self.saved = next;
+        self.saved_at = Instant::now();
+    }
+
+    fn save_if_due(&mut self, partition: &Partition) {
+        partition.state.lock().workflow(&self.workflow).position = Some(self.next);
+        if self.saved != self.next && self.saved_at.elapsed() >= SAVE_INTERVAL {
+            partition.submit(self.move_to(self.next));
+            self.mark_saved(self.next);
+        }
+    }
+
+    /// Counts the records before `first`, which retention has deleted.
+    fn skip_gap(&mut self, partition: &Partition, first: Offset) {
+        let missed = first.0.saturating_sub(self.next.0);
+        if missed > 0 {
+            metrics::counter!("fleetline_workflow_records_missed_total", "workflow" => self.workflow.clone())
+                .increment(missed);
+            partition.state.lock().workflow(&self.workflow).report.missed += missed;
+            let reason = format!(
+                "retention deleted {missed} records of partition {} before the trigger read them",
+                partition.id
+            );
+            partition.resources.report_stall(&self.workflow, &reason);
+            self.next = first;
+        }
+    }
+
+    /// Processes the records up to `end`, or until the workflow reaches a limit.
+    async fn process(&mut self, partition: &Arc<Partition>, events: &Arc<[Event]>, end: Offset) {
+        while self.next < end {
+            let limit = self.capacity(partition).min(MATCHES_AT_ONCE) as usize;
+            if limit == 0 {
+                return;
+            }
+            let first = events.partition_point(|event| event.message.offset < self.next);
+            let (shared, deployed, events) = (partition.clone(), self.deployed.clone(), events.clone());
+            let job = move || evaluate(&shared, &deployed, &events[first..], limit);
+            let (matches, rest) = partition.resources.compute.run(&self.workflow, job).await;
+            let refused = self.start_runs(partition, matches).await;
+            self.next = refused.or(rest).unwrap_or(end);
+        }
+    }
+
+    /// Starts runs and waits for their commit. Returns the offset of the first record that a limit has refused.
+    async fn start_runs(&mut self, partition: &Arc<Partition>, matches: Vec<Match>) -> Option<Offset> {
+        // The rows don't have the keys of uncommitted runs.
+        let mut seen_keys = BTreeSet::new();
+        let mut last_receipt = None;
+        let mut refused = None;
+        for Match { offset, origin, firings } in matches {
+            if !origin.key.is_empty()
+                && (!seen_keys.insert(origin.key.clone()) || self.has_live_run(partition, &origin.key).await)
+            {
+                continue;
+            }
+            let next = Offset(offset.0 + 1);
+            if Bug::CursorMovesWithoutRun.is_planted() {
+                received(partition.submit(self.move_to(next))).await;
+                self.mark_saved(next);
+            }
+            let mut new = NewRuns::new(self.workflow.clone(), self.concurrency());
+            new.add_firings(partition, &self.deployed, &origin, firings);
+            match start(partition, new, self.move_to(next), None).await {
+                Ok(receipt) => {
+                    self.mark_saved(next);
+                    last_receipt = Some(receipt);
+                }
+                Err(EngineError::Invalid(error)) => partition.report_trigger_errors(&self.workflow, 1, error),
+                Err(_) => {
+                    refused = Some(offset);
+                    break;
+                }
+            }
+        }
+        if let Some(receipt) = last_receipt {
+            received(receipt).await;
+        }
+        refused
+    }
+
+    async fn has_live_run(&self, partition: &Partition, key: &str) -> bool {
+        let newest = until_read(|| partition.runs.by_key(&self.workflow, key)).await;
+        newest.is_some_and(|head| !head.status().has_ended())
+    }
+}
+
+/// Evaluates triggers for one time slice, or until `limit` runs are found. Also returns the first offset that is left.
+fn evaluate(
+    partition: &Partition,
+    deployed: &Deployed,
+    events: &[Event],
+    limit: usize,
+) -> (Vec<Match>, Option<Offset>) {
+    let workflow = &deployed.workflow;
+    let settings = partition.resources.devices.settings();
+    let mut host = TurnHost::new(&partition.resources, Some(deployed), partition.now_ms());
+    let mut matches = Vec::new();
+    let mut runs = 0;
+    let mut errors = 0;
+    let mut last_error = None;
+    let mut events = events.iter();
+    for event in events.by_ref() {
+        let mut found =
+            Match { offset: event.message.offset, origin: Origin::default(), firings: Vec::new() };
+        for trigger in &workflow.compiled.triggers {
+            let fired = isolated(|| match event.outputs(&trigger.kind, &workflow.id, &settings.host_name) {
+                Some(outputs) => trigger.fire(&workflow.compiled.plan, outputs, &mut host),
+                None => Ok(Vec::new()),
+            });
+            match fired {
+                Ok(firings) if firings.is_empty() => {}
+                Ok(firings) => {
+                    found.firings.extend(firings);
+                    if matches!(trigger.kind, TriggerKind::Hub { one_run_per_device: true, .. }) {
+                        found.origin.key = format!("device:{}", String::from_utf8_lossy(event.message.key()));
+                    }
+                }
+                Err(error) => {
+                    errors += 1;
+                    last_error = Some(error);
+                }
+            }
+        }
+        if !found.firings.is_empty() {
+            runs += found.firings.len();
+            found.origin.device = event.device().unwrap_or_default();
+            matches.push(found);
+        }
+        if runs >= limit || host.should_yield() {
+            break;
+        }
+    }
+    if let Some(error) = last_error {
+        partition.report_trigger_errors(&workflow.id, errors, error);
+    }
+    (matches, events.next().map(|event| event.message.offset))
+}
