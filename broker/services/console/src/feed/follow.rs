@@ -16,6 +16,10 @@ use crate::limits::{
     FEED_LAG_MAX, FEED_TAIL_RECORDS, POSITION_BODY_MAX, POSITIONS_MAX, SAMPLE_MAX, SAMPLE_TEXT_MAX,
 };
 
+/// The feed lets other tasks run after this many bytes. Yielding after every small batch would make it fall behind on a
+/// busy node.
+const YIELD_BYTES: usize = 16 << 10;
+
 /// The feed's position in a partition.
 #[derive(Debug)]
 pub(super) struct Follow {
@@ -72,10 +76,14 @@ impl Follow {
                 return;
             }
         };
+        let mut bytes_since_yield = 0;
         for stored in &page.batches {
             self.look_at(stored, news);
-            // A batch has up to a megabyte, so let other tasks run.
-            tokio::task::yield_now().await;
+            bytes_since_yield += stored.batch.len();
+            if bytes_since_yield >= YIELD_BYTES {
+                bytes_since_yield = 0;
+                tokio::task::yield_now().await;
+            }
         }
         self.next = page.next.0;
     }

@@ -292,3 +292,25 @@ async fn a_slow_tick_causes_no_spike() {
     }
     feed.abort();
 }
+
+/// On a saturated node, every device can append a batch while the feed waits for its next turn. A feed that read only
+/// one batch per turn would fall further and further behind.
+#[tokio::test(start_paused = true)]
+async fn small_batches_share_a_turn_of_the_scheduler() {
+    let mut world = World::new();
+    (0..500).for_each(|_| world.store(PartitionId(0), &[("meter", b"1")]));
+    world.live.watchers.store(1, Ordering::SeqCst);
+    let mut feed = Box::pin(world.console.clone().run());
+    let mut turns = 0;
+    let counted = std::future::poll_fn(|context| {
+        turns += 1;
+        feed.as_mut().poll(context)
+    });
+    let caught_up =
+        async { while next(&mut world, "records").await["rows"][SAMPLE_MAX - 1]["offset"] != 499 {} };
+    tokio::select! {
+        () = counted => panic!("the feed has ended"),
+        () = caught_up => {}
+    }
+    assert!(turns < 50, "{turns} turns");
+}
