@@ -130,6 +130,14 @@ actions! {
         [ServiceConnect] ["events/read"] or [ServiceConnect] ["events/send/action"] or [ServiceConnect] ["statistics/read"];
     WriteStreams: "create, change and delete named streams", [RegistryWrite, ServiceConnect] ["streams/write"];
 
+    ReadWorkflows: "see workflows and their runs", [RegistryRead, ServiceConnect] ["workflows/read"];
+    // The data of a run can hold any message or twin.
+    ReadWorkflowContent: "read workflow definitions and the data of runs",
+        [RegistryRead, ServiceConnect] ["workflows/content/read", "events/read", "twins/read"];
+    OperateWorkflows: "start and stop workflows and their runs", [RegistryWrite, ServiceConnect] ["workflows/operate"];
+    // A workflow can do what a function can do, so a policy that excludes functions also excludes workflows.
+    WriteWorkflows: "manage workflow apps", [RegistryWrite, ServiceConnect] ["workflows/write", "functions/write"];
+
     CallUnsupported: "call an unsupported Azure IoT Hub API",
         [RegistryRead] ["unsupported"] or [ServiceConnect] ["unsupported"];
 

@@ -153,6 +153,8 @@ pub struct NodeConfig {
     pub workers: PathBuf,
     /// Where compiled WebAssembly components are kept; nodes of one user may share it. Empty: in the data directory.
     pub functions_cache: PathBuf,
+    /// The threads that compute the steps of workflows. 0: a quarter of the cores, and at least one.
+    pub workflow_threads: u32,
     /// Whether changes and key reads are written to the audit log: `off`, `on`, or `required`, which rejects a request that
     /// can't be logged.
     pub audit: String,
@@ -230,6 +232,7 @@ impl Default for NodeConfig {
             functions_trusted: false,
             workers: PathBuf::new(),
             functions_cache: PathBuf::new(),
+            workflow_threads: 0,
             audit: "on".to_owned(),
             data_key: String::new(),
             data_key_before: String::new(),

@@ -34,6 +34,10 @@ impl NodeConfig {
             format!("replicas = {}: use 1, 3 or 5 (an even number adds cost and no safety)", self.replicas),
         );
         check(
+            self.workflow_threads <= 256,
+            format!("workflow_threads = {}: use 0 to 256", self.workflow_threads),
+        );
+        check(
             matches!(self.audit.as_str(), "off" | "on" | "required"),
             format!("audit = {}: use off, on or required", self.audit),
         );

@@ -71,6 +71,8 @@ impl ServiceId {
     pub const KAFKA: ServiceId = ServiceId(11);
     /// The addresses at which Kafka clients reach the nodes.
     pub const KAFKA_BROKERS: ServiceId = ServiceId(12);
+    /// Workflow runs.
+    pub const WORKFLOWS: ServiceId = ServiceId(13);
 }
 
 /// A hub setting as it is stored.

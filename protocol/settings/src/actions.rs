@@ -41,6 +41,13 @@ pub const ACTIONS: &[(&str, &str)] = &[
     ("routes/read", "See routes, their counts and the health of their endpoints."),
     ("routes/write", "Replay and resume endpoints, and skip, resend or delete their messages."),
     ("streams/write", "Create, change and delete named streams."),
+    ("workflows/read", "See workflows, their runs and the status of each step."),
+    ("workflows/content/read", "Read workflow definitions, and the inputs and outputs of runs."),
+    (
+        "workflows/operate",
+        "Enable and disable workflows, get their URLs, and start, cancel and resubmit runs.",
+    ),
+    ("workflows/write", "Deploy and delete workflows, and change their connections and keys."),
 ];
 
 /// Checks an entry of `actions`. A misspelled exclusion would exclude nothing, so an unknown name is an error.

@@ -17,6 +17,7 @@ pub mod provisioning;
 pub mod routing;
 pub mod signalr;
 pub mod topic_streams;
+pub mod workflows;
 
 use crate::setting::Setting;
 
@@ -38,6 +39,7 @@ pub const SETTINGS: &[Setting] = &[
     mqtt_anonymous::MQTT_ANONYMOUS.untyped(),
     mqtt_bridges::MQTT_BRIDGES.untyped(),
     provisioning::PROVISIONING.untyped(),
+    workflows::WORKFLOWS.untyped(),
     oidc::OIDC.untyped(),
 ];
 

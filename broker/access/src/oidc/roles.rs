@@ -56,6 +56,8 @@ const ROWS: [Row; 10] = [
             "rollouts/read",
             "enrollments/read",
             "routes/read",
+            // Not `workflows/content/read`: definitions and runs can hold credentials and signed URLs.
+            "workflows/read",
         ],
     },
     Row {
@@ -201,7 +203,7 @@ mod tests {
     /// The permissions of each role. The columns are the roles in their order.
     #[test]
     fn rights() {
-        let rows: [(Right, &str, &str); 21] = [
+        let rows: [(Right, &str, &str); 25] = [
             (ServiceConnect, "twins/read", "+++++-+---"),
             (ServiceConnect, "twins/write", "-++-+-+---"),
             (RegistryRead, "devices/read", "-+++++----"),
@@ -221,6 +223,10 @@ mod tests {
             (ServiceConnect, "routes/read", "+++-------"),
             (RegistryWrite, "routes/write", "-++-------"),
             (RegistryWrite, "streams/write", "-++-------"),
+            (ServiceConnect, "workflows/read", "+++-------"),
+            (ServiceConnect, "workflows/content/read", "-++-------"),
+            (RegistryWrite, "workflows/operate", "-++-------"),
+            (RegistryWrite, "workflows/write", "-++-------"),
             (RegistryWrite, "settings/read", "--+-------"),
             (RegistryWrite, "settings/write", "--+-------"),
         ];

@@ -40,6 +40,7 @@ const SHARED: &[&str] = &[
     "streams",
     "subscriptions",
     "updates",
+    "workflows",
 ];
 
 /// Whether a path or path prefix starts with a reserved segment, ignoring case and percent-encoding.

@@ -18,7 +18,7 @@ use fleetline_devices::ErrorReply;
 use fleetline_iothub::errors::{ERROR_CODE_HEADER, ErrorCode, http_body};
 use fleetline_types::percent;
 use futures::future::BoxFuture;
-use http::{HeaderMap, Method, Request, Response, StatusCode};
+use http::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::{Body as _, Incoming};
 use serde_json::{Value, json};
@@ -56,6 +56,11 @@ pub trait RestApi: Send + Sync + Sized + 'static {
 
     /// The source of the settings, the clock and the audit log.
     fn device_hub(&self) -> Arc<dyn DeviceHub>;
+
+    /// The JSON body of an error, unless [`RestApi::IOT_HUB_ERRORS`] is set.
+    fn error_body(error: &RestError) -> Value {
+        json!({ Self::ERROR_FIELD: error.text })
+    }
 }
 
 /// An error response.
@@ -106,7 +111,7 @@ impl RestError {
             response = reply::text(self.status, JSON, http_body(self.code(), &self.text, request_id));
             reply::put(&mut response, ERROR_CODE_HEADER, self.code().name());
         } else {
-            response = json_response(self.status, &json!({ S::ERROR_FIELD: self.text }));
+            response = json_response(self.status, &S::error_body(&self));
         }
         if let Some(seconds) = self.retry_after {
             reply::put(&mut response, "retry-after", &seconds.to_string());
@@ -168,6 +173,10 @@ pub fn json_response(status: StatusCode, value: &Value) -> Response<Body> {
 pub struct RestRequest {
     /// The caller. It is anonymous on a route without an action.
     pub principal: Principal,
+    /// The method, for a route that accepts several.
+    pub method: Method,
+    /// The target as the caller has sent it.
+    pub uri: Uri,
     /// The parameters of the path.
     pub params: Params,
     /// The parameters of the query.
@@ -184,6 +193,11 @@ impl RestRequest {
     /// The client's address and certificate.
     pub fn peer(&self) -> &PeerInfo {
         &self.peer
+    }
+
+    /// Counts and logs that the handler has refused the caller's credential, and returns the error for the caller.
+    pub fn refuse(&self, error: &LoginError) -> RestError {
+        refused(&self.peer, self.route, error)
     }
 
     /// Reads the whole body, within 60 seconds.
@@ -300,6 +314,8 @@ async fn respond<S: RestApi>(
     let mut trail = http_request::audit_trail(hub.audit(), hub.now_ms(), &found, &query, origin);
     let mut request = RestRequest {
         principal: Principal::Anonymous,
+        method: parts.method,
+        uri: parts.uri,
         params: found.params,
         query,
         headers: parts.headers,
