@@ -11,6 +11,8 @@ mod fleet;
 mod kafka;
 #[path = "../../../broker/services/provisioning/src/documents/samples.rs"]
 mod provisioning;
+#[path = "../../../broker/services/workflows/src/apps/samples.rs"]
+mod workflows;
 
 use bytes::Bytes;
 use fleetline_cluster::ControlState;
@@ -22,19 +24,20 @@ use crate::node::PARTITIONS;
 
 /// The name and the value of each document.
 pub(crate) fn documents() -> Vec<(&'static str, &'static str)> {
-    [delivery::DOCUMENTS, fleet::DOCUMENTS, kafka::DOCUMENTS, provisioning::DOCUMENTS].concat()
+    [delivery::DOCUMENTS, fleet::DOCUMENTS, kafka::DOCUMENTS, provisioning::DOCUMENTS, workflows::DOCUMENTS]
+        .concat()
 }
 
 /// The name and the value of each hub setting.
 pub(crate) fn settings() -> Vec<(&'static str, &'static str)> {
-    [delivery::SETTINGS, fleet::SETTINGS, provisioning::SETTINGS].concat()
+    [delivery::SETTINGS, fleet::SETTINGS, provisioning::SETTINGS, workflows::SETTINGS].concat()
 }
 
 /// Checks that the stored samples are still samples today, and returns their number.
 pub(crate) fn check(store: &dyn StateStore) -> usize {
     let mut stored: Vec<(String, Bytes)> = Vec::new();
     for partition in (0..PARTITIONS).map(PartitionId) {
-        for prefix in ["dps/", "fleet/", "kafka/", "route/"] {
+        for prefix in ["dps/", "fleet/", "kafka/", "route/", "wf/"] {
             let rows = DeviceQuery::new(store, partition).documents(prefix, "", 1000).unwrap();
             stored.extend(rows.into_iter().map(|(name, row)| (name, row.value)));
         }

@@ -61,7 +61,7 @@ fn document(routes: impl Iterator<Item = (&'static str, &'static Route)>) -> Val
             "title": "Fleetline REST API",
             "version": env!("CARGO_PKG_VERSION"),
             "description": "The Azure IoT Hub APIs for services and devices, and Fleetline's own APIs for hub settings, \
-                            the MQTT broker and function apps.",
+                            the MQTT broker, function apps and workflows.",
         },
         "servers": [{ "url": "/" }],
         "paths": paths,
@@ -98,6 +98,7 @@ fn operation(described: &Value, kind: &str, route: &Route, path: &str) -> Value 
         "object" => "StorageError",
         "functions" => "FunctionsError",
         "provisioning" => "ProvisioningError",
+        "workflows" => "WorkflowsError",
         _ => "HubError",
     };
     operation["responses"]["default"] = reference("responses", error);
@@ -163,6 +164,7 @@ fn components() -> Value {
             "HubError": error("HubError"),
             "ProvisioningError": error("ProvisioningError"),
             "FunctionsError": error("FunctionsError"),
+            "WorkflowsError": error("WorkflowsError"),
             "StorageError": { "description": "An error of Azure Blob Storage.", "content": { "application/xml": {} } },
         },
         "parameters": {

@@ -1,0 +1,28 @@
+//! The deployed workflow apps: how they are stored and changed, and this node's compiled copy of them.
+//!
+//! ```text
+//! Edit ──► package (a blob for each version) + manifest (a hub setting) ──► Apps::run ──► Catalog
+//! ```
+//!
+//! Not here: runs. A run keeps its own plan, and needs its app only for connections, secrets and keys.
+
+mod deployed;
+mod edit;
+mod loader;
+mod manifest;
+mod package;
+#[cfg(test)]
+mod samples;
+#[cfg(test)]
+pub(crate) mod tests;
+mod urls;
+
+pub(crate) use deployed::{App, Workflow};
+pub(crate) use edit::{Edit, WorkflowChange};
+pub(crate) use loader::Apps;
+pub use loader::Origin;
+pub use manifest::APP_SETTING_PREFIX;
+pub(crate) use manifest::{KeyType, Version, internal, not_found};
+pub use package::DOCUMENTS;
+pub(crate) use package::{Package, StoredWorkflow};
+pub(crate) use urls::{Grant, path_of};

@@ -1,0 +1,108 @@
+//! Deployed apps and workflows, compiled and immutable. A change of an app replaces its [`App`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use fleetline_hub::http::rest::RestError;
+use fleetline_workflow::connectors::Connection;
+use fleetline_workflow::{Bindings, Trigger, check};
+use http::StatusCode;
+
+use super::manifest::{Manifest, WorkflowState, find, internal, not_found};
+use super::package::Package;
+use super::urls::Urls;
+
+/// All apps, as far as this node has loaded them.
+#[derive(Clone, Default)]
+pub(crate) struct Catalog {
+    pub(crate) apps: BTreeMap<String, Arc<App>>,
+    /// If this is false, an app may be missing or out of date, so the absence of a workflow doesn't mean that it was deleted.
+    pub(crate) is_complete: bool,
+    /// Why apps can't be loaded, by name.
+    pub(crate) failures: BTreeMap<String, String>,
+}
+
+/// The active version of an app.
+pub(crate) struct App {
+    pub(crate) name: String,
+    pub(crate) version: u64,
+    pub(crate) workflows: BTreeMap<String, Arc<Workflow>>,
+    pub(crate) urls: Urls,
+    pub(crate) manifest: Manifest,
+    pub(crate) package: Arc<Package>,
+    /// The version of the setting that holds the manifest.
+    pub(super) revision: u64,
+}
+
+/// A deployed workflow.
+pub(crate) struct Workflow {
+    /// `app/name`.
+    pub(crate) id: String,
+    pub(crate) name: String,
+    /// The version of its app.
+    pub(crate) version: u64,
+    /// The plan, the triggers and the secrets.
+    pub(crate) compiled: fleetline_workflow::Workflow,
+    pub(crate) state: WorkflowState,
+}
+
+impl App {
+    /// Compiles an app. This is CPU work.
+    pub(super) fn compile(
+        name: String,
+        revision: u64,
+        manifest: Manifest,
+        package: Arc<Package>,
+        origin: String,
+    ) -> Result<App, RestError> {
+        let bindings =
+            Bindings { app: &name, connections: manifest.connection_kinds(), ..Bindings::default() };
+        let checked = check(&package.project(&manifest), &bindings);
+        if let Some(problem) = checked.problems.first() {
+            return Err(internal(problem));
+        }
+        let workflow = |compiled: fleetline_workflow::Workflow| {
+            let state = manifest.workflows.get(&compiled.name).copied().unwrap_or_default();
+            (
+                compiled.name.clone(),
+                Arc::new(Workflow {
+                    id: format!("{name}/{}", compiled.name),
+                    name: compiled.name.clone(),
+                    version: manifest.active,
+                    compiled,
+                    state,
+                }),
+            )
+        };
+        let workflows = checked.workflows.into_iter().map(workflow).collect();
+        let urls = Urls::new(origin, &name, &manifest.keys);
+        Ok(App { name, version: manifest.active, workflows, urls, manifest, package, revision })
+    }
+
+    /// The workflow with this name, in any case.
+    pub(crate) fn workflow(&self, name: &str) -> Option<&Arc<Workflow>> {
+        find(&self.workflows, name).map(|(_, workflow)| workflow)
+    }
+
+    /// The connection with this name, in any case.
+    pub(crate) fn connection(&self, name: &str) -> Option<&Connection> {
+        find(&self.manifest.connections, name).map(|(_, connection)| connection)
+    }
+}
+
+impl Workflow {
+    /// A 409 error if the workflow is disabled.
+    pub(crate) fn ensure_enabled(&self) -> Result<(), RestError> {
+        if self.state.enabled {
+            return Ok(());
+        }
+        Err(RestError::new(StatusCode::CONFLICT, format!("the workflow {} is disabled", self.id)))
+    }
+
+    /// The trigger with this name, in any case.
+    pub(crate) fn trigger(&self, name: &str) -> Result<&Trigger, RestError> {
+        self.compiled
+            .trigger(name)
+            .ok_or_else(|| not_found("workflow trigger", format_args!("{}/{name}", self.id)))
+    }
+}

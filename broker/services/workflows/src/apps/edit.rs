@@ -1,0 +1,422 @@
+//! [`Edit`], one change of an app: begin it, change it in memory, check it, and save it.
+//!
+//! Invariant: a change takes effect with a single compare-and-set of the manifest. Nothing is stored before [`Edit::save`].
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use fleetline_expression::{Object, Value};
+use fleetline_functions::Functions;
+use fleetline_hub::cluster::RawSetting;
+use fleetline_hub::http::rest::RestError;
+use fleetline_workflow::connectors::Connection;
+use fleetline_workflow::project::{self, File, Inputs, Problem, Project};
+use fleetline_workflow::{Bindings, Checked, TriggerKind, check};
+use http::StatusCode;
+use ring::digest;
+use tokio::sync::MutexGuard;
+use tokio::task::spawn_blocking;
+
+use super::deployed::App;
+use super::loader::Apps;
+use super::manifest::{Manifest, Version, WorkflowState, find, internal, not_found, setting_name};
+use super::package::{BLOBS, Package, add_stored_secrets, is_listed, mark_secure};
+use crate::connections;
+
+const APPS_MAX: usize = 32;
+/// Each of these workflows has a checkpoint in every partition, and checkpoints are shared with other readers.
+const STREAM_WORKFLOWS_MAX: usize = 256;
+const VERSIONS_MAX: usize = 5;
+/// The manifests of all apps can use half of the space for hub settings.
+const MANIFEST_BYTES_MAX: usize = 256 << 10;
+/// The longest name of an app, a workflow or a connection. It is Azure's limit for resource groups.
+const NAME_BYTES_MAX: usize = 90;
+
+/// A change in progress.
+pub(crate) struct Edit<'a> {
+    apps: &'a Apps,
+    _turn: MutexGuard<'a, ()>,
+    stored: RawSetting,
+    pub(crate) name: String,
+    pub(crate) manifest: Manifest,
+    /// The workflows that the change removes.
+    pub(crate) removed: Vec<String>,
+    /// The workflows of a new version.
+    draft: Option<Arc<Project>>,
+}
+
+/// A new or changed workflow. Whatever is omitted keeps its value.
+pub(crate) struct WorkflowChange {
+    pub(crate) definition: Value,
+    /// `{"value": …, "type": …}` by name.
+    pub(crate) parameters: Value,
+    pub(crate) stateless: Option<bool>,
+    pub(crate) enabled: Option<bool>,
+}
+
+impl<'a> Edit<'a> {
+    /// Begins to change an app, or to create it.
+    pub(crate) async fn begin(apps: &'a Apps, name: &str) -> Result<Edit<'a>, RestError> {
+        check_name("an app", name).map_err(RestError::invalid)?;
+        let turn = apps.editing.lock().await;
+        apps.cluster.refresh_settings().await?;
+        let level = apps.cluster.devices().feature_level();
+        if level < fleetline_runs::LEVEL {
+            return Err(RestError::invalid(format!(
+                "workflows need feature level {}, and this cluster is at level {level}: run `fleetline cluster upgrade`",
+                fleetline_runs::LEVEL
+            )));
+        }
+        let stored = apps.cluster.setting(&setting_name(name));
+        let manifest = Manifest::read(&stored)?;
+        Ok(Edit {
+            apps,
+            _turn: turn,
+            stored,
+            name: name.to_ascii_lowercase(),
+            manifest,
+            removed: Vec::new(),
+            draft: None,
+        })
+    }
+
+    /// Begins to change an app that must exist.
+    pub(crate) async fn existing(apps: &'a Apps, name: &str) -> Result<Edit<'a>, RestError> {
+        let edit = Edit::begin(apps, name).await?;
+        if edit.stored.value.is_empty() { Err(not_found("workflow app", name)) } else { Ok(edit) }
+    }
+
+    /// The stored spelling of a workflow's name.
+    pub(crate) fn workflow_name(&self, name: &str) -> Result<String, RestError> {
+        let found = find(&self.manifest.workflows, name).map(|(name, _)| name.clone());
+        found.ok_or_else(|| not_found("workflow", format_args!("{}/{name}", self.name)))
+    }
+
+    /// Replaces all workflows with those of these files. Returns the ARM resources that were ignored.
+    pub(crate) async fn replace(
+        &mut self,
+        files: Vec<File>,
+        parameters: Object,
+        settings: Object,
+        from_ms: Option<u64>,
+    ) -> Result<Vec<String>, RestError> {
+        let project = self.read(files, parameters, settings).await?;
+        self.follow_workflows(&project, from_ms);
+        let ignored = project.ignored.clone();
+        self.draft = Some(Arc::new(project));
+        Ok(ignored)
+    }
+
+    /// Adds or replaces one workflow.
+    pub(crate) async fn put_workflow(&mut self, name: &str, change: WorkflowChange) -> Result<(), RestError> {
+        check_name("a workflow", name).map_err(RestError::invalid)?;
+        let package = self.apps.package(&self.name, &self.manifest).await?;
+        let previous = package.workflow(name).cloned().unwrap_or_default();
+        let text = serde_json::to_string_pretty(&Value::object([("definition", change.definition)]))
+            .map_err(internal)?;
+        let values = change
+            .parameters
+            .entries()
+            .filter_map(|(name, given)| Some((name.clone(), given.get("value")?.clone())));
+        let given: Object = values.collect();
+        let files = vec![File { path: [name, "/workflow.json"].concat(), text }];
+        let read = self.read(files, given.clone(), Object::new()).await?;
+
+        let mut project = package.project(&self.manifest);
+        project.workflows.retain(|file| !file.name.eq_ignore_ascii_case(name));
+        project.problems = read.problems;
+        for mut file in read.workflows {
+            file.stateless = change.stateless.unwrap_or(previous.stateless);
+            let kept = previous.given_parameters().filter(|(name, _)| !is_listed(given.keys(), name));
+            file.parameters.extend(kept.map(|(name, value)| (name.clone(), value.clone())));
+            for (name, given) in change.parameters.entries() {
+                if given["type"].to_text().to_ascii_lowercase().starts_with("secure") {
+                    mark_secure(&mut file, name);
+                }
+            }
+            project.workflows.push(file);
+        }
+        self.follow_workflows(&project, None);
+        if let Some(enabled) = change.enabled.filter(|_| project.problems.is_empty()) {
+            self.set_enabled(name, enabled, None)?;
+        }
+        self.draft = Some(Arc::new(project));
+        Ok(())
+    }
+
+    /// Removes one workflow with its secrets.
+    pub(crate) async fn remove_workflow(&mut self, name: &str) -> Result<(), RestError> {
+        let name = self.workflow_name(name)?;
+        let mut project = self.active_project().await?;
+        project.workflows.retain(|file| file.name != name);
+        self.manifest.secrets.remove(&name);
+        self.follow_workflows(&project, None);
+        self.draft = Some(Arc::new(project));
+        Ok(())
+    }
+
+    /// Activates a stored version, by default the version before the active version.
+    pub(crate) async fn roll_back(&mut self, version: Option<u64>) -> Result<(), RestError> {
+        let wanted = version.unwrap_or(self.manifest.active.saturating_sub(1));
+        if self.manifest.version(wanted).is_none() {
+            let stored: Vec<u64> = self.manifest.versions.iter().map(|version| version.version).collect();
+            return Err(RestError::invalid(format!(
+                "{} has no version {wanted}: the stored versions are {stored:?}",
+                self.name
+            )));
+        }
+        self.manifest.active = wanted;
+        let project = self.active_project().await?;
+        self.follow_workflows(&project, None);
+        Ok(())
+    }
+
+    /// Enables or disables a workflow. Enabling an enabled workflow changes nothing, unless `from_ms` is given.
+    pub(crate) fn set_enabled(
+        &mut self,
+        name: &str,
+        enabled: bool,
+        from_ms: Option<u64>,
+    ) -> Result<(), RestError> {
+        let now_ms = self.apps.cluster.devices().now_ms();
+        let name = self.workflow_name(name)?;
+        let state = self.manifest.workflows.entry(name).or_default();
+        if enabled && (!state.enabled || from_ms.is_some()) {
+            state.restart(now_ms, from_ms);
+        }
+        state.enabled = enabled;
+        Ok(())
+    }
+
+    /// Binds a connection.
+    pub(crate) fn connect(&mut self, name: &str, json: &serde_json::Value) -> Result<(), RestError> {
+        check_name("a connection", name).map_err(RestError::invalid)?;
+        let invalid = |cause| RestError::invalid(format!("the connection {name} is invalid: {cause}"));
+        let connection = Connection::from_json(json).map_err(invalid)?;
+        connections::check(&connection, &self.apps.cluster.address_rule()).map_err(invalid)?;
+        self.disconnect(name);
+        self.manifest.connections.insert(name.to_owned(), connection);
+        Ok(())
+    }
+
+    /// Removes a connection, and returns whether it existed.
+    pub(crate) fn disconnect(&mut self, name: &str) -> bool {
+        let count = self.manifest.connections.len();
+        self.manifest.connections.retain(|other, _| !other.eq_ignore_ascii_case(name));
+        self.manifest.connections.len() < count
+    }
+
+    /// Checks the app as it would be after the change. With `is_trial`, connections and addresses don't matter.
+    pub(crate) async fn check(
+        &self,
+        functions: Option<Arc<Functions>>,
+        is_trial: bool,
+    ) -> Result<Checked, RestError> {
+        let project = match &self.draft {
+            Some(project) => project.clone(),
+            None => Arc::new(self.active_project().await?),
+        };
+        let (app, connections) = (self.name.clone(), self.manifest.connection_kinds());
+        let (rule, catalog) = (self.apps.cluster.address_rule(), self.apps.catalog());
+        let work = move || {
+            let check_url = |url: &str| if is_trial { Ok(()) } else { connections::check_url(url, &rule) };
+            let has_function =
+                |app: &str, name: &str| functions.as_ref().is_none_or(|all| all.has_http_function(app, name));
+            let bindings = Bindings {
+                app: &app,
+                connections,
+                allow_unbound: is_trial,
+                check_url: Some(&check_url),
+                has_function: Some(&has_function),
+            };
+            let mut checked = check(&project, &bindings);
+            let others = catalog
+                .apps
+                .values()
+                .filter(|other| other.name != app)
+                .flat_map(|other| other.workflows.values());
+            let all = others.map(|workflow| &workflow.compiled).chain(&checked.workflows);
+            let stream_workflows = all.filter(|workflow| reads_stream(workflow)).count();
+            checked.problems.extend(limit_problems(&app, &project, stream_workflows));
+            checked
+        };
+        spawn_blocking(work).await.map_err(internal)
+    }
+
+    /// Stores the change, and returns the app once this node has loaded it. Empty keys are generated.
+    pub(crate) async fn save(mut self) -> Result<Arc<App>, RestError> {
+        if self.stored.value.is_empty() && self.apps.stored().len() >= APPS_MAX {
+            return Err(RestError::invalid(format!("a hub can have at most {APPS_MAX} workflow apps")));
+        }
+        let devices = self.apps.cluster.devices();
+        for key in [&mut self.manifest.keys.primary, &mut self.manifest.keys.secondary] {
+            if key.is_empty() {
+                let mut random = [0; 32];
+                devices.random(&mut random);
+                *key = BASE64_STANDARD.encode(random);
+            }
+        }
+        let mut added = None;
+        if let Some(project) = &self.draft {
+            let package = Package::split(project, &mut self.manifest).write(&*devices).await?;
+            let version = self.manifest.versions.last().map_or(1, |last| last.version + 1);
+            added = Some(package.clone());
+            self.manifest.versions.push(Version { version, package, at_ms: devices.now_ms() });
+            self.manifest.active = version;
+        }
+        let dropped =
+            (self.manifest.versions.len() > VERSIONS_MAX).then(|| self.manifest.versions.remove(0).package);
+        let written = self.write(serde_json::to_vec(&self.manifest).map_err(internal)?.into()).await;
+        let unused = match &written {
+            Ok(()) => dropped,
+            // After a server error, the new manifest may be stored.
+            Err(error) => added.filter(|_| error.status.is_client_error()),
+        };
+        if let Some(package) = unused {
+            BLOBS.remove(&*devices, &package).await;
+        }
+        written?;
+        let loaded = self.apps.current(&self.name).await;
+        loaded.map_err(|error| internal(format!("the change is stored, but {}", error.text)))
+    }
+
+    /// Deletes the app.
+    pub(crate) async fn delete(self) -> Result<(), RestError> {
+        self.write(Bytes::new()).await?;
+        for version in &self.manifest.versions {
+            BLOBS.remove(&*self.apps.cluster.devices(), &version.package).await;
+        }
+        Ok(())
+    }
+
+    async fn write(&self, value: Bytes) -> Result<(), RestError> {
+        if value.len() > MANIFEST_BYTES_MAX {
+            return Err(RestError::invalid(format!(
+                "the app's connections, settings and secure parameters are larger than {MANIFEST_BYTES_MAX} bytes"
+            )));
+        }
+        let cluster = &self.apps.cluster;
+        let name = setting_name(&self.name);
+        let Err(error) = cluster.devices().put_setting(&name, value.clone(), self.stored.version).await
+        else {
+            return Ok(());
+        };
+        self.apps.refresh().await;
+        let found = cluster.setting(&name);
+        if found.value == value {
+            Ok(())
+        } else if error.is_definite() && found.version != self.stored.version {
+            Err(RestError::new(
+                StatusCode::CONFLICT,
+                format!("{} was changed at the same time: try again", self.name),
+            ))
+        } else {
+            Err(error.into())
+        }
+    }
+
+    async fn active_project(&self) -> Result<Project, RestError> {
+        Ok(self.apps.package(&self.name, &self.manifest).await?.project(&self.manifest))
+    }
+
+    /// Reads files. Settings and secure parameters that they don't provide keep their stored values.
+    async fn read(
+        &self,
+        files: Vec<File>,
+        parameters: Object,
+        settings: Object,
+    ) -> Result<Project, RestError> {
+        let mut inputs = Inputs { app: self.name.clone(), parameters, settings };
+        let mut kept = self.manifest.settings.clone();
+        let work = move || {
+            let project = project::read(&files, &inputs);
+            // `Workflows.NAME.FlowState` disables a workflow, and must not do so again once it is removed.
+            kept.retain(|name, _| !is_listed(project.settings.keys(), name) && !name.ends_with(".FlowState"));
+            if kept.is_empty() {
+                return project;
+            }
+            inputs.settings.extend(kept);
+            project::read(&files, &inputs)
+        };
+        let mut project = spawn_blocking(work).await.map_err(internal)?;
+        for file in &mut project.workflows {
+            // Runs are stored under the exact name.
+            if let Ok(name) = self.workflow_name(&file.name) {
+                file.name = name;
+            }
+            add_stored_secrets(file, &self.manifest);
+        }
+        Ok(project)
+    }
+
+    /// Gives each workflow of the project a state, and drops the other states. A disabled workflow stays disabled.
+    fn follow_workflows(&mut self, project: &Project, from_ms: Option<u64>) {
+        let now_ms = self.apps.cluster.devices().now_ms();
+        let mut before = std::mem::take(&mut self.manifest.workflows);
+        for file in &project.workflows {
+            let triggers = hash_of_triggers(&file.definition);
+            let new = WorkflowState { enabled: true, since_ms: now_ms, from_ms, triggers };
+            let mut state = before.remove(&file.name).unwrap_or(new);
+            if state.triggers != triggers {
+                state.triggers = triggers;
+                state.restart(now_ms, from_ms);
+            }
+            state.enabled &= file.enabled;
+            self.manifest.workflows.insert(file.name.clone(), state);
+        }
+        // A workflow whose file can't be read is a problem of its own, and not a removal.
+        if project.problems.is_empty() {
+            self.removed = before.into_keys().collect();
+        }
+    }
+}
+
+/// Other changes of a trigger, such as a new condition, keep its position in the stream and its last tick.
+fn hash_of_triggers(definition: &Value) -> u32 {
+    let mut hash = digest::Context::new(&digest::SHA256);
+    for (_, trigger) in definition["triggers"].entries() {
+        let operation = &trigger["inputs"]["serviceProviderConfiguration"]["operationId"];
+        for part in [&trigger["type"], &trigger["recurrence"], operation] {
+            hash.update(part.to_serde().to_string().to_ascii_lowercase().as_bytes());
+        }
+    }
+    u32::from_be_bytes(hash.finish().as_ref().first_chunk().copied().unwrap_or_default())
+}
+
+fn reads_stream(workflow: &fleetline_workflow::Workflow) -> bool {
+    workflow
+        .triggers
+        .iter()
+        .any(|trigger| matches!(trigger.kind, TriggerKind::Hub { .. } | TriggerKind::Stream { .. }))
+}
+
+fn limit_problems(app: &str, project: &Project, stream_workflows: usize) -> Vec<Problem> {
+    let problem = |file: &str, message| Problem { file: file.to_owned(), line: 1, step: None, message };
+    let names = project
+        .workflows
+        .iter()
+        .filter_map(|file| Some(problem(&file.file, check_name("a workflow", &file.name).err()?)));
+    let mut problems: Vec<Problem> = names.collect();
+    if stream_workflows > STREAM_WORKFLOWS_MAX {
+        problems.push(problem(
+            app,
+            format!("a hub can have at most {STREAM_WORKFLOWS_MAX} workflows with stream triggers"),
+        ));
+    }
+    problems
+}
+
+/// Names are segments of paths, where a leading `$` marks the API's own resources.
+fn check_name(kind: &str, name: &str) -> Result<(), String> {
+    let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len())
+        && !name.starts_with(['$', '.'])
+        && !name.contains(|c: char| c.is_control() || matches!(c, '/' | '\\'));
+    if is_valid {
+        return Ok(());
+    }
+    Err(format!(
+        "{name:?} can't be the name of {kind}: use 1 to {NAME_BYTES_MAX} bytes without slashes, and don't start with $ or a dot"
+    ))
+}

@@ -1,0 +1,127 @@
+//! An app's manifest: the hub setting `workflow-app/<app>`, stored as JSON from feature level 3 on.
+//!
+//! The manifest has everything that a rollback must not undo: connections, secrets, keys and the state of each workflow.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+use fleetline_expression::Object;
+use fleetline_functions::workflow_api::BlobRef;
+use fleetline_hub::cluster::RawSetting;
+use fleetline_hub::http::rest::RestError;
+use fleetline_workflow::connectors::{Connection, ConnectionKind};
+use http::StatusCode;
+use serde::{Deserialize, Serialize};
+
+/// The start of the names of the settings that hold workflow apps.
+pub const APP_SETTING_PREFIX: &str = "workflow-app/";
+
+/// An app. It has no `Debug`, because it holds secrets.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Manifest {
+    /// Oldest first.
+    pub(crate) versions: Vec<Version>,
+    /// The version that starts runs. It is 0 while the app has only connections.
+    pub(crate) active: u64,
+    pub(crate) connections: BTreeMap<String, Connection>,
+    pub(crate) settings: Object,
+    /// The secure parameters of each workflow. They outlive their version, because its runs may still read them.
+    pub(crate) secrets: BTreeMap<String, Object>,
+    /// The workflows of the active version.
+    pub(crate) workflows: BTreeMap<String, WorkflowState>,
+    /// A restore takes this field from the newest backup.
+    pub(crate) keys: Keys,
+}
+
+/// A stored version of an app.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Version {
+    pub(crate) version: u64,
+    pub(crate) package: BlobRef,
+    pub(crate) at_ms: u64,
+}
+
+/// Whether a workflow's triggers start runs, and from when.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct WorkflowState {
+    pub(crate) enabled: bool,
+    /// When the triggers last started over: at creation, at enabling, or when their type or schedule changed.
+    pub(crate) since_ms: u64,
+    /// The time from which stream triggers read, if that isn't `since_ms`.
+    pub(crate) from_ms: Option<u64>,
+    /// A hash of the types and schedules of the triggers.
+    pub(super) triggers: u32,
+}
+
+impl WorkflowState {
+    /// Makes the triggers start over.
+    pub(super) fn restart(&mut self, now_ms: u64, from_ms: Option<u64>) {
+        self.since_ms = now_ms.max(self.since_ms + 1);
+        self.from_ms = from_ms;
+    }
+}
+
+/// The keys that sign an app's URLs. An empty key verifies nothing.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Keys {
+    pub(crate) primary: String,
+    pub(crate) secondary: String,
+}
+
+/// Selects one of the [`Keys`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub(crate) enum KeyType {
+    #[default]
+    #[serde(alias = "NotSpecified", alias = "primary")]
+    Primary,
+    #[serde(alias = "secondary")]
+    Secondary,
+}
+
+impl Manifest {
+    /// Reads a setting. An empty setting is an app without content.
+    pub(super) fn read(setting: &RawSetting) -> Result<Manifest, RestError> {
+        if setting.value.is_empty() {
+            return Ok(Manifest::default());
+        }
+        // The parser's message could quote a secret.
+        serde_json::from_slice(&setting.value)
+            .map_err(|_| internal(format!("the setting {} can't be read", setting.name)))
+    }
+
+    pub(crate) fn version(&self, number: u64) -> Option<&Version> {
+        self.versions.iter().find(|version| version.version == number)
+    }
+
+    pub(crate) fn active(&self) -> Option<&Version> {
+        self.version(self.active)
+    }
+
+    pub(super) fn connection_kinds(&self) -> BTreeMap<String, ConnectionKind> {
+        self.connections.iter().map(|(name, connection)| (name.clone(), connection.kind())).collect()
+    }
+}
+
+/// The name of an app's setting. App names ignore case, as the names of Azure's resource groups do.
+pub(super) fn setting_name(app: &str) -> String {
+    [APP_SETTING_PREFIX, &app.to_ascii_lowercase()].concat()
+}
+
+/// The entry with this name, in any case.
+pub(super) fn find<'a, T>(map: &'a BTreeMap<String, T>, name: &str) -> Option<(&'a String, &'a T)> {
+    map.get_key_value(name).or_else(|| map.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)))
+}
+
+/// A 404 error. `kind` is a noun such as "workflow".
+pub(crate) fn not_found(kind: &str, name: impl Display) -> RestError {
+    RestError::new(StatusCode::NOT_FOUND, format!("the {kind} {name} does not exist"))
+}
+
+/// A 500 error.
+pub(crate) fn internal(cause: impl Display) -> RestError {
+    RestError::new(StatusCode::INTERNAL_SERVER_ERROR, cause.to_string())
+}

@@ -1,0 +1,156 @@
+//! Stored apps on the in-memory hub, and signed URLs. The interop cases `workflows.*` test the routes.
+
+use std::sync::Arc;
+
+use fleetline_access::LoginError;
+use fleetline_access::route::Query;
+use fleetline_expression::Object;
+use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+use fleetline_workflow::project::File;
+
+use super::manifest::{Keys, Manifest};
+use super::urls::Urls;
+use super::*;
+
+const ON_REQUEST: &str = r#"{"triggers":{"manual":{"type":"Request"}},"actions":{}}"#;
+
+/// Deploys definitions, each given by its name and its JSON text.
+pub(crate) async fn deploy(apps: &Apps, app: &str, definitions: &[(&str, &str)]) -> Arc<App> {
+    let file = |(name, text): &(&str, &str)| File {
+        path: format!("{name}/workflow.json"),
+        text: format!(r#"{{"definition":{text}}}"#),
+    };
+    let files = definitions.iter().map(file).collect();
+    let mut edit = Edit::begin(apps, app).await.unwrap();
+    edit.replace(files, Object::new(), Object::new(), None).await.unwrap();
+    let problems = edit.check(None, false).await.unwrap().problems;
+    assert_eq!(problems.iter().map(ToString::to_string).collect::<Vec<_>>(), [""; 0]);
+    edit.save().await.unwrap()
+}
+
+fn upgraded_hub() -> Arc<MemoryHub> {
+    let hub = MemoryHub::new(MemoryOptions::default());
+    hub.raise_level(fleetline_runs::LEVEL);
+    hub
+}
+
+/// A copy of the apps that has loaded nothing yet, as after a restart.
+fn start(hub: &Arc<MemoryHub>) -> Arc<Apps> {
+    let apps = Apps::new(hub.node(1), Box::new(|host| format!("https://{host}")));
+    let running = apps.clone();
+    tokio::spawn(async move { running.run().await });
+    apps
+}
+
+#[test]
+fn stored_forms_are_pinned() {
+    let manifest: Manifest = serde_json::from_str(samples::SETTINGS[0].1).unwrap();
+    let package: Package = serde_json::from_str(samples::DOCUMENTS[0].1).unwrap();
+    assert_eq!(serde_json::to_string(&manifest).unwrap(), samples::SETTINGS[0].1);
+    assert_eq!(serde_json::to_string(&package).unwrap(), samples::DOCUMENTS[0].1);
+    let app =
+        App::compile("plant".to_owned(), 1, manifest, Arc::new(package), "https://hub".to_owned()).unwrap();
+    assert_eq!(app.workflow("ORDER").unwrap().compiled.secrets.parameters["token"].as_str(), Some("t"));
+    assert!(app.urls.trigger("Order", "a b").ends_with("&sig=scO_KKLlkJHgjUgvVzABYnGlg8IrDUABxCvxfhz_CVo"));
+}
+
+#[test]
+fn a_signature_allows_only_its_own_grant_until_it_expires() {
+    let keys = |primary: &str| Keys { primary: primary.to_owned(), secondary: String::new() };
+    let urls = Urls::new(String::new(), "plant", &keys("key"));
+    let query = |url: &str| Query::parse(url.split_once('?').unwrap().1);
+    let grant = Grant::Callback { run: "r", step: "1" };
+    let url = urls.sign("order", grant, KeyType::Primary, Some(5000));
+    assert_eq!(urls.verify("order", grant, &query(&url), 5000), Ok(()));
+    assert_eq!(urls.verify("order", grant, &query(&url), 5001), Err(LoginError::Expired));
+    assert!(urls.verify("order", grant, &query(&url.replace("&se=", "&x=")), 0).is_err());
+    assert!(urls.verify("other", grant, &query(&url), 0).is_err());
+    for other in [
+        Grant::Callback { run: "r", step: "2" },
+        Grant::Callback { run: "s", step: "1" },
+        Grant::Response("r"),
+    ] {
+        assert!(urls.verify("order", other, &query(&url), 0).is_err(), "{other:?}");
+    }
+    // A restore removes the keys of an app that was deleted after the backup.
+    let without_keys = Urls::new(String::new(), "plant", &keys(""));
+    assert!(
+        without_keys.verify("order", grant, &query(&without_keys.callback("order", "r", "1")), 0).is_err()
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_stored_below_the_feature_level() {
+    let hub = MemoryHub::new(MemoryOptions::default());
+    hub.release.lock().level = 2;
+    let apps = start(&hub);
+    let error = Edit::begin(&apps, "plant").await.err().unwrap();
+    assert!(error.text.contains("need feature level 3"), "{}", error.text);
+}
+
+#[tokio::test(start_paused = true)]
+async fn five_versions_are_kept_and_deleted_with_the_app() {
+    let hub = upgraded_hub();
+    let (apps, devices) = (start(&hub), hub.node(1));
+    let mut versions = Vec::new();
+    for _ in 0..7 {
+        versions.extend(deploy(&apps, "Plant", &[("order", ON_REQUEST)]).await.manifest.active().cloned());
+    }
+    assert_eq!(start(&hub).current("plant").await.unwrap().manifest.versions, versions[2..]);
+    for version in &versions {
+        assert_eq!(Package::read(&*devices, "plant", version).await.is_ok(), version.version > 2);
+    }
+    Edit::existing(&apps, "plant").await.unwrap().delete().await.unwrap();
+    assert!(apps.latest("plant").await.unwrap().is_none());
+    assert!(Package::read(&*devices, "plant", &versions[6]).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn triggers_start_over_only_when_their_schedule_changes() {
+    let hub = upgraded_hub();
+    let apps = start(&hub);
+    let mut starts = Vec::new();
+    for (frequency, comment) in [("Hour", "a"), ("Hour", "b"), ("Day", "b")] {
+        let trigger = serde_json::json!({ "type": "Recurrence", "description": comment, "recurrence": { "frequency": frequency, "interval": 1 } });
+        let definition = format!(r#"{{"triggers":{{"tick":{trigger}}},"actions":{{}}}}"#);
+        starts.push(
+            deploy(&apps, "plant", &[("report", &definition)]).await.workflows["report"].state.since_ms,
+        );
+        hub.advance(1000);
+    }
+    assert!(starts[0] == starts[1] && starts[1] < starts[2], "{starts:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_concurrent_change_is_not_overwritten() {
+    let hub = upgraded_hub();
+    let (first, second) = (start(&hub), start(&hub));
+    let mut late = Edit::begin(&first, "plant").await.unwrap();
+    late.connect("forms", &serde_json::json!({ "kind": "request" })).unwrap();
+    deploy(&second, "plant", &[("order", ON_REQUEST)]).await;
+    assert_eq!(late.save().await.err().unwrap().status, 409);
+    assert!(first.current("plant").await.unwrap().workflow("order").is_some());
+}
+
+/// The engine cancels the runs of a deleted app, so an app that can't be read must never look deleted.
+#[tokio::test(start_paused = true)]
+async fn an_app_with_a_lost_package_is_reported_until_it_is_deployed_again() {
+    let hub = upgraded_hub();
+    hub.put(samples::SETTINGS[0].0, samples::SETTINGS[0].1);
+    let apps = start(&hub);
+    deploy(&apps, "other", &[("order", ON_REQUEST)]).await;
+    assert!(apps.latest("plant").await.is_err());
+    assert!(apps.catalog().failures.contains_key("plant") && !apps.catalog().is_complete);
+    deploy(&apps, "plant", &[("order", ON_REQUEST)]).await;
+    assert!(apps.catalog().failures.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_number_of_apps_is_limited() {
+    let apps = start(&upgraded_hub());
+    for number in 0..=32 {
+        let saved = Edit::begin(&apps, &number.to_string()).await.unwrap().save().await;
+        assert_eq!(saved.is_ok(), number < 32);
+    }
+    deploy(&apps, "0", &[("order", ON_REQUEST)]).await;
+}

@@ -1,0 +1,125 @@
+//! Reads a run's journal into the JSON that the routes show. The language has already hidden all secrets in it.
+
+use fleetline_expression::Value;
+use fleetline_hub::http::rest::RestError;
+use fleetline_hub::outbound::is_paused;
+use fleetline_runs::{RunHead, RunId};
+use fleetline_workflow::{Firing, History, Plan};
+use serde_json::json;
+use tokio::task::spawn_blocking;
+
+use super::api::Api;
+use super::filter::shown_status;
+use super::messages::{reference, resource, timestamp};
+use crate::apps::internal;
+use crate::durable;
+
+/// A run with its steps.
+pub(super) struct RunView {
+    /// `app/name`.
+    pub(super) workflow: String,
+    pub(super) run: String,
+    pub(super) properties: Value,
+    /// In the order in which they began.
+    pub(super) steps: Value,
+    /// Null for an instance of Durable Functions.
+    definition: Value,
+    has_content: bool,
+}
+
+/// The properties of a run that need no journal.
+pub(super) fn summary(head: &RunHead, is_paused: bool) -> Value {
+    let tracking_id =
+        if head.tracking_id.is_empty() { head.id.to_string() } else { head.tracking_id.clone() };
+    let mut properties = json!({
+        "status": shown_status(head.status(), is_paused),
+        "startTime": timestamp(head.id.started_ms),
+        "correlation": { "clientTrackingId": tracking_id },
+        "workflow": reference(&head.workflow, &[]),
+    });
+    if head.status().has_ended() {
+        properties["endTime"] = timestamp(head.updated_ms).into();
+    }
+    if !head.device.is_empty() {
+        properties["device"] = head.device.as_str().into();
+    }
+    properties.into()
+}
+
+pub(super) async fn read(api: &Api, run: RunId, with_content: bool) -> Result<RunView, RestError> {
+    let permit = api.journal_permit().await?;
+    let journal = api.runs.read(run).await?;
+    let plan = if journal.head.plan.is_empty() { None } else { Some(api.runs.plan(&journal.head).await?) };
+    let summary = summary(&journal.head, is_paused(&*api.cluster));
+    let fold = move || {
+        let _permit = permit;
+        let (definition, mut properties) = match plan {
+            Some(plan) => {
+                let definition = if with_content { plan.definition().clone() } else { plan.outline() };
+                let history =
+                    fleetline_workflow::history(plan, &journal.turns, with_content).map_err(internal)?;
+                (definition, to_value(&history)?)
+            }
+            None => (Value::Null, to_value(&durable::history(&journal, with_content).map_err(internal)?)?),
+        };
+        for (name, value) in summary.entries() {
+            properties.insert(name.clone(), value.clone());
+        }
+        if let Some(message) = journal.engine_error {
+            properties.insert("error", json!({ "code": "RunAborted", "message": message }));
+        }
+        Ok(RunView::new(journal.head.workflow, run.to_string(), properties, definition, with_content))
+    };
+    spawn_blocking(fold).await.map_err(internal)?
+}
+
+impl RunView {
+    fn new(
+        workflow: String,
+        run: String,
+        mut properties: Value,
+        definition: Value,
+        has_content: bool,
+    ) -> RunView {
+        let steps = properties.remove("steps").unwrap_or_default();
+        if let Some(mut trigger) = properties.remove("trigger") {
+            trigger.insert("originHistoryName", run.as_str());
+            properties.insert("trigger", trigger);
+        }
+        RunView { workflow, run, properties, steps, definition, has_content }
+    }
+
+    /// A run on mocks.
+    pub(super) fn of_trial(workflow: String, plan: &Plan, history: &History) -> Result<RunView, RestError> {
+        let mut properties = to_value(history)?;
+        properties.insert("workflow", reference(&workflow, &[]));
+        Ok(RunView::new(workflow, "trial".to_owned(), properties, plan.definition().clone(), true))
+    }
+
+    /// The run's resource, with the definition and all steps.
+    pub(super) fn details(self) -> Value {
+        let mut body = resource(&self.workflow, &[("runs", &self.run)], self.properties);
+        body.insert("definition", self.definition);
+        body.insert("steps", self.steps);
+        body.insert("hasContent", self.has_content);
+        body
+    }
+
+    /// The trigger's data as the history shows it, so that a trial can't reveal what the history hides.
+    pub(super) fn firing(&self) -> Result<Firing, RestError> {
+        let trigger = &self.properties["trigger"];
+        if trigger.is_null() || trigger["outputsHidden"].as_bool() == Some(true) {
+            return Err(RestError::invalid("this run's trigger data is hidden: give an input instead"));
+        }
+        Ok(Firing {
+            trigger: trigger["name"].to_text().into_owned(),
+            outputs: trigger["outputs"].clone(),
+            ..Firing::default()
+        })
+    }
+}
+
+/// Converts through text, because `serde_json::Value` would sort the keys.
+fn to_value(history: &History) -> Result<Value, RestError> {
+    serde_json::from_slice(&serde_json::to_vec(history).map_err(internal)?).map_err(internal)
+}

@@ -1,0 +1,310 @@
+//! The signed URLs that callers outside the hub use: request triggers, asynchronous responses and callbacks.
+//!
+//! Invariants: the body is read only after the signature has been verified, and a success is answered only after it is stored.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fleetline_access::LoginError;
+use fleetline_expression::{Object, Value};
+use fleetline_functions::workflow_api::sandbox_response;
+use fleetline_hub::http::mount::Body;
+use fleetline_hub::http::reply::{self, empty, full};
+use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
+use fleetline_hub::log_limit::LogLimit;
+use fleetline_runs::RunId;
+use fleetline_types::percent;
+use fleetline_workflow::{RequestTrigger, Trigger, TriggerKind};
+use futures::future::try_join_all;
+use http::{Method, StatusCode};
+use serde_json::json;
+use url::form_urlencoded;
+
+use super::api::{Api, run_id, workflow_in};
+use super::messages::{error_body, header, ok};
+use crate::apps::{App, Grant, KeyType, Workflow, not_found, path_of};
+use crate::calls::approval::{self, Visit};
+use crate::calls::content;
+use crate::engine::{EngineError, Response, Start};
+
+const BODY_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_HEADERS_MAX: usize = 200;
+/// How long a caller waits for the `Response` action.
+const RESPONSE_WAIT: Duration = Duration::from_secs(120);
+/// The events of a batch that are started concurrently.
+const EVENTS_AT_ONCE: usize = 32;
+/// The parts of `/workflows/APP/WORKFLOW/triggers/TRIGGER/invoke` when it is split at slashes.
+const INVOKE_PATH_PARTS: usize = 7;
+/// The query parameters that belong to the signed URL, and not to the caller's data.
+const URL_PARAMETERS: [&str; 5] = ["api-version", "se", "sp", "sv", "sig"];
+/// The headers that a `Response` action can't set, because they describe the connection or affect the hub's whole origin.
+const IGNORED_HEADERS: [&str; 7] =
+    ["connection", "content-length", "keep-alive", "set-cookie", "trailer", "transfer-encoding", "upgrade"];
+
+/// The app of the path, if it has signed the URL. A caller without a signature can't tell whether the app exists.
+pub(super) async fn verify(
+    api: &Api,
+    request: &RestRequest,
+    grant: Grant<'_>,
+) -> Result<Arc<App>, RestError> {
+    let mut verified = verify_locally(api, request, grant).await?;
+    let is_unknown = |app: &Arc<App>| {
+        app.workflow(request.params.get("workflow")).is_none_or(|found| !found.state.enabled)
+    };
+    if request.query.get("sig").is_some() && verified.as_ref().ok().is_none_or(is_unknown) {
+        // The app, the workflow or the key may be so new that this node hasn't heard of it.
+        api.apps.refresh().await;
+        verified = verify_locally(api, request, grant).await?;
+    }
+    verified.map_err(|error| request.refuse(&error))
+}
+
+async fn verify_locally(
+    api: &Api,
+    request: &RestRequest,
+    grant: Grant<'_>,
+) -> Result<Result<Arc<App>, LoginError>, RestError> {
+    match api.apps.current(request.params.get("app")).await {
+        Ok(app) => Ok(app
+            .urls
+            .verify(request.params.get("workflow"), grant, &request.query, api.now_ms())
+            .map(|()| app)),
+        Err(error) if error.status == StatusCode::NOT_FOUND => Ok(Err(LoginError::OtherResource)),
+        Err(error) => Err(RestError::new(error.status, "this node has not loaded the workflow yet")),
+    }
+}
+
+pub(super) async fn trigger(api: Arc<Api>, mut request: RestRequest) -> RestResult {
+    static LOG: LogLimit = LogLimit::new();
+    let app = verify(&api, &request, Grant::Trigger(request.params.get("trigger"))).await?;
+    let workflow = workflow_in(&app, &request)?;
+    let result = start(&api, &app, &workflow, &mut request).await;
+    if let Err(error) = &result
+        && let Some(suppressed) = LOG.allow((&workflow.id, error.status))
+    {
+        // The error's text can quote the body.
+        tracing::warn!(workflow = workflow.id, client = %request.peer().address, status = %error.status, suppressed, "a request to a workflow has failed");
+    }
+    result
+}
+
+async fn start(api: &Api, app: &App, workflow: &Workflow, request: &mut RestRequest) -> RestResult {
+    let trigger = workflow.trigger(request.params.get("trigger"))?;
+    let accepted = request_trigger(trigger)?;
+    if request.method == Method::OPTIONS
+        && let Some(origin) = header(request, "webhook-request-origin")
+    {
+        let mut consent = empty(StatusCode::OK);
+        reply::put(&mut consent, "webhook-allowed-origin", origin);
+        return Ok(consent);
+    }
+    let outputs = trigger_outputs(request, accepted).await?;
+    let event_type = header(request, "aeg-event-type");
+    if event_type == Some("SubscriptionValidation") {
+        return ok(&json!({ "validationResponse": outputs["body"][0]["data"]["validationCode"] }));
+    }
+    workflow.ensure_enabled()?;
+    accepted.validate(&outputs["body"]).map_err(RestError::invalid)?;
+
+    let key = header(request, "idempotency-key");
+    let start = Start { app, workflow, trigger: &trigger.name, outputs: &outputs, key, wait: Duration::ZERO };
+    if event_type == Some("Notification") && key.is_none() {
+        return start_each_event(api, &start).await;
+    }
+    let plan = &workflow.compiled.plan;
+    let waits = plan.has_response() && !plan.has_async_response();
+    let wait = if waits { RESPONSE_WAIT } else { Duration::ZERO };
+    let started = api.runs.start(Start { key: key.or(header(request, "webhook-id")), wait, ..start }).await?;
+    let Some(&run) = started.runs.first() else { return Ok(empty(StatusCode::ACCEPTED)) };
+    let mut response = if waits {
+        run_response(started.response)
+    } else if plan.has_async_response() {
+        poll_later(app, &workflow.name, run)
+    } else {
+        empty(StatusCode::ACCEPTED)
+    };
+    let run = run.to_string();
+    for (name, value) in [
+        ("x-ms-workflow-run-id", run.as_str()),
+        ("x-ms-trigger-history-name", &run),
+        ("x-ms-client-tracking-id", header(request, "x-ms-client-tracking-id").unwrap_or(&run)),
+        ("x-ms-workflow-name", &workflow.name),
+        ("x-ms-workflow-id", &path_of(&[&app.name, &workflow.name])),
+        ("x-ms-workflow-version", &workflow.version.to_string()),
+    ] {
+        reply::put(&mut response, name, value);
+    }
+    Ok(response)
+}
+
+/// Starts a run for each Event Grid event, with the event's ID as its key, because a sender regroups batches when it retries.
+async fn start_each_event(api: &Api, batch: &Start<'_>) -> RestResult {
+    let body = &batch.outputs["body"];
+    for events in body.as_array().unwrap_or(std::slice::from_ref(body)).chunks(EVENTS_AT_ONCE) {
+        let mut starts = Vec::new();
+        for event in events {
+            let mut outputs = batch.outputs.clone();
+            if body.as_array().is_some() {
+                outputs.insert("body", vec![event.clone()]);
+            }
+            let key =
+                event.get("id").map(|id| format!("{}{id}", event.get("source").unwrap_or(&event["topic"])));
+            starts.push(async move {
+                api.runs.start(Start { outputs: &outputs, key: key.as_deref(), ..*batch }).await
+            });
+        }
+        try_join_all(starts).await?;
+    }
+    Ok(empty(StatusCode::ACCEPTED))
+}
+
+pub(super) async fn poll(api: Arc<Api>, request: RestRequest) -> RestResult {
+    let app = verify(&api, &request, Grant::Response(request.params.get("run"))).await?;
+    let run = run_id(request.params.get("run"))?;
+    Ok(match api.runs.response(run, Duration::ZERO).await? {
+        Response::Pending => poll_later(&app, request.params.get("workflow"), run),
+        response => run_response(response),
+    })
+}
+
+pub(super) async fn callback(api: Arc<Api>, mut request: RestRequest) -> RestResult {
+    let (run, step) = (request.params.get("run"), request.params.get("step"));
+    verify(&api, &request, Grant::Callback { run, step }).await?;
+    let (run, step) = (run_id(run)?, step.parse().map_err(|_| not_found("step", step))?);
+    match approval::visit(&request.method, request.uri.query().unwrap_or_default()) {
+        Visit::Page(page) => Ok(page.map(full)),
+        Visit::Chosen(outputs) => {
+            let was_accepted = match api.runs.callback(run, step, outputs).await {
+                Ok(()) => true,
+                Err(EngineError::Conflict(_) | EngineError::Ended(_) | EngineError::NotFound(_)) => false,
+                Err(error) => return Err(error.into()),
+            };
+            Ok(approval::result_page(was_accepted).map(full))
+        }
+        // A probe of the URL must not complete the step.
+        Visit::Other if matches!(request.method, Method::HEAD | Method::OPTIONS) => Ok(empty(StatusCode::OK)),
+        Visit::Other => {
+            let outputs = request_outputs(&mut request, false).await?;
+            api.runs.callback(run, step, outputs).await?;
+            Ok(empty(StatusCode::OK))
+        }
+    }
+}
+
+pub(super) fn request_trigger(trigger: &Trigger) -> Result<&RequestTrigger, RestError> {
+    let TriggerKind::Request(accepted) = &trigger.kind else {
+        return Err(RestError::invalid(format!(
+            "{} is a {} trigger, which has no URL",
+            trigger.name, trigger.type_name
+        )));
+    };
+    Ok(accepted)
+}
+
+/// The body as a workflow sees it.
+pub(super) async fn read_content(request: &mut RestRequest) -> Result<Option<Value>, RestError> {
+    let bytes = request.read_body(BODY_BYTES_MAX).await?;
+    let content_type = header(request, "content-type");
+    let body = content::decode(content_type, &bytes);
+    // Malformed JSON is decoded as text.
+    if body.as_ref().is_some_and(|body| body.as_str().is_some())
+        && content_type.is_some_and(|name| name.starts_with("application/json"))
+        && let Err(error) = Value::from_json(&bytes)
+    {
+        return Err(RestError::invalid(format!("the body can't be read: {error}")));
+    }
+    Ok(body)
+}
+
+async fn trigger_outputs(request: &mut RestRequest, accepted: &RequestTrigger) -> Result<Value, RestError> {
+    let segments = request.uri.path().trim_end_matches('/').split('/').skip(INVOKE_PATH_PARTS);
+    let segments: Result<Vec<_>, _> = segments.map(percent::decode).collect();
+    let parameters = segments.ok().and_then(|segments| accepted.match_path(&segments));
+    let parameters = parameters.ok_or_else(|| {
+        RestError::new(StatusCode::NOT_FOUND, "the path doesn't match the trigger's relativePath")
+    })?;
+    if let Some(method) = accepted.method.as_deref().filter(|method| *method != request.method.as_str()) {
+        return Err(RestError::new(
+            StatusCode::METHOD_NOT_ALLOWED,
+            format!("this trigger accepts only {method} requests"),
+        ));
+    }
+    let mut outputs = request_outputs(request, accepted.include_authorization).await?;
+    if !parameters.is_null() {
+        outputs.insert("relativePathParameters", parameters);
+    }
+    Ok(outputs)
+}
+
+/// `{headers, queries?, body?}`.
+async fn request_outputs(request: &mut RestRequest, with_authorization: bool) -> Result<Value, RestError> {
+    let body = read_content(request).await?;
+    if !with_authorization {
+        request.headers.remove(http::header::AUTHORIZATION);
+    }
+    let mut outputs = Value::object([("headers", content::headers_value(&request.headers))]);
+    let mut queries = Object::new();
+    for (name, value) in form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes()) {
+        if !URL_PARAMETERS.iter().any(|own| own.eq_ignore_ascii_case(&name)) {
+            let joined = queries
+                .get(&*name)
+                .map_or_else(|| value.to_string(), |earlier| format!("{},{value}", earlier.to_text()));
+            queries.insert(name.into_owned(), joined.into());
+        }
+    }
+    if !queries.is_empty() {
+        outputs.insert("queries", queries);
+    }
+    if let Some(body) = body {
+        outputs.insert("body", body);
+    }
+    Ok(outputs)
+}
+
+fn poll_later(app: &App, workflow: &str, run: RunId) -> http::Response<Body> {
+    let mut response = empty(StatusCode::ACCEPTED);
+    reply::put(
+        &mut response,
+        "location",
+        &app.urls.sign(workflow, Grant::Response(&run.to_string()), KeyType::Primary, None),
+    );
+    reply::put(&mut response, "retry-after", "1");
+    response
+}
+
+fn run_response(response: Response) -> http::Response<Body> {
+    let error = match response {
+        Response::Ready(ready) => match encode_response(&ready) {
+            Ok(response) => return response,
+            Err(cause) => {
+                RestError::new(StatusCode::BAD_GATEWAY, format!("the run's response is invalid: {cause}"))
+            }
+        },
+        Response::Missing => RestError::new(StatusCode::BAD_GATEWAY, "the run has ended without a response"),
+        Response::Pending => {
+            RestError::new(StatusCode::GATEWAY_TIMEOUT, "the run has not responded in time, and continues")
+        }
+    };
+    json_response(error.status, &error_body(&error))
+}
+
+fn encode_response(ready: &Value) -> Result<http::Response<Body>, String> {
+    let status =
+        ready["statusCode"].to_integer().and_then(|code| StatusCode::from_u16(code.try_into().ok()?).ok());
+    let status = status.filter(|status| !status.is_informational()).ok_or("it has no final status code")?;
+    let (body, content_type) = content::encode(&ready["body"])?;
+    let mut response = reply::with_body(status, full(body));
+    if let Some(content_type) = content_type {
+        reply::put(&mut response, "content-type", &content_type);
+    }
+    if ready["headers"].entries().count() > RESPONSE_HEADERS_MAX {
+        return Err(format!("it has more than {RESPONSE_HEADERS_MAX} headers"));
+    }
+    for (name, value) in ready["headers"].entries() {
+        if !IGNORED_HEADERS.iter().any(|ignored| ignored.eq_ignore_ascii_case(name)) {
+            reply::put(&mut response, name, &value.to_text());
+        }
+    }
+    sandbox_response(&mut response);
+    Ok(response)
+}
