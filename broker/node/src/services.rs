@@ -1,4 +1,4 @@
-//! Constructs the services of a node, and lists them: SignalR hubs, the console, MQTT topics and function apps.
+//! Constructs the services of a node, and lists them: SignalR hubs, the console, MQTT topics, workflows and function apps.
 //!
 //! A service knows only the cluster. The modules below adapt one service to an interface that another service needs.
 //!
@@ -31,6 +31,7 @@ use fleetline_realtime::{Realtime, RealtimeOptions};
 use fleetline_runtime::Services;
 use fleetline_signalr::connection_string::ConnectionString;
 use fleetline_topics_tier::{Topics, TopicsOptions};
+use fleetline_workflows::{Workflows, WorkflowsOptions};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -76,6 +77,7 @@ impl NodeServices {
             kinds.kinds.clone(),
             FunctionsOptions::new(scratch.join("apps")),
         );
+        functions.set_origin(endpoint(&config.hub_host(), ports));
         realtime.on_client_event(Arc::new(signalr_trigger::ToFunctions(functions.clone())));
         let feed = console_feed::Feed::new(realtime.clone());
         let options = TopicsOptions { open: config.mqtt_open };
@@ -105,6 +107,8 @@ impl NodeServices {
             connect_sources: Vec::new(),
         });
         console_peers::serve(cluster.as_ref(), &console);
+        let workflows = Workflows::new(cluster.clone(), functions.clone(), workflows_options(config, ports));
+        topics.store_matching(workflows.topic_filters());
         let functions = config.functions.then_some(functions);
 
         let mut all = Services::default();
@@ -122,6 +126,7 @@ impl NodeServices {
         delivery.topics = Some(Arc::new(route_topics::RouteTopics { topics: topics.clone() }));
         let delivery = Delivery::new(cluster.clone(), delivery);
         delivery.services().into_iter().for_each(|service| all.add(service));
+        all.add(workflows);
         // Function apps come last, because their routes can claim any path.
         if let Some(functions) = &functions {
             all.add(functions.clone());
@@ -168,6 +173,12 @@ impl NodeServices {
     pub(crate) fn stop(&self) {
         self.all.stop();
     }
+}
+
+fn workflows_options(config: &NodeConfig, ports: FrontPorts) -> WorkflowsOptions {
+    let mut options = WorkflowsOptions::new(Box::new(move |host| endpoint(host, ports)));
+    options.threads = config.workflow_threads as usize;
+    options
 }
 
 fn delivery_options(config: &NodeConfig) -> DeliveryOptions {

@@ -39,7 +39,7 @@ pub(crate) use self::streams::renew_streams;
 const ERAS_SINCE: u64 = 1_600_000_000;
 
 const PAUSED: &str = "outbound activity is paused: MQTT bridges, routes to outside endpoints, timer and stream functions, \
-                      and SignalR upstreams don't run. If this hub replaces the original one, start it and run \
+                      workflows, and SignalR upstreams don't run. If this hub replaces the original one, start it and run \
                       `fleetline cluster resume`";
 const WRONG_CLOCK: &str = "warning: this machine's clock is behind the backup, so another restore may issue the same \
                            offsets. Set the clock and restore again to avoid that";

@@ -14,7 +14,9 @@ use crate::membership::restart_lock;
 fn credential_fields(setting: &str) -> &'static [&'static str] {
     if setting == fleetline_realtime::SETTING {
         &["accessKeys", "connectionSecret"]
-    } else if setting.starts_with(fleetline_functions::APP_SETTING_PREFIX) {
+    } else if setting.starts_with(fleetline_functions::APP_SETTING_PREFIX)
+        || setting.starts_with(fleetline_workflows::APP_SETTING_PREFIX)
+    {
         &["keys"]
     } else {
         &[]
@@ -83,6 +85,7 @@ mod tests {
             "function-app/rotated": { "keys": "stolen", "active": 1 },
             "function-app/deleted": { "keys": "stolen", "active": 1 },
             "function-app/same": { "keys": "good", "active": 1 },
+            "workflow-app/rotated": { "keys": "stolen", "active": 1 },
             "mqtt-groups": { "rights": "wide" },
             "mqtt-anonymous": { "everybody": {} },
             "limits": { "rate": "old" },
@@ -92,6 +95,7 @@ mod tests {
             "realtime": { "accessKeys": "new", "connectionSecret": "new", "hubs": "new" },
             "function-app/rotated": { "keys": "new", "active": 2 },
             "function-app/same": { "keys": "good", "active": 2 },
+            "workflow-app/rotated": { "keys": "new", "active": 2 },
             "mqtt-groups": { "rights": "narrow" },
             "mqtt-anonymous": {},
             "limits": { "rate": "new" },
@@ -105,10 +109,11 @@ mod tests {
         assert_eq!(value("function-app/rotated"), json!({ "keys": "new", "active": 1 }));
         assert_eq!(value("function-app/deleted"), json!({ "active": 1 }));
         assert_eq!(value("function-app/same"), json!({ "keys": "good", "active": 1 }));
+        assert_eq!(value("workflow-app/rotated"), json!({ "keys": "new", "active": 1 }));
         assert_eq!(value("mqtt-anonymous"), json!({}));
         assert_eq!(value("mqtt-groups"), json!({ "rights": "narrow" }));
         assert_eq!(value("limits"), json!({ "rate": "old" }));
-        assert_eq!(lines.len(), 3, "{lines:?}");
+        assert_eq!(lines.len(), 4, "{lines:?}");
         assert!(restored.hub["turn"].value.is_empty() && !restored.hub[PAUSED_SETTING].value.is_empty());
     }
 }
