@@ -24,7 +24,7 @@ pub enum ClusterCommands {
     Key,
     #[command(flatten)]
     Running(ClusterCommand),
-    /// Allows a restored hub to call out: starts MQTT bridges, routes, timer and stream functions, and SignalR upstreams.
+    /// Allows a restored hub to call out: starts MQTT bridges, routes, timer and stream functions, workflows, and SignalR upstreams.
     ///
     /// Example: `fleetline cluster resume`, once the original hub is off for good. Don't run it on a trial copy, which
     /// would then take messages from the live hub's bridges and repeat its calls.

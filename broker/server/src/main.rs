@@ -74,6 +74,8 @@ enum Command {
     Firmware(fleetline_cli::FirmwareCommand),
     #[command(flatten)]
     Routing(Box<fleetline_cli::RoutingCommand>),
+    /// Checks, deploys and operates workflows in the language of Azure Logic Apps.
+    Workflows(Box<fleetline_cli::WorkflowsArgs>),
     /// Runs a demo: one node, recorded flights as devices, two functions, a route and the console.
     Demo(fleetline_demo::DemoArgs),
     /// Prints a shell completion script.
@@ -133,6 +135,7 @@ fn main() -> ExitCode {
             Command::Fleet(command) => command.run(&arguments.context).await,
             Command::Firmware(command) => command.run(&arguments.context).await,
             Command::Routing(command) => command.run(&arguments.context).await,
+            Command::Workflows(args) => args.run(&arguments.context).await,
             Command::Demo(args) => fleetline_demo::run(args).await,
             Command::Completions(args) => man_pages::completions(Arguments::command(), &args),
             Command::Manual(args) => man_pages::manual(Arguments::command(), &args),

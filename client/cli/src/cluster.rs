@@ -267,7 +267,7 @@ pub async fn resume(context: &ContextArgs) -> Result<(), CliError> {
     if let Err(error) = admin.change(ClusterChange::Resume).await {
         return Err(explain(&admin, error.into()).await);
     }
-    say!("outbound activity is allowed: MQTT bridges, functions and SignalR upstreams run");
+    say!("outbound activity is allowed: MQTT bridges, functions, workflows and SignalR upstreams run");
     Ok(())
 }
 

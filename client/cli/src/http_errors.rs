@@ -34,6 +34,8 @@ impl Refusal {
         // The functions API uses a plain format, `{"error":"text"}`, and the provisioning API has the text in `message`.
         let text_of = |name: &str| json.as_ref().and_then(|json| json[name].as_str());
         let message = text_of("Message").or(text_of("error")).or(text_of("message"));
+        // The workflows API uses the format of Azure Resource Manager.
+        let message = message.or_else(|| json.as_ref()?["error"]["message"].as_str());
         let (code, text) = match (message.and_then(read_message), message) {
             (Some(parts), _) => parts,
             (None, Some(message)) => (String::new(), message.to_owned()),
@@ -90,6 +92,9 @@ impl Refusal {
                  that the policy has the permission; see --policy and --connection-string"
                     .to_owned(),
             ),
+            404 if self.is_known && self.text.starts_with("the workflow ") => {
+                Some("`fleetline workflows list` shows all workflows and their triggers".to_owned())
+            }
             404 if self.is_known && self.text.contains("app ") => Some(
                 "`fleetline functions list` shows all apps, `fleetline functions status APP` shows an app's functions"
                     .to_owned(),

@@ -48,6 +48,8 @@ mod stream;
 mod table;
 mod time;
 mod wait_for_node;
+mod workflows;
+mod workflows_offline;
 
 use clap::Subcommand;
 
@@ -82,6 +84,7 @@ pub use signalr::{RealtimeArgs, RealtimeCommand};
 pub use stream::StreamCommand;
 pub use time::{bytes, duration};
 pub use wait_for_node::Starting;
+pub use workflows::WorkflowsArgs;
 
 /// Commands on the hub, its devices, its functions.
 #[derive(Subcommand, Debug)]

@@ -110,6 +110,7 @@ pub(super) fn broken(app: &Value) -> Vec<String> {
 /// The keys of an app: `master`, `host.NAME`, `FUNCTION.NAME`.
 pub(super) fn keys(answer: &Value) -> Vec<String> {
     let mut lines = vec![format!("_master  {}", cell(&answer["master"]))];
+    lines.extend(answer.get("durable").map(|key| format!("durabletask_extension  {}", cell(key))));
     let named = |value: &Value, prefix: &str| -> Vec<String> {
         let map = value.as_object().into_iter().flatten();
         map.map(|(name, key)| format!("{prefix}{name}  {}", cell(key))).collect()

@@ -1,0 +1,269 @@
+//! The `workflows` commands that start, list, show, cancel and resubmit runs.
+
+use clap::{Args, Subcommand};
+use http::Method;
+use http::header::{CONTENT_TYPE, HeaderName};
+use serde_json::{Value, json};
+
+use super::target::{Target, point_in_time};
+use super::{Output, warn_if_incomplete};
+use crate::rest::{Call, Rest};
+use crate::table::{cell, facts, items, table};
+use crate::workflows_offline::{error_text, read_input, steps_text};
+use crate::{CliError, preview};
+
+/// The most runs that the hub returns in one page.
+const PAGE_RUNS_MAX: usize = 250;
+
+#[derive(Subcommand, Debug)]
+pub(super) enum RunCommand {
+    /// Starts a run now, whatever the type of the trigger is, and prints its ID.
+    #[command(
+        after_help = "Example:\n  fleetline workflows start plant/order --input '{\"part\": \"valve\"}'"
+    )]
+    Start {
+        /// The workflow.
+        #[arg(value_name = "APP/WORKFLOW", value_parser = Target::parse_workflow)]
+        workflow: Target,
+        /// The trigger, if the workflow has several.
+        #[arg(long, value_name = "NAME")]
+        trigger: Option<String>,
+        /// The trigger's body: JSON, or the path of a JSON file.
+        #[arg(long, value_name = "JSON")]
+        input: Option<String>,
+        /// An idempotency key. If you repeat the command with the same key, no second run starts.
+        #[arg(long, value_name = "TEXT")]
+        key: Option<String>,
+    },
+    /// Lists runs, newest first.
+    #[command(after_help = "Example:\n  fleetline workflows runs plant/overheat --failed --since 2h")]
+    Runs {
+        /// List only the runs of this app or workflow.
+        #[arg(value_name = "APP[/WORKFLOW]", value_parser = Target::parse)]
+        target: Option<Target>,
+        #[command(flatten)]
+        filter: Filter,
+        /// The maximum number of runs.
+        #[arg(long, value_name = "N", default_value_t = 50)]
+        limit: usize,
+    },
+    /// Shows a run, with the status, inputs and outputs of each step.
+    #[command(after_help = "Example:\n  fleetline workflows show $RUN")]
+    Show {
+        /// The run's ID.
+        run: String,
+    },
+    /// Cancels a run, or all live runs of a workflow that match the filters.
+    #[command(
+        after_help = "Examples:\n  fleetline workflows cancel $RUN\n  fleetline workflows cancel plant/overheat --device boiler-7"
+    )]
+    Cancel(Selection),
+    /// Starts a new run with the trigger data of an earlier run, or does that for all runs that match the filters.
+    #[command(
+        after_help = "Examples:\n  fleetline workflows resubmit $RUN\n  fleetline workflows resubmit plant/overheat --failed --since 2h"
+    )]
+    Resubmit {
+        #[command(flatten)]
+        selection: Selection,
+        /// Keep the results before this action, and the definition of the earlier run.
+        #[arg(long, value_name = "ACTION")]
+        from: Option<String>,
+    },
+}
+
+#[derive(Args, Debug, Default, PartialEq, Eq)]
+pub(super) struct Filter {
+    /// Only runs with this status: Running, Waiting, Suspended, Succeeded, Failed or Cancelled. Live means the first three.
+    #[arg(long)]
+    status: Option<String>,
+    /// The same as --status Failed.
+    #[arg(long, conflicts_with = "status")]
+    failed: bool,
+    /// Only runs that started at or after this time: an age such as 2h, or a timestamp.
+    #[arg(long, value_name = "TIME", value_parser = point_in_time)]
+    since: Option<String>,
+    /// Only runs that started before this time.
+    #[arg(long, value_name = "TIME", value_parser = point_in_time)]
+    until: Option<String>,
+    /// Only runs that this device has started.
+    #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    device: Option<String>,
+    /// Only runs with this client tracking ID.
+    #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    tracking_id: Option<String>,
+}
+
+#[derive(Args, Debug)]
+pub(super) struct Selection {
+    /// A run's ID, or APP/WORKFLOW.
+    run: String,
+    #[command(flatten)]
+    filter: Filter,
+    /// Don't ask before changing the runs of a workflow.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(super) async fn execute(rest: &mut Rest, command: RunCommand) -> Result<Output, CliError> {
+    match command {
+        RunCommand::Start { workflow, trigger, input, key } => {
+            let trigger = workflow.trigger(rest, trigger).await?;
+            let mut call = workflow.call(Method::POST, &["triggers", &trigger, "run"]);
+            if let Some(input) = input {
+                call = call
+                    .bytes(read_input(&input)?.to_json().into())
+                    .header(CONTENT_TYPE, "application/json")?;
+            }
+            if let Some(key) = key {
+                call = call.header(HeaderName::from_static("idempotency-key"), &key)?;
+            }
+            let started = rest.call(call).await?.json()?;
+            if started["runs"][0].is_null() {
+                return Err(CliError::Failed(
+                    "no run has started: a condition of the trigger is false, or splitOn found no element"
+                        .to_owned(),
+                ));
+            }
+            Ok(ids(items(&started["runs"]).cloned().collect()))
+        }
+        RunCommand::Runs { target, filter, limit } => {
+            let runs = list(rest, target.as_ref(), &filter, "", limit).await?;
+            Ok((
+                table(["RUN", "WORKFLOW", "STATUS", "STARTED", "ENDED", "DEVICE"], runs.iter().map(row)),
+                runs.into(),
+            ))
+        }
+        RunCommand::Show { run } => {
+            let run = find(rest, &run).await?;
+            Ok((details(&run), run))
+        }
+        RunCommand::Cancel(selection) => cancel(rest, &selection).await,
+        RunCommand::Resubmit { selection, from } => {
+            let mut started = Vec::new();
+            for run in selection.runs(rest, "", "resubmitted").await? {
+                let id = cell(&run["name"]);
+                let call =
+                    workflow_of(&run).call(Method::POST, &["triggers", "-", "histories", &id, "resubmit"]);
+                let reply = rest.call(call.query("from", from.as_deref().unwrap_or_default())).await;
+                let reply = reply.inspect_err(|_| {
+                    eprintln!("stopped at the run {id}, after {} new runs", started.len())
+                })?;
+                started.extend(items(&reply.json()?["runs"]).cloned());
+            }
+            Ok(ids(started))
+        }
+    }
+}
+
+async fn cancel(rest: &mut Rest, selection: &Selection) -> Result<Output, CliError> {
+    let mut cancelled = Vec::new();
+    for run in selection.runs(rest, "Live", "cancelled").await? {
+        let id = cell(&run["name"]);
+        match rest.call(workflow_of(&run).call(Method::POST, &["runs", &id, "cancel"])).await {
+            Ok(_) => cancelled.push(id),
+            Err(error) => {
+                // One of many runs may have ended since it was listed.
+                if id == selection.run || find(rest, &id).await?["properties"]["endTime"].is_null() {
+                    return Err(error);
+                }
+            }
+        }
+    }
+    Ok((format!("cancelled runs: {}", cancelled.len()), json!({ "runs": cancelled })))
+}
+
+impl Selection {
+    /// The selected runs, oldest first. Asks before it returns the runs of a workflow.
+    async fn runs(
+        &self,
+        rest: &mut Rest,
+        default_status: &str,
+        effect: &str,
+    ) -> Result<Vec<Value>, CliError> {
+        let Ok(workflow) = Target::parse_workflow(&self.run) else {
+            if self.filter != Filter::default() {
+                return Err(CliError::Usage("filters need APP/WORKFLOW instead of a run's ID".to_owned()));
+            }
+            return Ok(vec![find(rest, &self.run).await?]);
+        };
+        let mut runs = list(rest, Some(&workflow), &self.filter, default_status, usize::MAX).await?;
+        runs.reverse();
+        eprintln!("runs of {workflow} that will be {effect}: {}", runs.len());
+        if !self.yes && !runs.is_empty() {
+            preview::ask()?;
+        }
+        Ok(runs)
+    }
+}
+
+async fn find(rest: &mut Rest, run: &str) -> Result<Value, CliError> {
+    if run.is_empty() {
+        return Err(CliError::Usage("the run's ID is empty".to_owned()));
+    }
+    rest.call(Call::new(Method::GET, &["workflows", "$runs", run])).await?.json()
+}
+
+async fn list(
+    rest: &mut Rest,
+    target: Option<&Target>,
+    filter: &Filter,
+    default_status: &str,
+    limit: usize,
+) -> Result<Vec<Value>, CliError> {
+    let status = if filter.failed { "Failed" } else { filter.status.as_deref().unwrap_or(default_status) };
+    let mut call = Call::new(Method::GET, &["workflows", "$runs"]).query("status", status);
+    if let Some(target) = target {
+        call = target.narrow(call);
+    }
+    let filters = [
+        ("since", &filter.since),
+        ("until", &filter.until),
+        ("device", &filter.device),
+        ("trackingId", &filter.tracking_id),
+    ];
+    for (name, value) in filters {
+        call = call.query(name, value.as_deref().unwrap_or_default());
+    }
+    let mut runs = Vec::new();
+    let mut token = String::new();
+    while runs.len() < limit {
+        let top = (limit - runs.len()).min(PAGE_RUNS_MAX).to_string();
+        let page = rest.call(call.clone().query("$top", &top).query("$skiptoken", &token)).await?.json()?;
+        warn_if_incomplete(&page);
+        runs.extend(items(&page["value"]).cloned());
+        token = cell(&page["skipToken"]);
+        if token.is_empty() {
+            break;
+        }
+    }
+    Ok(runs)
+}
+
+fn ids(runs: Vec<Value>) -> Output {
+    (runs.iter().map(cell).collect::<Vec<_>>().join("\n"), json!({ "runs": runs }))
+}
+
+fn workflow_of(run: &Value) -> Target {
+    Target { app: cell(&run["app"]), workflow: Some(cell(&run["properties"]["workflow"]["name"])) }
+}
+
+fn row(run: &Value) -> [String; 6] {
+    let [status, started, ended, device] =
+        ["status", "startTime", "endTime", "device"].map(|name| cell(&run["properties"][name]));
+    [cell(&run["name"]), workflow_of(run).to_string(), status, started, ended, device]
+}
+
+fn details(run: &Value) -> String {
+    let [id, workflow, status, started, ended, device] = row(run);
+    let properties = &run["properties"];
+    let text = facts([
+        ("run", id),
+        ("workflow", workflow),
+        ("status", status),
+        ("error", error_text(&properties["error"])),
+        ("started", started),
+        ("ended", ended),
+        ("device", device),
+    ]);
+    text + &steps_text(properties.get("trigger").into_iter().chain(items(&run["steps"])))
+}
