@@ -76,12 +76,12 @@ fi
 # websocket-client is what azure-eventhub needs for WebSocket and doesn't ask for, as ws (Node) for @azure/event-hubs.
 # six is imported by azure-iot-hub but not declared by it. amqtt is a broker that speaks only MQTT 3.1.1. python-qpid-proton is compiled here, with OpenSSL.
 python_pins="azure-iot-device==2.14.0 azure-iot-hub==2.7.0 paho-mqtt==1.6.1 requests==2.34.2 six==1.17.0 azure-eventhub==5.15.1 websocket-client==1.9.2 azure-eventhub-checkpointstoreblob==1.2.0 python-qpid-proton==0.40.0 amqtt==0.12.1 aiomqtt==2.0.1 gmqtt==0.8.0 pysparkplug==0.6.1 aioquic==1.9.3 azure-iot-deviceprovisioning==1.0.0b1"
-python_pins+=" azure-eventgrid==4.22.1"
-python_pins+=" standardwebhooks==1.1.0 cloudevents==2.2.0 azure-mgmt-iothub==4.0.0"
+python_pins+=" azure-eventgrid==4.22.1 aiosmtpd==1.4.6"
+python_pins+=" standardwebhooks==1.1.0 cloudevents==2.2.0 azure-mgmt-iothub==4.0.0 azure-mgmt-logic==10.0.0"
 moto_pins="moto[s3]==5.2.5 flask==3.1.3 flask-cors==6.0.5"
 node_pins="azure-iot-device@1.18.4 azure-iot-device-mqtt@1.16.4 azure-iot-device-http@1.14.4 azure-iothub@1.16.6 azure-iot-device-amqp@1.14.4 @azure/event-hubs@6.0.4 ws@8.23.0"
 node_pins+=" azure-iot-provisioning-device@1.9.1 azure-iot-provisioning-device-mqtt@1.8.1 azure-iot-provisioning-device-http@1.9.1 azure-iot-provisioning-device-amqp@1.9.1 azure-iot-provisioning-service@1.11.2 azure-iot-security-symmetric-key@1.8.2 azure-iot-security-x509@1.7.12"
-node_pins+=" @azure/eventgrid@5.12.0"
+node_pins+=" @azure/eventgrid@5.12.0 @azure/arm-logic@8.2.0"
 # Installed without scripts: they would compile a binding that only Windows uses.
 tpm_pins="azure-iot-security-tpm@1.9.3 tss.js@2.0.0"
 python_pins+=" confluent-kafka==2.16.1"

@@ -46,6 +46,7 @@ PARTS = {
     "events": ("events.", "kafka."),
     "stored": ("stored.",),
     "routing": ("routing.",),
+    "workflows": ("workflows.",),
     "topics": ("topics.",),
     "realtime": ("realtime.",),
     "functions": ("functions.",),

@@ -103,9 +103,9 @@ class Commands:
         """Runs `fleetline` with these arguments, and with the keys of the store. Gives what it prints."""
         return self.hub.fleetline(*arguments)
 
-    def lose_all(self, place):
+    def lose_all(self, place, resumes=True):
         """See `Hub.lose_all`."""
-        self.hub.lose_all(place)
+        self.hub.lose_all(place, resumes)
 
     def judge(self, operations):
         """What the checkers say of a history's operations (`docs/history-format.md`), by the checker's name."""

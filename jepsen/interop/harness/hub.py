@@ -207,7 +207,7 @@ class Hub:
             raise RuntimeError(f"fleetline {arguments}: {done.stdout}{done.stderr}")
         return done.stdout
 
-    def lose_all(self, place):
+    def lose_all(self, place, resumes=True):
         """The only node loses its disk, and a new one goes on from the backup at `place`."""
         node = self.nodes[0]
         node.kill()
@@ -215,7 +215,8 @@ class Hub:
         self.fleetline("restore", place, "--data", node.folder)
         node.start()
         node.wait_ready()
-        self.fleetline("cluster", "resume")
+        if resumes:
+            self.fleetline("cluster", "resume")
         self.wait_rest()
 
     def deploy(self, folder, app, settings):

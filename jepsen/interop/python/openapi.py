@@ -15,6 +15,7 @@ from typing import Any
 from kit import WAIT_S, case, equal, main, primary_key, runner, token, until
 from kit_openapi import Api, send
 from kit_raw import Raw, opened, raw
+from kit_workflows import chain, source, steps
 
 ANY_VERSION = {"If-Match": "*"}
 APP = b"""
@@ -381,6 +382,42 @@ def functions(api: Api) -> None:
     api.call(f"GET {app}", 404, "demo")
 
 
+def workflows(api: Api) -> None:
+    """Deploys a workflow app, and manages it and a run that waits in a loop."""
+    app = "/workflows/{app}"
+    workflow = f"{app}/{{workflow}}"
+    trigger, run, names = f"{workflow}/triggers/{{trigger}}", f"{workflow}/runs/{{run}}", ("plant", "w")
+    pause = {"Pause": {"type": "Wait", "inputs": {"interval": {"count": 1, "unit": "Day"}}}}
+    definition = chain(Each={"type": "Foreach", "foreach": "@triggerBody()", "actions": pause})
+    draft, invalid = {"properties": {"definition": definition}}, source({"w": chain(Map={"type": "Xslt"})})
+    assert api.call(f"POST {app}/$check", 200, "plant", body=invalid).body["problems"]
+    api.call(f"PUT {app}", 400, "plant", body=invalid)
+    api.call(f"PUT {app}/$connections/{{name}}", 204, "plant", "forms", body={"kind": "request"})
+    api.call(f"PUT {app}", 200, "plant", body=source({"w": definition}))
+    api.call(f"POST {workflow}/validate", 200, *names, body=draft)
+    for status in (200, 412):
+        api.call(f"PUT {workflow}", status, *names, body=draft, headers={"If-Match": "1"})
+    api.call(f"POST {app}/$rollback", 200, "plant", body={"version": 1})
+    api.call(f"POST {app}/$rotateKey", 204, "plant")
+    for verb in ("disable", "enable", "regenerateAccessKey"):
+        api.call(f"POST {workflow}/{verb}", 200, *names)
+    api.call(f"POST {trigger}/listCallbackUrl", 200, *names, "manual", body={"keyType": "Secondary"})
+    [started] = api.call(f"POST {trigger}/run", 200, *names, "manual", body=[1]).body["runs"]
+    until("the run waits", lambda: "Pause" in steps(started))
+    trial = api.call(f"POST {workflow}/try", 200, *names, body={**draft, "run": started}).body
+    equal(trial["properties"]["status"], "Succeeded", "the same trigger on virtual time")
+    values = {"app": "plant", "workflow": "w", "version": "1", "trigger": "manual", "run": started}
+    values |= {"action": "Pause", "repetition": "000000"}
+    for name in api.operations():
+        if name.startswith("GET /workflows"):
+            api.call(name, 200, *(values[part[1:-1]] for part in name.split("/") if part.startswith("{")))
+    api.call(f"POST {run}/cancel", 200, *names, started)
+    api.call(f"POST {trigger}/histories/{{run}}/resubmit", 202, *names, "manual", started)
+    api.call(f"DELETE {app}/$connections/{{name}}", 204, "plant", "forms")
+    api.call(f"DELETE {workflow}", 204, *names)
+    api.call(f"DELETE {app}", 204, "plant")
+
+
 @case("https.openapi", "tiers/openapi")
 def responses_match_the_description() -> None:
     """Every route is described, and every described operation succeeds once with a matching response."""
@@ -404,6 +441,7 @@ def responses_match_the_description() -> None:
     routing(api)
     events(api)
     functions(api)
+    workflows(api)
     settings(api)
     equal(sorted(set(api.operations()) - api.succeeded), [], "operations that this case doesn't call")
 

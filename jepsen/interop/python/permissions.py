@@ -38,7 +38,7 @@ USER_ROLES = {
     "reader": {
         "rights": [READ, SERVICE],
         "actions": [
-            *("twins/read", "statistics/read", "events/read", "functions/read"),
+            *("twins/read", "statistics/read", "events/read", "functions/read", "workflows/read"),
             *("jobs/read", "configurations/read", "rollouts/read", "enrollments/read", "routes/read"),
         ],
     },
@@ -245,6 +245,8 @@ def https() -> None:
     rows += [row for row in table("delivery") if "/validate`" not in row[0]]
     # Devices use the other routes with credentials of their own, which the fleet service's tests cover.
     rows += [row for row in table("firmware") if "`/hub/" in row[0]]
+    # Signed URLs have no principal. The cases `workflows.*` test them.
+    rows += [row for row in table("workflows") if "signature" not in row[2]]
     with all_callers() as (device, callers):
         # An app's own routes have no principal. The cases `functions.*` test their keys.
         problems = [
