@@ -10,18 +10,20 @@ cd "$(dirname "$0")"
 
 UPLOT=1.6.32
 SIGNALR=10.0.11
+DAGRE=3.1.5
 TOPOJSON=3.1.0
 ATLAS=2.0.2
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 npm install --prefix "$work" --ignore-scripts --no-audit --no-fund --loglevel error \
-  "uplot@$UPLOT" "@microsoft/signalr@$SIGNALR" "topojson-client@$TOPOJSON" "world-atlas@$ATLAS"
+  "uplot@$UPLOT" "@microsoft/signalr@$SIGNALR" "@dagrejs/dagre@$DAGRE" "topojson-client@$TOPOJSON" "world-atlas@$ATLAS"
 from="$work/node_modules"
 to="$work/assets"
-mkdir -p "$to/vendor/uplot" "$to/vendor/signalr" "$to/map"
+mkdir -p "$to/vendor/uplot" "$to/vendor/signalr" "$to/vendor/dagre" "$to/map"
 
 cp "$from/uplot/dist/uPlot.esm.js" "$from/uplot/dist/uPlot.min.css" "$from/uplot/LICENSE" "$to/vendor/uplot/"
+cp "$from/@dagrejs/dagre/dist/dagre.esm.js" "$from/@dagrejs/dagre/LICENSE" "$to/vendor/dagre/"
 cp "$from/@microsoft/signalr/dist/browser/signalr.min.js" "$to/vendor/signalr/"
 # The release names its licence but doesn't bring the text along.
 grep -q '"license": "MIT"' "$from/@microsoft/signalr/package.json"
@@ -53,6 +55,7 @@ MIT
 {
   echo "uPlot $UPLOT"; echo; cat "$to/vendor/uplot/LICENSE"; echo; echo
   echo "@microsoft/signalr $SIGNALR"; echo; cat "$to/vendor/signalr/LICENSE"; echo; echo
+  echo "@dagrejs/dagre $DAGRE, which includes @dagrejs/graphlib"; echo; cat "$to/vendor/dagre/LICENSE"; echo; echo
   echo "Map outlines: world-atlas $ATLAS, made from Natural Earth, which is in the public domain."; echo
   cat "$from/world-atlas/LICENSE"
 } >"$to/vendor/LICENSES.txt"

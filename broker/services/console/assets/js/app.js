@@ -37,6 +37,7 @@ import { signalr } from "./views/signalr.js";
 import { signIn } from "./views/signin.js";
 import { stream, streams } from "./views/streams.js";
 import { topics } from "./views/topics.js";
+import { workflow, workflows } from "./views/workflows.js";
 
 const $ = (id) => document.getElementById(id);
 /** `needs`: the permissions of the session of which the page needs one. `heading`: the section of the menu. */
@@ -46,6 +47,8 @@ const ROUTES = [
   { name: "devices", title: "Device", deep: true, view: device, needs: ["devices"] },
   { name: "provisioning", title: "Provisioning", picture: icon("plus"), view: provisioning, needs: ["enrollments"] },
   { name: "functions", title: "Functions", picture: icon("functions"), view: functions, needs: ["status"] },
+  { name: "workflows", title: "Workflows", picture: icon("workflow"), view: workflows, needs: ["workflows"] },
+  { name: "workflows", title: "Workflow", deep: true, view: workflow, needs: ["workflows"] },
   { name: "signalr", title: "SignalR", picture: icon("broadcast"), view: signalr, needs: ["status"] },
   { name: "configurations", title: "Configurations", heading: "Fleet", picture: icon("sliders"), view: configurations, needs: ["configurations"] },
   { name: "configurations", title: "Configuration", deep: true, view: configuration, needs: ["configurations"] },

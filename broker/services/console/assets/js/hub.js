@@ -26,24 +26,30 @@ export const host = async () => (await currentToken()).host;
 const url = (path) => `../${path}${path.includes("?") ? "&" : "?"}api-version=${API_VERSION}`;
 
 /**
+ * @param {string} text
+ * @returns {any} Null if the text is not JSON.
+ */
+function parsed(text) {
+  try {
+    return JSON.parse(text);
+  } catch {
+    return null;
+  }
+}
+
+/**
  * In the error format of Azure IoT Hub, the message is itself JSON. Other routes send plain text.
  * @param {string} message
  * @returns {string}
  */
-function unwrapped(message) {
-  try {
-    return JSON.parse(message).message ?? message;
-  } catch {
-    return message;
-  }
-}
+const unwrapped = (message) => parsed(message)?.message ?? message;
 
 /** @param {Response} response */
 async function errorOf(response) {
   const answer = await response.json().catch(() => null);
   if (response.status === 401) token = null;
-  const message = answer?.Message ?? answer?.message ?? `The request failed with status ${response.status}.`;
-  return new api.ApiError(response.status, unwrapped(message));
+  const message = answer?.Message ?? answer?.message ?? answer?.error?.message ?? `The request failed with status ${response.status}.`;
+  return Object.assign(new api.ApiError(response.status, unwrapped(message)), { details: answer?.error?.details });
 }
 
 /**
@@ -66,12 +72,12 @@ export async function follow(path, signal, onLine) {
 }
 
 /**
- * Sends a request, and returns the body, the ETag and the headers of the answer.
+ * Sends a request, and returns the body (parsed and as text), the ETag and the headers of the answer.
  * @param {string} method
  * @param {string} path
  * @param {object | string} [body] An object is sent as JSON, and a string as it is.
  * @param {Record<string, string>} [headers]
- * @returns {Promise<{body: any, etag: string, headers: Headers}>}
+ * @returns {Promise<{body: any, text: string, etag: string, headers: Headers}>}
  */
 export async function ask(method, path, body, headers = {}) {
   const { authorization } = await currentToken();
@@ -90,7 +96,8 @@ export async function ask(method, path, body, headers = {}) {
     throw new api.ApiError(0, "The node can't be reached.");
   }
   if (!response.ok) throw await errorOf(response);
-  return { body: await response.json().catch(() => null), etag: response.headers.get("etag") ?? "*", headers: response.headers };
+  const text = await response.text().catch(() => "");
+  return { body: parsed(text), text, etag: response.headers.get("etag") ?? "*", headers: response.headers };
 }
 
 /**

@@ -4,10 +4,10 @@ import { fill, h, icon } from "./dom.js";
 import * as router from "./router.js";
 import * as theme from "./theme.js";
 
-const PLACES = { o: "overview", d: "devices", n: "nodes", p: "partitions", t: "topics", f: "functions", a: "about" };
+const PLACES = { o: "overview", d: "devices", n: "nodes", p: "partitions", t: "topics", f: "functions", w: "workflows", a: "about" };
 const LIST = [
-  [["g", "o"], "Overview"], [["g", "d"], "Devices"], [["g", "n"], "Nodes"], [["g", "p"], "Partitions"], [["g", "t"], "Topics"], [["g", "f"], "Functions"], [["g", "a"], "About"],
-  [["/"], "Search devices"], [["t"], "Switch the theme"], [["m"], "Focus the map"], [["↑", "↓"], "Move through a table"],
+  [["g", "o"], "Overview"], [["g", "d"], "Devices"], [["g", "n"], "Nodes"], [["g", "p"], "Partitions"], [["g", "t"], "Topics"], [["g", "f"], "Functions"], [["g", "w"], "Workflows"], [["g", "a"], "About"],
+  [["/"], "Search devices"], [["t"], "Switch the theme"], [["m"], "Focus the map"], [["↑", "↓"], "Move through a table or a workflow"],
   [["Enter"], "Open the selection"], [["n", "p"], "On the map: next or previous device"], [["+", "−", "0"], "On the map: zoom, show all"],
   [["?"], "This list"], [["Esc"], "Close"],
 ];

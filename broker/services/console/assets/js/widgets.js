@@ -129,6 +129,21 @@ export function dataTable(label, items, columns) {
 }
 
 /**
+ * Replaces the content of an element. The focus moves to the new control with the same `data-key` or `href`.
+ * @param {HTMLElement} element
+ * @param {...Content} content
+ */
+export function redraw(element, ...content) {
+  /** @param {Element} control */
+  const keyOf = (control) => control.getAttribute("data-key") ?? control.getAttribute("href");
+  const key = element.contains(document.activeElement) && keyOf(document.activeElement);
+  fill(element, content);
+  if (!key) return;
+  const successor = [...element.querySelectorAll("[data-key], a")].find((control) => keyOf(control) === key);
+  /** @type {HTMLElement} */ (successor)?.focus({ preventScroll: true });
+}
+
+/**
  * Fills an element with the answer to a request, or with its error. An unchanged answer leaves the element alone, so that
  * the focus and a selection stay.
  * @template T
@@ -147,7 +162,7 @@ export function loadInto(element, request, render, intervalMs) {
       const answer = await request();
       const text = JSON.stringify(answer);
       if (thisRequest !== newestRequest || text === shown) return;
-      fill(element, render(answer));
+      redraw(element, render(answer));
       shown = text;
     } catch (error) {
       if (thisRequest !== newestRequest) return;

@@ -7,6 +7,7 @@ import { mkdirSync } from "node:fs";
 import { ADMIN_TESTS } from "./admin-tests.mjs";
 import { chromium } from "./packages.mjs";
 import { CONNECTION_STRING, start, token } from "./server.mjs";
+import { WORKFLOW_TESTS } from "./workflow-tests.mjs";
 
 const shots = process.argv[2];
 if (shots) mkdirSync(shots, { recursive: true });
@@ -375,7 +376,7 @@ test("every view in both themes and on a phone: readable, named, within the scre
   }
 });
 
-for (const [name, hash, steps] of ADMIN_TESTS) {
+for (const [name, hash, steps] of [...ADMIN_TESTS, ...WORKFLOW_TESTS]) {
   test(name, async (server) => {
     const page = await open(server, { allow: (text) => text.includes("412") });
     await isLive(page);

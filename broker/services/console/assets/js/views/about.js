@@ -7,7 +7,8 @@ import * as store from "../store.js";
 
 const MAY = [["status", "see the hub's status"], ["devices", "see devices"], ["twins", "read twins"], ["change", "change twins"], ["manage", "change devices"], ["telemetry", "read telemetry"], ["live", "watch the live feed"],
   ["changeGroups", "reset consumer groups"], ["mqtt", "see MQTT clients"], ["changeMqtt", "change MQTT clients"], ["settings", "read settings and keys"], ["changeSettings", "change settings"], ["audit", "read the audit log"],
-  ["rollouts", "see rollouts"], ["changeRollouts", "control rollouts"]];
+  ["rollouts", "see rollouts"], ["changeRollouts", "control rollouts"],
+  ["workflows", "see workflows"], ["operateWorkflows", "start and cancel runs"], ["changeWorkflows", "edit workflows"]];
 
 const facts = (rows) => h("dl", { class: "facts" }, rows.map(([name, item, isWide]) => h("div", { class: isWide && "wide" }, h("dt", null, name), h("dd", null, item))));
 

@@ -8,6 +8,7 @@ import { worldMap } from "../map.js";
 import * as store from "../store.js";
 import { actions, patchTags } from "./act.js";
 import { against, mergePatch, plain, tree } from "../tree.js";
+import { runList } from "../workflows/run-list.js";
 import { lastActivity, stateBadge } from "./devices.js";
 
 const REFRESH_MS = 4000;
@@ -201,7 +202,8 @@ export function device(element, [id]) {
     h("a", { class: "button square quiet", href: "#/devices", "aria-label": "All devices" }, icon("back")), h("h1", null, id), state, label);
   const values = charts(), records = recordList(), twin = twinPanel(id), acts = actions(id, () => { look(); });
   const identity = h("div"), mapBox = h("section", { class: "panel mini-map", "aria-label": "Map", hidden: true });
-  const left = h("div", null, values.element, records.element), right = h("div", null, mapBox, identity, acts.element, twin.element);
+  const runs = store.session.may.workflows ? runList({ device: id }) : null;
+  const left = h("div", null, values.element, runs?.element, records.element), right = h("div", null, mapBox, identity, acts.element, twin.element);
   const page = h("div", { class: "page" }, head, h("div", { class: "device-grid" }, left, right));
   append(element, [page]);
   let map = null, stopTelemetry = () => {}, told = null, heard = 0;
@@ -228,7 +230,7 @@ export function device(element, [id]) {
   const stop = api.poll(REFRESH_MS, async (signal) => {
     try {
       const answer = await look(signal);
-      if (!answer.may.telemetry) fill(left, panel("Recent telemetry", null, empty("overview", "No permission", "You have no permission to read telemetry.")));
+      if (!answer.may.telemetry) fill(left, runs?.element, panel("Recent telemetry", null, empty("overview", "No permission", "You have no permission to read telemetry.")));
       else if (stopTelemetry.started !== true) followTelemetry();
     } catch (error) {
       if (error.name === "AbortError") throw error;
@@ -255,5 +257,5 @@ export function device(element, [id]) {
       [id, number(body, "latitude", "lat"), number(body, "longitude", "lon"), number(body, "heading", "track", "true_track"), number(body, "altitude", "alt"), number(body, "speed", "velocity"), at, null]);
     for (const one of rows) if (one[1] !== null && one[2] !== null) store.takePositions([one]);
   }
-  return { title: id, leave: () => { stop(); stopTelemetry(); off(); map?.destroy(); values.leave(); } };
+  return { title: id, leave: () => { stop(); stopTelemetry(); off(); map?.destroy(); values.leave(); runs?.leave(); } };
 }

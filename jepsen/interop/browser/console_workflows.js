@@ -1,0 +1,220 @@
+// The console's workflow pages on a real node: templates, the editor, Try, and runs.
+'use strict';
+
+const { assert, expect, main, runner, test, until } = require('../node/kit');
+const { DESKTOP, PHONE, done, fits, opened, picture, withBrowser } = require('./kit_browser');
+
+/** @typedef {any} Page */
+
+const APP = 'console-plant';
+const BASE = `/workflows/${APP}`;
+/** The third iteration fails. This is text, because JavaScript would change the numbers of `Report`. */
+const SHARES = `{"properties": {"definition": {
+  "triggers": {"Start": {"type": "Request", "kind": "Http"}},
+  "actions": {
+    "Parts": {"type": "Compose", "inputs": "@triggerBody()['parts']", "metadata": {"owner": "ada"}},
+    "Each_part": {"type": "Foreach", "foreach": "@outputs('Parts')", "runAfter": {"Parts": ["Succeeded"]},
+      "actions": {"Share": {"type": "Compose", "inputs": "@add(1, div(60, item()))"}}},
+    "Celebrate": {"type": "Compose", "inputs": "done", "runAfter": {"Each_part": ["Succeeded"]}},
+    "Report": {"type": "Compose", "inputs": ["<b>failed</b>", 2.0, 9007199254740993], "runAfter": {"Each_part": ["Failed"]}}
+  }}}}`;
+
+/** @type {(page: Page, name: string) => any} */
+const control = (page, name) => page.getByRole('button', { name, exact: true });
+/** @type {(page: Page, name: string) => any} */
+const field = (page, name) => page.getByLabel(name, { exact: true });
+/** @type {(page: Page, path: string) => Promise<void>} */
+const go = (page, path) => page.evaluate((/** @type {string} */ hash) => { location.hash = hash; }, `#${path}`);
+/** @type {(page: Page, text: string) => Promise<void>} */
+const outputsShow = (page, text) => field(page, 'Outputs').filter({ hasText: text }).waitFor();
+
+/** @type {(page: Page, action: string) => Promise<void>} */
+async function submit(page, action) {
+  await control(page.locator('.dialog'), action).click();
+  await page.locator('.dialog').waitFor({ state: 'detached' });
+}
+
+/**
+ * Opens a dialog, and confirms it with the button of the same name.
+ * @type {(page: Page, action: string) => Promise<void>}
+ */
+async function perform(page, action) {
+  await control(page, action).click();
+  await submit(page, action);
+}
+
+/** @param {Page} page */
+async function save(page) {
+  await control(page, 'Save').click();
+  await page.getByText(/^Saved as version/).waitFor();
+}
+
+/** @type {(page: Page, name: string, template: string) => Promise<void>} */
+async function create(page, name, template) {
+  await go(page, '/workflows');
+  await control(page, 'New workflow').click();
+  await field(page, 'App').fill(APP);
+  await field(page, 'Name').fill(name);
+  await page.getByRole('radio', { name: template }).check();
+  await submit(page, 'Open editor');
+}
+
+/** @param {Page} page */
+async function templatesRunOnMocks(page) {
+  await create(page, 'silent', 'Silent device');
+  await page.getByText('No problems').waitFor();
+  await perform(page, 'Try');
+  await control(page, 'Raise_alarm: Succeeded').waitFor();
+  await picture(page, 'workflow-try');
+  await perform(page, 'Discard');
+
+  await create(page, 'restart', 'Approval');
+  await control(page, 'Ask_operator: 1 problem').click();
+  await picture(page, 'workflow-problem');
+  await control(page, 'Set up connection').click();
+  // This workflow never runs, so nothing connects to the server.
+  await field(page, 'Host').fill('mail.invalid');
+  await field(page, 'From').fill('hub@example.com');
+  await submit(page, 'Save connection');
+  await page.getByText('No problems').waitFor();
+  await perform(page, 'Try');
+  await control(page, 'Restart: Succeeded').waitFor();
+  await control(page, 'Try').click();
+  await field(page, 'Mocks').fill('{"Ask_operator": {"callback": false}}');
+  await submit(page, 'Try');
+  await control(page, 'Escalate: Succeeded').waitFor();
+  await perform(page, 'Discard');
+  assert.deepStrictEqual((await expect('GET', BASE)).value, []);
+}
+
+/** @type {(page: Page, deviceId: string) => Promise<void>} */
+async function buildByKeyboard(page, deviceId) {
+  await create(page, 'overheat', 'Threshold alarm');
+  await field(page, 'Devices').fill(deviceId);
+  await control(page, 'Add a step after Cool_down, before Raise_alarm').press('Enter');
+  await picture(page, 'workflow-operations');
+  await page.keyboard.insertText('compose');
+  await page.keyboard.press('Enter');
+  await field(page, 'Inputs').fill('@mul(2, temp');
+  await picture(page, 'workflow-editor');
+  for (const key of ['Enter', ')', 'Escape', 'ArrowDown', 'Enter']) await page.keyboard.press(key);
+  assert.strictEqual(await field(page, 'Name').inputValue(), 'Raise_alarm');
+  await field(field(page, 'After Compose'), 'Failed').press('Space');
+  // The draft survives a visit to another page.
+  await go(page, '/workflows');
+  await page.getByRole('link', { name: `Unsaved draft of ${APP}/overheat` }).click();
+  await save(page);
+  const { actions } = (await expect('GET', `${BASE}/overheat`)).properties.definition;
+  const inputs = "@mul(2, triggerBody()?['body']?['temperature'])";
+  assert.deepStrictEqual(actions.Compose, { type: 'Compose', inputs, runAfter: { Cool_down: ['Succeeded'] } });
+  assert.deepStrictEqual(actions.Raise_alarm.runAfter, { Compose: ['Succeeded', 'Failed'] });
+}
+
+/** @type {(page: Page, device: any) => Promise<void>} */
+async function followRunOfDevice(page, { deviceId, authentication }) {
+  const resource = `${(await runner('info')).hub.hostName}/devices/${deviceId}`;
+  const token = await runner('token', { resource, key: authentication.symmetricKey.primaryKey, expiry: Math.floor(Date.now() / 1000) + 3600 });
+  await expect('POST', `/devices/${deviceId}/messages/events`, { body: { temperature: 97 }, policy: null, token });
+  await go(page, `/devices/${deviceId}`);
+  await page.getByRole('table', { name: 'Runs' }).getByRole('link').first().click();
+  await page.getByText('Waits until').waitFor();
+  await control(page, 'Compose: Succeeded').click();
+  await outputsShow(page, '194');
+  await perform(page, 'Cancel run');
+  await control(page, 'Suppress_repeats: Cancelled').waitFor();
+  await control(page, 'Resubmit from here').click();
+  await submit(page, 'Resubmit');
+  await page.getByText('Waits until').waitFor();
+  assert.strictEqual((await expect('GET', `/devices/${deviceId}`)).cloudToDeviceMessageCount, 1, 'the earlier step was repeated');
+}
+
+/** @param {Page} page */
+async function inspectFailedLoop(page) {
+  await expect('PUT', `${BASE}/shares`, { body: SHARES });
+  await go(page, `${BASE}/shares`);
+  await control(page, 'Start run').click();
+  await field(page, 'Trigger body').fill('{"parts": [2, 3, 0, 5]}');
+  await submit(page, 'Start run');
+  await control(page, 'Celebrate: Skipped').waitFor();
+  await page.getByText('3 of 4 · 1 failed').waitFor();
+  assert.strictEqual(await field(page, 'Step').locator('mark').textContent(), 'div');
+  await picture(page, 'workflow-run');
+  await control(page, 'Next iteration of Each_part').click();
+  await outputsShow(page, '31');
+  await page.setViewportSize(PHONE);
+  await control(page, 'Report: Succeeded').click();
+  await outputsShow(page, '"<b>failed</b>", 2.0, 9007199254740993');
+  await fits(page);
+  await control(page, 'Timeline').click();
+  await control(page, 'Share #4: Succeeded').click();
+  await outputsShow(page, '13');
+  await fits(page);
+  await picture(page, 'workflow-timeline-phone');
+  await page.setViewportSize(DESKTOP);
+}
+
+/** @param {Page} page */
+async function repairAndResubmit(page) {
+  const failedRun = new URL(page.url()).hash.slice(1);
+  await go(page, `${BASE}/shares/edit`);
+  await control(page, 'Each_part: Foreach').click();
+  await control(page, 'Delete step').click();
+  await control(page, 'Add a step after Parts, before Celebrate').waitFor();
+  await control(page, 'Undo').click();
+  await control(page, 'Parts: Compose').click();
+  await field(page, 'Name').fill('Sizes');
+  await control(page, 'JSON').click();
+  const text = await field(page, 'Definition').inputValue();
+  await field(page, 'Definition').fill(text.slice(0, -1));
+  await control(page, 'Form').click();
+  await page.locator('.hint.invalid', { hasText: 'JSON' }).waitFor();
+  await field(page, 'Definition').fill(text.replace('item()', 'max(1, item())'));
+  await control(page, 'Try').click();
+  await field(page, 'Trigger').selectOption({ index: 1 });
+  await submit(page, 'Try');
+  await control(page, 'Celebrate: Succeeded').waitFor();
+
+  // Somebody else deploys first.
+  await expect('PUT', `${BASE}/shares`, { body: SHARES.replace('done', 'finished') });
+  await control(page, 'Save').click();
+  await submit(page, 'Overwrite');
+  const { body } = await runner('rest', { method: 'GET', path: `${BASE}/shares` });
+  assert.match(body, /2\.0,\s*9007199254740993/);
+  const { actions } = JSON.parse(body).properties.definition;
+  assert.deepStrictEqual([actions.Sizes.metadata, actions.Each_part.foreach], [{ owner: 'ada' }, "@outputs('Sizes')"]);
+
+  await go(page, failedRun);
+  await perform(page, 'Resubmit');
+  await control(page, 'Celebrate: Succeeded').waitFor();
+  await go(page, `${BASE}/shares`);
+  const statuses = async () => (await page.getByRole('table', { name: 'Runs' }).locator('.badge').allTextContents()).join();
+  await until('both runs are listed', async () => (await statuses()) === 'Succeeded,Failed');
+  await picture(page, 'workflow');
+  await field(page, 'Status').selectOption('Failed');
+  await until('only the failed run is listed', async () => (await statuses()) === 'Failed');
+  await perform(page, 'Disable');
+  assert.strictEqual((await expect('GET', `${BASE}/shares`)).properties.state, 'Disabled');
+}
+
+test(
+  'browser.console.workflows',
+  () =>
+    withBrowser(async (browser) => {
+      const device = await runner('device', { prefix: 'boiler' });
+      const page = await opened(browser, (await runner('console')).split('\n')[0]);
+      await page.getByRole('link', { name: 'Workflows', exact: true }).click();
+      await templatesRunOnMocks(page);
+      await page.emulateMedia({ colorScheme: 'light' });
+      await buildByKeyboard(page, device.deviceId);
+      await followRunOfDevice(page, device);
+      await inspectFailedLoop(page);
+      await repairAndResubmit(page);
+      // The hub refuses incomplete drafts, and the save that would have overwritten another version.
+      page.problems = page.problems.filter((/** @type {string} */ problem) => !/^400 POST .*\/validate\?|^412 PUT /.test(problem));
+      await done(page);
+      await expect('DELETE', BASE);
+    }),
+  'lone',
+);
+
+main();
