@@ -1,7 +1,7 @@
-//! `fleetline demo`: a node, recorded flights as its devices, two function apps, a route and the console.
+//! `fleetline demo`: a node, recorded flights as its devices, two function apps, a route, a workflow and the console.
 //!
 //! ```text
-//! prepare: read the recording ─► start the node ─► create the enrollment group and the route
+//! prepare: read the recording ─► start the node ─► create the enrollment group, the route and the workflow
 //! run:     replay (MQTT over TLS: each aircraft registers, and connects) ─► hub ─► functions ─► console, twins
 //!          meanwhile: deploy the function apps, roll out firmware, and update the status line
 //! end:     stop sending ─► wait for acknowledgements ─► save the position ─► shut the node down
@@ -25,6 +25,7 @@ mod route;
 mod statistics;
 mod status_line;
 mod terminal;
+mod workflow;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -210,7 +211,7 @@ struct Prepared {
     rest: Rest,
 }
 
-/// Enrolls the devices, creates the route, and opens the console.
+/// Enrolls the devices, creates the route and the workflow, and opens the console.
 async fn prepare(
     args: &DemoArgs,
     recording: &Recording,
@@ -240,6 +241,8 @@ async fn prepare(
     } else {
         "the routes of the last run continue; see Routes in the console".to_owned()
     });
+    let step = Step::begin("workflow");
+    step.done(&workflow::ensure(&mut rest).await?);
     // Use the host name that is in the certificate.
     let addresses =
         console_addresses(&context, &at(format!(":{}", started.https.port())), CONSOLE_LINK_LIFETIME)?;

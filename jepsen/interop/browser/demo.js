@@ -64,6 +64,24 @@ async function routed(demo, page) {
   await until('the count of deliveries rises', async () => (await count()) > before, 4 * WAIT_MS);
 }
 
+/**
+ * An alarm has started the workflow, and the console shows the run with its data.
+ * @param {any} page
+ */
+async function followedUp(page) {
+  await page.getByRole('link', { name: 'Workflows', exact: true }).click();
+  await page.getByLabel('Status', { exact: true }).selectOption('Succeeded');
+  const runs = page.getByRole('table', { name: 'Runs' }).locator('tbody tr', { hasText: /Succeeded.*flights\/follow-up/ });
+  // The list changes with each alarm, so a slow browser could keep missing the link.
+  const address = await runs.getByRole('link').first().getAttribute('href');
+  await picture(page, 'demo-workflows');
+  await page.evaluate((hash) => { location.hash = hash; }, address);
+  await page.getByRole('button', { name: /^(Alert_operators|Close_incident): Succeeded/ }).waitFor();
+  await page.getByRole('button', { name: 'Read_twin: Succeeded' }).click();
+  assert.match(await page.getByLabel('Outputs').textContent(), /"state": "open"/);
+  await picture(page, 'demo-run');
+}
+
 /// As Ctrl-C does.
 async function ended(demo) {
   demo.child.kill('SIGINT');
@@ -101,6 +119,7 @@ test(
       );
       await picture(page, 'demo');
       await routed(first, page);
+      await followedUp(page);
       await rolledOut(first);
       await done(page);
       await ended(first);
@@ -109,6 +128,7 @@ test(
       await deployed(second);
       assert.match(second.said, /unchanged/);
       assert.match(second.said, /the routes of the last run continue/);
+      assert.match(second.said, /the workflows of the last run continue/);
       await ended(second);
     }),
   'tiers/browser',
