@@ -9,6 +9,7 @@ mod leader_search;
 mod notifications;
 mod peer_status;
 mod requests;
+mod runs;
 mod searches;
 mod shared_barrier;
 mod stale_sessions;
@@ -34,6 +35,7 @@ use fleetline_outbound::AddressRule;
 use fleetline_partition::HubTime;
 use fleetline_raft_driver::{CallError, Driver};
 use fleetline_raft_transport::Lane;
+use fleetline_runs::{Committed, RunAnswer, RunCommit, RunRequest};
 use fleetline_types::{GroupId, NodeId, PartitionId, Term};
 use futures::FutureExt;
 use parking_lot::{Mutex, RwLock};
@@ -466,6 +468,14 @@ impl DeviceHub for NodeDevices {
         })
         .instrument(span)
         .await
+    }
+
+    async fn commit_runs(&self, partition: PartitionId, commit: &RunCommit) -> Result<Committed, HubError> {
+        self.commit_runs_here(partition, commit).await
+    }
+
+    async fn ask_runs(&self, partition: PartitionId, request: RunRequest) -> Result<RunAnswer, HubError> {
+        self.route_run_request(partition, request).await
     }
 
     async fn call_gateway(&self, node: NodeId, call: GatewayCall) -> Result<GatewayAnswer, HubError> {

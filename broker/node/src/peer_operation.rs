@@ -24,3 +24,5 @@ pub(crate) const DIGEST: u32 = 9;
 pub(crate) const DIFFERS: u32 = 10;
 /// A node that has started exchanges addresses with a peer.
 pub(crate) const GREET: u32 = 11;
+/// A question about workflow runs. From feature level 3 on.
+pub(crate) const RUNS: u32 = 12;

@@ -19,6 +19,7 @@ use fleetline_devices::{Commit, DeviceCommand, GuardedAppend, Once};
 use fleetline_log::{LogEntry, Payload};
 use fleetline_partition::PartitionMachine;
 use fleetline_raft_group::Replay;
+use fleetline_runs::RunCommit;
 use fleetline_snapshot::{Chunk, SnapshotReader, Until};
 use fleetline_state::rocks::{RocksOptions, RocksState};
 use fleetline_state::{StateBatch, StateStore};
@@ -50,6 +51,8 @@ fn time_of(payload: &Payload) -> Option<TimestampMs> {
         Commit::decode_entry(head, body).ok().and_then(|commit| stamped(commit.now_ms))
     } else if GuardedAppend::is_head(head) {
         GuardedAppend::decode_entry(head, body).ok().and_then(|append| stamped(append.now_ms))
+    } else if RunCommit::is_head(head) {
+        RunCommit::decode_entry(head, body).ok().and_then(|commit| stamped(commit.now_ms))
     } else if Once::is_head(head) {
         Once::decode_head(head).ok().and_then(|once| stamped(once.now_ms))
     } else {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use fleetline_devices::DeviceAnswer;
 use fleetline_hub::stream::{Appended, HubError};
 use fleetline_native::{error_map, proto};
+use fleetline_runs::RunAnswer;
 use fleetline_types::{Offset, TimestampMs};
 use prost::Message;
 
@@ -41,6 +42,26 @@ struct AppendedRow {
     duplicate: bool,
     #[prost(uint32, tag = "5")]
     fence: u32,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct RunsRow {
+    #[prost(message, optional, tag = "1")]
+    error: Option<ErrorRow>,
+    #[prost(message, optional, tag = "2")]
+    answer: Option<RunAnswer>,
+}
+
+pub(super) fn write_runs(answer: Result<RunAnswer, HubError>) -> Bytes {
+    RunsRow { error: answer.as_ref().err().map(error_row), answer: answer.ok() }.encode_to_vec().into()
+}
+
+pub(super) fn read_runs(bytes: &[u8]) -> Result<RunAnswer, HubError> {
+    let row = RunsRow::decode(bytes).map_err(|error| HubError::Unknown(error.to_string()))?;
+    match row.error {
+        Some(error) => Err(error_of(error)),
+        None => Ok(row.answer.unwrap_or_default()),
+    }
 }
 
 pub(super) fn write_answer(answer: Result<DeviceAnswer, HubError>) -> Bytes {

@@ -59,6 +59,7 @@ impl PeerService for PeerCalls {
         let forwarding_hub = || self.forwarding_hub.upgrade().ok_or("the node is stopping");
         match operation {
             peer_operation::ASK => self.devices.on_ask(partition()?, body).await,
+            peer_operation::RUNS => self.devices.on_ask_runs(partition()?, body).await,
             peer_operation::APPEND => Ok(self.devices.on_append(partition()?, body).await),
             peer_operation::GATEWAY => {
                 let call = GatewayCall::decode(body).map_err(|error| error.to_string())?;
