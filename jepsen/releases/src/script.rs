@@ -7,6 +7,7 @@ mod control;
 mod devices;
 mod fleet;
 mod log;
+mod runs;
 mod stream;
 
 use std::collections::BTreeSet;

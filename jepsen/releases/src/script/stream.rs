@@ -189,6 +189,7 @@ pub(super) async fn run(script: &mut Script<'_>) {
     super::control::of_level_3(script).await;
     super::fleet::run(script).await;
     guarded_appends(script).await;
+    super::runs::run(script).await;
     // Last, so that the log is whole.
     let point = StreamQuery::new(store.as_ref(), MAIN).trim_point(TimestampMs(0), 4_000).unwrap().unwrap();
     let trim = StreamCommand::Trim {
