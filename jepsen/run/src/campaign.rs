@@ -8,15 +8,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use fleetline_client::{Client, PartitionId};
-use fleetline_local_cluster::{
-    ClusterOptions, LocalCluster, fleetline_binary, follow, http_get, look_on, member,
-};
+use fleetline_local_cluster::{ClusterOptions, LocalCluster, fleetline_binary, follow, look_on, member};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::account::{Findings, Reading};
 use crate::devices::{self, DEVICES, Doors};
+use crate::leaders::watch_leaders;
 use crate::load::{Group, JOURNALLED, Progress, Shared, follow_bulk, send, send_journalled};
 use crate::nemesis::Nemesis;
 use crate::read_back::{PROGRESS_TIMEOUT, connect, ends, judge, read_replicas, wait_read};
@@ -146,14 +145,7 @@ impl Campaign {
         for place in 0..cluster.len() {
             watching(cluster.node(place).addresses().ops, &timeline);
         }
-        let nodes: Vec<_> = (0..cluster.len()).map(|place| cluster.node(place).addresses()).collect();
-        let doors = Doors {
-            context: context.clone(),
-            nodes: nodes.iter().map(|node| node.https).collect(),
-            mqtt: nodes.iter().map(|node| node.mqtt).collect(),
-            mqtts: nodes.iter().map(|node| node.mqtts).collect(),
-            amqps: nodes.iter().map(|node| node.amqps).collect(),
-        };
+        let doors = Doors::of(&mut cluster);
         let load = Load::start(self, connect(&context).await?, timeline.clone(), &doors).await?;
         if self.functions {
             devices::functions::start(&load.shared.client, &doors).await.map_err(io::Error::other)?;
@@ -167,24 +159,10 @@ impl Campaign {
                 drop(std::thread::spawn(move || watch_leaders(ops, &timeline, &over)));
             }
         };
-        let mut world = World {
-            cluster,
-            network: ground.network.take(),
-            disks: std::mem::take(&mut ground.disks),
-            client: load.shared.client.clone(),
-            runtime: tokio::runtime::Handle::current(),
-            timeline: timeline.clone(),
-            journal: load.shared.journal.clone(),
-            partitions: self.partitions,
-            replicas: self.replicas,
-            on_added: Box::new(on_added),
-            complaints: Vec::new(),
-            dark: Default::default(),
-            throttle: None,
-            going_on: None,
-            may_end: false,
-            spoiled: false,
-        };
+        let mut world =
+            World::new(&mut ground, cluster, load.shared.client.clone(), timeline.clone(), self.replicas);
+        world.journal = load.shared.journal.clone();
+        world.on_added = Box::new(on_added);
         let schedule = Schedule {
             nemeses: ground.nemeses.clone(),
             seed: self.seed,
@@ -230,25 +208,6 @@ impl Campaign {
                 (last, said) = (acked, Instant::now());
             }
         }
-    }
-}
-
-/// Asks a node again and again who leads what.
-fn watch_leaders(ops: std::net::SocketAddr, timeline: &Timeline, over: &watch::Receiver<bool>) {
-    while !*over.borrow() {
-        if let Ok((200, text)) = http_get(ops, "/status")
-            && let Ok(status) = serde_json::from_str::<serde_json::Value>(&text)
-        {
-            for partition in status["partitions"].as_array().into_iter().flatten() {
-                let number = |name: &str| partition[name].as_u64();
-                if let (Some(of), Some(term), Some(leader)) =
-                    (number("partition"), number("term"), number("leader"))
-                {
-                    timeline.leads(of as u32, term, leader);
-                }
-            }
-        }
-        std::thread::sleep(Duration::from_millis(200));
     }
 }
 

@@ -16,6 +16,7 @@ mod rights;
 mod tls;
 mod topics;
 mod twins;
+pub mod workflows;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -24,6 +25,7 @@ use std::time::Duration;
 use fleetline_checker::Outcome;
 use fleetline_cli::{Call, CliError, ContextArgs, Hub, HubArgs, Reply, Rest};
 use fleetline_client::PartitionId;
+use fleetline_local_cluster::LocalCluster;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
@@ -68,6 +70,20 @@ pub struct Doors {
     pub mqtts: Vec<SocketAddr>,
     /// AMQP over TLS.
     pub amqps: Vec<SocketAddr>,
+}
+
+impl Doors {
+    /// The addresses of the nodes that a cluster has now.
+    pub fn of(cluster: &mut LocalCluster) -> Doors {
+        let nodes: Vec<_> = (0..cluster.len()).map(|place| cluster.node(place).addresses()).collect();
+        Doors {
+            context: cluster.context(),
+            nodes: nodes.iter().map(|node| node.https).collect(),
+            mqtt: nodes.iter().map(|node| node.mqtt).collect(),
+            mqtts: nodes.iter().map(|node| node.mqtts).collect(),
+            amqps: nodes.iter().map(|node| node.amqps).collect(),
+        }
+    }
 }
 
 /// Between two operations of one client over HTTPS, in a campaign that `lasts` so long: its history has to fit into

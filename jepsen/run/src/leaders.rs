@@ -1,11 +1,14 @@
-//! Kills one partition leader after another in a cluster on 127.0.0.1. The campaigns `fleet` and `routes` use it.
+//! Watches the leaders of partitions, and kills one after another for the campaigns `fleet` and `routes`.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use fleetline_local_cluster::LocalCluster;
+use fleetline_local_cluster::{LocalCluster, http_get};
 use serde_json::Value;
+use tokio::sync::watch;
+
+use crate::timeline::Timeline;
 
 /// How long a killed node is away.
 const DOWNTIME: Duration = Duration::from_secs(2);
@@ -42,4 +45,23 @@ pub fn kill_until(
         due = Instant::now() + every;
     }
     Ok(kills as usize)
+}
+
+/// Asks a node again and again who leads what.
+pub fn watch_leaders(ops: std::net::SocketAddr, timeline: &Timeline, over: &watch::Receiver<bool>) {
+    while !*over.borrow() {
+        if let Ok((200, text)) = http_get(ops, "/status")
+            && let Ok(status) = serde_json::from_str::<serde_json::Value>(&text)
+        {
+            for partition in status["partitions"].as_array().into_iter().flatten() {
+                let number = |name: &str| partition[name].as_u64();
+                if let (Some(of), Some(term), Some(leader)) =
+                    (number("partition"), number("term"), number("leader"))
+                {
+                    timeline.leads(of as u32, term, leader);
+                }
+            }
+        }
+        std::thread::sleep(Duration::from_millis(200));
+    }
 }

@@ -9,7 +9,8 @@
 //!         └─ read_back: every replica, judged                → verdict, report
 //! ```
 //! Standard output has one line of JSON, progress goes to standard error. Exit code 0 means *valid*; 1
-//! anything else. `succession` is a measurement of its own, and `once`, `fleet` and `routes` are campaigns. Not here: the history checkers (`jepsen/checker`) and simulation (`jepsen/sim`).
+//! anything else. `succession` is a measurement of its own, and `once`, `fleet`, `routes` and `workflows` are campaigns.
+//! Not here: the history checkers (`jepsen/checker`) and simulation (`jepsen/sim`).
 
 mod account;
 mod campaign;
@@ -81,6 +82,10 @@ enum Command {
     ///
     /// Prints one line of JSON. It needs Debian's package `postgresql`. Example: `fleetline-jepsen routes --messages 10000000`.
     Routes(routes::Options),
+    /// Starts workflow runs during kills, network partitions and clock jumps, and checks that none is lost, doubled or stuck.
+    ///
+    /// Prints one line of JSON. It needs `nft` and libfaketime. Example: `fleetline-jepsen workflows --runs 100000`.
+    Workflows(devices::workflows::Options),
     /// Lists the nemeses.
     List,
 }
@@ -192,6 +197,7 @@ fn main() -> ExitCode {
         }
         Command::Fleet(options) => print_report(runtime.block_on(devices::fleet::run(options))),
         Command::Routes(options) => print_report(runtime.block_on(routes::run(options))),
+        Command::Workflows(options) => runtime.block_on(workflows(options)),
         Command::Run(args) => {
             let code = runtime.block_on(run(args));
             // Threads may still wait for nodes that are gone.
@@ -215,6 +221,24 @@ fn print_report(report: Result<serde_json::Value, impl std::fmt::Display>) -> Ex
 fn failed(error: &dyn std::fmt::Display) -> ExitCode {
     eprintln!("error: {error}");
     ExitCode::from(1)
+}
+
+async fn workflows(options: devices::workflows::Options) -> ExitCode {
+    let mut outside = None;
+    if !sandbox::inside() {
+        match sandbox::enter(&std::env::temp_dir()).await {
+            Ok(code) => return code,
+            Err(why) => outside = Some(why),
+        }
+    } else {
+        // The first process of a namespace ignores signals that it doesn't handle. Its exit ends the nodes too.
+        tokio::spawn(async {
+            if tokio::signal::ctrl_c().await.is_ok() {
+                std::process::exit(1);
+            }
+        });
+    }
+    print_report(devices::workflows::run(options, outside).await)
 }
 
 async fn run(args: RunArgs) -> ExitCode {

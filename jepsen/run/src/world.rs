@@ -23,6 +23,7 @@ use crate::disks::{self, Disk};
 use crate::nemesis::{Nemesis, Planned};
 use crate::network::{CLIENTS, Network, address};
 use crate::random::Random;
+use crate::setup::Ground;
 use crate::throttle::Throttle;
 use crate::timeline::Timeline;
 
@@ -84,6 +85,34 @@ pub enum GoingOn {
 }
 
 impl World {
+    /// A world without faults. It takes the network and the disks of `ground`.
+    pub fn new(
+        ground: &mut Ground,
+        cluster: LocalCluster,
+        client: Client,
+        timeline: Arc<Timeline>,
+        replicas: usize,
+    ) -> World {
+        World {
+            cluster,
+            network: ground.network.take(),
+            disks: std::mem::take(&mut ground.disks),
+            partitions: client.metadata().partitions,
+            client,
+            runtime: Handle::current(),
+            timeline,
+            journal: SharedJournal::default(),
+            replicas,
+            on_added: Box::new(drop),
+            complaints: Vec::new(),
+            dark: BTreeSet::new(),
+            throttle: None,
+            going_on: None,
+            may_end: false,
+            spoiled: false,
+        }
+    }
+
     /// Begins a fault, `alone` when nothing else is wrong. Gives whom it hit, and how.
     ///
     /// # Errors
