@@ -201,7 +201,7 @@ mod tests {
                 reader,
                 "SignIn ViewDevices ReadTwins QueryTwins ReadEvents DescribeEventHubs ReadRegistryStatistics \
                  ReadServiceStatistics ReadStatus ReadFunctions ReadJobs ReadConfigurations ReadRollouts \
-                 ReadEnrollments ReadRoutes ReadDeadLetters TestRoutes ReadStreams",
+                 ReadEnrollments ReadRoutes ReadDeadLetters TestRoutes ReadStreams ReadWorkflows",
             ),
             (
                 Principal::ClusterClient { read: false, produce: true, group: None },
