@@ -195,6 +195,14 @@ fn lists_steps(key: &str) -> bool {
     key.eq_ignore_ascii_case("actions") || key.eq_ignore_ascii_case("triggers")
 }
 
+/// Names the restrictions in a workflow's properties that Azure would enforce, if it has any.
+pub fn ignored_access_control(workflow: &str, properties: &Value) -> Option<String> {
+    let rules = &properties["accessControl"];
+    (rules.as_str().is_some() || rules.entries().next().is_some()).then(|| {
+        format!("accessControl of {workflow}: its signed URLs work from any address, and without a token")
+    })
+}
+
 /// Whether `value` is this word, in any case.
 fn is_word(value: &Value, word: &str) -> bool {
     value.as_str().is_some_and(|text| text.trim().eq_ignore_ascii_case(word))
@@ -307,6 +315,7 @@ impl<'a> Reader<'a> {
         } else {
             return self.project.ignored.push(format!("{}, which contains no workflow", root.file));
         };
+        self.project.ignored.extend(ignored_access_control(root.file, &wrapper.value));
         let state = wrapper.value["state"].clone();
         self.add_workflow(Found {
             name: name.to_owned(),

@@ -91,6 +91,7 @@ impl<'a> Deployment<'a, '_> {
         let name = self.value(&resource.get("name"));
         let name = name.as_str().filter(|name| !name.is_empty()).unwrap_or(self.default_name).to_owned();
         let properties = resource.get("properties");
+        self.reader.project.ignored.extend(super::ignored_access_control(&name, &properties.value));
         let (mut given, mut secrets) = (Vec::new(), Object::new());
         let written = properties.get("definition");
         let definition = if written.value.as_object().is_some() {

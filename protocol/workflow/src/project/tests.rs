@@ -258,3 +258,14 @@ proptest! {
         prop_assert!(!project.workflows.is_empty() || !project.problems.is_empty());
     }
 }
+
+#[test]
+fn access_control_is_named_as_ignored() {
+    let resource = r#"{"type": "Microsoft.Logic/workflows", "name": "w", "properties": {
+        "accessControl": {"triggers": {"allowedCallerIpAddresses": []}}, "definition": {"triggers": {}}}}"#;
+    for text in [resource.to_owned(), format!(r#"{{"resources": [{resource}]}}"#)] {
+        let files = [File { path: "w.json".to_owned(), text }];
+        let ignored = read(&files, &Inputs::default()).ignored;
+        assert!(ignored.concat().starts_with("accessControl of w"), "{ignored:?}");
+    }
+}
