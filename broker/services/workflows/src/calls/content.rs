@@ -1,10 +1,30 @@
 //! Converts between the values of workflows and the bodies and headers of HTTP, as Logic Apps does.
 
+use std::io::Read as _;
+
 use bytes::Bytes;
+use flate2::read::MultiGzDecoder;
 use fleetline_expression::{Object, Value};
-use http::header::CONTENT_TYPE;
-use http::{HeaderMap, Response};
+use fleetline_outbound::OutboundError;
+use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
+use http::{HeaderMap, HeaderValue, Response};
 use url::form_urlencoded;
+
+use super::outcome::{Failure, Outcome};
+
+/// A parsed field takes hundreds of bytes of memory, however short its text is.
+pub(crate) const FORM_FIELDS_MAX: usize = 10_000;
+pub(crate) const FORM: &str = "application/x-www-form-urlencoded";
+
+/// A content type in lower case, without its parameters.
+pub(crate) fn media_type(content_type: &str) -> String {
+    content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
+}
+
+/// Whether a [`media_type`] stands for JSON.
+pub(crate) fn is_json(media_type: &str) -> bool {
+    media_type.ends_with("/json") || media_type.ends_with("+json")
+}
 
 /// The body for a value, and its default content type.
 ///
@@ -26,14 +46,52 @@ pub(crate) fn encode(value: &Value) -> Result<(Bytes, Option<String>), String> {
     }
 }
 
+/// Undoes gzip, converts text from ISO 8859-1 to UTF-8, and changes the headers to match, because workflows pass them on.
+/// Returns `None` if the result is larger than `bytes_max`.
+pub(crate) fn unpack(
+    headers: &mut HeaderMap,
+    mut body: Bytes,
+    bytes_max: usize,
+) -> std::io::Result<Option<Bytes>> {
+    let is_gzip = |encoding: &HeaderValue| encoding.as_bytes().eq_ignore_ascii_case(b"gzip");
+    if !body.is_empty() && headers.get(CONTENT_ENCODING).is_some_and(is_gzip) {
+        let mut plain = Vec::new();
+        MultiGzDecoder::new(&body[..]).take(bytes_max as u64 + 1).read_to_end(&mut plain)?;
+        headers.remove(CONTENT_ENCODING);
+        body = plain.into();
+    }
+    // Many servers declare ISO 8859-1 and send UTF-8.
+    if str::from_utf8(&body).is_err()
+        && let Some(content_type) = headers.get_mut(CONTENT_TYPE)
+        && let Some(converted) = latin1_as_utf8(content_type)
+    {
+        *content_type = converted;
+        body = body.iter().copied().map(char::from).collect::<String>().into();
+    }
+    Ok((body.len() <= bytes_max).then_some(body))
+}
+
+/// The content type with the character set UTF-8, if it is that of text or JSON in ISO 8859-1.
+fn latin1_as_utf8(content_type: &HeaderValue) -> Option<HeaderValue> {
+    let text = content_type.to_str().ok()?.to_ascii_lowercase();
+    let charset = text.split(';').find_map(|part| part.trim().strip_prefix("charset="))?;
+    let media_type = media_type(&text);
+    let is_text = is_json(&media_type) || media_type.starts_with("text/");
+    if !is_text || !matches!(charset.trim_matches('"'), "iso-8859-1" | "latin1") {
+        return None;
+    }
+    HeaderValue::try_from(format!("{media_type}; charset=utf-8")).ok()
+}
+
 /// The value of a body, or `None` if it is empty. Malformed JSON becomes text, and text that isn't UTF-8 becomes binary.
+/// A form with too many fields gets no `$formdata`.
 pub(crate) fn decode(content_type: Option<&str>, body: &[u8]) -> Option<Value> {
     if body.is_empty() {
         return None;
     }
     let content_type = content_type.unwrap_or("application/octet-stream");
-    let media_type = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
-    let is_json = media_type.ends_with("/json") || media_type.ends_with("+json");
+    let media_type = media_type(content_type);
+    let is_json = is_json(&media_type);
     if is_json && let Ok(value) = Value::from_json(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body)) {
         return Some(value);
     }
@@ -43,7 +101,7 @@ pub(crate) fn decode(content_type: Option<&str>, body: &[u8]) -> Option<Value> {
         return Some(text.into());
     }
     let mut binary = Value::binary(content_type, body);
-    if media_type == "application/x-www-form-urlencoded" {
+    if media_type == FORM && form_urlencoded::parse(body).nth(FORM_FIELDS_MAX).is_none() {
         let fields = form_urlencoded::parse(body).map(|(key, value)| {
             Value::object([("key", Value::from(&*key)), ("value", Value::from(&*value))])
         });
@@ -63,16 +121,22 @@ pub(crate) fn headers_value(headers: &HeaderMap) -> Value {
 }
 
 /// A response as the outputs of a step.
-pub(super) fn outputs(response: &Response<Bytes>) -> Value {
+pub(super) fn outputs(response: Response<Bytes>, bytes_max: usize) -> Outcome {
+    let (mut head, body) = response.into_parts();
+    let body = unpack(&mut head.headers, body, bytes_max)
+        .map_err(|error| {
+            Failure::permanent("InvalidResponse", format!("the response can't be decompressed: {error}"))
+        })?
+        .ok_or(OutboundError::TooLarge(bytes_max))?;
     let mut outputs = Value::object([
-        ("statusCode", Value::from(response.status().as_u16())),
-        ("headers", headers_value(response.headers())),
+        ("statusCode", Value::from(head.status.as_u16())),
+        ("headers", headers_value(&head.headers)),
     ]);
-    let content_type = response.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
-    if let Some(body) = decode(content_type, response.body()) {
+    let content_type = head.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    if let Some(body) = decode(content_type, &body) {
         outputs.insert("body", body);
     }
-    outputs
+    Ok(outputs)
 }
 
 /// The first of these properties that isn't null. Connectors and their versions have different names for one thing.

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use fleetline_expression::Value;
 use fleetline_functions::Functions;
-use fleetline_outbound::OutboundError;
 use fleetline_types::percent;
 use http::{HeaderMap, Method, Request};
 
@@ -56,8 +55,5 @@ pub(super) async fn call(
         },
     };
     let response = functions.call_http_function(&app, name, request).await;
-    if response.body().len() > RESPONSE_BYTES_MAX {
-        return Err(OutboundError::TooLarge(RESPONSE_BYTES_MAX).into());
-    }
-    Ok(content::outputs(&response))
+    content::outputs(response, RESPONSE_BYTES_MAX)
 }

@@ -25,6 +25,32 @@ fn a_body_is_decoded_by_its_content_type() {
 }
 
 #[test]
+fn a_form_with_too_many_fields_is_not_parsed() {
+    for (fields, parsed) in [(10_000, 10_000), (10_001, 0)] {
+        let form = content::decode(Some(content::FORM), "a&".repeat(fields).as_bytes()).unwrap();
+        assert_eq!(form["$formdata"].items().len(), parsed);
+    }
+}
+
+#[test]
+fn a_response_in_gzip_and_latin1_is_decoded_within_the_limit() {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    std::io::Write::write_all(&mut encoder, b"[\"caf\xe9\"]").unwrap();
+    let packed = encoder.finish().unwrap();
+    let outputs = |body: &[u8], bytes_max| {
+        let head = http::Response::builder()
+            .header("content-encoding", "gzip")
+            .header("content-type", "application/json; charset=ISO-8859-1");
+        content::outputs(head.body(body.to_vec().into()).unwrap(), bytes_max)
+    };
+    let decoded = outputs(&packed, 100).unwrap().to_serde();
+    assert_eq!(decoded["body"], json!(["café"]));
+    assert_eq!(decoded["headers"], json!({ "content-type": "application/json; charset=utf-8" }));
+    assert_eq!(outputs(&packed, 5).unwrap_err().code, "ResponseTooLarge");
+    assert_eq!(outputs(b"plain", 100).unwrap_err().code, "InvalidResponse");
+}
+
+#[test]
 fn a_run_cannot_add_header_lines_or_change_the_framing() {
     let built = |headers| {
         request::from_inputs(

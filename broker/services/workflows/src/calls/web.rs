@@ -94,7 +94,7 @@ impl Web {
 
     async fn send(&self, url: &Url, mut request: Request<Bytes>, scope: Scope) -> Outcome {
         *request.uri_mut() = url.as_str().parse().map_err(|_| OutboundError::InvalidUrl)?;
-        Ok(content::outputs(&self.client.send(request, scope).await?))
+        content::outputs(self.client.send(request, scope).await?, RESPONSE_BYTES_MAX)
     }
 }
 

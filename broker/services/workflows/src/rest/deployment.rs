@@ -7,7 +7,7 @@ use fleetline_expression::{Object, Value};
 use fleetline_hub::http::reply::empty;
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult};
 use fleetline_workflow::mock::{self, Mocks};
-use fleetline_workflow::project::{File, Problem};
+use fleetline_workflow::project::{File, Problem, ignored_access_control};
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
@@ -108,8 +108,13 @@ pub(super) async fn put_workflow(api: Arc<Api>, mut request: RestRequest) -> Res
     }
     let describe = |app: &App, warnings: &[Problem]| {
         let workflow = workflow_in(app, &request)?;
+        if let Some(ignored) = ignored_access_control(&workflow.id, &body["properties"]) {
+            // Azure's SDKs don't show the warnings of the response.
+            tracing::warn!(ignored, "a workflow was saved without its access restrictions");
+        }
+        let warnings = own_warnings(warnings, &request, &body);
         let mut body = workflow_json(app, &workflow, may_read_content(&request));
-        body.insert("warnings", json!(own_problems(warnings, &request)));
+        body.insert("warnings", json!(warnings));
         respond(if existed { StatusCode::OK } else { StatusCode::CREATED }, &body)
     };
     save(&api, edit, describe).await
@@ -128,7 +133,7 @@ pub(super) async fn validate(api: Arc<Api>, mut request: RestRequest) -> RestRes
     if !checked.problems.is_empty() {
         return refuse(&checked.problems);
     }
-    ok(&json!({ "problems": [], "warnings": own_problems(&checked.warnings, &request) }))
+    ok(&json!({ "problems": [], "warnings": own_warnings(&checked.warnings, &request, &body) }))
 }
 
 pub(super) async fn try_draft(api: Arc<Api>, mut request: RestRequest) -> RestResult {
@@ -189,11 +194,21 @@ fn no_content(_: &App, _: &[Problem]) -> RestResult {
     Ok(empty(StatusCode::NO_CONTENT))
 }
 
-/// The problems in the file of the path's workflow.
-fn own_problems<'a>(problems: &'a [Problem], request: &RestRequest) -> Vec<&'a Problem> {
-    let is_own =
-        |(directory, _): (&str, &str)| directory.eq_ignore_ascii_case(request.params.get("workflow"));
-    problems.iter().filter(|problem| problem.file.split_once('/').is_some_and(is_own)).collect()
+/// The warnings about the path's workflow, whose resource is `body`.
+fn own_warnings(all: &[Problem], request: &RestRequest, body: &Value) -> Vec<Problem> {
+    let name = request.params.get("workflow");
+    let is_own = |(directory, _): (&str, &str)| directory.eq_ignore_ascii_case(name);
+    let ignored = ignored_access_control(name, &body["properties"]).map(|what| Problem {
+        file: format!("{name}/workflow.json"),
+        line: 1,
+        step: None,
+        message: format!("ignored: {what}"),
+    });
+    all.iter()
+        .filter(|problem| problem.file.split_once('/').is_some_and(is_own))
+        .cloned()
+        .chain(ignored)
+        .collect()
 }
 
 /// Removing a workflow cancels its live runs. Only an explicit deletion may do that.

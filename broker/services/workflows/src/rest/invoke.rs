@@ -15,7 +15,7 @@ use fleetline_hub::log_limit::LogLimit;
 use fleetline_runs::RunId;
 use fleetline_types::percent;
 use fleetline_workflow::{RequestTrigger, Trigger, TriggerKind};
-use futures::future::try_join_all;
+use futures::future::join_all;
 use http::{Method, StatusCode};
 use serde_json::json;
 use url::form_urlencoded;
@@ -33,13 +33,23 @@ const RESPONSE_HEADERS_MAX: usize = 200;
 const RESPONSE_WAIT: Duration = Duration::from_secs(120);
 /// The events of a batch that are started concurrently.
 const EVENTS_AT_ONCE: usize = 32;
+const EVENTS_MAX: usize = 10_000;
 /// The parts of `/workflows/APP/WORKFLOW/triggers/TRIGGER/invoke` when it is split at slashes.
 const INVOKE_PATH_PARTS: usize = 7;
 /// The query parameters that belong to the signed URL, and not to the caller's data.
 const URL_PARAMETERS: [&str; 5] = ["api-version", "se", "sp", "sv", "sig"];
 /// The headers that a `Response` action can't set, because they describe the connection or affect the hub's whole origin.
-const IGNORED_HEADERS: [&str; 7] =
-    ["connection", "content-length", "keep-alive", "set-cookie", "trailer", "transfer-encoding", "upgrade"];
+const IGNORED_HEADERS: [&str; 9] = [
+    "alt-svc",
+    "connection",
+    "content-length",
+    "keep-alive",
+    "set-cookie",
+    "strict-transport-security",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
 
 /// The app of the path, if it has signed the URL. A caller without a signature can't tell whether the app exists.
 pub(super) async fn verify(
@@ -75,20 +85,22 @@ async fn verify_locally(
 }
 
 pub(super) async fn trigger(api: Arc<Api>, mut request: RestRequest) -> RestResult {
-    static LOG: LogLimit = LogLimit::new();
     let app = verify(&api, &request, Grant::Trigger(request.params.get("trigger"))).await?;
-    let workflow = workflow_in(&app, &request)?;
-    let result = start(&api, &app, &workflow, &mut request).await;
-    if let Err(error) = &result
-        && let Some(suppressed) = LOG.allow((&workflow.id, error.status))
-    {
-        // The error's text can quote the body.
-        tracing::warn!(workflow = workflow.id, client = %request.peer().address, status = %error.status, suppressed, "a request to a workflow has failed");
-    }
-    result
+    start(&api, &app, &mut request).await.inspect_err(|error| log_failure("trigger", &request, error))
 }
 
-async fn start(api: &Api, app: &App, workflow: &Workflow, request: &mut RestRequest) -> RestResult {
+/// Leaves out the error's text, which can quote the body.
+fn log_failure(kind: &str, request: &RestRequest, error: &RestError) {
+    static LOG: LogLimit = LogLimit::new();
+    let workflow = [request.params.get("app"), request.params.get("workflow")].join("/");
+    if let Some(suppressed) = LOG.allow((kind, &workflow, error.status)) {
+        tracing::warn!(workflow, kind, client = %request.peer().address, status = %error.status, suppressed, "a request to a workflow has failed");
+    }
+}
+
+async fn start(api: &Api, app: &App, request: &mut RestRequest) -> RestResult {
+    let workflow = workflow_in(app, request)?;
+    let workflow: &Workflow = &workflow;
     let trigger = workflow.trigger(request.params.get("trigger"))?;
     let accepted = request_trigger(trigger)?;
     if request.method == Method::OPTIONS
@@ -138,24 +150,40 @@ async fn start(api: &Api, app: &App, workflow: &Workflow, request: &mut RestRequ
 }
 
 /// Starts a run for each Event Grid event, with the event's ID as its key, because a sender regroups batches when it retries.
+///
+/// A sender doesn't retry after 400, so an invalid event is reported only when all other events have been started.
 async fn start_each_event(api: &Api, batch: &Start<'_>) -> RestResult {
     let body = &batch.outputs["body"];
-    for events in body.as_array().unwrap_or(std::slice::from_ref(body)).chunks(EVENTS_AT_ONCE) {
+    let events = body.as_array().unwrap_or(std::slice::from_ref(body));
+    if events.len() > EVENTS_MAX {
+        return Err(too_large(format!("a batch can have at most {EVENTS_MAX} events")));
+    }
+    let mut first_invalid = None;
+    for events in events.chunks(EVENTS_AT_ONCE) {
         let mut starts = Vec::new();
         for event in events {
             let mut outputs = batch.outputs.clone();
             if body.as_array().is_some() {
                 outputs.insert("body", vec![event.clone()]);
             }
-            let key =
-                event.get("id").map(|id| format!("{}{id}", event.get("source").unwrap_or(&event["topic"])));
+            let id = event.get("id").filter(|id| !id.to_text().is_empty());
+            let key = id.map(|id| format!("{}{id}", event.get("source").unwrap_or(&event["topic"])));
             starts.push(async move {
                 api.runs.start(Start { outputs: &outputs, key: key.as_deref(), ..*batch }).await
             });
         }
-        try_join_all(starts).await?;
+        for started in join_all(starts).await {
+            match started {
+                Ok(_) => {}
+                Err(EngineError::Invalid(cause)) => first_invalid = first_invalid.or(Some(cause)),
+                Err(error) => return Err(error.into()),
+            }
+        }
     }
-    Ok(empty(StatusCode::ACCEPTED))
+    match first_invalid {
+        Some(cause) => Err(RestError::invalid(format!("only the valid events were accepted: {cause}"))),
+        None => Ok(empty(StatusCode::ACCEPTED)),
+    }
 }
 
 pub(super) async fn poll(api: Arc<Api>, request: RestRequest) -> RestResult {
@@ -170,6 +198,11 @@ pub(super) async fn poll(api: Arc<Api>, request: RestRequest) -> RestResult {
 pub(super) async fn callback(api: Arc<Api>, mut request: RestRequest) -> RestResult {
     let (run, step) = (request.params.get("run"), request.params.get("step"));
     verify(&api, &request, Grant::Callback { run, step }).await?;
+    complete_step(&api, &mut request).await.inspect_err(|error| log_failure("callback", &request, error))
+}
+
+async fn complete_step(api: &Api, request: &mut RestRequest) -> RestResult {
+    let (run, step) = (request.params.get("run"), request.params.get("step"));
     let (run, step) = (run_id(run)?, step.parse().map_err(|_| not_found("step", step))?);
     match approval::visit(&request.method, request.uri.query().unwrap_or_default()) {
         Visit::Page(page) => Ok(page.map(full)),
@@ -184,7 +217,14 @@ pub(super) async fn callback(api: Arc<Api>, mut request: RestRequest) -> RestRes
         // A probe of the URL must not complete the step.
         Visit::Other if matches!(request.method, Method::HEAD | Method::OPTIONS) => Ok(empty(StatusCode::OK)),
         Visit::Other => {
-            let outputs = request_outputs(&mut request, false).await?;
+            let outputs = request_outputs(request, false).await?;
+            // The run would accept these outputs and then fail, although the caller can still send others.
+            outputs.check_size(usize::MAX).map_err(unreadable)?;
+            if outputs.to_json().len() > BODY_BYTES_MAX {
+                return Err(too_large(format!(
+                    "a callback and its headers can have at most {BODY_BYTES_MAX} bytes"
+                )));
+            }
             api.runs.callback(run, step, outputs).await?;
             Ok(empty(StatusCode::OK))
         }
@@ -204,16 +244,30 @@ pub(super) fn request_trigger(trigger: &Trigger) -> Result<&RequestTrigger, Rest
 /// The body as a workflow sees it.
 pub(super) async fn read_content(request: &mut RestRequest) -> Result<Option<Value>, RestError> {
     let bytes = request.read_body(BODY_BYTES_MAX).await?;
+    let bytes = content::unpack(&mut request.headers, bytes, BODY_BYTES_MAX)
+        .map_err(unreadable)?
+        .ok_or_else(|| too_large(format!("the decoded body is larger than {BODY_BYTES_MAX} bytes")))?;
     let content_type = header(request, "content-type");
-    let body = content::decode(content_type, &bytes);
-    // Malformed JSON is decoded as text.
-    if body.as_ref().is_some_and(|body| body.as_str().is_some())
-        && content_type.is_some_and(|name| name.starts_with("application/json"))
-        && let Err(error) = Value::from_json(&bytes)
-    {
-        return Err(RestError::invalid(format!("the body can't be read: {error}")));
+    let media_type = content::media_type(content_type.unwrap_or_default());
+    if content::is_json(&media_type) && !bytes.is_empty() {
+        return Value::from_json(&bytes).map(Some).map_err(unreadable);
     }
-    Ok(body)
+    let Some(body) = content::decode(content_type, &bytes) else { return Ok(None) };
+    if media_type == content::FORM && body.get("$formdata").is_none() {
+        return Err(too_large(format!("a form can have at most {} fields", content::FORM_FIELDS_MAX)));
+    }
+    if body.as_str().is_none() && body.size() > BODY_BYTES_MAX {
+        return Err(too_large(format!("binary content can have at most {BODY_BYTES_MAX} bytes in Base64")));
+    }
+    Ok(Some(body))
+}
+
+fn unreadable(cause: impl std::fmt::Display) -> RestError {
+    RestError::invalid(format!("the body can't be read: {cause}"))
+}
+
+fn too_large(text: String) -> RestError {
+    RestError::new(StatusCode::PAYLOAD_TOO_LARGE, text)
 }
 
 async fn trigger_outputs(request: &mut RestRequest, accepted: &RequestTrigger) -> Result<Value, RestError> {
