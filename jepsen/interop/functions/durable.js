@@ -256,6 +256,25 @@ test(
   'tiers/node',
 );
 
+test(
+  'functions.node.durable_restore',
+  async () => {
+    const app = await App.deployed('node');
+    for (const id of ['kept', 'stopped']) bodyOf(await app.api('POST', `orchestrators/approval/${id}`, { ms: MONTH_MS }), 202);
+    const place = commonFolder();
+    await runner('fleetline', { arguments: ['backup', 'create', place] });
+    await runner('lose_all', { place, resumes: false });
+    await app.useNode(0);
+    bodyOf(await app.api('POST', 'instances/kept/raiseEvent/answer', 1), 503, /paused/);
+    bodyOf(await app.api('POST', 'instances/stopped/terminate'), 202);
+    await app.outputOf('stopped', 'Terminated');
+    await runner('fleetline', { arguments: ['cluster', 'resume'] });
+    bodyOf(await app.api('POST', 'instances/kept/raiseEvent/answer', 2), 202);
+    assert.strictEqual(await app.outputOf('kept'), 2);
+  },
+  'tiers/restored',
+);
+
 /**
  * Starts an instance whose child is in the middle of an activity, and which has an event that it hasn't read yet.
  * @param {App} app

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_functions::workflow_api::{DurableApi, DurableRequest, ManagementUrls};
 use fleetline_hub::http::reply::{JSON, header_value};
+use fleetline_hub::outbound::is_paused;
 use fleetline_runs::{RunId, RunStatus};
 use futures::{StreamExt, stream};
 use http::{Response, StatusCode};
@@ -157,7 +158,13 @@ impl Handler<'_> {
     }
 
     async fn signal(&self, id: &str, signal: Signal) -> Answer {
-        self.durable.instances.signal(&self.request.app, id, &signal).await?;
+        let Durable { cluster, instances, .. } = self.durable;
+        if matches!(signal, Signal::Terminate(_)) && is_paused(&**cluster) {
+            // A restored hub accepts no signals, but an instance must be stoppable before it repeats its activities.
+            instances.engine.cancel(instances.find(&self.request.app, id).await?).await?;
+        } else {
+            instances.signal(&self.request.app, id, &signal).await?;
+        }
         let mut response = Response::default();
         *response.status_mut() = StatusCode::ACCEPTED;
         Ok(response)
