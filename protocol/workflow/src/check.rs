@@ -4,6 +4,7 @@
 
 mod actions;
 mod connections;
+mod fields;
 mod references;
 mod triggers;
 

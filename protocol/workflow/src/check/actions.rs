@@ -3,7 +3,7 @@
 
 use fleetline_expression::Value;
 
-use super::{Subject, check_name};
+use super::{Subject, check_name, fields};
 use crate::catalog::{ACTIONS, StepType, is_computed};
 use crate::limits::duration;
 use crate::plan::action::{Action, Change, Kind};
@@ -16,6 +16,7 @@ pub(super) fn check(subject: &Subject<'_>, notes: &mut Notes) {
     for (position, action) in subject.plan.actions.iter().enumerate() {
         check_name(&action.name, &action.place, notes);
         let Some(step_type) = StepType::find(ACTIONS, action.type_name) else { continue };
+        fields::check_action(step_type.name, &action.source, &action.place, notes);
         let invalid = step_type.check(&action.source);
         if invalid.is_empty() {
             check_values(subject, action, notes);
@@ -126,6 +127,15 @@ fn check_requests(subject: &Subject<'_>, action: &Action, outside: &Outside, not
                 message = "the URL from a setting or secure parameter is invalid, or is not allowed".into();
             }
             notes.problem(&action.place.field("inputs.uri"), message);
+        } else if url.is_some_and(|url| !has_http_scheme(url)) {
+            // A placeholder is enough for a run on mocks.
+            let message = "the URL doesn't start with http:// or https://, so it can't be deployed";
+            notes.warning(&action.place.field("inputs.uri"), message);
         }
     }
+}
+
+fn has_http_scheme(url: &str) -> bool {
+    let (scheme, _) = url.trim_start().split_once(':').unwrap_or_default();
+    ["http", "https"].iter().any(|known| known.eq_ignore_ascii_case(scheme))
 }

@@ -3,7 +3,7 @@
 use fleetline_expression::{Source, Template, Value};
 
 use super::connections::{Use, check_parameters, is_hub_step};
-use super::{Subject, check_name, references};
+use super::{Subject, check_name, fields, references};
 use crate::call::Target;
 use crate::catalog::{StepType, TRIGGERS};
 use crate::connectors::{HubAction, HubTrigger, Served, Usage};
@@ -124,9 +124,14 @@ impl Reader<'_> {
         };
         let found = StepType::find(TRIGGERS, name).ok_or_else(|| match name {
             "" => "a trigger must be an object with a type".to_owned(),
+            _ if name.eq_ignore_ascii_case("Http") => {
+                "triggers of type Http are not supported; poll with a Recurrence trigger and an Http action"
+                    .to_owned()
+            }
             _ => format!("triggers of type {name} are not supported; use Request, Recurrence or a connector"),
         });
         let step_type = self.parser.accept("type", found)?;
+        fields::check_trigger(step_type.name, self.source, self.parser.place, self.parser.notes);
         let invalid = step_type.check(self.source);
         for (field, message) in &invalid {
             self.parser.problem(field, message);

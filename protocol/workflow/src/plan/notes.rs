@@ -91,7 +91,11 @@ impl<'a> Parser<'a> {
 
     /// A missing condition is not reported here, but as a missing field.
     pub fn condition(&mut self, field: &'static str, value: &Value) -> Template {
+        let is_text = |text: &str| !text.starts_with('@') || text.starts_with("@{") || text.starts_with("@@");
         if value.is_null() {
+            Template::default()
+        } else if value.as_str().is_some_and(is_text) {
+            self.problem(field, "this condition is text, not a boolean; start it with @ and use no braces, as in @equals(1, 1)");
             Template::default()
         } else {
             self.keep(field, value, Template::parse_condition(value))

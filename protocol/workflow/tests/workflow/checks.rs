@@ -81,6 +81,21 @@ fn each_mistake_in_an_action_gives_one_problem() {
         (managed("'mail'", "get", "/v3/Mail"), "smtp can't do \"get /v3/Mail\""),
         (hub("reboot", json!({})), "iotHub has no action reboot"),
         (hub("getTwin", json!({})), "deviceId"),
+        (with(ok(), "conditions", json!([{ "dependsOn": "Other" }])), "use runAfter instead of dependsOn"),
+        (with(ok(), "run_after", json!({})), "unknown field run_after; did you mean runAfter?"),
+        (with(http(), "retryPolicy.type", "none"), "did you mean inputs.retryPolicy?"),
+        (with(http(), "timeout", "PT1M"), "did you mean limit.timeout?"),
+        (with(http(), "inputs.header.a", "b"), "did you mean inputs.headers?"),
+        (with(http(), "runtimeConfiguration.securData", json!({})), "runtimeConfiguration.secureData?"),
+        (json!({ "type": "If", "expression": "@true", "else": { "Inner": ok() } }), "into else.actions"),
+        (
+            json!({ "type": "Switch", "expression": "a", "cases": { "A": { "case": "a", "Inner": ok() } } }),
+            "into cases.A.actions",
+        ),
+        (json!({ "type": "If", "expression": "@{equals(1, 1)}" }), "this condition is text"),
+        (until("equals(1, 1)", json!({})), "this condition is text"),
+        (with(ok(), "runtimeConfiguration.secureData.properties", json!(["input"])), "secureData.properties"),
+        (with(ok(), "runtimeConfiguration.secureData", true), "secureData.properties"),
         (nested, "more than 16 levels"),
         (many, "more than 500 actions"),
     ] {
@@ -99,7 +114,10 @@ fn each_mistake_in_a_trigger_gives_one_problem() {
         (with(request(), "splitOn", "@triggerBody()"), "can't be used with splitOn"),
         (with(request(), "conditions", json!(["@true"])), "objects with an expression"),
         (with(request(), "conditions", json!([{ "expression": "@variables('v')" }])), "a trigger can't read"),
-        (http(), "Start: triggers of type Http are not supported"),
+        (with(request(), "conditions", json!([{ "expression": "less(1, 2)" }])), "this condition is text"),
+        (with(request(), "condition", json!([])), "did you mean conditions?"),
+        (with(request(), "inputs.splitOn", "@triggerBody()"), "did you mean splitOn?"),
+        (http(), "Start: triggers of type Http are not supported; poll with a Recurrence"),
         (hub("mqttMessage", json!({ "topic": "a/#/b" })), "not a topic filter"),
         (hub("telemetry", json!({ "oneRunPerDevice": "yes" })), "true or false"),
     ] {
@@ -112,6 +130,7 @@ fn likely_mistakes_give_warnings() {
     for (trigger, action, expected) in [
         (request(), with(http(), "inputs.method", "MERGE"), "not a standard HTTP method"),
         (request(), with(http(), "inputs.uri", ""), "the URL is empty"),
+        (request(), with(ok(), "color", "red"), "the unknown field color is ignored"),
         (
             request(),
             compose("@{outputs('Check')}@{outputs('Other')}"),
@@ -130,6 +149,24 @@ fn likely_mistakes_give_warnings() {
         assert_eq!(checked.problems, []);
         assert_only(&checked.warnings, expected);
     }
+}
+
+#[test]
+fn the_fields_that_designers_add_are_accepted() {
+    let action =
+        json!({ "Type": "Compose", "inputs": { "runAfter": 1 }, "conditions": [], "metadata": { "id": 1 } });
+    let checked = deploy(with(request(), "description", "Orders"), action);
+    assert_eq!((checked.problems, checked.warnings), (vec![], vec![]));
+}
+
+#[test]
+fn a_url_without_a_scheme_gives_a_warning_without_a_hub() {
+    let source =
+        definition(json!({ "Bad": with(http(), "inputs.uri", "erp.invalid/orders"), "Good": http() }));
+    assert_only(
+        &check_text(&source.to_string(), &offline()).warnings,
+        "Bad: the URL doesn't start with http",
+    );
 }
 
 #[test]
