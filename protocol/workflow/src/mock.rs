@@ -14,6 +14,7 @@ use crate::limits::{JOURNAL_BYTES_MAX, MOCK_OPERATIONS_MAX, duration, number};
 use crate::plan::notes::suggestion;
 use crate::run::{Input, Run, Turn};
 use crate::step::{Failure, StepId};
+use crate::trigger::TriggerKind;
 
 /// The name of the mock for all actions that have no mock of their own.
 const ANY_ACTION: &str = "*";
@@ -177,6 +178,11 @@ pub fn run(
 ) -> Result<Vec<MockRun>, String> {
     mocks.check(workflow)?;
     let trigger = workflow.triggers.first().ok_or("the workflow has no trigger")?;
+    if let TriggerKind::Request(request) = &trigger.kind {
+        request
+            .validate(&trigger_outputs["body"])
+            .map_err(|error| format!("the trigger refuses this input: {error}"))?;
+    }
     let host = &mut VirtualHost::new(workflow, now_ms);
     let (mut runs, mut bytes) = (Vec::new(), 0);
     for firing in trigger.fire(&workflow.plan, trigger_outputs, host)? {

@@ -1,6 +1,6 @@
 //! Which runs a trigger starts, and which requests it accepts.
 
-use fleetline_workflow::mock::VirtualHost;
+use fleetline_workflow::mock::{self, VirtualHost};
 use fleetline_workflow::{Concurrency, TriggerKind, Workflow};
 use serde_json::{Value as Json, json};
 
@@ -48,6 +48,15 @@ fn a_request_trigger_matches_its_path_and_schema() {
         assert_eq!(request.match_path(path), None);
     }
     assert_eq!([json!(1), json!("1")].map(|body| request.validate(&body.into()).is_ok()), [true, false]);
+}
+
+#[test]
+fn a_run_on_mocks_validates_the_request() {
+    let workflow = triggered_by(json!({ "type": "Request", "operationOptions": "EnableSchemaValidation",
+        "inputs": { "schema": { "type": "integer" } } }));
+    let run = |body: Json| mock::run(&workflow, json!({ "body": body }).into(), &mocks(json!({})), START_MS);
+    assert_eq!(run(json!(1)).unwrap().len(), 1);
+    assert!(run(json!("1")).unwrap_err().contains("the trigger refuses this input"));
 }
 
 #[test]
