@@ -73,7 +73,8 @@ fn with_stack<T: Send>(levels: usize, work: impl FnOnce() -> Result<T, String> +
     if levels == 0 {
         return work();
     }
-    let builder = std::thread::Builder::new().stack_size(STACK_BYTES_MIN + levels * STACK_BYTES_PER_LEVEL);
+    let builder = std::thread::Builder::new(); // tidy: joined at once, so nothing runs concurrently
+    let builder = builder.stack_size(STACK_BYTES_MIN + levels * STACK_BYTES_PER_LEVEL);
     std::thread::scope(|scope| match builder.spawn_scoped(scope, work) {
         Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
         Err(error) => Err(format!("a thread for the schema can't be started: {error}")),
