@@ -357,8 +357,12 @@ impl<'a> Edit<'a> {
         let mut before = std::mem::take(&mut self.manifest.workflows);
         for file in &project.workflows {
             let triggers = hash_of_triggers(&file.definition);
-            let new = WorkflowState { enabled: true, since_ms: now_ms, from_ms, triggers };
-            let mut state = before.remove(&file.name).unwrap_or(new);
+            let mut state = before.remove(&file.name).unwrap_or_else(|| {
+                let mut random = [0; 4];
+                self.apps.cluster.devices().random(&mut random);
+                let incarnation = u32::from_le_bytes(random);
+                WorkflowState { enabled: true, since_ms: now_ms, from_ms, triggers, incarnation }
+            });
             if state.triggers != triggers {
                 state.triggers = triggers;
                 state.restart(now_ms, from_ms);

@@ -54,6 +54,8 @@ pub(crate) struct WorkflowState {
     pub(crate) from_ms: Option<u64>,
     /// A hash of the types and schedules of the triggers.
     pub(super) triggers: u32,
+    /// A random number that distinguishes the workflow from a deleted workflow with the same name.
+    pub(crate) incarnation: u32,
 }
 
 impl WorkflowState {

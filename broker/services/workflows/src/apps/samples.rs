@@ -18,6 +18,7 @@ pub(crate) const SETTINGS: &[(&str, &str)] = &[(
     concat!(
         r#"{"versions":[{"version":3,"package":{"id":"aa-01","sha256":"aa","size":7},"atMs":5}],"active":3,"#,
         r#""connections":{"forms":{"kind":"request"}},"settings":{"SITE":"north"},"secrets":{"order":{"token":"t"}},"#,
-        r#""workflows":{"order":{"enabled":true,"sinceMs":5,"fromMs":4,"triggers":6}},"keys":{"primary":"p","secondary":"s"}}"#,
+        r#""workflows":{"order":{"enabled":true,"sinceMs":5,"fromMs":4,"triggers":6,"incarnation":8}},"#,
+        r#""keys":{"primary":"p","secondary":"s"}}"#,
     ),
 )];

@@ -88,6 +88,7 @@ impl ChildCall {
         let start = StartRequest {
             workflow: workflow.id.clone(),
             version: context.app.version,
+            incarnation: workflow.state.incarnation,
             trigger: trigger.name.clone(),
             input: outputs.to_json().into(),
             key,

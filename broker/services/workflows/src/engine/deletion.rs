@@ -1,4 +1,5 @@
 //! Cancels the live runs of deleted workflows, and deletes their trigger state. Their history is left to retention.
+//! A workflow that is created again under the same name is another incarnation, and doesn't inherit the live runs.
 //!
 //! Invariant: a workflow counts as deleted only when the control group confirms it, because a node's catalog can lag.
 
@@ -7,13 +8,13 @@ use std::time::Duration;
 
 use fleetline_runs::{RunFilter, RunStatus};
 use futures::future::join_all;
-use tokio::time::timeout;
+use tokio::time::sleep;
 
 use super::commits::Submission;
 use super::messages::EngineError;
-use super::partition::{Message, Partition, changed, received, until_read};
+use super::partition::{Message, Partition, TriggerUpdate, changed, received, until_read};
 use super::run::ask;
-use super::stored::has_own_decider;
+use super::stored::{Detail, has_own_decider};
 
 const CANCELS_AT_ONCE: u32 = 32;
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -42,34 +43,64 @@ pub(super) async fn run(partition: Arc<Partition>) {
         used.dedup();
         let mut is_done = true;
         for workflow in used {
-            if !has_own_decider(&workflow) && partition.resources.known(&workflow).is_none() {
+            if !has_own_decider(&workflow) && looks_deleted(&partition, &workflow) {
                 is_done &= clear(&partition, workflow).await == Ok(true);
             }
         }
-        if is_done {
-            changed(&mut catalog).await;
-        } else {
-            let _ = timeout(RETRY_DELAY, changed(&mut catalog)).await;
+        tokio::select! {
+            biased;
+            () = changed(&mut catalog) => {}
+            () = partition.incarnation_added.notified() => {}
+            () = sleep(RETRY_DELAY), if !is_done => {}
         }
     }
 }
 
-/// Returns whether nothing is left to do for the workflow.
-async fn clear(partition: &Arc<Partition>, workflow: String) -> Result<bool, EngineError> {
+/// Whether this node's catalog lacks the workflow, or an incarnation of it that has started runs.
+fn looks_deleted(partition: &Partition, workflow: &str) -> bool {
+    let Some(known) = partition.resources.known(workflow) else { return true };
+    partition
+        .state
+        .lock()
+        .workflow(workflow)
+        .triggers
+        .incarnations
+        .iter()
+        .any(|other| *other != known.incarnation())
+}
+
+/// Cancels the live runs of deleted incarnations.
+async fn retire(partition: &Arc<Partition>, workflow: &str, deleted: &[u32]) -> Result<(), EngineError> {
+    partition.state.lock().workflow(workflow).retiring = deleted.to_vec();
+    // The list must include the runs whose first commit is in flight.
+    received(partition.submit(Submission::default())).await;
     let statuses = RunStatus::LIVE.map(i32::from).to_vec();
     let mut filter =
-        RunFilter { workflow: workflow.clone(), statuses, limit: CANCELS_AT_ONCE, ..RunFilter::default() };
+        RunFilter { workflow: workflow.to_owned(), statuses, limit: CANCELS_AT_ONCE, ..RunFilter::default() };
     loop {
-        // The list comes before the confirmation, so it has no run of a workflow that is deployed again.
-        let (live, next) = partition.runs.list(filter.clone()).await?;
-        if partition.resources.confirmed(&workflow).await?.is_some() {
-            return Ok(true);
-        }
+        let (mut live, next) = partition.runs.list(filter.clone()).await?;
+        live.retain(|head| deleted.contains(&Detail::of(head).incarnation));
         join_all(live.iter().map(|head| ask(partition, head, Message::Cancel))).await;
         if next.is_none() {
             break;
         }
         filter.before = next;
+    }
+    received(partition.submit_with(Submission::default(), workflow, TriggerUpdate::Retired)).await;
+    Ok(())
+}
+
+/// Returns whether nothing is left to do for the workflow.
+async fn clear(partition: &Arc<Partition>, workflow: String) -> Result<bool, EngineError> {
+    // These are read before the confirmation, so none of them is newer than the confirmed incarnation.
+    let mut deleted = partition.state.lock().workflow(&workflow).triggers.incarnations.clone();
+    let current = partition.resources.confirmed(&workflow).await?.map(|deployed| deployed.incarnation());
+    deleted.retain(|incarnation| Some(*incarnation) != current);
+    if !deleted.is_empty() {
+        retire(partition, &workflow, &deleted).await?;
+    }
+    if current.is_some() {
+        return Ok(!looks_deleted(partition, &workflow));
     }
     let receipt = {
         let mut state = partition.state.lock();

@@ -15,7 +15,7 @@ use fleetline_hub::devices::runs::Runs;
 use fleetline_runs::{RunFilter, RunHead, RunId};
 use fleetline_runtime::leader::leading_term;
 use fleetline_types::{Backoff, PartitionId, partition_of_key};
-use fleetline_workflow::{Plan, StepId};
+use fleetline_workflow::{Plan, StepId, TriggerKind};
 use futures::future::join_all;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -39,7 +39,7 @@ pub(crate) struct Start<'a> {
     pub(crate) trigger: &'a str,
     /// The trigger's outputs. The leader evaluates conditions and `splitOn`.
     pub(crate) outputs: &'a Value,
-    /// An idempotency key. A repetition returns the first run and its response.
+    /// An idempotency key. A repetition for the same trigger returns the first run and its response.
     pub(crate) key: Option<&'a str>,
     /// How long to wait for the run's response. Zero returns as soon as the run is stored.
     pub(crate) wait: Duration,
@@ -131,16 +131,40 @@ impl Handle {
         let request = StartRequest {
             workflow: start.workflow.id.clone(),
             version: start.app.version,
+            incarnation: start.workflow.state.incarnation,
             trigger: start.trigger.to_owned(),
             input: start.outputs.to_json().into(),
-            key: start.key.map(|key| format!("request:{key}")).unwrap_or_default(),
+            key: start
+                .key
+                .map(|key| format!("request:{}:{key}", start.trigger.to_ascii_lowercase()))
+                .unwrap_or_default(),
             ..StartRequest::default()
         };
-        let partition = self
-            .limited_partition(start.workflow)
-            .or_else(|| start.key.map(|key| self.key_partition(&request.workflow, key)))
-            .unwrap_or_else(|| self.any_partition());
+        let partition = match start.key {
+            Some(key) => self.keyed_partition(&start, key, &request.key).await?,
+            None => self.limited_partition(start.workflow).unwrap_or_else(|| self.any_partition()),
+        };
         self.start_in(partition, request, start.wait).await
+    }
+
+    /// The partition of a request with a key. A deployment that adds or removes a concurrency limit moves the keys, so
+    /// an earlier version may have started the key's run elsewhere.
+    async fn keyed_partition(
+        &self,
+        start: &Start<'_>,
+        key: &str,
+        stored_key: &str,
+    ) -> Result<PartitionId, EngineError> {
+        check_size("the key", stored_key.len(), KEY_BYTES_MAX)?;
+        let workflow = &start.workflow.id;
+        let of_key = self.key_partition(workflow, key);
+        let (current, other) = match self.limited_partition(start.workflow) {
+            Some(limited) => (limited, of_key),
+            None => (of_key, self.home_partition(workflow)),
+        };
+        let may_have_moved = current != other && start.app.manifest.versions.len() > 1;
+        let has_moved = may_have_moved && self.runs(other).by_key(workflow, stored_key).await?.is_some();
+        Ok(if has_moved { other } else { current })
     }
 
     /// Starts the current version with the trigger of `run`. With `from_action`, it keeps the old run's plan and its
@@ -156,11 +180,19 @@ impl Handle {
         let request = StartRequest {
             workflow: workflow.id.clone(),
             version: app.version,
+            incarnation: workflow.state.incarnation,
             resubmit: Some(run),
             from_action: from_action.map(str::to_owned),
             ..StartRequest::default()
         };
-        Ok(self.start_in(run.partition(), request, Duration::ZERO).await?.runs)
+        // The concurrency limit of a stream trigger holds for each partition.
+        let reads_stream = workflow
+            .compiled
+            .triggers
+            .iter()
+            .any(|trigger| matches!(trigger.kind, TriggerKind::Hub { .. } | TriggerKind::Stream { .. }));
+        let partition = self.limited_partition(workflow).filter(|_| !reads_stream).unwrap_or(run.partition());
+        Ok(self.start_in(partition, request, Duration::ZERO).await?.runs)
     }
 
     /// Starts a run of the `Decider`. It replaces an ended run with this key, and is a `Conflict` while one is live.

@@ -262,7 +262,12 @@ fn check_changes(changes: &[Op]) -> Result<(), String> {
 impl Execution for Interpreter {
     fn turn(&mut self, now_ms: u64, inputs: Vec<Input>) -> Decision {
         // Connections and secrets are read when they are used.
-        self.deployed = self.resources.known(&self.workflow).or(self.deployed.take());
+        if let Some(deployed) = &mut self.deployed
+            && let Some(known) = self.resources.known(&self.workflow)
+            && known.incarnation() == deployed.incarnation()
+        {
+            *deployed = known;
+        }
         let mut decision = Decision::default();
         let inputs = self.accept(now_ms, inputs, &mut decision);
         let turn = self.run.turn(inputs, &mut TurnHost::new(&self.resources, self.deployed.as_ref(), now_ms));

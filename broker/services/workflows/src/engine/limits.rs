@@ -16,8 +16,12 @@ use super::decider::{Payload, Work};
 const CALLS_MAX: usize = 1024;
 const CALLS_PER_HOST_MAX: usize = 64;
 const CALL_BYTES_MAX: usize = 64 << 20;
+/// A call counts towards its host's limit once for each such size, so one host gets at most a quarter of the bytes.
+const HOST_PERMIT_BYTES: usize = CALL_BYTES_MAX / 4 / CALLS_PER_HOST_MAX;
 /// An estimate of the task, mailbox and bookkeeping of a run in memory.
 const RUN_OVERHEAD_BYTES: usize = 16 << 10;
+/// The shortest pause of a looping run.
+pub(super) const PAUSE_MIN: Duration = Duration::from_millis(20);
 
 /// The limits that tests lower.
 #[derive(Clone, Copy)]
@@ -118,14 +122,21 @@ impl Lease {
     }
 
     /// When a looping run may continue after a turn that took `cost`. The pauses of a workflow's runs add up, so
-    /// together they use about a tenth of a thread. That also limits their writes to the log that devices use.
+    /// together they use a small part of a thread. That also limits their writes to the log that devices use.
     pub(super) fn pace(&self, cost: Duration) -> Instant {
-        let pause = (cost * 9).clamp(Duration::from_millis(20), Duration::from_millis(200));
+        let pause = pause_after(cost);
         let now = Instant::now();
         let mut usage = self.memory.usage.lock();
         let until = &mut usage.workflows.entry(self.workflow.clone()).or_default().paused_until;
         *until.insert(until.map_or(now, |until| until.max(now)) + pause)
     }
+}
+
+/// Loops get 2% of the time, because a larger share can show in the 99th percentile of the devices' latency. Slow turns
+/// get a tenth, so that a loop still proceeds on an overloaded node.
+pub(super) fn pause_after(cost: Duration) -> Duration {
+    let after_slow_turn = (cost * 9).min(Duration::from_millis(200));
+    (cost * 49).clamp(PAUSE_MIN, Duration::from_millis(100)).max(after_slow_turn)
 }
 
 impl Drop for Lease {
@@ -176,7 +187,8 @@ impl CallLimits {
         let waiting = Counted::new(&self.waiting);
         // The host comes first, so that the queue of a slow host holds no shared permits.
         let host = self.host(host);
-        let _host = host.acquire().await;
+        let permits = work.bytes.div_ceil(HOST_PERMIT_BYTES).clamp(1, CALLS_PER_HOST_MAX);
+        let _host = host.acquire_many(permits as u32).await;
         let _call = self.calls.acquire().await;
         let _bytes = self.bytes.acquire_many(work.bytes.min(CALL_BYTES_MAX) as u32).await;
         drop(waiting);

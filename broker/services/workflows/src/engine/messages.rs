@@ -127,6 +127,9 @@ pub(super) struct StartRequest {
     /// The number of the new run's ancestors.
     #[prost(uint32, tag = "9")]
     pub(super) depth: u32,
+    /// The workflow's incarnation on the calling node. An app that is created again reuses its version numbers.
+    #[prost(uint32, tag = "10")]
+    pub(super) incarnation: u32,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -42,9 +42,16 @@ pub(super) enum Message {
 
 /// A change of a workflow's stored [`Triggers`].
 pub(super) enum TriggerUpdate {
-    Stream { since_ms: Option<u64> },
-    Tick { trigger: String, at_ms: i64 },
+    Stream {
+        since_ms: Option<u64>,
+    },
+    Tick {
+        trigger: String,
+        at_ms: i64,
+    },
     Clock,
+    /// The runs of [`WorkflowState::retiring`] have ended.
+    Retired,
 }
 
 pub(super) struct Partition {
@@ -57,6 +64,8 @@ pub(super) struct Partition {
     pub(super) state: Mutex<State>,
     /// Notified when [`State::next_due_ms`] becomes earlier, or a backlog begins.
     pub(super) timers_changed: Notify,
+    /// Notified when an incarnation of a workflow starts its first run.
+    pub(super) incarnation_added: Notify,
     /// Changes when a run has ended.
     pub(super) ended: watch::Sender<()>,
     /// Changes when an entry leaves [`State::locked_keys`].
@@ -94,12 +103,18 @@ pub(super) struct WorkflowState {
     pub(super) waiting: VecDeque<(RunId, u32)>,
     /// The trigger state, including changes that are submitted but not yet committed.
     pub(super) triggers: Triggers,
+    /// The deleted incarnations whose runs are being cancelled. One that starts another run is removed from the list.
+    pub(super) retiring: Vec<u32>,
     /// The next record for its stream trigger.
     pub(super) position: Option<Offset>,
     pub(super) report: TriggerReport,
 }
 
 impl WorkflowState {
+    fn stored_triggers(&self, workflow: &str) -> TriggerState {
+        TriggerState { workflow: workflow.to_owned(), state: self.triggers.encode_to_vec().into() }
+    }
+
     pub(super) fn running(&self) -> u64 {
         self.live.saturating_sub(self.waiting.len() as u64)
     }
@@ -153,6 +168,7 @@ impl Partition {
             clock: (state.workflow(CLOCK_ROW).triggers.history_clock_s, Instant::now()),
             state: Mutex::new(state),
             timers_changed: Notify::new(),
+            incarnation_added: Notify::new(),
             ended: watch::Sender::new(()),
             key_unlocked: watch::Sender::new(()),
             is_disk_full: committer.is_disk_full.clone(),
@@ -216,14 +232,48 @@ impl Partition {
     ) -> oneshot::Receiver<()> {
         // The lock keeps the submissions in the order of their updates.
         let mut state = self.state.lock();
-        let triggers = &mut state.workflow(workflow).triggers;
+        let state = state.workflow(workflow);
+        self.update_triggers(state, update);
+        self.submit(Submission { triggers: Some(state.stored_triggers(workflow)), ..submission })
+    }
+
+    /// Submits the first turns of runs, and records their workflow's incarnation in the same entry.
+    pub(super) fn submit_start(
+        &self,
+        submission: Submission,
+        workflow: &str,
+        incarnation: Option<u32>,
+        update: Option<TriggerUpdate>,
+    ) -> oneshot::Receiver<()> {
+        let mut state = self.state.lock();
+        let state = state.workflow(workflow);
+        state.retiring.retain(|retiring| Some(*retiring) != incarnation);
+        let added = incarnation.filter(|incarnation| !state.triggers.incarnations.contains(incarnation));
+        let has_changed = added.is_some() || update.is_some();
+        if let Some(added) = added {
+            state.triggers.incarnations.push(added);
+            self.incarnation_added.notify_one();
+        }
+        if let Some(update) = update {
+            self.update_triggers(state, update);
+        }
+        self.submit(Submission {
+            triggers: has_changed.then(|| state.stored_triggers(workflow)),
+            ..submission
+        })
+    }
+
+    fn update_triggers(&self, state: &mut WorkflowState, update: TriggerUpdate) {
+        let triggers = &mut state.triggers;
         match update {
             TriggerUpdate::Stream { since_ms } => triggers.stream_since_ms = since_ms,
             TriggerUpdate::Tick { trigger, at_ms } => triggers.ticks.extend([(trigger, at_ms)]),
             TriggerUpdate::Clock => triggers.history_clock_s = self.history_clock_s(),
+            TriggerUpdate::Retired => {
+                let retired = std::mem::take(&mut state.retiring);
+                triggers.incarnations.retain(|incarnation| !retired.contains(incarnation));
+            }
         }
-        let triggers = TriggerState { workflow: workflow.to_owned(), state: triggers.encode_to_vec().into() };
-        self.submit(Submission { triggers: Some(triggers), ..submission })
     }
 
     /// Makes the timers read the due index at `due_ms`.

@@ -11,6 +11,8 @@ pub(super) enum Bug {
     MethodIsSentTwice,
     TickStartsTwoRuns,
     RetentionTakesLiveRun,
+    /// Only apply can delete a plan, so this bug hides each plan that isn't its workflow's newest.
+    RetentionTakesPlan,
     RestoredRunContinues,
 }
 

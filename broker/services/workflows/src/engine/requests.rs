@@ -153,10 +153,13 @@ async fn instance(partition: &Arc<Partition>, request: StartRequest) -> Result<N
 
 async fn enabled(partition: &Partition, request: &StartRequest) -> Result<Deployed, EngineError> {
     let name = &request.workflow;
-    let deployed = match partition.resources.known(name) {
-        Some(known) if known.app.version == request.version && known.workflow.state.enabled => Some(known),
-        _ => Box::pin(partition.resources.confirmed(name)).await?,
-    };
+    let deployed =
+        match partition.resources.known(name).filter(|known| known.incarnation() == request.incarnation) {
+            Some(known) if known.app.version == request.version && known.workflow.state.enabled => {
+                Some(known)
+            }
+            _ => Box::pin(partition.resources.confirmed(name)).await?,
+        };
     match deployed {
         Some(deployed) if deployed.workflow.state.enabled => Ok(deployed),
         Some(_) => Err(EngineError::Conflict(format!("workflow {name} is disabled"))),

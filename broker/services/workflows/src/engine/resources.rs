@@ -46,6 +46,11 @@ pub(super) struct Deployed {
 }
 
 impl Deployed {
+    /// Changes when the workflow is deleted and created again.
+    pub(super) fn incarnation(&self) -> u32 {
+        self.workflow.state.incarnation
+    }
+
     fn find(app: Arc<App>, id: &str) -> Option<Deployed> {
         let workflow = app.workflows.values().find(|workflow| workflow.id == id)?.clone();
         Some(Deployed { app, workflow })

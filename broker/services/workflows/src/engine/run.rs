@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use fleetline_runs::{RunHead, RunId, RunStatus};
 use futures::FutureExt;
 use tokio::sync::{mpsc, oneshot};
@@ -17,10 +18,11 @@ use super::commits::{Replies, Submission};
 use super::compute::isolated;
 use super::decider::{Execution, Input, Payload, Work};
 use super::interpreter::Interpreter;
-use super::limits::Lease;
+use super::limits::{Lease, PAUSE_MIN};
 use super::messages::{EngineError, Operation};
 use super::partition::{Ack, Message, Partition, State, received, until_read};
 use super::planted::Bug;
+use super::resources::Deployed;
 use super::stored::{self, Detail};
 use super::turn::{Cause, Run, Taken};
 
@@ -33,6 +35,8 @@ pub(super) const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const UNPACED_TURNS: u32 = 32;
 /// A turn that has used up its budget of steps or time counts as this many turns.
 const FULL_TURN_WEIGHT: u32 = 16;
+/// A run whose calls end quickly is paced once it is this far ahead of one turn for each [`PAUSE_MIN`].
+const UNPACED_LEAD: Duration = Duration::from_secs(2);
 
 pub(super) type Mailbox = mpsc::UnboundedReceiver<Message>;
 
@@ -132,6 +136,8 @@ pub(super) struct RunTask {
     cancelled: Option<Ack>,
     /// The weighted number of turns since the run last waited.
     streak: u32,
+    /// Grows by [`PAUSE_MIN`] with each turn for results of calls, and shrinks by the time that the run waits.
+    lead: Duration,
     /// The compute time of the last turn.
     pub(super) cost: Duration,
 }
@@ -150,6 +156,7 @@ impl RunTask {
             signalled: None,
             cancelled: None,
             streak: 0,
+            lead: Duration::ZERO,
             cost: Duration::ZERO,
         }
     }
@@ -179,16 +186,17 @@ impl RunTask {
         let detail = Detail::of(&head);
         let mut source = None;
         if !stored::has_own_decider(&head.workflow) {
-            let deployed = match resources.known(&head.workflow) {
+            let is_own = |deployed: &Deployed| deployed.incarnation() == detail.incarnation;
+            let deployed = match resources.known(&head.workflow).filter(is_own) {
                 Some(known) if known.app.version >= detail.version => Some(known),
-                _ => until_read(|| resources.confirmed(&head.workflow)).await,
+                _ => until_read(|| resources.confirmed(&head.workflow)).await.filter(is_own),
             };
             if deployed.is_none() {
                 self.inputs.push(Input::Cancel);
             }
             let plan = match resources.plans.get(&head.plan) {
                 Some(plan) => Ok(plan),
-                None => Err(until_read(|| partition.runs.plan(head.plan.clone())).await.unwrap_or_default()),
+                None => Err(stored_plan(partition, &head).await.unwrap_or_default()),
             };
             source = Some((deployed, plan));
         }
@@ -344,6 +352,7 @@ impl RunTask {
         let is_cancelled = matches!(self.inputs.first(), Some(Input::Cancel));
         let is_held = run.head.status() == RunStatus::Waiting || self.partition.resources.is_paused();
         let wake = wake.filter(|_| !is_held || is_cancelled);
+        let began = Instant::now();
         loop {
             if wake.is_none() && self.aborts.is_empty() && self.try_leave(&run.head) {
                 return false;
@@ -366,12 +375,33 @@ impl RunTask {
                 break;
             }
         }
+        self.lead = self.lead.saturating_sub(began.elapsed());
+        if matches!(self.inputs.last(), Some(Input::Result { .. })) {
+            self.pace_calls(run).await;
+        }
         while self.inputs.len() < RESULTS_PER_TURN_MAX
             && let Some(result) = self.calls.try_join_next()
         {
             self.on_result(run, result);
         }
         true
+    }
+
+    /// Delays the turn for a call's result if the run loops over quick calls. A signal or a cancellation ends the pause.
+    async fn pace_calls(&mut self, run: &mut Run) {
+        if self.lead < UNPACED_LEAD {
+            self.lead += PAUSE_MIN;
+            return;
+        }
+        self.lead = UNPACED_LEAD + PAUSE_MIN;
+        let until = self.lease.pace(self.cost);
+        while self.signalled.is_none() && self.cancelled.is_none() {
+            tokio::select! {
+                biased;
+                Some(message) = self.mailbox.recv() => self.on_message(run, message),
+                () = sleep_until(until) => return,
+            };
+        }
     }
 
     /// Returns whether the message needs a turn.
@@ -461,6 +491,14 @@ impl RunTask {
             }
         }
     }
+}
+
+async fn stored_plan(partition: &Partition, head: &RunHead) -> Option<Bytes> {
+    if Bug::RetentionTakesPlan.is_planted() {
+        let (_, rows) = until_read(|| partition.runs.summary(&head.workflow)).await;
+        rows.iter().find(|row| row.plan == head.plan)?;
+    }
+    until_read(|| partition.runs.plan(head.plan.clone())).await
 }
 
 /// Stops counting a run as live.

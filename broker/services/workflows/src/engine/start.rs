@@ -2,10 +2,11 @@
 //!
 //! Invariant: the runs of one trigger event are in one log entry, together with the cursor or tick that caused them.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fleetline_runs::{Plan, RunHead, RunStatus};
+use fleetline_runs::{CursorMove, Plan, RunHead, RunId, RunStatus};
 use fleetline_workflow::{Concurrency, Firing};
 use prost::Message;
 use tokio::sync::oneshot;
@@ -16,7 +17,7 @@ use super::messages::EngineError;
 use super::partition::{Partition, State, TriggerUpdate};
 use super::resources::Deployed;
 use super::run::{RunTask, Submitted, open_mailbox, release};
-use super::stored::Detail;
+use super::stored::{Detail, has_own_decider};
 use super::turn::{Cause, Run, TURN_BYTES_MAX};
 
 const TRACKING_ID_BYTES_MAX: usize = 256;
@@ -95,6 +96,7 @@ impl NewRuns {
         let keeps_key = origin.detail.keeps_key && !head.key.is_empty();
         let detail = Detail {
             version: deployed.app.version,
+            incarnation: deployed.incarnation(),
             discards_success: plan.is_stateless() && !plan.has_async_response() && !keeps_key,
             keeps_key,
             concurrency: self.concurrency.map_or(0, |concurrency| concurrency.runs),
@@ -141,7 +143,26 @@ struct Admitted {
     lacks_memory: bool,
 }
 
-fn admit(partition: &Arc<Partition>, new: NewRuns) -> Result<Vec<(Admitted, Cause)>, EngineError> {
+/// The admitted runs of one trigger event. They count as live, so they must get their first turns and be submitted.
+pub(super) struct Admission {
+    runs: Vec<(Admitted, Cause)>,
+    submission: Submission,
+}
+
+/// The runs of one trigger event after their first turns.
+pub(super) struct FirstTurns {
+    ids: Vec<RunId>,
+    /// `None` if the turns don't fit into one entry.
+    runs: Option<Vec<(Submitted, Admitted)>>,
+    submission: Submission,
+}
+
+/// Counts new runs against the limits. They will share their entry with `submission`.
+pub(super) fn admit(
+    partition: &Arc<Partition>,
+    new: NewRuns,
+    submission: Submission,
+) -> Result<Admission, EngineError> {
     let mut state = partition.state.lock();
     capacity(partition, &mut state, &new.workflow, new.concurrency)?;
     // The first turns of several runs could exceed the limits of one commit.
@@ -167,51 +188,90 @@ fn admit(partition: &Arc<Partition>, new: NewRuns) -> Result<Vec<(Admitted, Caus
         let task = RunTask::new(partition.clone(), id, open_mailbox(&mut state, id), lease);
         (Admitted { run: Box::new(run), task, lacks_memory }, cause)
     };
-    Ok(new.runs.into_iter().map(admit_one).collect())
+    let runs = new.runs.into_iter().map(admit_one).collect();
+    Ok(Admission { runs, submission: Submission { plan: new.plan, ..submission } })
+}
+
+impl Admission {
+    /// Runs on a compute thread.
+    fn take_turns(self, partition: &Partition) -> FirstTurns {
+        let Admission { runs, mut submission } = self;
+        let ids = runs.iter().map(|(admitted, _)| admitted.run.head.id).collect();
+        let mut bytes = 0;
+        let take_turn = |(mut admitted, cause): (Admitted, Cause)| {
+            let slice = partition.resources.compute.slice();
+            let taken = admitted.run.take_turn(cause, partition.now_ms(), partition.history_clock_s());
+            admitted.task.cost = slice.elapsed();
+            bytes += taken.turn.as_ref().map_or(0, Message::encoded_len);
+            (bytes <= TURN_BYTES_MAX)
+                .then(|| (Submitted::new(&admitted.run, taken, &mut submission), admitted))
+        };
+        let runs = runs.into_iter().map(take_turn).collect();
+        FirstTurns { ids, runs, submission }
+    }
+}
+
+/// Takes the first turns from the front of `queue` for one time slice. A job for each event would cost two thread
+/// switches and often a log entry for each run.
+pub(super) async fn take_first_turns<T: Send + 'static>(
+    partition: &Arc<Partition>,
+    workflow: &Arc<str>,
+    queue: &mut VecDeque<(T, Admission)>,
+) -> Vec<(T, FirstTurns)> {
+    let (shared, mut admissions) = (partition.clone(), std::mem::take(queue));
+    let job = move || {
+        let slice = shared.resources.compute.slice();
+        let mut taken = Vec::new();
+        while let Some((event, admission)) = admissions.pop_front() {
+            taken.push((event, admission.take_turns(&shared)));
+            if slice.is_over() {
+                break;
+            }
+        }
+        (taken, admissions)
+    };
+    let (taken, rest) = partition.resources.compute.run(workflow, job).await;
+    *queue = rest;
+    taken
+}
+
+impl FirstTurns {
+    /// Submits the runs in one entry with `cursor` and `update`, and returns the receipt. After an error, nothing is stored.
+    pub(super) fn submit(
+        self,
+        partition: &Arc<Partition>,
+        workflow: &str,
+        cursor: Option<CursorMove>,
+        update: Option<TriggerUpdate>,
+    ) -> Result<oneshot::Receiver<()>, String> {
+        let Some(runs) = self.runs else {
+            for id in self.ids.into_iter().rev() {
+                release(partition, workflow, id);
+                partition.state.lock().active.remove(&id);
+            }
+            return Err(format!("the runs of this trigger have more than {TURN_BYTES_MAX} bytes together"));
+        };
+        let first = runs.first().filter(|_| !has_own_decider(workflow));
+        let incarnation = first.map(|(_, admitted)| admitted.run.detail.incarnation);
+        let receipt =
+            partition.submit_start(Submission { cursor, ..self.submission }, workflow, incarnation, update);
+        for (submitted, Admitted { run, task, lacks_memory }) in runs {
+            partition.spawn(task.drive(run, submitted, lacks_memory));
+        }
+        Ok(receipt)
+    }
 }
 
 /// Starts runs in one entry with `submission` and `update`, and returns the receipt. After an error, nothing is stored.
 pub(super) async fn start(
     partition: &Arc<Partition>,
-    mut new: NewRuns,
-    mut submission: Submission,
+    new: NewRuns,
+    submission: Submission,
     update: Option<TriggerUpdate>,
 ) -> Result<oneshot::Receiver<()>, EngineError> {
     let workflow = new.workflow.clone();
-    submission.plan = new.plan.take();
-    let admitted = admit(partition, new)?;
-    let ids: Vec<_> = admitted.iter().map(|(admitted, _)| admitted.run.head.id).collect();
+    let admission = admit(partition, new, submission)?;
     let shared = partition.clone();
-    let first_turns = move || {
-        let mut started = Vec::new();
-        let mut bytes = 0;
-        for (mut admitted, cause) in admitted {
-            let slice = shared.resources.compute.slice();
-            let taken = admitted.run.take_turn(cause, shared.now_ms(), shared.history_clock_s());
-            admitted.task.cost = slice.elapsed();
-            bytes += taken.turn.as_ref().map_or(0, Message::encoded_len);
-            if bytes > TURN_BYTES_MAX {
-                return None;
-            }
-            started.push((Submitted::new(&admitted.run, taken, &mut submission), admitted));
-        }
-        Some((submission, started))
-    };
-    let Some((submission, started)) = partition.resources.compute.run(&workflow, first_turns).await else {
-        for id in ids.into_iter().rev() {
-            release(partition, &workflow, id);
-            partition.state.lock().active.remove(&id);
-        }
-        return Err(EngineError::Invalid(format!(
-            "the runs of this trigger have more than {TURN_BYTES_MAX} bytes together"
-        )));
-    };
-    let receipt = match update {
-        Some(update) => partition.submit_with(submission, &workflow, update),
-        None => partition.submit(submission),
-    };
-    for (submitted, Admitted { run, task, lacks_memory }) in started {
-        partition.spawn(task.drive(run, submitted, lacks_memory));
-    }
-    Ok(receipt)
+    let turns = partition.resources.compute.run(&workflow, move || admission.take_turns(&shared)).await;
+    turns.submit(partition, &workflow, None, update).map_err(EngineError::Invalid)
 }

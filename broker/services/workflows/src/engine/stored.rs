@@ -56,6 +56,9 @@ pub(super) struct Detail {
     /// Why the engine has failed the run.
     #[prost(string, optional, tag = "9")]
     pub(super) error: Option<String>,
+    /// The incarnation of the workflow that started the run.
+    #[prost(uint32, tag = "10")]
+    pub(super) incarnation: u32,
 }
 
 impl Detail {
@@ -76,6 +79,9 @@ pub(super) struct Triggers {
     /// The seconds of monotonic time for which engines have led the partition. History ages by this clock.
     #[prost(uint64, tag = "3")]
     pub(super) history_clock_s: u64,
+    /// The incarnations of the workflow that may have live runs. So a deletion is noticed without reading the runs.
+    #[prost(uint32, repeated, tag = "4")]
+    pub(super) incarnations: Vec<u32>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -179,14 +185,19 @@ mod tests {
             has_responded: true,
             ended_s: 6,
             error: Some("x".to_owned()),
+            incarnation: 7,
         };
         assert_eq!(
             detail.encode_to_vec(),
-            b"\x08\x02\x10\x01\x18\x01\x20\x03\x2a\x02\x08\x04\x30\x05\x38\x01\x40\x06\x4a\x01x"
+            b"\x08\x02\x10\x01\x18\x01\x20\x03\x2a\x02\x08\x04\x30\x05\x38\x01\x40\x06\x4a\x01x\x50\x07"
         );
-        let triggers =
-            Triggers { stream_since_ms: Some(1), ticks: [("t".to_owned(), 2)].into(), history_clock_s: 3 };
-        assert_eq!(triggers.encode_to_vec(), b"\x08\x01\x12\x05\x0a\x01t\x10\x02\x18\x03");
+        let triggers = Triggers {
+            stream_since_ms: Some(1),
+            ticks: [("t".to_owned(), 2)].into(),
+            history_clock_s: 3,
+            incarnations: vec![4],
+        };
+        assert_eq!(triggers.encode_to_vec(), b"\x08\x01\x12\x05\x0a\x01t\x10\x02\x18\x03\x22\x01\x04");
     }
 
     #[test]

@@ -22,7 +22,9 @@ use crate::engine::compute::Compute;
 use crate::engine::handle::{Started, WorkflowStatus};
 use crate::engine::limits::Limits;
 use crate::engine::resources::Resources;
-use crate::engine::{CallContext, Caller, Decider, Engine, EngineError, Execution, Handle, Prepared, Start};
+use crate::engine::{
+    CallContext, Caller, Decider, Decision, Engine, EngineError, Execution, Handle, Input, Prepared, Start,
+};
 
 pub(super) const APP: &str = "app";
 pub(super) const FIRST: PartitionId = PartitionId(0);
@@ -69,9 +71,22 @@ fn ok() -> Outcome {
     Outcome::response(json!({"statusCode": 200}).into())
 }
 
+/// Succeeds in its first turn.
+struct EmptyInstance;
+
+impl Execution for EmptyInstance {
+    fn turn(&mut self, _: u64, _: Vec<Input>) -> Decision {
+        Decision { status: RunStatus::Succeeded, ..Decision::default() }
+    }
+
+    fn memory_bytes(&self) -> usize {
+        0
+    }
+}
+
 impl Decider for Outside {
     fn start(&self, _: &RunHead, _: Bytes) -> Result<Box<dyn Execution>, String> {
-        Err("these tests have only workflows".to_owned())
+        Ok(Box::new(EmptyInstance))
     }
 
     fn resume(&self, head: &RunHead, _: &[Bytes]) -> Result<Box<dyn Execution>, String> {
@@ -133,6 +148,11 @@ impl World {
     /// Replaces a node's engine with one that remembers nothing.
     pub(super) fn crash(&self, node: u64) {
         std::mem::replace(&mut self.engines.lock()[node as usize - 1], self.start_engine(node)).1.abort();
+    }
+
+    /// Stops a node's engine until [`World::crash`] replaces it.
+    pub(super) fn stop(&self, node: u64) {
+        self.engines.lock()[node as usize - 1].1.abort();
     }
 
     pub(super) fn first_engine(&self) -> Arc<Engine> {
@@ -227,6 +247,11 @@ impl World {
     pub(super) fn emitted(&self) -> Vec<String> {
         let bodies = self.hub.records().into_iter().filter_map(|record| Value::from_json(&record.body).ok());
         bodies.filter_map(|body| Some(body.get("emitted")?.to_text().into_owned())).collect()
+    }
+
+    /// The commits of the first partition's current epoch.
+    pub(super) async fn commit_count(&self) -> u64 {
+        self.handle.runs(FIRST).summary("").await.unwrap().0.number
     }
 
     pub(super) fn call_count(&self) -> usize {

@@ -1,12 +1,14 @@
 //! Concurrency, live runs, memory, calls, loops, the size of the history, and a full disk.
 
+use std::time::Duration;
+
 use fleetline_hub::stream::HubError;
 use fleetline_runs::RunStatus::{Cancelled, Running, Succeeded, Waiting};
 use serde_json::json;
 
 use super::kit::*;
-use crate::engine::EngineError;
-use crate::engine::limits::Limits;
+use crate::engine::limits::{CallLimits, Limits, pause_after};
+use crate::engine::{EngineError, Payload, Work};
 
 fn memory_bytes(world: &World) -> usize {
     world.first_engine().resources.memory.used_and_free("app/w").0
@@ -161,4 +163,82 @@ async fn on_a_full_disk_runs_wait_and_new_runs_are_refused() {
     *world.hub.asks.failing.lock() = None;
     pass(10).await;
     assert_eq!((world.statuses("w").await, world.call_count()), (vec![Succeeded], 4));
+}
+
+fn calling_forever(delay_ms: u64) -> serde_json::Value {
+    let until = json!({"type": "Until", "expression": "@equals(1, 2)", "limit": {"count": 5000}});
+    chain(request(), [with(until, "actions", json!({"call": http(delay_ms)}))])
+}
+
+#[tokio::test(start_paused = true)]
+async fn loops_of_quick_calls_share_their_pace_and_are_cancelled_at_once() {
+    let world = World::with(&[("w", calling_forever(1))]).await;
+    let runs = [world.start("w").await, world.start("w").await];
+    pass(1).await;
+    let before = world.call_count();
+    pass(1).await;
+    assert!(before > 200, "{before}");
+    assert!((48..=52).contains(&(world.call_count() - before)), "{before} {}", world.call_count());
+    let began = tokio::time::Instant::now();
+    for run in runs {
+        world.handle.cancel(run).await.unwrap();
+    }
+    assert!(began.elapsed() < Duration::from_millis(10));
+}
+
+#[tokio::test(start_paused = true)]
+async fn loops_of_slow_calls_are_not_paced() {
+    let world = World::with(&[("w", calling_forever(25))]).await;
+    world.start("w").await;
+    world.start("w").await;
+    pass(5).await;
+    assert!(world.call_count() >= 380, "{}", world.call_count());
+}
+
+#[test]
+fn a_pause_grows_with_the_cost_of_its_turn() {
+    let pauses =
+        [0, 1, 2, 10, 20, 500].map(|cost_ms| pause_after(Duration::from_millis(cost_ms)).as_millis());
+    assert_eq!(pauses, [20, 49, 98, 100, 180, 200]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_runs_of_many_records_share_their_commits() {
+    let world = World::with(&[("w", chain(telemetry(), [wait(3600)]))]).await;
+    pass(1).await;
+    let before = world.commit_count().await;
+    (0..128).for_each(|number| world.send("dev-1", json!(number)));
+    pass(1).await;
+    assert_eq!((world.status("w").await.live, memory_bytes(&world)), (128, 0));
+    let commits = world.commit_count().await - before;
+    assert!(commits <= 8, "{commits}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_calls_to_a_slow_host_delay_no_other_host() {
+    let limits = CallLimits::new();
+    let call = |host: &str, seconds| {
+        let future = Box::pin(async move {
+            pass(seconds).await;
+            Box::new(()) as Payload
+        });
+        let work = Work { id: 0, host: Some(host.to_owned()), bytes: 1 << 20, at_most_once: false, future };
+        tokio::spawn(limits.clone().call(work))
+    };
+    (0..64).for_each(|_| drop(call("slow", 100)));
+    pass(1).await;
+    let other = call("other", 1);
+    pass(2).await;
+    assert!(other.is_finished());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_trigger_at_its_concurrency_limit_reports_lost_records() {
+    let world = World::with(&[("w", chain(limited(telemetry(), 1, 9), [wait(3600)]))]).await;
+    (0..5).for_each(|number| world.send("dev-1", json!(number)));
+    pass(20).await;
+    assert!(world.first_engine().stalled().is_empty());
+    world.hub.trim(0, 4);
+    pass(20).await;
+    assert_eq!((world.status("w").await.missed, world.first_engine().stalled().len()), (3, 1));
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::kit::*;
 use crate::apps::Edit;
 use crate::engine::limits::Limits;
-use crate::engine::{EngineError, Response};
+use crate::engine::{EngineError, Response, Start};
 
 #[tokio::test(start_paused = true)]
 async fn a_hub_without_workflows_gets_no_entries_and_no_readers() {
@@ -146,4 +146,84 @@ async fn history_ages_across_leaders_and_ignores_the_wall_clock() {
     world.hub.lead(FIRST, Some(2));
     pass(2 * 3600).await;
     assert_eq!(world.statuses("w").await, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_workflow_that_is_created_again_inherits_no_runs() {
+    let other = ("other", chain(request(), []));
+    let workflows = [other, ("w", chain(limited(request(), 2, 2), [wait(600), emit("@triggerBody()")]))];
+    // The old runs are either found by the search, or are due before it reaches them.
+    for (deletes_app, absence_s) in [(true, 1), (false, 1), (true, 700)] {
+        let world = World::with(&workflows).await;
+        for _ in 0..3 {
+            world.request("w", json!("old"), None, 0).await.unwrap();
+        }
+        // No engine of a leader sees the catalog between the two changes.
+        world.stop(1);
+        pass(absence_s).await;
+        if deletes_app {
+            Edit::existing(&world.apps, APP).await.unwrap().delete().await.unwrap();
+        } else {
+            world.deploy(&workflows[..1]).await;
+        }
+        world.deploy(&workflows).await;
+        world.hub.lead(FIRST, Some(2));
+        world.request("w", json!("new"), None, 0).await.unwrap();
+        pass(10).await;
+        assert_eq!(world.statuses("w").await, [Cancelled, Cancelled, Cancelled, Running]);
+        let commits = world.commit_count().await;
+        pass(60).await;
+        assert_eq!(world.commit_count().await, commits);
+        pass(600).await;
+        assert_eq!(world.emitted(), ["new"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_instance_is_found_by_its_id_as_the_tracking_id() {
+    let world = World::with(&[]).await;
+    let start = |id| world.handle.start_instance("$durable/app", id, bytes::Bytes::new());
+    let run = start("order-1").await.unwrap();
+    start("order-2").await.unwrap();
+    let filter = RunFilter { tracking_id: "order-1".to_owned(), limit: 9, ..RunFilter::default() };
+    assert!(matches!(&world.handle.list(filter).await.runs[..], [head] if head.id == run));
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_outlast_a_change_of_the_concurrency_limit() {
+    let world = World::new(3, Limits::DEFAULT, &[]).await;
+    for (trigger, keys) in [(request(), 6), (limited(request(), 9, 9), 12), (request(), 12)] {
+        world.deploy(&[("w", chain(trigger, []))]).await;
+        for key in 0..keys {
+            world.request("w", json!(0), Some(&key.to_string()), 0).await.unwrap();
+        }
+        assert_eq!(world.runs("w").await.len(), keys);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_trigger_has_its_own_keys() {
+    let world =
+        World::with(&[("w", json!({"triggers": {"a": request(), "b": request()}, "actions": {}}))]).await;
+    let app = &world.apps.app(APP).unwrap();
+    let (workflow, outputs) = (app.workflow("w").unwrap(), &json!({}).into());
+    for trigger in ["a", "b", "A"] {
+        let start = Start { app, workflow, trigger, outputs, key: Some("key"), wait: Duration::ZERO };
+        world.handle.start(start).await.unwrap();
+    }
+    assert_eq!(world.runs("w").await.len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn resubmitted_runs_obey_a_new_concurrency_limit() {
+    let world = World::new(3, Limits::DEFAULT, &[("w", chain(request(), []))]).await;
+    for key in 0..6 {
+        world.request("w", json!(0), Some(&key.to_string()), 0).await.unwrap();
+    }
+    world.deploy(&[("w", chain(limited(request(), 1, 9), [wait(600)]))]).await;
+    let app = world.apps.app(APP).unwrap();
+    for head in world.runs("w").await {
+        world.handle.resubmit(&app, app.workflow("w").unwrap(), head.id, None).await.unwrap();
+    }
+    assert_eq!(world.statuses("w").await.into_iter().filter(|status| *status == Running).count(), 1);
 }

@@ -10,7 +10,7 @@ use fleetline_hub::devices::runs::Runs;
 use fleetline_hub::memory::Fate;
 use fleetline_hub::outbound::PAUSED_SETTING;
 use fleetline_hub::stream::HubError;
-use fleetline_runs::RunId;
+use fleetline_runs::{RunId, RunStatus};
 use fleetline_runtime::leader::leader_of;
 use fleetline_types::PartitionId;
 use fleetline_workflow::Status;
@@ -102,6 +102,7 @@ async fn scenario(mut random: Random) -> Result<Vec<String>, String> {
         }
     }
     check(&world, acknowledged.into_iter().flatten().collect()).await?;
+    outlive_version(&world, &mut random).await?;
     Ok(world.outside.calls.lock().iter().map(|(run, call)| format!("{run} {}", call.inputs)).collect())
 }
 
@@ -146,6 +147,26 @@ async fn pause(world: &World) -> Result<(), String> {
     ensure(progress().await == before, "a run continued after a restore")?;
     world.hub.put(PAUSED_SETTING, "");
     Ok(())
+}
+
+/// A run waits while its version is replaced and the version's other run is deleted. Then all nodes restart.
+async fn outlive_version(world: &World, random: &mut Random) -> Result<(), String> {
+    // The concurrency limit keeps all runs in one partition.
+    let version = |seconds| [("w", chain(limited(request(), 9, 9), [wait(seconds)]))];
+    world.deploy(&version(7200 + random.below(3600))).await;
+    let (ended, waiting) = (world.start("w").await, world.start("w").await);
+    world.deploy(&version(1)).await;
+    world.start("w").await;
+    world.handle.cancel(ended).await.unwrap();
+    world.handle.purge(ended).await.unwrap();
+    world.hub.advance(3 * 3_600_000);
+    (1..=3).for_each(|node| world.crash(node));
+    pass(20).await;
+    ensure(
+        world.handle.head(waiting).await.unwrap().status() == RunStatus::Succeeded,
+        "a run lost its plan",
+    )?;
+    world.hub.check_runs().map_err(|error| error.to_string())
 }
 
 async fn check(world: &World, mut acknowledged: BTreeSet<RunId>) -> Result<(), String> {
@@ -227,6 +248,7 @@ fn planted_bugs_are_found() {
         (Bug::MethodIsSentTwice, "a call without retries was made twice"),
         (Bug::TickStartsTwoRuns, "a tick started two runs"),
         (Bug::RetentionTakesLiveRun, "a run is stuck"),
+        (Bug::RetentionTakesPlan, "a run lost its plan"),
         (Bug::RestoredRunContinues, "a run continued after a restore"),
     ] {
         let seed = (1..=30).find(|seed| simulate(*seed, Some(bug)).is_err_and(|found| found == violation));

@@ -3,10 +3,11 @@
 //! Invariants: each workflow has its own checkpoint, which passes a record in the entry that starts the record's runs.
 //! A record that starts nothing costs no write. A workflow at a limit falls behind without delaying the others.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_hub::stream::ReadFrom;
 use fleetline_runs::CursorMove;
 use fleetline_runtime::cursor::{Checkpoint, CursorStore, Start};
 use fleetline_runtime::page::Page;
@@ -23,14 +24,15 @@ use crate::engine::messages::EngineError;
 use crate::engine::partition::{Partition, TriggerUpdate, changed, received, until_read};
 use crate::engine::planted::Bug;
 use crate::engine::resources::Deployed;
-use crate::engine::start::{NewRuns, Origin, capacity, start};
+use crate::engine::start::{NewRuns, Origin, admit, capacity, take_first_turns};
 
 const READ_BYTES: u64 = 64 << 10;
 const IDLE_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a cursor is stored while its records start nothing, and how soon a failed subscription is retried.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// The records whose runs are submitted before the reader waits for their commit.
-const MATCHES_AT_ONCE: u64 = 64;
+/// The records whose runs are submitted before the reader waits for their commit. With small records, several such
+/// entries fit into a follower's 64 KiB read buffer, which stays allocated while its log caches any of them.
+const MATCHES_AT_ONCE: u64 = 24;
 
 type Subscribers = BTreeMap<String, Subscriber>;
 
@@ -42,6 +44,7 @@ pub(in crate::engine) async fn run(partition: Arc<Partition>) {
     let mut subscribers = Subscribers::new();
     let mut reconcile_at = Some(Instant::now());
     let mut last_read = None;
+    let mut start_checked_at = Instant::now();
     loop {
         if reconcile_at.is_some_and(|at| at <= Instant::now()) {
             catalog.mark_unchanged();
@@ -60,6 +63,14 @@ pub(in crate::engine) async fn run(partition: Arc<Partition>) {
             } else {
                 is_blocked = true;
             }
+        }
+        // A workflow at a limit reads nothing, so no page tells it what retention has deleted.
+        if is_blocked && start_checked_at.elapsed() >= IDLE_READ_TIMEOUT {
+            if let Ok(first) = hub.resolve(partition.id, ReadFrom::Earliest).await {
+                subscribers.values_mut().for_each(|subscriber| subscriber.skip_gap(&partition, first));
+            }
+            start_checked_at = Instant::now();
+            continue;
         }
         // Workflows at different positions take turns, from the newest position to the oldest.
         let from =
@@ -292,7 +303,7 @@ impl Subscriber {
     async fn start_runs(&mut self, partition: &Arc<Partition>, matches: Vec<Match>) -> Option<Offset> {
         // The rows don't have the keys of uncommitted runs.
         let mut seen_keys = BTreeSet::new();
-        let mut last_receipt = None;
+        let mut admitted = VecDeque::new();
         let mut refused = None;
         for Match { offset, origin, firings } in matches {
             if !origin.key.is_empty()
@@ -300,22 +311,27 @@ impl Subscriber {
             {
                 continue;
             }
-            let next = Offset(offset.0 + 1);
-            if Bug::CursorMovesWithoutRun.is_planted() {
-                received(partition.submit(self.move_to(next))).await;
-                self.mark_saved(next);
-            }
             let mut new = NewRuns::new(self.workflow.clone(), self.concurrency());
             new.add_firings(partition, &self.deployed, &origin, firings);
-            match start(partition, new, self.move_to(next), None).await {
-                Ok(receipt) => {
+            let Ok(admission) = admit(partition, new, Submission::default()) else {
+                refused = Some(offset);
+                break;
+            };
+            admitted.push_back((Offset(offset.0 + 1), admission));
+        }
+        let mut last_receipt = None;
+        while !admitted.is_empty() {
+            for (next, turns) in take_first_turns(partition, &self.workflow, &mut admitted).await {
+                if Bug::CursorMovesWithoutRun.is_planted() {
+                    received(partition.submit(self.move_to(next))).await;
                     self.mark_saved(next);
-                    last_receipt = Some(receipt);
                 }
-                Err(EngineError::Invalid(error)) => partition.report_trigger_errors(&self.workflow, 1, error),
-                Err(_) => {
-                    refused = Some(offset);
-                    break;
+                match turns.submit(partition, &self.workflow, self.move_to(next).cursor, None) {
+                    Ok(receipt) => {
+                        self.mark_saved(next);
+                        last_receipt = Some(receipt);
+                    }
+                    Err(error) => partition.report_trigger_errors(&self.workflow, 1, error),
                 }
             }
         }
