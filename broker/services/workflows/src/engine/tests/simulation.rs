@@ -65,14 +65,22 @@ fn ensure(holds: bool, violation: &str) -> Result<(), String> {
 /// Returns a trace of the outside world's calls, or the first violation.
 fn simulate(seed: u64, bug: Option<Bug>) -> Result<Vec<String>, String> {
     PLANTED.set(bug);
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    let result = runtime.block_on(scenario(Random(seed)));
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    // This decides the order in which a `watch` wakes its waiters.
+    #[cfg(tokio_unstable)]
+    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
+    let runtime = builder.enable_time().start_paused(true).build().unwrap();
+    let mut random = Random(seed);
+    // A change of an app uses threads, so it ends a phase. Each `block_on` seeds tokio's generator again.
+    let world = runtime.block_on(new_world(&mut random));
+    let result = runtime
+        .block_on(disturb(&world, &mut random))
+        .and_then(|acknowledged| runtime.block_on(settle(&world, &mut random, acknowledged)));
     PLANTED.set(None);
     result
 }
 
-async fn scenario(mut random: Random) -> Result<Vec<String>, String> {
+async fn new_world(random: &mut Random) -> World {
     let workflows = [
         ("record", random.workflow(telemetry())),
         ("request", random.workflow(request())),
@@ -88,21 +96,36 @@ async fn scenario(mut random: Random) -> Result<Vec<String>, String> {
     let world = World::new(2, limits, &workflows).await;
     *world.hub.asks.delay_max.lock() = Duration::from_millis(60);
     *world.hub.questions.delay_max.lock() = Duration::from_millis(4);
+    world
+}
 
-    let inputs = join_all((0..INPUTS).map(|number| input(&world, number, random.below(10_000))));
-    let (acknowledged, ()) = futures::future::join(inputs, faults(&world, &mut random)).await;
+/// Sends the inputs during faults, and leaves the hub paused. Returns the acknowledged runs.
+async fn disturb(world: &World, random: &mut Random) -> Result<BTreeSet<RunId>, String> {
+    let inputs = join_all((0..INPUTS).map(|number| input(world, number, random.below(10_000))));
+    let (acknowledged, ()) = futures::future::join(inputs, faults(world, random)).await;
     world.hub.asks.clear();
-    pause(&world).await?;
-    while world.hub.asks.deliver_stray(0) {}
+    pause(world).await?;
     world.enable("tick", false, None).await;
+    pass(1).await;
+    Ok(acknowledged.into_iter().flatten().collect())
+}
+
+/// Lets all runs end, and checks them.
+async fn settle(
+    world: &World,
+    random: &mut Random,
+    acknowledged: BTreeSet<RunId>,
+) -> Result<Vec<String>, String> {
+    world.hub.put(PAUSED_SETTING, "");
+    while world.hub.asks.deliver_stray(0) {}
     for _ in 0..30 {
         pass(20).await;
         if world.handle.status().await.workflows.values().all(|status| status.live + status.lag == 0) {
             break;
         }
     }
-    check(&world, acknowledged.into_iter().flatten().collect()).await?;
-    outlive_version(&world, &mut random).await?;
+    check(world, acknowledged).await?;
+    outlive_version(world, random).await?;
     Ok(world.outside.calls.lock().iter().map(|(run, call)| format!("{run} {}", call.inputs)).collect())
 }
 
@@ -145,7 +168,6 @@ async fn pause(world: &World) -> Result<(), String> {
     let before = progress().await;
     pass(5).await;
     ensure(progress().await == before, "a run continued after a restore")?;
-    world.hub.put(PAUSED_SETTING, "");
     Ok(())
 }
 
