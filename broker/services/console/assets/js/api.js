@@ -45,15 +45,43 @@ export const post = (path, body) => call("POST", path, body);
 export const patch = (path, body) => call("PATCH", path, body);
 export const remove = (path) => call("DELETE", path);
 
+/** How long an action waits for the polls in flight. A poll that hangs must not block the action. */
+const POLL_WAIT_MS = 10_000;
+/** @type {Set<Promise<unknown>>} */
+const pollsInFlight = new Set();
+let pauses = 0;
+
+/**
+ * Runs an action while polling is paused, so that a page doesn't request an item that it is deleting.
+ * @param {() => Promise<unknown>} action
+ * @returns {Promise<void>}
+ */
+export async function withoutPolling(action) {
+  pauses += 1;
+  try {
+    await Promise.race([Promise.all(pollsInFlight), new Promise((resolve) => { setTimeout(resolve, POLL_WAIT_MS); })]);
+    await action();
+  } finally {
+    // If the action has navigated, the page is left in a later task.
+    setTimeout(() => { pauses -= 1; });
+  }
+}
+
 /** Calls `work` now and then every `ms`, while the page is seen, until the returned function is called. */
 export function poll(ms, work) {
   let timer = 0;
   let stopped = false;
   const control = new AbortController();
   async function round() {
-    if (!document.hidden) await work(control.signal).catch((error) => {
-      if (error.name !== "AbortError") console.warn(error.message);
-    });
+    const isFirst = timer === 0;
+    if (!document.hidden && (isFirst || pauses === 0)) {
+      const request = work(control.signal).catch((error) => {
+        if (error.name !== "AbortError") console.warn(error.message);
+      });
+      pollsInFlight.add(request);
+      await request;
+      pollsInFlight.delete(request);
+    }
     if (!stopped) timer = setTimeout(round, ms);
   }
   round();

@@ -1,5 +1,6 @@
 // Modal dialogs: forms, confirmations and results.
 
+import { withoutPolling } from "./api.js";
 import { fill, h, icon, problem } from "./dom.js";
 
 /** @typedef {import("./widgets.js").Content} Content */
@@ -66,7 +67,7 @@ export function formDialog({ title, content, action, run, isDestructive = false 
  * @param {() => Promise<unknown>} run
  */
 export function confirmDialog(title, consequence, action, run) {
-  formDialog({ title, content: h("p", null, consequence), action, run, isDestructive: true });
+  formDialog({ title, content: h("p", null, consequence), action, run: () => withoutPolling(run), isDestructive: true });
 }
 
 /**

@@ -142,6 +142,27 @@ test("SignalR: hubs of all nodes, bridges, upstreams without their keys", "#/sig
   assert.doesNotMatch(await row(page, "app.example").textContent(), /function-key/);
 });
 
+test("polling pauses during a confirmed action, and continues afterwards", "#/policies", async (page) => {
+  await row(page, "service").first().waitFor();
+  const pollsDuringAction = page.evaluate(`(async () => {
+    const { poll } = await import(new URL("js/api.js", document.baseURI).href);
+    const { confirmDialog } = await import(new URL("js/dialog.js", document.baseURI).href);
+    const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+    let polls = 0;
+    const stop = poll(20, () => pause(20).then(() => { polls += 1; }));
+    const [before, after] = await new Promise((resolve) => confirmDialog("Test", "", "Proceed", async () => {
+      const before = polls;
+      await pause(200);
+      resolve([before, polls]);
+    }));
+    while (polls === after) await pause(20);
+    stop();
+    return after - before;
+  })()`);
+  await finish(page, "Proceed");
+  assert.equal(await pollsDuringAction, 0);
+});
+
 test("policies: add, rotate, delete", "#/policies", async (page, server) => {
   await press(page, "Add policy");
   await field(page, "Name").fill("billing");
