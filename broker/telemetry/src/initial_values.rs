@@ -84,6 +84,9 @@ const LABELED: &[(&str, &[Values])] = &[
     ("fleetline_routing_parked_total", &[]),
     ("fleetline_topics_refused_total", &[("what", "publish subscribe")]),
     ("fleetline_upload_refused_total", &[("reason", "device total writers")]),
+    ("fleetline_workflow_records_missed_total", &[]),
+    ("fleetline_workflow_runs_total", &[]),
+    ("fleetline_workflow_trigger_errors_total", &[]),
 ];
 
 /// Registers the counters with the recorder of the calling thread or process.
