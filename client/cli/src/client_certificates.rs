@@ -66,7 +66,7 @@ pub struct CreateClientArgs {
 pub(crate) async fn run(context: &ContextArgs, command: ClientCommand) -> Result<(), CliError> {
     let admin = context.connect().await?.admin();
     match command {
-        ClientCommand::Create(args) => create(&admin, args).await,
+        ClientCommand::Create(args) => create(context, &admin, args).await,
         ClientCommand::List { json } => list(&admin, json).await,
         ClientCommand::Revoke { certificates } => {
             for certificate in certificates {
@@ -100,7 +100,7 @@ pub(crate) fn serial_of(text: &str) -> Option<String> {
     Some(HEXLOWER.encode(found.raw_serial()))
 }
 
-async fn create(admin: &Admin, args: CreateClientArgs) -> Result<(), CliError> {
+async fn create(context: &ContextArgs, admin: &Admin, args: CreateClientArgs) -> Result<(), CliError> {
     let folder = args.folder.unwrap_or_else(|| PathBuf::from(&args.name));
     if folder.join("client.key").exists() {
         return Err(CliError::Usage(format!("{} is already a client's context directory", folder.display())));
@@ -116,8 +116,13 @@ async fn create(admin: &Admin, args: CreateClientArgs) -> Result<(), CliError> {
         produce: args.produce,
         group: args.group.unwrap_or_default(),
     };
-    let endpoints: Vec<String> =
+    let nodes: Vec<String> =
         admin.metadata().await?.nodes.into_iter().map(|node| node.client_address).collect();
+    // Outside the nodes' network, only the addresses that this command has used may work.
+    let own = fleetline_client::ClientOptions::from_context(&context.context);
+    let mut endpoints = own.map_err(|error| failed("context", &error))?.endpoints;
+    endpoints.retain(|endpoint| !nodes.contains(endpoint));
+    endpoints.extend(nodes);
     let given = admin.certify(request).await?;
     let written = std::fs::create_dir_all(&folder).and_then(|()| {
         write(&folder.join("client.key"), &key.serialize_pem(), 0o600)?;

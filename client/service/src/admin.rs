@@ -153,7 +153,7 @@ impl Admin {
         limit: Duration,
     ) -> Result<Reply, ClientError> {
         let result = async {
-            let connection = self.cluster.link(&node.client_address).connection().await?;
+            let connection = self.cluster.link_to(node).connection().await?;
             connection.call(request, limit).await
         };
         result.await.map_err(|error| match error {

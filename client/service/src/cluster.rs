@@ -17,8 +17,9 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::backoff::Backoff;
 use crate::error::ClientError;
+use crate::first_success::first_success;
 use crate::frames::StreamEnd;
-use crate::node_connection::{CallError, Link, NodeConnection, Unreachable};
+use crate::node_connection::{CallError, Entry, Link, NodeConnection, Unreachable};
 use crate::options::ClientOptions;
 
 /// The least time between two fetches of metadata.
@@ -55,6 +56,8 @@ pub(crate) struct Cluster {
     /// One link per address. Bounded by the nodes of the cluster and the endpoints: links to
     /// addresses that are not in the metadata are dropped at each refresh.
     links: Mutex<BTreeMap<String, Arc<Link>>>,
+    /// Set when the first endpoint has answered.
+    entry: OnceLock<Arc<Entry>>,
     view: RwLock<Arc<View>>,
     /// Held while fetching metadata; says when it was last tried.
     refreshing: tokio::sync::Mutex<Option<Instant>>,
@@ -112,6 +115,7 @@ impl Cluster {
             config,
             id: Arc::new(id),
             links: Mutex::new(BTreeMap::new()),
+            entry: OnceLock::new(),
             view: RwLock::new(Arc::new(view)),
             refreshing: tokio::sync::Mutex::new(None),
         }))
@@ -145,6 +149,15 @@ impl Cluster {
         let options = self.options.clone();
         let link = Arc::new(Link::new(address.to_owned(), config, options, self.id.clone()));
         links.insert(address.to_owned(), link.clone());
+        link
+    }
+
+    /// The link to a node. It goes through an endpoint if the node's own address can't be reached.
+    pub(crate) fn link_to(&self, node: &NodeInfo) -> Arc<Link> {
+        let link = self.link(&node.client_address);
+        if let Some(entry) = self.entry.get() {
+            link.set_node(node, entry);
+        }
         link
     }
 
@@ -189,24 +202,18 @@ impl Cluster {
     /// Fetches metadata from the first address that answers; live connections come first, and none holds up
     /// the others: a node that is frozen or cut off looks alive for a while.
     async fn fetch(&self) -> Result<(), CallError> {
-        let mut links: Vec<Arc<Link>> = self.addresses().iter().map(|a| self.link(a)).collect();
+        let mut links = self.all_links();
         links.sort_by_key(|link| !link.is_live());
-        let mut links = links.into_iter();
-        let mut asked = FuturesUnordered::new();
-        let mut last = None;
-        loop {
-            asked.extend(links.next().map(|link| self.metadata_from(link)));
-            let patience = if links.len() > 0 { HEAD_START } else { Duration::MAX };
-            match tokio::time::timeout(patience, asked.next()).await {
-                Ok(Some(Ok(metadata))) => {
-                    self.install(metadata);
-                    return Ok(());
-                }
-                Ok(Some(Err(error))) => last = Some(error),
-                Ok(None) => return Err(last.expect("there is an endpoint, the options were checked")),
-                Err(_) => {}
-            }
-        }
+        let ask = |link: Arc<Link>| async move {
+            self.metadata_from(link.clone()).await.map(|metadata| (link, metadata))
+        };
+        let attempts: Vec<_> = links.into_iter().map(ask).collect();
+        let (link, metadata) = first_success(attempts, HEAD_START)
+            .await
+            .map_err(|mut errors| errors.pop().expect("there is an endpoint, the options were checked"))?;
+        self.entry.get_or_init(|| Arc::new(Entry::new(&self.options, link.address(), &metadata)));
+        self.install(metadata);
+        Ok(())
     }
 
     async fn metadata_from(&self, link: Arc<Link>) -> Result<Metadata, CallError> {
@@ -226,7 +233,7 @@ impl Cluster {
             node.node != silent && replicas.is_some_and(|replicas| replicas.contains(&node.node))
         });
         let mut asked: FuturesUnordered<_> =
-            others.map(|node| self.metadata_from(self.link(&node.client_address))).collect();
+            others.map(|node| self.metadata_from(self.link_to(node))).collect();
         while let Some(answer) = asked.next().await {
             let leaders = answer.map(|metadata| metadata.leaders).unwrap_or_default();
             let leader =
@@ -239,17 +246,17 @@ impl Cluster {
         false
     }
 
-    /// All addresses: of the nodes that are known, and the endpoints.
-    fn addresses(&self) -> Vec<String> {
+    /// The links to the live nodes, and then those to the endpoints.
+    fn all_links(&self) -> Vec<Arc<Link>> {
         let metadata = self.metadata();
-        let mut addresses: Vec<String> =
-            metadata.nodes.iter().filter(|node| node.alive).map(|node| node.client_address.clone()).collect();
+        let mut links: Vec<_> =
+            metadata.nodes.iter().filter(|node| node.alive).map(|node| self.link_to(node)).collect();
         for endpoint in &self.options.endpoints {
-            if !addresses.contains(endpoint) {
-                addresses.push(endpoint.clone());
+            if !links.iter().any(|link| link.address() == endpoint) {
+                links.push(self.link(endpoint));
             }
         }
-        addresses
+        links
     }
 
     fn install(&self, metadata: Metadata) {
@@ -286,7 +293,7 @@ impl Cluster {
         };
         let mut nodes: Vec<&NodeInfo> = metadata.nodes.iter().collect();
         nodes.sort_by_key(|node| rank(node));
-        let mut links: Vec<_> = nodes.into_iter().map(|node| self.link(&node.client_address)).collect();
+        let mut links: Vec<_> = nodes.into_iter().map(|node| self.link_to(node)).collect();
         if links.is_empty() {
             links.extend(self.options.endpoints.iter().map(|endpoint| self.link(endpoint)));
         }

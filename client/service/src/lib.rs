@@ -12,7 +12,8 @@
 //! # }
 //! ```
 //!
-//! - [`Client`]: the entry point. It bootstraps from a few endpoints and keeps one QUIC connection per node.
+//! - [`Client`]: the entry point. It bootstraps from a few endpoints and keeps one QUIC connection per node. One
+//!   reachable endpoint is enough, because it forwards the connections to the other nodes.
 //! - [`Producer`]: an idempotent producer with automatic batching and pipelining.
 //! - [`Consumer`]: reads one partition from any position. [`GroupConsumer`]: shares partitions with other members and
 //!   resumes from checkpoints.
@@ -30,6 +31,7 @@ mod batching;
 mod cluster;
 mod consumer;
 mod error;
+mod first_success;
 mod frames;
 mod group;
 mod node_connection;

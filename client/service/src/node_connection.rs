@@ -4,6 +4,9 @@
 //! their cancellation so that the next caller continues it. After a failure, calls fail immediately for a short time
 //! (with jitter), so that callers try other nodes.
 //!
+//! If the node's own address fails or stays silent, the endpoints are asked to forward the connection. They are not asked
+//! for a node that is known to be down, or that was reached directly before, so forwarding doesn't slow a failover.
+//!
 //! The UDP socket is connected to the node's address, so the kernel reports a closed port and a dead process is
 //! noticed at the next packet. quinn ignores that report, so [`Refusals`] watches the socket.
 
@@ -13,7 +16,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use fleetline_native::connection::{CloseCode, VERSION_MAX, VERSION_MIN};
+use fleetline_native::forwarding::hello_frame;
 use fleetline_native::frame::{FrameKind, frame_bytes};
+use fleetline_native::model::{Metadata, NodeInfo};
 use fleetline_native::{HubError, ProtocolError, Reply, Request, error_map, proto};
 use fleetline_types::NodeId;
 use futures::future::{BoxFuture, FutureExt, Shared};
@@ -24,11 +29,44 @@ use thiserror::Error;
 use tokio::io::Interest;
 
 use crate::backoff::Backoff;
+use crate::first_success::first_success;
 use crate::frames::{FrameReader, StreamEnd};
 use crate::options::{ClientOptions, host_of};
 
 /// Bytes of the UDP socket's buffers, as far as the kernel allows.
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
+/// How long a node's own address is tried alone by a client that has entered at an advertised address.
+const HEAD_START_INSIDE: Duration = Duration::from_secs(1);
+/// The same for a client that has entered at another address, and is probably outside the nodes' network.
+const HEAD_START_OUTSIDE: Duration = Duration::from_millis(250);
+/// How often an endpoint is tried while nodes of release 0.2.0 answer there. A load balancer may choose another node each
+/// time.
+const OLD_RELEASE_ATTEMPTS: usize = 8;
+
+/// The endpoints that can forward connections.
+pub(crate) struct Entry {
+    /// The endpoint that answered first is at the front.
+    endpoints: Vec<String>,
+    head_start: Duration,
+}
+
+impl Entry {
+    /// `metadata` has come from the endpoint `answered`.
+    pub(crate) fn new(options: &ClientOptions, answered: &str, metadata: &Metadata) -> Entry {
+        let mut endpoints = options.endpoints.clone();
+        endpoints.sort_by_key(|endpoint| endpoint != answered);
+        let is_inside = metadata.nodes.iter().any(|node| node.client_address == answered);
+        let head_start = if is_inside { HEAD_START_INSIDE } else { HEAD_START_OUTSIDE };
+        Entry { endpoints, head_start: head_start.min(options.connect_timeout / 3) }
+    }
+}
+
+/// How to reach a link's node if its own address doesn't work.
+#[derive(Clone)]
+struct Detour {
+    node: NodeId,
+    entry: Arc<Entry>,
+}
 
 /// The node could not be reached; nothing was sent.
 #[derive(Clone, Debug, Error)]
@@ -58,6 +96,7 @@ pub(crate) struct NodeConnection {
     node: NodeId,
     /// Credit that the node gives a reader at the most.
     read_credit_max: u64,
+    is_forwarded: bool,
 }
 
 /// The way to one node.
@@ -80,6 +119,7 @@ type Attempt = Shared<BoxFuture<'static, Result<Arc<NodeConnection>, Unreachable
 
 struct State {
     current: Option<Arc<NodeConnection>>,
+    detour: Option<Detour>,
     /// The attempt that is under way.
     attempt: Option<Attempt>,
     backoff: Backoff,
@@ -95,8 +135,21 @@ impl Link {
         cluster: Arc<OnceLock<String>>,
     ) -> Link {
         let backoff = Backoff::new(options.backoff_min, options.backoff_max);
-        let state = State { current: None, attempt: None, backoff, refused: None };
+        let state = State { current: None, detour: None, attempt: None, backoff, refused: None };
         Link { connector: Connector { address, config, options, cluster }, state: Mutex::new(state) }
+    }
+
+    pub(crate) fn address(&self) -> &str {
+        &self.connector.address
+    }
+
+    /// Records which node has this address. A lost node and its replacement may share an address for a while.
+    pub(crate) fn set_node(&self, info: &NodeInfo, entry: &Arc<Entry>) {
+        let mut state = self.state.lock();
+        let is_known = state.detour.as_ref().is_some_and(|detour| detour.node == info.node);
+        if info.alive != is_known {
+            state.detour = info.alive.then(|| Detour { node: info.node, entry: entry.clone() });
+        }
     }
 
     /// Whether there is a live connection.
@@ -117,7 +170,9 @@ impl Link {
                 (Some(attempt), _) => attempt.clone(),
                 (None, Some((until, error))) if Instant::now() < *until => return Err(error.clone()),
                 (None, _) => {
-                    let attempt = self.connector.clone().attempt().boxed().shared();
+                    let was_direct = state.current.as_ref().is_some_and(|last| !last.is_forwarded);
+                    let detour = state.detour.clone().filter(|_| !was_direct);
+                    let attempt = self.connector.clone().attempt(detour).boxed().shared();
                     state.attempt = Some(attempt.clone());
                     attempt
                 }
@@ -152,27 +207,59 @@ impl State {
 }
 
 impl Connector {
-    async fn attempt(self) -> Result<Arc<NodeConnection>, Unreachable> {
-        let within = self.options.connect_timeout;
-        let result = tokio::time::timeout(within, self.connect()).await;
-        match result.unwrap_or_else(|_| Err(format!("no connection in {} ms", within.as_millis()))) {
+    async fn attempt(self, detour: Option<Detour>) -> Result<Arc<NodeConnection>, Unreachable> {
+        let deadline = tokio::time::Instant::now() + self.options.connect_timeout;
+        let mut attempts = vec![self.connect_until(deadline, &self.address, None)];
+        let mut head_start = Duration::MAX;
+        if let Some(Detour { node, entry }) = &detour {
+            head_start = entry.head_start;
+            for endpoint in &entry.endpoints {
+                if *endpoint != self.address {
+                    attempts.push(self.connect_until(deadline, endpoint, Some(*node)));
+                }
+            }
+        }
+        match first_success(attempts, head_start).await {
             Ok(connection) => {
-                tracing::debug!(address = self.address, node = %connection.node, "connected");
+                let forwarded = connection.is_forwarded;
+                tracing::debug!(address = self.address, node = %connection.node, forwarded, "connected");
                 Ok(Arc::new(connection))
             }
-            Err(reason) => {
+            Err(reasons) => {
+                let reason = reasons.join("; ");
                 tracing::debug!(address = self.address, reason, "not connected");
-                Err(Unreachable { address: self.address, reason })
+                Err(Unreachable { address: self.address.clone(), reason })
             }
         }
     }
 
-    async fn connect(&self) -> Result<NodeConnection, String> {
-        let host = host_of(&self.address).map_err(|e| e.to_string())?;
-        let addresses = tokio::net::lookup_host(&self.address).await.map_err(|e| e.to_string())?;
+    async fn connect_until(
+        &self,
+        deadline: tokio::time::Instant,
+        address: &str,
+        wanted: Option<NodeId>,
+    ) -> Result<NodeConnection, String> {
+        let connected = async {
+            for _ in 0..OLD_RELEASE_ATTEMPTS {
+                let connection = self.connect(address, wanted).await?;
+                if wanted.is_none_or(|node| node == connection.node) {
+                    return Ok(connection);
+                }
+            }
+            Err("the node there runs a release that doesn't forward connections".to_owned())
+        };
+        let late = |_| Err(format!("no connection in {} ms", self.options.connect_timeout.as_millis()));
+        let result = tokio::time::timeout_at(deadline, connected).await.unwrap_or_else(late);
+        result
+            .map_err(|reason| if wanted.is_some() { format!("through {address}: {reason}") } else { reason })
+    }
+
+    async fn connect(&self, address: &str, wanted: Option<NodeId>) -> Result<NodeConnection, String> {
+        let host = host_of(address).map_err(|e| e.to_string())?;
+        let addresses = tokio::net::lookup_host(address).await.map_err(|e| e.to_string())?;
         let mut reason = "the name has no address".to_owned();
         for address in addresses {
-            match self.connect_to(address, host).await {
+            match self.connect_to(address, host, wanted).await {
                 Ok(connection) => return Ok(connection),
                 Err(error) => reason = error,
             }
@@ -180,7 +267,12 @@ impl Connector {
         Err(reason)
     }
 
-    async fn connect_to(&self, address: SocketAddr, host: &str) -> Result<NodeConnection, String> {
+    async fn connect_to(
+        &self,
+        address: SocketAddr,
+        host: &str,
+        wanted: Option<NodeId>,
+    ) -> Result<NodeConnection, String> {
         let socket = socket_to(address).map_err(|e| e.to_string())?;
         let refusals = Refusals::watch(&socket).map_err(|e| e.to_string())?;
         let mut config = EndpointConfig::default();
@@ -193,18 +285,29 @@ impl Connector {
             connection = connecting => connection.map_err(|e| e.to_string())?,
             () = refusals.refused() => return Err("the port is closed".into()),
         };
-        tokio::spawn(refusals.guard(connection.clone()));
-        let answer = self.hello(&connection).await.map_err(|e| e.to_string())?;
+        let answer = tokio::select! {
+            answer = self.hello(&connection, wanted) => answer.map_err(|e| e.to_string())?,
+            () = refusals.refused() => return Err("the port is closed".into()),
+        };
         let cluster = self.cluster.get_or_init(|| answer.cluster.clone());
         if *cluster != answer.cluster {
             connection.close(VarInt::from_u32(CloseCode::WrongCluster.code()), b"wrong cluster");
             return Err(format!("the node is of cluster {}, not {cluster}", answer.cluster));
         }
         let read_credit_max = answer.limits.map_or(u64::MAX, |limits| limits.read_credit_bytes_max);
-        Ok(NodeConnection { connection, node: NodeId(answer.node), read_credit_max })
+        let node = NodeId(answer.node);
+        // The guard keeps a connection open, so a connection that will be dropped gets none.
+        if wanted.is_none_or(|wanted| wanted == node) {
+            tokio::spawn(refusals.guard(connection.clone()));
+        }
+        Ok(NodeConnection { connection, node, read_credit_max, is_forwarded: wanted.is_some() })
     }
 
-    async fn hello(&self, connection: &Connection) -> Result<proto::HelloAnswer, StreamEnd> {
+    async fn hello(
+        &self,
+        connection: &Connection,
+        wanted: Option<NodeId>,
+    ) -> Result<proto::HelloAnswer, StreamEnd> {
         let hello = proto::Hello {
             min_version: VERSION_MIN,
             max_version: VERSION_MAX,
@@ -212,7 +315,7 @@ impl Connector {
             client_name: self.options.client_name.clone(),
         };
         let (mut send, recv) = connection.open_bi().await.map_err(lost)?;
-        send.write_all(&frame_bytes(FrameKind::Hello, &hello, 0)).await?;
+        send.write_all(&hello_frame(&hello, wanted)).await?;
         let _ = send.finish();
         let frame = FrameReader::new(recv).next().await?;
         if frame.kind != FrameKind::HelloAnswer {

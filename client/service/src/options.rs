@@ -21,7 +21,8 @@ const INITIAL_RTT: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
     /// `host:port` of some nodes, to begin with; the others are learned from them. The host part is
-    /// the name that the node's certificate must carry.
+    /// the name that the node's certificate must carry. Nodes that the client can't reach directly are reached through
+    /// these addresses, so the address of one node or of a load balancer is enough.
     pub endpoints: Vec<String>,
     /// The certificate of the CA that signed the nodes' certificates, as PEM.
     pub authority_pem: String,

@@ -28,6 +28,8 @@
 //! - [`proto`]: the heads, from `proto/native.proto`; [`model`]: the values they stand for.
 //! - [`error_map`]: the one table between [`HubError`] and its wire form.
 //! - [`connection`]: ALPN name, versions, close and reset codes.
+//! - [`forwarding`]: how a client reaches a node through another node.
+//! - [`node_name`]: the names of nodes in commands and messages.
 //! - [`stream_catalog`]: how clients learn the named streams.
 //! - [`limits`]: the limits of the protocol, with their reasons.
 #![deny(missing_docs)]
@@ -36,9 +38,11 @@ pub mod connection;
 mod convert;
 pub mod error;
 pub mod error_map;
+pub mod forwarding;
 pub mod frame;
 pub mod limits;
 pub mod model;
+pub mod node_name;
 pub mod stream_catalog;
 
 /// Heads of frames as prost types, generated from `proto/native.proto`.

@@ -28,7 +28,10 @@ pub(super) async fn run(
     let mut trail = audit_trail(context, &request, send.id());
     let (action, resource) = operation(&request);
     let result = match trail.decide(Ok(context.caller.principal()), action, resource).await {
-        Ok(_) => dispatch(&*context.shared.hub, request).await,
+        Ok(_) => match &context.upstream {
+            Some(upstream) => upstream.call(request).await,
+            None => dispatch(&*context.shared.hub, request).await,
+        },
         Err(Denied::Login(_)) => {
             context.shared.meters.forbidden.increment(1);
             Err(forbidden(&context.caller, &request))

@@ -1,8 +1,10 @@
 //! One connection: handshake, hello, then its streams.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use fleetline_native::connection::{CloseCode, VERSION_MAX, VERSION_MIN, negotiate};
+use fleetline_native::forwarding::wanted_node;
 use fleetline_native::frame::{FrameKind, frame_bytes};
 use fleetline_native::limits::ANONYMOUS_FRAME_BYTES_MAX;
 use fleetline_native::{ProtocolError, proto};
@@ -15,7 +17,11 @@ use super::context::StreamContext;
 use super::stream::{FrameReader, StreamEnd, error_frame, finish_with};
 use super::{FEATURES, Handshaking, Shared, append, call, read};
 use crate::access::{Access, Caller, check_produce, check_read};
+use crate::forward::Upstream;
 use crate::meters::Held;
+
+/// How long the last answers of a node that has gone may take to reach a forwarded client.
+const LAST_ANSWERS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Serves one connection until it ends or the node shuts down.
 pub(super) async fn serve(incoming: Incoming, shared: Arc<Shared>, handshaking: Handshaking) {
@@ -42,8 +48,8 @@ pub(super) async fn serve(incoming: Incoming, shared: Arc<Shared>, handshaking: 
     // Subscribe before the caller is authenticated, so that no change in between is missed.
     let changes = shared.authorizer.changes();
     let caller = identify(&connection, &shared);
-    match tokio::time::timeout_at(deadline, hello(&connection, &shared)).await {
-        Ok(Ok(())) => {}
+    let upstream = match tokio::time::timeout_at(deadline, hello(&connection, &shared, &caller)).await {
+        Ok(Ok(upstream)) => upstream,
         Ok(Err(refused)) => {
             refused.close(&connection, &shared);
             return;
@@ -53,14 +59,15 @@ pub(super) async fn serve(incoming: Incoming, shared: Arc<Shared>, handshaking: 
             close(&connection, CloseCode::HelloTimeout, "hello did not come in time");
             return;
         }
-    }
+    };
     drop(handshaking);
+    let _forwarded = upstream.as_ref().map(|_| Held::one(&shared.meters.forwarded));
     if caller.access > Access::Anonymous {
         connection.set_receive_window(VarInt::from_u32(shared.limits.connection_window));
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(shared.limits.streams_per_connection));
     }
     let peer = (connection.remote_address().ip(), connection.stable_id());
-    serve_streams(&connection, Arc::new(StreamContext { shared, caller, peer }), changes).await;
+    serve_streams(&connection, Arc::new(StreamContext { shared, caller, peer, upstream }), changes).await;
 }
 
 /// Returns when the caller's identity or permissions have changed.
@@ -82,7 +89,7 @@ fn identify(connection: &Connection, shared: &Shared) -> Caller {
 
 /// Why a connection is closed at hello.
 enum Refused {
-    /// No common version, or another cluster.
+    /// No common version, another cluster, or a node that can't be reached.
     Close(CloseCode, String),
     /// The stream ended or broke the protocol.
     Stream(StreamEnd),
@@ -103,8 +110,12 @@ impl<E: Into<StreamEnd>> From<E> for Refused {
     }
 }
 
-/// Takes and answers hello on the connection's first stream.
-async fn hello(connection: &Connection, shared: &Shared) -> Result<(), Refused> {
+/// Takes and answers hello on the connection's first stream. Connects to the node that it asks for, if that is another node.
+async fn hello(
+    connection: &Connection,
+    shared: &Shared,
+    caller: &Caller,
+) -> Result<Option<Upstream>, Refused> {
     let lost = |error| StreamEnd::Read(quinn::ReadError::ConnectionLost(error));
     let (mut send, recv) = connection.accept_bi().await.map_err(lost)?;
     let mut reader = FrameReader::new(recv, ANONYMOUS_FRAME_BYTES_MAX);
@@ -140,10 +151,33 @@ async fn hello(connection: &Connection, shared: &Shared) -> Result<(), Refused> 
             streams_max: limits.streams_per_connection,
         }),
     };
+    let other = wanted_node(&frame).filter(|node| *node != metadata.node);
+    let (upstream, answer) = match other.zip(shared.forwarder.as_ref()) {
+        None => (None, answer),
+        // All nodes answer such a caller alike, so this node can tell it that it has no access.
+        Some((node, _)) if caller.access == Access::Anonymous => {
+            (None, proto::HelloAnswer { node: node.0, ..answer })
+        }
+        Some((node, forwarder)) => {
+            let (upstream, answer) = forwarder.connect(node, &hello).await.map_err(|reason| {
+                let reason = format!("node {} can't forward to node {}: {reason}", metadata.node.0, node.0);
+                Refused::Close(CloseCode::Internal, reason)
+            })?;
+            (Some(upstream), answer)
+        }
+    };
     let mut bytes = frame_bytes(FrameKind::HelloAnswer, &answer, 0);
     send.write_all_chunks(std::slice::from_mut(&mut bytes)).await?;
     let _ = send.finish();
-    Ok(())
+    Ok(upstream)
+}
+
+/// Returns when a forwarded connection has lost its node.
+async fn upstream_ended(context: &StreamContext) {
+    match &context.upstream {
+        Some(upstream) => upstream.ended().await,
+        None => std::future::pending().await,
+    }
 }
 
 /// Accepts streams until the connection ends; at shutdown, waits for those that are open.
@@ -153,6 +187,7 @@ async fn serve_streams(
     changes: Option<watch::Receiver<u64>>,
 ) {
     let mut changed = std::pin::pin!(changed(connection, &context, changes));
+    let mut upstream_ended = std::pin::pin!(upstream_ended(&context));
     let mut streams: JoinSet<Result<(), StreamEnd>> = JoinSet::new();
     let mut draining = context.shared.draining.clone();
     let drained = loop {
@@ -173,10 +208,17 @@ async fn serve_streams(
                 close(connection, CloseCode::AccessChanged, "the caller's permissions have changed");
                 break false;
             }
-            _ = draining.wait_for(|draining| *draining) => break true,
+            () = &mut upstream_ended => {
+                let answered = async { while streams.join_next().await.is_some() {} };
+                let _ = tokio::time::timeout(LAST_ANSWERS_TIMEOUT, answered).await;
+                close(connection, CloseCode::ShuttingDown, "the forwarded connection has ended");
+                break false;
+            }
+            _ = async { draining.wait_for(|draining| *draining).await.is_ok() } => break true,
         }
     };
     if !drained {
+        context.upstream.iter().for_each(Upstream::close);
         return;
     }
     while let Some(ended) = streams.join_next().await {
@@ -235,6 +277,9 @@ async fn serve_stream(
     if let Err(error) = allowed {
         context.shared.meters.forbidden.increment(1);
         return finish_with(&mut send, error_frame(&error)).await;
+    }
+    if let (Some(upstream), FrameKind::AppendOpen | FrameKind::ReadOpen) = (&context.upstream, kind) {
+        return upstream.splice(first, reader, send, context.shared.draining.clone()).await;
     }
     match kind {
         FrameKind::Call => call::run(&context, first, send).await,

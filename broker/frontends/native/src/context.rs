@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::Shared;
 use crate::access::Caller;
+use crate::forward::Upstream;
 
 /// The context of a stream's loop.
 pub(super) struct StreamContext {
@@ -12,4 +13,6 @@ pub(super) struct StreamContext {
     pub caller: Caller,
     /// Where the connection began, and its number.
     pub peer: (IpAddr, usize),
+    /// Set if the client has asked for another node.
+    pub upstream: Option<Upstream>,
 }

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use fleetline_native::connection::ALPN;
-use quinn::crypto::rustls::QuicServerConfig;
+use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{
     ConnectionId, ConnectionIdGenerator, Endpoint, EndpointConfig, IdleTimeout, MtuDiscoveryConfig,
     TransportConfig, VarInt,
@@ -48,6 +48,24 @@ fn server_config(options: &QuicOptions) -> Result<quinn::ServerConfig, StartErro
     let crypto = QuicServerConfig::try_from(tls).map_err(|error| StartError::Tls(error.to_string()))?;
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
     config.transport_config(Arc::new(transport(&options.limits))).migration(true);
+    Ok(config)
+}
+
+/// The settings of the connections that this node opens to forward a client.
+pub(super) fn upstream_config(
+    tls: &rustls::ClientConfig,
+    limits: &QuicLimits,
+) -> Result<quinn::ClientConfig, StartError> {
+    let mut tls = tls.clone();
+    tls.alpn_protocols = vec![ALPN.to_vec()];
+    let crypto = QuicClientConfig::try_from(tls).map_err(|error| StartError::Tls(error.to_string()))?;
+    let mut transport = transport(limits);
+    transport
+        .max_concurrent_bidi_streams(VarInt::from_u32(0))
+        .receive_window(VarInt::from_u32(limits.connection_window))
+        .keep_alive_interval(Some(limits.idle_timeout / 3));
+    let mut config = quinn::ClientConfig::new(Arc::new(crypto));
+    config.transport_config(Arc::new(transport));
     Ok(config)
 }
 

@@ -3,7 +3,7 @@
 //! [`QuicFront::start`] opens the socket and one accept loop; each connection has one task, each of
 //! its streams another (and no task is ever made per batch). What a stream does is decided by its
 //! first frame: a call (`call`), an append stream (`append`), a read stream (`read`). All of them
-//! end in the [`Hub`] trait.
+//! end in the [`Hub`] trait, unless the client has asked for another node ([`forward`]).
 //!
 //! Invariants:
 //! 1. A connection does nothing before its hello is answered; until then, and for callers without
@@ -24,6 +24,7 @@ pub mod call;
 mod connection;
 mod context;
 mod endpoint;
+pub mod forward;
 pub mod limits;
 mod meters;
 mod read;
@@ -43,6 +44,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::access::Authorizer;
+use crate::forward::{Forwarder, Forwarding};
 use crate::limits::{LimitError, QuicLimits};
 use crate::meters::{Held, Meters};
 
@@ -104,16 +106,37 @@ impl QuicFront {
         hub: Arc<dyn Hub>,
         authorizer: Arc<dyn Authorizer>,
     ) -> Result<QuicFront, StartError> {
+        QuicFront::start_with(options, hub, authorizer, None)
+    }
+
+    /// Like [`QuicFront::start`]. With `forwarding`, clients can reach the other nodes through this listener.
+    ///
+    /// # Errors
+    /// See [`QuicFront::start`].
+    pub fn start_with(
+        options: QuicOptions,
+        hub: Arc<dyn Hub>,
+        authorizer: Arc<dyn Authorizer>,
+        forwarding: Option<Forwarding>,
+    ) -> Result<QuicFront, StartError> {
         options.limits.check()?;
         let endpoint = endpoint::open(&options)?;
         let local =
             endpoint.local_addr().map_err(|error| StartError::Socket { listen: options.listen, error })?;
+        let forwarder = match forwarding {
+            Some(Forwarding { tls, members }) => {
+                let config = endpoint::upstream_config(&tls, &options.limits)?;
+                Some(Forwarder { endpoint: endpoint.clone(), config, members })
+            }
+            None => None,
+        };
         let (draining, watching) = watch::channel(false);
         let shared = Arc::new(Shared {
             meters: Meters::new(&options.limits),
             limits: options.limits,
             hub,
             authorizer,
+            forwarder,
             draining: watching,
             handshaking: AtomicUsize::new(0),
         });
@@ -152,6 +175,7 @@ pub(crate) struct Shared {
     pub meters: Meters,
     pub hub: Arc<dyn Hub>,
     pub authorizer: Arc<dyn Authorizer>,
+    pub forwarder: Option<Forwarder>,
     /// Turns true once, at shutdown.
     pub draining: watch::Receiver<bool>,
     /// Connections whose hello has not been answered.

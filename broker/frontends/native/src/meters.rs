@@ -8,6 +8,8 @@ use crate::limits::QuicLimits;
 pub(crate) struct Meters {
     /// Open connections.
     pub connections: Gauge,
+    /// Connections that are forwarded to another node.
+    pub forwarded: Gauge,
     /// Connections whose hello has not been answered.
     pub handshakes: Gauge,
     /// Connections refused at the limit.
@@ -52,6 +54,7 @@ impl Meters {
         gauge!("fleetline_quic_connection_window_bytes_max").set(f64::from(limits.connection_window));
         Meters {
             connections: gauge!("fleetline_quic_connections"),
+            forwarded: gauge!("fleetline_quic_forwarded_connections"),
             handshakes: gauge!("fleetline_quic_handshakes"),
             refused: counter!("fleetline_quic_connections_refused_total"),
             retried: counter!("fleetline_quic_retries_total"),

@@ -14,6 +14,7 @@ use std::collections::VecDeque;
 use std::pin::Pin;
 
 use bytes::Bytes;
+use fleetline_hub::budgets::output::unless_stalled;
 use fleetline_hub::stream::{Hub, ReadReply};
 use fleetline_native::connection::ResetCode;
 use fleetline_native::frame::{Frame, FrameKind, frame_bytes};
@@ -94,7 +95,14 @@ impl<'a> Stream<'a> {
                 reading = Some(self.read());
             }
             tokio::select! {
-                written = send.write_chunks(self.backlog.make_contiguous()), if !self.backlog.is_empty() => {
+                written = unless_stalled(self.backlog_bytes as usize, send.write_chunks(self.backlog.make_contiguous())),
+                    if !self.backlog.is_empty() =>
+                {
+                    let Some(written) = written else {
+                        // The node is short of memory. As after a shutdown, the reader resumes after its last batch.
+                        let _ = send.reset(quinn::VarInt::from_u32(ResetCode::ShuttingDown.code()));
+                        return Ok(());
+                    };
                     self.backlog.drain(..written?.chunks);
                     if self.backlog.is_empty() {
                         self.backlog_bytes = 0;

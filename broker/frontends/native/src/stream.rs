@@ -64,6 +64,11 @@ impl FrameReader {
         self.next().await?.ok_or(StreamEnd::Protocol(ProtocolError::UnexpectedEnd { expected }))
     }
 
+    /// What follows the last frame: the bytes that were already read, and the stream.
+    pub(crate) fn into_rest(self) -> (Bytes, RecvStream) {
+        (self.pending, self.recv)
+    }
+
     /// Tells the peer to send no more.
     pub(crate) fn stop(&mut self, code: ResetCode) {
         let _ = self.recv.stop(VarInt::from_u32(code.code()));

@@ -21,7 +21,7 @@ fn no_leader() -> HubError {
 }
 
 /// A producer whose batches hold a few records, so that several are in flight.
-fn small_batches(client: &Client, delivery_timeout: Duration) -> Producer {
+pub fn small_batches(client: &Client, delivery_timeout: Duration) -> Producer {
     let options = ProducerOptions {
         batch_bytes: 1024,
         batches_in_flight: 4,
@@ -32,7 +32,7 @@ fn small_batches(client: &Client, delivery_timeout: Duration) -> Producer {
     client.producer(options).unwrap()
 }
 
-const LONG: Duration = Duration::from_secs(60);
+pub const LONG: Duration = Duration::from_secs(60);
 
 /// Errors and lost answers at many batches, of all kinds that are worth another try: each record is
 /// stored once, in order.

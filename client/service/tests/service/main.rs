@@ -12,5 +12,6 @@ mod consume;
 mod faults;
 mod group;
 mod named_streams;
+mod one_address;
 mod produce;
 mod wire;

@@ -1,15 +1,19 @@
 //! Nodes of a test: certificates, QUIC fronts on loopback in runtimes of their own (so that one can
 //! be killed without a word), and clients for them.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use fleetline_client::{Client, ClientOptions, NodeId};
 use fleetline_hub::stream::Hub;
 use fleetline_native_front::access::{Access, Authorizer};
+use fleetline_native_front::forward::{Forwarding, Members};
 use fleetline_native_front::limits::QuicLimits;
 use fleetline_native_front::{QuicFront, QuicOptions};
+use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
@@ -92,6 +96,21 @@ impl Authorizer for Known {
     }
 }
 
+/// The real addresses of the running nodes, whatever they advertise.
+#[derive(Default)]
+pub struct Directory {
+    addresses: Mutex<BTreeMap<NodeId, SocketAddr>>,
+    /// Stays 0 until a node forwards a connection.
+    pub lookups: AtomicUsize,
+}
+
+impl Members for Directory {
+    fn locate(&self, node: NodeId) -> Option<(SocketAddr, String)> {
+        self.lookups.fetch_add(1, Ordering::Relaxed);
+        self.addresses.lock().get(&node).map(|address| (*address, "localhost".to_owned()))
+    }
+}
+
 /// One node: a front in a runtime of its own.
 pub struct Node {
     pub id: NodeId,
@@ -104,13 +123,21 @@ pub struct Nodes {
     pub store: Arc<Store>,
     pub authority: Authority,
     pub nodes: Vec<Node>,
+    pub directory: Arc<Directory>,
+    /// Whether nodes that start from now on forward connections. Those of release 0.2.0 don't.
+    pub forwards: bool,
 }
 
 impl Nodes {
     /// Starts `count` nodes for a hub of `partitions` partitions; the first leads all of them.
     pub fn start(count: u64, partitions: u32) -> Nodes {
-        let mut nodes =
-            Nodes { store: Store::new(partitions), authority: Authority::new(), nodes: Vec::new() };
+        let mut nodes = Nodes {
+            store: Store::new(partitions),
+            authority: Authority::new(),
+            nodes: Vec::new(),
+            directory: Arc::default(),
+            forwards: true,
+        };
         for id in 1..=count {
             nodes.launch(NodeId(id), "127.0.0.1:0".parse().unwrap());
         }
@@ -119,12 +146,12 @@ impl Nodes {
 
     /// Starts one node in front of another hub than the store.
     pub fn in_front_of(hub: Arc<dyn Hub>) -> Nodes {
-        let mut nodes = Nodes { store: Store::new(1), authority: Authority::new(), nodes: Vec::new() };
+        let mut nodes = Nodes::start(0, 1);
         nodes.launch_with(NodeId(1), "127.0.0.1:0".parse().unwrap(), hub);
         nodes
     }
 
-    fn launch(&mut self, id: NodeId, listen: SocketAddr) {
+    pub fn launch(&mut self, id: NodeId, listen: SocketAddr) {
         self.launch_with(id, listen, Arc::new(FakeNode { node: id, store: self.store.clone() }));
     }
 
@@ -145,17 +172,21 @@ impl Nodes {
             client: certificate(&self.authority.client.0),
             admin: certificate(&self.authority.admin.0),
         };
+        let tls = Arc::new(self.authority.tls_as(Some(&self.authority.admin), b""));
+        let forwarding = Forwarding { tls, members: self.directory.clone() };
         let front = {
             let _inside = runtime.enter();
-            QuicFront::start(options, hub, Arc::new(known)).unwrap()
+            QuicFront::start_with(options, hub, Arc::new(known), self.forwards.then_some(forwarding)).unwrap()
         };
         let address = front.local_addr();
+        self.directory.addresses.lock().insert(id, address);
         self.store.set_node(id, address);
         self.nodes.push(Node { id, address, running: Some((runtime, front)) });
     }
 
     fn take(&mut self, id: u64) -> (Runtime, QuicFront) {
         let node = self.nodes.iter_mut().find(|node| node.id == NodeId(id)).unwrap();
+        self.directory.addresses.lock().remove(&node.id);
         node.running.take().unwrap()
     }
 
@@ -212,14 +243,18 @@ impl Drop for Nodes {
 impl Authority {
     /// TLS of a bare QUIC client, with or without the known client's certificate.
     pub fn client_tls(&self, known: bool, alpn: &[u8]) -> rustls::ClientConfig {
+        self.tls_as(known.then_some(&self.client), alpn)
+    }
+
+    fn tls_as(&self, identity: Option<&(String, String)>, alpn: &[u8]) -> rustls::ClientConfig {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
             .with_root_certificates(self.roots());
-        let mut tls = if known {
-            let key = PrivateKeyDer::from_pem_slice(self.client.1.as_bytes()).unwrap();
-            builder.with_client_auth_cert(vec![certificate(&self.client.0)], key).unwrap()
+        let mut tls = if let Some((chain, key)) = identity {
+            let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
+            builder.with_client_auth_cert(vec![certificate(chain)], key).unwrap()
         } else {
             builder.with_no_client_auth()
         };
