@@ -34,6 +34,9 @@ use crate::{Lane, TransportError};
 
 const BACK_OFF_MIN: Duration = Duration::from_millis(50);
 const BACK_OFF_MAX: Duration = Duration::from_secs(2);
+/// So many attempts, about 45 seconds, may fail without a warning if the peer was never reached. A node that has just
+/// joined isn't listening yet, and its name may not resolve yet.
+const FIRST_CONTACT_FAILURES: u32 = 35;
 
 /// The links to one peer.
 pub(crate) struct Peer {
@@ -204,8 +207,11 @@ impl Link {
         let mut state = self.state.lock();
         let full = BACK_OFF_MIN.saturating_mul(1 << state.failures.min(6)).min(BACK_OFF_MAX);
         let wait = shared.jitter.lock().between(full / 2, full).max(BACK_OFF_MIN);
-        if state.failures == 0 {
+        let warn_at = if state.connected_before { 0 } else { FIRST_CONTACT_FAILURES };
+        if state.failures == warn_at {
             warn!(peer = %self.peer, lane = ?self.lane, %reason, "peer can't be reached");
+        } else if state.failures == 0 {
+            info!(peer = %self.peer, lane = ?self.lane, %reason, "peer can't be reached yet");
         } else {
             debug!(peer = %self.peer, lane = ?self.lane, %reason, ?wait, "peer still can't be reached");
         }
