@@ -1,6 +1,8 @@
 //! Host names and `host:port` addresses of nodes.
 
 use fleetline_config::NodeConfig;
+use fleetline_native::node_name;
+use fleetline_types::NodeId;
 
 /// `host:port`, with brackets around an IPv6 address.
 fn address(host: &str, port: u16) -> String {
@@ -9,8 +11,14 @@ fn address(host: &str, port: u16) -> String {
 
 /// The host part of `host:port`.
 pub(crate) fn host_of(address: &str) -> String {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    host.trim_matches(['[', ']']).to_owned()
+    node_name::host(address).to_owned()
+}
+
+/// Makes log lines show the name of the node at this address beside its id.
+pub(crate) fn name_in_logs(node: NodeId, address: &str) {
+    if let Some(name) = node_name::short_name(address) {
+        fleetline_telemetry::name_node(node.0, name);
+    }
 }
 
 /// Names and addresses by which devices, services and nodes reach this node.
@@ -20,6 +28,7 @@ pub(crate) fn certificate_hosts(config: &NodeConfig) -> Vec<String> {
     let mut hosts =
         vec![config.host(), config.hub_host(), "localhost".to_owned(), "hub.localhost".to_owned(), address];
     hosts.extend(config.kafka_address().map(|(host, _)| host));
+    hosts.extend(config.host_names());
     hosts
 }
 

@@ -195,6 +195,7 @@ impl LocalReplicas {
     ) -> Result<(), NodeError> {
         let this = self.driver.node();
         for (node, member) in state.nodes.iter().filter(|(node, _)| **node != this) {
+            crate::addresses::name_in_logs(*node, &member.peer_address);
             let address = PeerAddress { address: member.peer_address.clone() };
             self.driver.transport().set_peer(*node, address);
             known.insert(*node);

@@ -7,6 +7,8 @@ use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 
+use crate::node_names;
+
 /// Formats the message and the fields of a text log line, and escapes them so that they stay on one line.
 pub(crate) struct EscapedFields;
 
@@ -14,6 +16,7 @@ impl<'w> FormatFields<'w> for EscapedFields {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        node_names::add_to_text(&mut text);
         writer.write_str(&escape::line(&text))
     }
 }
@@ -24,7 +27,9 @@ pub(crate) struct EscapedJson<W>(pub(crate) W);
 impl<W: io::Write> io::Write for EscapedJson<W> {
     /// The subscriber writes each line with one call, so no character is split.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.0.write_all(escape::text(&String::from_utf8_lossy(line)).as_bytes())?;
+        let mut text = String::from_utf8_lossy(line).into_owned();
+        node_names::add_to_json(&mut text);
+        self.0.write_all(escape::text(&text).as_bytes())?;
         Ok(line.len())
     }
 

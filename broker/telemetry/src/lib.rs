@@ -10,6 +10,7 @@ pub mod definitions;
 mod escaping;
 pub mod export;
 mod initial_values;
+mod node_names;
 #[cfg(test)]
 mod test_sources;
 
@@ -24,6 +25,7 @@ use tracing_subscriber::{EnvFilter, Registry};
 
 use crate::escaping::{EscapedFields, EscapedJson};
 use crate::export::Exports;
+pub use crate::node_names::name_node;
 
 /// The process's metrics.
 #[derive(Clone)]

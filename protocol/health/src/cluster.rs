@@ -92,7 +92,12 @@ pub fn cluster(seen: &Cluster<'_>) -> Vec<Finding> {
             "restart it or, if it is permanently lost, replace it with a new node (`fleetline cluster replace {} NEW`){next}",
             node.0
         );
-        let found = Finding::new("node-away", State::Degraded, format!("node {} is down", node.0), todo);
+        let found = Finding::new(
+            "node-away",
+            State::Degraded,
+            format!("node {} is down", metadata.label(*node)),
+            todo,
+        );
         findings.push(Finding { subject: format!("node {}", node.0), ..found });
     }
     let few = |id: &u32| {
