@@ -6,7 +6,9 @@ pub(crate) mod expel;
 pub(crate) mod greeting;
 pub(crate) mod join;
 pub(crate) mod join_tokens;
+pub(crate) mod live_members;
 pub(crate) mod membership_check;
+pub(crate) mod removed_node;
 pub(crate) mod restart_lock;
 pub(crate) mod seeds;
 #[cfg(test)]

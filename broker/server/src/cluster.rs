@@ -1,9 +1,12 @@
 //! `fleetline cluster`: the subcommands for cluster keys, and those that the released `ClusterCommand` of `client/cli` lacks.
 
+mod key_files;
+
+use std::path::PathBuf;
+
 use clap::Subcommand;
-use fleetline_cli::{CliError, ClusterCommand, ContextArgs};
+use fleetline_cli::{CliError, ContextArgs, NamedClusterCommand, ShrinkArgs};
 use fleetline_client::model::Report;
-use fleetline_node::ClusterKey;
 
 use crate::failed;
 
@@ -15,15 +18,33 @@ pub enum ClusterCommands {
     /// Example: `fleetline cluster prepare > cluster.key && chmod 600 cluster.key`. Copy the file to three
     /// machines. On each, in any order, run `fleetline serve --cluster-key cluster.key --seeds
     /// node-1,node-2,node-3 --advertise NAME`. The file grants administrator access, so keep it secret.
-    Prepare,
+    Prepare {
+        /// Write the key to this file instead of printing it. A key that is already there is kept.
+        #[arg(long, value_name = "FILE")]
+        out: Option<PathBuf>,
+    },
     /// Prints the current key of a running cluster, for the option cluster_key.
     ///
     /// Example: `fleetline cluster key > cluster.key`, after `fleetline cluster ca use`. A node with an
     /// empty data directory needs the current key to join through its seeds. The file grants administrator access,
     /// so keep it secret.
-    Key,
+    Key {
+        /// Replace this file with the key instead of printing it.
+        #[arg(long, value_name = "FILE")]
+        out: Option<PathBuf>,
+    },
+    /// Creates an administrator's context directory from the cluster key, without contacting the cluster.
+    ///
+    /// Example: `fleetline cluster context --cluster-key cluster.key --endpoints hub.example --out admin`, then
+    /// `fleetline --context admin cluster status`.
+    Context(key_files::NewContextArgs),
     #[command(flatten)]
-    Running(ClusterCommand),
+    Running(NamedClusterCommand),
+    /// Drains and decommissions all nodes except the named nodes, and waits until they have left.
+    ///
+    /// Example: `fleetline cluster shrink --keep hub-0,hub-1,hub-2`. It changes nothing if a node is down or too few nodes
+    /// would remain. You can repeat the command, also after an interruption.
+    Shrink(ShrinkArgs),
     /// Allows a restored hub to call out: starts MQTT bridges, routes, timer and stream functions, workflows, and SignalR upstreams.
     ///
     /// Example: `fleetline cluster resume`, once the original hub is off for good. Don't run it on a trial copy, which
@@ -34,16 +55,14 @@ pub enum ClusterCommands {
 /// Runs a `cluster` command.
 pub async fn run(context: &ContextArgs, command: ClusterCommands) -> Result<(), CliError> {
     match command {
-        ClusterCommands::Prepare => {
-            print!("{}", ClusterKey::create().map_err(failed)?);
-            Ok(())
-        }
-        ClusterCommands::Key => {
+        ClusterCommands::Prepare { out } => key_files::prepare(out.as_deref()),
+        ClusterCommands::Context(args) => key_files::write_context(args),
+        ClusterCommands::Shrink(args) => args.run(context).await,
+        ClusterCommands::Key { out } => {
             let report = context.admin().await?.report(Report::ClusterKey).await?;
-            print!("{}", serde_json::from_str::<String>(&report).map_err(failed)?);
-            Ok(())
+            key_files::output(out.as_deref(), &serde_json::from_str::<String>(&report).map_err(failed)?)
         }
         ClusterCommands::Resume => fleetline_cli::resume_cluster(context).await,
-        ClusterCommands::Running(command) => fleetline_cli::cluster(context, command).await,
+        ClusterCommands::Running(command) => command.run(context).await,
     }
 }

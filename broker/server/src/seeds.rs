@@ -3,8 +3,11 @@
 //! A node with an empty data directory either creates the cluster or joins it. To join, it uses the cluster key to act as an
 //! administrator and requests a join token. Once it runs, it replaces any member that had its address and lost its disk.
 //!
+//! With an `instance_id`, a removed node stays idle, and a later instance joins as a new node.
+//!
 //! `membership/seeds.rs` in `broker/node` decides which node creates the cluster.
 
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -12,7 +15,7 @@ use fleetline_cli::CliError;
 use fleetline_client::model::ClusterChange;
 use fleetline_client::{Client, ClientError, ClientOptions, HubError, NodeId};
 use fleetline_config::NodeConfig;
-use fleetline_node::{ClusterKey, DataDir, Next, Node, gather_with_key_file};
+use fleetline_node::{ClusterKey, DataDir, Next, Node, RemovedNode, gather_with_key_file};
 use fleetline_telemetry::Metrics;
 use futures::future::join_all;
 use tokio::time::sleep;
@@ -34,6 +37,14 @@ pub async fn start(config: NodeConfig, metrics: Metrics) -> Result<Node, CliErro
     }
     // A member doesn't need the key. A file that can't be read is reported now, not after the next lost disk.
     ClusterKey::read(&config.cluster_key).map_err(failed)?;
+    if !config.instance_id.is_empty()
+        && let Some(removed) = RemovedNode::find(&config).map_err(failed)?
+    {
+        if removed.is_this_instance(&config) {
+            match removed.idle(&config).await.map_err(failed)? {}
+        }
+        removed.set_aside().map_err(failed)?;
+    }
     let context = config.data.join("client");
     let is_member = DataDir::is_member(&config).map_err(failed)?;
     let founding_key = if is_member { None } else { join_or_begin(&config).await? };
@@ -48,6 +59,25 @@ pub async fn start(config: NodeConfig, metrics: Metrics) -> Result<Node, CliErro
         join_all(predecessors.await.into_iter().map(|old| replace(&context, old, own))).await;
     });
     Ok(node)
+}
+
+/// Whether the node has stopped because it was removed, and its process must continue with [`after_removal`].
+pub fn outlives_removal(config: &NodeConfig, node: &Node) -> bool {
+    node.was_removed() && !config.seeds().is_empty() && !config.instance_id.is_empty()
+}
+
+/// Shuts a removed node down gracefully. Then stays idle, or starts over if it was an earlier instance that was removed.
+pub async fn after_removal(config: &NodeConfig, node: Node) -> Result<(), CliError> {
+    node.shutdown().await;
+    let removed = RemovedNode::find(config).map_err(failed)?;
+    let removed =
+        removed.ok_or_else(|| failed("the cluster has removed this node, but that could not be recorded"))?;
+    if removed.is_this_instance(config) {
+        match removed.idle(config).await.map_err(failed)? {}
+    }
+    // A new process image has none of the old node's files, threads and metrics. An exit would count as a crash.
+    let error = std::process::Command::new(std::env::current_exe()?).args(std::env::args_os().skip(1)).exec();
+    Err(failed(format!("the removed node can't start over: {error}")))
 }
 
 /// Joins the cluster of the seeds. If there is none yet and this node has to begin it, returns the key for that.

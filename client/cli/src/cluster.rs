@@ -6,7 +6,9 @@ mod compare;
 mod decommission;
 mod health;
 mod moves;
+mod node_names;
 mod rolling_restart;
+mod shrink;
 mod status_summary;
 mod upgrade;
 
@@ -19,6 +21,8 @@ use fleetline_client::{Admin, NodeId, PartitionId};
 use serde_json::{Value, json};
 
 pub use ca_and_tokens::AuthorityStep;
+pub use node_names::NamedClusterCommand;
+pub use shrink::ShrinkArgs;
 
 use crate::time::{bytes, duration, show_bytes, show_duration};
 use crate::{CliError, ContextArgs};
@@ -100,7 +104,7 @@ pub enum ClusterCommand {
     /// Example: `fleetline cluster drain 2`, then `fleetline cluster decommission 2`, which waits for the drain.
     /// `fleetline cluster status` shows the progress, and `fleetline cluster undrain 2` cancels the drain.
     Drain {
-        /// The node's id.
+        /// The node's name or ID.
         node: u64,
         /// Drain even if too few nodes remain to keep the replication factor.
         #[arg(long)]
@@ -110,7 +114,7 @@ pub enum ClusterCommand {
     ///
     /// Example: `fleetline cluster undrain 2`. Replicas return gradually as the cluster rebalances.
     Undrain {
-        /// The node's id.
+        /// The node's name or ID.
         node: u64,
     },
     /// Decommissions a drained node, or with --force a node that is permanently lost.
@@ -119,7 +123,7 @@ pub enum ClusterCommand {
     /// --force refuses a node that still responds, holds the only copy of a partition, or is needed for a majority.
     #[command(name = "decommission", alias = "remove")]
     Remove {
-        /// The node's id.
+        /// The node's name or ID.
         node: u64,
         /// Remove the node although it holds replicas. Use this only for a node that will never return.
         #[arg(long)]
@@ -135,7 +139,7 @@ pub enum ClusterCommand {
     /// that were on its disk.
     #[command(name = "evict", alias = "expel")]
     Expel {
-        /// The node's id.
+        /// The node's name or ID.
         node: u64,
     },
     /// Shows the cluster's certificate authority (CA), or rotates it without downtime.
@@ -154,9 +158,9 @@ pub enum ClusterCommand {
     /// cluster replace 2 4`. The command fails if the lost node still responds, or if the new node cannot take its
     /// replicas.
     Replace {
-        /// The lost node's id.
+        /// The lost node's name or ID.
         old: u64,
-        /// The id of the node that takes its place.
+        /// The name or ID of the node that takes its place.
         new: u64,
     },
     /// Makes a node the preferred leader of a partition.
@@ -166,7 +170,7 @@ pub enum ClusterCommand {
     TransferLeader {
         /// The partition.
         partition: u32,
-        /// The ID of a node that holds a replica of the partition.
+        /// The name or ID of a node that holds a replica of the partition.
         to: u64,
     },
     /// Shows or sets the retention time and size of each partition's log.
@@ -206,7 +210,7 @@ pub enum ClusterCommand {
     /// after 10 minutes, or after --wait if that is shorter.
     #[command(name = "rolling-restart", alias = "turn")]
     Turn {
-        /// The node's id.
+        /// The node's name or ID.
         node: u64,
         /// How long to wait for the cluster, both before and after the command.
         #[arg(long, default_value = "1h", value_parser = duration, value_name = "TIME")]
@@ -305,8 +309,9 @@ async fn execute(admin: &Admin, command: ClusterCommand) -> Result<(), CliError>
             if !fewer_replicas {
                 decommission::check_replicas(admin, node(id)).await?;
             }
+            let label = admin.metadata().await?.label(node(id));
             admin.change(ClusterChange::Drain(node(id))).await?;
-            say!("node {id} is being drained; `fleetline cluster status` shows the progress");
+            say!("node {label} is being drained; `fleetline cluster status` shows the progress");
         }
         ClusterCommand::Retention { time: Some(time), bytes: Some(bytes) } => {
             let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
@@ -346,10 +351,10 @@ async fn execute(admin: &Admin, command: ClusterCommand) -> Result<(), CliError>
             say!("node {id} takes replicas again");
         }
         ClusterCommand::Remove { node: id, force, wait } => {
-            let is_missed =
-                force && decommission::check_replicas_without(&admin.metadata().await?, node(id)).is_err();
+            let metadata = admin.metadata().await?;
+            let is_missed = force && decommission::check_replicas_without(&metadata, node(id)).is_err();
             decommission::ask(admin, ClusterChange::Remove { node: node(id), force }, node(id), wait).await?;
-            say!("node {id} is removed; its id is never used again");
+            say!("node {} is removed; its id is never used again", metadata.label(node(id)));
             if is_missed {
                 eprintln!(
                     "partitions have fewer replicas without it: add a node (`fleetline cluster token`)"
@@ -501,7 +506,16 @@ fn show(status: &Status, json: bool) {
         "cluster {}   control leader {leader}   durability quorum-fsync{retention}\n",
         status.metadata.cluster
     );
-    say!("{:>5}  {:<22} {:<10} {:<9} {:>5} {:>8}", "node", "address", "zone", "state", "leads", "replicas");
+    let address = status.metadata.nodes.iter().map(|info| info.client_address.len()).fold(22, usize::max);
+    say!(
+        "{:>5}  {:<address$} {:<10} {:<9} {:>5} {:>8}",
+        "node",
+        "address",
+        "zone",
+        "state",
+        "leads",
+        "replicas"
+    );
     for info in &status.metadata.nodes {
         let state = match (info.alive && !status.silent.contains(&info.node), info.draining) {
             (false, _) => "away",
@@ -513,7 +527,7 @@ fn show(status: &Status, json: bool) {
         let leads = count(&status.leads);
         let replicas = count(&status.replicas);
         say!(
-            "{:>5}  {:<22} {zone:<10} {state:<9} {leads:>5} {replicas:>8}",
+            "{:>5}  {:<address$} {zone:<10} {state:<9} {leads:>5} {replicas:>8}",
             info.node.0,
             info.client_address
         );

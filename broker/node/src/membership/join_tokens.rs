@@ -126,6 +126,7 @@ impl JoinTokens {
 
     /// Creates a token for `uses` nodes; 0 selects the default.
     pub(crate) async fn create(&self, valid_for: Duration, uses: u32) -> Result<String, HubError> {
+        crate::development::refuse_members(&self.cluster)?;
         let state = self.control.view();
         let own = self.certificates.own_authority();
         let authorities = Authorities::of(&state)?;
@@ -161,6 +162,7 @@ impl JoinTokens {
 
     /// Admits a new node that has a token.
     pub(crate) async fn admit(&self, request: JoinRequest) -> Result<JoinReply, HubError> {
+        crate::development::refuse_members(&self.cluster)?;
         let token = JoinToken::parse(&request.secret).map_err(|error| invalid(&error))?;
         let now = settled(self.clock.as_ref()).await;
         if !self.control.view().tokens.contains_key(&id_of(&token)) {

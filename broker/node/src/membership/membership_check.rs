@@ -31,6 +31,9 @@ use crate::storage::incarnation::{History, HistoryFiles};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval between checks: normally, and when the node may have been removed.
 const CHECK_INTERVALS: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(1));
+/// After so many checks, a rejected node that is meant to join again stops waiting for its groups. If it was removed while
+/// it was down, most of the voters that it remembers may have left too. Its data is kept (`removed_node`).
+const REJECTED_CHECKS_MAX: u32 = 10;
 
 /// Finds out whether the cluster still has this node, and answers the same question for other nodes.
 pub(crate) struct MembershipCheck {
@@ -66,29 +69,32 @@ impl MembershipCheck {
         self: Arc<Self>,
         clock: Arc<dyn Clock>,
         identity: Identity,
+        instance: String,
         memory: Arc<HistoryFiles>,
         failed: watch::Sender<Option<String>>,
     ) {
-        let mut changes = self.control.watch();
+        let mut rejected_checks = 0;
         loop {
             let member = self.is_member().await;
             self.removed.store(member == Some(false), Ordering::Relaxed);
-            if member == Some(false) && self.is_out_of_all().await {
+            let is_new_instance = !instance.is_empty() && !memory.was_member_as(&instance);
+            if is_new_instance && member == Some(true) {
+                note_instance(memory.clone(), instance.clone()).await;
+            }
+            rejected_checks += u32::from(is_new_instance && self.refused_by.any());
+            if member == Some(false) && (rejected_checks > REJECTED_CHECKS_MAX || self.is_out_of_all().await)
+            {
                 break;
             }
             let pause = if member == Some(true) { CHECK_INTERVALS.0 } else { CHECK_INTERVALS.1 };
-            // The control state may show the removal before the next check.
-            let gone = async {
-                let this = self.driver.node();
-                drop(
-                    changes
-                        .wait_for(|state| !state.nodes.is_empty() && !state.nodes.contains_key(&this))
-                        .await,
-                );
-            };
-            tokio::join!(tokio::time::sleep(CHECK_INTERVALS.1), async {
-                tokio::time::timeout(pause, gone).await.is_ok()
-            });
+            // A removed node is cut off at once, and its clients must not wait for the next regular check.
+            let next_check = tokio::time::Instant::now() + pause;
+            loop {
+                tokio::time::sleep(CHECK_INTERVALS.1).await;
+                if self.seems_removed() || tokio::time::Instant::now() >= next_check {
+                    break;
+                }
+            }
         }
         let now = clock.wall();
         let noted = tokio::task::spawn_blocking(move || memory.note_removed(now)).await;
@@ -99,6 +105,12 @@ impl MembershipCheck {
         if let Err(removed) = life.check_member(&identity) {
             failed.send_replace(Some(removed.to_string()));
         }
+    }
+
+    /// Whether a peer or the local control state says that this node was removed.
+    fn seems_removed(&self) -> bool {
+        let state = self.control.view();
+        self.refused_by.any() || (!state.nodes.is_empty() && !state.nodes.contains_key(&self.driver.node()))
     }
 
     /// Whether `node` is a member, answered as the control group's leader.
@@ -160,6 +172,12 @@ impl MembershipCheck {
             }
         });
         futures::future::join_all(asked).await.into_iter().all(|out| out)
+    }
+}
+
+async fn note_instance(memory: Arc<HistoryFiles>, instance: String) {
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || memory.note_member_as(instance)).await {
+        tracing::warn!(%error, "the instance_id of this node could not be recorded");
     }
 }
 

@@ -48,6 +48,9 @@ pub(crate) struct History {
     pub(crate) era: u32,
     /// When the node learned of its removal from the cluster, in milliseconds since 1970.
     pub(crate) removed_ms: Option<u64>,
+    /// The option `instance_id` when the cluster last confirmed that this node is a member.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) instance: String,
     /// Set when a peer has said that the cluster was recovered without this node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) given_up: Option<GivenUp>,
@@ -236,6 +239,19 @@ impl HistoryFiles {
     /// When it can't be written.
     pub(crate) fn note_given_up(&self, now: TimestampMs) -> Result<(), NodeError> {
         self.change(|life| life.given_up = Some(GivenUp { era: life.era, at_ms: now.0 }))
+    }
+
+    /// Whether the node has been a member under this `instance_id`.
+    pub(crate) fn was_member_as(&self, instance: &str) -> bool {
+        self.life.lock().instance == instance
+    }
+
+    /// Records that the node is a member under this `instance_id`. Blocks.
+    ///
+    /// # Errors
+    /// When it can't be written.
+    pub(crate) fn note_member_as(&self, instance: String) -> Result<(), NodeError> {
+        self.change(|life| life.instance = instance)
     }
 
     /// Records that the node was removed from the cluster. Blocks.

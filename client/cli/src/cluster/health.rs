@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use fleetline_client::model::Report;
+use fleetline_client::model::{Metadata, Report};
 use fleetline_client::{Admin, NodeId};
 use fleetline_health::{Finding, State, Watch};
 use serde_json::json;
@@ -50,7 +50,7 @@ pub(super) async fn run(admin: &Admin, as_json: bool) -> Result<(), CliError> {
             if answered == 1 { "1 node reports".to_owned() } else { format!("{answered} nodes report") };
         say!("available: {nodes} no health issues{}", show_unchecked(&unchecked));
     } else {
-        told.iter().for_each(|told| say!("{}", show(told, answered)));
+        told.iter().for_each(|told| say!("{}", show(told, answered, &status.metadata)));
     }
     if findings.is_empty() { Ok(()) } else { Err(CliError::Failed(format!("the hub is {state}"))) }
 }
@@ -83,10 +83,11 @@ fn merge(told: &mut Vec<ReportedIssue>, node: NodeId, findings: Vec<Finding>) {
     }
 }
 
-fn show(told: &ReportedIssue, answered: usize) -> String {
+fn show(told: &ReportedIssue, answered: usize, metadata: &Metadata) -> String {
     let ReportedIssue { finding, by } = told;
-    let node = finding.node.map_or(String::new(), |node| format!("node {node}: "));
-    let nodes: Vec<String> = by.iter().map(u64::to_string).collect();
+    let label = |node: u64| metadata.label(NodeId(node));
+    let node = finding.node.map_or(String::new(), |node| format!("node {}: ", label(node)));
+    let nodes: Vec<String> = by.iter().copied().map(label).collect();
     // A node that is cut off sees issues that the others do not, so name it.
     let seen = if finding.node.is_none() && !by.is_empty() && by.len() < answered {
         format!(" (seen by node {})", nodes.join(", "))
@@ -102,6 +103,7 @@ fn show(told: &ReportedIssue, answered: usize) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::super::tests::metadata;
     use super::*;
 
     fn finding(id: &str, node: Option<u64>, lasts_s: u64) -> Finding {
@@ -127,14 +129,14 @@ mod tests {
             NodeId(2),
             vec![finding("a", None, 70), finding("disk", Some(2), 0), finding("b", None, 0)],
         );
-        let shown: Vec<String> = told.iter().map(|told| show(told, 2)).collect();
+        let shown: Vec<String> = told.iter().map(|told| show(told, 2, &metadata(&[], &[]))).collect();
         assert_eq!(
             shown,
             [
                 "degraded     a is wrong, for 2m\n             mend it",
-                "degraded     node 1: disk is wrong\n             mend it",
-                "degraded     node 2: disk is wrong\n             mend it",
-                "degraded     b is wrong (seen by node 2)\n             mend it",
+                "degraded     node 1 (n1): disk is wrong\n             mend it",
+                "degraded     node 2 (n2): disk is wrong\n             mend it",
+                "degraded     b is wrong (seen by node 2 (n2))\n             mend it",
             ]
         );
     }

@@ -95,7 +95,10 @@ mod tests {
             "healthy: all 4 nodes answer, all partitions have a leader"
         );
         let away = told(&[2], Some(1), &[1, 2, 3]);
-        assert!(away.starts_with("degraded: node 2 is down") && away.contains("replace 2 NEW"), "{away}");
+        assert!(
+            away.starts_with("degraded: node 2 (n2) is down") && away.contains("replace 2 NEW"),
+            "{away}"
+        );
         assert!(away.ends_with("rebuilt on other nodes"), "{away}");
         let orphan = told(&[2, 3], None, &[1, 2, 3]);
         assert!(orphan.starts_with("degraded: partition 0 has no leader"), "{orphan}");
