@@ -8,6 +8,7 @@
 mod connection;
 mod field;
 mod hub;
+mod hub_parameters;
 mod operation;
 
 pub use connection::{

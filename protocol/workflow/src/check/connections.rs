@@ -69,7 +69,7 @@ pub(super) fn is_hub_step(step: &Value) -> bool {
     is_hub_provider(&step["inputs"]["serviceProviderConfiguration"]["serviceProviderId"].to_text())
 }
 
-/// Checks the names in `inputs.parameters` of the hub's connector.
+/// Checks the names in `inputs.parameters` of a hub trigger.
 pub(super) fn check_parameters(place: &Place, fields: &[Field], parameters: &Value, notes: &mut Notes) {
     if !is_computed(parameters) {
         let given: Vec<&str> = parameters.entries().map(|(name, _)| name.as_str()).collect();
@@ -115,12 +115,9 @@ impl Finder<'_> {
                 self.add(place, connection, usage, Need::BuiltIn("call a function".into()));
             }
             Some(Target::Hub(action)) => {
-                check_parameters(
-                    &place.field("parameters"),
-                    action.parameters(),
-                    &inputs["parameters"],
-                    self.notes,
-                );
+                for message in action.written_problems(&inputs["parameters"]) {
+                    self.notes.problem(&place.field("parameters"), format!("inputs.parameters: {message}"));
+                }
             }
             Some(Target::Function { app: Some(app), function })
                 if subject.bindings.has_function.is_some_and(|exists| !exists(&app, &function)) =>

@@ -143,7 +143,11 @@ fn likely_mistakes_give_warnings() {
             "function app/f is not deployed",
         ),
         (hub("telemetry", json!({})), managed("'mail'", "post", "/v2/Mail"), "every telemetry message"),
-        (hub("twinChanged", json!({})), hub("updateTwin", json!({ "deviceId": "d" })), "can form a loop"),
+        (
+            hub("twinChanged", json!({})),
+            hub("updateTwin", json!({ "deviceId": "d", "tags": {} })),
+            "can form a loop",
+        ),
     ] {
         let checked = deploy(trigger, action);
         assert_eq!(checked.problems, []);
@@ -184,4 +188,32 @@ fn all_problems_are_reported_with_file_line_and_step() {
         problems.iter().map(|problem| (problem.line, problem.step.as_deref().unwrap())).collect();
     assert_eq!(places, [(2, "Poll"), (4, "Map"), (6, "Log"), (7, "Log"), (8, "Log")]);
     assert!(problems.iter().all(|problem| problem.file == "flow/workflow.json"));
+}
+
+#[test]
+fn hub_actions_need_their_inputs() {
+    let problems = |operation, parameters| deploy(request(), hub(operation, parameters)).problems;
+    for (operation, parameters, expected) in [
+        ("getTwin", json!({ "deviceId": "" }), "deviceId is empty"),
+        ("queryTwins", json!({ "query": null }), "query is empty"),
+        ("updateTwin", json!({ "deviceId": "d" }), "needs a patch"),
+        ("updateTwin", json!({ "deviceId": "d", "tags": null, "properties": { "a": 1 } }), "needs a patch"),
+        ("updateTwin", json!({ "deviceId": "d", "tags": "a" }), "tags must be an object"),
+        ("sendCommand", json!({ "body": 1 }), "deviceId is required"),
+        ("sendCommand", json!({ "deviceId": "d", "ack": "yes" }), "ack must be one of none,"),
+        ("invokeMethod", json!({ "deviceId": "d" }), "methodName is required"),
+        ("sendEvent", json!("text"), "must be an object"),
+        ("publishMqtt", json!({ "topic": "t", "payload": 1, "payloadBase64": "" }), "either payload or"),
+        ("sendRealtime", json!({ "hubName": "h", "target": "t", "userId": "" }), "userId is empty"),
+    ] {
+        assert_only(&problems(operation, parameters), expected);
+    }
+    for (operation, parameters) in [
+        ("updateTwin", json!("@triggerBody()")),
+        ("updateTwin", json!({ "deviceId": 7, "desired": "@triggerBody()", "replace": "True" })),
+        ("updateTwin", json!({ "deviceId": "d", "properties": "@triggerBody()", "replace": true })),
+        ("sendCommand", json!({ "deviceId": "d", "ack": "Full", "body": "@null", "bodyBase64": "" })),
+    ] {
+        assert_eq!(problems(operation, parameters), []);
+    }
 }

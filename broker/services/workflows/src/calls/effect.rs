@@ -52,8 +52,7 @@ pub(super) fn with_encoded(mut fields: Value, name: &str) -> Result<Value, Failu
     let encoded_name = format!("{name}Base64");
     let body = fields.remove(name).unwrap_or_default();
     if fields.get(&encoded_name).is_some() {
-        let both = || Failure::invalid(format!("give either {name} or {encoded_name}"));
-        return body.is_null().then_some(fields).ok_or_else(both);
+        return Ok(fields);
     }
     let (bytes, content_type) = content::encode(&body).map_err(Failure::invalid)?;
     fields.insert(encoded_name, BASE64.encode(bytes));

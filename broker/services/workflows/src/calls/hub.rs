@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use fleetline_devices::{Ask, DeviceKey, Request};
-use fleetline_expression::{Object, Value};
+use fleetline_expression::Value;
 use fleetline_functions::workflow_api::twin_json;
 use fleetline_hub::devices::hub::{AskError, DeviceHub, answered};
 use fleetline_hub::devices::methods::{Invocation, MethodError};
@@ -12,9 +12,8 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::CloudToDeviceMethod;
 use fleetline_twins::query::Statement;
 use fleetline_types::partition_of_key;
-use fleetline_workflow::connectors::{Field, FieldType, HubAction};
+use fleetline_workflow::connectors::HubAction;
 
-use super::content::to_bool;
 use super::effect::{Effect, with_encoded};
 use super::outcome::{Failure, Outcome, done_with};
 
@@ -28,7 +27,8 @@ pub(super) enum HubCall {
 
 impl HubCall {
     pub(super) fn new(action: HubAction, parameters: &Value) -> Result<HubCall, Failure> {
-        let mut parameters = checked(action.parameters(), parameters)?;
+        let mut parameters =
+            action.typed_parameters(parameters).map_err(|problems| Failure::invalid(problems.join("; ")))?;
         Ok(HubCall::Effect(match action {
             HubAction::GetTwin => return Ok(HubCall::GetTwin(parameters)),
             HubAction::QueryTwins => return Ok(HubCall::QueryTwins(parameters)),
@@ -48,43 +48,6 @@ impl HubCall {
             }
         }))
     }
-}
-
-/// If one of these parameters of `sendRealtime` were dropped for being empty, all clients would get the message.
-const RECIPIENTS: [&str; 3] = ["userId", "groupName", "connectionId"];
-
-/// The parameters with the types of their fields. A parameter that is null counts as absent.
-fn checked(fields: &[Field], parameters: &Value) -> Result<Value, Failure> {
-    let names: Vec<&str> = parameters.entries().map(|(name, _)| name.as_str()).collect();
-    let problems = Field::check_names(fields, &names);
-    if !problems.is_empty() {
-        return Err(Failure::invalid(problems.join("; ")));
-    }
-    let mut all = Object::default();
-    for field in fields {
-        let Some(value) = parameters.get(field.name) else { continue };
-        if (field.required || RECIPIENTS.contains(&field.name))
-            && (value.is_null() || value.as_str() == Some(""))
-        {
-            return Err(Failure::invalid(format!("the parameter {} is empty", field.name)));
-        }
-        let (converted, expected) = match (field.kind, value) {
-            (_, Value::Null) => continue,
-            (FieldType::String, Value::Int(number)) => (Some(number.to_string().into()), "a string"),
-            (FieldType::String, _) => (value.as_str().map(|_| value.clone()), "a string"),
-            (FieldType::Integer, _) => (
-                value.to_integer().filter(|number| *number >= 0).map(Value::Int),
-                "a whole number of 0 or more",
-            ),
-            (FieldType::Boolean, _) => (to_bool(value).map(Value::Bool), "true or false"),
-            (FieldType::Object, _) => (value.as_object().map(|_| value.clone()), "an object"),
-            (FieldType::Array, _) => (value.as_array().map(|_| value.clone()), "an array"),
-            (FieldType::Any, _) => (Some(value.clone()), "a value"),
-        };
-        let wrong = || Failure::invalid(format!("the parameter {} must be {expected}", field.name));
-        all.insert(field.name.to_owned(), converted.ok_or_else(wrong)?);
-    }
-    Ok(all.into())
 }
 
 fn key(parameters: &Value) -> DeviceKey {
