@@ -7,6 +7,7 @@
 mod begin;
 mod calls;
 mod compute;
+mod memory;
 mod resubmit;
 mod scope;
 pub(crate) mod state;
@@ -74,6 +75,8 @@ pub struct Run {
     unstored: Vec<u8>,
     /// The size of all earlier turns.
     stored_bytes: usize,
+    /// The memory of the recorded values, without their text.
+    structure_bytes: usize,
 }
 
 impl std::fmt::Debug for Run {
@@ -87,8 +90,14 @@ impl Run {
     pub fn start(plan: Arc<Plan>, id: &str, version: &str, firing: Firing, now_ms: i64) -> Run {
         let origin = Origin { run: id.to_owned(), version: version.to_owned(), time_ms: now_ms, firing };
         let mut unstored = Vec::new();
-        Event::Triggered(origin.clone()).append_to(&mut unstored);
-        Run { state: State::new(plan, origin), unstored, stored_bytes: 0 }
+        let event = Event::Triggered(origin.clone());
+        event.append_to(&mut unstored);
+        Run {
+            state: State::new(plan, origin),
+            unstored,
+            stored_bytes: 0,
+            structure_bytes: memory::structure_bytes(&event),
+        }
     }
 
     /// Restores a run from the events of all its turns.
@@ -96,9 +105,11 @@ impl Run {
         let no_trigger = || Damaged("the journal doesn't begin with a trigger".into());
         let mut state: Option<State> = None;
         let mut stored_bytes = 0;
+        let mut structure_bytes = 0;
         for turn in turns {
             stored_bytes += turn.as_ref().len();
             for event in journal::decode(turn.as_ref())? {
+                structure_bytes += memory::structure_bytes(&event);
                 match (&mut state, event) {
                     (Some(state), event) => state.apply(event)?,
                     (None, Event::Triggered(origin)) => state = Some(State::new(plan.clone(), origin)),
@@ -108,7 +119,7 @@ impl Run {
         }
         let mut state = state.ok_or_else(no_trigger)?;
         state.next_move();
-        Ok(Run { state, unstored: Vec::new(), stored_bytes })
+        Ok(Run { state, unstored: Vec::new(), stored_bytes, structure_bytes })
     }
 
     /// Records the inputs, and runs steps until all of them wait or the turn reaches a limit.
@@ -135,6 +146,7 @@ impl Run {
     fn record(&mut self, event: Event) -> Result<(), Damaged> {
         let length = self.unstored.len();
         event.append_to(&mut self.unstored);
+        self.structure_bytes += memory::structure_bytes(&event);
         self.state.apply(event).inspect_err(|_| self.unstored.truncate(length))
     }
 
@@ -192,7 +204,8 @@ impl Run {
     /// An estimate of the memory that the run uses, without its plan.
     pub fn memory_bytes(&self) -> usize {
         // The constant stands for the first node of each map.
-        5000 + 4 * (self.stored_bytes + self.unstored.len())
+        5000 + self.structure_bytes
+            + 4 * (self.stored_bytes + self.unstored.len())
             + 2 * size_of::<state::Step>() * self.state.steps.len()
     }
 }

@@ -1,5 +1,6 @@
 //! The stored forms of plans and journals, and what happens when they or a definition are damaged.
 
+use fleetline_expression::{Object, Value};
 use fleetline_workflow::mock::MockRun;
 use fleetline_workflow::{Plan, Run, Status, Workflow, history};
 use proptest::prelude::*;
@@ -48,6 +49,16 @@ fn unknown_versions_and_missing_turns_are_refused() {
     assert!(fold(&[&run.journal[1]]).contains("doesn't begin with a trigger"));
     assert!(fold(&[&run.journal[0][..20]]).contains("malformed"));
     assert!(Plan::from_bytes(b"\x02{}").is_err());
+}
+
+#[test]
+fn small_objects_count_with_their_size_in_memory() {
+    let workflow = compile(&definition(json!({ "A": compose("@triggerBody()") })));
+    let started = start(&workflow, json!(vec![json!({ "a": 1 }); 1000]));
+    let least = 1000 * (size_of::<Object>() + size_of::<(String, Value)>());
+    assert!(started.memory_bytes() > least);
+    let journal = finish(&workflow, started, json!({})).journal;
+    assert!(Run::fold(workflow.plan.clone(), journal).unwrap().memory_bytes() > 2 * least);
 }
 
 fn pointers(value: &Json, here: &str, found: &mut Vec<String>) {
