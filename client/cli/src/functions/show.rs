@@ -26,18 +26,16 @@ fn row(cells: &[&str; 5]) -> String {
 pub(super) fn status(app: &Value) -> String {
     let mut lines =
         vec![format!("{}, version {}", cell(&app["name"]), cell(&app["activeVersion"])), String::new()];
-    lines.push(function_row(&[
-        "function",
-        "trigger",
-        "state",
-        "calls",
-        "failed",
-        "p50 ms",
-        "p99 ms",
-        "lag",
-        "instances",
-    ]));
-    for function in app["functions"].as_array().into_iter().flatten() {
+    let functions = || app["functions"].as_array().into_iter().flatten();
+    let width = |field: &str, least: usize| {
+        functions().map(|function| cell(&function[field]).chars().count()).fold(least, usize::max)
+    };
+    let widths = [width("name", 24), width("trigger", 16)];
+    lines.push(function_row(
+        widths,
+        &["function", "trigger", "state", "calls", "failed", "p50 ms", "p99 ms", "lag", "instances"],
+    ));
+    for function in functions() {
         let of = |name: &str| cell(&function[name]);
         let instances = format!("{}/{}", of("instances"), of("desiredInstances"));
         let cells = [
@@ -51,7 +49,7 @@ pub(super) fn status(app: &Value) -> String {
             &of("lag"),
             &instances,
         ];
-        lines.push(function_row(&cells.map(|cell| cell.as_str())));
+        lines.push(function_row(widths, &cells.map(|cell| cell.as_str())));
         lines.extend(remarks(function));
     }
     lines.push(String::new());
@@ -74,10 +72,10 @@ pub(super) fn status(app: &Value) -> String {
     lines.join("\n")
 }
 
-fn function_row(cells: &[&str; 9]) -> String {
+fn function_row([name_width, trigger_width]: [usize; 2], cells: &[&str; 9]) -> String {
     let [name, trigger, state, calls, failed, p50, p99, lag, instances] = cells;
     format!(
-        "{name:<24} {trigger:<16} {state:<9} {calls:>9} {failed:>7} {p50:>8} {p99:>8} {lag:>7} {instances:>9}"
+        "{name:<name_width$} {trigger:<trigger_width$} {state:<9} {calls:>9} {failed:>7} {p50:>8} {p99:>8} {lag:>7} {instances:>9}"
     )
 }
 
@@ -196,6 +194,16 @@ mod tests {
         assert!(shown.find("version 2").unwrap() < shown.find("version 1").unwrap(), "{shown}");
         assert!(shown.contains("(active)") && shown.contains("started 4 times"));
         assert_eq!(broken(&app), ["g: no such binding"]);
+    }
+
+    #[test]
+    fn long_names_and_triggers_widen_their_columns() {
+        let shown = status(&json!({"functions": [
+            {"name": "f", "trigger": "orchestrationTrigger", "state": "enabled"},
+            {"name": "g".repeat(30), "trigger": "httpTrigger", "state": "enabled"}]}));
+        let starts: Vec<usize> =
+            shown.lines().filter_map(|line| line.find("state").or(line.find("enabled"))).collect();
+        assert_eq!(starts, [52; 3], "{shown}");
     }
 
     #[test]
