@@ -4,6 +4,7 @@
 //! matches the path, authenticates the caller, authorizes the route's action and writes the audit log. A handler runs only for
 //! an authorized caller, and nothing reads the body before that.
 
+use std::borrow::Cow;
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,6 +62,14 @@ pub trait RestApi: Send + Sync + Sized + 'static {
     fn error_body(error: &RestError) -> Value {
         json!({ Self::ERROR_FIELD: error.text })
     }
+
+    /// The path that is matched against the routes. `None` leaves the request to other services.
+    fn routed_path<'a>(_method: &Method, path: &'a str) -> Option<Cow<'a, str>> {
+        Some(Cow::Borrowed(path))
+    }
+
+    /// Changes a request before it is routed and authorized. Its path must become that of [`RestApi::routed_path`].
+    fn rewrite(_request: &mut Request<Incoming>) {}
 }
 
 /// An error response.
@@ -337,7 +346,9 @@ impl<S: RestApi> HttpMount for S {
     }
 
     fn claims(&self, method: &Method, path: &str) -> bool {
-        path.starts_with(S::PREFIX) && !matches!(find::<S>(method, path), Err(NoRoute::NotFound))
+        S::routed_path(method, path).is_some_and(|path| {
+            path.starts_with(S::PREFIX) && !matches!(find::<S>(method, &path), Err(NoRoute::NotFound))
+        })
     }
 
     fn routes(&self) -> Vec<&'static Route> {
@@ -349,6 +360,7 @@ impl<S: RestApi> HttpMount for S {
         mut request: Request<Incoming>,
         peer: PeerInfo,
     ) -> BoxFuture<'static, Response<Body>> {
+        S::rewrite(&mut request);
         Box::pin(async move {
             let RequestId(id) = request.extensions_mut().remove().unwrap_or_default();
             respond(self, request, peer, &id).await.unwrap_or_else(|error| error.into_response::<S>(&id))

@@ -11,20 +11,20 @@ mod login;
 mod messages;
 mod polling;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use data_encoding::HEXLOWER;
 use fleetline_access::route::Route;
 use fleetline_devices::{DeviceView, Op, Report};
 use fleetline_hub::devices::hub::DeviceHub;
-use fleetline_hub::http::mount::{Body, HttpMount, PeerInfo, Unencrypted};
+use fleetline_hub::http::mount::{Body, HttpMount, Unencrypted};
 use fleetline_hub::http::reply::{self, JSON};
 use fleetline_hub::http::reserved_paths::is_hub_path;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult};
 use fleetline_runtime::Service;
 use fleetline_twins::{DocumentLimits, parse_patch};
 use fleetline_types::percent;
-use futures::future::BoxFuture;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use ring::digest::{SHA256, digest};
@@ -43,16 +43,14 @@ const BODY_BYTES_MAX: usize = 256 << 10;
 const SCHEME_HEADER: &str = "x-forwarded-proto";
 
 /// Claims hawkBit's paths, whose first segment can be any word.
-pub(super) struct Ddi(Arc<Api>);
-
-struct Api {
+pub(super) struct Ddi {
     context: Arc<Context>,
     interval: PollInterval,
 }
 
 impl Ddi {
     pub(super) fn new(context: Arc<Context>) -> Ddi {
-        Ddi(Arc::new(Api { context, interval: PollInterval::default() }))
+        Ddi { context, interval: PollInterval::default() }
     }
 }
 
@@ -62,41 +60,11 @@ impl Service for Ddi {
     }
 }
 
-impl HttpMount for Ddi {
-    fn kind(&self) -> &'static str {
-        Api::KIND
-    }
-
-    fn claims(&self, method: &Method, path: &str) -> bool {
-        let Some((tenant, rest)) = path.trim_start_matches('/').split_once('/') else { return false };
-        // Function apps and SignalR have their paths below `api`.
-        rest.starts_with("controller/v1/")
-            && !tenant.eq_ignore_ascii_case("api")
-            && !is_hub_path(tenant)
-            && self.0.claims(method, path)
-    }
-
-    fn routes(&self) -> Vec<&'static Route> {
-        self.0.routes()
-    }
-
-    fn answer(
-        self: Arc<Self>,
-        mut request: Request<Incoming>,
-        peer: PeerInfo,
-    ) -> BoxFuture<'static, Response<Body>> {
-        if request.extensions().get::<Unencrypted>().is_some() {
-            request.headers_mut().entry(SCHEME_HEADER).or_insert(HeaderValue::from_static("http"));
-        }
-        self.0.clone().answer(request, peer)
-    }
-}
-
 const fn route(pattern: &'static str, summary: &'static str) -> Route {
     Route::checked_by_handler(pattern, CREDENTIAL, summary)
 }
 
-impl RestApi for Api {
+impl RestApi for Ddi {
     const KIND: &'static str = "hawkbit";
     const PREFIX: &'static str = "/";
     const ERROR_FIELD: &'static str = "message";
@@ -147,12 +115,25 @@ impl RestApi for Api {
         ),
     ];
 
+    fn routed_path<'a>(_: &Method, path: &'a str) -> Option<Cow<'a, str>> {
+        let (tenant, rest) = path.trim_start_matches('/').split_once('/')?;
+        // Function apps and SignalR have their paths below `api`.
+        (rest.starts_with("controller/v1/") && !tenant.eq_ignore_ascii_case("api") && !is_hub_path(tenant))
+            .then_some(Cow::Borrowed(path))
+    }
+
+    fn rewrite(request: &mut Request<Incoming>) {
+        if request.extensions().get::<Unencrypted>().is_some() {
+            request.headers_mut().entry(SCHEME_HEADER).or_insert(HeaderValue::from_static("http"));
+        }
+    }
+
     fn device_hub(&self) -> Arc<dyn DeviceHub> {
         self.context.fleet.devices.clone()
     }
 }
 
-impl Api {
+impl Ddi {
     async fn poll(self: Arc<Self>, request: RestRequest) -> RestResult {
         let view = login::authenticate(&self.context, &request).await?;
         let twin = Twin::decode(&view)?;
