@@ -24,7 +24,8 @@
 //! `routes.rs`).
 //!
 //! Some runs go on from there: what no cluster survives is damaged, which has to end honestly (`loss.rs`), or all disks are
-//! gone, and the hub is restored from a backup that was made on the way (`restore.rs`).
+//! gone, and the hub is restored from a backup that was made on the way (`restore.rs`). In others, only a workflow
+//! keeps writing, and the log must still be freed (`quiet.rs`).
 //!
 //! With the feature `zoo` bugs can be planted in the production code ([`mutants`]), and a run tells which
 //! situations it has reached ([`run_noting`]).
@@ -47,6 +48,7 @@ mod operator;
 mod options;
 mod owners;
 mod placement;
+mod quiet;
 mod report;
 mod restore;
 mod rng;

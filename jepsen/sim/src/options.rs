@@ -117,6 +117,8 @@ pub struct Options {
     pub no_copy: bool,
     /// A backup is made on the way, and in the end the hub is restored from it.
     pub restore: bool,
+    /// At the end only a workflow writes, and the log must be freed. Ignored with `no_copy` or `restore`.
+    pub quiet: bool,
     /// The longest delay of a message, in virtual milliseconds.
     pub delay_ms: u64,
     /// The longest wait of a node's disk before it writes and syncs, in virtual microseconds.
@@ -178,6 +180,7 @@ impl Options {
             only: None,
             no_copy: Rng::new(seed, 5).below(16) == 0,
             restore: false,
+            quiet: Rng::new(seed, 73).below(8) == 0,
             delay_ms: 1 + rng.below(30),
             disk_us: if rng.below(3) == 0 { 60_000 } else { 3000 },
             clocks_ms: if rng.below(2) == 0 { 0 } else { 3000 },
@@ -331,6 +334,9 @@ impl Options {
                 seconds: long,
                 ..self
             },
+            "a quiet partition keeps its log" => {
+                Options { quiet: true, no_copy: false, restore: false, ..self }
+            }
             "a clock that jumps is believed at once" => Options { jumps: true, seconds: long, ..self },
             "an emptied folder counts as never used" => {
                 Options { faults: vec![Fault::Emptied], fault_every_ms: often, ..self }

@@ -18,7 +18,7 @@ use crate::report::Report;
 use crate::restore::Backups;
 use crate::stream::StreamClients;
 use crate::watch::Watch;
-use crate::{faults, fleet, loss, members, operator, placement, restore, routes, topics, upkeep};
+use crate::{faults, fleet, loss, members, operator, placement, quiet, restore, routes, topics, upkeep};
 
 /// In so long everything must have come together.
 const CONVERGENCE: Duration = Duration::from_secs(120);
@@ -146,6 +146,8 @@ impl World {
         let report = world.report(faults);
         if world.cluster.options.restore {
             restore::run(&world.cluster, &world.streams, backups).await?;
+        } else if world.cluster.options.quiet && !world.cluster.options.no_copy {
+            quiet::run(&world.cluster, PartitionId(0), &world.members(PartitionId(0))).await?;
         }
         Ok(report)
     }

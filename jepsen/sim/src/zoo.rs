@@ -63,6 +63,7 @@ const MUTANTS: &[&str] = &[
     "readers pass over what is damaged",
     "the log goes before the state that came of it is flushed",
     "retention goes by the leader's wall clock",
+    "a quiet partition keeps its log",
     "a clock that jumps is believed at once",
     // Devices.
     "changes of one entry share their number",

@@ -132,3 +132,12 @@ fn bugs_stay_fixed() {
         run(&Options::from_seed(seed, 20)).unwrap_or_else(|error| panic!("seed {seed}, {bug}: {error}"));
     }
 }
+
+#[test]
+fn a_quiet_partition_frees_its_log() {
+    for seed in 1..=3 {
+        let options =
+            Options { quiet: true, no_copy: false, restore: false, ..Options::hunting(seed, 3, None) };
+        run(&options).unwrap_or_else(|error| panic!("{options:?}: {error}"));
+    }
+}

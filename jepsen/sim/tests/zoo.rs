@@ -65,6 +65,7 @@ fn a_sample_is_found() {
 fn what_befalls_a_cluster_is_found() {
     find(&[
         "retention goes by the leader's wall clock",
+        "a quiet partition keeps its log",
         "a clock that jumps is believed at once",
         "a damaged state is opened as empty",
         "a silent leader is never replaced",

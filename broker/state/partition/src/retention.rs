@@ -97,7 +97,7 @@ impl Partition {
         // In this order: expired entries are applied, so the head shows every batch among them.
         let expired_before = self.log_retention.lock().expired_before();
         let head = self.head();
-        let is_empty = head.start == head.next;
+        let is_empty = head.start == head.next && !mutant("a quiet partition keeps its log");
         let first = if is_empty { head.first_entry.max(expired_before) } else { head.first_entry };
         LogRetention::release(&self.parts.group, first).await
     }
