@@ -27,6 +27,7 @@ mod batch;
 pub mod corpus;
 mod devices;
 pub mod engine;
+mod expressions;
 pub mod input;
 mod iothub;
 mod kafka;
@@ -36,6 +37,7 @@ mod native;
 mod provisioning;
 mod routes;
 mod rows;
+mod runs;
 mod seen;
 #[cfg(feature = "sessions")]
 mod sessions;
@@ -44,6 +46,7 @@ mod snapshot;
 mod streams;
 mod twins;
 mod worker;
+mod workflows;
 
 // Frames between nodes are nobody's business outside of the transport, which keeps them private.
 #[allow(dead_code)]
@@ -105,12 +108,16 @@ pub const TARGETS: &[Target] = &[
     twins::DOCUMENTS,
     twins::QUERIES,
     routes::RULES,
+    expressions::EXPRESSIONS,
+    workflows::DEFINITIONS,
+    workflows::JOURNALS,
     log::RECOVERY,
     snapshot::STREAM,
     rows::ROWS,
     streams::COMMANDS,
     streams::CONTROL,
     devices::COMMANDS,
+    runs::COMMITS,
     #[cfg(feature = "sessions")]
     sessions::MQTT,
 ];

@@ -37,7 +37,7 @@ fn main() -> ExitCode {
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let done = match words.as_slice() {
         ["list"] => {
-            TARGETS.iter().for_each(|target| println!("{:18} {}", target.name, target.about));
+            TARGETS.iter().for_each(|target| println!("{:20} {}", target.name, target.about));
             Ok(true)
         }
         ["run", name, rest @ ..] => match (chosen(name), Options::parse(rest)) {
