@@ -35,6 +35,9 @@ impl Schema {
         if self.is_read_only {
             schema["readOnly"] = true.into();
         }
+        if self.is_concealed {
+            schema["writeOnly"] = true.into();
+        }
         if self.is_pem {
             schema["contentMediaType"] = "application/x-pem-file".into();
         }

@@ -21,6 +21,7 @@ pub mod checks;
 pub mod definitions;
 mod form;
 mod help;
+pub mod hub_file;
 mod json_schema;
 #[doc(hidden)]
 pub mod macros;

@@ -20,6 +20,8 @@ pub struct Schema {
     pub(crate) is_required: bool,
     pub(crate) is_read_only: bool,
     pub(crate) is_pem: bool,
+    pub(crate) is_concealed: bool,
+    pub(crate) key: Option<&'static str>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -76,9 +78,19 @@ impl Schema {
     pub const NUMBER: Schema = Schema::number(0..=u64::MAX);
     /// Any JSON value.
     pub const JSON: Schema = Schema::new(Kind::Json, Form::Json);
+    /// A JSON object with any members.
+    pub const JSON_OBJECT: Schema = Schema::map("NAME", |_| Ok(()), &Schema::JSON, Schema::UNLIMITED);
 
     const fn new(kind: Kind, form: Form) -> Schema {
-        Schema { kind, form, is_required: false, is_read_only: false, is_pem: false }
+        Schema {
+            kind,
+            form,
+            is_required: false,
+            is_read_only: false,
+            is_pem: false,
+            is_concealed: false,
+            key: None,
+        }
     }
 
     /// A string that passes `check`.
@@ -143,6 +155,18 @@ impl Schema {
     /// The string is in PEM format, so forms offer several lines for it.
     pub const fn pem(mut self) -> Schema {
         self.is_pem = true;
+        self
+    }
+
+    /// The whole map or object is a secret. [`crate::Setting::complete`] doesn't restore it.
+    pub(crate) const fn concealed(mut self) -> Schema {
+        self.is_concealed = true;
+        self
+    }
+
+    /// A hub file treats the list's items as entries, which this field names. A string is its own name.
+    pub const fn keyed(mut self, field: &'static str) -> Schema {
+        self.key = Some(field);
         self
     }
 

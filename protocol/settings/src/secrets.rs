@@ -7,7 +7,7 @@ use crate::schema::{Kind, Property, Schema};
 
 impl Schema {
     pub(crate) fn is_secret(&self) -> bool {
-        matches!(self.kind, Kind::Secret { .. })
+        self.is_concealed || matches!(self.kind, Kind::Secret { .. })
     }
 
     /// Whether this is an object that is invalid without a secret.

@@ -150,6 +150,10 @@ impl<T> Setting<T> {
         self.rules.documented_name
     }
 
+    pub(crate) fn schema(&self) -> Schema {
+        self.rules.schema
+    }
+
     /// The JSON that a new hub stores, if any.
     pub fn initial_value(&self) -> Option<&'static str> {
         self.rules.initial

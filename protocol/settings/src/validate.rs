@@ -68,11 +68,16 @@ fn validate_object(properties: &[Property], given: &Map<String, Value>, path: &s
 
 fn unknown_field(name: &str, properties: &[Property]) -> String {
     let names: Vec<&str> = properties.iter().map(|property| property.field.name).collect();
+    unknown_name("field", name, &names)
+}
+
+/// Says that `name` is none of `names`, and suggests a similar name.
+pub(crate) fn unknown_name(noun: &str, name: &str, names: &[&str]) -> String {
     match names.iter().map(|known| (edit_distance(name, known), known)).min() {
         Some((distance, closest)) if distance <= 2 || distance * 3 <= name.len() => {
-            format!("there is no such field: do you mean {closest}?")
+            format!("there is no such {noun}: do you mean {closest}?")
         }
-        _ => format!("there is no such field: the fields are {}", names.join(", ")),
+        _ => format!("there is no such {noun}: the {noun}s are {}", names.join(", ")),
     }
 }
 

@@ -21,11 +21,14 @@ pub const AUTHORITIES: Setting = Setting::new(
 .with_check(check_usable)
 .on_write(keep_verification);
 
+/// The only read-only field that a hub file can set. Without it, an exported CA would admit no device.
+pub const VERIFIED: &str = "verified";
+
 const AUTHORITY: Schema = object![
     Property::new("pem", "The CA certificate (PEM).", Schema::text(checks::certificate).pem().required()),
     Property::new(
-        "verified",
-        "Read-only: whether possession of the CA's key was proved.",
+        VERIFIED,
+        "Read-only, except in a hub file: whether possession of the CA's key was proved.",
         Schema::BOOLEAN.read_only(),
     ),
     Property::new(

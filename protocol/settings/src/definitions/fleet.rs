@@ -36,7 +36,7 @@ setting_struct! {
     #[non_exhaustive]
     pub struct FleetSettings {
         /// The desired and reported properties that are indexed for equality tests.
-        pub indexes: Vec<String> => Schema::list(&Schema::text(check_index_path), INDEXES_MAX),
+        pub indexes: Vec<String> => Schema::list(&Schema::text(check_index_path), INDEXES_MAX).keyed(""),
         /// The hosts whose blob containers import and export jobs may use.
         pub container_hosts: Vec<String> => Schema::list(&Schema::text(checks::host), 100),
         /// P-256 public keys in PEM format. If there is a key, each firmware update must be signed with a listed key.

@@ -58,11 +58,11 @@ setting_struct! {
     /// The value of [`ROUTING`].
     pub struct Routing {
         /// The routes. Each route selects messages and sends them to endpoints.
-        pub routes: Vec<Route> => Schema::list(&Route::SCHEMA, 1000),
+        pub routes: Vec<Route> => Schema::list(&Route::SCHEMA, 1000).keyed("name"),
         /// The destinations of routes.
         pub endpoints: BTreeMap<String, Endpoint> => Schema::map("ENDPOINT", checks::name, &endpoints::ENDPOINT, 64),
         /// Application properties that are added to messages at delivery.
-        pub enrichments: Vec<Enrichment> => Schema::list(&Enrichment::SCHEMA, 100),
+        pub enrichments: Vec<Enrichment> => Schema::list(&Enrichment::SCHEMA, 100).keyed("key"),
         /// What Event Hubs and Kafka clients read from the built-in endpoint.
         pub built_in: BuiltIn => BuiltIn::SCHEMA,
         /// Sends device messages that match no route to the built-in endpoint, if `builtIn` is `routed`.

@@ -1,0 +1,112 @@
+//! The form in which a section is exported, and the difference between two values of a section.
+//!
+//! Invariant: a difference contains no value that the section's declaration marks as secret.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::entries::split;
+use super::report::{Change, ChangeAction, FieldChange};
+use crate::Setting;
+use crate::definitions::authorities::VERIFIED;
+use crate::form::join;
+use crate::schema::{Kind, Property, Schema};
+
+/// A section's value without the fields that the hub sets, and without the defaults inside its entries.
+pub fn exported(section: &Setting, value: &Value, with_secrets: bool) -> Value {
+    let mut value = if with_secrets { value.clone() } else { section.without_keys(value) };
+    section.schema().shorten(&mut value, true);
+    value
+}
+
+/// The entries that differ between two values of a section.
+pub fn difference(section: &Setting, old: &Value, new: &Value) -> Vec<Change> {
+    let [old, old_public, new, new_public, short, short_public] = [
+        old,
+        &section.without_keys(old),
+        new,
+        &section.without_keys(new),
+        &exported(section, new, true),
+        &exported(section, new, false),
+    ]
+    .map(|value| split(section, value));
+    let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
+    let change = |name: &String| {
+        let before = Side { whole: old.get(name), public: old_public.get(name) };
+        let mut fields = Vec::new();
+        let action = if !new.contains_key(name) {
+            ChangeAction::Delete
+        } else if before.whole.is_some() || name.is_empty() {
+            compare("", before, Side { whole: new.get(name), public: new_public.get(name) }, &mut fields);
+            ChangeAction::Update
+        } else {
+            compare("", before, Side { whole: short.get(name), public: short_public.get(name) }, &mut fields);
+            ChangeAction::Create
+        };
+        Change { section: section.documented_name().to_owned(), name: name.clone(), action, fields }
+    };
+    names.into_iter().filter(|name| old.get(*name) != new.get(*name)).map(change).collect()
+}
+
+/// A value with and without its secrets.
+#[derive(Clone, Copy)]
+struct Side<'a> {
+    whole: Option<&'a Value>,
+    public: Option<&'a Value>,
+}
+
+impl Side<'_> {
+    fn member(self, name: &str) -> Self {
+        Side {
+            whole: self.whole.and_then(|value| value.get(name)),
+            public: self.public.and_then(|value| value.get(name)),
+        }
+    }
+}
+
+fn compare(place: &str, old: Side<'_>, new: Side<'_>, out: &mut Vec<FieldChange>) {
+    if old.whole == new.whole {
+        return;
+    }
+    let present = || old.whole.into_iter().chain(new.whole);
+    if present().all(Value::is_object) {
+        let names: BTreeSet<&String> =
+            present().filter_map(Value::as_object).flat_map(|map| map.keys()).collect();
+        for name in names {
+            compare(&join(place, name), old.member(name), new.member(name), out);
+        }
+        return;
+    }
+    let secret = old.whole != old.public || new.whole != new.public;
+    let [old, new] = [old, new].map(|side| side.public.filter(|_| !secret).cloned());
+    out.push(FieldChange { place: place.to_owned(), old, new, secret });
+}
+
+impl Schema {
+    /// An omitted top-level field would keep its value instead of getting its default, so it stays.
+    fn shorten(&self, value: &mut Value, is_top: bool) {
+        match (self.kind, value) {
+            (Kind::List { item, .. }, Value::Array(items)) => {
+                items.iter_mut().for_each(|value| item.shorten(value, false));
+            }
+            (Kind::Map { item, .. }, Value::Object(entries)) => {
+                entries.values_mut().for_each(|value| item.shorten(value, false));
+            }
+            (Kind::Object { properties, defaults }, Value::Object(fields)) => {
+                let defaults = defaults();
+                for Property { field, schema } in properties {
+                    let Some(value) = fields.get_mut(field.name) else { continue };
+                    let is_default =
+                        !is_top && !schema.is_required && defaults.get(field.name) == Some(&*value);
+                    if is_default || (schema.is_read_only && field.name != VERIFIED) {
+                        fields.remove(field.name);
+                    } else {
+                        schema.shorten(value, false);
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Divides a section into entries, which a hub file creates, replaces and prunes one by one.
+//!
+//! An entry is a member of a map or of a keyed list, which is either the section itself or one of its top-level fields. Its name
+//! is its path, such as `reader` or `routes.hot`. The other fields together form the entry with the empty name.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Map, Value};
+
+use crate::Setting;
+use crate::form::join;
+use crate::schema::{Kind, Schema};
+
+/// The entries of a section's value by name.
+pub fn split(section: &Setting, value: &Value) -> BTreeMap<String, Value> {
+    let schema = section.schema();
+    if let Some(entries) = schema.entries(value, "") {
+        return entries;
+    }
+    let mut entries = BTreeMap::new();
+    let mut plain = Map::new();
+    for (name, value) in value.as_object().into_iter().flatten() {
+        match schema.property(name).and_then(|field| field.entries(value, name)) {
+            Some(found) => entries.extend(found),
+            None => drop(plain.insert(name.clone(), value.clone())),
+        }
+    }
+    entries.extend((!plain.is_empty()).then(|| (String::new(), plain.into())));
+    entries
+}
+
+/// `current` with the entries and plain fields of `given`, and without the entries in `removed`.
+///
+/// The given items of a list come first, so that the index in a validation error is the index in the file.
+pub fn merge(section: &Setting, current: &Value, given: &Value, removed: &BTreeSet<String>) -> Value {
+    let schema = section.schema();
+    if !matches!(schema.kind, Kind::Object { .. }) || !(given.is_object() || given.is_null()) {
+        return schema.merged(current, given, "", removed);
+    }
+    let mut fields = given.as_object().cloned().unwrap_or_default();
+    for (name, value) in current.as_object().into_iter().flatten() {
+        let field = schema.property(name).unwrap_or(Schema::JSON);
+        fields.insert(name.clone(), field.merged(value, &given[name], name, removed));
+    }
+    fields.into()
+}
+
+impl Schema {
+    fn property(&self, name: &str) -> Option<Schema> {
+        let Kind::Object { properties, .. } = self.kind else { return None };
+        properties.iter().find(|property| property.field.has_name(name)).map(|property| property.schema)
+    }
+
+    fn item_name(&self, item: &Value, path: &str) -> String {
+        let key = item.get(self.key.unwrap_or_default()).unwrap_or(item);
+        join(path, key.as_str().unwrap_or_default())
+    }
+
+    /// `None` if this is neither a map nor a keyed list.
+    fn entries(&self, value: &Value, path: &str) -> Option<BTreeMap<String, Value>> {
+        if matches!(self.kind, Kind::Map { .. }) {
+            let members = value.as_object().into_iter().flatten();
+            return Some(members.map(|(name, value)| (join(path, name), value.clone())).collect());
+        }
+        self.key?;
+        let mut groups: BTreeMap<String, Vec<Value>> = BTreeMap::new();
+        for item in value.as_array().into_iter().flatten() {
+            groups.entry(self.item_name(item, path)).or_default().push(item.clone());
+        }
+        let entry = |mut items: Vec<Value>| if items.len() == 1 { items.remove(0) } else { items.into() };
+        Some(groups.into_iter().map(|(name, items)| (name, entry(items))).collect())
+    }
+
+    fn merged(&self, current: &Value, given: &Value, path: &str, removed: &BTreeSet<String>) -> Value {
+        match (self.kind, current, given) {
+            (Kind::Map { .. }, Value::Object(current), Value::Object(_) | Value::Null) => {
+                let mut members = current.clone();
+                members.retain(|name, _| !removed.contains(&join(path, name)));
+                members.extend(given.as_object().cloned().unwrap_or_default());
+                members.into()
+            }
+            (_, Value::Array(current), Value::Array(_) | Value::Null) if self.key.is_some() => {
+                let named = self.entries(given, path).unwrap_or_default();
+                let stays = |item: &&Value| {
+                    let name = self.item_name(item, path);
+                    !named.contains_key(&name) && !removed.contains(&name)
+                };
+                given.as_array().into_iter().flatten().chain(current.iter().filter(stays)).cloned().collect()
+            }
+            (_, _, Value::Null) => current.clone(),
+            _ => given.clone(),
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! The responses of `POST /hub/plan`, `POST /hub/apply` and `GET /hub/export`.
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::Problem;
+
+/// What applying a file would do, or has done. It contains no secret.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Report {
+    /// The errors of the file. If there are any, nothing was changed.
+    pub problems: Vec<FileProblem>,
+    /// The planned changes. If the file was applied, these are the changes that were made.
+    pub changes: Vec<Change>,
+    /// The number of entries that match the file already.
+    pub unchanged: u64,
+    /// The entries that pruning would delete.
+    pub kept: Vec<EntryName>,
+    /// The apps whose archives must be uploaded first. If there are any, nothing was changed.
+    pub uploads: Vec<EntryName>,
+    /// Whether the cluster's feature level is too low. Nothing was checked or changed then.
+    pub needs_upgrade: bool,
+    /// The change at which applying has stopped.
+    pub failure: Option<Failure>,
+}
+
+/// An error in a hub file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileProblem {
+    /// The section.
+    pub section: String,
+    /// The entry. Empty in a hub setting, and for a section as a whole.
+    pub name: String,
+    /// The path inside the entry or the setting, such as `routes[2].condition`.
+    pub place: String,
+    /// What is wrong.
+    pub text: String,
+}
+
+impl FileProblem {
+    /// A problem of this entry.
+    pub fn new(section: &str, name: &str, Problem { place, text, .. }: Problem) -> FileProblem {
+        FileProblem { section: section.to_owned(), name: name.to_owned(), place, text }
+    }
+}
+
+/// The change of one entry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Change {
+    /// The section.
+    pub section: String,
+    /// The entry, such as `reader` or `routes.hot`. Empty for the plain fields of a hub setting.
+    pub name: String,
+    /// What happens to the entry.
+    pub action: ChangeAction,
+    /// The fields that change. Empty for a deletion.
+    pub fields: Vec<FieldChange>,
+}
+
+/// What happens to an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum ChangeAction {
+    /// It is created.
+    Create,
+    /// It is changed.
+    Update,
+    /// It is deleted.
+    Delete,
+}
+
+/// The change of one field.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FieldChange {
+    /// Its path inside the entry. Empty if the entry is no object.
+    pub place: String,
+    /// Its value before, if it had a value.
+    pub old: Option<Value>,
+    /// Its value afterwards, if it has a value.
+    pub new: Option<Value>,
+    /// Whether the field is a secret. Both values are then omitted.
+    pub secret: bool,
+}
+
+/// Identifies an entry.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntryName {
+    /// The section.
+    pub section: String,
+    /// The entry.
+    pub name: String,
+}
+
+/// A change that has failed, or whose outcome is unknown.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Failure {
+    /// The section.
+    pub section: String,
+    /// The entry. Empty for a hub setting.
+    pub name: String,
+    /// The cause.
+    pub text: String,
+    /// Whether applying the same file again may succeed.
+    pub is_transient: bool,
+}
+
+/// A part of an export.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportPage {
+    /// Sections by name. The entries of one section can be spread over several pages.
+    pub sections: Map<String, Value>,
+    /// The parameter `from` of the next page, if there is such a page.
+    pub next: Option<String>,
+}

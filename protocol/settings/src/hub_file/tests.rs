@@ -1,0 +1,51 @@
+//! Tests of the sections' declarations, of merging and of differences.
+
+use std::collections::BTreeSet;
+
+use super::*;
+use crate::definitions::routing::ROUTING;
+
+#[test]
+fn every_example_is_valid() {
+    for section in sections().filter(|section| !is_setting(section)) {
+        assert_eq!(problems(section.name, &serde_json::from_str(section.example).unwrap()), []);
+    }
+}
+
+#[test]
+fn problems_have_their_entry_and_path() {
+    let found = problems("devices", &json!({ "a.b": { "edge": 1, "tag": {} }, "c": null, "d e": {} }));
+    let places: Vec<_> = found.iter().map(|problem| (&*problem.name, &*problem.place)).collect();
+    assert_eq!(places, [("a.b", "edge"), ("a.b", "tag"), ("d e", "")]);
+    assert!(problems("device", &json!({}))[0].text.contains("do you mean devices?"));
+    assert_eq!(problems("policies", &json!({ "reader": { "rights": ["registryRead"] } })), []);
+}
+
+#[test]
+fn a_merge_replaces_named_entries_and_keeps_the_rest() {
+    let current = json!({
+        "builtIn": "routed",
+        "routes": [{ "name": "a" }, { "name": "b", "condition": "x" }, { "name": "c" }],
+        "endpoints": { "e": { "kind": "topic" }, "f": { "kind": "topic" } },
+    });
+    let removed = BTreeSet::from(["routes.c", "endpoints.f"].map(str::to_owned));
+    let merged = merge(&ROUTING.untyped(), &current, &json!({ "routes": [{ "name": "b" }] }), &removed);
+    let expected = json!({
+        "builtIn": "routed", "routes": [{ "name": "b" }, { "name": "a" }], "endpoints": { "e": { "kind": "topic" } },
+    });
+    assert_eq!(merged, expected);
+    let changes = difference(&ROUTING.untyped(), &current, &merged);
+    let names: Vec<&str> = changes.iter().map(|change| &*change.name).collect();
+    assert_eq!(names, ["endpoints.f", "routes.b", "routes.c"]);
+}
+
+#[test]
+fn a_difference_names_a_secret_without_showing_it() {
+    let app = |secret: &str| json!({ "a": { "settings": { "DB": secret }, "keys": { "master": secret } } });
+    for old in [json!({}), app("hidden-1")] {
+        let changes = difference(&apps::FUNCTION_APPS, &old, &app("hidden-2"));
+        let fields: Vec<_> = changes[0].fields.iter().map(|field| (&*field.place, field.secret)).collect();
+        assert_eq!(fields, [("keys.master", true), ("settings.DB", true)]);
+        assert!(!json!(changes).to_string().contains("hidden"));
+    }
+}
