@@ -89,6 +89,10 @@ actions! {
         [RegistryRead] ["statistics/read"] or [ServiceConnect] ["statistics/read"];
     ReadSettings: "read hub settings", [RegistryWrite, ServiceConnect] ["settings/read"];
     WriteSettings: "change hub settings", [RegistryWrite, ServiceConnect] ["settings/write"];
+    // An export can contain the secrets of MQTT clients and apps, which only their writers may read.
+    ExportHub: "export the hub's description", [RegistryWrite, ServiceConnect]
+        ["settings/read", "devices/read", "twins/read", "events/read", "statistics/read", "enrollments/read",
+         "configurations/read", "mqtt/read", "mqtt/write", "functions/write", "workflows/write", "workflows/content/read"];
     ReadAuditLog: "read the audit log", [RegistryWrite, ServiceConnect] ["settings/read"];
 
     ReadFunctions: "see function apps", [RegistryRead, ServiceConnect] ["functions/read"];

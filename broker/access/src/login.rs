@@ -122,12 +122,22 @@ pub fn verify_for_path(
     if now_secs > token.taken_until() {
         return Err(LoginError::Expired);
     }
-    if !token.covers(&|host| settings.is_host(host), &ResourcePath::Path(path)) {
+    if !token.covers(&|host| accepts_host(settings, token, host), &ResourcePath::Path(path)) {
         return Err(LoginError::OtherResource);
     }
     let name = token.policy.as_deref().ok_or(LoginError::Policy)?;
     let policy = settings.policies().get(name).filter(|policy| signed_in_any_form(policy, token));
     Ok(Principal::of_policy(settings, name, policy.ok_or(LoginError::Policy)?))
+}
+
+/// The well-known key of Microsoft's Event Hubs emulator.
+pub const EMULATOR_KEY: &str = "SAS_KEY_VALUE";
+
+/// Whether an Event Hubs token may name this host. Like the emulator, a policy with its key accepts every host name.
+/// That key is public, so the name protects nothing.
+pub fn accepts_host(settings: &dyn AccessSettings, token: &SasToken, host: &str) -> bool {
+    let policy = || settings.policies().get(token.policy.as_deref()?);
+    settings.is_host(host) || policy().is_some_and(|policy| policy.primary_key == EMULATOR_KEY)
 }
 
 /// Whether one of a policy's keys has signed the token. Event Hubs SDKs sign with the bytes of the key's text instead

@@ -1,7 +1,7 @@
 //! The other end of a connection: its address and its client certificate.
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::sync::Arc;
 
 use fleetline_devices::CertificateProof;
@@ -27,6 +27,11 @@ pub struct PeerInfo {
     pub certificate: Option<Arc<ShownCertificate>>,
     /// Verifies that certificate. It is called for each login, because the CAs can change.
     pub chained: Chained,
+}
+
+impl PeerInfo {
+    /// The address of a connection in memory, from a node to itself. The IP rules don't apply to it. No socket has this scope.
+    pub const IN_PROCESS: SocketAddr = SocketAddr::V6(SocketAddrV6::new(Ipv6Addr::LOCALHOST, 0, 0, u32::MAX));
 }
 
 impl fmt::Debug for PeerInfo {
