@@ -9,11 +9,12 @@
 //! | [`documents`] | keep small replicated values, with compare-and-set |
 //! | [`rpc`] | call the same service on other nodes |
 //! | [`settings`] | follow a hub setting |
+//! | [`resources`] | offer a section of the hub file, whose entries [`ownership`] tracks |
 //! | [`health`] | report a health issue |
 //! | [`outbound`] | call systems outside the hub |
 //!
 //! Everything here is written against the traits of `fleetline_hub`, so it runs unchanged on a real node and on the
-//! in-memory hub. The runtime defines no stored or wire format: each service names its own with a [`Codec`].
+//! in-memory hub. Only [`ownership`] defines a stored format: each service names its own with a [`Codec`].
 //!
 //! Not here: authorization (`fleetline_access`), and the logic of any service.
 #![deny(missing_docs)]
@@ -30,7 +31,9 @@ pub mod follower;
 pub mod health;
 pub mod leader;
 pub mod outbound;
+pub mod ownership;
 pub mod page;
+pub mod resources;
 pub mod retry;
 pub mod rpc;
 pub mod service;

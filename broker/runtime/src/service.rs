@@ -12,6 +12,7 @@ use futures::future::join_all;
 use tokio::task::JoinSet;
 
 use crate::health::Finding;
+use crate::resources::Resources;
 
 /// A feature that runs on every node.
 #[async_trait]
@@ -22,6 +23,11 @@ pub trait Service: Send + Sync + 'static {
     /// Answers the service's requests on the HTTP listeners.
     fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {
         None
+    }
+
+    /// The sections of the hub file that the service stores.
+    fn resources(self: Arc<Self>) -> Vec<Arc<dyn Resources>> {
+        Vec::new()
     }
 
     /// The service's current health issues. This is called often, so it must answer from memory.
@@ -49,6 +55,11 @@ impl Services {
     /// The HTTP routes of all services, in order.
     pub fn http_routes(&self) -> Vec<Arc<dyn HttpMount>> {
         self.0.iter().filter_map(|service| service.clone().http_routes()).collect()
+    }
+
+    /// The sections of the hub file that these services store.
+    pub fn resources(&self) -> Vec<Arc<dyn Resources>> {
+        self.0.iter().flat_map(|service| service.clone().resources()).collect()
     }
 
     /// A function that returns the health issues of all services. It doesn't keep the services alive.

@@ -9,6 +9,8 @@ mod delivery;
 mod fleet;
 #[path = "../../../broker/frontends/kafka/src/groups/documents/samples.rs"]
 mod kafka;
+#[path = "../../../broker/runtime/src/ownership/samples.rs"]
+mod ownership;
 #[path = "../../../broker/services/provisioning/src/documents/samples.rs"]
 mod provisioning;
 #[path = "../../../broker/services/workflows/src/apps/samples.rs"]
@@ -24,8 +26,15 @@ use crate::node::PARTITIONS;
 
 /// The name and the value of each document.
 pub(crate) fn documents() -> Vec<(&'static str, &'static str)> {
-    [delivery::DOCUMENTS, fleet::DOCUMENTS, kafka::DOCUMENTS, provisioning::DOCUMENTS, workflows::DOCUMENTS]
-        .concat()
+    [
+        delivery::DOCUMENTS,
+        fleet::DOCUMENTS,
+        kafka::DOCUMENTS,
+        ownership::DOCUMENTS,
+        provisioning::DOCUMENTS,
+        workflows::DOCUMENTS,
+    ]
+    .concat()
 }
 
 /// The name and the value of each hub setting.
@@ -37,7 +46,7 @@ pub(crate) fn settings() -> Vec<(&'static str, &'static str)> {
 pub(crate) fn check(store: &dyn StateStore) -> usize {
     let mut stored: Vec<(String, Bytes)> = Vec::new();
     for partition in (0..PARTITIONS).map(PartitionId) {
-        for prefix in ["dps/", "fleet/", "kafka/", "route/", "wf/"] {
+        for prefix in ["apply/", "dps/", "fleet/", "kafka/", "route/", "wf/"] {
             let rows = DeviceQuery::new(store, partition).documents(prefix, "", 1000).unwrap();
             stored.extend(rows.into_iter().map(|(name, row)| (name, row.value)));
         }
