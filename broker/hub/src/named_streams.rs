@@ -158,7 +158,10 @@ fn check_level(cluster: &dyn Cluster) -> Result<(), ChangeError> {
 }
 
 /// Refuses a name under which clients already get other records.
-fn check_not_reserved(settings: &HubSettings, name: &str) -> Result<(), StreamError> {
+///
+/// # Errors
+/// `InvalidName`.
+pub fn check_not_reserved(settings: &HubSettings, name: &str) -> Result<(), StreamError> {
     let owner = if is_hub_name(settings, name) && !(name == BUILT_IN_STREAM && is_routed(settings)) {
         "the hub itself"
     } else if settings.topic_streams.keys().any(|taken| taken.eq_ignore_ascii_case(name)) {

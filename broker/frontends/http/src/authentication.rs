@@ -37,7 +37,7 @@ pub(crate) fn refused(call: &Call, error: &LoginError) -> HttpError {
 
 /// Checks the IP rules. As in Azure IoT Hub, a denied address gets 401, not 403.
 pub(crate) fn check_address(settings: &HubSettings, peer: &PeerInfo) -> Result<(), HttpError> {
-    if settings.admits(peer.address.ip()) {
+    if peer.address == PeerInfo::IN_PROCESS || settings.admits(peer.address.ip()) {
         return Ok(());
     }
     refusal_log::log(peer.address, "", &"the address rules deny this address");

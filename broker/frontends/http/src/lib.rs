@@ -27,6 +27,7 @@ mod device;
 mod errors;
 mod events;
 mod forwarded;
+mod hub_file;
 mod message;
 mod node_queries;
 mod openapi;
@@ -36,6 +37,7 @@ mod request_header_case;
 mod response_header_case;
 mod router;
 mod service;
+mod setting_change;
 mod storage;
 mod streams_api;
 mod timeouts;
@@ -64,6 +66,7 @@ use tracing::{Instrument, Span};
 use call::Call;
 
 pub use fleetline_hub::http::mount::{Body, Chained, HttpMount, PeerInfo};
+pub use hub_file::HubFileApi;
 pub use node_queries::NodeQueries;
 pub use router::routes;
 pub use storage::{BytesLeft, ObjectFront, ObjectLimits};
@@ -247,9 +250,12 @@ async fn respond(context: Arc<HttpContext>, peer: PeerInfo, request: Request<Inc
     let owner = context.mounts.iter().find(|mount| mount.owns(host, path));
     let mount = owner.or_else(|| context.mounts.iter().find(|mount| mount.claims(method, path)));
     let mount = mount.filter(|_| !websocket::opens_default_path(path, request.headers()));
-    let (kind, answer) = match mount.cloned() {
-        Some(mount) => (mount.kind(), mounted(&context, mount, peer, request, &tracking).await),
-        None => router::answer(Call::new(context, peer, request), &tracking).await,
+    let (kind, answer) = match (mount.cloned(), body::reserve(request).await) {
+        (_, Err(error)) => ("none", Err(error)),
+        (Some(mount), Ok((request, _memory))) => {
+            (mount.kind(), mounted(&context, mount, peer, request, &tracking).await)
+        }
+        (None, Ok((request, _memory))) => router::answer(Call::new(context, peer, request), &tracking).await,
     };
     let mut response = match answer {
         Ok(response) => response,

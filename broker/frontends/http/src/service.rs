@@ -26,6 +26,7 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{IfMatch, parse_if_match};
 use http::header;
 
+pub(crate) use self::identities::SYSTEM_MODULES;
 use crate::call::{Call, Endpoint};
 use crate::errors::HttpError;
 

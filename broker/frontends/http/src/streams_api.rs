@@ -29,7 +29,7 @@ use tokio::time::timeout;
 
 const BODY_BYTES_MAX: usize = 16 << 10;
 /// How long the response to a creation waits for the leaders of the stream's partitions.
-const READY_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a partition's leader may take to report its offsets.
 const PARTITION_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -22,7 +22,7 @@ use crate::reply::{self, Answer, Body};
 const LIST_MAX: usize = 1000;
 
 /// Modules that belong to the hub.
-const SYSTEM_MODULES: [&str; 2] = ["$edgeAgent", "$edgeHub"];
+pub(crate) const SYSTEM_MODULES: [&str; 2] = ["$edgeAgent", "$edgeHub"];
 
 /// GET `/devices`.
 pub(super) async fn list(call: &Call) -> Answer {

@@ -3,21 +3,22 @@
 //! A setting is read with its version as the ETag, and written with that version in `If-Match`. A change that would lock the caller out
 //! is refused, because nobody could undo it.
 
-use fleetline_access::ip_filter::Access;
+use std::collections::BTreeSet;
+
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{IfMatch, from_object, parse_if_match};
-use fleetline_settings::definitions::access::ACCESS;
-use fleetline_settings::definitions::routing::{self, ROUTING};
-use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
-use fleetline_settings::{LevelRequirement, SETTINGS, Setting};
+use fleetline_runtime::ownership;
+use fleetline_settings::{SETTINGS, Setting, hub_file};
+use futures::future::join_all;
 use http::{StatusCode, header};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::{Map, Value};
 
 use crate::call::Call;
 use crate::errors::HttpError;
 use crate::reply::{self, Answer};
+use crate::setting_change;
 
 /// The maximum number of validation errors in one response.
 const PROBLEMS_MAX: usize = 10;
@@ -43,19 +44,12 @@ pub(crate) async fn put(call: &mut Call) -> Answer {
     let value = from_object(&body).map_err(|error| HttpError::malformed("setting", &error))?;
     let current = call.settings.json(setting);
     validate(setting, &value, &current)?;
-    let mut value = setting.to_stored(value, &current);
-    if setting.name == ROUTING.name {
-        routing::stamp(&mut value, &current, call.hub().now_ms());
-    }
-    check_feature_level(call, setting, &value)?;
-    if setting.name == ACCESS.name {
-        check_caller_stays_allowed(call, &value)?;
-    }
-    if setting.name == TOPIC_STREAMS.name {
-        check_no_stream_is_hidden(call, &value, &current)?;
-    }
+    let value = setting_change::prepare(&**call.hub(), &call.settings, call.peer.address, setting, value)
+        .map_err(HttpError::invalid)?;
     let expected = expected_version(call, call.settings.version(setting))?;
-    store(call, setting, &value, expected).await
+    let response = store(call, setting, &value, expected).await?;
+    release_entries(call, setting, &current, &value).await;
+    Ok(response)
 }
 
 /// Stores a value if the setting still has the `expected` version.
@@ -84,37 +78,15 @@ fn validate(setting: &Setting, value: &Value, current: &Value) -> Result<(), Htt
     if lines.is_empty() { Ok(()) } else { Err(HttpError::invalid(lines.join("\n"))) }
 }
 
-fn check_feature_level(call: &Call, setting: &Setting, value: &Value) -> Result<(), HttpError> {
-    let current = call.hub().feature_level();
-    let Some(LevelRequirement { level, feature, .. }) = setting.unmet_level(value, current) else {
-        return Ok(());
-    };
-    Err(HttpError::invalid(format!(
-        "{feature} need feature level {level}, and this cluster is at level {current}: run `fleetline cluster upgrade` to see \
-         when it rises"
-    )))
-}
-
-fn check_caller_stays_allowed(call: &Call, access: &Value) -> Result<(), HttpError> {
-    let access = Access::deserialize(access).map_err(|error| HttpError::invalid(error.to_string()))?;
-    if access.admits(call.peer.address.ip()) {
-        Ok(())
-    } else {
-        Err(HttpError::invalid("these IP rules would block the address that this request comes from"))
-    }
-}
-
-/// Clients would get the copied topics under the name, and could no longer reach the named stream.
-fn check_no_stream_is_hidden(call: &Call, event_hubs: &Value, current: &Value) -> Result<(), HttpError> {
-    let mut names = event_hubs.as_object().into_iter().flat_map(Map::keys);
-    match names
-        .find(|name| current.get(name.as_str()).is_none() && call.settings.streams().get(name).is_some())
-    {
-        Some(name) => {
-            Err(HttpError::invalid(format!("{name:?} is the name of a named stream: choose another name")))
-        }
-        None => Ok(()),
-    }
+/// A hub file must not prune an entry that this request has deleted or created.
+async fn release_entries(call: &Call, setting: &Setting, old: &Value, new: &Value) {
+    let [old, new] = [old, new].map(|value| BTreeSet::from_iter(hub_file::split(setting, value).into_keys()));
+    let (hub, section) = (call.hub().clone(), setting.documented_name());
+    // A task finishes even if the caller disconnects.
+    let task = tokio::spawn(async move {
+        join_all(old.symmetric_difference(&new).map(|key| ownership::release(&*hub, section, key))).await;
+    });
+    drop(task.await);
 }
 
 /// The version that the caller has read.

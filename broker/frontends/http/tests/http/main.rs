@@ -7,6 +7,7 @@ mod device_scopes;
 mod digital_twins;
 mod events;
 mod hostile;
+mod hub_file;
 mod manual;
 mod messages;
 mod methods;

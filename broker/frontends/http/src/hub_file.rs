@@ -1,0 +1,144 @@
+//! The REST API that plans, applies and exports a hub file.
+//!
+//! ```text
+//! file ─► planning (reads and checks everything) ─► lease ─► execution (writes in order, then prunes in reverse order)
+//! ```
+//!
+//! Invariants:
+//! 1. A file with any problem changes nothing, and a file without a difference writes nothing.
+//! 2. The caller needs the actions of each section's own routes, so a file can't bypass an excluded action.
+//! 3. Applying is not atomic. After a failure, applying the same file again makes the remaining changes.
+//!
+//! Not here: the sections' declarations (`fleetline_settings::hub_file`), and the resources of other services.
+
+mod execution;
+mod export;
+mod identities;
+mod lease;
+mod planning;
+mod request;
+mod settings;
+mod streams;
+
+use std::sync::Arc;
+
+use fleetline_access::Action;
+use fleetline_access::audit::Kind;
+use fleetline_access::route::Route;
+use fleetline_hub::cluster::Cluster;
+use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::http::mount::HttpMount;
+use fleetline_hub::http::reply;
+use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult};
+use fleetline_runtime::Service;
+use fleetline_runtime::resources::Resources;
+use fleetline_settings::hub_file::{LEVEL, Report};
+use http::StatusCode;
+use serde::Serialize;
+use tokio::sync::Semaphore;
+
+use self::request::{Context, File};
+
+/// The files that a node holds in memory at a time. Further requests wait in their connections.
+const FILES_MAX: usize = 2;
+
+/// The service that answers these requests.
+pub struct HubFileApi {
+    cluster: Arc<dyn Cluster>,
+    resources: Vec<Arc<dyn Resources>>,
+    files: Arc<Semaphore>,
+}
+
+impl HubFileApi {
+    /// The service of a node. It adds streams, devices and modules to the `resources` of the other services.
+    pub fn new(cluster: Arc<dyn Cluster>, mut resources: Vec<Arc<dyn Resources>>) -> Arc<HubFileApi> {
+        resources.push(Arc::new(streams::Streams(cluster.clone())));
+        for are_modules in [false, true] {
+            resources.push(Arc::new(identities::Identities { hub: cluster.devices(), are_modules }));
+        }
+        Arc::new(HubFileApi { cluster, resources, files: Arc::new(Semaphore::new(FILES_MAX)) })
+    }
+
+    async fn context(&self, request: &RestRequest) -> Result<Context, RestError> {
+        self.cluster.refresh_settings().await?;
+        Ok(Context::new(self.cluster.clone(), self.resources.clone(), request))
+    }
+
+    async fn apply(self: Arc<Self>, mut request: RestRequest, writes: bool) -> RestResult {
+        let permit = self.files.clone().acquire_owned().await.map_err(internal)?;
+        let file = File::read(&mut request).await?;
+        let context = self.context(&request).await?;
+        if context.devices.feature_level() < LEVEL {
+            return respond(&Report { needs_upgrade: true, ..Report::default() });
+        }
+        let mut planned = planning::plan(&context, file).await?;
+        if !writes
+            || planned.steps.is_empty()
+            || !planned.report.problems.is_empty()
+            || !planned.report.uploads.is_empty()
+        {
+            return respond(&planned.report);
+        }
+        planned.report.changes.clear();
+        // A task finishes even if the caller disconnects, so each new resource gets its claim.
+        let task = tokio::spawn(async move {
+            let _permit = permit;
+            lease::hold(&*context.devices, execution::run(&context, planned)).await
+        });
+        respond(&task.await.map_err(internal)??)
+    }
+
+    async fn export(self: Arc<Self>, request: RestRequest) -> RestResult {
+        let context = self.context(&request).await?;
+        let with_secrets = request.query.get("secrets") == Some("true");
+        respond(&export::page(&context, request.query.get("from").unwrap_or_default(), with_secrets).await?)
+    }
+}
+
+fn internal(cause: impl ToString) -> RestError {
+    RestError::new(StatusCode::INTERNAL_SERVER_ERROR, cause.to_string())
+}
+
+fn respond(body: &impl Serialize) -> RestResult {
+    Ok(reply::text(StatusCode::OK, reply::JSON, serde_json::to_vec(body).map_err(internal)?))
+}
+
+impl RestApi for HubFileApi {
+    const KIND: &'static str = "hub";
+    const PREFIX: &'static str = "/hub/";
+    const IOT_HUB_ERRORS: bool = true;
+    const ROUTES: &'static [Endpoint<Self>] = &[
+        Endpoint(
+            Route::new(
+                "POST /hub/plan",
+                Action::WriteSettings,
+                "Check a hub file, and list the changes that it would make",
+            ),
+            |api, request| Box::pin(api.apply(request, false)),
+        ),
+        Endpoint(
+            Route::new("POST /hub/apply", Action::WriteSettings, "Make the hub match a hub file")
+                .audited(Kind::Hub, "apply hub file"),
+            |api, request| Box::pin(api.apply(request, true)),
+        ),
+        Endpoint(
+            Route::new(
+                "GET /hub/export",
+                Action::ExportHub,
+                "Get a page of the hub's description as a hub file",
+            )
+            .audited(Kind::Hub, "export hub file"),
+            |api, request| Box::pin(api.export(request)),
+        ),
+    ];
+
+    fn device_hub(&self) -> Arc<dyn DeviceHub> {
+        self.cluster.devices()
+    }
+}
+
+impl Service for HubFileApi {
+    fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {
+        Some(self)
+    }
+}

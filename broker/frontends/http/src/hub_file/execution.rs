@@ -1,0 +1,219 @@
+//! Makes the planned changes, and records what it creates. It stops at the first failure.
+//!
+//! Another node may have applied a file since the plan was made. So each resource is read again, and checked again if it has changed.
+
+use fleetline_access::audit::Kind;
+use fleetline_hub::http::rest::RestError;
+use fleetline_runtime::ownership::{self, Claim};
+use fleetline_runtime::resources::{Entry, ResourceError, ResourceResult, Resources};
+use fleetline_settings::Setting;
+use fleetline_settings::hub_file::{self, Change, ChangeAction, Failure, Report};
+use futures::future::join_all;
+use serde_json::Value;
+
+use super::planning::{Planned, Steps, Write, compare, deletion, entry_value};
+use super::request::Context;
+use super::settings;
+
+/// How often a setting is written while other writers are faster.
+const SETTING_ATTEMPTS: u32 = 8;
+/// The claims on a setting's entries that are written at a time.
+const CLAIMS_AT_ONCE: usize = 32;
+
+pub(super) async fn run(context: &Context, mut planned: Planned) -> Report {
+    for steps in planned.steps.values_mut() {
+        steps.writes.sort_by_key(|write| write.rank);
+    }
+    let mut report = std::mem::take(&mut planned.report);
+    report.failure = Execution { context, planned: &planned }.all(&mut report).await.err();
+    report
+}
+
+fn failure(section: &Setting, name: &str, error: ResourceError) -> Failure {
+    Failure {
+        section: section.documented_name().to_owned(),
+        name: name.to_owned(),
+        is_transient: matches!(error, ResourceError::Transient(_)),
+        text: RestError::from(error).text,
+    }
+}
+
+/// Reports the changes of concurrent steps, and returns their first failure.
+fn record<'a>(
+    report: &mut Report,
+    section: &Setting,
+    results: impl Iterator<Item = (&'a String, ResourceResult<Option<Change>>)>,
+) -> Result<(), Failure> {
+    let mut outcome = Ok(());
+    for (name, result) in results {
+        match result {
+            Ok(change) => report.changes.extend(change),
+            Err(error) => outcome = outcome.and(Err(failure(section, name, error))),
+        }
+    }
+    outcome
+}
+
+struct Execution<'a> {
+    context: &'a Context,
+    planned: &'a Planned,
+}
+
+impl Execution<'_> {
+    async fn all(&self, report: &mut Report) -> Result<(), Failure> {
+        let sections: Vec<(&Setting, &Steps)> = hub_file::sections()
+            .filter_map(|section| Some((section, self.planned.steps.get(section.documented_name())?)))
+            .collect();
+        for (section, steps) in &sections {
+            self.context
+                .cluster
+                .refresh_settings()
+                .await
+                .map_err(|error| failure(section, "", error.into()))?;
+            let Some(resources) = self.context.resources(section) else {
+                self.change_setting(section, steps, report)
+                    .await
+                    .map_err(|error| failure(section, "", error))?;
+                continue;
+            };
+            let ranks = steps.writes.chunk_by(|one, other| one.rank == other.rank);
+            let batches: Vec<&[Write]> =
+                ranks.flat_map(|writes| writes.chunks(resources.kind().concurrency)).collect();
+            for writes in batches {
+                let results = join_all(writes.iter().map(|write| self.write(&**resources, write))).await;
+                report.unchanged += results.iter().filter(|result| matches!(result, Ok(None))).count() as u64;
+                record(report, section, writes.iter().map(|write| &write.change.name).zip(results))?;
+            }
+        }
+        for (section, steps) in sections.into_iter().rev() {
+            let Some(resources) = self.context.resources(section) else { continue };
+            for keys in steps.prunes.chunks(resources.kind().concurrency) {
+                let results = join_all(keys.iter().map(|key| self.prune(&**resources, key))).await;
+                record(report, section, keys.iter().zip(results))?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn change_setting(
+        &self,
+        setting: &Setting,
+        steps: &Steps,
+        report: &mut Report,
+    ) -> ResourceResult<()> {
+        let (devices, name) = (&*self.context.devices, setting.documented_name());
+        let given = self.planned.settings.get(name).unwrap_or(&Value::Null);
+        let existing = hub_file::split(setting, &devices.settings().json(setting));
+        for key in self.planned.plan.pruned.get(name).cloned().unwrap_or_default() {
+            if existing.contains_key(&key) && self.own_claim(name, &key).await?.is_none() {
+                return Err(ResourceError::Transient(format!("somebody else has replaced {key} meanwhile")));
+            }
+        }
+        let changes = self.store_setting(setting, given).await?;
+        // The hub adds some entries by itself, such as the built-in endpoint.
+        let named = hub_file::split(setting, given);
+        let created = changes
+            .iter()
+            .filter(|change| change.action == ChangeAction::Create && named.contains_key(&change.name));
+        let created: Vec<String> = created.map(|change| change.name.clone()).collect();
+        report.changes.extend(changes);
+        let claim = Claim { owner: self.planned.owner.clone(), identity: String::new() };
+        for keys in created.chunks(CLAIMS_AT_ONCE) {
+            let results = join_all(keys.iter().map(|key| ownership::put(devices, name, key, &claim))).await;
+            results.into_iter().collect::<Result<(), _>>()?;
+        }
+        for key in &steps.prunes {
+            ownership::delete(devices, name, key).await?;
+        }
+        Ok(())
+    }
+
+    async fn store_setting(&self, setting: &Setting, given: &Value) -> ResourceResult<Vec<Change>> {
+        let Context { cluster, devices, .. } = self.context;
+        for _ in 0..SETTING_ATTEMPTS {
+            let snapshot = devices.settings();
+            let value = settings::new_value(self.context, &self.planned.plan, &snapshot, setting, given)
+                .map_err(ResourceError::Invalid)?;
+            let changes = hub_file::difference(setting, &snapshot.json(setting), &value);
+            if changes.is_empty() {
+                return Ok(changes);
+            }
+            let version = snapshot.version(setting);
+            let put = Box::pin(async {
+                devices
+                    .put_setting(setting.name, value.to_string().into(), version)
+                    .await
+                    .map_err(ResourceError::from)
+            });
+            let object = setting.documented_name().to_owned();
+            let Err(error) = self.context.audited(Kind::Hub, ChangeAction::Update, object, put).await else {
+                return Ok(changes);
+            };
+            cluster.refresh_settings().await?;
+            let after = devices.settings();
+            if after.version(setting) == version {
+                return Err(error);
+            }
+            if matches!(error, ResourceError::Transient(_)) && after.json(setting) == value {
+                return Ok(changes);
+            }
+        }
+        Err(ResourceError::Transient("other writers keep changing the setting".to_owned()))
+    }
+
+    async fn write(&self, resources: &dyn Resources, planned: &Write) -> ResourceResult<Option<Change>> {
+        let (kind, name) = (resources.kind(), planned.change.name.as_str());
+        let mut renewed = None;
+        if resources.read(name).await? != planned.current {
+            renewed = compare(resources, &self.planned.plan, name).await?;
+            if renewed.is_none() {
+                return Ok(None);
+            }
+        }
+        let Write { change, current, .. } = renewed.as_ref().unwrap_or(planned);
+        let value = entry_value(&self.planned.plan, kind.section, name)?;
+        let write = resources.write(Entry { name, value: &value, current: current.as_ref() });
+        self.context.audited(kind.audit, change.action, [kind.section.name, name].join("/"), write).await?;
+        self.claim(resources, name, current.as_ref().map(|stored| stored.identity.as_str())).await?;
+        Ok(Some(change.clone()))
+    }
+
+    /// Claims a new resource. If a change has given a resource another identity than `before`, its claim follows.
+    async fn claim(&self, resources: &dyn Resources, name: &str, before: Option<&str>) -> ResourceResult<()> {
+        let (devices, kind) = (&*self.context.devices, resources.kind());
+        let Some(stored) = resources.read(name).await? else { return Ok(()) };
+        let key = kind.key(name);
+        let owner = match before {
+            None => Some(self.planned.owner.clone()),
+            Some(identity) if identity == stored.identity => None,
+            Some(identity) => {
+                let claim = ownership::get(devices, kind.section.name, &key).await?;
+                claim.filter(|claim| claim.identity == identity).map(|claim| claim.owner)
+            }
+        };
+        if let Some(owner) = owner {
+            ownership::put(devices, kind.section.name, &key, &Claim { owner, identity: stored.identity })
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn own_claim(&self, section: &str, key: &str) -> ResourceResult<Option<Claim>> {
+        let claim = ownership::get(&*self.context.devices, section, key).await?;
+        Ok(claim.filter(|claim| claim.owner == self.planned.owner))
+    }
+
+    async fn prune(&self, resources: &dyn Resources, key: &str) -> ResourceResult<Option<Change>> {
+        let kind = resources.kind();
+        let Some(claim) = self.own_claim(kind.section.name, key).await? else { return Ok(None) };
+        let current = resources.read(key).await?.filter(|stored| stored.identity == claim.identity);
+        if let Some(current) = &current {
+            let object = [kind.section.name, key].join("/");
+            self.context
+                .audited(kind.audit, ChangeAction::Delete, object, resources.delete(key, current))
+                .await?;
+        }
+        ownership::delete(&*self.context.devices, kind.section.name, key).await?;
+        Ok(current.map(|_| deletion(kind.section, key)))
+    }
+}

@@ -1,0 +1,325 @@
+//! Compares a hub file with the hub, and finds all of its problems. Nothing here writes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use fleetline_access::Action;
+use fleetline_hub::http::rest::RestError;
+use fleetline_hub::settings::HubSettings;
+use fleetline_runtime::ownership::{self, Claim};
+use fleetline_runtime::resources::{Entry, Plan, ResourceError, ResourceResult, Resources, Stored};
+use fleetline_settings::definitions::routing::ROUTING;
+use fleetline_settings::hub_file::messaging::STREAMS;
+use fleetline_settings::hub_file::{self, Change, ChangeAction, EntryName, FileProblem, Report, SourceForm};
+use fleetline_settings::{Problem, SETTINGS, Setting};
+use futures::future::join_all;
+use ring::digest::{SHA256, digest};
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use super::request::{Context, File};
+use super::settings;
+use crate::call::hex;
+
+/// A checked file.
+pub(super) struct Planned {
+    pub(super) plan: Plan,
+    pub(super) owner: String,
+    pub(super) report: Report,
+    /// The work by section. A section without work has no element.
+    pub(super) steps: BTreeMap<&'static str, Steps>,
+    /// The file's sections that are hub settings.
+    pub(super) settings: BTreeMap<&'static str, Value>,
+}
+
+/// The work in one section.
+#[derive(Default)]
+pub(super) struct Steps {
+    /// Empty for a hub setting, which is written as a whole.
+    pub(super) writes: Vec<Write>,
+    /// The keys whose claims end. If a claim still covers a resource, that resource is deleted.
+    pub(super) prunes: Vec<String>,
+}
+
+/// An entry that differs from its resource.
+pub(super) struct Write {
+    pub(super) change: Change,
+    /// The resource that the entry was checked against.
+    pub(super) current: Option<Stored>,
+    pub(super) rank: usize,
+    needs_upload: bool,
+}
+
+pub(super) async fn plan(context: &Context, file: File) -> Result<Planned, RestError> {
+    let plan = Plan {
+        principal: context.principal.clone(),
+        settings: context.devices.settings(),
+        entries: BTreeMap::new(),
+        pruned: BTreeMap::new(),
+        offers: Default::default(),
+    };
+    let mut planned = Planned {
+        plan,
+        owner: file.owner,
+        report: Report::default(),
+        steps: BTreeMap::new(),
+        settings: BTreeMap::new(),
+    };
+    let mut named = BTreeMap::new();
+    for (name, text) in file.sections {
+        let keys = planned.add_section(context, &name, text.get())?;
+        named.insert(name, keys);
+    }
+    let mut unnamed: BTreeMap<String, Vec<(String, Claim)>> = BTreeMap::new();
+    ownership::for_each(&*context.devices, |section, key, claim| {
+        if claim.owner == planned.owner && !named.get(section).is_some_and(|keys| keys.contains(key)) {
+            unnamed.entry(section.to_owned()).or_default().push((key.to_owned(), claim));
+        }
+    })
+    .await?;
+    for (name, claims) in unnamed {
+        if let Some(section) = hub_file::section(&name) {
+            planned.plan_pruning(context, section, claims, file.prune).await?;
+        }
+    }
+    planned.plan_settings(context)?;
+    for section in hub_file::sections() {
+        if let Some(resources) = context.resources(section) {
+            planned.plan_resources(&**resources).await?;
+        }
+    }
+    planned.report.changes.sort_by_cached_key(|change| {
+        hub_file::sections().position(|section| section.documented_name() == change.section)
+    });
+    Ok(planned)
+}
+
+impl Planned {
+    fn refuse(&mut self, section: &str, name: &str, problems: impl IntoIterator<Item = Problem>) {
+        self.report
+            .problems
+            .extend(problems.into_iter().map(|problem| FileProblem::new(section, name, problem)));
+    }
+
+    /// Takes a section of the file, and returns the keys of its entries.
+    fn add_section(
+        &mut self,
+        context: &Context,
+        name: &str,
+        text: &str,
+    ) -> Result<BTreeSet<String>, RestError> {
+        let mut keys = BTreeSet::new();
+        let Some(section) = hub_file::section(name) else {
+            self.report.problems.extend(hub_file::problems(name, &Value::Null));
+            return Ok(keys);
+        };
+        let Ok(entries) = serde_json::from_str::<Option<BTreeMap<String, &RawValue>>>(text) else {
+            self.refuse(name, "", [Problem::new("", "expected an object")]);
+            return Ok(keys);
+        };
+        let Some(entries) = entries.filter(|entries| !entries.is_empty()) else { return Ok(keys) };
+        if hub_file::is_setting(section) {
+            let value =
+                serde_json::from_str(text).map_err(|error| RestError::invalid(format!("{name}: {error}")))?;
+            keys.extend(hub_file::split(section, &value).into_keys());
+            self.settings.insert(section.documented_name(), value);
+        } else if let Some(kind) = context.resources(section).map(|resources| resources.kind()) {
+            context.require(section, &[kind.read, kind.write].concat())?;
+            for (entry, text) in entries {
+                if !keys.insert(kind.key(&entry)) {
+                    self.refuse(
+                        name,
+                        &entry,
+                        [Problem::new("", "another entry has this name, which ignores case")],
+                    );
+                }
+                self.plan.entries.entry(section.name).or_default().insert(entry, text.get().into());
+            }
+        } else {
+            self.refuse(
+                name,
+                "",
+                [Problem::new("", "the service for this section is turned off on this node")],
+            );
+        }
+        Ok(keys)
+    }
+
+    /// Handles the claims on entries that the file doesn't name.
+    async fn plan_pruning(
+        &mut self,
+        context: &Context,
+        section: &'static Setting,
+        claims: Vec<(String, Claim)>,
+        prunes: bool,
+    ) -> Result<(), RestError> {
+        let name = section.documented_name();
+        let mut existing = BTreeSet::new();
+        if let Some(resources) = context.resources(section) {
+            for claims in claims.chunks(resources.kind().concurrency) {
+                let found = join_all(claims.iter().map(|(key, _)| resources.read(key))).await;
+                for ((key, claim), found) in claims.iter().zip(found) {
+                    existing.extend(
+                        found?.filter(|stored| stored.identity == claim.identity).map(|_| key.clone()),
+                    );
+                }
+            }
+            if prunes {
+                context.require(section, &[resources.kind().delete])?;
+                self.report.changes.extend(existing.iter().map(|key| deletion(section, key)));
+            }
+        } else if hub_file::is_setting(section) {
+            let entries = hub_file::split(section, &self.plan.settings.json(section));
+            existing
+                .extend(claims.iter().map(|(key, _)| key.clone()).filter(|key| entries.contains_key(key)));
+        } else {
+            return Ok(());
+        }
+        if prunes {
+            self.plan.pruned.insert(name, existing);
+            self.steps.entry(name).or_default().prunes = claims.into_iter().map(|(key, _)| key).collect();
+        } else {
+            self.report
+                .kept
+                .extend(existing.into_iter().map(|key| EntryName { section: name.to_owned(), name: key }));
+        }
+        Ok(())
+    }
+
+    /// Checks the hub settings, and puts their new values into the plan.
+    fn plan_settings(&mut self, context: &Context) -> Result<(), RestError> {
+        let snapshot = self.plan.settings.clone();
+        let mut values = BTreeMap::new();
+        for setting in SETTINGS {
+            let name = setting.documented_name();
+            let given = self.settings.get(name).unwrap_or(&Value::Null);
+            let loses_streams = name == ROUTING.name && self.plan.pruned.contains_key(STREAMS.name);
+            if given.is_null() && !self.plan.pruned.contains_key(name) && !loses_streams {
+                continue;
+            }
+            context.require(setting, &[Action::ReadSettings])?;
+            match settings::new_value(context, &self.plan, &snapshot, setting, given) {
+                Ok(value) => {
+                    let changes = hub_file::difference(setting, &snapshot.json(setting), &value);
+                    let is_unchanged = |key: &String| changes.iter().all(|change| change.name != *key);
+                    self.report.unchanged +=
+                        hub_file::split(setting, given).into_keys().filter(is_unchanged).count() as u64;
+                    if !changes.is_empty() {
+                        self.steps.entry(name).or_default();
+                    }
+                    self.report.changes.extend(changes);
+                    values.insert(setting.name, Bytes::from(value.to_string()));
+                }
+                Err(problems) => self.refuse(name, "", problems),
+            }
+        }
+        self.plan.settings = Arc::new(HubSettings::read(&snapshot.host_name, &snapshot.host_names, |name| {
+            let stored = context.cluster.setting(name);
+            Some((stored.version, values.get(name).cloned().unwrap_or(stored.value)))
+        }));
+        Ok(())
+    }
+
+    async fn plan_resources(&mut self, resources: &dyn Resources) -> Result<(), RestError> {
+        let kind = resources.kind();
+        let section = kind.section.name;
+        let names: Vec<String> = self.plan.names(kind.section).cloned().collect();
+        for names in names.chunks(kind.concurrency) {
+            let results = join_all(names.iter().map(|name| compare(resources, &self.plan, name))).await;
+            for (name, result) in names.iter().zip(results) {
+                match result {
+                    Ok(None) => self.report.unchanged += 1,
+                    Ok(Some(write)) => {
+                        if write.needs_upload {
+                            self.report
+                                .uploads
+                                .push(EntryName { section: section.to_owned(), name: name.clone() });
+                        }
+                        self.report.changes.push(write.change.clone());
+                        self.steps.entry(section).or_default().writes.push(write);
+                    }
+                    Err(ResourceError::Invalid(problems)) => self.refuse(section, name, problems),
+                    Err(error) => return Err(error.into()),
+                }
+            }
+        }
+        for (name, problem) in resources.check_together(&self.plan) {
+            self.refuse(section, &name, [problem]);
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn deletion(section: &Setting, key: &str) -> Change {
+    Change {
+        section: section.name.to_owned(),
+        name: key.to_owned(),
+        action: ChangeAction::Delete,
+        fields: Vec::new(),
+    }
+}
+
+/// An entry of the file, if it matches its schema.
+pub(super) fn entry_value(plan: &Plan, section: &Setting, name: &str) -> ResourceResult<Value> {
+    let value = plan.entry(section, name);
+    let value = value.ok_or_else(|| {
+        ResourceError::invalid("", "the entry is nested too deeply, or has a number out of range")
+    })?;
+    hub_file::checked_entry(section, name, value).map_err(ResourceError::Invalid)
+}
+
+/// Checks an entry against its resource. Returns `None` if they match.
+pub(super) async fn compare(
+    resources: &dyn Resources,
+    plan: &Plan,
+    name: &str,
+) -> ResourceResult<Option<Write>> {
+    let section = resources.kind().section;
+    let value = entry_value(plan, section, name)?;
+    let current = resources.read(name).await?;
+    let entry = Entry { name, value: &value, current: current.as_ref() };
+    let wanted = resources.check(entry, plan).await.map_err(|error| with_places(error, &value))?;
+    if wanted == *entry.before() {
+        return Ok(None);
+    }
+    let needs_upload = hub_file::source_form(section.name) == Some(SourceForm::Archive)
+        && wanted["source"] != entry.before()["source"]
+        && value["source"].get("id").is_none();
+    let rank = resources.rank(entry, plan);
+    let before = current.as_ref().map_or(Value::Null, |stored| as_section(name, stored.value.clone()));
+    let change = hub_file::difference(section, &before, &as_section(name, wanted)).pop();
+    Ok(change.map(|change| Write { change, current, rank, needs_upload }))
+}
+
+/// A section with one entry, in which a hash stands for an app's files.
+fn as_section(name: &str, mut value: Value) -> Value {
+    if let Some(source) = value.get_mut("source") {
+        let hash = || hex(digest(&SHA256, source.to_string().as_bytes()).as_ref());
+        *source = format!("sha256:{:.16}", source["sha256"].as_str().map_or_else(hash, str::to_owned)).into();
+    }
+    json!({ name: value })
+}
+
+/// The errors of the REST routes have no path, but most of them start with the name of a field.
+fn with_places(mut error: ResourceError, value: &Value) -> ResourceError {
+    if let ResourceError::Invalid(problems) = &mut error {
+        for problem in problems.iter_mut().filter(|problem| problem.place.is_empty()) {
+            let field = problem.text.split([' ', ':', '.']).next().unwrap_or_default();
+            let Some(place) = path_of(field, value) else { continue };
+            problem.place = place;
+            if let Some(rest) = problem.text[field.len()..].strip_prefix(": ") {
+                problem.text = rest.to_owned();
+            }
+        }
+    }
+    error
+}
+
+fn path_of(field: &str, value: &Value) -> Option<String> {
+    let members = value.as_object()?;
+    if members.contains_key(field) {
+        return Some(field.to_owned());
+    }
+    members.iter().find_map(|(name, value)| Some(format!("{name}.{}", path_of(field, value)?)))
+}

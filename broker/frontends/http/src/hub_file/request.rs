@@ -1,0 +1,124 @@
+//! A request about a hub file: its body, and its caller's permissions and audit lines.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use fleetline_access::audit::{AuditEvent, Kind, Outcome};
+use fleetline_access::decision::AuditTrail;
+use fleetline_access::http_request::token;
+use fleetline_access::login::claimed_name;
+use fleetline_access::{Action, Principal, Resource};
+use fleetline_hub::cluster::Cluster;
+use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::http::rest::{RestError, RestRequest};
+use fleetline_iothub::model::json_text;
+use fleetline_runtime::resources::{ResourceError, ResourceResult, Resources};
+use fleetline_settings::hub_file::{ChangeAction, REQUEST_BYTES_MAX};
+use fleetline_settings::{Setting, checks};
+use futures::future::BoxFuture;
+use http::StatusCode;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+/// The body of a request that plans or applies a file.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct File {
+    pub(super) sections: BTreeMap<String, Box<RawValue>>,
+    #[serde(default)]
+    pub(super) prune: bool,
+    /// Only entries that were created under the same name are pruned.
+    #[serde(default = "default_owner")]
+    pub(super) owner: String,
+}
+
+fn default_owner() -> String {
+    "default".to_owned()
+}
+
+impl File {
+    pub(super) async fn read(request: &mut RestRequest) -> Result<File, RestError> {
+        let body = request.read_body(REQUEST_BYTES_MAX).await?;
+        let file: File = serde_json::from_slice(json_text(&body))
+            .map_err(|error| RestError::invalid(format!("the body is invalid: {error}")))?;
+        checks::name(&file.owner).map_err(|error| RestError::invalid(format!("owner: {error}")))?;
+        Ok(file)
+    }
+}
+
+/// The hub and the caller.
+pub(super) struct Context {
+    pub(super) cluster: Arc<dyn Cluster>,
+    pub(super) devices: Arc<dyn DeviceHub>,
+    pub(super) principal: Principal,
+    pub(super) address: SocketAddr,
+    caller: String,
+    resources: Vec<Arc<dyn Resources>>,
+}
+
+impl Context {
+    pub(super) fn new(
+        cluster: Arc<dyn Cluster>,
+        resources: Vec<Arc<dyn Resources>>,
+        request: &RestRequest,
+    ) -> Context {
+        Context {
+            devices: cluster.devices(),
+            cluster,
+            principal: request.principal.clone(),
+            address: request.peer().address,
+            caller: claimed_name(token(&request.headers), request.peer().certificate.as_deref()),
+            resources,
+        }
+    }
+
+    /// `None` for a hub setting, and if this node doesn't run the section's service.
+    pub(super) fn resources(&self, section: &Setting) -> Option<&Arc<dyn Resources>> {
+        self.resources.iter().find(|resources| resources.kind().section.name == section.name)
+    }
+
+    pub(super) fn require(&self, section: &Setting, actions: &[Action]) -> Result<(), RestError> {
+        let Some(action) = actions.iter().find(|action| !self.principal.may(**action, Resource::Hub)) else {
+            return Ok(());
+        };
+        let text = format!(
+            "the section {} needs the permission to {}",
+            section.documented_name(),
+            action.description()
+        );
+        Err(RestError::new(StatusCode::FORBIDDEN, text))
+    }
+
+    /// Makes one change, and records it in the audit log.
+    pub(super) async fn audited(
+        &self,
+        kind: Kind,
+        action: ChangeAction,
+        object: String,
+        change: BoxFuture<'_, ResourceResult<()>>,
+    ) -> ResourceResult<()> {
+        let mut trail = AuditTrail::new(self.devices.audit(), self.devices.now_ms(), || AuditEvent {
+            kind,
+            caller: self.caller.clone(),
+            address: self.address.ip(),
+            action: match action {
+                ChangeAction::Create => "create from hub file",
+                ChangeAction::Update => "change from hub file",
+                ChangeAction::Delete => "prune",
+            },
+            object,
+            request: String::new(),
+        });
+        let decision = trail.decide(Ok(self.principal.clone()), Action::WriteSettings, Resource::Hub).await;
+        decision.map_err(|denied| ResourceError::Transient(denied.to_string()))?;
+        let result = change.await;
+        let outcome = match result {
+            Ok(()) => Outcome::Done,
+            Err(ResourceError::Invalid(_)) => Outcome::Failed,
+            Err(ResourceError::Transient(_)) => Outcome::Unknown,
+        };
+        trail.finish(self.devices.now_ms(), outcome).await;
+        result
+    }
+}

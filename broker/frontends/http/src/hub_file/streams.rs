@@ -1,0 +1,125 @@
+//! The section `streams` of the hub file.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use fleetline_access::Action;
+use fleetline_hub::cluster::Cluster;
+use fleetline_hub::named_streams::{
+    self, ChangeError, STREAM_PARTITIONS_DEFAULT, StreamCatalog, StreamError, StreamRetention,
+};
+use fleetline_runtime::resources::{
+    Entry, Listing, Plan, Problem, ResourceError, ResourceKind, ResourceResult, Resources, Stored,
+};
+use fleetline_settings::hub_file::messaging::STREAMS;
+use serde_json::{Value, json};
+
+use crate::streams_api::READY_TIMEOUT;
+
+pub(super) struct Streams(pub(super) Arc<dyn Cluster>);
+
+fn describe(partitions: u32, retention: StreamRetention) -> Value {
+    let mut value = json!({ "partitions": partitions, "keepAll": retention.keep_all });
+    for (field, limit) in [("retentionMs", retention.time_ms), ("retentionBytes", retention.bytes)] {
+        if let Some(limit) = limit {
+            value[field] = limit.into();
+        }
+    }
+    value
+}
+
+fn partitions(count: &Value) -> u32 {
+    count.as_u64().and_then(|count| count.try_into().ok()).unwrap_or(STREAM_PARTITIONS_DEFAULT)
+}
+
+fn retention(value: &Value) -> StreamRetention {
+    StreamRetention {
+        time_ms: value["retentionMs"].as_u64(),
+        bytes: value["retentionBytes"].as_u64(),
+        keep_all: value["keepAll"] == true,
+    }
+}
+
+fn failed(error: ChangeError) -> ResourceError {
+    match error {
+        ChangeError::Hub(error) => error.into(),
+        ChangeError::Stream(StreamError::Exists(text) | StreamError::NotFound(text)) => {
+            ResourceError::Transient(text)
+        }
+        error => ResourceError::invalid("", error),
+    }
+}
+
+#[async_trait]
+impl Resources for Streams {
+    fn kind(&self) -> ResourceKind {
+        let kind = ResourceKind::new(
+            &STREAMS,
+            &[Action::ReadStreams],
+            &[Action::WriteStreams],
+            Action::WriteStreams,
+        );
+        ResourceKind { ignores_case: true, concurrency: 4, ..kind }
+    }
+
+    async fn list(&self, _from: &str) -> ResourceResult<Listing> {
+        let catalog = self.0.hub().streams();
+        Ok(catalog
+            .iter()
+            .map(|stream| (stream.name.clone(), describe(stream.partitions, stream.retention)))
+            .collect())
+    }
+
+    async fn read(&self, name: &str) -> ResourceResult<Option<Stored>> {
+        Ok(self.0.hub().streams().get(name).map(|stream| Stored {
+            value: describe(stream.partitions, stream.retention),
+            identity: stream.number.to_string(),
+        }))
+    }
+
+    async fn check(&self, entry: Entry<'_>, plan: &Plan) -> ResourceResult<Value> {
+        let count = partitions(entry.given_or_kept("partitions"));
+        let before = &entry.before()["partitions"];
+        if entry.current.is_none() {
+            // Streams are created before the settings change, so the name must be free both before and afterwards.
+            for settings in [&plan.settings, &self.0.devices().settings()] {
+                named_streams::check_not_reserved(settings, entry.name)
+                    .map_err(|error| failed(error.into()))?;
+            }
+        } else if *before != count {
+            let text = format!("the stream has {before} partitions, and that number can't be changed");
+            return Err(ResourceError::invalid("partitions", text));
+        }
+        retention(entry.value).check().map_err(|error| failed(error.into()))?;
+        Ok(describe(count, retention(entry.value)))
+    }
+
+    fn check_together(&self, plan: &Plan) -> Vec<(String, Problem)> {
+        let mut catalog = StreamCatalog::clone(plan.settings.streams());
+        let add = |name: &String| {
+            let count = partitions(&plan.entry(&STREAMS, name)?["partitions"]);
+            let Err(StreamError::Limit(text)) = catalog.add(name, count, StreamRetention::default()) else {
+                return None;
+            };
+            Some((name.clone(), Problem::new("partitions", text)))
+        };
+        plan.names(&STREAMS).filter_map(add).collect()
+    }
+
+    async fn write(&self, Entry { name, value, current }: Entry<'_>) -> ResourceResult<()> {
+        if current.is_some() {
+            return named_streams::set_retention(&*self.0, name, retention(value))
+                .await
+                .map(drop)
+                .map_err(failed);
+        }
+        let created =
+            named_streams::create(&*self.0, name, partitions(&value["partitions"]), retention(value)).await;
+        named_streams::wait_until_ready(&*self.0, &created.map_err(failed)?, READY_TIMEOUT).await;
+        Ok(())
+    }
+
+    async fn delete(&self, name: &str, _current: &Stored) -> ResourceResult<()> {
+        named_streams::delete(&*self.0, name).await.map(drop).map_err(failed)
+    }
+}

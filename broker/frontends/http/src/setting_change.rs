@@ -1,0 +1,69 @@
+//! The checks of a setting's new value that depend on the hub. The REST route and the hub file share them.
+
+use std::net::SocketAddr;
+
+use fleetline_access::ip_filter::Access;
+use fleetline_access::peer::PeerInfo;
+use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::settings::HubSettings;
+use fleetline_settings::definitions::access::ACCESS;
+use fleetline_settings::definitions::routing::{self, ROUTING};
+use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
+use fleetline_settings::{LevelRequirement, Setting};
+use serde::Deserialize;
+use serde_json::{Map, Value};
+
+/// The stored form of a valid `value`, with which `caller` replaces the setting's value in `settings`.
+pub(crate) fn prepare(
+    hub: &dyn DeviceHub,
+    settings: &HubSettings,
+    caller: SocketAddr,
+    setting: &Setting,
+    value: Value,
+) -> Result<Value, String> {
+    let current = settings.json(setting);
+    let mut value = setting.to_stored(value, &current);
+    if setting.name == ROUTING.name {
+        routing::stamp(&mut value, &current, hub.now_ms());
+    }
+    check_feature_level(hub.feature_level(), setting, &value)?;
+    if setting.name == ACCESS.name {
+        check_caller_stays_allowed(caller, &value)?;
+    }
+    if setting.name == TOPIC_STREAMS.name {
+        check_no_stream_is_hidden(settings, &value, &current)?;
+    }
+    Ok(value)
+}
+
+fn check_feature_level(current: u32, setting: &Setting, value: &Value) -> Result<(), String> {
+    let Some(LevelRequirement { level, feature, .. }) = setting.unmet_level(value, current) else {
+        return Ok(());
+    };
+    Err(format!(
+        "{feature} need feature level {level}, and this cluster is at level {current}: run `fleetline cluster upgrade` to see \
+         when it rises"
+    ))
+}
+
+fn check_caller_stays_allowed(caller: SocketAddr, access: &Value) -> Result<(), String> {
+    let access = Access::deserialize(access).map_err(|error| error.to_string())?;
+    if caller == PeerInfo::IN_PROCESS || access.admits(caller.ip()) {
+        Ok(())
+    } else {
+        Err("these IP rules would block the address that this request comes from".to_owned())
+    }
+}
+
+/// Clients would get the copied topics under the name, and could no longer reach the named stream.
+fn check_no_stream_is_hidden(
+    settings: &HubSettings,
+    event_hubs: &Value,
+    current: &Value,
+) -> Result<(), String> {
+    let mut names = event_hubs.as_object().into_iter().flat_map(Map::keys);
+    match names.find(|name| current.get(name.as_str()).is_none() && settings.streams().get(name).is_some()) {
+        Some(name) => Err(format!("{name:?} is the name of a named stream: choose another name")),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,193 @@
+//! Planning, applying and exporting a hub file, with settings, streams, devices and modules.
+
+use std::sync::Arc;
+
+use fleetline_http_front::{HubFileApi, StreamsApi};
+use fleetline_runtime::ownership::LEASE;
+use fleetline_settings::hub_file::{ExportPage, Report};
+use fleetline_types::PartitionId;
+use serde_json::{Value, json};
+
+use crate::world::{DEVICE_KEY, POLICY_KEY, World};
+
+fn old_world() -> World {
+    let mut world = World::new();
+    let mounts = &mut Arc::get_mut(&mut world.context).unwrap().mounts;
+    mounts.push(StreamsApi::new(world.hub.node(1)));
+    mounts.push(HubFileApi::new(world.hub.node(1), Vec::new()));
+    world
+}
+
+fn world() -> World {
+    let world = old_world();
+    world.hub.raise_level(3);
+    world
+}
+
+async fn post(world: &World, path: &str, body: Value) -> Report {
+    let reply = world.owner("POST", path, &[], &body.to_string()).await;
+    assert_eq!(reply.status, 200, "{reply:?}");
+    serde_json::from_value(reply.json()).unwrap()
+}
+
+/// Applies a valid file, and returns its changes as lines.
+async fn apply(world: &World, sections: Value, prune: bool) -> Vec<String> {
+    let report = post(world, "/hub/apply", json!({ "sections": sections, "prune": prune })).await;
+    assert_eq!((report.problems, report.failure), (Vec::new(), None));
+    report
+        .changes
+        .iter()
+        .map(|change| format!("{:?} {} {}", change.action, change.section, change.name))
+        .collect()
+}
+
+async fn export(world: &World) -> Value {
+    let (mut all, mut next) = (Value::Null, Some(String::new()));
+    while let Some(from) = next {
+        let reply = world.owner("GET", &format!("/hub/export?secrets=true&from={from}"), &[], "").await;
+        let page: ExportPage = serde_json::from_value(reply.json()).unwrap();
+        for (section, entries) in &page.sections {
+            for (name, entry) in entries.as_object().unwrap() {
+                all[section][name] = entry.clone();
+            }
+        }
+        next = page.next;
+    }
+    all
+}
+
+fn plant() -> Value {
+    json!({
+        "streams": { "Alarms": { "partitions": 1 } },
+        "policies": { "reader": { "rights": ["registryRead"] } },
+        "routing": {
+            "routes": [{ "name": "hot", "endpointNames": ["copy"] }],
+            "endpoints": { "copy": { "kind": "stream", "stream": "alarms" } },
+        },
+        "devices": { "a-leaf": { "parent": "gateway", "primaryKey": DEVICE_KEY, "tags": { "site": 1 } }, "gateway": { "edge": true } },
+        "modules": { "a-leaf/m": null, "gateway/$edgeAgent": { "desired": { "x": 1 } } },
+    })
+}
+
+#[tokio::test]
+async fn a_plan_and_a_second_apply_change_nothing() {
+    let world = world();
+    let empty = export(&world).await;
+    let plan = post(&world, "/hub/plan", json!({ "sections": plant() })).await;
+    assert!(!json!(plan).to_string().contains(DEVICE_KEY));
+    assert_eq!((plan.changes.len(), export(&world).await), (8, empty));
+    assert_eq!(apply(&world, plant(), false).await.len(), 8);
+    let again = post(&world, "/hub/apply", json!({ "sections": plant(), "prune": true })).await;
+    assert_eq!(again, Report { unchanged: 8, ..Report::default() });
+    assert_eq!(export(&world).await["devices"]["a-leaf"]["parent"], "gateway");
+}
+
+#[tokio::test]
+async fn every_problem_has_its_path_and_nothing_is_written() {
+    let world = world();
+    let empty = export(&world).await;
+    let mut file = plant();
+    file["streams"] = json!({ "other": {}, "OTHER": {} });
+    file["devices"]["gateway"] = json!({ "primaryKey": "?", "tags": { "a.b": 1 } });
+    file["devices"]["loop"] = json!({ "edge": true, "parent": "loop" });
+    file["modules"] = json!({ "nobody/m": {} });
+    let report = post(&world, "/hub/apply", json!({ "sections": file })).await;
+    let places: Vec<_> = report
+        .problems
+        .iter()
+        .map(|found| format!("{}:{}:{}", found.section, found.name, found.place))
+        .collect();
+    let expected = [
+        "streams:other:",
+        "routing::endpoints.copy.stream",
+        "devices:a-leaf:parent",
+        "devices:gateway:primaryKey",
+        "devices:gateway:tags",
+        "devices:loop:parent",
+        "modules:nobody/m:",
+    ];
+    assert_eq!(places, expected);
+    assert_eq!(export(&world).await, empty);
+}
+
+#[tokio::test]
+async fn pruning_spares_what_somebody_else_has_created() {
+    let world = world();
+    world.add_device("gateway").await;
+    apply(&world, plant(), false).await;
+    post(&world, "/hub/apply", json!({ "sections": { "devices": { "foreign": {} } }, "owner": "other" }))
+        .await;
+    world.owner("DELETE", "/devices/a-leaf", &[], "").await;
+    world.add_device("a-leaf").await;
+    let policies = world.owner("GET", "/hub/settings/policies", &[], "").await.json();
+    for value in [json!({ "iothubowner": policies["iothubowner"] }), policies] {
+        assert_eq!(
+            world.owner("PUT", "/hub/settings/policies", &["If-Match: *"], &value.to_string()).await.status,
+            204
+        );
+    }
+    let report = post(&world, "/hub/apply", json!({ "sections": {} })).await;
+    assert_eq!((report.kept.len(), report.changes.len()), (3, 0));
+    let report =
+        post(&world, "/hub/apply", json!({ "sections": { "routing": plant()["routing"] }, "prune": true }))
+            .await;
+    assert!(report.problems[0].text.contains("still in use"));
+    let pruned = apply(&world, json!({}), true).await;
+    assert_eq!(
+        pruned,
+        ["Delete routing endpoints.copy", "Delete routing routes.hot", "Delete streams alarms"]
+    );
+    assert_eq!(export(&world).await["devices"].as_object().unwrap().len(), 3);
+}
+
+#[tokio::test]
+async fn omitted_keys_status_and_tags_keep_their_values() {
+    let world = world();
+    world.add_device("d").await;
+    world.disable("d").await;
+    apply(&world, json!({ "devices": { "d": { "tags": { "a": 1, "b": 2 } } } }), false).await;
+    apply(
+        &world,
+        json!({ "devices": { "d": { "secondaryKey": POLICY_KEY, "tags": { "b": null } } } }),
+        false,
+    )
+    .await;
+    let expected = json!({
+        "authentication": "sas", "primaryKey": DEVICE_KEY, "secondaryKey": POLICY_KEY, "status": "disabled", "tags": { "a": 1 },
+    });
+    assert_eq!(export(&world).await["devices"]["d"], expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_applies_take_over_an_abandoned_lease_and_make_each_change_once() {
+    let world = world();
+    LEASE.upsert(&*world.node, PartitionId(0), "", &1).await.unwrap();
+    let (one, other) = tokio::join!(apply(&world, plant(), false), apply(&world, plant(), false));
+    assert_eq!((one.len().min(other.len()), one.len().max(other.len())), (0, 8));
+    // The system module belongs to its device.
+    assert_eq!(apply(&world, json!({}), true).await.len(), 7);
+}
+
+#[tokio::test]
+async fn an_export_of_several_pages_has_every_device() {
+    let world = world();
+    let desired: Value = (0..7).map(|number| (format!("p{number}"), "x".repeat(4000))).collect();
+    let devices: Value =
+        (0..40).map(|number| (format!("d{number}"), json!({ "desired": desired }))).collect();
+    apply(&world, json!({ "devices": devices }), false).await;
+    assert!(world.owner("GET", "/hub/export", &[], "").await.json()["next"].is_string());
+    assert_eq!(export(&world).await["devices"].as_object().unwrap().len(), 40);
+}
+
+#[tokio::test]
+async fn a_file_needs_level_3_and_the_actions_of_its_sections() {
+    assert!(post(&old_world(), "/hub/apply", json!({ "sections": plant() })).await.needs_upgrade);
+    let world = world();
+    let policy = json!({ "rights": ["registryWrite", "serviceConnect"], "actions": ["!twins/write"], "primaryKey": POLICY_KEY });
+    apply(&world, json!({ "policies": { "limited": policy } }), false).await;
+    let body = json!({ "sections": plant() }).to_string();
+    assert_eq!(
+        world.request(&world.policy("limited"), "POST", "/hub/apply", &[], body.as_bytes()).await.status,
+        403
+    );
+}
