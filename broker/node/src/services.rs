@@ -28,7 +28,7 @@ use fleetline_hub::http::mount::HttpMount;
 use fleetline_provisioning::Provisioning;
 use fleetline_raft_driver::Driver;
 use fleetline_realtime::{Realtime, RealtimeOptions};
-use fleetline_runtime::Services;
+use fleetline_runtime::{Service, Services};
 use fleetline_signalr::connection_string::ConnectionString;
 use fleetline_topics_tier::{Topics, TopicsOptions};
 use fleetline_workflows::{Workflows, WorkflowsOptions};
@@ -39,6 +39,7 @@ pub(crate) use self::worker_kinds::Kinds;
 use crate::health::issues::ServiceIssues;
 use crate::hub::read_counter::ReadTotals;
 use crate::hub_name;
+use crate::memory::sizes::Sizes;
 use crate::storage::data_dir::FrontPorts;
 
 /// The services of this node.
@@ -69,18 +70,20 @@ impl NodeServices {
     pub(crate) fn new(parts: ServiceParts<'_>) -> NodeServices {
         let ServiceParts { config, scratch, cluster, connections, given, kinds, updates, ports, driver } =
             parts;
-        let realtime =
-            Realtime::new(cluster.clone(), RealtimeOptions::new(endpoint(&config.hub_host(), ports)));
+        let realtime = Realtime::new(
+            cluster.clone(),
+            Sizes::of(config).realtime(RealtimeOptions::new(endpoint(&config.hub_host(), ports))),
+        );
         let functions = Functions::new(
             cluster.clone(),
             Arc::new(signalr_output::Out(realtime.clone())),
             kinds.kinds.clone(),
-            FunctionsOptions::new(scratch.join("apps")),
+            Sizes::of(config).functions(FunctionsOptions::new(scratch.join("apps"))),
         );
         functions.set_origin(endpoint(&config.hub_host(), ports));
         realtime.on_client_event(Arc::new(signalr_trigger::ToFunctions(functions.clone())));
         let feed = console_feed::Feed::new(realtime.clone());
-        let options = TopicsOptions { open: config.mqtt_open };
+        let options = TopicsOptions { open: config.mqtt_open || !config.mqtt_open_networks.is_empty() };
         let topics = Topics::new(cluster.clone(), connections.clone(), options);
         functions.publish_to(Arc::new(mqtt_output::Out(topics.clone())));
         let validate_chain = fleetline_gateway::tls::validate_chain;
@@ -127,6 +130,9 @@ impl NodeServices {
         let delivery = Delivery::new(cluster.clone(), delivery);
         delivery.services().into_iter().for_each(|service| all.add(service));
         all.add(workflows);
+        let mut resources = all.resources();
+        resources.extend(functions.clone().into_iter().flat_map(Service::resources));
+        all.add(fleetline_http_front::HubFileApi::new(cluster.clone(), resources));
         // Function apps come last, because their routes can claim any path.
         if let Some(functions) = &functions {
             all.add(functions.clone());

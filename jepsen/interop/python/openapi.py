@@ -133,6 +133,14 @@ def streams(api: Api) -> None:
     api.call(f"GET {one}", 404, "described")
 
 
+def hub_file(api: Api) -> None:
+    """Plans, applies and exports a hub file."""
+    assert api.call("POST /hub/plan", 200, body={"sections": {"unknown": {}}}).body["problems"]
+    assert api.call("POST /hub/apply", 200, body={"sections": {"devices": {"declared": {}}}}).body["changes"]
+    assert api.call("POST /hub/plan", 200, body={"sections": {}}).body["kept"]
+    api.call("GET /hub/export", 200, query={"secrets": "true"})
+
+
 def configurations(api: Api) -> None:
     """Manages a configuration, deploys to an Edge device, and reads that device's scope."""
     one = "/configurations/{id}"
@@ -367,6 +375,8 @@ def functions(api: Api) -> None:
     app = "/functions/apps/{app}"
     for _ in range(2):
         api.call(f"POST {app}", 201, "demo", body=archive.getvalue(), headers={"Content-Type": "application/gzip"})
+    api.call(f"POST {app}/archive", 201, "demo", body=archive.getvalue(), headers={"Content-Type": "application/gzip"})
+    api.call(f"GET {app}/archive", 200, "demo")
     api.call(f"POST {app}/rollback", 200, "demo", body={"version": 1})
     api.call(f"PUT {app}/settings", 204, "demo", body={"LIMIT": "7"})
     api.call(f"GET {app}/settings", 200, "demo")
@@ -429,6 +439,7 @@ def responses_match_the_description() -> None:
     digital_twin(api, device)
     registry(api)
     streams(api)
+    hub_file(api)
     configurations(api)
     jobs(api)
     transfer(api)

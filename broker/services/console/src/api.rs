@@ -1,6 +1,7 @@
 //! The handlers of the console's API. Each has limits on its work, and answers with JSON.
 
 mod concurrent;
+mod declared_groups;
 pub(crate) mod devices;
 pub(crate) mod group_offsets;
 pub(crate) mod groups;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_hub::stream::Hub;
+use fleetline_runtime::resources::Resources;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -156,6 +157,10 @@ fn node_list(reports: &[Value], members: &[u64]) -> Value {
 impl fleetline_runtime::Service for Console {
     async fn run(self: Arc<Self>) {
         Console::run(self).await;
+    }
+
+    fn resources(self: Arc<Self>) -> Vec<Arc<dyn Resources>> {
+        vec![self]
     }
 
     fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {

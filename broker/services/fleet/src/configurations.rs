@@ -15,6 +15,7 @@
 
 mod changed_devices;
 mod counts;
+mod declared;
 mod document;
 mod housekeeping;
 mod partition;
@@ -31,6 +32,7 @@ use async_trait::async_trait;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_runtime::Service;
 use fleetline_runtime::health::Finding;
+use fleetline_runtime::resources::Resources;
 use parking_lot::Mutex;
 
 use crate::catalog::{Catalog, Snapshot};
@@ -89,6 +91,10 @@ impl Service for Configurations {
             partition::lead(self.clone(), partition, term, *is_active)
         });
         tokio::join!(self.catalog.follow(), partitions, housekeeping::run(&self));
+    }
+
+    fn resources(self: Arc<Self>) -> Vec<Arc<dyn Resources>> {
+        vec![self]
     }
 
     fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {

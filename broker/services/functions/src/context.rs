@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::named_streams::NamedStream;
+use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::Hub;
 use fleetline_types::{Backoff, PartitionId};
 use fleetline_worker::{LogLevel, LogLine};
@@ -136,7 +137,11 @@ impl Core {
 
     /// All names of the hub as an event hub, which AMQP consumers may use too. The hub's name comes first.
     pub(crate) fn event_hub_names(&self) -> Vec<String> {
-        let settings = self.devices.settings();
+        self.event_hub_names_in(&self.devices.settings())
+    }
+
+    /// Like [`Core::event_hub_names`], in a hub with these settings.
+    pub(crate) fn event_hub_names_in(&self, settings: &HubSettings) -> Vec<String> {
         let hosts = settings.host_names.iter().chain(&settings.access.host_names);
         let labels = hosts.filter_map(|host| host.split('.').next()).map(str::to_owned);
         std::iter::once(self.hub_name()).chain(labels).collect()

@@ -1,6 +1,7 @@
 //! What operators do with apps: deploy, validate, roll back, configure, remove, and run from a local directory.
 
 pub(crate) mod consumer_groups;
+mod declared;
 pub(crate) mod local;
 pub(crate) mod management;
 pub(crate) mod removal;

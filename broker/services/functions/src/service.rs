@@ -20,6 +20,7 @@ use async_trait::async_trait;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_runtime::health::Finding;
+use fleetline_runtime::resources::Resources;
 use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_runtime::{Service, outbound};
 use fleetline_worker::LogLevel;
@@ -176,6 +177,10 @@ pub struct Functions {
 impl Service for Functions {
     async fn run(self: Arc<Self>) {
         Functions::run(self).await;
+    }
+
+    fn resources(self: Arc<Self>) -> Vec<Arc<dyn Resources>> {
+        vec![self.declared()]
     }
 
     fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_access::route::Route;
-use fleetline_access::{Action, Resource, audit};
+use fleetline_access::{Action, Principal, Resource, audit};
 use fleetline_dps::enrollment::{BulkMode, BulkOperation, Enrollment};
 use fleetline_dps::names::{check_id, is_generated_scope};
 use fleetline_dps::{DpsCode, DpsError};
@@ -207,9 +207,9 @@ async fn attestation(service: &Provisioning, request: &mut RestRequest, kind: Ki
 }
 
 /// An enrollment that resets twins changes the twins of existing devices, so its writer must be allowed to do that.
-fn check_may_reset(request: &RestRequest, given: &Enrollment) -> Result<(), DpsError> {
+pub(crate) fn check_may_reset(principal: &Principal, given: &Enrollment) -> Result<(), DpsError> {
     let resets = given.is_enabled() && given.reprovision_policy.resets_twin();
-    if resets && !request.principal.may(Action::ResetTwins, Resource::Hub) {
+    if resets && !principal.may(Action::ResetTwins, Resource::Hub) {
         return Err(DpsError::new(
             DpsCode::UNAUTHORIZED,
             "an enrollment that resets twins needs the action twins/write",
@@ -221,7 +221,7 @@ fn check_may_reset(request: &RestRequest, given: &Enrollment) -> Result<(), DpsE
 async fn put(service: &Provisioning, request: &mut RestRequest, kind: Kind) -> Answer {
     service.require_level()?;
     let given: Enrollment = read_json(request, "enrollment").await?;
-    check_may_reset(request, &given)?;
+    check_may_reset(&request.principal, &given)?;
     let precondition = match if_match(request) {
         Some(wanted) => Precondition::Present(wanted),
         None if request.headers.contains_key(header::IF_NONE_MATCH) => Precondition::Absent,
@@ -246,7 +246,7 @@ async fn bulk(service: &Provisioning, request: &mut RestRequest, kind: Kind) -> 
     service.require_level()?;
     let operation: BulkOperation = read_json(request, "bulk operation").await?;
     if operation.mode != BulkMode::Delete {
-        operation.enrollments.iter().try_for_each(|given| check_may_reset(request, given))?;
+        operation.enrollments.iter().try_for_each(|given| check_may_reset(&request.principal, given))?;
     }
     Ok(json_response(StatusCode::OK, &service.bulk(kind, &operation).await?))
 }

@@ -114,7 +114,9 @@ impl Provisioning {
         check_id(id).map_err(DpsError::invalid)?;
         let change = |stored: Option<&Enrollment>| {
             precondition.check(kind, id, stored)?;
-            given.map(|given| self.prepare(kind, id, given.clone(), stored)).transpose()
+            given
+                .map(|given| self.prepare(&self.devices.settings(), kind, id, given.clone(), stored))
+                .transpose()
         };
         let (partition, key) = self.locate(id);
         let updated = match kind {
@@ -197,7 +199,7 @@ impl Provisioning {
 }
 
 /// Checks that there is room for a group, and that no other group has one of its CAs.
-fn check_fits(others: &Stored, group: &Enrollment) -> Result<(), DpsError> {
+pub(crate) fn check_fits(others: &Stored, group: &Enrollment) -> Result<(), DpsError> {
     if others.len() >= GROUPS_MAX {
         return Err(DpsError::new(
             DpsCode::FORBIDDEN,

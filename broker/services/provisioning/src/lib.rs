@@ -22,6 +22,7 @@ mod api;
 mod assignment;
 mod attestation;
 mod certificates;
+mod declared;
 mod device_api;
 mod documents;
 mod enrollments;
@@ -53,6 +54,7 @@ use fleetline_hub::provisioning::ValidateChain;
 use fleetline_iothub::time::format_time;
 use fleetline_runtime::Service;
 use fleetline_runtime::health::Finding;
+use fleetline_runtime::resources::Resources;
 use fleetline_runtime::rpc::Router;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -134,6 +136,10 @@ impl Provisioning {
 impl Service for Provisioning {
     fn health_issues(&self) -> Vec<Finding> {
         self.allocator.outbound.health_issues()
+    }
+
+    fn resources(self: Arc<Self>) -> Vec<Arc<dyn Resources>> {
+        declared::resources(&self)
     }
 
     fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {

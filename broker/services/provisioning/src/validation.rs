@@ -9,6 +9,7 @@ use fleetline_dps::enrollment::{
     Attestation, AttestationType, Certificate, Enrollment, Pair, SymmetricKeys, X509Attestation,
 };
 use fleetline_dps::names::check_id;
+use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::names::check_device_id;
 use fleetline_settings::trusted_ca::TrustedCa;
 
@@ -25,6 +26,7 @@ impl Provisioning {
     /// The enrollment to store under `id` in place of `stored`.
     pub(crate) fn prepare(
         &self,
+        settings: &HubSettings,
         kind: Kind,
         id: &str,
         mut given: Enrollment,
@@ -47,12 +49,11 @@ impl Provisioning {
         let before =
             stored.map(|stored| &stored.attestation).filter(|before| before.kind == given.attestation.kind);
         let before = before.cloned().unwrap_or_default();
-        given.attestation = self.check_attestation(kind, given.attestation, before)?;
+        given.attestation = self.check_attestation(settings, kind, given.attestation, before)?;
         given.initial_twin = given.initial_twin.map(check_twin).transpose()?;
         restore_query(&mut given, stored)?;
-        let settings = self.devices.settings();
-        allocation::check(&settings, &given, stored)?;
-        issuance::check(&settings, &given, stored)?;
+        allocation::check(settings, &given, stored)?;
+        issuance::check(settings, &given, stored)?;
         let now = Some(self.now_text());
         given.created_date_time_utc = stored.map_or(&now, |stored| &stored.created_date_time_utc).clone();
         given.last_updated_date_time_utc = now;
@@ -62,6 +63,7 @@ impl Provisioning {
 
     fn check_attestation(
         &self,
+        settings: &HubSettings,
         kind: Kind,
         given: Attestation,
         stored: Attestation,
@@ -82,6 +84,7 @@ impl Provisioning {
             }
             AttestationType::X509 => {
                 checked.x509 = Some(self.check_x509(
+                    settings,
                     kind,
                     given.x509.unwrap_or_default(),
                     stored.x509.unwrap_or_default(),
@@ -114,6 +117,7 @@ impl Provisioning {
 
     fn check_x509(
         &self,
+        settings: &HubSettings,
         kind: Kind,
         given: X509Attestation,
         stored: X509Attestation,
@@ -151,7 +155,7 @@ impl Provisioning {
                 names
                     .iter()
                     .filter(|name| !known.iter().any(|known| known == *name))
-                    .try_for_each(|name| self.check_reference(name))?;
+                    .try_for_each(|name| check_reference(settings, name))?;
                 checked.ca_references = Some(names);
             }
             (Kind::Group, ..) => {
@@ -162,17 +166,15 @@ impl Provisioning {
         }
         Ok(checked)
     }
+}
 
-    fn check_reference(&self, name: &str) -> Result<(), DpsError> {
-        match self.devices.settings().authorities.get(name) {
-            Some(authority) if authority.verified => Ok(()),
-            Some(_) => Err(DpsError::invalid(format!(
-                "caReferences: the CA {name} is not verified: run `fleetline hub verify-ca {name}`"
-            ))),
-            None => {
-                Err(DpsError::invalid(format!("caReferences: the setting authorities has no CA {name:?}")))
-            }
-        }
+fn check_reference(settings: &HubSettings, name: &str) -> Result<(), DpsError> {
+    match settings.authorities.get(name) {
+        Some(authority) if authority.verified => Ok(()),
+        Some(_) => Err(DpsError::invalid(format!(
+            "caReferences: the CA {name} is not verified: run `fleetline hub verify-ca {name}`"
+        ))),
+        None => Err(DpsError::invalid(format!("caReferences: the setting authorities has no CA {name:?}"))),
     }
 }
 

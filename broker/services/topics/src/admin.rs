@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::validate_topic_filter;
+use fleetline_runtime::ownership;
+use fleetline_settings::hub_file::messaging::{MQTT_CLIENTS, MQTT_RULES};
 use fleetline_types::NodeId;
 use serde_json::Value;
 
@@ -28,7 +30,11 @@ impl Topics {
         let name = name.to_owned();
         // The nodes must hear of the change even if the caller hangs up.
         let task = tokio::spawn(async move {
-            topics.ensure().await?.clients.change_and_announce(&name, change, waits).await
+            let changed = topics.ensure().await?.clients.change_and_announce(&name, change, waits).await?;
+            if changed.existed != changed.now.is_some() {
+                ownership::release(&*topics.devices, MQTT_CLIENTS.name, &name).await;
+            }
+            Ok(changed)
         });
         task.await.map_err(|error| HubError::Unknown(error.to_string()))?
     }
@@ -61,7 +67,12 @@ impl Topics {
         ignore_stored: bool,
     ) -> Result<(), TopicsError> {
         check_rules_level(&*self.cluster)?;
-        self.ensure().await?.change_rule(change, ignore_stored).await
+        let removed = change.levels.is_none().then(|| change.prefix.clone());
+        self.ensure().await?.change_rule(change, ignore_stored).await?;
+        if let Some(prefix) = removed {
+            ownership::release(&*self.devices, MQTT_RULES.name, &prefix).await;
+        }
+        Ok(())
     }
 
     /// A page of the retained messages that match a filter, from the beginning or from a continuation.

@@ -1,7 +1,7 @@
 //! The REST API of the MQTT broker: clients, sessions, retained messages and topic rules.
 //!
 //! A list has at most 1,000 rows. The sessions continue with `from`, a client ID, and the retained messages with `continuation`. No
-//! response contains a password or its hash.
+//! response here contains a password or its hash.
 
 mod sessions;
 
@@ -281,13 +281,10 @@ fn no_client(name: &str) -> RestError {
     RestError::new(StatusCode::NOT_FOUND, format!("no MQTT client is called {name}"))
 }
 
-fn shown(name: &str, Client { row, denials }: &Client) -> Value {
-    json!({
-        "name": name, "publish": row.publish, "subscribe": row.subscribe, "disabled": row.disabled,
-        "denyPublish": denials.publish, "denySubscribe": denials.subscribe,
-        "thumbprints": row.thumbprints, "byAuthority": row.by_authority,
-        "byToken": row.by_token, "attributes": row.attributes(),
-    })
+fn shown(name: &str, client: &Client) -> Value {
+    let mut shown = client.to_json();
+    shown["name"] = name.into();
+    shown
 }
 
 #[cfg(test)]

@@ -33,6 +33,7 @@ mod broker;
 mod cleanup;
 pub mod clients;
 mod compat;
+mod declared;
 mod delivery;
 mod document_store;
 mod documents;

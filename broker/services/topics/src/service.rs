@@ -12,6 +12,7 @@ use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::devices::refusals::Refusals;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_runtime::Service;
+use fleetline_runtime::resources::Resources;
 use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_topics::message;
 use fleetline_topics::message::{ONCE, Outgoing};
@@ -29,8 +30,8 @@ use crate::error::{TopicsError, no_partitions};
 use crate::limits::{LISTENERS_MAX, MessageSizeLimit};
 use crate::partition_creation::{Creation, create_partitions};
 use crate::qos0::fast_path::PendingWakeups;
-use crate::qos0::fast_path::StoredFilters;
 use crate::qos0::forwarding::FORWARD;
+use crate::qos0::stored_filters::StoredFilters;
 use crate::sessions::fencing::SESSION_OWNERS;
 use crate::sessions::handover::{DISCONNECT, HAND_OVER};
 use crate::sessions::lost_nodes::{CLOSED_CONNECTIONS, INCARNATION};
@@ -92,7 +93,7 @@ impl Topics {
     }
 
     /// Stores QoS 0 messages that match `filters`, for a service that reads them from the log. Only the first call counts.
-    pub fn store_matching(&self, filters: watch::Receiver<Vec<String>>) {
+    pub fn store_matching(&self, filters: watch::Receiver<Arc<[String]>>) {
         self.stored_filters.get_or_init(|| filters);
     }
 
@@ -283,6 +284,10 @@ impl PendingWakeups {
 impl Service for Topics {
     async fn run(self: Arc<Self>) {
         Topics::run(self).await;
+    }
+
+    fn resources(self: Arc<Self>) -> Vec<Arc<dyn Resources>> {
+        self.declared()
     }
 
     fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {

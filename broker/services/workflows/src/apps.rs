@@ -6,7 +6,9 @@
 //!
 //! Not here: runs. A run keeps its own plan, and needs its app only for connections, secrets and keys.
 
+mod blocking;
 mod deployed;
+mod description;
 mod edit;
 mod loader;
 mod manifest;

@@ -1,9 +1,10 @@
 //! The HTTP API of workflows: Azure's management API (2019-05-01), Fleetline's routes for apps, and the signed URLs.
 //!
-//! Each route is declared once, below `/workflows`. [`Mount`] maps the paths of Azure Resource Manager onto those routes.
+//! Each route is declared once, below `/workflows`. [`mount`] maps the paths of Azure Resource Manager onto those routes.
 
 mod actions;
 mod api;
+mod declared;
 mod deployment;
 mod filter;
 mod history;
@@ -16,4 +17,3 @@ mod runs;
 mod triggers;
 
 pub(crate) use api::Api;
-pub(crate) use mount::Mount;

@@ -12,6 +12,8 @@ use std::time::Duration;
 use fleetline_devices::{Commit, Request};
 use fleetline_hub::devices::hub::{DeviceHub, answered};
 use fleetline_hub::stream::{GroupAssignment, Hub, HubError, ReadFrom};
+use fleetline_runtime::ownership;
+use fleetline_runtime::resources::hub_file::messaging::CONSUMER_GROUPS;
 use fleetline_types::{MemberId, Offset, PartitionId, TimestampMs};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -88,7 +90,8 @@ pub(crate) async fn reset(console: &Console, call: &Call, group: String) -> Resu
 /// `DELETE groups/{group}`: deletes the group's checkpoint in every partition.
 pub(crate) async fn delete(console: &Console, group: String) -> Result<Value, ConsoleError> {
     let targets = (0..console.devices.partitions()).map(|number| (PartitionId(number), None)).collect();
-    change(console, group, targets).await?;
+    change(console, group.clone(), targets).await?;
+    ownership::release(&*console.devices, CONSUMER_GROUPS.name, &group).await;
     Ok(json!({}))
 }
 
@@ -102,6 +105,15 @@ async fn change(
         return Err(ConsoleError::Invalid(format!("the consumer group {group} is managed by the hub")));
     }
     check_exists(console, &group).await?;
+    store(console, group, targets).await
+}
+
+/// Like [`change`], but creates a group that doesn't exist.
+pub(super) async fn store(
+    console: &Console,
+    group: String,
+    targets: Vec<(PartitionId, Option<Offset>)>,
+) -> Result<(), ConsoleError> {
     let change = Change { hub: console.hub.clone(), devices: console.devices.clone(), group };
     // In its own task, so that a browser that disconnects doesn't stop the change half way.
     let task = tokio::spawn(change.run(targets));

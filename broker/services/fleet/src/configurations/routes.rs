@@ -196,17 +196,27 @@ async fn get(service: Arc<Configurations>, request: RestRequest) -> RestResult {
 
 /// Creates a configuration, or updates it if the request has `If-Match`.
 async fn put(service: Arc<Configurations>, mut request: RestRequest) -> RestResult {
-    let fleet = &service.fleet;
-    fleet.require_level("configurations")?;
+    service.fleet.require_level("configurations")?;
     let given: Given = body(&mut request).await?;
     let id = request.params.get("id");
     check_id(id)?;
     if given.id.as_ref().is_some_and(|given| given != id) {
         return Err(RestError::invalid("the id in the body differs from the id in the path"));
     }
-    let condition = if_match(&request);
+    let stored = store(&service, id, &given, if_match(&request)).await?;
+    Ok(respond(&service, id, existing(id, stored.as_ref(), None)?, None))
+}
+
+/// Creates a configuration, or updates it if there is a condition.
+pub(super) async fn store(
+    service: &Configurations,
+    id: &str,
+    given: &Given,
+    condition: Option<IfMatch>,
+) -> Result<Option<Configuration>, RestError> {
+    let fleet = &service.fleet;
     if condition.is_none() {
-        wait_for_deletion(&service, id).await?;
+        wait_for_deletion(service, id).await?;
     }
     let number = fleet.new_number();
     let updated = service.catalog.update(id, |old, snapshot| {
@@ -228,8 +238,7 @@ async fn put(service: Arc<Configurations>, mut request: RestRequest) -> RestResu
         check_limits(id, &new, snapshot)?;
         Ok(Some(new))
     });
-    let stored = updated.await?.after;
-    Ok(respond(&service, id, existing(id, stored.as_ref(), None)?, None))
+    Ok(updated.await?.after)
 }
 
 /// Content can't change, so people delete a configuration and create it again at once.
@@ -246,7 +255,11 @@ pub(super) fn stored_bytes(stored: &Configuration) -> usize {
     serde_json::to_vec(stored).map_or(0, |bytes| bytes.len())
 }
 
-fn check_limits(id: &str, new: &Configuration, snapshot: &Snapshot<Configuration>) -> Result<(), RestError> {
+pub(super) fn check_limits(
+    id: &str,
+    new: &Configuration,
+    snapshot: &Snapshot<Configuration>,
+) -> Result<(), RestError> {
     let bytes = stored_bytes(new);
     if bytes > STORED_BYTES_MAX {
         let text = format!("the configuration has {bytes} bytes, and at most {STORED_BYTES_MAX} are allowed");
@@ -269,8 +282,16 @@ fn check_limits(id: &str, new: &Configuration, snapshot: &Snapshot<Configuration
 
 async fn delete(service: Arc<Configurations>, request: RestRequest) -> RestResult {
     service.fleet.require_level("configurations")?;
-    let id = request.params.get("id");
-    let condition = if_match(&request);
+    remove(&service, request.params.get("id"), if_match(&request)).await?;
+    Ok(reply::empty(StatusCode::NO_CONTENT))
+}
+
+/// Hides a configuration, and starts to remove it from its twins.
+pub(super) async fn remove(
+    service: &Configurations,
+    id: &str,
+    condition: Option<IfMatch>,
+) -> Result<(), RestError> {
     let deleted = service.catalog.update(id, |old, _| {
         let old = existing(id, old, condition.as_ref())?;
         let updated_ms = service.fleet.now_ms();
@@ -281,8 +302,7 @@ async fn delete(service: Arc<Configurations>, request: RestRequest) -> RestResul
             ..old.clone()
         }))
     });
-    deleted.await?;
-    Ok(reply::empty(StatusCode::NO_CONTENT))
+    deleted.await.map(drop)
 }
 
 async fn test_queries(mut request: RestRequest) -> RestResult {

@@ -69,12 +69,22 @@ impl Functions {
     pub(crate) async fn deploy_file(
         self: &Arc<Self>,
         app: &str,
-        mut archive: ArchiveFile,
+        archive: ArchiveFile,
         added: BTreeMap<String, String>,
+    ) -> Result<u64, FunctionsError> {
+        self.deploy_edited(app, archive, &|manifest| manifest.settings.extend(added.clone())).await
+    }
+
+    /// Deploys an archive, and applies `edit` to the app's manifest in the same change.
+    pub(super) async fn deploy_edited(
+        self: &Arc<Self>,
+        app: &str,
+        mut archive: ArchiveFile,
+        edit: &(dyn Fn(&mut Manifest) + Sync),
     ) -> Result<u64, FunctionsError> {
         check_name(app)?;
         let _deploying = self.deploying.lock().await;
-        let outcome = self.add_version(app, &mut archive, added).await;
+        let outcome = self.add_version(app, &mut archive, edit).await;
         if matches!(outcome, Err(FunctionsError::Invalid(_) | FunctionsError::Worker(_))) {
             unpacked::discard(&self.core, &archive.sha256).await;
         }
@@ -85,7 +95,7 @@ impl Functions {
         self: &Arc<Self>,
         app: &str,
         archive: &mut ArchiveFile,
-        added: BTreeMap<String, String>,
+        edit: &(dyn Fn(&mut Manifest) + Sync),
     ) -> Result<u64, FunctionsError> {
         let options = &self.core.options;
         let apps = manifest::all(self.core.cluster.as_ref());
@@ -95,8 +105,9 @@ impl Functions {
         let limits = Limits::new(options).at(self.core.devices.feature_level());
         let folder = unpacked::unpack(&self.core, archive, limits).await?;
         check_prefix(&HostJson::read(&host_json(&folder).await?, options))?;
-        let mut settings = apps.get(app).map(|manifest| manifest.settings.clone()).unwrap_or_default();
-        settings.extend(added.clone());
+        let mut edited = apps.get(app).cloned().unwrap_or_default();
+        edit(&mut edited);
+        let settings = edited.settings;
         check_settings(&settings)?;
         let is_held = match apps.get(app).and_then(Manifest::active) {
             Some(before) => self.stored(app, before).await?.is_none_or(|before| before.is_held),
@@ -130,8 +141,6 @@ impl Functions {
         let change = |before: Option<Manifest>| {
             let mut manifest = before.unwrap_or_default();
             let version = manifest.last_version + 1;
-            manifest.settings.extend(added.clone());
-            check_settings(&manifest.settings)?;
             manifest.versions.push(Version {
                 version,
                 archive: blob.clone(),
@@ -144,6 +153,8 @@ impl Functions {
             let surplus = manifest.versions.len().saturating_sub(kept);
             manifest.versions.drain(..surplus);
             self.complete_keys(&mut manifest.keys, &names, is_durable);
+            edit(&mut manifest);
+            check_settings(&manifest.settings)?;
             Ok(Some(manifest))
         };
         let functions = self.functions_before(app).await;
@@ -304,8 +315,7 @@ impl Functions {
                 (None, durable::KEY_NAME) if !keys.durable.is_empty() => keys.durable.clone_from(&key),
                 (None, _) => drop(keys.host.insert(name.to_owned(), key.clone())),
             }
-            let count = keys.host.len() + keys.functions.values().map(BTreeMap::len).sum::<usize>();
-            if count > APP_KEYS_MAX {
+            if keys.count() > APP_KEYS_MAX {
                 Err(FunctionsError::TooLarge(format!("an app has at most {APP_KEYS_MAX} keys")))
             } else {
                 Ok(Some(manifest))
@@ -478,7 +488,7 @@ impl Functions {
     }
 }
 
-fn check_settings(settings: &BTreeMap<String, String>) -> Result<(), FunctionsError> {
+pub(super) fn check_settings(settings: &BTreeMap<String, String>) -> Result<(), FunctionsError> {
     let bytes: usize = settings.iter().map(|(name, value)| name.len() + value.len()).sum();
     if settings.len() > APP_SETTINGS_MAX || bytes > APP_SETTINGS_BYTES_MAX {
         return Err(FunctionsError::TooLarge(format!(

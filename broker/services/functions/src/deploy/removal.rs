@@ -177,7 +177,7 @@ impl Functions {
     }
 
     /// Deletes the archives that no app refers to, once they are too old to belong to a deployment in progress.
-    async fn remove_left_archives(&self) {
+    pub(crate) async fn remove_left_archives(&self) {
         let is_referenced = |id: &str| {
             let apps = manifest::all(self.core.cluster.as_ref());
             apps.values().flat_map(Manifest::blobs).any(|blob| blob.id == id)

@@ -11,24 +11,28 @@ use fleetline_access::Action;
 use fleetline_access::audit::Kind;
 use fleetline_access::route::Route;
 use fleetline_hub::devices::hub::DeviceHub;
-use fleetline_hub::http::reply::empty;
+use fleetline_hub::http::reply::{self, empty};
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult, json_response};
 use futures::StreamExt;
 use http::StatusCode;
-use http_body_util::BodyExt;
-use hyper::body::{Body as _, Incoming};
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::{Body as _, Frame, Incoming};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use tokio::io::AsyncReadExt;
 use tokio::sync::Semaphore;
 
+use crate::error::FunctionsError;
 use crate::service::Functions;
 use crate::storage::archive_file::{ArchiveFile, check_size};
+use crate::storage::blobs::APP_BLOBS;
 
 /// The size limit of every request body except an archive.
 const JSON_BYTES_MAX: usize = 1 << 20;
+const DOWNLOAD_PIECE_BYTES: usize = 256 << 10;
 
-/// Limits the uploaded archives on this node's disk. Further uploads wait in their connections.
+/// Limits the archives in transit on this node's disk. Further requests wait in their connections.
 static UPLOADS: Semaphore = Semaphore::const_new(4);
 
 /// The management API of the functions service.
@@ -66,6 +70,24 @@ impl RestApi for Management {
             )
             .audited(Kind::Hub, "deploy app"),
             |api, request| Box::pin(api.deploy(request)),
+        ),
+        Endpoint(
+            Route::new(
+                "GET /functions/apps/{app}/archive",
+                Action::WriteFunctions,
+                "Download the archive of an app's active version",
+            )
+            .audited(Kind::Hub, "download app"),
+            |api, request| Box::pin(api.download(request)),
+        ),
+        Endpoint(
+            Route::new(
+                "POST /functions/apps/{app}/archive",
+                Action::WriteFunctions,
+                "Upload an archive for a hub file, without deploying it",
+            )
+            .audited(Kind::Hub, "upload app"),
+            |api, request| Box::pin(api.upload(request)),
         ),
         Endpoint(
             Route::new("DELETE /functions/apps/{app}", Action::WriteFunctions, "Delete an app")
@@ -176,6 +198,36 @@ impl Management {
             .await
             .map_err(|error| RestError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))??;
         Ok(json_response(StatusCode::CREATED, &json!({ "name": app, "version": version })))
+    }
+
+    async fn download(self: Arc<Self>, request: RestRequest) -> RestResult {
+        let (core, app) = (&self.0.core, request.params.get("app"));
+        let manifest = self.0.manifest(app)?;
+        let version = manifest.active().ok_or_else(|| FunctionsError::NotFound(format!("app {app}")))?;
+        let _permit = UPLOADS.acquire().await;
+        let mut archive =
+            APP_BLOBS.get_file(&*core.devices, app, &version.archive, &core.options.scratch).await?;
+        let file = archive.open().await.map_err(FunctionsError::from)?;
+        let frames = futures::stream::try_unfold(file, |mut file| async move {
+            let mut piece = Vec::with_capacity(DOWNLOAD_PIECE_BYTES);
+            let count = file.read_buf(&mut piece).await?;
+            Ok::<_, std::io::Error>((count > 0).then(|| (Frame::data(Bytes::from(piece)), file)))
+        });
+        let mut response = reply::with_body(StatusCode::OK, StreamBody::new(frames).boxed_unsync());
+        reply::put(&mut response, "content-type", "application/octet-stream");
+        reply::put(&mut response, "content-length", &archive.size.to_string());
+        Ok(response)
+    }
+
+    /// Stores an archive that no app refers to. After an hour, the next upload or deployment deletes it.
+    async fn upload(self: Arc<Self>, mut request: RestRequest) -> RestResult {
+        let body = request.take_body().ok_or_else(|| RestError::invalid("the request has no archive"))?;
+        let _upload = UPLOADS.acquire().await;
+        let mut archive = self.receive(body).await?;
+        self.0.core.devices.sync_settings().await?;
+        self.0.remove_left_archives().await;
+        let blob = APP_BLOBS.put_file(&*self.0.core.devices, &mut archive).await?;
+        Ok(json_response(StatusCode::CREATED, &json!(blob)))
     }
 
     /// Writes an uploaded archive to a file. A slow upload is accepted as long as it makes progress.

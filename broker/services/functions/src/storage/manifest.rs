@@ -49,6 +49,13 @@ pub(crate) struct Keys {
     pub(crate) durable: String,
 }
 
+impl Keys {
+    /// The number of named keys.
+    pub(crate) fn count(&self) -> usize {
+        self.host.len() + self.functions.values().map(BTreeMap::len).sum::<usize>()
+    }
+}
+
 /// An app.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]

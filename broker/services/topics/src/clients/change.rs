@@ -69,6 +69,11 @@ impl Change {
         serde_json::from_slice(body).map_err(|error| error.to_string())
     }
 
+    /// Like [`Change::patch`], but creates a client that doesn't exist.
+    pub(crate) fn upsert(body: &[u8]) -> Result<Change, String> {
+        Ok(Change { creates: true, ..Change::patch(body)? })
+    }
+
     /// Reads the body of a PUT, which resets every absent field except for the password and the deny rules.
     pub(crate) fn put(body: &[u8]) -> Result<Change, String> {
         let given = Change::patch(body)?;
@@ -86,7 +91,11 @@ impl Change {
     }
 
     /// The hash to store, if the password changes.
-    fn new_hash(&self, level: u32, hash: impl FnOnce(&[u8]) -> String) -> Result<Option<String>, String> {
+    pub(crate) fn new_hash(
+        &self,
+        level: u32,
+        hash: impl FnOnce(&[u8]) -> String,
+    ) -> Result<Option<String>, String> {
         match (&self.password, &self.password_hash) {
             (Some(_), Some(_)) => Err("give either password or passwordHash".to_owned()),
             // An unset shell variable would otherwise create a client that needs no password.
@@ -104,7 +113,7 @@ impl Change {
     }
 
     /// The client after this change; `None` if there is none.
-    fn apply(
+    pub(crate) fn apply(
         &self,
         before: Option<&Client>,
         hash: Option<&String>,

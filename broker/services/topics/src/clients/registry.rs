@@ -156,6 +156,11 @@ impl Clients {
         Ok(Some(rights))
     }
 
+    /// Whether a stored hash was made from this password.
+    pub(crate) async fn is_password(&self, hash: &str, password: &str) -> bool {
+        self.passwords.verify(hash, password.as_bytes()).await
+    }
+
     /// The hash of a password.
     pub fn hash(&self, password: &[u8]) -> String {
         let mut salt = [0; 12];

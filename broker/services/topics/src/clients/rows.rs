@@ -4,7 +4,7 @@ use fleetline_acl::Rules;
 use fleetline_devices::CertificateProof;
 use fleetline_runtime::{Codec, Table};
 use prost::{DecodeError, Message};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 /// The prefix of clients' documents. The client's name follows.
 pub(crate) const CLIENT: &str = "mqtt/client/";
@@ -81,6 +81,17 @@ impl Client {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         [self.row.encode_to_vec(), self.denials.encode_to_vec()].concat()
+    }
+
+    /// The fields of the REST API, without the password.
+    pub(crate) fn to_json(&self) -> Value {
+        let Client { row, denials } = self;
+        json!({
+            "publish": row.publish, "subscribe": row.subscribe, "disabled": row.disabled,
+            "denyPublish": denials.publish, "denySubscribe": denials.subscribe,
+            "thumbprints": row.thumbprints, "byAuthority": row.by_authority,
+            "byToken": row.by_token, "attributes": row.attributes(),
+        })
     }
 
     pub(super) fn rules(&self) -> Rules {

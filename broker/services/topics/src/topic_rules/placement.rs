@@ -67,7 +67,7 @@ impl RulesSetting {
         self
     }
 
-    fn rules(&self) -> Result<Rules, String> {
+    pub(crate) fn rules(&self) -> Result<Rules, String> {
         let mut rules = Rules::default();
         self.rules.iter().try_for_each(|(prefix, levels)| rules.set(prefix, *levels))?;
         Ok(rules)

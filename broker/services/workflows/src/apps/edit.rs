@@ -17,9 +17,10 @@ use fleetline_workflow::{Bindings, Checked, TriggerKind, check};
 use http::StatusCode;
 use ring::digest;
 use tokio::sync::MutexGuard;
-use tokio::task::spawn_blocking;
 
+use super::blocking::run_blocking;
 use super::deployed::App;
+use super::description::describe;
 use super::loader::Apps;
 use super::manifest::{Manifest, Version, WorkflowState, find, internal, not_found, setting_name};
 use super::package::{BLOBS, Package, add_stored_secrets, is_listed, mark_secure};
@@ -85,7 +86,22 @@ impl<'a> Edit<'a> {
     /// Begins to change an app that must exist.
     pub(crate) async fn existing(apps: &'a Apps, name: &str) -> Result<Edit<'a>, RestError> {
         let edit = Edit::begin(apps, name).await?;
-        if edit.stored.value.is_empty() { Err(not_found("workflow app", name)) } else { Ok(edit) }
+        if edit.is_new() { Err(not_found("workflow app", name)) } else { Ok(edit) }
+    }
+
+    /// Whether the app doesn't exist yet.
+    pub(crate) fn is_new(&self) -> bool {
+        self.stored.value.is_empty()
+    }
+
+    /// The app as it would be after the change, as an entry of the hub file.
+    pub(crate) async fn describe(&self) -> Result<serde_json::Value, RestError> {
+        let mut manifest = self.manifest.clone();
+        let package = match &self.draft {
+            Some(project) => Arc::new(Package::split(project, &mut manifest)),
+            None => self.apps.package(&self.name, &manifest).await?,
+        };
+        Ok(describe(&manifest, &package))
     }
 
     /// The stored spelling of a workflow's name.
@@ -214,6 +230,19 @@ impl<'a> Edit<'a> {
         functions: Option<Arc<Functions>>,
         is_trial: bool,
     ) -> Result<Checked, RestError> {
+        self.check_with(
+            move |app, name| functions.as_ref().is_none_or(|all| all.has_http_function(app, name)),
+            is_trial,
+        )
+        .await
+    }
+
+    /// Like [`Edit::check`], where `has_function` says whether an app has an HTTP function.
+    pub(crate) async fn check_with(
+        &self,
+        has_function: impl Fn(&str, &str) -> bool + Send + 'static,
+        is_trial: bool,
+    ) -> Result<Checked, RestError> {
         let project = match &self.draft {
             Some(project) => project.clone(),
             None => Arc::new(self.active_project().await?),
@@ -222,8 +251,6 @@ impl<'a> Edit<'a> {
         let (rule, catalog) = (self.apps.cluster.address_rule(), self.apps.catalog());
         let work = move || {
             let check_url = |url: &str| if is_trial { Ok(()) } else { connections::check_url(url, &rule) };
-            let has_function =
-                |app: &str, name: &str| functions.as_ref().is_none_or(|all| all.has_http_function(app, name));
             let bindings = Bindings {
                 app: &app,
                 connections,
@@ -242,12 +269,12 @@ impl<'a> Edit<'a> {
             checked.problems.extend(limit_problems(&app, &project, stream_workflows));
             checked
         };
-        spawn_blocking(work).await.map_err(internal)
+        run_blocking(work).await.map_err(internal)
     }
 
     /// Stores the change, and returns the app once this node has loaded it. Empty keys are generated.
     pub(crate) async fn save(mut self) -> Result<Arc<App>, RestError> {
-        if self.stored.value.is_empty() && self.apps.stored().len() >= APPS_MAX {
+        if self.is_new() && self.apps.stored().len() >= APPS_MAX {
             return Err(RestError::invalid(format!("a hub can have at most {APPS_MAX} workflow apps")));
         }
         let devices = self.apps.cluster.devices();
@@ -340,7 +367,7 @@ impl<'a> Edit<'a> {
             inputs.settings.extend(kept);
             project::read(&files, &inputs)
         };
-        let mut project = spawn_blocking(work).await.map_err(internal)?;
+        let mut project = run_blocking(work).await.map_err(internal)?;
         for file in &mut project.workflows {
             // Runs are stored under the exact name.
             if let Ok(name) = self.workflow_name(&file.name) {

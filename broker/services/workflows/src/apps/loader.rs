@@ -9,9 +9,9 @@ use fleetline_hub::http::rest::RestError;
 use futures::future::join_all;
 use http::StatusCode;
 use tokio::sync::{Mutex, watch};
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+use super::blocking::run_blocking;
 use super::deployed::{App, Catalog};
 use super::manifest::{APP_SETTING_PREFIX, Manifest, internal, not_found, setting_name};
 use super::package::{BLOBS, Package};
@@ -193,7 +193,7 @@ impl Apps {
         let manifest = Manifest::read(setting)?;
         let package = self.package(&name, &manifest).await?;
         let (revision, origin) = (setting.version, self.origin());
-        spawn_blocking(move || App::compile(name, revision, manifest, package, origin))
+        run_blocking(move || App::compile(name, revision, manifest, package, origin))
             .await
             .map_err(internal)?
     }

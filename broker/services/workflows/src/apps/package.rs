@@ -29,7 +29,7 @@ pub const DOCUMENTS: &[DocumentKind] = &[CHUNKS.after_restore(AfterRestore::Keep
 pub(crate) struct Package {
     pub(crate) workflows: BTreeMap<String, StoredWorkflow>,
     /// The project's `connections.json`, which says what connector each connection stands for.
-    connections: Value,
+    pub(super) connections: Value,
 }
 
 /// A workflow in a [`Package`].

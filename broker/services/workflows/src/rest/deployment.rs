@@ -212,7 +212,7 @@ fn own_warnings(all: &[Problem], request: &RestRequest, body: &Value) -> Vec<Pro
 }
 
 /// Removing a workflow cancels its live runs. Only an explicit deletion may do that.
-async fn protect_live_runs(api: &Api, edit: &Edit<'_>) -> Result<(), RestError> {
+pub(super) async fn protect_live_runs(api: &Api, edit: &Edit<'_>) -> Result<(), RestError> {
     if edit.removed.is_empty() {
         return Ok(());
     }

@@ -1,44 +1,23 @@
 //! Serves the API in both of its path forms. A path of Azure Resource Manager is rewritten before it is routed, so both forms
 //! have the same permissions and audit entries. The resource group is the app, and the subscription is ignored.
 
-use std::sync::Arc;
+use std::borrow::Cow;
 
-use fleetline_access::route::Route;
-use fleetline_hub::http::mount::{Body, HttpMount, PeerInfo};
-use futures::future::BoxFuture;
-use http::{Method, Request, Response};
-use hyper::body::Incoming;
+use http::{Method, Uri};
 
-use super::api::Api;
-
-pub(crate) struct Mount(pub(crate) Arc<Api>);
-
-impl HttpMount for Mount {
-    fn kind(&self) -> &'static str {
-        self.0.kind()
+pub(super) fn routed_path<'a>(method: &Method, path: &'a str) -> Option<Cow<'a, str>> {
+    // Event Hubs senders post to this path if their stream is named `workflows`.
+    if method == Method::POST && path == "/workflows/messages" {
+        return None;
     }
+    Some(short_path(path).map_or(Cow::Borrowed(path), Cow::Owned))
+}
 
-    fn claims(&self, method: &Method, path: &str) -> bool {
-        let is_claimed = self.0.claims(method, short_path(path).as_deref().unwrap_or(path));
-        // Event Hubs senders post to this path if their stream is named `workflows`.
-        is_claimed && !(method == Method::POST && path == "/workflows/messages")
-    }
-
-    fn routes(&self) -> Vec<&'static Route> {
-        self.0.routes()
-    }
-
-    fn answer(
-        self: Arc<Self>,
-        mut request: Request<Incoming>,
-        peer: PeerInfo,
-    ) -> BoxFuture<'static, Response<Body>> {
-        if let Some(path) = short_path(request.uri().path())
-            && let Ok(uri) = format!("{path}?{}", request.uri().query().unwrap_or_default()).parse()
-        {
-            *request.uri_mut() = uri;
-        }
-        self.0.clone().answer(request, peer)
+pub(super) fn rewrite(uri: &mut Uri) {
+    if let Some(path) = short_path(uri.path())
+        && let Ok(short) = format!("{path}?{}", uri.query().unwrap_or_default()).parse()
+    {
+        *uri = short;
     }
 }
 
@@ -64,6 +43,12 @@ fn after<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stream_named_workflows_keeps_its_path() {
+        assert_eq!(routed_path(&Method::POST, "/workflows/messages"), None);
+        assert!(routed_path(&Method::GET, "/workflows/messages").is_some());
+    }
 
     #[test]
     fn resource_manager_paths() {

@@ -1,6 +1,7 @@
 //! The route table. The routes for single runs are audited as `Kind::Devices`, because callers use them in bulk, and that must
 //! not push changes of the hub out of the audit log.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use fleetline_access::Action::{OperateWorkflows, ReadWorkflowContent, ReadWorkflows, WriteWorkflows};
@@ -10,7 +11,7 @@ use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError};
 
 use super::api::Api;
-use super::{actions, deployment, inventory, invoke, messages, runs, triggers};
+use super::{actions, deployment, inventory, invoke, messages, mount, runs, triggers};
 
 const SIGNED: &str = "the URL's signature";
 
@@ -165,6 +166,14 @@ impl RestApi for Api {
 
     fn device_hub(&self) -> Arc<dyn DeviceHub> {
         self.cluster.devices()
+    }
+
+    fn routed_path<'a>(method: &http::Method, path: &'a str) -> Option<Cow<'a, str>> {
+        mount::routed_path(method, path)
+    }
+
+    fn rewrite(request: &mut http::Request<hyper::body::Incoming>) {
+        mount::rewrite(request.uri_mut());
     }
 
     fn error_body(error: &RestError) -> serde_json::Value {

@@ -1,0 +1,252 @@
+//! The section `function-apps` of the hub file.
+//!
+//! An entry names its archive by its hash. A new archive is uploaded beforehand as a blob that no app refers to. The check starts
+//! the app's worker, so an app that can't be loaded is found before anything in the file is written.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use fleetline_access::Action;
+use fleetline_hub::http::rest::RestError;
+use fleetline_runtime::resources::{
+    Entry, Listing, Plan, ResourceError, ResourceKind, ResourceResult, Resources, Stored, parse,
+};
+use fleetline_settings::hub_file::apps::FUNCTION_APPS;
+use fleetline_settings::hub_file::messaging::STREAMS;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::management::check_settings;
+use super::validate::{check_prefix, judge};
+use crate::app::{host_json, index};
+use crate::config::host_json::HostJson;
+use crate::config::spec::{FunctionSpec, Trigger};
+use crate::error::FunctionsError;
+use crate::ids::sha256_hex;
+use crate::options::APP_KEYS_MAX;
+use crate::service::Functions;
+use crate::storage::blobs::{APP_BLOBS, BlobRef};
+use crate::storage::function_metadata::StoredApp;
+use crate::storage::manifest::{self, Keys, Manifest};
+use crate::storage::unpacked;
+
+impl Functions {
+    pub(crate) fn declared(self: Arc<Self>) -> Arc<dyn Resources> {
+        Arc::new(Declared(self))
+    }
+}
+
+struct Declared(Arc<Functions>);
+
+/// An entry.
+#[derive(Deserialize)]
+struct Wanted {
+    source: Source,
+    settings: Option<BTreeMap<String, String>>,
+    disabled: Option<BTreeSet<String>>,
+    #[serde(default)]
+    keys: Keys,
+}
+
+#[derive(Deserialize)]
+struct Source {
+    sha256: String,
+    id: Option<String>,
+    size: Option<u64>,
+}
+
+impl Wanted {
+    fn read(value: &Value) -> ResourceResult<Wanted> {
+        let wanted: Wanted = parse("source", value)?;
+        // The hash becomes the name of a directory.
+        let hash = &wanted.source.sha256;
+        if hash.len() != 64 || !hash.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
+            return Err(ResourceError::invalid("source", "sha256 must be 64 lower-case hexadecimal digits"));
+        }
+        Ok(wanted)
+    }
+
+    fn upload(&self) -> Option<BlobRef> {
+        Some(BlobRef {
+            id: self.source.id.clone()?,
+            sha256: self.source.sha256.clone(),
+            size: self.source.size?,
+        })
+    }
+
+    fn edit(&self, manifest: &mut Manifest) {
+        if let Some(settings) = &self.settings {
+            manifest.settings.clone_from(settings);
+        }
+        if let Some(disabled) = &self.disabled {
+            manifest.disabled.clone_from(disabled);
+        }
+        let keys = &mut manifest.keys;
+        for (key, given) in [(&mut keys.master, &self.keys.master), (&mut keys.durable, &self.keys.durable)] {
+            if !given.is_empty() {
+                key.clone_from(given);
+            }
+        }
+        keys.host.extend(self.keys.host.clone());
+        for (function, given) in &self.keys.functions {
+            keys.functions.entry(function.clone()).or_default().extend(given.clone());
+        }
+    }
+}
+
+fn failed(error: FunctionsError) -> ResourceError {
+    match error {
+        FunctionsError::Damaged { .. } | FunctionsError::Worker(_) => ResourceError::invalid("source", error),
+        error => RestError::from(error).into(),
+    }
+}
+
+fn describe(manifest: &Manifest, sha256: &str) -> Value {
+    json!({ "source": { "sha256": sha256 }, "settings": manifest.settings, "keys": manifest.keys, "disabled": manifest.disabled })
+}
+
+fn has_function(stored: &StoredApp, name: &str) -> bool {
+    stored.functions().into_iter().any(|(metadata, _)| metadata.name == name)
+}
+
+fn http_functions(stored: &StoredApp, manifest: &Manifest) -> Vec<String> {
+    let specs = stored
+        .functions()
+        .into_iter()
+        .map(|(metadata, error)| FunctionSpec::read(metadata, error, &manifest.settings, false));
+    specs.filter(|spec| matches!(spec.trigger, Ok(Trigger::Http(_)))).map(|spec| spec.name).collect()
+}
+
+impl Declared {
+    /// An app with the functions of its active version. The manifest forgets disabled functions that no longer exist.
+    async fn find(&self, app: &str) -> ResourceResult<Option<(Manifest, Option<StoredApp>)>> {
+        let mut manifest = match self.0.manifest(app) {
+            Err(FunctionsError::NotFound(_)) => return Ok(None),
+            found => found.map_err(failed)?,
+        };
+        let Some(version) = manifest.active() else { return Ok(None) };
+        let stored = self.0.stored(app, version).await.map_err(failed)?;
+        manifest.disabled.retain(|name| stored.as_ref().is_none_or(|stored| has_function(stored, name)));
+        Ok(Some((manifest, stored)))
+    }
+
+    /// Loads an archive as a deployment would, in the hub as it will be.
+    async fn load(
+        &self,
+        app: &str,
+        archive: &BlobRef,
+        manifest: &Manifest,
+        is_held: bool,
+        plan: &Plan,
+    ) -> Result<StoredApp, FunctionsError> {
+        let core = &self.0.core;
+        let _deploying = self.0.deploying.lock().await;
+        let folder = unpacked::fetch(core, app, archive).await?;
+        check_prefix(&HostJson::read(&host_json(&folder).await?, &core.options))?;
+        let (_, mut stored) = index(core, app, folder, manifest.settings.clone(), is_held).await?;
+        let mut streams = core.stream_names();
+        streams.extend(plan.names(&STREAMS).map(|name| name.to_ascii_lowercase()));
+        streams.retain(|name| !plan.prunes(&STREAMS, name));
+        let topics: Vec<String> = plan.settings.topic_streams.keys().cloned().collect();
+        judge(&mut stored, &manifest.settings, &core.event_hub_names_in(&plan.settings), &topics, &streams)?;
+        Ok(stored)
+    }
+
+    async fn store(&self, app: &str, wanted: &Wanted, is_deployed: bool) -> Result<(), FunctionsError> {
+        let core = &self.0.core;
+        let conflict = || FunctionsError::Conflict(app.to_owned());
+        if !is_deployed {
+            let upload = wanted.upload().ok_or_else(conflict)?;
+            let archive = APP_BLOBS.get_file(&*core.devices, app, &upload, &core.options.scratch).await?;
+            self.0.deploy_edited(app, archive, &|manifest| wanted.edit(manifest)).await?;
+            if !manifest::all(&*core.cluster)
+                .values()
+                .flat_map(Manifest::blobs)
+                .any(|blob| blob.id == upload.id)
+            {
+                APP_BLOBS.remove(&*core.devices, &upload).await;
+            }
+            return Ok(());
+        }
+        if let Some(settings) = &wanted.settings {
+            self.0.set_settings(app, settings.clone()).await?;
+        }
+        let change = |before: Option<Manifest>| {
+            let mut manifest = before.ok_or_else(conflict)?;
+            wanted.edit(&mut manifest);
+            Ok(Some(manifest))
+        };
+        self.0.change(app, change, &[]).await.map(drop)
+    }
+}
+
+#[async_trait]
+impl Resources for Declared {
+    fn kind(&self) -> ResourceKind {
+        ResourceKind::new(
+            &FUNCTION_APPS,
+            &[Action::WriteFunctions],
+            &[Action::WriteFunctions],
+            Action::WriteFunctions,
+        )
+    }
+
+    async fn list(&self, _from: &str) -> ResourceResult<Listing> {
+        let mut listing = Listing::default();
+        for app in manifest::all(&*self.0.core.cluster).into_keys() {
+            listing.entries.extend(self.read(&app).await?.map(|stored| (app.clone(), stored.value)));
+        }
+        Ok(listing)
+    }
+
+    async fn read(&self, name: &str) -> ResourceResult<Option<Stored>> {
+        let Some((manifest, _)) = self.find(name).await? else { return Ok(None) };
+        // Only a file can choose a master key, so an app that was deployed again by hand has another key.
+        let identity = sha256_hex(manifest.keys.master.as_bytes());
+        Ok(manifest
+            .active()
+            .map(|version| Stored { value: describe(&manifest, &version.archive.sha256), identity }))
+    }
+
+    async fn check(&self, entry: Entry<'_>, plan: &Plan) -> ResourceResult<Value> {
+        let wanted = Wanted::read(entry.value)?;
+        let (before, mut stored) = self.find(entry.name).await?.unwrap_or_default();
+        let mut manifest = before.clone();
+        wanted.edit(&mut manifest);
+        check_settings(&manifest.settings).map_err(|error| ResourceError::invalid("settings", error))?;
+        if manifest.keys != before.keys && manifest.keys.count() > APP_KEYS_MAX {
+            return Err(ResourceError::invalid("keys", format!("an app has at most {APP_KEYS_MAX} keys")));
+        }
+        let deployed = before
+            .active()
+            .map(|version| version.archive.clone())
+            .filter(|blob| blob.sha256 == wanted.source.sha256);
+        if deployed.is_none() || manifest.settings != before.settings {
+            let is_held = stored.take().is_none_or(|stored| stored.is_held);
+            if let Some(archive) = deployed.or_else(|| wanted.upload()) {
+                stored =
+                    Some(self.load(entry.name, &archive, &manifest, is_held, plan).await.map_err(failed)?);
+            }
+        }
+        if let Some(stored) = stored {
+            if let Some(name) = wanted.disabled.iter().flatten().find(|name| !has_function(&stored, name)) {
+                return Err(ResourceError::invalid("disabled", format!("the app has no function {name:?}")));
+            }
+            plan.offers
+                .lock()
+                .insert((FUNCTION_APPS.name, entry.name.to_owned()), http_functions(&stored, &manifest));
+        }
+        Ok(describe(&manifest, &wanted.source.sha256))
+    }
+
+    async fn write(&self, entry: Entry<'_>) -> ResourceResult<()> {
+        let wanted = Wanted::read(entry.value)?;
+        let is_deployed = entry.before()["source"]["sha256"] == wanted.source.sha256;
+        self.store(entry.name, &wanted, is_deployed).await.map_err(failed)
+    }
+
+    async fn delete(&self, name: &str, _current: &Stored) -> ResourceResult<()> {
+        self.0.delete(name).await.map_err(failed)
+    }
+}
