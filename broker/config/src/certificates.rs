@@ -27,6 +27,12 @@ impl NodeConfig {
                 ));
             }
         }
+        if !self.ca_export.as_os_str().is_empty() && !self.front_certificate.as_os_str().is_empty() {
+            errors.push(
+                "ca_export: the node doesn't have the CA of front_certificate, leave one of them out"
+                    .to_owned(),
+            );
+        }
         errors
     }
 

@@ -31,7 +31,8 @@ impl Given {
         self.0.insert(name.to_owned());
     }
 
-    fn has(&self, name: &str) -> bool {
+    /// Whether an option was set.
+    pub fn has(&self, name: &str) -> bool {
         self.0.contains(name)
     }
 }

@@ -10,13 +10,16 @@ mod certificates;
 mod data_key;
 mod derived_defaults;
 mod descriptions;
+mod development;
 mod help;
 mod kafka;
 mod listen;
 mod load;
 mod object_store;
+mod public_address;
 mod quantity;
 mod seeds;
+mod unknown_names;
 mod validate;
 
 use std::fmt;
@@ -39,12 +42,16 @@ pub use quantity::{ByteSize, Period, QuantityError};
 pub struct NodeConfig {
     /// The data directory.
     pub data: PathBuf,
+    /// A hub file that the node applies before it reports ready. Empty: none.
+    pub apply: PathBuf,
     /// Where clients connect (QUIC, UDP).
     pub listen: SocketAddr,
     /// Where other nodes connect (TCP).
     pub peer_listen: SocketAddr,
     /// Where metrics and health are served (HTTP, without authentication: keep it on loopback).
     pub ops_listen: SocketAddr,
+    /// Whether `ops_listen` is outside loopback on purpose, so that the node logs no warning.
+    pub ops_exposed: bool,
     /// Where devices connect with MQTT over TLS (TCP) and over QUIC (UDP, same port).
     pub mqtt_listen: FrontListen,
     /// Where devices connect with MQTT without TLS.
@@ -72,9 +79,15 @@ pub struct NodeConfig {
     pub outbound_networks: String,
     /// The maximum number of concurrent connections from one address. 0: half of all connections.
     pub connections_per_address: u32,
+    /// The maximum number of connections of devices and services. 0: as many as memory and open files allow.
+    pub connections_max: u32,
     /// The hub's name in connection strings, certificates and tokens. Empty: `advertise` if that is a name, otherwise
     /// `localhost`.
     pub hub_name: String,
+    /// Additional host names and addresses, for the node's certificate, tokens and user names.
+    pub host_names: String,
+    /// The ports that clients use where they differ from the listening ports, like `https=8443, mqtt=18883`.
+    pub public_ports: String,
     /// The host name or address at which clients and nodes reach this node. Empty: the address of `listen`.
     pub advertise: String,
     /// The initial nodes of a new cluster (`host:port` of `listen`). All start with the same list, and need no token. Empty:
@@ -82,6 +95,8 @@ pub struct NodeConfig {
     pub seeds: String,
     /// With `seeds`: the file from `fleetline cluster prepare`, which is the same on all nodes.
     pub cluster_key: PathBuf,
+    /// With `seeds`: an id that changes when the node's pod or container is created again. Empty: none.
+    pub instance_id: String,
     /// Failure zone; replicas are spread over zones. Empty: none.
     pub zone: String,
     /// The CAs (PEM) of an external PKI, trusted for nodes and clients. Empty: the cluster's own CA.
@@ -96,6 +111,8 @@ pub struct NodeConfig {
     pub front_certificate: PathBuf,
     /// Its private key (PEM).
     pub front_key: PathBuf,
+    /// A file to which the node writes the CA certificate that devices must trust. Empty: none.
+    pub ca_export: PathBuf,
     /// The maximum size of the TLS records that MQTT, AMQP and HTTPS send, for devices with small buffers.
     pub tls_record_max: ByteSize,
     /// The number of partitions of a new hub. It can't be changed later.
@@ -117,6 +134,8 @@ pub struct NodeConfig {
     pub upgrade_after: Period,
     /// Space that user data never uses, so that votes and clean-up always can.
     pub disk_reserve: ByteSize,
+    /// The memory that the node may use. 0: the limit of its container or control group, if there is one.
+    pub memory_limit: ByteSize,
     /// Size of a log segment. Smaller frees space sooner, larger makes fewer files.
     pub log_segment: ByteSize,
     /// Recent entries kept in memory for followers and readers.
@@ -144,6 +163,8 @@ pub struct NodeConfig {
     /// Whether MQTT clients on this machine may use all general-purpose topics without a password. This also serves MQTT
     /// without TLS on port 1883 of the loopback address.
     pub mqtt_open: bool,
+    /// Like `mqtt_open`, and also for the clients in these networks.
+    pub mqtt_open_networks: String,
     /// Whether this node runs functions.
     pub functions: bool,
     /// Whether functions may run with the node's own privileges. If off, functions that can't be isolated don't start.
@@ -169,6 +190,10 @@ pub struct NodeConfig {
     pub log_level: String,
     /// Log lines as `text` or `json`.
     pub log_format: String,
+    /// Whether the node is a development hub, with publicly known keys. Only `fleetline dev` sets this, so that no file or
+    /// variable can.
+    #[serde(skip)]
+    pub development: bool,
 }
 
 const MIB: u64 = 1 << 20;
@@ -178,9 +203,11 @@ impl Default for NodeConfig {
         let local = |port| SocketAddr::from(([127, 0, 0, 1], port));
         NodeConfig {
             data: PathBuf::from("./fleetline-data"),
+            apply: PathBuf::new(),
             listen: local(4433),
             peer_listen: local(4434),
             ops_listen: local(4480),
+            ops_exposed: false,
             mqtt_listen: FrontListen::Auto,
             mqtt_plain_listen: FrontListen::Off,
             https_listen: FrontListen::Auto,
@@ -194,10 +221,14 @@ impl Default for NodeConfig {
             proxies: String::new(),
             outbound_networks: String::new(),
             connections_per_address: 0,
+            connections_max: 0,
             hub_name: String::new(),
+            host_names: String::new(),
+            public_ports: String::new(),
             advertise: String::new(),
             seeds: String::new(),
             cluster_key: PathBuf::new(),
+            instance_id: String::new(),
             zone: String::new(),
             tls_authority: PathBuf::new(),
             tls_certificate: PathBuf::new(),
@@ -205,6 +236,7 @@ impl Default for NodeConfig {
             tls_crl: PathBuf::new(),
             front_certificate: PathBuf::new(),
             front_key: PathBuf::new(),
+            ca_export: PathBuf::new(),
             tls_record_max: ByteSize(16 << 10),
             partitions: 32,
             replicas: 3,
@@ -215,6 +247,7 @@ impl Default for NodeConfig {
             stop_spread: Period::from_millis(10_000),
             upgrade_after: Period::from_millis(24 * 60 * 60 * 1000),
             disk_reserve: ByteSize(256 * MIB),
+            memory_limit: ByteSize(0),
             log_segment: ByteSize(64 * MIB),
             log_cache: ByteSize(64 * MIB),
             log_queue: ByteSize(64 * MIB),
@@ -228,6 +261,7 @@ impl Default for NodeConfig {
             uploads_kept: Period::from_millis(0),
             files_folder: PathBuf::new(),
             mqtt_open: false,
+            mqtt_open_networks: String::new(),
             functions: true,
             functions_trusted: false,
             workers: PathBuf::new(),
@@ -239,6 +273,7 @@ impl Default for NodeConfig {
             client_folder: PathBuf::new(),
             log_level: "info".to_owned(),
             log_format: "text".to_owned(),
+            development: false,
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use crate::unknown_names::nearest;
 use crate::{ConfigErrors, Given, NodeConfig, derived_defaults};
 
 impl NodeConfig {
@@ -122,8 +123,7 @@ fn unknown_key_error(key: &str, defaults: &toml::Table) -> String {
     if let Some(hint) = hub_setting_hint(key) {
         return format!("{key}: not a node option: {hint}");
     }
-    let similar = defaults.keys().min_by_key(|name| distance(name, key));
-    format!("{key}: no such option; did you mean {}?", similar.map(String::as_str).unwrap_or_default())
+    format!("{key}: no such option; did you mean {}?", nearest(key, defaults.keys().map(String::as_str)))
 }
 
 /// The clean value of a variable. An empty variable counts as unset, because Compose and Kubernetes pass on variables that
@@ -164,10 +164,4 @@ fn hub_setting_hint(key: &str) -> Option<&'static str> {
         "join" | "token" => Some("pass the token to a new node with `fleetline serve --join TOKEN`"),
         _ => None,
     }
-}
-
-/// How different two keys are: the number of letters that only one of them has.
-fn distance(a: &str, b: &str) -> usize {
-    let missing = |a: &str, b: &str| a.chars().filter(|c| !b.contains(*c)).count();
-    missing(a, b) + missing(b, a) + a.len().abs_diff(b.len())
 }

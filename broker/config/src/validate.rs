@@ -21,6 +21,8 @@ impl NodeConfig {
         errors.extend(self.certificate_errors());
         errors.extend(self.data_key_errors());
         errors.extend(self.seed_errors());
+        errors.extend(self.public_address_errors());
+        errors.extend(self.development_errors());
         if errors.is_empty() { Ok(()) } else { Err(ConfigErrors(errors)) }
     }
 
