@@ -279,6 +279,10 @@ pub(crate) fn authority_cluster(der: &CertificateDer<'_>) -> Result<String, Auth
     let cluster = subject.iter_common_name().next().and_then(|name| name.as_str().ok());
     match (certificate.is_ca(), organization, cluster) {
         (true, Some(ORGANIZATION), Some(cluster)) if check_label(cluster).is_ok() => Ok(cluster.to_owned()),
+        // The Helm chart generates the CA, and Helm can set only the common name.
+        (true, None, Some(cluster)) if cluster.starts_with("fleetline-") && check_label(cluster).is_ok() => {
+            Ok(cluster.to_owned())
+        }
         _ => Err(AuthError::NotAnAuthority),
     }
 }
