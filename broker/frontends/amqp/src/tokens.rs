@@ -9,7 +9,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use fleetline_access::login::{Presented, claimed_name, device_login, signed_in_any_form, verify_for_path};
+use fleetline_access::login::{
+    Presented, accepts_host, claimed_name, device_login, signed_in_any_form, verify_for_path,
+};
 use fleetline_access::oidc::{self, Claims};
 use fleetline_access::{LoginError, Principal, authorize};
 use fleetline_devices::DeviceKey;
@@ -297,7 +299,7 @@ pub(crate) fn judge(settings: &HubSettings, now_secs: u64, text: &str) -> Result
         return Err(LoginError::Expired);
     }
     let (host, _) = split(&sas.resource);
-    if !settings.is_host(&host.to_ascii_lowercase()) {
+    if !accepts_host(settings, &sas, &host.to_ascii_lowercase()) {
         return Err(LoginError::OtherResource);
     }
     match &sas.policy {
@@ -383,6 +385,18 @@ mod tests {
     };
 
     const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+
+    #[test]
+    fn only_the_key_of_the_emulator_is_valid_under_any_host_name() {
+        for (key, is_valid) in [("SAS_KEY_VALUE", true), (KEY, false)] {
+            let settings =
+                HubSettings { policies: default_policies(|| key.to_owned()), ..HubSettings::default() };
+            let token =
+                generate_token("sb://other/eh1", &SasKey::new(key.as_bytes()).unwrap(), 10, Some("service"));
+            assert_eq!(judge(&settings, 0, &token).is_ok(), is_valid);
+            assert_eq!(covers(&settings, 0, &token, "eh1", READ_EVENTS).is_ok(), is_valid);
+        }
+    }
 
     fn settings() -> HubSettings {
         let policies = default_policies(|| KEY.to_owned());

@@ -7,7 +7,7 @@ use fleetline_access::audit::{AuditEvent, Kind};
 use fleetline_access::decision::AuditTrail;
 
 use crate::KafkaFront;
-use crate::brokers::Listener;
+use crate::brokers::{Layout, Listener};
 use crate::login::Login;
 use crate::memory::Account;
 
@@ -23,6 +23,16 @@ pub(crate) struct Client<'a> {
 impl Client<'_> {
     pub(crate) fn address(self) -> SocketAddr {
         self.login.address
+    }
+
+    /// The cluster as this client reaches it. A single node in a container has different names for the host and for other
+    /// containers, so a client of the emulator is told the name in its own connection string.
+    pub(crate) async fn layout(self) -> Layout {
+        let mut layout = self.front.brokers.layout(self.listener).await;
+        if let (Some(host), [only]) = (self.login.emulator_host(), layout.brokers.as_mut_slice()) {
+            host.clone_into(&mut only.host);
+        }
+        layout
     }
 
     /// Starts the audit record of one of this client's operations.

@@ -45,10 +45,12 @@ struct Credential {
     key: String,
     /// The only topic that the connection may use.
     entity_path: Option<String>,
+    /// The host of `Endpoint`, if the connection string is for the Event Hubs emulator.
+    emulator_host: Option<String>,
 }
 
 impl Credential {
-    /// Reads a connection string of Event Hubs (`Endpoint=…`) or of IoT Hub (`HostName=…`). The host is ignored,
+    /// Reads a connection string of Event Hubs (`Endpoint=…`) or of IoT Hub (`HostName=…`). The host is not checked,
     /// because the key alone proves who the client is.
     fn parse(text: &str) -> Option<Credential> {
         let text = text.trim().trim_matches(['"', '\'']);
@@ -57,16 +59,27 @@ impl Credential {
             let (_, value) = pairs.find(|(name, _)| name.trim().eq_ignore_ascii_case(wanted))?;
             Some(value.trim().to_owned()).filter(|value| !value.is_empty())
         };
+        let is_emulator =
+            value("UseDevelopmentEmulator").is_some_and(|flag| flag.eq_ignore_ascii_case("true"));
         Some(Credential {
             policy: value("SharedAccessKeyName")?,
             key: value("SharedAccessKey")?,
             entity_path: value("EntityPath"),
+            emulator_host: value("Endpoint").filter(|_| is_emulator).as_deref().and_then(remote_host),
         })
     }
 
     fn verify(&self, settings: &HubSettings) -> Option<Principal> {
         verify_key(settings, Some(&self.policy), &self.key).ok()
     }
+}
+
+/// The host name or IPv4 address in `sb://host:port/`. `localhost` doesn't count, because clients on other machines often
+/// leave it in the emulator's connection string.
+fn remote_host(endpoint: &str) -> Option<String> {
+    let authority = endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest);
+    let host = authority.split([':', '/', '[']).next()?;
+    (!host.is_empty() && !host.eq_ignore_ascii_case("localhost")).then(|| host.to_owned())
 }
 
 impl Login {
@@ -98,6 +111,11 @@ impl Login {
     pub(crate) fn is_current(&self, settings: &HubSettings) -> bool {
         settings.admits(self.address.ip())
             && self.credential.verify(settings).as_ref() == Some(&self.principal)
+    }
+
+    /// The name by which a client of the Event Hubs emulator reaches this node.
+    pub(crate) fn emulator_host(&self) -> Option<&str> {
+        self.credential.emulator_host.as_deref()
     }
 
     pub(crate) fn policy(&self) -> &str {

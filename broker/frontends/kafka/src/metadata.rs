@@ -25,7 +25,7 @@ pub(crate) async fn describe(client: Client<'_>, request: MetadataRequest) -> Me
     if request.topics.as_ref().is_none_or(|names| names.iter().any(is_unknown)) {
         front.topics.refresh().await;
     }
-    let layout = front.brokers.layout(client.listener).await;
+    let layout = client.layout().await;
     let topics = match request.topics {
         Some(names) => named_topics(client, &layout, names),
         None => {
@@ -75,7 +75,7 @@ pub(crate) async fn find_coordinator(
     request: &FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
     let refusal = if request.key_type == GROUP_KEY {
-        let layout = client.front.brokers.layout(client.listener).await;
+        let layout = client.layout().await;
         if let Some(broker) =
             client.front.groups.coordinator(&request.key).and_then(|node| layout.broker_for(node))
         {

@@ -9,7 +9,7 @@
 //! | `/health` | JSON: the health issues (`findings`) and their remedies |
 //!
 //! `broker/node` supplies the answers as closures. There is no authentication, because the port is for agents on the same machine.
-//! A warning is logged if it listens elsewhere. On loopback it answers only requests whose host is an IP address or `localhost`,
+//! The node warns if it listens elsewhere. On loopback it answers only requests whose host is an IP address or `localhost`,
 //! which prevents DNS rebinding. Connections are limited, and idle connections are closed.
 
 use std::future::Future;
@@ -78,9 +78,6 @@ impl OpsServer {
     pub async fn start(options: OpsOptions) -> io::Result<OpsServer> {
         let listener = TcpListener::bind(options.listen).await?;
         let local = listener.local_addr()?;
-        if !local.ip().is_loopback() {
-            tracing::warn!(%local, "the operations port has no authentication and is not on loopback");
-        }
         let router = Router::new()
             .route("/metrics", get(metrics))
             .route("/healthz", get(async || "ok\n"))

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use fleetline_access::networks::Networks;
 use fleetline_devices::DeviceKey;
 use fleetline_hub::devices::DeviceGateway;
 use fleetline_hub::provisioning::Registrar;
@@ -29,6 +30,7 @@ pub struct MqttContext {
     reports: Reports,
     pub(crate) topics: OnceLock<Arc<Topics>>,
     pub(crate) registrar: OnceLock<Arc<dyn Registrar>>,
+    pub(crate) open_networks: OnceLock<Networks>,
     pub(crate) logins: Logins,
 }
 
@@ -45,6 +47,7 @@ impl MqttContext {
             reports: Reports::default(),
             topics: OnceLock::new(),
             registrar: OnceLock::new(),
+            open_networks: OnceLock::new(),
             logins: Logins::default(),
         })
     }
@@ -55,6 +58,13 @@ impl MqttContext {
         topics.count_connections(move || this.upgrade().map_or(0, |context| context.connections()));
         // Only the first call has an effect.
         let _first = self.topics.set(topics);
+    }
+
+    /// If the topics are open to clients on this machine, opens them to these networks too. Call this once, before the
+    /// listeners start.
+    pub fn open_topics_to(&self, networks: Networks) {
+        // Only the first call has an effect.
+        let _first = self.open_networks.set(networks);
     }
 
     /// Accepts registrations too. Call this once, before the listeners start.

@@ -1,5 +1,5 @@
 //! Decides who an MQTT client is, and so what it may do: a stored client, an anonymous client, or a local client of a node
-//! that runs with `--mqtt-open`.
+//! that runs with `mqtt_open` or `mqtt_open_networks`.
 //!
 //! Invariant: wrong credentials never fall back to anonymous access.
 
@@ -47,7 +47,9 @@ pub(super) async fn rights(
     let address = peer.address.ip().to_canonical();
     let has_credentials = connect.username.is_some_and(|name| !name.is_empty())
         || connect.password.is_some_and(|password| !password.is_empty());
-    let as_stranger = if topics.options().open && address.is_loopback() {
+    let is_local = address.is_loopback()
+        || context.open_networks.get().is_some_and(|networks| networks.contains(address));
+    let as_stranger = if topics.options().open && is_local {
         Some(Rights::all())
     } else if has_credentials {
         None
