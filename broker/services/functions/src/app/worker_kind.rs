@@ -42,13 +42,19 @@ fn check_level(kind: &str, level: u32) -> Result<(), FunctionsError> {
 pub(super) fn missing(kind: &str, nodes: &str) -> String {
     let runtime = match kind {
         "wasm" => return format!("the WebAssembly runtime is unavailable on {nodes} (see the node's log)"),
+        "python" => "install Python, ",
+        "node" => "install Node.js, ",
         "java" => "install a JDK, ",
         "dotnet-isolated" => "install the ASP.NET Core runtime in PATH or DOTNET_ROOT, ",
         _ => "",
     };
+    let image = match kind {
+        "python" | "node" => "; in a container, use the image built from packaging/Containerfile",
+        _ => "",
+    };
     format!(
         "{kind} workers are missing on {nodes} ({runtime}run `fleetline functions workers install DIR`, then start the \
-         node with `--workers DIR`)"
+         node with `--workers DIR`{image})"
     )
 }
 
