@@ -10,6 +10,8 @@
 //! - `placement`: moves replicas and leaders
 //! - `pki`: certificates and authentication
 //! - `storage`: the data directory
+//! - `development`: the fixed keys and the restrictions of `fleetline dev`
+//! - `memory`: sizes and backpressure under a memory limit
 //! - `health`: health issues, readiness and metrics
 //! - `maintenance`, `repair`: retention, flushing, scrubbing and replica comparison
 //! - `backup`, `recovery`: export, restore, and recovery from a lost majority
@@ -27,13 +29,16 @@ mod addresses;
 mod backup;
 mod compat;
 mod control_group;
+pub mod development;
 mod devices;
 mod error;
 mod health;
 mod hub;
 mod hub_name;
+mod local_api;
 mod maintenance;
 mod membership;
+mod memory;
 mod node;
 mod peer_operation;
 mod pki;
@@ -51,8 +56,11 @@ pub use backup::restore::{restore, restore_hub};
 pub use compat::open_backups;
 pub use error::NodeError;
 pub use fleetline_archive::RestoreOptions;
+pub use local_api::LocalApi;
 pub use membership::join::{JoinPlan, fetch_authority, prepare_join};
+pub use membership::removed_node::RemovedNode;
 pub use membership::seeds::{ClusterKey, Next, gather, gather_with_key_file};
+pub use memory::{check_memory, fit_to_memory, threads_for_memory};
 pub use node::Node;
 pub use recovery::Recovery;
 pub use storage::data_dir::{DataDir, Identity};

@@ -1,5 +1,6 @@
 //! The data directory, and the stores in it.
 
+pub(crate) mod ca_export;
 pub(crate) mod client_files;
 pub(crate) mod data_dir;
 pub(crate) mod data_key;

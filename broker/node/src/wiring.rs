@@ -2,6 +2,8 @@
 
 pub(crate) mod bootstrap;
 pub(crate) mod client_context;
+mod development_http;
+mod development_setup;
 pub(crate) mod frontends;
 pub(crate) mod listeners;
 pub(crate) mod parts;

@@ -17,8 +17,18 @@ use clap::{Arg, Command, Parser};
 use fleetline_saved::value;
 
 /// The ids of text arguments that configure something. Any other text is users' data.
-const SETTINGS: [&str; 8] =
-    ["advertise", "connection_string", "https", "hub_name", "join", "policy", "seeds", "zone"];
+const SETTINGS: [&str; 10] = [
+    "advertise",
+    "connection_string",
+    "host_names",
+    "https",
+    "hub_name",
+    "join",
+    "policy",
+    "public_ports",
+    "seeds",
+    "zone",
+];
 
 /// As [`Parser::parse`].
 pub fn parse<T: Parser>() -> T {
@@ -28,12 +38,23 @@ pub fn parse<T: Parser>() -> T {
     }
     let mut errors = Vec::new();
     let mut command = with_clean_variables(T::command(), &mut errors);
+    if let Some(flag) = misplaced_node_flag(&command, &words) {
+        let text =
+            format!("{flag} is a flag of a node, so put `serve` or `dev` first: `fleetline serve {flag} …`");
+        command.error(ErrorKind::UnknownArgument, text).exit();
+    }
     let matches = command.try_get_matches_from_mut(words).unwrap_or_else(|error| error.exit());
     // Only for the command that runs: a node needs no connection string.
     if let Some((_, error)) = errors.iter().find(|(id, _)| lacks(&matches, id)) {
         command.error(ErrorKind::InvalidValue, error).exit();
     }
     T::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut command).exit())
+}
+
+/// The first word, if it is a flag of `serve`. Arguments of `docker run IMAGE` replace the image's command `serve`.
+fn misplaced_node_flag<'a>(root: &Command, words: &'a [OsString]) -> Option<&'a str> {
+    let name = words.get(1)?.to_str()?.split('=').next()?;
+    root.find_subcommand("serve")?.get_arguments().any(|flag| is_named(flag, name)).then_some(name)
 }
 
 /// Whether the chosen command has this argument, and the command line gives no value for it.
@@ -149,7 +170,7 @@ fn clean<'a>(argument: &Arg, given: &'a str) -> Option<&'a str> {
 fn may_be_left_out(command: &Command, flag: &Arg) -> bool {
     flag.get_env().is_some()
         || flag.get_id() == "authority"
-        || (command.get_name() == "serve" && !is_text(flag) && flag.get_id() != "data")
+        || (matches!(command.get_name(), "serve" | "dev") && !is_text(flag) && flag.get_id() != "data")
 }
 
 #[cfg(test)]

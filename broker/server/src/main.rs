@@ -3,12 +3,16 @@
 //! This crate only turns flags into a configuration and a call into `broker/node` or `client/cli`. Exit codes: 0 success, 1
 //! failure, 2 wrong usage, 3 unknown outcome.
 
+mod apply;
 mod backup;
 mod cluster;
 mod command_line;
+mod dev;
+mod dev_summary;
 mod empty_values;
 mod functions_start;
 mod man_pages;
+mod ready;
 mod recover;
 mod reference;
 mod restore;
@@ -47,6 +51,22 @@ enum Command {
     /// Example: `fleetline serve --data ./n1`. The first start creates certificates, and writes the CLI's
     /// credentials to DIR/client. SIGTERM or Ctrl-C transfers leadership to other nodes and shuts down gracefully.
     Serve(Box<serve::ServeArgs>),
+    /// Runs a hub for development and tests, with publicly known keys. Not for production.
+    ///
+    /// Example: `fleetline dev`. It prints its connection strings, and accepts that of the Event Hubs emulator. Outside a
+    /// container it listens only on loopback. It can't be part of a cluster, or open a data directory of `fleetline serve`.
+    Dev(Box<dev::DevArgs>),
+    /// Checks whether the node on this machine is ready, for health checks and scripts.
+    ///
+    /// Example: `fleetline ready --wait 30s`. The exit code is 0 if the node is ready, and 1 if it isn't. For the whole
+    /// cluster, use `fleetline cluster health`.
+    Ready(ready::ReadyArgs),
+    /// Prints the CA certificate (PEM) that devices and services must trust.
+    ///
+    /// Example: `docker exec hub fleetline ca-certificate > ca.pem`.
+    CaCertificate,
+    #[command(flatten)]
+    HubFile(Box<fleetline_cli::HubFileCommand>),
     /// Recovers a cluster from its surviving nodes after a majority is permanently lost.
     ///
     /// Example: two of three nodes are lost. Stop the third node, run `fleetline recover --data ./n3`, and start
@@ -116,7 +136,11 @@ fn main() -> ExitCode {
         eprintln!("error: a TLS provider was installed twice");
         return ExitCode::from(1);
     }
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    if let Some(count) = fleetline_node::threads_for_memory() {
+        builder.worker_threads(count);
+    }
+    let runtime = match builder.enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
             eprintln!("error: the runtime can't be started: {error}");
@@ -126,6 +150,10 @@ fn main() -> ExitCode {
     let done: Result<(), CliError> = runtime.block_on(async {
         match arguments.command {
             Command::Serve(args) => serve::run(*args).await,
+            Command::Dev(args) => dev::run(*args).await,
+            Command::Ready(args) => ready::run(&arguments.context, &args).await,
+            Command::CaCertificate => fleetline_cli::print_ca_certificate(&arguments.context),
+            Command::HubFile(command) => command.run(&arguments.context).await,
             Command::Recover(args) => recover::run(args).await,
             Command::Backup(command) => backup::run(&arguments.context, command).await,
             Command::Restore(args) => restore::run(args).await,

@@ -10,13 +10,13 @@ use fleetline_cli::{CliError, Starting};
 use fleetline_client::ClientOptions;
 use fleetline_config::{FrontListen, Given, NodeConfig};
 use fleetline_hub::traces;
-use fleetline_node::{fetch_authority, prepare_join};
+use fleetline_node::{development, fetch_authority, prepare_join};
 use fleetline_telemetry::{LogFormat, Metrics, export};
 
 use crate::seeds;
 use crate::signals::StopSignals;
 use crate::systemd::ServiceManager;
-use crate::{empty_values, failed};
+use crate::{apply, dev_summary, empty_values, failed};
 
 /// How long a node that runs but isn't ready counts as starting. After that it is waiting for its cluster.
 const STARTING_MAX: Duration = Duration::from_secs(30);
@@ -30,6 +30,9 @@ pub struct ServeArgs {
     /// A TOML file with options; see --print-config.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
+    /// A hub file to apply before the node reports ready.
+    #[arg(long, value_name = "FILE")]
+    pub apply: Option<PathBuf>,
     /// Address for the CLI and native clients (QUIC over UDP).
     #[arg(long, value_name = "ADDR:PORT")]
     pub listen: Option<SocketAddr>,
@@ -76,6 +79,15 @@ pub struct ServeArgs {
     /// The hub's host name in connection strings.
     #[arg(long, value_name = "HOST")]
     pub hub_name: Option<String>,
+    /// Additional host names for the certificate, such as the name of a Compose service.
+    #[arg(long, value_name = "HOST,…")]
+    pub host_names: Option<String>,
+    /// The ports that clients use if they are mapped, for example https=8443,mqtt=18883.
+    #[arg(long, value_name = "NAME=PORT,…")]
+    pub public_ports: Option<String>,
+    /// Write the CA certificate to this file, for example in a shared volume.
+    #[arg(long, value_name = "FILE")]
+    pub ca_export: Option<PathBuf>,
     /// The host name or IP address at which clients and other nodes reach this node.
     #[arg(long, value_name = "HOST")]
     pub advertise: Option<String>,
@@ -106,59 +118,62 @@ pub struct ServeArgs {
 impl ServeArgs {
     /// The configuration that file, environment and flags give together.
     pub fn to_config(&self) -> Result<NodeConfig, CliError> {
-        NodeConfig::for_process(self.config.as_deref(), |config, given| self.apply_flags(config, given))
-            .map_err(|errors| CliError::Usage(format!("configuration:\n{errors}")))
+        self.to_config_with(|_, _| {})
+    }
+
+    /// Like [`ServeArgs::to_config`], with other defaults for the options that aren't set.
+    pub fn to_config_with(
+        &self,
+        defaults: impl FnOnce(&mut NodeConfig, &mut Given),
+    ) -> Result<NodeConfig, CliError> {
+        let config = NodeConfig::for_process(self.config.as_deref(), |config, given| {
+            self.apply_flags(config, given);
+            defaults(config, given);
+            fleetline_node::fit_to_memory(config, given);
+        });
+        config.map_err(|errors| CliError::Usage(format!("configuration:\n{errors}")))
     }
 
     fn apply_flags(&self, config: &mut NodeConfig, given: &mut Given) {
-        fn set<T: Clone>(to: &mut T, from: &Option<T>) {
-            if let Some(value) = from {
-                *to = value.clone();
-            }
+        macro_rules! set {
+            ($($option:ident),*) => {$(
+                if let Some(value) = &self.$option {
+                    config.$option.clone_from(value);
+                    given.add(stringify!($option));
+                }
+            )*};
         }
-        set(&mut config.data, &self.data);
-        set(&mut config.listen, &self.listen);
-        set(&mut config.peer_listen, &self.peer_listen);
-        set(&mut config.ops_listen, &self.ops_listen);
-        set(&mut config.mqtt_listen, &self.mqtt_listen);
-        set(&mut config.mqtt_plain_listen, &self.mqtt_plain_listen);
+        set!(data, apply, workers, functions_cache, ca_export);
+        set!(listen, peer_listen, ops_listen, mqtt_listen, https_listen, amqp_listen, kafka_listen);
+        set!(mqtt_plain_listen, http_plain_listen, amqp_plain_listen, kafka_plain_listen);
+        set!(hub_name, host_names, public_ports, advertise);
+        set!(seeds, cluster_key, zone, partitions, replicas);
         config.mqtt_open |= self.mqtt_open;
-        set(&mut config.https_listen, &self.https_listen);
-        set(&mut config.http_plain_listen, &self.http_plain_listen);
-        set(&mut config.amqp_listen, &self.amqp_listen);
-        set(&mut config.amqp_plain_listen, &self.amqp_plain_listen);
-        set(&mut config.kafka_listen, &self.kafka_listen);
-        set(&mut config.kafka_plain_listen, &self.kafka_plain_listen);
-        set(&mut config.workers, &self.workers);
-        set(&mut config.functions_cache, &self.functions_cache);
-        set(&mut config.hub_name, &self.hub_name);
-        set(&mut config.advertise, &self.advertise);
-        set(&mut config.seeds, &self.seeds);
-        set(&mut config.cluster_key, &self.cluster_key);
-        set(&mut config.zone, &self.zone);
-        set(&mut config.partitions, &self.partitions);
-        set(&mut config.replicas, &self.replicas);
-        for (name, is_given) in
-            [("listen", self.listen.is_some()), ("peer_listen", self.peer_listen.is_some())]
-        {
-            if is_given {
-                given.add(name);
-            }
-        }
     }
 }
 
-/// Runs a node until it is told to stop or can't go on.
+/// Runs `fleetline serve`.
 pub async fn run(args: ServeArgs) -> Result<(), CliError> {
     let config = args.to_config()?;
+    run_node(args, config).await
+}
+
+/// Runs a node until it is told to stop or can't go on.
+pub async fn run_node(args: ServeArgs, config: NodeConfig) -> Result<(), CliError> {
+    let variables = fleetline_saved::variables("FLEETLINE_").map_err(CliError::Usage)?;
+    let mut warnings = config.unknown_variables(&variables);
     if args.print_config {
+        warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
         print!("{}", config.effective());
         return Ok(());
     }
     let variable = |name: &str| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned());
     // A directory that can't be read gets its own error later.
     let is_member = config.data.join("node.json").try_exists().unwrap_or(true);
-    let warnings = empty_values::check(&args, &config, is_member, variable)?;
+    fleetline_node::check_memory(&config).map_err(failed)?;
+    // Joining and seeds open the directory before the node does.
+    development::check_directory(&config).map_err(failed)?;
+    warnings.extend(empty_values::check(&args, &config, is_member, variable)?);
     let token = empty_values::join_token(&args, variable).unwrap_or_default();
     let starting = Starting::announce(&config.data);
     let format = if config.log_format == "json" { LogFormat::Json } else { LogFormat::Text };
@@ -174,6 +189,7 @@ pub async fn run(args: ServeArgs) -> Result<(), CliError> {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
+    let hub_file = apply::prepare(&config).await?;
     let mut stop = StopSignals::install()?;
     let context = config.data.join("client");
     let service_manager = ServiceManager::of_environment();
@@ -181,23 +197,31 @@ pub async fn run(args: ServeArgs) -> Result<(), CliError> {
         if let Some(token) = token {
             join(&config, &token).await?;
         }
-        service_manager.hold_up(seeds::start(config, metrics)).await
+        service_manager.hold_up(seeds::start(config.clone(), metrics)).await
     };
     let Some(started) = stop.interrupt(start).await else {
         tracing::info!("stopped before the node had started");
         return tokio::task::spawn_blocking(move || exports.end()).await.map_err(failed);
     };
     let mut node = started?;
-    tokio::spawn(end_start(starting, node.ready()));
-    if std::io::stderr().is_terminal() {
+    let applying = apply::run(hub_file, &node);
+    tokio::spawn(end_start(starting, node.ready(), config.clone()));
+    if std::io::stderr().is_terminal() && !config.development {
         say_next(&context);
     }
     let told = service_manager.wait_for(node.ready());
     let stopped = tokio::select! {
         never = told => match never {},
         error = node.wait() => Err(failed(error)),
+        error = applying => {
+            node.shutdown().await;
+            return Err(error);
+        }
         () = stop.received() => Ok(()),
     };
+    if stopped.is_err() && seeds::outlives_removal(&config, &node) {
+        return stop.interrupt(seeds::after_removal(&config, node)).await.unwrap_or(Ok(()));
+    }
     // After a failure the disk may be broken, so skip the graceful shutdown, which would report the state as saved.
     stopped?;
     service_manager.stopping();
@@ -207,8 +231,9 @@ pub async fn run(args: ServeArgs) -> Result<(), CliError> {
     tokio::task::spawn_blocking(move || exports.end()).await.map_err(failed)
 }
 
-/// Releases the commands that wait for this node, once it is ready or they have waited long enough.
-async fn end_start(starting: Option<Starting>, ready: impl Future<Output = ()>) {
+/// Releases the commands that wait for this node, once it is ready or they have waited long enough. Then announces
+/// that it is ready.
+async fn end_start(starting: Option<Starting>, ready: impl Future<Output = ()>, config: NodeConfig) {
     let mut ready = std::pin::pin!(ready);
     let is_late = tokio::time::timeout(STARTING_MAX, &mut ready).await.is_err();
     drop(starting);
@@ -216,6 +241,9 @@ async fn end_start(starting: Option<Starting>, ready: impl Future<Output = ()>) 
         ready.await;
     }
     tracing::info!("node is ready");
+    if config.development {
+        tokio::task::spawn_blocking(move || dev_summary::print(&config));
+    }
 }
 
 /// Prints hints on what to do next with the running node.

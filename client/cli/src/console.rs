@@ -84,7 +84,8 @@ pub fn addresses(
     let token = token(policy, key, now_secs().saturating_add(valid.as_secs()))?;
     let path = format!("console/#token={token}");
     let plain = args.plain_port(&context.context).map(|port| format!("http://127.0.0.1:{port}/{path}"));
-    let port = if hub.port == 443 { String::new() } else { format!(":{}", hub.port) };
+    let port = args.public_https_port(&context.context).unwrap_or(hub.port);
+    let port = if port == 443 { String::new() } else { format!(":{port}") };
     Ok(ConsoleAddresses { https: format!("https://{}{port}/{path}", hub.host), plain })
 }
 

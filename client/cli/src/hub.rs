@@ -93,6 +93,8 @@ struct HubFile {
     connection_strings: BTreeMap<String, String>,
     /// Where the node serves HTTPS.
     https_port: Option<u16>,
+    /// The HTTPS port for links. This and the following ports are as clients outside the node's container see them.
+    public_https_port: Option<u16>,
     /// Where it serves HTTP without TLS.
     plain_port: Option<u16>,
     /// Where it serves AMQP with TLS.
@@ -160,6 +162,11 @@ impl HubArgs {
         } else {
             HubFile::read(folder).ok()
         }
+    }
+
+    /// Where browsers reach that node with HTTPS, unless `--https` overrides it.
+    pub(crate) fn public_https_port(&self, folder: &Path) -> Option<u16> {
+        self.file_of_node(folder).filter(|_| self.https.is_none())?.public_https_port
     }
 
     /// Where that node serves HTTP without TLS, if it does.
@@ -237,11 +244,14 @@ impl HubFile {
         let strings = json["connectionStrings"].as_object();
         let strings = strings.ok_or_else(|| wrong("it has no connectionStrings".to_owned()))?;
         let string = |(name, text): (&String, &Value)| Some((name.clone(), text.as_str()?.to_owned()));
-        let port = |name: &str| json["ports"][name].as_u64().and_then(|port| u16::try_from(port).ok());
+        let port_in =
+            |list: &str, name: &str| json[list][name].as_u64().and_then(|port| u16::try_from(port).ok());
+        let port = |name: &str| port_in("publicPorts", name).or(port_in("ports", name));
         Ok(HubFile {
             authority: json["authority"].as_str().map(|path| folder.join(path)),
             connection_strings: strings.iter().filter_map(string).collect(),
-            https_port: port("https"),
+            https_port: port_in("ports", "https"),
+            public_https_port: port("https"),
             plain_port: port("httpPlain"),
             amqp_port: port("amqp"),
             mqtt_port: port("mqtt"),
@@ -306,6 +316,18 @@ pub(crate) fn split_port(text: &str) -> Result<(String, Option<u16>), CliError> 
 }
 
 impl Hub {
+    /// The hub of a node in this process. It has no address, and trusts no server.
+    pub(crate) fn in_process(connection_string: &str) -> Result<Hub, CliError> {
+        let parsed = parse(connection_string)?;
+        let name = parsed.host_name.clone();
+        let credential = credential(&parsed, &name)?;
+        let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .map_err(|error| CliError::Failed(error.to_string()))?;
+        let tls = Arc::new(config.with_root_certificates(RootCertStore::empty()).with_no_client_auth());
+        Ok(Hub { name, host: String::new(), port: 0, tls, credential, others: Vec::new(), context: None })
+    }
+
     /// The value of `Authorization` for a request that is made now.
     pub(crate) fn authorization(&self) -> String {
         match &self.credential {

@@ -15,6 +15,7 @@ macro_rules! say {
 }
 
 mod audit;
+mod ca_certificate;
 mod client_certificates;
 mod cluster;
 mod configurations;
@@ -32,6 +33,7 @@ mod fleet;
 mod functions;
 mod http_errors;
 mod hub;
+mod hub_file;
 mod hub_settings;
 mod indexes;
 mod jobs;
@@ -54,8 +56,9 @@ mod workflows_offline;
 use clap::Subcommand;
 
 pub use audit::AuditArgs;
+pub use ca_certificate::print_ca_certificate;
 pub use client_certificates::{ClientCommand, CreateClientArgs};
-pub use cluster::{ClusterCommand, resume as resume_cluster};
+pub use cluster::{ClusterCommand, NamedClusterCommand, ShrinkArgs, resume as resume_cluster};
 pub use configurations::ConfigArgs;
 pub use console::{ConsoleAddresses, ConsoleArgs, addresses as console_addresses};
 pub use context::ContextArgs;
@@ -72,6 +75,7 @@ pub use functions::{
     SettingsArgs, StartArgs, WorkersCommand, deploy, name_of as app_name_of,
 };
 pub use hub::{Hub, HubArgs};
+pub use hub_file::{ApplyError, ApplyOptions, HubFileCommand, LoadedFile};
 pub use hub_settings::{HubNounArgs, HubNounCommand, HubSettingsCommand, SetArgs, ShowArgs};
 pub use indexes::IndexArgs;
 pub use jobs::JobArgs;

@@ -3,6 +3,7 @@
 //! `wiring/client_context.rs` keeps them up to date.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use bytes::Bytes;
 use fleetline_access::policy::Policy;
@@ -20,6 +21,10 @@ pub(crate) struct HubContext {
     pub(crate) host: String,
     /// The ports of this node's front ends.
     pub(crate) ports: FrontPorts,
+    /// The same ports as clients outside a container see them.
+    pub(crate) public_ports: FrontPorts,
+    /// The address of the operations port.
+    pub(crate) operations: SocketAddr,
     /// The value of the setting `policies`. Empty if there are none.
     pub(crate) policies: Bytes,
     /// The connection string of the realtime hubs. `None` until their keys exist.
@@ -102,6 +107,8 @@ impl DataDir {
         let authority = self.path("client/hub-authority.pem");
         let mut context =
             serde_json::json!({ "hostName": host, "ports": hub.ports, "connectionStrings": strings });
+        context["publicPorts"] = serde_json::json!(hub.public_ports);
+        context["operations"] = hub.operations.to_string().into();
         if let Some(realtime) = &hub.realtime {
             context["realtime"] = realtime.as_str().into();
         }
@@ -143,6 +150,8 @@ mod tests {
         let mut hub = HubContext {
             host: "hub.example".into(),
             ports: FrontPorts { mqtt: Some(8883), https: Some(8443), ..FrontPorts::default() },
+            public_ports: FrontPorts::default(),
+            operations: ([127, 0, 0, 1], 4480).into(),
             policies: policies("a2V5"),
             realtime: None,
             authority_pem: Some("pem".into()),

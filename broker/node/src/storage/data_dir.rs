@@ -18,6 +18,7 @@
 //!                    hub.json (ports, connection strings). With a data key this is a link to a directory in memory.
 //!   objects/         files that devices upload
 //!   audit/           the audit log
+//!   removed/         the data of a removed node that had this directory (`membership/removed_node.rs`)
 //!   restore/         exists only during an unfinished restore (`restore_dir.rs`)
 //! ```
 //!
@@ -94,6 +95,23 @@ pub(crate) struct FrontPorts {
     pub(crate) kafka_plain: Option<u16>,
 }
 
+impl FrontPorts {
+    /// The ports that clients are told, according to the option `public_ports`.
+    pub(crate) fn public(self, config: &NodeConfig) -> FrontPorts {
+        let public = |name, port: Option<u16>| port.map(|port| config.public_port(name).unwrap_or(port));
+        FrontPorts {
+            mqtt: public("mqtt", self.mqtt),
+            mqtt_plain: public("mqtt_plain", self.mqtt_plain),
+            https: public("https", self.https),
+            http_plain: public("http_plain", self.http_plain),
+            amqp: public("amqp", self.amqp),
+            amqp_plain: public("amqp_plain", self.amqp_plain),
+            kafka: public("kafka", self.kafka),
+            kafka_plain: public("kafka_plain", self.kafka_plain),
+        }
+    }
+}
+
 /// The data directory.
 #[derive(Clone, Debug)]
 pub struct DataDir {
@@ -119,8 +137,8 @@ impl DataDir {
     /// If it can't be created or read, if the data key is unavailable or wrong, or if a restore is unfinished. Nothing is
     /// changed then.
     pub(crate) fn open_with(config: &NodeConfig) -> Result<DataDir, NodeError> {
-        crate::storage::restore_dir::refuse_unfinished(&config.data)?;
         crate::storage::ownership::refuse_inaccessible(&config.data)?;
+        crate::storage::restore_dir::refuse_unfinished(&config.data)?;
         DataDir::open_for_restore(config)
     }
 
@@ -146,8 +164,10 @@ impl DataDir {
             && root.metadata().is_ok_and(|found| found.permissions().mode() & 0o777 == 0o700);
         for (dir, mode) in [("", if is_closed { 0o700 } else { 0o711 })].into_iter().chain(FOLDERS) {
             let path = root.join(dir);
+            // The platform chooses the mode of a volume. All secrets are in subdirectories or in files that others can't read.
+            let keeps_mode = dir.is_empty() && crate::storage::ownership::is_provided_volume(root);
             std::fs::create_dir_all(&path)
-                .and_then(|()| restrict(&path, mode))
+                .and_then(|()| if keeps_mode { Ok(()) } else { restrict(&path, mode) })
                 .map_err(|error| NodeError::data(&path, error))?;
         }
         let path = root.join("disk-id");

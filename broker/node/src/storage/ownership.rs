@@ -96,22 +96,49 @@ fn give(path: &Path, owner: (u32, u32)) -> io::Result<()> {
     Ok(())
 }
 
-/// Refuses a data directory whose log or state this user may not write, and names the file.
+/// Whether another user has provided this directory to the node, as Docker and Kubernetes do: it is a mount point, or it is
+/// shared through the node's group.
+pub(crate) fn is_provided_volume(root: &Path) -> bool {
+    let Ok(found) = fs::metadata(root) else { return false };
+    let user = rustix::process::geteuid();
+    let mut groups = rustix::process::getgroups().unwrap_or_default();
+    groups.push(rustix::process::getegid());
+    let is_shared = groups.iter().any(|group| group.as_raw() == found.gid());
+    let is_mounted = fs::metadata(root.join("..")).is_ok_and(|parent| parent.dev() != found.dev());
+    !user.is_root() && found.uid() != user.as_raw() && (is_shared || is_mounted)
+}
+
+/// Refuses a data directory that this user may not create or write. The error names the file, its owner and the fix.
 pub(crate) fn refuse_inaccessible(root: &Path) -> Result<(), NodeError> {
+    let root = std::path::absolute(root).unwrap_or_else(|_| root.to_owned());
+    let nearest = root.ancestors().find(|folder| folder.exists()).map(Path::to_owned);
     let folders = ["log", "state"].map(|name| root.join(name));
     let segments = fs::read_dir(&folders[0]).into_iter().flatten().flatten().map(|entry| entry.path());
     let is_denied = |path: &PathBuf| {
-        !path.ends_with("lost+found")
-            && access(path, Access::READ_OK | Access::WRITE_OK) == Err(Errno::ACCESS)
+        let needed =
+            if path.starts_with(&root) { Access::READ_OK | Access::WRITE_OK } else { Access::WRITE_OK };
+        !path.ends_with("lost+found") && access(path, needed) == Err(Errno::ACCESS)
     };
-    let Some(path) = folders.iter().cloned().chain(segments).find(is_denied) else { return Ok(()) };
+    let Some(path) = nearest.into_iter().chain(folders).chain(segments).find(is_denied) else {
+        return Ok(());
+    };
+    let owner = fs::metadata(&path).map_err(|error| NodeError::data(&path, error))?.uid();
     let user = rustix::process::getuid().as_raw();
-    let text = format!(
-        "user {user} may not write it. Run this command as the directory's owner, or change the owner: `sudo chown -R \
-         {user} {}`",
-        root.display()
-    );
-    Err(NodeError::data(&path, text))
+    let directory = root.display();
+    let fix = if !path.starts_with(&root) {
+        format!("Create the data directory for this user: `sudo install -d -o {user} {directory}`")
+    } else if owner == user {
+        format!("Change its mode: `chmod -R u+rwX {directory}`")
+    } else {
+        format!(
+            "Run this command as the owner (`docker run --user {owner}`), or change the owner: `sudo chown -R {user} \
+             {directory}`. For a container, change the owner of the volume or of the directory on the host"
+        )
+    };
+    Err(NodeError::data(
+        &path,
+        format!("it belongs to user {owner}, and user {user} may not write it. {fix}"),
+    ))
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use fleetline_partition::FEATURE_LEVEL;
 
 use crate::addresses::certificate_hosts;
 use crate::control_group::Control;
+use crate::development;
 use crate::error::NodeError;
 use crate::storage::data_dir::{DataDir, Identity};
 use crate::wiring::listeners::ports_are_free;
@@ -29,7 +30,8 @@ pub(super) fn create_identity(
     }
     // Writing the identity is final, so a port that is in use must be found first.
     ports_are_free(config)?;
-    let random_name = || format!("{:016x}", RealEntropy.next_u64());
+    let prefix = if config.development { development::CLUSTER_PREFIX } else { "" };
+    let random_name = || format!("{prefix}{:016x}", RealEntropy.next_u64());
     let cluster = authority.map_or_else(random_name, |authority| authority.cluster().to_owned());
     let identity =
         Identity { format: 1, cluster, node: 1, partitions: config.partitions, peers: BTreeMap::new() };

@@ -4,6 +4,7 @@
 //! `storage/client_files.rs` defines the format of the files.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -25,6 +26,7 @@ use crate::pki::certificates::Certificates;
 use crate::pki::credentials::Credentials;
 use crate::replicas::LocalReplicas;
 use crate::services::realtime_connection_string;
+use crate::storage::ca_export;
 use crate::storage::client_files::HubContext;
 use crate::storage::data_dir::{DataDir, FrontPorts, Identity};
 
@@ -41,6 +43,7 @@ pub(super) struct ClientContext {
     pub(super) certificates: Arc<Certificates>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) ports: FrontPorts,
+    pub(super) operations: SocketAddr,
 }
 
 impl ClientContext {
@@ -113,15 +116,23 @@ impl ClientContext {
         let certs = &self.certificates;
         let authorities = Authorities::of(state).map_err(|error| NodeError::Stopped(error.to_string()))?;
         let authority = certs.own_authority().unwrap_or(authorities.trusted);
+        let public_ports = self.ports.public(&self.config);
         let context = HubContext {
             host: hub_name::name(state, &self.config),
             ports: self.ports,
+            public_ports,
+            operations: self.operations,
             policies: state.hub.get(POLICIES.name).map(|setting| setting.value.clone()).unwrap_or_default(),
-            realtime: realtime_connection_string(&self.config, self.ports, state),
+            realtime: realtime_connection_string(&self.config, public_ports, state),
             authority_pem: (!certs.has_own_front()).then_some(authority),
         };
         let data = self.data.clone();
-        Blocking::Pool.run(move || data.write_hub_context(&context)).await
+        let export = self.config.ca_export.clone();
+        let write = move || {
+            data.write_hub_context(&context)?;
+            context.authority_pem.map_or(Ok(()), |pem| ca_export::write(&export, &pem))
+        };
+        Blocking::Pool.run(write).await
     }
 
     /// Writes the administrator's certificate and the trusted CAs. The certificate is recorded in the cluster first, so that

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_amqp_front::{self as amqp, AmqpContext, AmqpIdentity, AmqpLimits};
+use fleetline_amqp_front::{self as amqp, AmqpContext, AmqpIdentity};
 use fleetline_gateway::listen::{self, ConnectionLimits, HANDSHAKES_MAX, HTTP_PLAIN, Listening, Tls};
 use fleetline_gateway::tls;
 use fleetline_http_front::{self as http, HttpContext, HttpLimits, ObjectFront};
@@ -18,13 +18,14 @@ use fleetline_hub::outbound;
 use fleetline_hub::provisioning::Registrar;
 use fleetline_hub::stream::Hub;
 use fleetline_kafka_front::{self as kafka, KafkaFront};
-use fleetline_mqtt_front::{self as mqtt, MqttContext, MqttLimits};
+use fleetline_mqtt_front::{self as mqtt, MqttContext};
 use fleetline_topics_tier::Topics;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::error::NodeError;
+use crate::memory::sizes::Sizes;
 use crate::pki::certificates::Certificates;
 use crate::wiring::listeners::{AMQP_PORT, Listeners, failed};
 
@@ -51,6 +52,8 @@ pub(crate) struct FrontendParts<'a> {
     pub(crate) cluster: Arc<dyn Cluster>,
     /// When the hub was created, in milliseconds since 1970.
     pub(crate) made_ms: u64,
+    /// The port to which AMQP clients are redirected.
+    pub(crate) amqp_port: Option<u16>,
     /// The HTTP routes of the services, in order of precedence.
     pub(crate) mounts: Vec<Arc<dyn HttpMount>>,
     /// For MQTT clients that are not devices.
@@ -58,6 +61,7 @@ pub(crate) struct FrontendParts<'a> {
     /// For devices that register.
     pub(crate) registrar: Arc<dyn Registrar>,
     pub(crate) kafka: Arc<KafkaFront>,
+    pub(crate) sizes: Sizes,
 }
 
 /// The running front ends.
@@ -76,11 +80,17 @@ pub(crate) struct Frontends {
     /// The tasks that append records. They stop last.
     ingest: JoinSet<()>,
     quic: Option<quinn::Endpoint>,
+    /// The receive window of MQTT over QUIC, in bytes.
+    quic_window: u32,
 }
 
 impl Frontends {
-    /// Starts the ingest, and accepts connections on every open port.
-    pub(crate) fn start(doors: Listeners, parts: FrontendParts<'_>) -> Result<Frontends, NodeError> {
+    /// Starts the ingest, and accepts connections on every open port. Also returns the HTTP front end, for connections in
+    /// memory.
+    pub(crate) fn start(
+        doors: Listeners,
+        parts: FrontendParts<'_>,
+    ) -> Result<(Frontends, Arc<HttpContext>), NodeError> {
         let FrontendParts {
             certs,
             devices: hub,
@@ -89,32 +99,36 @@ impl Frontends {
             objects,
             cluster,
             made_ms,
+            amqp_port,
             mounts,
             topics,
             registrar,
             kafka,
+            sizes,
         } = parts;
         let (ingest, tasks) = Ingest::start(&hub, &connections, IngestOptions::default());
         let gateway = Arc::new(DeviceGateway { hub: hub.clone(), connections: connections.clone(), ingest });
         let identity = AmqpIdentity {
             hub_name: EVENT_HUB.to_owned(),
             created_ms: made_ms,
-            port: doors.ports().amqp.unwrap_or(AMQP_PORT),
+            port: amqp_port.unwrap_or(AMQP_PORT),
             shows_hub_events: false,
         };
         let mut frontends = Frontends {
             connections,
             places: doors.places,
             wait_for_rsa: certs.wait_for_rsa(),
-            mqtt: MqttContext::new(gateway.clone(), MqttLimits::default()),
-            amqp: AmqpContext::new(gateway.clone(), stream, identity, AmqpLimits::default()),
+            mqtt: MqttContext::new(gateway.clone(), sizes.mqtt()),
+            amqp: AmqpContext::new(gateway.clone(), stream, identity, sizes.amqp()),
             listeners: JoinSet::new(),
             ports: mpsc::channel(1),
             others: JoinSet::new(),
             ingest: tasks,
             quic: None,
+            quic_window: sizes.mqtt_quic_window(),
         };
         frontends.mqtt.serve_topics(topics);
+        frontends.mqtt.open_topics_to(doors.mqtt_open_networks);
         frontends.amqp.serve_provisioning(registrar.clone());
         frontends.mqtt.serve_provisioning(registrar);
         frontends.others.spawn(sweep(objects.clone(), cluster));
@@ -142,8 +156,9 @@ impl Frontends {
                 ..HttpLimits::default()
             },
         };
-        frontends.start_https(doors.https, doors.http_plain, certs, &hub, Arc::new(context))?;
-        Ok(frontends)
+        let context = Arc::new(context);
+        frontends.start_https(doors.https, doors.http_plain, certs, &hub, context.clone())?;
+        Ok((frontends, context))
     }
 
     /// Accepts connections on a port until the node stops.
@@ -216,7 +231,7 @@ impl Frontends {
         let mut transport = quinn::TransportConfig::default();
         // Each QUIC connection carries exactly one MQTT stream.
         transport.max_concurrent_bidi_streams(1u32.into()).max_concurrent_uni_streams(0u32.into());
-        transport.stream_receive_window((512u32 << 10).into()).receive_window((512u32 << 10).into());
+        transport.stream_receive_window(self.quic_window.into()).receive_window(self.quic_window.into());
         transport.max_idle_timeout(Some(quinn::IdleTimeout::from(quinn::VarInt::from_u32(1_800_000))));
         server.transport_config(Arc::new(transport));
         match quinn::Endpoint::server(server, address) {

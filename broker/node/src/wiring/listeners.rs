@@ -9,6 +9,7 @@ use fleetline_gateway::listen::{self, ConnectionLimits};
 use tokio::net::TcpListener;
 
 use crate::error::NodeError;
+use crate::memory::sizes::Sizes;
 use crate::storage::data_dir::FrontPorts;
 use crate::storage::file_descriptors::DescriptorLimits;
 
@@ -35,6 +36,7 @@ pub(crate) struct Listeners {
     /// The limit on the number of connections.
     pub(super) places: Arc<ConnectionLimits>,
     pub(super) proxies: Networks,
+    pub(super) mqtt_open_networks: Networks,
     pub(super) strict_transport: bool,
 }
 
@@ -43,7 +45,7 @@ impl Listeners {
     pub(crate) fn open(config: &NodeConfig) -> Result<Listeners, NodeError> {
         let wrong = |error: String| NodeError::Config(format!("proxies = {}: {error}", config.proxies));
         let proxies: Networks = config.proxies.parse().map_err(wrong)?;
-        let all = DescriptorLimits::of_clients();
+        let all = DescriptorLimits::of_clients().min(Sizes::of(config).connections());
         let per_address = match config.connections_per_address {
             0 => all / 2,
             count => count as usize,
@@ -51,12 +53,16 @@ impl Listeners {
         Ok(Listeners {
             places: ConnectionLimits::new(all, per_address, proxies.clone()),
             proxies,
+            mqtt_open_networks: mqtt_open_networks(config)?,
             // A configured certificate is assumed to be trusted by browsers. HSTS would make a plain HTTP port unreachable
             // for them.
             strict_transport: !config.front_certificate.as_os_str().is_empty()
                 && config.http_plain_listen == FrontListen::Off,
             mqtt: bind(config.mqtt_listen, config, MQTT_PORT, "mqtt_listen")?,
             mqtt_plain: match (config.mqtt_plain_listen, config.mqtt_open) {
+                (FrontListen::Off, _) if !config.mqtt_open_networks.is_empty() => {
+                    bind(FrontListen::Auto, config, MQTT_PLAIN_PORT, "mqtt_plain_listen")?
+                }
                 (FrontListen::Off, true) => open_loopback_mqtt(),
                 (listen, _) => bind(listen, config, MQTT_PLAIN_PORT, "mqtt_plain_listen")?,
             },
@@ -103,11 +109,40 @@ impl Listeners {
     }
 }
 
+/// Parses the option, and logs who can use the topics without a password.
+fn mqtt_open_networks(config: &NodeConfig) -> Result<Networks, NodeError> {
+    let text = &config.mqtt_open_networks;
+    let networks =
+        text.parse().map_err(|error| NodeError::Config(format!("mqtt_open_networks = {text}: {error}")))?;
+    if !text.is_empty() && !config.development {
+        tracing::warn!(
+            networks = text,
+            "MQTT clients in these networks can use all topics without a password"
+        );
+    } else if text.is_empty() && config.mqtt_open && !config.listen.ip().is_loopback() {
+        tracing::warn!(
+            "mqtt_open applies only to loopback; for clients outside a container, set mqtt_open_networks"
+        );
+    }
+    Ok(networks)
+}
+
 /// Opens MQTT without TLS for programs on this machine.
 fn open_loopback_mqtt() -> Option<TcpListener> {
     let address = SocketAddr::from((std::net::Ipv4Addr::LOCALHOST, MQTT_PLAIN_PORT));
     let listener = listen::bind(address);
     listener.inspect_err(|error| tracing::warn!(%address, %error, "mqtt without tls is off")).ok()
+}
+
+/// Opens a port whose connections inherit socket buffers that fit the memory limit.
+fn bind_sized(address: SocketAddr, config: &NodeConfig) -> std::io::Result<TcpListener> {
+    let listener = listen::bind(address)?;
+    if let Some(bytes) = Sizes::of(config).socket_buffer() {
+        let socket = socket2::SockRef::from(&listener);
+        socket.set_recv_buffer_size(bytes)?;
+        socket.set_send_buffer_size(bytes)?;
+    }
+    Ok(listener)
 }
 
 /// Opens the port of a front end. `None` if it is disabled.
@@ -119,7 +154,7 @@ fn bind(
 ) -> Result<Option<TcpListener>, NodeError> {
     match listen {
         FrontListen::Off => Ok(None),
-        FrontListen::At(address) => match listen::bind(address) {
+        FrontListen::At(address) => match bind_sized(address, config) {
             Ok(listener) => Ok(Some(listener)),
             Err(error) => Err(failed(&format!("{address} ({key})"), error)),
         },
@@ -128,7 +163,7 @@ fn bind(
             let listener = if configured_addresses(config).any(|other| overlaps(address, other)) {
                 Err(std::io::Error::other("another option of this node has that port"))
             } else {
-                listen::bind(address)
+                bind_sized(address, config)
             };
             match listener {
                 Ok(listener) => Ok(Some(listener)),

@@ -12,6 +12,7 @@ use fleetline_cluster::{ControlCommand, ControlReply, ControlState};
 use fleetline_config::NodeConfig;
 use fleetline_env::real::RealEntropy;
 use fleetline_env::{Clock, Entropy};
+use fleetline_hub::cluster::Cluster;
 use fleetline_partition::FEATURE_LEVEL;
 use fleetline_raft_group::Blocking;
 use fleetline_settings::definitions::policies::POLICIES;
@@ -27,6 +28,7 @@ use crate::pki::certificates::Certificates;
 use crate::storage::data_dir::{DataDir, Identity};
 use crate::storage::incarnation::HistoryFiles;
 use crate::wiring::client_context::ClientContext;
+use crate::wiring::development_setup;
 
 /// The interval between registration attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
@@ -38,6 +40,7 @@ pub(super) struct Registration {
     pub(super) identity: Identity,
     pub(super) memory: Arc<HistoryFiles>,
     pub(super) control: Control,
+    pub(super) cluster: Arc<dyn Cluster>,
     pub(super) certificates: Arc<Certificates>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) membership: Arc<MembershipCheck>,
@@ -111,7 +114,10 @@ impl Registration {
         self.name_hub(&self.control.view()).await?;
         self.place_partitions().await;
         if !state.hub.contains_key(POLICIES.name) {
-            create_policies(&self.control).await?;
+            create_policies(&self.control, &self.config).await?;
+        }
+        if self.config.development {
+            development_setup::create_resources(self.cluster.as_ref()).await?;
         }
         files.write_all().await
     }
@@ -182,13 +188,14 @@ impl Registration {
 }
 
 /// Gives a new hub its initial settings, and its policies with new keys. The first node to try succeeds.
-async fn create_policies(control: &Control) -> Result<(), String> {
+async fn create_policies(control: &Control, config: &NodeConfig) -> Result<(), String> {
     let key = || {
         let mut bytes = [0; 32];
         RealEntropy.fill(&mut bytes);
         base64::engine::general_purpose::STANDARD.encode(bytes)
     };
-    let policies = serde_json::to_vec(&default_policies(key)).map_err(|error| error.to_string())?;
+    let policies = if config.development { development_setup::policies() } else { default_policies(key) };
+    let policies = serde_json::to_vec(&policies).map_err(|error| error.to_string())?;
     // The policies come last, because a hub that has them no longer counts as new.
     let settings = fleetline_settings::SETTINGS
         .iter()

@@ -16,22 +16,26 @@ use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::stream::Hub;
 use fleetline_kafka_front::{Advertised, KafkaFront, KafkaParts};
 use fleetline_native::connection::ALPN;
-use fleetline_native_front::limits::QuicLimits;
+use fleetline_native_front::forward::Forwarding;
 use fleetline_native_front::{QuicFront, QuicOptions};
 use fleetline_outbound::AddressRule;
 use fleetline_telemetry::Metrics;
 
+use crate::development;
 use crate::error::NodeError;
 use crate::health::status;
 use crate::hub::NodeHub;
 use crate::hub::forwarding::ForwardingHub;
 use crate::hub::read_counter::{CountingHub, ReadTotals};
+use crate::membership::live_members::LiveMembers;
 use crate::membership::seeds::ClusterKey;
+use crate::memory::sizes::Sizes;
 use crate::node::Node;
-use crate::pki::authentication::Authenticator;
-use crate::pki::certificates::Certificates;
 use crate::services::{Kinds, NodeServices, ServiceParts};
-use crate::storage::data_dir::{DataDir, FrontPorts};
+use crate::storage::ca_export;
+use crate::storage::data_dir::FrontPorts;
+use crate::wiring::development_http::DevelopmentHttp;
+use crate::wiring::development_setup;
 use crate::wiring::frontends::{FrontendParts, Frontends};
 use crate::wiring::listeners::Listeners;
 use crate::wiring::peer_calls::PeerCalls;
@@ -61,9 +65,15 @@ impl Node {
         authority: Option<&Authority>,
     ) -> Result<Node, NodeError> {
         config.validate().map_err(|errors| NodeError::Config(format!("\n{errors}")))?;
+        crate::memory::apply(&config)?;
+        development::check_directory(&config)?;
+        ca_export::check(&config.ca_export)?;
         let address_rule = address_rule(&config)?;
         let node = Replication::start(config, authority).await?;
         let Replication { config, data, certs, driver, .. } = &node;
+        if config.development {
+            development_setup::create_signalr_keys(&node.control).await?;
+        }
         let connections = Connections::new(rand::random());
         let hub = node.hub(connections.clone(), metrics.clone())?;
         let devices = node.devices(connections.clone(), hub.admin.audit.clone(), address_rule);
@@ -74,6 +84,7 @@ impl Node {
         let given = Arc::<ReadTotals>::default();
         let doors = Listeners::open(config)?;
         let ports = doors.ports();
+        let public_ports = ports.public(config);
         doors.log_addresses();
         let worker_trust = kinds.allow_hub(ports, certs.clone(), node.control.watch()).await;
         let services = NodeServices::new(ServiceParts {
@@ -84,13 +95,25 @@ impl Node {
             given: given.clone(),
             kinds: &kinds,
             updates: node.objects.updates.clone(),
-            ports,
+            ports: public_ports,
             driver: driver.clone(),
         });
         hub.admin.health.services.get_or_init(|| services.health_issues());
         let stream = Arc::new(CountingHub { hub: forwarding_hub.clone(), given: given.clone() });
+        let mut mounts = services.http_routes();
+        if config.development {
+            let ca_file = data.path("client/hub-authority.pem");
+            mounts.insert(0, Arc::new(DevelopmentHttp { hub: devices.clone(), ca_file }));
+        }
         let parts = FrontendParts {
-            kafka: kafka_front(config, ports, forwarding_hub.clone(), stream.clone(), connections.clone()),
+            sizes: Sizes::of(config),
+            kafka: kafka_front(
+                config,
+                public_ports,
+                forwarding_hub.clone(),
+                stream.clone(),
+                connections.clone(),
+            ),
             certs,
             devices: devices.clone(),
             connections,
@@ -98,15 +121,16 @@ impl Node {
             objects: Some(node.objects.uploads.clone()),
             cluster: forwarding_hub.clone(),
             made_ms: data.made_ms(),
-            mounts: services.http_routes(),
+            amqp_port: public_ports.amqp,
+            mounts,
             topics: services.topics(),
             registrar: services.registrar(),
         };
-        let frontends = Frontends::start(doors, parts)?;
+        let (frontends, http) = Frontends::start(doors, parts)?;
         let readers = Arc::new(CountingHub { hub: hub.clone(), given });
-        let front = start_native_frontend(config, data, node.rights.clone(), certs, readers)?;
+        let front = start_native_frontend(&node, readers)?;
         let ops = start_ops(config, hub.clone(), metrics).await?;
-        let mut tasks = tasks::start(&node, &hub, forwarding_hub.clone(), ports);
+        let mut tasks = tasks::start(&node, &hub, forwarding_hub.clone(), ports, ops.local_addr());
         devices.start(&mut tasks);
         services.start(&mut tasks);
         if let Some(task) = worker_trust {
@@ -124,6 +148,7 @@ impl Node {
             readiness,
             tasks,
             frontends,
+            http,
             services,
             _kinds: kinds,
             front,
@@ -156,23 +181,29 @@ fn kafka_front(
     KafkaFront::new(KafkaParts { cluster, hub, connections, advertised, single_address })
 }
 
-fn start_native_frontend(
-    config: &NodeConfig,
-    data: &DataDir,
-    rights: Arc<Authenticator>,
-    certs: &Certificates,
-    hub: Arc<CountingHub>,
-) -> Result<QuicFront, NodeError> {
+fn start_native_frontend(node: &Replication, hub: Arc<CountingHub>) -> Result<QuicFront, NodeError> {
+    let Replication { config, data, certs, rights, driver, control, .. } = node;
+    let forwarding = Forwarding {
+        tls: certs.live().peer_client().map_err(NodeError::certificates)?,
+        members: Arc::new(LiveMembers { driver: driver.clone(), control: control.clone() }),
+    };
     let tls = certs.live().front_server(&[ALPN], ClientAuth::Optional).map_err(NodeError::certificates)?;
     let reset_secret = data.reset_secret(&RealEntropy)?;
-    let options = QuicOptions { listen: config.listen, tls, reset_secret, limits: QuicLimits::default() };
-    QuicFront::start(options, hub, rights).map_err(|error| NodeError::Listen {
+    let options =
+        QuicOptions { listen: config.listen, tls, reset_secret, limits: Sizes::of(config).native() };
+    QuicFront::start_with(options, hub, rights.clone(), Some(forwarding)).map_err(|error| NodeError::Listen {
         address: format!("{} (clients)", config.listen),
         reason: error.to_string(),
     })
 }
 
 async fn start_ops(config: &NodeConfig, hub: Arc<NodeHub>, metrics: Metrics) -> Result<OpsServer, NodeError> {
+    if !config.ops_listen.ip().is_loopback() && !config.ops_exposed {
+        tracing::warn!(
+            address = %config.ops_listen,
+            "the operations port has no authentication and is not on loopback; if that is intended, set ops_exposed"
+        );
+    }
     let health = hub.admin.health.clone();
     let readiness = hub.admin.readiness.clone();
     let options = OpsOptions {

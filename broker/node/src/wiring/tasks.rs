@@ -1,5 +1,6 @@
 //! Starts the background tasks of a node. Devices and services start their own tasks.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use fleetline_hub::cluster::Cluster;
@@ -9,8 +10,9 @@ use crate::health::catch_up::CatchUp;
 use crate::health::readiness::{self, Readiness};
 use crate::hub::NodeHub;
 use crate::maintenance::supervisor::Supervisor;
-use crate::maintenance::{retained_messages, retention};
-use crate::membership::greeting;
+use crate::maintenance::{log_cache, retained_messages, retention};
+use crate::membership::{greeting, removed_node};
+use crate::memory::sizes::Sizes;
 use crate::pki::certificates;
 use crate::placement::planner::Planner;
 use crate::placement::reconcile::Reconciler;
@@ -27,6 +29,7 @@ pub(super) fn start(
     hub: &Arc<NodeHub>,
     cluster: Arc<dyn Cluster>,
     ports: FrontPorts,
+    operations: SocketAddr,
 ) -> JoinSet<()> {
     let Replication { config, data, identity, driver, control, hosting, .. } = node;
     let admin = &hub.admin;
@@ -38,8 +41,11 @@ pub(super) fn start(
         hosting: hosting.clone(),
         failed: node.failed.clone(),
     };
-    supervisor.start(config.flush_every.duration(), &mut tasks);
-    tasks.spawn(retention::run(driver.clone(), control.clone(), hosting.clone(), cluster));
+    let sizes = Sizes::of(config);
+    tasks.spawn(crate::memory::pressure::watch(sizes));
+    supervisor.start(config.flush_every.duration(), sizes.unflushed_log(), &mut tasks);
+    tasks.spawn(retention::run(driver.clone(), control.clone(), hosting.clone(), cluster.clone()));
+    tasks.spawn(log_cache::run(node.segments.clone(), hosting.clone()));
     tasks.spawn(retained_messages::run(control.clone(), hosting.clone()));
 
     let reconciler = Arc::new(Reconciler::new(
@@ -69,11 +75,14 @@ pub(super) fn start(
     tasks.spawn(membership.watch(
         node.clock.clone(),
         identity.clone(),
+        config.instance_id.clone(),
         node.memory.clone(),
         node.failed.clone(),
     ));
+    let former = removed_node::former_data(data, &identity.cluster, node.memory.era());
+    tasks.spawn(removed_node::delete_when_replicated(former, driver.clone(), control.clone()));
     tasks.spawn(greeting::save_addresses(driver.clone(), data.clone()));
-    tasks.spawn(register(node, admin.readiness.clone(), ports));
+    tasks.spawn(register(node, admin.readiness.clone(), cluster, ports, operations));
 
     let catch_up = CatchUp::new(driver.clone(), control.clone(), hosting.clone(), config);
     tasks.spawn(readiness::track(admin.readiness.clone(), driver.clone(), catch_up));
@@ -84,7 +93,9 @@ pub(super) fn start(
 fn register(
     node: &Replication,
     readiness: Arc<Readiness>,
+    cluster: Arc<dyn Cluster>,
     ports: FrontPorts,
+    operations: SocketAddr,
 ) -> impl Future<Output = ()> + use<> {
     let files = ClientContext {
         config: node.config.clone(),
@@ -95,6 +106,7 @@ fn register(
         certificates: node.certs.clone(),
         clock: node.clock.clone(),
         ports,
+        operations,
     };
     let registration = Registration {
         config: node.config.clone(),
@@ -104,6 +116,7 @@ fn register(
         control: node.control.clone(),
         certificates: node.certs.clone(),
         clock: node.clock.clone(),
+        cluster,
         membership: readiness.membership.clone(),
         readiness,
     };

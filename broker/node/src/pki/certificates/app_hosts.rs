@@ -15,7 +15,9 @@ use fleetline_cluster::ControlState;
 use fleetline_functions::APP_SETTING_PREFIX;
 use fleetline_hub::log_limit::LogLimit;
 use parking_lot::Mutex;
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::client::verify_server_name;
+use rustls::pki_types::ServerName;
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio::sync::watch;
 
@@ -72,6 +74,29 @@ impl AppCertificates {
             }
         }
     }
+
+    /// Logs a server name that `key` is not valid for. The client will probably end the handshake without saying why.
+    fn report_unknown(&self, host: &str, key: &CertifiedKey) {
+        static LOG: LogLimit = LogLimit::new();
+        let Some(node) = self.node.upgrade().filter(|node| node.files.uses_node_certificate()) else {
+            return;
+        };
+        if node.hosts.lock().iter().any(|own| own.eq_ignore_ascii_case(host)) {
+            return;
+        }
+        // The certificate also keeps the names of earlier starts.
+        let certificate = key.end_entity_cert().and_then(ParsedCertificate::try_from);
+        let (Ok(certificate), Ok(name)) = (certificate, ServerName::try_from(host)) else { return };
+        if verify_server_name(&certificate, &name).is_err()
+            && let Some(suppressed) = LOG.allow(host)
+        {
+            tracing::warn!(
+                host,
+                suppressed,
+                "a TLS client asked for a name that the certificate lacks; if it is this hub's, add it to the option host_names"
+            );
+        }
+    }
 }
 
 /// The rest of a host name whose first label is a deployed app.
@@ -92,7 +117,14 @@ impl ResolvesServerCert for AppCertificates {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let of_app = hello.server_name().and_then(|host| self.of_host(host));
         let usable = of_app.filter(|found| found.key.choose_scheme(hello.signature_schemes()).is_some());
-        usable.or_else(|| self.front.resolve(hello))
+        usable.or_else(|| {
+            let host = hello.server_name().map(str::to_owned);
+            let key = self.front.resolve(hello)?;
+            if let Some(host) = host {
+                self.report_unknown(&host, &key);
+            }
+            Some(key)
+        })
     }
 }
 
