@@ -7,7 +7,7 @@
 //! Not here: packing (`pack`, `ignore`), tables (`show`), the engine (`broker/services/functions`).
 
 mod ignore;
-mod pack;
+pub(crate) mod pack;
 mod show;
 
 use std::collections::BTreeMap;

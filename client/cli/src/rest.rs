@@ -21,6 +21,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -191,12 +192,25 @@ impl Reply {
 pub struct Rest {
     hub: Hub,
     sender: Option<SendRequest<RequestBody>>,
+    /// Opens a connection in memory, instead of a TLS connection.
+    in_process: Option<Box<dyn Fn() -> DuplexStream + Send + Sync>>,
 }
 
 impl Rest {
     /// To this hub; nothing is sent yet.
     pub fn new(hub: Hub) -> Rest {
-        Rest { hub, sender: None }
+        Rest { hub, sender: None, in_process: None }
+    }
+
+    /// To a node in this process, over the connections that `connect` opens.
+    ///
+    /// # Errors
+    /// If the connection string is not that of a policy.
+    pub fn in_process(
+        connection_string: &str,
+        connect: impl Fn() -> DuplexStream + Send + Sync + 'static,
+    ) -> Result<Rest, CliError> {
+        Ok(Rest { in_process: Some(Box::new(connect)), ..Rest::new(Hub::in_process(connection_string)?) })
     }
 
     /// The hub.
@@ -319,9 +333,10 @@ impl Rest {
             Some(mut sender) => sender.ready().await.is_ok().then_some(sender),
             None => None,
         };
-        let sender = match open {
-            Some(sender) => sender,
-            None => connect_after_start(&self.hub).await?,
+        let sender = match (open, &self.in_process) {
+            (Some(sender), _) => sender,
+            (None, Some(connect)) => start_http(&self.hub, connect()).await?,
+            (None, None) => connect_after_start(&self.hub).await?,
         };
         Ok(self.sender.insert(sender))
     }
@@ -334,7 +349,7 @@ async fn whole(call: &Call, response: Response<Incoming>) -> Result<(StatusCode,
     Ok((head.status, Reply { headers: head.headers, body: body.to_bytes() }))
 }
 
-fn refused(call: &Call, status: StatusCode, headers: &HeaderMap, body: &[u8]) -> CliError {
+pub(crate) fn refused(call: &Call, status: StatusCode, headers: &HeaderMap, body: &[u8]) -> CliError {
     let refusal = http_errors::Refusal::read(status, headers, body);
     if call.changes && refusal.is_unknown() {
         CliError::Unknown(refusal.to_string())
@@ -379,6 +394,13 @@ async fn connect(hub: &Hub, host: &str) -> Result<SendRequest<RequestBody>, CliE
             host, hub.port, hub.name
         ))
     })?;
+    start_http(hub, stream).await
+}
+
+async fn start_http(
+    hub: &Hub,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) -> Result<SendRequest<RequestBody>, CliError> {
     let (sender, connection) =
         handshake(TokioIo::new(stream)).await.map_err(|error| unreachable(hub, &error))?;
     // A connection error is reported to the request that waits for a response.

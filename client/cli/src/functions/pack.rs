@@ -9,7 +9,7 @@
 //! Invariant: the same files give the same bytes, so an app that hasn't changed is known by its hash.
 
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
@@ -48,12 +48,36 @@ pub(crate) struct Packed {
 /// # Errors
 /// If the directory is not a function app, cannot be read, or exceeds the hub's limits.
 pub(crate) fn pack(source: &Path) -> Result<Packed, CliError> {
-    let is_folder = fs::metadata(source).map_err(|error| unreadable(source, &error))?.is_dir();
-    let temporary = is_folder.then(|| pack_folder(&java_output(source), ARCHIVE_BYTES_MAX)).transpose()?;
+    pack_in(source, &std::env::temp_dir())
+}
+
+/// Like [`pack`], with the temporary file in the directory `scratch`.
+pub(crate) fn pack_in(source: &Path, scratch: &Path) -> Result<Packed, CliError> {
+    let mut temporary = source.is_dir().then(|| NamedTempFile::new_in(scratch)).transpose()?;
+    let (size, sha256) = match &mut temporary {
+        Some(file) => write_archive(source, file, ARCHIVE_BYTES_MAX)?,
+        None => write_archive(source, &mut io::sink(), ARCHIVE_BYTES_MAX)?,
+    };
     let path = temporary.as_ref().map_or(source, NamedTempFile::path).to_owned();
-    let file = File::open(&path).map_err(|error| unreadable(&path, &error))?;
-    let size = checked_size(&file, ARCHIVE_BYTES_MAX)?;
-    Ok(Packed { path, size, sha256: sha256_of(file)?, _temporary: temporary })
+    Ok(Packed { path, size, sha256, _temporary: temporary })
+}
+
+/// The hash that [`pack`] would return. Writes no file.
+pub(crate) fn sha256(source: &Path) -> Result<String, CliError> {
+    Ok(write_archive(source, &mut io::sink(), ARCHIVE_BYTES_MAX)?.1)
+}
+
+/// Writes a packed directory or an existing archive to `out`. Returns the size and the hash.
+fn write_archive(source: &Path, out: &mut dyn Write, bytes_max: u64) -> Result<(u64, String), CliError> {
+    let mut out = MeasuringWriter { out, hash: Context::new(&SHA256), size: 0, bytes_max };
+    if source.is_dir() {
+        pack_folder(&java_output(source), &mut out)?;
+    } else {
+        let mut file = File::open(source).map_err(|error| unreadable(source, &error))?;
+        check_size(file.metadata()?.len(), bytes_max)?;
+        io::copy(&mut file, &mut out)?;
+    }
+    Ok((out.size, HEXLOWER.encode(out.hash.finish().as_ref())))
 }
 
 /// The app that Maven or Gradle has built in a Java project, if there is exactly one. Otherwise `folder` itself.
@@ -67,7 +91,7 @@ fn java_output(folder: &Path) -> PathBuf {
     if apps.len() == 1 { apps.remove(0) } else { folder.to_owned() }
 }
 
-fn pack_folder(folder: &Path, bytes_max: u64) -> Result<NamedTempFile, CliError> {
+fn pack_folder(folder: &Path, out: &mut dyn Write) -> Result<(), CliError> {
     if !folder.join("host.json").is_file() {
         return Err(CliError::Failed(format!(
             "{} is not a function app: it has no host.json\nhint: give the app's directory; the \
@@ -78,7 +102,7 @@ fn pack_folder(folder: &Path, bytes_max: u64) -> Result<NamedTempFile, CliError>
     let ignore = Ignore::read(folder)?;
     let mut files = Vec::new();
     collect(folder, Path::new(""), &ignore, &mut files)?;
-    let mut builder = Builder::new(GzEncoder::new(NamedTempFile::new()?, Compression::default()));
+    let mut builder = Builder::new(GzEncoder::new(out, Compression::default()));
     for (path, is_executable) in &files {
         let whole = folder.join(path);
         let file = File::open(&whole).map_err(|error| unreadable(&whole, &error))?;
@@ -93,31 +117,41 @@ fn pack_folder(folder: &Path, bytes_max: u64) -> Result<NamedTempFile, CliError>
         if content.limit() > 0 {
             return Err(CliError::Failed(format!("{} has changed while it was packed", whole.display())));
         }
-        checked_size(builder.get_ref().get_ref().as_file(), bytes_max)?;
     }
-    Ok(builder.into_inner()?.finish()?)
+    builder.into_inner()?.finish()?;
+    Ok(())
 }
 
-fn sha256_of(file: File) -> io::Result<String> {
-    let mut reader = BufReader::new(file);
-    let mut hash = Context::new(&SHA256);
-    while !reader.fill_buf()?.is_empty() {
-        hash.update(reader.buffer());
-        reader.consume(reader.buffer().len());
-    }
-    Ok(HEXLOWER.encode(hash.finish().as_ref()))
+/// Counts and hashes the bytes of an archive, and fails when there are too many.
+struct MeasuringWriter<'a> {
+    out: &'a mut dyn Write,
+    hash: Context,
+    size: u64,
+    bytes_max: u64,
 }
 
-fn checked_size(archive: &File, bytes_max: u64) -> Result<u64, CliError> {
-    let size = archive.metadata()?.len();
+impl Write for MeasuringWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.size += bytes.len() as u64;
+        check_size(self.size, self.bytes_max)?;
+        self.hash.update(bytes);
+        self.out.write_all(bytes)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+}
+
+fn check_size(size: u64, bytes_max: u64) -> io::Result<()> {
     if size > bytes_max {
-        Err(CliError::Failed(format!(
-            "the packed app is larger than {} MiB, the hub's limit\n{SMALLER}",
-            bytes_max >> 20
-        )))
-    } else {
-        Ok(size)
+        let limit = bytes_max >> 20;
+        return Err(io::Error::other(format!(
+            "the packed app is larger than {limit} MiB, the hub's limit\n{SMALLER}"
+        )));
     }
+    Ok(())
 }
 
 fn unreadable(path: &Path, error: &std::io::Error) -> CliError {
@@ -313,7 +347,12 @@ pub(crate) mod tests {
         let mut noise = vec![0; 2 << 20];
         getrandom::fill(&mut noise).unwrap();
         fs::write(large.path().join("noise"), noise).unwrap();
-        assert!(pack_folder(large.path(), 1 << 20).unwrap_err().to_string().contains("larger than 1 MiB"));
+        assert!(
+            write_archive(large.path(), &mut io::sink(), 1 << 20)
+                .unwrap_err()
+                .to_string()
+                .contains("larger than 1 MiB")
+        );
         let archive = NamedTempFile::new().unwrap();
         archive.as_file().set_len(ARCHIVE_BYTES_MAX + 1).unwrap();
         assert!(pack(archive.path()).err().unwrap().to_string().contains("larger than 1024 MiB"));

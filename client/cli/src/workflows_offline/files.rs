@@ -20,7 +20,7 @@ pub(crate) struct AppFiles {
     values: GivenValues,
 }
 
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Default)]
 pub(crate) struct GivenValues {
     /// A JSON file with parameter values: an ARM parameter file, or an object of names and values.
     #[arg(long, value_name = "FILE")]
@@ -34,6 +34,11 @@ pub(crate) struct GivenValues {
 }
 
 impl AppFiles {
+    /// The files of the app at `path`.
+    pub(crate) fn read(path: &Path) -> Result<Vec<File>, CliError> {
+        Ok(AppFiles { path: path.to_owned(), values: GivenValues::default() }.load()?.0)
+    }
+
     /// The app's files and the given values. The app is named after the directory or the file.
     pub(crate) fn load(&self) -> Result<(Vec<File>, Inputs), CliError> {
         let path = std::path::absolute(&self.path).map_err(|error| file_error(&self.path, error))?;

@@ -1,0 +1,229 @@
+//! Reads a hub file with its apps, and sends it to a hub.
+//!
+//! Invariant: a file with an error is sent only to `/hub/plan`, which writes nothing. That request finds the remaining errors.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use fleetline_hub_file::{Environment, HubFile, entry_path, read_text};
+use fleetline_saved::escape;
+use fleetline_settings::definitions::policies::POLICIES;
+use fleetline_settings::hub_file::{EntryName, FileProblem, Report};
+use http::{Method, StatusCode};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::sources::{self, ArchivePaths, SOURCE, blocking};
+use crate::CliError;
+use crate::functions::pack;
+use crate::rest::{Call, Rest, refused};
+
+/// The owner of entries if none is named.
+pub(super) const DEFAULT_OWNER: &str = "default";
+/// The time limit of one request. The hub may have to compile WebAssembly components.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
+/// How long a node may take to write new policy keys to its context directory.
+const KEYS_TIMEOUT: Duration = Duration::from_secs(30);
+const KEYS_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How a file is applied.
+#[derive(Clone, Debug)]
+pub struct ApplyOptions {
+    pub(super) dry_run: bool,
+    pub(super) prune: bool,
+    pub(super) owner: String,
+    pub(super) scratch: PathBuf,
+}
+
+impl ApplyOptions {
+    /// Creates and updates entries, and deletes none. Apps are packed into temporary files in the directory `scratch`.
+    pub fn new(scratch: PathBuf) -> ApplyOptions {
+        ApplyOptions { dry_run: false, prune: false, owner: DEFAULT_OWNER.to_owned(), scratch }
+    }
+}
+
+/// Why a file was not applied, or not completely.
+#[derive(Debug, thiserror::Error)]
+pub enum ApplyError {
+    /// The file or the hub must be changed first.
+    #[error(transparent)]
+    Rejected(#[from] CliError),
+    /// The same file may succeed later.
+    #[error(transparent)]
+    Transient(CliError),
+}
+
+impl From<ApplyError> for CliError {
+    fn from(error: ApplyError) -> CliError {
+        let (ApplyError::Rejected(error) | ApplyError::Transient(error)) = error;
+        error
+    }
+}
+
+/// A hub file with its secrets and its apps.
+pub struct LoadedFile {
+    /// The file's name in messages.
+    name: String,
+    file: HubFile,
+    archives: ArchivePaths,
+}
+
+impl LoadedFile {
+    /// Reads a file, or standard input for `-`.
+    ///
+    /// # Errors
+    /// If the file can't be read. [`LoadedFile::check`] and [`LoadedFile::apply`] report the errors inside it.
+    pub async fn read(path: &Path) -> Result<LoadedFile, CliError> {
+        let path = path.to_owned();
+        blocking(move || {
+            let (name, text) = if path == Path::new("-") {
+                ("stdin".to_owned(), read_text(std::io::stdin()))
+            } else {
+                let opened = std::fs::File::open(&path).map_err(|error| error.to_string());
+                (path.display().to_string(), opened.and_then(read_text))
+            };
+            let text = text
+                .map_err(|cause| CliError::Failed(format!("the hub file {name} can't be read: {cause}")))?;
+            let directory = path.parent().unwrap_or(Path::new(""));
+            let mut file =
+                HubFile::parse(&text, &Environment { directory, variable: &|name| std::env::var(name).ok() });
+            let archives = sources::load(&mut file, directory);
+            Ok(LoadedFile { name, file, archives })
+        })
+        .await
+    }
+
+    /// Checks the file without a hub.
+    ///
+    /// # Errors
+    /// All errors, each with its line.
+    pub fn check(&self) -> Result<(), CliError> {
+        self.check_with(&[])
+    }
+
+    fn check_with(&self, problems: &[FileProblem]) -> Result<(), CliError> {
+        let errors = self.file.errors(problems);
+        let count = match errors.len() {
+            0 => return Ok(()),
+            1 => "1 error".to_owned(),
+            count => format!("{count} errors"),
+        };
+        let name = &self.name;
+        let mut lines = vec![format!("{name} has {count}, so nothing was changed")];
+        lines.extend(
+            errors.iter().map(|error| format!("{name}:{}: {}", error.line, escape::indented(&error.text))),
+        );
+        Err(CliError::Failed(lines.join("\n")))
+    }
+
+    /// Applies the file. `on_report` gets the changes without secrets, also if a later change has failed.
+    ///
+    /// # Errors
+    /// The errors of the file, or the request or change that failed.
+    pub async fn apply(
+        &mut self,
+        rest: &mut Rest,
+        options: &ApplyOptions,
+        on_report: impl FnOnce(&Report),
+    ) -> Result<(), ApplyError> {
+        if self.check().is_err() {
+            let plan =
+                self.send(rest, &ApplyOptions { dry_run: true, prune: false, ..options.clone() }).await;
+            return Ok(self.check_with(&plan.map(|report| report.problems).unwrap_or_default())?);
+        }
+        let mut report = self.send(rest, options).await?;
+        self.check_with(&report.problems)?;
+        while !options.dry_run && !report.uploads.is_empty() {
+            for app in &report.uploads {
+                self.upload(rest, app, options.scratch.clone()).await?;
+            }
+            report = self.send(rest, options).await?;
+            self.check_with(&report.problems)?;
+        }
+        self.file.hide_references(&mut report);
+        on_report(&report);
+        let Some(failure) = report.failure else { return Ok(()) };
+        let place = entry_path(&[&failure.section, &failure.name]);
+        let text = format!(
+            "{place}: {}\nhint: earlier changes remain; apply the file again to continue",
+            failure.text
+        );
+        Err(if failure.is_transient {
+            ApplyError::Transient(CliError::Unknown(text))
+        } else {
+            CliError::Failed(text).into()
+        })
+    }
+
+    async fn send(&self, rest: &mut Rest, options: &ApplyOptions) -> Result<Report, ApplyError> {
+        let call = if options.dry_run {
+            Call::new(Method::POST, &["hub", "plan"]).reads()
+        } else {
+            Call::new(Method::POST, &["hub", "apply"])
+        };
+        let call = call
+            .json(&json!({ "sections": self.file.sections, "prune": options.prune, "owner": options.owner }));
+        let report: Report = request(rest, call).await?;
+        if report.needs_upgrade {
+            let text = "hub files need feature level 3, so nothing was changed\nhint: run `fleetline cluster upgrade` to see \
+                        when the level rises";
+            return Err(ApplyError::Transient(CliError::Failed(text.to_owned())));
+        }
+        Ok(report)
+    }
+
+    /// Uploads an app's archive, and puts the hub's receipt into its entry. Each app is uploaded at most once.
+    async fn upload(&mut self, rest: &mut Rest, app: &EntryName, scratch: PathBuf) -> Result<(), ApplyError> {
+        let Some(path) = self.archives.remove(&(app.section.clone(), app.name.clone())) else {
+            let text = format!("the hub no longer has the archive of {}: apply the file again", app.name);
+            return Err(ApplyError::Transient(CliError::Failed(text)));
+        };
+        let packed = blocking(move || pack::pack_in(&path, &scratch)).await?;
+        let call = sources::archive_call(Method::POST, &app.name).file(&packed.path, packed.size);
+        self.file.sections[&app.section][&app.name][SOURCE] = request(rest, call).await?;
+        Ok(())
+    }
+
+    /// Waits until a node on this machine has written the file's policy keys to its context directory, so that the next
+    /// command doesn't sign with a replaced key. A copied directory is never updated, and is not waited for.
+    pub async fn wait_for_keys(&self, context: &Path) {
+        let policies = self.file.sections.get(POLICIES.name).and_then(Value::as_object).into_iter().flatten();
+        let keys: Vec<(&String, &str)> =
+            policies.filter_map(|(name, policy)| Some((name, policy["primaryKey"].as_str()?))).collect();
+        let is_stale = || {
+            let written: Value = fleetline_saved::read(context.join("hub.json")).ok()?.parse().ok()?;
+            let text = |name: &str| written["connectionStrings"][name].as_str().unwrap_or_default();
+            Some(keys.iter().any(|(name, key)| !text(name).ends_with(*key)))
+        };
+        let deadline = Instant::now() + KEYS_TIMEOUT;
+        while context.join("../node.json").exists() && is_stale() == Some(true) && Instant::now() < deadline {
+            sleep(KEYS_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Sends a request, and sorts its errors by whether another attempt can succeed.
+pub(super) async fn request<T: serde::de::DeserializeOwned>(
+    rest: &mut Rest,
+    call: Call,
+) -> Result<T, ApplyError> {
+    let call = call.hub_waits(REQUEST_TIMEOUT);
+    let (status, reply) = rest.answer(&call).await.map_err(ApplyError::Transient)?;
+    if status.is_success() {
+        let unreadable = |error| CliError::Failed(format!("the hub's response can't be read: {error}"));
+        return Ok(serde_json::from_slice(&reply.body).map_err(unreadable)?);
+    }
+    let error = refused(&call, status, &reply.headers, &reply.body);
+    Err(match status {
+        StatusCode::NOT_FOUND => {
+            CliError::Failed(format!("{error}\nhint: does the node run a release that supports hub files?"))
+                .into()
+        }
+        // Another node that applies the same file may just have replaced the key.
+        StatusCode::UNAUTHORIZED | StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => {
+            ApplyError::Transient(error)
+        }
+        status if status.is_server_error() => ApplyError::Transient(error),
+        _ => error.into(),
+    })
+}
