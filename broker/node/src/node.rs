@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_gateway::ops::OpsServer;
+use fleetline_http_front::HttpContext;
 use fleetline_native_front::QuicFront;
 use fleetline_raft_driver::Driver;
 use fleetline_types::NodeId;
@@ -13,6 +14,7 @@ use crate::control_group::Control;
 use crate::error::NodeError;
 use crate::health::catch_up;
 use crate::health::readiness::Readiness;
+use crate::local_api::LocalApi;
 use crate::services::{Kinds, NodeServices};
 use crate::wiring::frontends::Frontends;
 
@@ -26,6 +28,7 @@ pub struct Node {
     pub(crate) readiness: Arc<Readiness>,
     pub(crate) tasks: tokio::task::JoinSet<()>,
     pub(crate) frontends: Frontends,
+    pub(crate) http: Arc<HttpContext>,
     pub(crate) services: NodeServices,
     pub(crate) _kinds: Kinds,
     pub(crate) front: QuicFront,
@@ -43,6 +46,11 @@ impl Node {
     /// This node's id.
     pub fn id(&self) -> NodeId {
         self.driver.node()
+    }
+
+    /// Whether the cluster has removed this node.
+    pub fn was_removed(&self) -> bool {
+        self.readiness.membership.was_removed()
     }
 
     /// Waits until the node serves clients, as `/readyz` reports.
@@ -72,6 +80,11 @@ impl Node {
     /// The functions service, for local development of an app. `None` if the node runs no functions.
     pub fn functions(&self) -> Option<Arc<fleetline_functions::Functions>> {
         self.services.functions()
+    }
+
+    /// The node's REST API and readiness, for applying a hub file.
+    pub fn local_api(&self) -> LocalApi {
+        LocalApi { http: self.http.clone(), readiness: self.readiness.clone() }
     }
 
     /// Waits for a fatal error.

@@ -147,8 +147,18 @@ impl LocalCluster {
     /// # Errors
     /// See [`LocalCluster::start`]; when one of them begins alone.
     pub fn start_together(options: &ClusterOptions) -> io::Result<(LocalCluster, Vec<String>)> {
+        LocalCluster::start_together_at(options, Layout::plain(fleetline_binary()?))
+    }
+
+    /// Like [`LocalCluster::start_together`], at the places of `layout`.
+    ///
+    /// # Errors
+    /// See [`LocalCluster::start_together`].
+    pub fn start_together_at(
+        options: &ClusterOptions,
+        layout: Layout,
+    ) -> io::Result<(LocalCluster, Vec<String>)> {
         let root = tempfile::tempdir()?;
-        let layout = Layout::plain(fleetline_binary()?);
         let mut cluster = LocalCluster { root, layout, nodes: Vec::new(), started: options.nodes };
         for number in 1..=options.nodes {
             let node = cluster.new_node(number)?;

@@ -44,6 +44,8 @@ pub(crate) struct Readiness {
     registered: AtomicBool,
     /// What the node waits for; `None` when it has caught up.
     waiting_for: Mutex<Option<String>>,
+    /// Why the node is not ready although it works: its hub file is not applied yet.
+    pub(crate) held: Mutex<Option<String>>,
 }
 
 impl Readiness {
@@ -61,6 +63,7 @@ impl Readiness {
             membership,
             registered: AtomicBool::new(false),
             waiting_for,
+            held: Mutex::new(None),
         }
     }
 
@@ -77,6 +80,12 @@ impl Readiness {
     /// # Errors
     /// The reason why the node isn't ready.
     pub(crate) fn check_ready(&self) -> Result<(), String> {
+        self.check_working()?;
+        self.held.lock().clone().map_or(Ok(()), Err)
+    }
+
+    /// Like [`Readiness::check_ready`], but ignores the hub file.
+    pub(crate) fn check_working(&self) -> Result<(), String> {
         if self.connections.closing().is_shut() {
             return Err("the node is stopping".to_owned());
         }

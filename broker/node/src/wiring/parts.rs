@@ -20,6 +20,8 @@ use crate::hub::admin::Admin;
 use crate::membership::decommission::Decommissioner;
 use crate::membership::join_tokens::JoinTokens;
 use crate::membership::membership_check::MembershipCheck;
+use crate::memory::pressure::Throttle;
+use crate::memory::sizes::Sizes;
 use crate::placement::moves::Moves;
 use crate::repair::replica_comparison::ReplicaComparison;
 use crate::storage::data_dir::DataDir;
@@ -57,6 +59,9 @@ impl Replication {
             Arc::new(MembershipCheck::new(driver.clone(), control.clone(), self.refused_by.clone()));
         let readiness =
             Readiness::new(self.memory.starts(), control.clone(), connections.clone(), membership);
+        if !config.apply.as_os_str().is_empty() {
+            *readiness.held.lock() = Some("the hub file is not applied yet; see the node's log".to_owned());
+        }
         let admin = Admin {
             control: control.clone(),
             clock: self.clock.clone(),
@@ -70,6 +75,7 @@ impl Replication {
             moves: Moves { driver: driver.clone(), hosting: hosting.clone(), newcomers: Arc::default() },
         };
         Ok(Arc::new(NodeHub {
+            throttle: Throttle::new(Sizes::of(&self.config)),
             driver: driver.clone(),
             control: control.clone(),
             hosting: hosting.clone(),
@@ -104,6 +110,7 @@ impl Replication {
             connections,
             gauges: Arc::new(move || metrics.gauges()),
             services: Default::default(),
+            sizes: Sizes::of(&self.config),
             reserve_bytes: self.config.disk_reserve.0,
             begun: Instant::now(),
             past: Default::default(),

@@ -1,0 +1,66 @@
+//! [`LocalApi`]: the access that `fleetline serve --apply` needs to its own node.
+//!
+//! Its requests use connections in memory, so they need no open port and no certificate. They are authorized and audited like
+//! all other requests, but the hub's IP rules don't apply to them.
+
+use std::sync::Arc;
+
+use fleetline_access::policy::{Policy, Right};
+use fleetline_http_front::{HttpContext, PeerInfo};
+use tokio::io::DuplexStream;
+
+use crate::health::readiness::Readiness;
+
+/// The bytes that each direction of a connection buffers.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// The REST API and the readiness of a node in this process.
+#[derive(Clone)]
+pub struct LocalApi {
+    pub(crate) http: Arc<HttpContext>,
+    pub(crate) readiness: Arc<Readiness>,
+}
+
+impl LocalApi {
+    /// Opens an HTTP/1.1 connection to the node.
+    pub fn connect(&self) -> DuplexStream {
+        let (client, server) = tokio::io::duplex(BUFFER_BYTES);
+        let peer =
+            PeerInfo { address: PeerInfo::IN_PROCESS, certificate: None, chained: Arc::new(|_| false) };
+        tokio::spawn(fleetline_http_front::serve(self.http.clone(), server, peer));
+        client
+    }
+
+    /// The connection string of the least restricted policy that can change settings. `None` until a new hub has its policies.
+    pub fn owner_connection_string(&self) -> Option<String> {
+        let settings = self.http.gateway.hub.settings();
+        let is_owner = |policy: &Policy| {
+            policy.allows(Right::RegistryWrite)
+                && policy.allows(Right::ServiceConnect)
+                && policy.devices.is_empty()
+                && policy.covers_action("settings/write")
+        };
+        let owners = settings.policies.iter().filter(|(_, policy)| is_owner(policy));
+        let (name, policy) =
+            owners.max_by_key(|(_, policy)| (policy.actions.is_empty(), policy.rights.len()))?;
+        Some(format!(
+            "HostName={};SharedAccessKeyName={name};SharedAccessKey={}",
+            settings.host_name, policy.primary_key
+        ))
+    }
+
+    /// The cluster's feature level.
+    pub fn feature_level(&self) -> u32 {
+        self.http.gateway.hub.feature_level()
+    }
+
+    /// Whether the node is ready, apart from its hub file.
+    pub fn is_working(&self) -> bool {
+        self.readiness.check_working().is_ok()
+    }
+
+    /// Lets the node report ready. A node with the option `apply` waits for this call.
+    pub fn release_readiness(&self) {
+        *self.readiness.held.lock() = None;
+    }
+}

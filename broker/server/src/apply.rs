@@ -1,0 +1,170 @@
+//! `fleetline serve --apply FILE`: applies a hub file before the node reports ready.
+//!
+//! The node serves its peers and clients meanwhile, so a cluster can form while all its nodes apply the same file.
+//!
+//! Invariants:
+//! 1. Readiness never waits for something that needs other nodes to restart: a higher feature level, or on a restart a
+//!    partition that stays unavailable. The file is then applied later.
+//! 2. A restarted node keeps running if the hub rejects the file, because the cluster needs its replicas.
+//! 3. Nothing is pruned. A node that restarts with an older file would delete what a newer file has created.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use fleetline_cli::{ApplyError, ApplyOptions, CliError, LoadedFile, Rest};
+use fleetline_config::NodeConfig;
+use fleetline_hub_file::summary;
+use fleetline_node::{LocalApi, Node};
+use fleetline_settings::hub_file::LEVEL;
+use tokio::time::{Instant, sleep};
+
+/// How often the node's own state is checked while it starts, and while it waits for the feature level.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const LEVEL_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest and the longest pause between two attempts.
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
+/// How long transient errors may keep a restarted node from being ready.
+const UNAVAILABLE_MAX: Duration = Duration::from_secs(60);
+
+/// The hub file of a node that is about to start.
+pub struct Startup {
+    path: PathBuf,
+    data: PathBuf,
+    is_first_start: bool,
+    /// The file for the first attempt. Later attempts read it again, because it may have been corrected.
+    file: Option<LoadedFile>,
+}
+
+/// Reads and checks the node's hub file, if it has one. Call it before the node joins or creates a cluster.
+pub async fn prepare(config: &NodeConfig) -> Result<Option<Startup>, CliError> {
+    if config.apply.as_os_str().is_empty() {
+        return Ok(None);
+    }
+    // A pipe could not be read again for a second attempt.
+    if !config.apply.is_file() {
+        let path = config.apply.display();
+        return Err(CliError::Failed(format!(
+            "the hub file {path} does not exist, or is not a regular file"
+        )));
+    }
+    let file = LoadedFile::read(&config.apply).await?;
+    file.check()?;
+    let is_first_start = !config.data.join("node.json").exists();
+    Ok(Some(Startup {
+        path: config.apply.clone(),
+        data: config.data.clone(),
+        is_first_start,
+        file: Some(file),
+    }))
+}
+
+/// Applies the file, and lets the node report ready. Completes only with an error that must stop the node.
+pub fn run(startup: Option<Startup>, node: &Node) -> impl Future<Output = CliError> + use<> {
+    let api = node.local_api();
+    async move {
+        if let Some(startup) = startup
+            && let Err(error) = startup.apply(&api).await
+        {
+            return error;
+        }
+        std::future::pending().await
+    }
+}
+
+impl Startup {
+    async fn apply(mut self, api: &LocalApi) -> Result<(), CliError> {
+        while !api.is_working() {
+            sleep(START_POLL_INTERVAL).await;
+        }
+        if api.feature_level() < LEVEL {
+            tracing::warn!("the hub file will be applied when the cluster reaches feature level {LEVEL}");
+            api.release_readiness();
+            self.is_first_start = false;
+            self.file = None;
+            while api.feature_level() < LEVEL {
+                sleep(LEVEL_POLL_INTERVAL).await;
+            }
+        }
+        retry(self.is_first_start, async || self.attempt(api).await, || api.release_readiness()).await
+    }
+
+    async fn attempt(&mut self, api: &LocalApi) -> Result<(), ApplyError> {
+        let no_policy = || ApplyError::Transient(CliError::Failed("the hub has no policies yet".to_owned()));
+        let owner = api.owner_connection_string().ok_or_else(no_policy)?;
+        let api = api.clone();
+        let mut rest = Rest::in_process(&owner, move || api.connect())?;
+        let mut file = match self.file.take() {
+            Some(file) => file,
+            None => LoadedFile::read(&self.path).await?,
+        };
+        // In a container, the data directory may be the only writable directory.
+        let options = ApplyOptions::new(self.data.clone());
+        file.apply(&mut rest, &options, |report| {
+            tracing::info!(file = %self.path.display(), "hub file: {}", summary(report, false));
+        })
+        .await?;
+        file.wait_for_keys(&self.data.join("client")).await;
+        Ok(())
+    }
+}
+
+/// Repeats `attempt` until it succeeds, and calls `release` when the node may report ready.
+async fn retry(
+    is_first_start: bool,
+    mut attempt: impl AsyncFnMut() -> Result<(), ApplyError>,
+    release: impl Fn(),
+) -> Result<(), CliError> {
+    let mut last_answer = Instant::now();
+    let mut pause = RETRY_BACKOFF.0;
+    while let Err(error) = attempt().await {
+        match error {
+            ApplyError::Rejected(error) if is_first_start => return Err(error),
+            ApplyError::Rejected(error) => {
+                tracing::error!("the hub file was rejected, and will be read again: {error}");
+                last_answer = Instant::now();
+                pause = pause.max(Duration::from_secs(2));
+            }
+            ApplyError::Transient(error) if last_answer.elapsed() < UNAVAILABLE_MAX => {
+                tracing::info!("the hub file is not applied yet, and will be retried: {error}");
+            }
+            ApplyError::Transient(error) => {
+                tracing::warn!("the hub file is still not applied, and will be retried: {error}");
+                if !is_first_start {
+                    release();
+                }
+            }
+        }
+        sleep(pause).await;
+        pause = (pause * 2).min(RETRY_BACKOFF.1);
+    }
+    release();
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::{Cell, OnceCell};
+
+    use super::*;
+
+    /// Fails 20 attempts. Returns the attempt after which the node was ready, or `None` if it has stopped.
+    async fn ready_after(is_first_start: bool, error: fn(CliError) -> ApplyError) -> Option<u32> {
+        let attempts = Cell::new(0);
+        let ready = OnceCell::new();
+        let attempt = async || {
+            attempts.set(attempts.get() + 1);
+            if attempts.get() > 20 { Ok(()) } else { Err(error(CliError::Failed("no".to_owned()))) }
+        };
+        let result = retry(is_first_start, attempt, || _ = ready.set(attempts.get())).await;
+        assert_eq!(attempts.get(), if result.is_ok() { 21 } else { 1 });
+        ready.into_inner()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_restart_with_an_unavailable_hub_is_ready_early() {
+        assert_eq!(ready_after(true, ApplyError::Rejected).await, None);
+        assert_eq!(ready_after(false, ApplyError::Rejected).await, Some(21));
+        assert_eq!(ready_after(true, ApplyError::Transient).await, Some(21));
+        assert_eq!(ready_after(false, ApplyError::Transient).await, Some(11));
+    }
+}
