@@ -8,6 +8,7 @@
 //! <!-- source: error-codes -->                            error codes of the IoT Hub protocols
 //! <!-- source: settings -->                               the list of hub settings
 //! <!-- source: setting policies -->                       the fields of a hub setting
+//! <!-- source: hub-file -->                               the sections of a hub file
 //! <!-- source: numbers protocol/iothub/src/limits.rs -->  public constants of a file
 //! <!-- end -->
 //! ```
@@ -18,6 +19,7 @@
 use std::fmt::Write as _;
 
 use fleetline_config::NodeConfig;
+use fleetline_settings::hub_file::sections;
 use fleetline_settings::{FieldHelp, SETTINGS, Setting};
 use fleetline_telemetry::definitions::DEFINITIONS;
 
@@ -124,7 +126,8 @@ fn part(asked: &str, sources: &Sources) -> Result<String, String> {
         ["options"] => Ok(options()),
         ["metrics"] => Ok(metrics()),
         ["error-codes"] => Ok(errors(source(error_codes::PATH, sources)?)),
-        ["settings"] => Ok(settings()),
+        ["hub-file"] => hub_file(),
+        ["settings"] => Ok(overview("setting", SETTINGS.iter())),
         ["setting", name] => fleetline_settings::find(name)
             .map(setting)
             .ok_or_else(|| format!("there is no hub setting {name}")),
@@ -180,11 +183,11 @@ fn errors(text: &str) -> String {
     table(&["code", "name", "meaning"], error_codes::described(text).into_iter().map(row))
 }
 
-fn settings() -> String {
+fn overview(heading: &str, settings: impl Iterator<Item = &'static Setting>) -> String {
     let row = |setting: &Setting| {
         vec![format!("[`{0}`](#{0})", setting.documented_name()), setting.purpose.to_owned()]
     };
-    table(&["setting", "purpose"], SETTINGS.iter().map(row))
+    table(&[heading, "purpose"], settings.map(row))
 }
 
 fn setting(setting: &Setting) -> String {
@@ -194,6 +197,20 @@ fn setting(setting: &Setting) -> String {
         vec![code(&field.path), field.value_type, default, field.description]
     };
     table(&["field", "type", "default", "meaning"], setting.fields().into_iter().map(row))
+}
+
+/// A list of the sections, and then each section with its example and its fields.
+fn hub_file() -> Result<String, String> {
+    let mut out = overview("section", sections());
+    for section in sections() {
+        let name = section.documented_name();
+        let example = section.example.parse().map_err(|error| format!("the example of {name}: {error}"))?;
+        let yaml = fleetline_hub_file::to_yaml(serde_json::Map::from_iter([(name.to_owned(), example)]));
+        let schema = section.json_schema();
+        let description = schema["description"].as_str().unwrap_or_default();
+        _ = write!(out, "\n## {name}\n\n{description}\n\n```yaml\n{yaml}```\n\n{}", setting(section));
+    }
+    Ok(out)
 }
 
 fn numbers(text: &str) -> String {
