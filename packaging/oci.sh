@@ -8,6 +8,9 @@
 #
 # Two layers: the libraries that the binary needs, from this system, with certificates of public authorities; and the
 # binary. There is no shell in it. The same files give the same image.
+#
+# The creation date is SOURCE_DATE_EPOCH, or the time of the last commit, or that of the binary. The source label is
+# SOURCE_URL, or the checkout's origin if that is on another machine.
 set -euo pipefail
 
 binary=$(realpath "$1")
@@ -17,6 +20,8 @@ out=$(cd "$out" && pwd)
 version=${VERSION:-$("$binary" --version | cut -d' ' -f2)}
 layout=$out/fleetline-$version.oci
 user=10001
+# A new volume takes the owner and mode of its mount point. Group 0 lets a container with any other user id write there.
+mount_points=(./backups ./certs ./keys ./var/lib/fleetline)
 stage=$(mktemp -d)
 trap 'rm -rf "$stage"' EXIT
 umask 022
@@ -26,6 +31,14 @@ case $(uname -m) in
   aarch64) architecture=arm64 ;;
   *) echo "oci: images are made on x86-64 and ARM64" >&2; exit 1 ;;
 esac
+
+checkout() { git -C "$(dirname "$0")" "$@" 2>/dev/null; }
+epoch=${SOURCE_DATE_EPOCH:-$(checkout log -1 --no-show-signature --format=%ct || stat -c %Y "$binary")}
+created=$(date --utc --date "@$epoch" +%FT%TZ)
+revision=$(checkout rev-parse --verify HEAD || true)
+# A CI job's origin often contains a token, which must not reach the label.
+source_url=$(sed -nE 's#^[^/@]+@([^/:]+):#https://\1/#; s#^([a-z+]+://)([^/]*@)?([^/])#\1\3#p' \
+  <<<"${SOURCE_URL:-$(checkout remote get-url origin || true)}")
 
 rm -rf "$layout"
 mkdir -p "$layout/blobs/sha256"
@@ -38,12 +51,12 @@ blob() {
   echo "sha256:$sum $size"
 }
 
-# layer NAME: packs the folder NAME, root's but for the data folder, and sets NAME_id, NAME_digest and NAME_size.
+# layer NAME: packs the folder NAME, owned by root except for the mount points, and sets NAME_id, NAME_digest and NAME_size.
 layer() {
   local tar=(tar --sort=name --mtime=@0 --numeric-owner --format=ustar --directory "$stage/$1") found
-  "${tar[@]}" --owner=0 --group=0 --exclude=./var/lib/fleetline -cf "$stage/$1.tar" .
+  "${tar[@]}" --owner=0 --group=0 "${mount_points[@]/#/--exclude=}" -cf "$stage/$1.tar" .
   if [ -d "$stage/$1/var/lib/fleetline" ]; then
-    "${tar[@]}" --owner=$user --group=$user -rf "$stage/$1.tar" ./var/lib/fleetline
+    "${tar[@]}" --owner=$user --group=0 --mode=770 -rf "$stage/$1.tar" "${mount_points[@]}"
   fi
   declare -g "$1_id=sha256:$(sha256sum "$stage/$1.tar" | cut -d' ' -f1)"
   gzip --no-name "$stage/$1.tar"
@@ -52,9 +65,8 @@ layer() {
 }
 
 system=$stage/system
-mkdir -p "$system"/{etc/ssl/certs,var/lib/fleetline,tmp}
+mkdir -p "$system"/{etc/ssl/certs,tmp} "${mount_points[@]/#/"$system"/}"
 chmod 1777 "$system/tmp"
-chmod 750 "$system/var/lib/fleetline"
 # Each library under the name by which it is asked for.
 ldd "$binary" | grep -o '/[^ ]*' | sort -u | while read -r library; do install -D -m 755 "$library" "$system$library"; done
 cp -L /etc/ssl/certs/ca-certificates.crt "$system/etc/ssl/certs/"
@@ -63,12 +75,15 @@ echo "fleetline:x:$user:" >"$system/etc/group"
 echo "hosts: files dns" >"$system/etc/nsswitch.conf"
 install -D -m 755 "$binary" "$stage/program/usr/bin/fleetline"
 strip --strip-debug "$stage/program/usr/bin/fleetline"
+install -D -m 644 "$(dirname "$0")/../LICENSE" "$stage/program/usr/share/doc/fleetline/copyright"
 layer system
 layer program
 
+second=1000000000 # Health checks count nanoseconds.
 # Published ports arrive at the container's own address, not at its loopback address: the node listens on all interfaces.
 cat >"$stage/config" <<JSON
 {
+  "created": "$created",
   "architecture": "$architecture",
   "os": "linux",
   "config": {
@@ -86,7 +101,19 @@ cat >"$stage/config" <<JSON
     "Volumes": {"/var/lib/fleetline": {}},
     "ExposedPorts": {"8883/tcp": {}, "8883/udp": {}, "443/tcp": {}, "5671/tcp": {}, "9093/tcp": {}, "4433/udp": {}, "4434/tcp": {}},
     "StopSignal": "SIGTERM",
-    "Labels": {"org.opencontainers.image.title": "fleetline", "org.opencontainers.image.version": "$version"}
+    "Healthcheck": {
+      "Test": ["CMD", "fleetline", "ready"],
+      "Interval": $((5 * second)), "Timeout": $((10 * second)), "StartPeriod": $((300 * second)), "Retries": 3
+    },
+    "Labels": {
+      "org.opencontainers.image.title": "fleetline",
+      "org.opencontainers.image.description": "A self-hosted IoT hub",
+      "org.opencontainers.image.licenses": "Apache-2.0",
+      "org.opencontainers.image.version": "$version",
+      "org.opencontainers.image.source": "$source_url",
+      "org.opencontainers.image.revision": "$revision",
+      "org.opencontainers.image.created": "$created"
+    }
   },
   "rootfs": {"type": "layers", "diff_ids": ["$system_id", "$program_id"]}
 }

@@ -94,6 +94,10 @@ for port in 8883 443 5671 9093 4434; do
   (: <>"/dev/tcp/$address/$port") || stop "port $port can't be reached from outside the container"
 done
 if (: <>"/dev/tcp/$address/4480") 2>/dev/null; then stop "the operations port can be reached from outside the container"; fi
+mapfile -t health_check < <(jq -r '.config.Healthcheck.Test[2:][]' "$config")
+fleetline "${health_check[@]}" || stop "the health check fails although the node runs"
+fleetline backup create /backups || stop "the image's user can't write a backup"
 kill -TERM $node
 wait $node || stop "the node did not stop in good order"
+if fleetline "${health_check[@]}" 2>/dev/null; then stop "the health check passes although the node has stopped"; fi
 echo "the image runs"
