@@ -1,21 +1,29 @@
-# A hub of one node: docker compose --file packaging/compose.yaml up --detach
+# A hub of one node. See docs/containers.md.
 #
-# Its first device: docker compose --file packaging/compose.yaml exec hub fleetline device create thermostat-7
+#   docker compose --file packaging/compose.yaml up --wait
+#   docker compose --file packaging/compose.yaml exec hub fleetline device create thermostat-7
+#
+# Compose names the volumes after this file's directory. A top-level `name` would detach an existing hub from its data.
 services:
   hub:
-    image: fleetline:${FLEETLINE_VERSION:-0.2.0} # As `docker load` has it from `make package`; or build it, see Containerfile.
+    image: ${FLEETLINE_IMAGE:-fleetline:${FLEETLINE_VERSION:-0.2.0}}
     environment:
       # The name by which devices reach this machine, and the hub's in connection strings.
       FLEETLINE_ADVERTISE: ${FLEETLINE_ADVERTISE:-localhost}
+      FLEETLINE_HOST_NAMES: hub # The name that other containers use.
     ports:
       - "8883:8883" # Devices: MQTT over TLS
       - "8883:8883/udp" # Devices: MQTT over QUIC
       - "443:443" # Devices, services, browsers: HTTPS
       - "5671:5671" # Devices, services, Event Hubs clients: AMQP
       - "9093:9093" # Kafka clients. Remove this line if Apache Kafka or Alertmanager has the port on this machine.
+      - "4433:4433/udp" # The CLI and the Rust client
     volumes:
       - data:/var/lib/fleetline
+      - ${FLEETLINE_BACKUPS:-backups}:/backups
+    healthcheck: { test: ["CMD", "fleetline", "ready"], interval: 5s, timeout: 10s, start_period: 5m }
     restart: unless-stopped
     stop_grace_period: 45s # stop_spread and half a minute
 volumes:
   data:
+  backups:
