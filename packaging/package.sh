@@ -30,7 +30,7 @@ step "container image"
 image=$(packaging/oci.sh "$binary" "$out")
 (cd "$out" && sha256sum -- *.deb *.tar *.tar.gz >SHA256SUMS)
 step "the chart, rendered"
-packaging/prove/chart.sh
+packaging/prove/chart.sh "$binary"
 if [ -n "$foreign" ]; then packaging/prove/portable.sh "$binary" "$foreign"; fi
 if [ "$(id -u)" != 0 ]; then
   echo "not tried: only root can install them on a copy of this system"
