@@ -7,7 +7,7 @@
 //! Called by the MQTT front end. Invariant: a publisher's messages in one partition reach subscribers in order, whether they
 //! are stored or not.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
@@ -17,9 +17,9 @@ use fleetline_topics::Message;
 use fleetline_topics::matching::matches;
 use fleetline_topics::message::Outgoing;
 use fleetline_types::{Offset, PartitionId, TimestampMs, mutant, situation};
-use tokio::sync::watch;
 
 use super::forwarding::Forwarder;
+use super::stored_filters::{FilterCache, StoredFilters};
 use crate::delivery::mailbox::Mailbox;
 use crate::delivery::tails::Tails;
 
@@ -37,6 +37,8 @@ pub struct PendingWakeups {
     passed: u64,
     /// Some messages are in flight to other nodes.
     is_away: bool,
+    /// It is kept here because each publisher has one `PendingWakeups`.
+    filters: FilterCache,
 }
 
 impl PendingWakeups {
@@ -68,9 +70,6 @@ impl EarlierMessages {
         matches!(self, EarlierMessages::Since(since) if (since.0..since.0 + STORED_MESSAGE_GRACE.as_millis() as u64).contains(&now.0))
     }
 }
-
-/// The filters of topics that another service reads from the log.
-pub(crate) type StoredFilters = Arc<OnceLock<watch::Receiver<Vec<String>>>>;
 
 /// Delivers QoS 0 messages without storing them.
 pub struct FastPath {
@@ -104,7 +103,7 @@ impl FastPath {
             && !before.is_recent(now)
             && self.cluster.end_if_alone(partition).is_none()
             && self.forwarder.open(partition).is_some()
-            && !self.is_followed(topic)
+            && !self.is_followed(topic, &mut FilterCache::default())
     }
 
     /// An offset after all acknowledged messages of a partition; `None` if its leader doesn't answer in time.
@@ -133,7 +132,7 @@ impl FastPath {
             (None, _) => Offset(0),
         };
         let others = if end.is_none() { self.forwarder.open(partition) } else { None };
-        if self.is_followed(message.topic) || end.is_none() && others.is_none() {
+        if self.is_followed(message.topic, &mut woken.filters) || end.is_none() && others.is_none() {
             return false;
         }
         let passing = || Message::passing(message, now);
@@ -155,15 +154,12 @@ impl FastPath {
     }
 
     /// Whether a topic's messages go on to an event hub, another broker, a workflow or the endpoint of a route.
-    fn is_followed(&self, topic: &str) -> bool {
+    fn is_followed(&self, topic: &str, cache: &mut FilterCache) -> bool {
         let settings = self.devices.settings();
         let mut streams = settings.topic_streams.values().flatten();
         let mut bridged = settings.mqtt_bridges.values().flat_map(|bridge| &bridge.to);
         streams.any(|filter| matches(filter, topic))
-            || self
-                .stored_filters
-                .get()
-                .is_some_and(|filters| filters.borrow().iter().any(|filter| matches(filter, topic)))
+            || cache.current(&self.stored_filters).iter().any(|filter| matches(filter, topic))
             || bridged.any(|route| matches(&route.filter, topic))
             || (settings.get(&ROUTING).topic_filters().any(|filter| matches(filter, topic))
                 && !mutant("a routed QoS 0 message bypasses the log"))
