@@ -20,6 +20,7 @@ mod commits;
 mod compute;
 mod decider;
 mod deletion;
+mod failures;
 mod handle;
 mod interpreter;
 mod leader;
@@ -32,6 +33,7 @@ mod requests;
 mod resources;
 mod retention;
 mod run;
+mod slice;
 mod start;
 mod stored;
 #[cfg(test)]
@@ -40,11 +42,13 @@ mod timers;
 mod triggers;
 mod turn;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_runtime::leader::while_leading;
 use fleetline_runtime::rpc::{Router, ServiceId};
+use fleetline_types::PartitionId;
 use tokio::sync::watch;
 
 pub(crate) use self::caller::{CallContext, Caller, Prepared};
@@ -61,7 +65,7 @@ use crate::apps::Apps;
 pub(crate) struct Engine {
     resources: Arc<Resources>,
     leaders: Arc<Leaders>,
-    topic_filters: watch::Sender<Vec<String>>,
+    topic_filters: watch::Sender<Arc<[String]>>,
 }
 
 impl Engine {
@@ -73,7 +77,8 @@ impl Engine {
         durable: Arc<dyn Decider>,
         threads: usize,
     ) -> Arc<Engine> {
-        Engine::with(Resources::new(cluster, apps, caller, durable, Compute::new(threads), Limits::DEFAULT))
+        let limits = Limits::DEFAULT.capped();
+        Engine::with(Resources::new(cluster, apps, caller, durable, Compute::new(threads), limits))
     }
 
     fn with(resources: Arc<Resources>) -> Arc<Engine> {
@@ -96,7 +101,7 @@ impl Engine {
     }
 
     /// The filters of the MQTT topics that triggers read.
-    pub(crate) fn topic_filters(&self) -> watch::Receiver<Vec<String>> {
+    pub(crate) fn topic_filters(&self) -> watch::Receiver<Arc<[String]>> {
         self.topic_filters.subscribe()
     }
 
@@ -110,9 +115,14 @@ impl Engine {
             } else {
                 vec!["#".to_owned()]
             };
-            self.topic_filters.send_replace(filters);
+            self.topic_filters.send_replace(filters.into());
             partition::changed(&mut catalog).await;
         }
+    }
+
+    /// The partitions whose engine keeps restarting or can't read, each with the cause.
+    pub(crate) fn failing(&self) -> BTreeMap<PartitionId, String> {
+        self.resources.failures.by_partition()
     }
 
     /// The workflows that have hit a capacity limit or lost records in the last minute, each with the reason.

@@ -8,12 +8,13 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_runtime::Service;
 use fleetline_runtime::health::{Finding, issue};
+use fleetline_runtime::resources::Resources;
 
 use crate::apps::{Apps, Origin};
 use crate::calls::Connectors;
 use crate::durable::Durable;
 use crate::engine::{Engine, Handle};
-use crate::rest::{Api, Mount};
+use crate::rest::Api;
 
 /// The options of [`Workflows`].
 #[non_exhaustive]
@@ -53,7 +54,7 @@ impl Workflows {
     }
 
     /// The filters of the MQTT topics that triggers read. Such messages must be stored even at QoS 0.
-    pub fn topic_filters(&self) -> tokio::sync::watch::Receiver<Vec<String>> {
+    pub fn topic_filters(&self) -> tokio::sync::watch::Receiver<Arc<[String]>> {
         self.engine.topic_filters()
     }
 }
@@ -65,7 +66,11 @@ impl Service for Workflows {
     }
 
     fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {
-        Some(Arc::new(Mount(self.api.clone())))
+        Some(self.api.clone())
+    }
+
+    fn resources(self: Arc<Self>) -> Vec<Arc<dyn Resources>> {
+        vec![self.api.clone()]
     }
 
     fn health_issues(&self) -> Vec<Finding> {
@@ -80,6 +85,11 @@ impl Service for Workflows {
             let what = format!("the workflow {workflow} can't start all of its runs: {cause}");
             let todo = "see `fleetline workflows status`; cancel runs that you don't need, or add a condition to the trigger";
             issues.push(issue("workflow-stalled", &workflow, what, todo));
+        }
+        for (partition, cause) in self.engine.failing() {
+            let what = format!("workflow runs in partition {partition} can't proceed: {cause}");
+            let todo = "resolve the other findings first; then read this node's log, and restart the node";
+            issues.push(issue("workflow-engine-failing", &partition.to_string(), what, todo));
         }
         issues
     }

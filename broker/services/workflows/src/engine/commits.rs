@@ -2,7 +2,7 @@
 //!
 //! Invariants: submissions are applied in order, each completely and once. A commit that may have been proposed is only
 //! ever resent unchanged. A refusal ends the epoch, so a submitter never sees an error. Submitters wait for their
-//! receipts, which limits the queue.
+//! receipts or use a [`Background`], which limits the queue.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -46,6 +46,21 @@ pub(super) struct Submission {
 
 /// A submission, and the sender of its receipt.
 pub(super) type Queued = (Submission, oneshot::Sender<()>);
+
+/// Limits a submitter that doesn't wait for its receipts to one queued submission.
+#[derive(Default)]
+pub(super) struct Background(Option<oneshot::Receiver<()>>);
+
+impl Background {
+    /// Calls `submit` and returns `true`, unless the previous submission isn't committed yet.
+    pub(super) fn submit_if_idle(&mut self, submit: impl FnOnce() -> oneshot::Receiver<()>) -> bool {
+        let is_idle = self.0.as_ref().is_none_or(|receipt| !receipt.is_empty());
+        if is_idle {
+            self.0 = Some(submit());
+        }
+        is_idle
+    }
+}
 
 #[derive(Default)]
 struct Batch {

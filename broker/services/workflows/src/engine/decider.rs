@@ -93,7 +93,7 @@ pub(crate) struct Work {
     pub(crate) host: Option<String>,
     /// The size of the request.
     pub(crate) bytes: usize,
-    /// The call fails if the run is rebuilt, so the engine keeps the run in memory.
+    /// The call fails or is lost if the run is rebuilt, so the engine keeps the run in memory.
     pub(crate) at_most_once: bool,
     /// Makes the call. It must do nothing until it is polled.
     pub(crate) future: BoxFuture<'static, Payload>,

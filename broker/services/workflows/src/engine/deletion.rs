@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::commits::Submission;
 use super::messages::EngineError;
-use super::partition::{Message, Partition, TriggerUpdate, changed, received, until_read};
+use super::partition::{Message, Partition, TriggerUpdate, changed, received};
 use super::run::ask;
 use super::stored::{Detail, has_own_decider};
 
@@ -23,7 +23,7 @@ pub(super) async fn run(partition: Arc<Partition>) {
     let mut catalog = partition.resources.apps.watch();
     loop {
         catalog.mark_unchanged();
-        let (_, rows) = until_read(|| partition.runs.summary("")).await;
+        let (_, rows) = partition.until_read(|| partition.runs.summary("")).await;
         let mut used: Vec<String> = rows
             .into_iter()
             .filter(|row| !row.plan.is_empty() || !row.trigger_state.is_empty())

@@ -14,10 +14,10 @@ use futures::FutureExt;
 
 use super::caller::{CallContext, Prepared};
 use super::children::ChildCall;
-use super::compute::Slice;
 use super::decider::{Decision, Execution, Input, Payload, Work};
 use super::planted::Bug;
 use super::resources::{Deployed, Resources};
+use super::slice::Slice;
 use super::stored::Detail;
 
 /// A turn takes no further results, or no further device changes, once it has this many bytes of them.
@@ -225,7 +225,8 @@ impl Interpreter {
                     id,
                     host: Some(host),
                     bytes: call.inputs.size(),
-                    at_most_once: call.at_most_once,
+                    // The journal doesn't record an unsubscribe call, so a rebuilt run would not make it.
+                    at_most_once: call.at_most_once || call.purpose == language::Purpose::Unsubscribe,
                     future,
                 });
             }

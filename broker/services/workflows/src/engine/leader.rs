@@ -12,28 +12,30 @@ use fleetline_hub::stream::HubError;
 use fleetline_runtime::retry::is_transient;
 use fleetline_types::{Backoff, PartitionId, Term};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::handle::ANSWER_TIMEOUT;
+use super::limits::Memory;
 use super::messages::{Answer, EngineError, Operation, Request};
 use super::partition::{Partition, changed};
 use super::resources::Resources;
 use super::{deletion, requests, retention, timers, triggers};
 
-/// The memory of a node's open requests. Each counts as its size plus an overhead.
-const REQUEST_BYTES_MAX: usize = 128 << 20;
+/// An open request counts as its size plus this overhead.
 const REQUEST_OVERHEAD_BYTES: usize = 8 << 10;
 /// How long a request waits for the claim, before its caller looks for the leader again.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+/// An epoch that lasts this long ends a series of restarts.
+const STABLE_AFTER: Duration = Duration::from_secs(30);
 
 /// The partitions that this node leads.
 pub(super) struct Leaders {
     resources: Arc<Resources>,
     led: Mutex<BTreeMap<PartitionId, Weak<Leadership>>>,
-    request_bytes: Arc<Semaphore>,
+    requests: Arc<Memory>,
 }
 
 /// One term in one partition.
@@ -44,11 +46,8 @@ struct Leadership {
 
 impl Leaders {
     pub(super) fn new(resources: Arc<Resources>) -> Leaders {
-        Leaders {
-            resources,
-            led: Mutex::default(),
-            request_bytes: Arc::new(Semaphore::new(REQUEST_BYTES_MAX)),
-        }
+        let requests = Memory::new(resources.limits.request_bytes, metrics::Gauge::noop());
+        Leaders { resources, led: Mutex::default(), requests }
     }
 
     /// Executes a request. An error means that nothing has changed, and names the partition.
@@ -57,7 +56,14 @@ impl Leaders {
         let not_led = || format!("partition {id}");
         let failed = |error| Ok(Answer { error: Some(error), ..Answer::default() });
         let bytes = prost::Message::encoded_len(&request) + REQUEST_OVERHEAD_BYTES;
-        let Ok(permit) = self.request_bytes.clone().try_acquire_many_owned(bytes as u32) else {
+        // Callers can wait for minutes, and must not keep out other workflows or the callbacks that end their wait.
+        let share = match &request.operation {
+            Some(Operation::Start(start)) => start.workflow.as_str(),
+            Some(Operation::Response(())) => "$responses",
+            Some(Operation::Signal(_)) => "$signals",
+            _ => "$operations",
+        };
+        let Some(permit) = self.requests.try_lease(share, bytes) else {
             return failed(EngineError::Busy("too many requests to workflows are open".to_owned()));
         };
         let leadership = self.led.lock().get(&id).and_then(Weak::upgrade).ok_or_else(not_led)?;
@@ -101,18 +107,24 @@ impl Leaders {
             () = self.has_rows(id) => {}
         }
         let mut backoff = BACKOFF;
+        let mut restarts = self.resources.failures.track(id);
         loop {
-            let began = Instant::now();
-            let error = Box::pin(self.run_epoch(id, term, &publish)).await;
+            let mut epoch = Box::pin(self.run_epoch(id, term, &publish));
+            let error = match timeout(STABLE_AFTER, &mut epoch).await {
+                Ok(error) => error,
+                Err(_) => {
+                    backoff.reset();
+                    restarts = self.resources.failures.track(id);
+                    epoch.await
+                }
+            };
             publish.send_replace(None);
             if is_transient(&error) || matches!(error, HubError::Fenced { .. }) {
                 tracing::debug!(partition = %id, %error, "the workflow engine claims its partition again");
             } else if LOG.allow(id).is_some() {
                 tracing::warn!(partition = %id, %error, "the workflow engine restarts from the stored runs");
             }
-            if began.elapsed() > Duration::from_secs(10) {
-                backoff.reset();
-            }
+            restarts.note(format_args!("the engine keeps restarting: {error}"));
             sleep(backoff.pause()).await;
         }
     }
@@ -129,13 +141,19 @@ impl Leaders {
     async fn has_rows(&self, id: PartitionId) {
         let runs = self.resources.handle.runs(id);
         let mut backoff = BACKOFF;
+        let mut failure = self.resources.failures.track(id);
         loop {
             match runs.summary("").await {
                 Ok((_, rows)) if rows.iter().any(|row| row.workflow != super::stored::CLOCK_ROW) => return,
-                Ok(_) => std::future::pending().await,
-                Err(_) => sleep(backoff.pause()).await,
+                Ok(_) => break,
+                // An unavailable partition has its own finding, and may have no runs.
+                Err(error) if error.is_retryable() && !matches!(error, HubError::Damaged(_)) => {}
+                Err(error) => failure.note(format_args!("the stored runs can't be read: {error}")),
             }
+            sleep(backoff.pause()).await;
         }
+        drop(failure);
+        std::future::pending().await
     }
 
     async fn run_epoch(

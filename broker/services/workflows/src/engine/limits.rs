@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use fleetline_hub::budgets::SERVICE;
 use metrics::{Gauge, gauge};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::decider::{Payload, Work};
@@ -16,8 +17,6 @@ use super::decider::{Payload, Work};
 const CALLS_MAX: usize = 1024;
 const CALLS_PER_HOST_MAX: usize = 64;
 const CALL_BYTES_MAX: usize = 64 << 20;
-/// A call counts towards its host's limit once for each such size, so one host gets at most a quarter of the bytes.
-const HOST_PERMIT_BYTES: usize = CALL_BYTES_MAX / 4 / CALLS_PER_HOST_MAX;
 /// An estimate of the task, mailbox and bookkeeping of a run in memory.
 const RUN_OVERHEAD_BYTES: usize = 16 << 10;
 /// The shortest pause of a looping run.
@@ -30,10 +29,22 @@ pub(super) struct Limits {
     pub(super) live_runs: u64,
     /// The runs in a node's memory.
     pub(super) memory_bytes: usize,
+    /// A node's open requests.
+    pub(super) request_bytes: usize,
 }
 
 impl Limits {
-    pub(super) const DEFAULT: Limits = Limits { live_runs: 100_000, memory_bytes: 64 << 20 };
+    pub(super) const DEFAULT: Limits =
+        Limits { live_runs: 100_000, memory_bytes: 64 << 20, request_bytes: 128 << 20 };
+
+    /// Lowers the limits to what the node's memory limit allows.
+    pub(super) fn capped(self) -> Limits {
+        Limits {
+            memory_bytes: SERVICE.cap(self.memory_bytes),
+            request_bytes: SERVICE.cap(self.request_bytes),
+            ..self
+        }
+    }
 
     pub(super) fn publish(&self) {
         gauge!("fleetline_workflow_live_runs_max").set(self.live_runs as f64);
@@ -42,7 +53,7 @@ impl Limits {
     }
 }
 
-/// Accounts for the runs in memory. A workflow may use as much as remains free, so the first gets half.
+/// Accounts for the runs in memory, or for the open requests. A workflow may use as much as remains free, so the first gets half.
 pub(super) struct Memory {
     limit: usize,
     usage: Mutex<Usage>,
@@ -60,11 +71,13 @@ struct Share {
     bytes: usize,
     /// When the last pause of the workflow's looping runs ends.
     paused_until: Option<Instant>,
+    /// The KiB for journals that requests need while the workflow has no room.
+    overdraft: Option<Arc<Semaphore>>,
 }
 
 impl Memory {
-    pub(super) fn new(limit: usize) -> Arc<Memory> {
-        Arc::new(Memory { limit, usage: Mutex::default(), gauge: gauge!("fleetline_workflow_memory_bytes") })
+    pub(super) fn new(limit: usize, gauge: Gauge) -> Arc<Memory> {
+        Arc::new(Memory { limit, usage: Mutex::default(), gauge })
     }
 
     /// The bytes that a workflow uses, and the bytes that are free.
@@ -79,21 +92,62 @@ impl Memory {
         used <= free
     }
 
+    /// Leases exactly `bytes`, if the workflow has room.
+    pub(super) fn try_lease(self: &Arc<Self>, workflow: &str, bytes: usize) -> Option<Lease> {
+        self.has_room(workflow).then(|| self.lease_exactly(workflow.into(), bytes))
+    }
+
+    /// Leases the memory of a run, even without room.
     pub(super) fn lease(self: &Arc<Self>, workflow: Arc<str>, bytes: usize) -> Lease {
-        let mut lease = Lease { memory: self.clone(), workflow, bytes: 0 };
-        lease.resize(bytes);
+        self.lease_exactly(workflow, bytes + RUN_OVERHEAD_BYTES)
+    }
+
+    fn lease_exactly(self: &Arc<Self>, workflow: Arc<str>, bytes: usize) -> Lease {
+        let mut lease = Lease { memory: self.clone(), workflow, bytes: 0, overdraft: None };
+        lease.set(bytes);
         lease
     }
 }
 
-/// The memory of one run.
+/// The memory of one run or request.
 pub(super) struct Lease {
     memory: Arc<Memory>,
     pub(super) workflow: Arc<str>,
     bytes: usize,
+    overdraft: Option<OwnedSemaphorePermit>,
 }
 
 impl Lease {
+    /// Waits until a journal of this size may be loaded for a request. A request can't wait for the runs in memory to
+    /// end, because they may be waiting for that request. So each workflow can exceed its share by an eighth of the
+    /// limit, or by one run.
+    pub(super) async fn reserve(&mut self, bytes: usize) {
+        if !self.has_room() {
+            let total_kib = (self.memory.limit / 8).div_ceil(1024);
+            let overdraft = {
+                let mut usage = self.memory.usage.lock();
+                let share = usage.workflows.entry(self.workflow.clone()).or_default();
+                share.overdraft.get_or_insert_with(|| Arc::new(Semaphore::new(total_kib))).clone()
+            };
+            let kib = (bytes + RUN_OVERHEAD_BYTES).div_ceil(1024).min(total_kib);
+            self.overdraft = overdraft.acquire_many_owned(kib as u32).await.ok();
+        }
+        self.resize(bytes);
+    }
+
+    /// Returns the overdraft if the workflow has room again. Otherwise, a run that has one must leave memory.
+    pub(super) fn keeps_overdraft(&mut self) -> bool {
+        if self.overdraft.is_some() && self.has_room() {
+            self.overdraft = None;
+        }
+        self.overdraft.is_some()
+    }
+
+    fn has_room(&self) -> bool {
+        let (used, free) = self.memory.used_and_free(&self.workflow);
+        used - self.bytes <= free
+    }
+
     pub(super) fn resize(&mut self, bytes: usize) {
         self.set(bytes + RUN_OVERHEAD_BYTES);
     }
@@ -149,6 +203,7 @@ impl Drop for Lease {
 pub(super) struct CallLimits {
     calls: Semaphore,
     bytes: Semaphore,
+    bytes_max: usize,
     hosts: Mutex<BTreeMap<String, Weak<Semaphore>>>,
     waiting: Gauge,
     in_flight: Gauge,
@@ -172,9 +227,11 @@ impl Drop for Counted<'_> {
 
 impl CallLimits {
     pub(super) fn new() -> Arc<CallLimits> {
+        let bytes_max = SERVICE.cap(CALL_BYTES_MAX);
         Arc::new(CallLimits {
             calls: Semaphore::new(CALLS_MAX),
-            bytes: Semaphore::new(CALL_BYTES_MAX),
+            bytes: Semaphore::new(bytes_max),
+            bytes_max,
             hosts: Mutex::default(),
             waiting: gauge!("fleetline_workflow_calls_waiting"),
             in_flight: gauge!("fleetline_workflow_calls"),
@@ -187,10 +244,12 @@ impl CallLimits {
         let waiting = Counted::new(&self.waiting);
         // The host comes first, so that the queue of a slow host holds no shared permits.
         let host = self.host(host);
-        let permits = work.bytes.div_ceil(HOST_PERMIT_BYTES).clamp(1, CALLS_PER_HOST_MAX);
+        // A large call takes several permits, so one host gets at most a quarter of the bytes.
+        let permit_bytes = self.bytes_max / 4 / CALLS_PER_HOST_MAX;
+        let permits = work.bytes.div_ceil(permit_bytes).clamp(1, CALLS_PER_HOST_MAX);
         let _host = host.acquire_many(permits as u32).await;
         let _call = self.calls.acquire().await;
-        let _bytes = self.bytes.acquire_many(work.bytes.min(CALL_BYTES_MAX) as u32).await;
+        let _bytes = self.bytes.acquire_many(work.bytes.min(self.bytes_max) as u32).await;
         drop(waiting);
         let _in_flight = Counted::new(&self.in_flight);
         (work.id, work.future.await)

@@ -2,6 +2,14 @@
 //!
 //! Invariants: everything here is rebuilt from the rows by the next claim. The partition's tasks are cancelled only
 //! together, at the end of the epoch, so no task has to clean up after a cancellation.
+//!
+//! The channels have no capacity of their own, because their senders hold a lock. These limits bound them:
+//!
+//! | Channel | Holds at most |
+//! |---|---|
+//! | submissions | One for each run in memory, open request, schedule and background task. A stream trigger adds `MATCHES_AT_ONCE` and a cursor. |
+//! | tasks | One for each run in memory and open request, and the last calls of runs. Its receiver waits for nothing else. |
+//! | a run's mailbox | One message for each open request and each child run, a promotion, and a deletion's cancellation |
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Display;
@@ -22,7 +30,7 @@ use prost::Message as _;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::commits::{Committer, Queued, Submission};
+use super::commits::{Background, Committer, Queued, Submission};
 use super::messages::{EngineError, TriggerReport};
 use super::resources::Resources;
 use super::stored::{CLOCK_ROW, Detail, Triggers};
@@ -81,7 +89,7 @@ pub(super) struct Partition {
 
 #[derive(Default)]
 pub(super) struct State {
-    /// The mailboxes of the runs in memory. The limit on open requests limits their length.
+    /// The mailboxes of the runs in memory.
     pub(super) active: BTreeMap<RunId, mpsc::UnboundedSender<Message>>,
     /// The callers that wait for a run's response. They get `None` if the run ends without one.
     pub(super) waiters: BTreeMap<RunId, Vec<oneshot::Sender<Option<Bytes>>>>,
@@ -94,6 +102,8 @@ pub(super) struct State {
     pub(super) next_due_ms: Option<u64>,
     /// The due runs that wait for memory, by workflow. No set is empty.
     pub(super) backlogs: BTreeMap<String, BTreeSet<RunId>>,
+    /// An empty commit, which finds out whether the epoch is over.
+    pub(super) epoch_probe: Background,
 }
 
 #[derive(Default)]
@@ -209,6 +219,22 @@ impl Partition {
             )));
         }
         Ok(())
+    }
+
+    /// Repeats a read until it succeeds. A read that keeps failing is reported to the health check.
+    pub(super) async fn until_read<T, E: Display, F: Future<Output = Result<T, E>>>(
+        &self,
+        mut read: impl FnMut() -> F,
+    ) -> T {
+        let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+        let mut failure = self.resources.failures.track(self.id);
+        loop {
+            match read().await {
+                Ok(value) => return value,
+                Err(error) => failure.note(format_args!("a read keeps failing: {error}")),
+            }
+            tokio::time::sleep(backoff.pause()).await;
+        }
     }
 
     /// Runs a task until the epoch ends.
@@ -350,25 +376,5 @@ pub(super) async fn received<T>(receipt: oneshot::Receiver<T>) -> T {
 pub(super) async fn changed<T>(watch: &mut watch::Receiver<T>) {
     if watch.changed().await.is_err() {
         std::future::pending::<()>().await;
-    }
-}
-
-/// Repeats a read until it succeeds.
-pub(super) async fn until_read<T, E: Display, F: Future<Output = Result<T, E>>>(
-    mut read: impl FnMut() -> F,
-) -> T {
-    static LOG: LogLimit = LogLimit::new();
-    const PAUSE_MAX: Duration = Duration::from_secs(2);
-    let mut backoff = Backoff::new(Duration::from_millis(50), PAUSE_MAX);
-    loop {
-        let pause = backoff.pause();
-        match read().await {
-            Ok(value) => return value,
-            Err(error) if pause == PAUSE_MAX && LOG.allow(()).is_some() => {
-                tracing::warn!(%error, "workflow runs wait for a read that keeps failing");
-            }
-            Err(_) => {}
-        }
-        tokio::time::sleep(pause).await;
     }
 }

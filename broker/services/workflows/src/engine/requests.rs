@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use super::commits::Submission;
 use super::compute::isolated;
 use super::interpreter::TurnHost;
+use super::limits::Lease;
 use super::messages::{Answer, EngineError, Operation, Request, StartRequest, TriggerReport};
 use super::partition::{Message, Partition, changed, received};
 use super::resources::Deployed;
@@ -32,7 +33,7 @@ pub(super) async fn answer(partition: &Arc<Partition>, request: Request) -> Resu
         let current = partition.resources.handle.runs(partition.id).summary(CLOCK_ROW).await;
         if !current.is_ok_and(|(engine, _)| engine.epoch == partition.epoch) {
             // If the epoch is over, this commit is refused and ends it.
-            partition.submit(Submission::default());
+            partition.state.lock().epoch_probe.submit_if_idle(|| partition.submit(Submission::default()));
             return Err(format!("partition {}", partition.id));
         }
     }
@@ -77,6 +78,13 @@ async fn live_head(partition: &Partition, run: RunId) -> Result<RunHead, EngineE
     Some(head(partition, run).await?)
         .filter(|head| !head.status().has_ended())
         .ok_or_else(|| EngineError::ended(run))
+}
+
+/// Waits for the memory to read a run's journal.
+async fn reserve(partition: &Partition, head: &RunHead) -> Lease {
+    let mut lease = partition.resources.memory.lease(head.workflow.as_str().into(), 0);
+    lease.reserve(stored::loaded_bytes(head)).await;
+    lease
 }
 
 async fn start_requested(
@@ -189,6 +197,7 @@ async fn resubmitted(
     old: RunId,
 ) -> Result<NewRuns, EngineError> {
     let deployed = enabled(partition, &request).await?;
+    let _memory = reserve(partition, &partition.resources.handle.head(old).await?).await;
     let journal = partition.resources.handle.read(old).await?;
     if journal.head.workflow != request.workflow {
         return Err(EngineError::no_run(old));
@@ -223,6 +232,7 @@ async fn response(partition: &Arc<Partition>, run: RunId, wait: Duration) -> Res
     let waiter = Waiter::new(partition, run);
     let head = head(partition, run).await?;
     if Detail::of(&head).has_responded {
+        let _memory = reserve(partition, &head).await;
         let (_, rows) = partition.runs.journal(run).await?.ok_or_else(|| EngineError::no_run(run))?;
         let plan = match partition.resources.plans.get(&head.plan) {
             Some(plan) => plan,

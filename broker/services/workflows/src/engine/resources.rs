@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::caller::Caller;
 use super::compute::Compute;
 use super::decider::Decider;
+use super::failures::Failures;
 use super::handle::Handle;
 use super::limits::{CallLimits, Limits, Memory};
 use super::messages::EngineError;
@@ -35,6 +36,7 @@ pub(super) struct Resources {
     pub(super) memory: Arc<Memory>,
     pub(super) calls: Arc<CallLimits>,
     pub(super) plans: Plans,
+    pub(super) failures: Failures,
     stalls: Mutex<BTreeMap<String, (String, Instant)>>,
 }
 
@@ -73,9 +75,10 @@ impl Resources {
         Arc::new(Resources {
             devices: cluster.devices(),
             handle: Handle::new(cluster.clone()),
-            memory: Memory::new(limits.memory_bytes),
+            memory: Memory::new(limits.memory_bytes, metrics::gauge!("fleetline_workflow_memory_bytes")),
             calls: CallLimits::new(),
             plans: Plans::default(),
+            failures: Failures::default(),
             stalls: Mutex::default(),
             cluster,
             apps,

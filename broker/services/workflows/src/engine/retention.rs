@@ -12,8 +12,8 @@ use fleetline_runtime::settings::WatchSetting;
 use fleetline_settings::definitions::workflows::WORKFLOWS;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::commits::Submission;
-use super::partition::{Partition, TriggerUpdate, changed, received, until_read};
+use super::commits::{Background, Submission};
+use super::partition::{Partition, TriggerUpdate, changed, received};
 use super::stored::{CLOCK_ROW, Detail};
 
 /// How long a run with an idempotency key is kept at least.
@@ -35,12 +35,13 @@ pub(super) async fn run(partition: Arc<Partition>) {
     let mut positions = Positions::new();
     let mut age_check = Instant::now();
     let mut saved_s = partition.history_clock_s();
+    let mut saving = Background::default();
     // A node that has just started may not know the setting yet, and its default could delete too much.
-    until_read(|| partition.resources.cluster.refresh_settings()).await;
+    partition.until_read(|| partition.resources.cluster.refresh_settings()).await;
     loop {
         ended.mark_unchanged();
         let limits = setting.current();
-        let (_, mut rows) = until_read(|| partition.runs.summary("")).await;
+        let (_, mut rows) = partition.until_read(|| partition.runs.summary("")).await;
         rows.retain(|row| row.ended > 0);
         let checks_age = Instant::now() >= age_check;
         if checks_age {
@@ -55,7 +56,9 @@ pub(super) async fn run(partition: Arc<Partition>) {
         }
         if !rows.is_empty() && partition.history_clock_s() >= saved_s + CLOCK_SAVE_INTERVAL_S {
             saved_s = partition.history_clock_s();
-            partition.submit_with(Submission::default(), CLOCK_ROW, TriggerUpdate::Clock);
+            saving.submit_if_idle(|| {
+                partition.submit_with(Submission::default(), CLOCK_ROW, TriggerUpdate::Clock)
+            });
         }
         tokio::select! {
             biased;
@@ -85,7 +88,7 @@ async fn trim(partition: &Partition, row: &WorkflowRow, positions: &mut [u64; 2]
         let mut has_more = true;
         while has_more {
             let ask = AskEnded { workflow: row.workflow.clone(), succeeded, after: *after, limit: PAGE };
-            let heads = until_read(|| partition.runs.ended(ask.clone())).await;
+            let heads = partition.until_read(|| partition.runs.ended(ask.clone())).await;
             has_more = heads.len() == PAGE as usize;
             let mut drops = Vec::new();
             for head in heads {

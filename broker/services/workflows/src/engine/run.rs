@@ -20,7 +20,7 @@ use super::decider::{Execution, Input, Payload, Work};
 use super::interpreter::Interpreter;
 use super::limits::{Lease, PAUSE_MIN};
 use super::messages::{EngineError, Operation};
-use super::partition::{Ack, Message, Partition, State, received, until_read};
+use super::partition::{Ack, Message, Partition, State, received};
 use super::planted::Bug;
 use super::resources::Deployed;
 use super::stored::{self, Detail};
@@ -47,18 +47,23 @@ pub(super) fn open_mailbox(state: &mut State, run: RunId) -> Mailbox {
     mailbox
 }
 
-/// Loads a stored run and takes its next turn, unless it is in memory already.
-pub(super) fn wake(
+/// Loads a due run and takes its next turn, unless it is in memory already. Its workflow must have room.
+pub(super) fn wake(partition: &Arc<Partition>, state: &mut State, head: &RunHead) {
+    spawn_task(partition, state, &head.workflow, head.id, Some(stored::loaded_bytes(head)));
+}
+
+/// Without `reserved_bytes`, the task first waits for memory.
+fn spawn_task(
     partition: &Arc<Partition>,
     state: &mut State,
     workflow: &str,
     run: RunId,
-    stored_bytes: u64,
+    reserved_bytes: Option<usize>,
 ) {
     if !state.active.contains_key(&run) {
-        // The lease is corrected when the journal has been decompressed.
-        let lease = partition.resources.memory.lease(workflow.into(), 4 * stored_bytes as usize);
-        partition.spawn(RunTask::new(partition.clone(), run, open_mailbox(state, run), lease).resume());
+        let lease = partition.resources.memory.lease(workflow.into(), reserved_bytes.unwrap_or(0));
+        let task = RunTask::new(partition.clone(), run, open_mailbox(state, run), lease);
+        partition.spawn(task.resume(reserved_bytes.is_some()));
     }
 }
 
@@ -70,7 +75,7 @@ pub(super) fn deliver(
     run: RunId,
     message: Message,
 ) {
-    wake(partition, state, workflow, run, 0);
+    spawn_task(partition, state, workflow, run, None);
     if let Some(mailbox) = state.active.get(&run) {
         let _ = mailbox.send(message);
     }
@@ -162,12 +167,17 @@ impl RunTask {
     }
 
     /// Continues a stored run. The future is boxed, because a run's end can wake another run.
-    fn resume(mut self) -> futures::future::BoxFuture<'static, ()> {
+    fn resume(mut self, has_reserved: bool) -> futures::future::BoxFuture<'static, ()> {
         Box::pin(async move {
+            let (partition, id) = (&self.partition, self.id);
+            if !has_reserved && let Some(head) = partition.until_read(|| partition.runs.head(id)).await {
+                self.lease.reserve(stored::loaded_bytes(&head)).await;
+            }
             let mut run = match self.load().await {
                 Ok(run) => run,
                 Err(error) => return self.close(&error),
             };
+            self.lease.resize(run.memory_bytes());
             if self.next_inputs(&mut run, Some(Instant::now())).await {
                 let (run, submitted) = self.take_turn(run).await;
                 self.drive(run, submitted, false).await;
@@ -178,8 +188,10 @@ impl RunTask {
     async fn load(&mut self) -> Result<Box<Run>, EngineError> {
         let (partition, id) = (&self.partition, self.id);
         let resources = &partition.resources;
-        let (head, rows) =
-            until_read(|| partition.runs.journal(id)).await.ok_or_else(|| EngineError::no_run(id))?;
+        let (head, rows) = partition
+            .until_read(|| partition.runs.journal(id))
+            .await
+            .ok_or_else(|| EngineError::no_run(id))?;
         if head.status().has_ended() {
             return Err(EngineError::ended(id));
         }
@@ -189,7 +201,7 @@ impl RunTask {
             let is_own = |deployed: &Deployed| deployed.incarnation() == detail.incarnation;
             let deployed = match resources.known(&head.workflow).filter(is_own) {
                 Some(known) if known.app.version >= detail.version => Some(known),
-                _ => until_read(|| resources.confirmed(&head.workflow)).await.filter(is_own),
+                _ => partition.until_read(|| resources.confirmed(&head.workflow)).await.filter(is_own),
             };
             if deployed.is_none() {
                 self.inputs.push(Input::Cancel);
@@ -251,15 +263,19 @@ impl RunTask {
             self.unstarted.retain(|work| run.open_calls.contains(&work.id));
             self.unstarted.extend(taken.decision.calls);
             // Without new events, the run has only been reloaded, and must get to make its calls.
-            let should_leave =
-                std::mem::take(&mut lacks_memory) || (taken.has_events && self.lease.is_excessive());
-            let is_leaving = should_leave && self.can_be_rebuilt(&run);
-            if is_leaving && self.aborts.is_empty() && self.try_leave(&run.head) {
-                return;
+            let should_leave = std::mem::take(&mut lacks_memory)
+                || self.lease.keeps_overdraft()
+                || (taken.has_events && self.lease.is_excessive());
+            let is_leaving = should_leave && !run.has_unrecorded_results();
+            if is_leaving {
+                self.start_calls(|work| work.at_most_once);
+                if self.aborts.is_empty() && self.try_leave(&run.head) {
+                    return;
+                }
             }
             // A run that is leaving first lets its calls in flight end, so that none is repeated.
             if !is_leaving || self.aborts.is_empty() {
-                self.start_calls();
+                self.start_calls(|_| true);
             }
 
             let wake = if taken.is_ready {
@@ -291,14 +307,14 @@ impl RunTask {
     async fn committed(&mut self, head: &RunHead, Submitted { mut taken, receipt }: Submitted) -> Taken {
         if Bug::CallLeavesBeforeCommit.is_planted() {
             self.unstarted.append(&mut taken.decision.calls);
-            self.start_calls();
+            self.start_calls(|_| true);
         }
         let (partition, id) = (&self.partition, self.id);
         let has_ended = head.status().has_ended();
         if let Some(receipt) = receipt {
             let mut replies = received(receipt).await;
             if replies.is_none() && !taken.change_calls.is_empty() {
-                let journal = until_read(|| partition.runs.journal(id)).await;
+                let journal = partition.until_read(|| partition.runs.journal(id)).await;
                 replies = journal.and_then(|(_, mut rows)| rows.pop()).map(|row| row.replies);
             }
             let by_call = stored::replies_by_call(&taken.change_calls, replies.unwrap_or_default());
@@ -335,14 +351,8 @@ impl RunTask {
         taken
     }
 
-    /// Whether the journal is enough to continue the run, once its calls in flight have ended.
-    fn can_be_rebuilt(&self, run: &Run) -> bool {
-        !self.unstarted.iter().any(|work| work.at_most_once)
-            && run.execution.as_ref().is_ok_and(|execution| !execution.has_unrecorded_results())
-    }
-
-    fn start_calls(&mut self) {
-        for work in self.unstarted.drain(..) {
+    fn start_calls(&mut self, is_wanted: fn(&Work) -> bool) {
+        for work in self.unstarted.extract_if(.., |work| is_wanted(work)) {
             self.aborts.insert(work.id, self.calls.spawn(self.partition.resources.calls.clone().call(work)));
         }
     }
@@ -495,10 +505,10 @@ impl RunTask {
 
 async fn stored_plan(partition: &Partition, head: &RunHead) -> Option<Bytes> {
     if Bug::RetentionTakesPlan.is_planted() {
-        let (_, rows) = until_read(|| partition.runs.summary(&head.workflow)).await;
+        let (_, rows) = partition.until_read(|| partition.runs.summary(&head.workflow)).await;
         rows.iter().find(|row| row.plan == head.plan)?;
     }
-    until_read(|| partition.runs.plan(head.plan.clone())).await
+    partition.until_read(|| partition.runs.plan(head.plan.clone())).await
 }
 
 /// Stops counting a run as live.

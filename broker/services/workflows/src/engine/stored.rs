@@ -59,6 +59,14 @@ pub(super) struct Detail {
     /// The incarnation of the workflow that started the run.
     #[prost(uint32, tag = "10")]
     pub(super) incarnation: u32,
+    /// The run's size in memory after its last turn. The size of the compressed journal says little about it.
+    #[prost(uint64, tag = "11")]
+    pub(super) memory_bytes: u64,
+}
+
+/// The memory to reserve before a run's journal is read.
+pub(super) fn loaded_bytes(head: &RunHead) -> usize {
+    Detail::of(head).memory_bytes.max(head.bytes) as usize
 }
 
 impl Detail {
@@ -186,10 +194,11 @@ mod tests {
             ended_s: 6,
             error: Some("x".to_owned()),
             incarnation: 7,
+            memory_bytes: 8,
         };
         assert_eq!(
             detail.encode_to_vec(),
-            b"\x08\x02\x10\x01\x18\x01\x20\x03\x2a\x02\x08\x04\x30\x05\x38\x01\x40\x06\x4a\x01x\x50\x07"
+            b"\x08\x02\x10\x01\x18\x01\x20\x03\x2a\x02\x08\x04\x30\x05\x38\x01\x40\x06\x4a\x01x\x50\x07\x58\x08"
         );
         let triggers = Triggers {
             stream_since_ms: Some(1),

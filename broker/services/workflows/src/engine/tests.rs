@@ -1,7 +1,9 @@
 //! Tests of the real engine and the real run state on the in-memory hub, with tokio's paused clock.
 
+mod failures;
 mod kit;
 mod limits;
+mod reloading;
 mod runs;
 mod simulation;
 mod triggers;

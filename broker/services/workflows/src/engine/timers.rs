@@ -9,7 +9,7 @@ use std::time::Duration;
 use fleetline_runs::{AskDue, Due, RunId};
 use tokio::time::timeout;
 
-use super::partition::{Partition, until_read};
+use super::partition::Partition;
 use super::run::{CLOCK_CHECK_INTERVAL, promote, wake};
 
 const PAGE: u32 = 256;
@@ -60,7 +60,7 @@ async fn wake_due(partition: &Arc<Partition>, from_ms: u64, until_ms: u64) {
     let mut limit = 8;
     loop {
         let ask = AskDue { after, until_ms: u64::MAX, limit };
-        let page = until_read(|| partition.runs.due(ask)).await;
+        let page = partition.until_read(|| partition.runs.due(ask)).await;
         for due in &page {
             if due.due_ms > until_ms {
                 return partition.schedule(&mut partition.state.lock(), due.due_ms);
@@ -68,11 +68,11 @@ async fn wake_due(partition: &Arc<Partition>, from_ms: u64, until_ms: u64) {
             if partition.state.lock().active.contains_key(&due.run) {
                 continue;
             }
-            let Some(head) = until_read(|| partition.runs.head(due.run)).await else { continue };
+            let Some(head) = partition.until_read(|| partition.runs.head(due.run)).await else { continue };
             lateness.record(Duration::from_millis(partition.now_ms().saturating_sub(due.due_ms)));
             let mut state = partition.state.lock();
             if partition.has_memory(&state, &head.workflow) {
-                wake(partition, &mut state, &head.workflow, head.id, head.bytes);
+                wake(partition, &mut state, &head);
             } else {
                 partition.defer(&mut state, &head.workflow, head.id);
             }
@@ -91,8 +91,8 @@ async fn drain_backlogs(partition: &Arc<Partition>) {
     for workflow in workflows {
         for _ in 0..PAGE {
             let Some(run) = pop_backlog(partition, &workflow) else { break };
-            if let Some(head) = until_read(|| partition.runs.head(run)).await {
-                wake(partition, &mut partition.state.lock(), &workflow, run, head.bytes);
+            if let Some(head) = partition.until_read(|| partition.runs.head(run)).await {
+                wake(partition, &mut partition.state.lock(), &head);
             }
         }
     }

@@ -63,6 +63,11 @@ impl Run {
         self.execution.as_ref().map_or(0, |execution| execution.memory_bytes())
     }
 
+    /// Whether the journal would not be enough to continue the run, even after its calls in flight have ended.
+    pub(super) fn has_unrecorded_results(&self) -> bool {
+        !self.execution.as_ref().is_ok_and(|execution| !execution.has_unrecorded_results())
+    }
+
     /// Whether the run has ended and leaves no history.
     pub(super) fn is_discarded(&self) -> bool {
         let has_succeeded = self.head.status() == RunStatus::Succeeded;
@@ -101,6 +106,7 @@ impl Run {
             decision.wake_ms
         };
         self.detail.has_responded |= decision.response.is_some();
+        self.detail.memory_bytes = self.memory_bytes() as u64;
         let events = stored::encode_turn(std::mem::take(&mut decision.events), change_calls.clone());
         let has_events = !events.is_empty();
         let head = &mut self.head;

@@ -96,7 +96,7 @@ impl Decider for Outside {
 
 pub(super) struct World {
     pub(super) hub: Arc<MemoryHub>,
-    /// All nodes share the catalog, because its loading uses threads that a seed doesn't control.
+    /// All nodes share the catalog.
     pub(super) apps: Arc<Apps>,
     pub(super) outside: Arc<Outside>,
     /// The handle of node 3, which leads nothing at first.

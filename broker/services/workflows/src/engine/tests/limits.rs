@@ -242,3 +242,16 @@ async fn a_trigger_at_its_concurrency_limit_reports_lost_records() {
     pass(20).await;
     assert_eq!((world.status("w").await.missed, world.first_engine().stalled().len()), (3, 1));
 }
+
+#[tokio::test(start_paused = true)]
+async fn waiting_callers_keep_out_no_other_workflow_and_no_cancellation() {
+    let workflows = [("w", chain(request(), [wait(60), respond("done")])), ("other", chain(request(), []))];
+    let world = World::new(1, Limits { request_bytes: 128 << 10, ..Limits::DEFAULT }, &workflows).await;
+    let callers = futures::future::join_all((0..20).map(|_| world.request("w", json!(0), None, 100)));
+    let (answers, ()) = tokio::join!(callers, async {
+        pass(5).await;
+        world.start("other").await;
+        world.handle.cancel(world.runs("w").await[0].id).await.unwrap();
+    });
+    assert_eq!(answers.iter().filter(|answer| matches!(answer, Err(EngineError::Busy(_)))).count(), 12);
+}

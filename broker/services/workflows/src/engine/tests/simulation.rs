@@ -71,11 +71,11 @@ fn simulate(seed: u64, bug: Option<Bug>) -> Result<Vec<String>, String> {
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
     let runtime = builder.enable_time().start_paused(true).build().unwrap();
     let mut random = Random(seed);
-    // A change of an app uses threads, so it ends a phase. Each `block_on` seeds tokio's generator again.
-    let world = runtime.block_on(new_world(&mut random));
-    let result = runtime
-        .block_on(disturb(&world, &mut random))
-        .and_then(|acknowledged| runtime.block_on(settle(&world, &mut random, acknowledged)));
+    let result = runtime.block_on(async {
+        let world = new_world(&mut random).await;
+        let acknowledged = disturb(&world, &mut random).await?;
+        settle(&world, &mut random, acknowledged).await
+    });
     PLANTED.set(None);
     result
 }

@@ -17,11 +17,11 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::records::{Event, reads, source};
-use crate::engine::commits::Submission;
+use crate::engine::commits::{Background, Submission};
 use crate::engine::compute::isolated;
 use crate::engine::interpreter::TurnHost;
 use crate::engine::messages::EngineError;
-use crate::engine::partition::{Partition, TriggerUpdate, changed, received, until_read};
+use crate::engine::partition::{Partition, TriggerUpdate, changed, received};
 use crate::engine::planted::Bug;
 use crate::engine::resources::Deployed;
 use crate::engine::start::{NewRuns, Origin, admit, capacity, take_first_turns};
@@ -78,8 +78,8 @@ pub(in crate::engine) async fn run(partition: Arc<Partition>) {
         last_read = from;
         let wait = if has_chores { SAVE_INTERVAL } else { IDLE_READ_TIMEOUT };
         let read_wait = if positions.first() == from.as_ref() { wait } else { Duration::ZERO };
-        let read =
-            until_read(|| Page::read(&*hub, partition.id, from.unwrap_or(Offset(0)), READ_BYTES, read_wait));
+        let read = partition
+            .until_read(|| Page::read(&*hub, partition.id, from.unwrap_or(Offset(0)), READ_BYTES, read_wait));
         let unblocked = async {
             while !subscribers
                 .values()
@@ -215,7 +215,14 @@ async fn subscribe(
         next
     };
     partition.state.lock().workflow(name).report.last_error = None;
-    Ok(Some(Subscriber { workflow: name.into(), deployed, next, saved: next, saved_at: Instant::now() }))
+    Ok(Some(Subscriber {
+        workflow: name.into(),
+        deployed,
+        next,
+        saved: next,
+        saved_at: Instant::now(),
+        saving: Background::default(),
+    }))
 }
 
 /// A workflow that reads the partition.
@@ -227,6 +234,7 @@ struct Subscriber {
     /// The checkpoint after all submitted moves.
     saved: Offset,
     saved_at: Instant,
+    saving: Background,
 }
 
 /// A record that meets a trigger's conditions.
@@ -262,8 +270,10 @@ impl Subscriber {
     fn save_if_due(&mut self, partition: &Partition) {
         partition.state.lock().workflow(&self.workflow).position = Some(self.next);
         if self.saved != self.next && self.saved_at.elapsed() >= SAVE_INTERVAL {
-            partition.submit(self.move_to(self.next));
-            self.mark_saved(self.next);
+            let submission = self.move_to(self.next);
+            if self.saving.submit_if_idle(|| partition.submit(submission)) {
+                self.mark_saved(self.next);
+            }
         }
     }
 
@@ -342,7 +352,7 @@ impl Subscriber {
     }
 
     async fn has_live_run(&self, partition: &Partition, key: &str) -> bool {
-        let newest = until_read(|| partition.runs.by_key(&self.workflow, key)).await;
+        let newest = partition.until_read(|| partition.runs.by_key(&self.workflow, key)).await;
         newest.is_some_and(|head| !head.status().has_ended())
     }
 }

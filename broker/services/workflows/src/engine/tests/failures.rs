@@ -1,0 +1,72 @@
+//! What the engine reports and queues while its partition fails.
+
+use fleetline_hub::memory::Fate;
+use fleetline_hub::stream::HubError;
+use fleetline_runs::RunStatus::Succeeded;
+use serde_json::json;
+
+use super::kit::*;
+
+fn cause(world: &World) -> String {
+    world.first_engine().failing().remove(&FIRST).unwrap_or_default()
+}
+
+fn broken() -> HubError {
+    HubError::Invalid("broken".to_owned())
+}
+
+async fn with_due_run() -> World {
+    let world = World::with(&[("w", chain(request(), [wait(60)]))]).await;
+    world.start("w").await;
+    pass(59).await;
+    world
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_reads_are_reported_until_they_succeed() {
+    let world = with_due_run().await;
+    *world.hub.questions.failing.lock() = Some(broken());
+    pass(8).await;
+    assert_eq!(cause(&world), "");
+    pass(10).await;
+    assert_eq!(cause(&world), format!("a read keeps failing: {}", broken()));
+    world.crash(1);
+    pass(20).await;
+    assert_eq!(cause(&world), format!("the stored runs can't be read: {}", broken()));
+    *world.hub.questions.failing.lock() = None;
+    pass(10).await;
+    assert_eq!((cause(&world), world.statuses("w").await), (String::new(), vec![Succeeded]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarts_are_reported_until_the_engine_is_stable_or_the_leader_changes() {
+    for changes_leader in [false, true] {
+        let world = with_due_run().await;
+        *world.hub.asks.failing.lock() = Some(broken());
+        pass(8).await;
+        assert_eq!(cause(&world), "");
+        pass(60).await;
+        assert_eq!(cause(&world), format!("the engine keeps restarting: {}", broken()));
+        *world.hub.asks.failing.lock() = None;
+        if changes_leader {
+            world.hub.lead(FIRST, Some(2));
+        }
+        pass(if changes_leader { 1 } else { 40 }).await;
+        assert_eq!((cause(&world), world.statuses("w").await), (String::new(), vec![Succeeded]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cursor_moves_do_not_pile_up_behind_a_slow_commit() {
+    let world = World::with(&[("w", chain(telemetry(), []))]).await;
+    pass(2).await;
+    let before = world.commit_count().await;
+    let held = world.hub.asks.hold_answer(Fate::done());
+    for number in 0..20 {
+        world.send("unmatched", json!(number));
+        pass(2).await;
+    }
+    drop(held);
+    pass(5).await;
+    assert_eq!(world.commit_count().await - before, 2);
+}
