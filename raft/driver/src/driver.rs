@@ -184,6 +184,7 @@ impl Driver {
             transport: self.transport.clone(),
             heartbeats: self.heartbeats.clone(),
             append_window: self.options.config.append_window,
+            append_bytes_max: self.options.config.append_bytes_max,
             append_timeout: self.options.config.append_timeout,
             reply_timeout: self.options.config.reply_timeout(),
             snapshots,

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use fleetline_log::{Done, LogEntry, LogError, NodeLog};
 use fleetline_types::{GroupId, LogId, LogIndex, mutant, situation};
+use futures::{Stream, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{OptionalSend, entry::RaftEntry};
 use thiserror::Error;
@@ -199,7 +200,11 @@ impl LogStore {
     }
 
     fn decode(entries: Vec<LogEntry>) -> Result<Vec<Entry>, io::Error> {
-        entries.into_iter().map(|entry| entry_from_log(entry).map_err(io_error)).collect()
+        entries.into_iter().map(Self::decode_one).collect()
+    }
+
+    fn decode_one(entry: LogEntry) -> Result<Entry, io::Error> {
+        entry_from_log(entry).map_err(io_error)
     }
 }
 
@@ -219,6 +224,24 @@ impl RaftLogReader<TypeConfig> for LogStore {
             entries.extend(Self::decode(piece)?);
         }
         Ok(entries)
+    }
+
+    /// Reads the entries to apply piece by piece. After a restart they can be more than the node's memory.
+    async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend {
+        let this = &*self;
+        stream::try_unfold(this.clip(Self::indices(range)), move |range| async move {
+            if range.start >= range.end {
+                return Ok(None);
+            }
+            let piece = this.read_piece(range.clone(), this.append_bytes_max).await?;
+            let rest = piece.last().map(|last| last.id.index.next()..range.end);
+            let entries = stream::iter(piece.into_iter().map(Self::decode_one));
+            Ok::<_, io::Error>(rest.map(|rest| (entries, rest)))
+        })
+        .try_flatten()
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {

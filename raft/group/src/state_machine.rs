@@ -10,8 +10,10 @@
 //! version u8 = 1 | applied: u8 present, term u64, index u64 | membership set at: u8, term, index | membership
 //! ```
 
+use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
+use std::task::Poll;
 
 use bytes::Bytes;
 use fleetline_codec::{DecodeError, Reader, Writer};
@@ -141,7 +143,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         let mut round = Round::with_capacity(entries.size_hint().0);
         let mut bytes = 0;
-        while let Some(item) = entries.next().await {
+        loop {
+            let item = match poll_fn(|cx| Poll::Ready(entries.poll_next_unpin(cx))).await {
+                Poll::Ready(item) => item,
+                // Otherwise every group that replays its log would hold a whole round while it waits for the disk.
+                Poll::Pending => {
+                    self.apply_and_answer(std::mem::take(&mut round)).await?;
+                    bytes = 0;
+                    entries.next().await
+                }
+            };
+            let Some(item) = item else { break };
             let (entry, responder) = item?;
             bytes += command_bytes(&entry);
             let ends =
@@ -278,6 +290,20 @@ mod tests {
         state.apply(futures::stream::iter(entries)).await.unwrap();
         let ends: Vec<u64> = machine.rounds.lock().iter().map(|id| id.index.0).collect();
         assert_eq!(ends, [4, 8, 12]);
+    }
+
+    #[tokio::test]
+    async fn a_round_ends_when_the_next_entry_has_to_be_read() {
+        let machine = TestMachine::default();
+        let mut state = state_machine(Arc::new(MemLog::new()), machine.clone());
+        let entries = futures::stream::iter(1..=5).then(|index| async move {
+            if index == 3 {
+                tokio::task::yield_now().await;
+            }
+            Ok((Entry { log_id: log_id_to_raft(LogId::new(1, index)), payload: EntryPayload::Blank }, None))
+        });
+        state.apply(Box::pin(entries)).await.unwrap();
+        assert_eq!(*machine.rounds.lock(), [LogId::new(1, 2), LogId::new(1, 5)]);
     }
 
     /// The applied row comes back as it was written, with and without ids.

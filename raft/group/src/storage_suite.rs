@@ -130,6 +130,25 @@ fn in_memory() -> Arc<dyn NodeLog> {
     Arc::new(MemLog::new())
 }
 
+/// An entry that is removed after the first piece was read doesn't appear, so it wasn't in memory yet.
+#[tokio::test]
+async fn entries_to_apply_are_read_in_pieces() {
+    use fleetline_log::{LogEntry, Payload};
+    use futures::StreamExt;
+    use openraft::storage::RaftLogReader;
+
+    let ((), Padded(mut store), _) = Builder(in_memory).build().await.unwrap();
+    let log = store.log.clone();
+    let payload = Payload { head: bytes::Bytes::new(), body: vec![0; 1 << 20].into() };
+    let kind = crate::convert::EntryKind::Command as u8;
+    let entries = (0..6).map(|index| LogEntry { id: LogId::new(1, index), kind, payload: payload.clone() });
+    log.append(GROUP, entries.collect(), Box::new(drop)).unwrap();
+    let mut indices = Box::pin(store.entries_stream(1..6).await.map(|entry| entry.unwrap().log_id.index));
+    assert_eq!(indices.next().await, Some(1));
+    log.truncate_after(GROUP, Some(LogIndex(4)), Box::new(drop)).unwrap();
+    assert_eq!(indices.collect::<Vec<_>>().await, [2, 3, 4]);
+}
+
 type Ours = Suite<TypeConfig, Padded, StateMachine, Builder, ()>;
 
 /// Runs each named rule of the suite on a new store.

@@ -41,6 +41,8 @@ pub(crate) struct NetworkFactory {
     pub(crate) transport: Arc<dyn PeerTransport>,
     pub(crate) heartbeats: Arc<Heartbeats>,
     pub(crate) append_window: usize,
+    /// Also limits the chunks of snapshots.
+    pub(crate) append_bytes_max: u64,
     pub(crate) append_timeout: Duration,
     /// For heartbeats and vote requests. The limits that openraft suggests are too short for a slow link.
     pub(crate) reply_timeout: Duration,

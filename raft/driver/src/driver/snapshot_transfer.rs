@@ -161,12 +161,13 @@ pub(crate) async fn send(
     let mut repaired = None;
     watched.send(offset);
     let window = answer.window.clamp(1, WINDOW) as usize;
+    let chunk_bytes = factory.append_bytes_max.clamp(1, CHUNK_BYTES as u64) as usize;
     let mut open = Open(FuturesOrdered::new());
     loop {
         let (back, piece) = snapshots
             .blocking()
             .run(move || {
-                let piece = source.stream_chunk(offset, CHUNK_BYTES);
+                let piece = source.stream_chunk(offset, chunk_bytes);
                 (source, piece)
             })
             .await;
