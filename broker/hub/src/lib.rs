@@ -20,6 +20,7 @@
 //! | [`search`] | queries across partitions |
 //! | [`settings`] | a node's snapshot of the hub settings |
 //! | [`session`], [`socket_io`] | a device's session and socket, for MQTT and AMQP |
+//! | [`budgets`] | how much memory front ends and services may use |
 //! | `memory` | an in-memory hub for tests (feature `testkit`) |
 //!
 //! Invariant: this crate has no durable state. Everything durable is behind the traits, which `broker/node` implements.
@@ -28,6 +29,7 @@
 //! `broker/access`.
 #![deny(missing_docs)]
 
+pub mod budgets;
 pub mod cluster;
 #[allow(missing_docs)]
 mod compat;

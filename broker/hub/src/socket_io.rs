@@ -11,7 +11,11 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+
+use crate::budgets::INPUT;
+use crate::budgets::input::InputShare;
+use crate::budgets::output::Stall;
 
 /// Bytes read at a time.
 const READ_BYTES: usize = 64 << 10;
@@ -35,12 +39,33 @@ pub fn poll_into<IO: AsyncRead + Unpin>(
     input: &mut Vec<u8>,
     cx: &mut Context<'_>,
 ) -> Poll<std::io::Result<usize>> {
+    poll_within(&mut InputShare::default(), io, input, cx)
+}
+
+/// As [`poll_into`], within the node's budget for input.
+///
+/// # Errors
+/// The stream has failed, or the peer has taken too long for a large message while memory is short.
+pub fn poll_within<IO: AsyncRead + Unpin>(
+    share: &mut InputShare,
+    io: &mut IO,
+    input: &mut Vec<u8>,
+    cx: &mut Context<'_>,
+) -> Poll<std::io::Result<usize>> {
     READ.with_borrow_mut(|buffer| {
-        let mut buffer = ReadBuf::new(buffer);
-        ready!(Pin::new(io).poll_read(cx, &mut buffer))?;
-        input.extend_from_slice(buffer.filled());
-        Poll::Ready(Ok(buffer.filled().len()))
+        let count = ready!(share.poll_read(io, buffer, cx))?;
+        input.extend_from_slice(&buffer[..count]);
+        share.hold(input.len());
+        Poll::Ready(Ok(count))
     })
+}
+
+/// Under a memory limit, frees the capacity that `input` has needed for a large message.
+#[inline]
+pub fn trim(input: &mut Vec<u8>) {
+    if input.capacity() > READ_BYTES / 2 && input.len() < input.capacity() / 4 && INPUT.is_set() {
+        input.shrink_to_fit();
+    }
 }
 
 /// Borrows the thread's spare output buffer.
@@ -88,6 +113,11 @@ pub trait InputHandler {
     /// Whether there is room for more input. Without room the stream isn't read, which slows the peer down.
     fn has_room(&self) -> bool;
 
+    /// The received bytes that are still in memory, because their message is incomplete or has to wait.
+    fn held_bytes(&self) -> usize {
+        0
+    }
+
     /// Consumes all of `bytes`.
     ///
     /// # Errors
@@ -102,18 +132,18 @@ pub trait InputHandler {
 pub fn poll_read<L: InputHandler>(listener: &mut L, cx: &mut Context<'_>) -> Result<bool, L::End> {
     let mut any = false;
     for _ in 0..READS_MAX {
+        let held = listener.held_bytes();
+        listener.wire().share.hold(held);
         if !listener.has_room() {
             return Ok(any);
         }
         let read = READ.with_borrow_mut(|buffer| {
-            let mut buffer = ReadBuf::new(buffer);
-            match Pin::new(&mut listener.wire().io).poll_read(cx, &mut buffer) {
+            let wire = listener.wire();
+            match wire.share.poll_read(&mut wire.io, buffer, cx) {
                 Poll::Pending => Poll::Pending,
                 Poll::Ready(Err(_)) => Poll::Ready(Err(Broken::Socket.into())),
-                Poll::Ready(Ok(())) if buffer.filled().is_empty() => {
-                    Poll::Ready(Err(Broken::EndOfStream.into()))
-                }
-                Poll::Ready(Ok(())) => Poll::Ready(listener.received(buffer.filled(), cx)),
+                Poll::Ready(Ok(0)) => Poll::Ready(Err(Broken::EndOfStream.into())),
+                Poll::Ready(Ok(count)) => Poll::Ready(listener.received(&buffer[..count], cx)),
             }
         });
         match read {
@@ -122,6 +152,8 @@ pub fn poll_read<L: InputHandler>(listener: &mut L, cx: &mut Context<'_>) -> Res
         }
         any = true;
     }
+    let held = listener.held_bytes();
+    listener.wire().share.hold(held);
     // Yield to other tasks, and read the rest on the next poll.
     cx.waker().wake_by_ref();
     Ok(false)
@@ -134,12 +166,14 @@ pub struct Wire<IO> {
     written: usize,
     /// Something was written that the stream may still hold.
     unflushed: bool,
+    share: InputShare,
+    stall: Stall,
 }
 
 impl<IO> Wire<IO> {
     /// Wraps a stream.
     pub fn new(io: IO) -> Wire<IO> {
-        Wire { io, written: 0, unflushed: false }
+        Wire { io, written: 0, unflushed: false, share: InputShare::default(), stall: Stall::default() }
     }
 
     /// How much of `output` still has to be written.
@@ -152,15 +186,19 @@ impl<IO: AsyncWrite + Unpin> Wire<IO> {
     /// Writes as much of `output` as the stream takes. Between calls `output` may only grow.
     ///
     /// # Errors
-    /// The stream is broken.
+    /// The stream is broken, or the peer reads too slowly while memory is short.
     pub fn poll_write(&mut self, output: &mut Vec<u8>, cx: &mut Context<'_>) -> Result<(), Broken> {
         while self.written < output.len() {
             match Pin::new(&mut self.io).poll_write(cx, &output[self.written..]) {
+                Poll::Pending if self.stall.is_over(output.len() - self.written, cx) => {
+                    return Err(Broken::Socket);
+                }
                 Poll::Pending => break,
                 Poll::Ready(Ok(0)) | Poll::Ready(Err(_)) => return Err(Broken::Socket),
                 Poll::Ready(Ok(written)) => self.written += written,
             }
             self.unflushed = true;
+            self.stall.reset();
         }
         if self.written == output.len() {
             if output.capacity() > KEPT_BYTES_MAX {

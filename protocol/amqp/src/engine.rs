@@ -369,6 +369,11 @@ impl Engine {
         &mut self.out
     }
 
+    /// Bytes of the messages that have arrived only in part.
+    pub fn partial_len(&self) -> usize {
+        self.partial_bytes
+    }
+
     /// Bytes that wait to be written.
     pub fn output_len(&self) -> usize {
         self.out.len()

@@ -193,6 +193,7 @@ where
         self.input = bytes;
         let gone = self.input.len() - left;
         self.input.drain(..gone);
+        socket_io::trim(&mut self.input);
         any
     }
 
@@ -318,6 +319,10 @@ where
 
     fn wire(&mut self) -> &mut Wire<IO> {
         &mut self.wire
+    }
+
+    fn held_bytes(&self) -> usize {
+        self.input.len() + self.front.engine.partial_len()
     }
 
     fn has_room(&self) -> bool {

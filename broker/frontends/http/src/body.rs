@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use fleetline_hub::budgets::input::{self, Reservation};
+use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
+use hyper::Request;
 use hyper::body::{Body as _, Incoming};
 
 use crate::errors::HttpError;
@@ -13,6 +16,22 @@ use crate::errors::HttpError;
 const DRAIN_MAX: usize = 4 << 20;
 /// How long that may take.
 const DRAIN_TIME: Duration = Duration::from_secs(3);
+/// The memory that is reserved for a body of unknown size.
+const CHUNKED_BYTES: u64 = 64 << 10;
+/// The most memory that is reserved for a body. Most larger bodies are files, which are streamed.
+const RESERVED_BYTES_MAX: u64 = 1 << 20;
+
+/// Waits until the node has memory for the request's body, or answers "try again".
+pub(super) async fn reserve(
+    request: Request<Incoming>,
+) -> Result<(Request<Incoming>, Reservation), HttpError> {
+    let bytes = request.body().size_hint().upper().unwrap_or(CHUNKED_BYTES).min(RESERVED_BYTES_MAX);
+    if let Some(reservation) = input::reserve(bytes as usize).await {
+        return Ok((request, reservation));
+    }
+    drain(request.into_body()).await;
+    Err(HubError::Busy { reason: "the node is short of memory".to_owned(), retry_after_ms: 1000 }.into())
+}
 
 /// Discards what a client is still sending, within limits. A client that is disconnected while it sends doesn't see the
 /// response.

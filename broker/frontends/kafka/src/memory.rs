@@ -13,14 +13,20 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
+use fleetline_hub::budgets::KAFKA;
 use metrics::Gauge;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// The limits for each kind. They are further apart than the size of the largest request.
+/// The limits for each kind. Without a memory limit, they are further apart than the size of the largest request.
 const CLIENT_BYTES_MAX: usize = 32 << 20;
 const POLICY_BYTES_MAX: usize = 80 << 20;
 const NODE_BYTES_MAX: usize = 128 << 20;
+
+/// Lowers one of these limits in proportion to the node's memory budget.
+fn fitted(limit: usize) -> usize {
+    KAFKA.cap(NODE_BYTES_MAX) / (NODE_BYTES_MAX >> 20) * (limit >> 20)
+}
 
 /// What memory is used for.
 #[derive(Clone, Copy)]
@@ -82,14 +88,14 @@ pub(crate) struct Memory {
 
 impl Memory {
     pub(crate) fn new() -> Memory {
-        metrics::gauge!("fleetline_kafka_buffer_bytes_max").set(NODE_BYTES_MAX as f64);
-        Memory { node: budgets(NODE_BYTES_MAX), shares: Mutex::default() }
+        metrics::gauge!("fleetline_kafka_buffer_bytes_max").set(fitted(NODE_BYTES_MAX) as f64);
+        Memory { node: budgets(fitted(NODE_BYTES_MAX)), shares: Mutex::default() }
     }
 
     /// The account for a new connection.
     pub(crate) fn account(&self, policy: &str, address: IpAddr) -> Arc<Account> {
-        let client = self.share((policy.to_owned(), Some(address)), CLIENT_BYTES_MAX);
-        let policy = self.share((policy.to_owned(), None), POLICY_BYTES_MAX);
+        let client = self.share((policy.to_owned(), Some(address)), fitted(CLIENT_BYTES_MAX));
+        let policy = self.share((policy.to_owned(), None), fitted(POLICY_BYTES_MAX));
         let gauges = ["requests", "batches", "responses"]
             .map(|kind| metrics::gauge!("fleetline_kafka_buffer_bytes", "kind" => kind));
         Arc::new(Account { levels: [client, policy, self.node.clone()], gauges })

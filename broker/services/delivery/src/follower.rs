@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_hub::budgets;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::{Hub, HubError};
 use fleetline_routes::{Origin, Output, Position};
@@ -343,7 +344,9 @@ impl Follower {
     /// With a route that rarely matches, the page of a failing message has no later message that could be tried.
     async fn look_ahead(&mut self, pipeline: &Pipeline, work: &mut Work) -> Result<(), HubError> {
         for _ in 0..LOOK_AHEAD_PAGES {
-            if work.outputs.len() > self.streak.tried + 2 || work.lag == 0 || work.memory >= LOOK_AHEAD_BYTES
+            if work.outputs.len() > self.streak.tried + 2
+                || work.lag == 0
+                || work.memory >= budgets::PARTITION_CACHE.cap(LOOK_AHEAD_BYTES)
             {
                 break;
             }

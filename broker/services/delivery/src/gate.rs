@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_hub::budgets;
 use fleetline_types::Backoff;
 use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep_until};
@@ -55,7 +56,7 @@ impl Pass {
 }
 
 fn permits(bytes: usize) -> u32 {
-    u32::try_from(bytes).unwrap_or(u32::MAX).min(ENDPOINT_BYTES_MAX)
+    u32::try_from(budgets::SERVICE.cap(bytes)).unwrap_or(u32::MAX).min(ENDPOINT_BYTES_MAX)
 }
 
 impl Gate {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use fleetline_hub::budgets;
 use fleetline_hub::cluster::{Cluster, ServiceId};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::HttpMount;
@@ -92,7 +93,7 @@ impl Delivery {
             tests: Semaphore::new(CONCURRENT_TESTS),
             options: Arc::new(options),
             opener,
-            memory: Arc::new(Semaphore::new(NODE_BYTES_MAX)),
+            memory: Arc::new(Semaphore::new(budgets::SERVICE.cap(NODE_BYTES_MAX))),
             endpoints: Mutex::default(),
             full_streams: Mutex::default(),
         });
@@ -213,8 +214,8 @@ impl Delivery {
             gauge!("fleetline_routing_parked_messages").set(most_parked as f64);
             gauge!("fleetline_routing_parked_messages_max").set(PARKED_MAX as f64);
             gauge!("fleetline_routing_memory_bytes")
-                .set((NODE_BYTES_MAX - self.memory.available_permits()) as f64);
-            gauge!("fleetline_routing_memory_bytes_max").set(NODE_BYTES_MAX as f64);
+                .set((budgets::SERVICE.cap(NODE_BYTES_MAX) - self.memory.available_permits()) as f64);
+            gauge!("fleetline_routing_memory_bytes_max").set(budgets::SERVICE.cap(NODE_BYTES_MAX) as f64);
             let full_streams = issues::full_streams(&*self.cluster).await;
             *self.full_streams.lock() = full_streams;
             tokio::time::sleep(MONITOR_INTERVAL).await;

@@ -11,6 +11,8 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use fleetline_hub::budgets::input::InputShare;
+use fleetline_hub::budgets::output::unless_stalled;
 use fleetline_hub::socket_io;
 use fleetline_mqtt::reason;
 use futures::future::BoxFuture;
@@ -56,6 +58,7 @@ impl Connection {
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send,
     {
+        let mut share = InputShare::default();
         let mut timer = pin!(sleep_until(self.deadline()));
         loop {
             let mut output = socket_io::buffer();
@@ -67,6 +70,8 @@ impl Connection {
             if let Some(wait) = self.handle_input(input, &mut output)? {
                 Box::pin(self.wait_and_handle_input(wait, hands_over, input, &mut output)).await?;
             }
+            socket_io::trim(input);
+            share.hold(input.len());
             // The packets that the client sent before it reconnected have been handled.
             if hands_over {
                 return Err(taken_over());
@@ -117,7 +122,7 @@ impl Connection {
                 timer.as_mut().reset(deadline);
             }
             // A connection that is always busy must still yield to other tasks.
-            cooperative(poll_fn(|cx| self.poll_next(io, input, timer.as_mut(), cx))).await?;
+            cooperative(poll_fn(|cx| self.poll_next(io, input, &mut share, timer.as_mut(), cx))).await?;
         }
     }
 
@@ -126,13 +131,14 @@ impl Connection {
         &mut self,
         io: &mut IO,
         input: &mut Vec<u8>,
+        share: &mut InputShare,
         timer: Pin<&mut Sleep>,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), Close>> {
         // Poll the client first. While the connection catches up, something else is always ready.
         if self.inbound.has_room()
             && let Poll::Ready(read) =
-                socket_io::poll_into(io, input, cx).map_err(|error| self.unreadable(error))?
+                socket_io::poll_within(share, io, input, cx).map_err(|error| self.unreadable(error))?
         {
             self.last_received = Instant::now();
             return Poll::Ready(match read {
@@ -161,6 +167,7 @@ impl Connection {
             io.write_all(rest).await?;
             io.flush().await
         });
+        let written = unless_stalled(rest.len(), written);
         let this = &mut *self;
         let ended = poll_fn(move |cx| {
             while this.registered.link.poll_changed(cx, u64::MAX).is_ready() {
@@ -174,7 +181,10 @@ impl Connection {
         });
         tokio::select! {
             biased;
-            written = written => written.map_err(|_| Close::error(reason::SUCCESS, "not_read"))?.map_err(broken)?,
+            written = written => {
+                let written = written.and_then(Result::ok);
+                written.ok_or_else(|| Close::error(reason::SUCCESS, "not_read"))?.map_err(broken)?;
+            }
             close = ended => return Err(close),
         }
         self.is_torn = false;

@@ -362,6 +362,10 @@ where
         &mut self.wire
     }
 
+    fn held_bytes(&self) -> usize {
+        self.input.len()
+    }
+
     fn has_room(&self) -> bool {
         !self.waits && !self.is_stopped()
     }

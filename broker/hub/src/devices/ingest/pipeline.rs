@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::rebuild::{Run, rebuild};
 use super::{IngestOptions, Pushed};
+use crate::budgets;
 use crate::devices::connections::{Connections, Link};
 use crate::devices::fair_queue::{DeviceShare, FairQueue};
 use crate::devices::hub::{DeviceHub, answered};
@@ -29,6 +30,8 @@ use crate::stream::{Appended, HubError};
 const FENCES_PAGE: u32 = 4096;
 /// The delays between retries.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+/// The smallest size at which a memory limit makes a batch count as full.
+const FULL_BYTES_MIN: usize = 16 << 10;
 
 /// The open batch.
 struct Open {
@@ -71,6 +74,8 @@ pub(super) struct Pipeline {
     hub: Arc<dyn DeviceHub>,
     connections: Arc<Connections>,
     options: IngestOptions,
+    /// A larger batch takes no more records. It is below `options.batch_bytes` only under a memory limit.
+    full_bytes: usize,
     open: Mutex<Open>,
     filled: Notify,
     room: Notify,
@@ -81,15 +86,20 @@ impl Pipeline {
         partition: PartitionId,
         hub: Arc<dyn DeviceHub>,
         connections: Arc<Connections>,
-        options: IngestOptions,
+        mut options: IngestOptions,
     ) -> Arc<Pipeline> {
+        // The budget is for the open batch and the batches in flight. The window shrinks first.
+        let budget = budgets::INGEST.cap(usize::MAX);
+        let full_bytes = options.batch_bytes.min((budget / 2).max(FULL_BYTES_MIN));
+        options.window = options.window.min((budget / full_bytes.max(1)).max(2) - 1);
         let builder = new_builder(partition, options);
-        let open = Open { builder, runs: Vec::new(), shares: FairQueue::new(options.batch_bytes), goal: 0 };
+        let open = Open { builder, runs: Vec::new(), shares: FairQueue::new(full_bytes), goal: 0 };
         Arc::new(Pipeline {
             partition,
             hub,
             connections,
             options,
+            full_bytes,
             open: Mutex::new(open),
             filled: Notify::new(),
             room: Notify::new(),
@@ -119,6 +129,9 @@ impl Pipeline {
         }
         let goes_on = open.runs.last().is_some_and(|run| Arc::ptr_eq(&run.link, link));
         let before = open.builder.len();
+        if before > self.full_bytes {
+            return self.refuse(open, link, record);
+        }
         let begins = if goes_on { 0 } else { before };
         match open.builder.push(record) {
             Ok(()) => {}
@@ -167,7 +180,7 @@ impl Pipeline {
 
     /// Takes the open batch, if it is due. While other batches are in flight, it is due only if it is large enough or
     /// a device waits.
-    fn take(&self, producer: Producer, is_first: bool) -> Option<Sent> {
+    fn take(&self, producer: Producer, fence: u32, is_first: bool) -> Option<Sent> {
         let mut open = self.open.lock();
         let count = open.builder.count();
         let is_whole = is_first && count >= open.goal;
@@ -177,6 +190,13 @@ impl Pipeline {
         }
         let batch = open.builder.finish(producer, Compression::None);
         let runs = std::mem::take(&mut open.runs);
+        if self.full_bytes < self.options.batch_bytes
+            && batch.as_ref().is_some_and(|batch| batch.len() > 2 * self.full_bytes)
+        {
+            // The builder would keep the buffer that a large message has needed.
+            open.builder = new_builder(self.partition, self.options);
+            open.builder.set_fence(fence);
+        }
         open.goal = 0;
         open.shares.next_batch(batch.is_none());
         drop(open);
@@ -267,7 +287,9 @@ impl<'a> Sender<'a> {
             tokio::pin!(filled);
             filled.as_mut().enable();
             while self.open.len() < self.pipeline.options.window {
-                let Some(sent) = self.pipeline.take(self.producer, self.open.is_empty()) else { break };
+                let Some(sent) = self.pipeline.take(self.producer, self.fence, self.open.is_empty()) else {
+                    break;
+                };
                 self.producer.first_sequence += u64::from(sent.count);
                 self.start(&sent);
                 self.sent.push_back(sent);

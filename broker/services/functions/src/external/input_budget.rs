@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_hub::budgets;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::ExternalError;
@@ -22,14 +23,15 @@ pub(crate) struct Reservation(Option<OwnedSemaphorePermit>);
 
 impl Default for InputBudget {
     fn default() -> InputBudget {
-        InputBudget(Arc::new(Semaphore::new(BUDGET_BYTES)))
+        InputBudget(Arc::new(Semaphore::new(budgets::SERVICE.cap(BUDGET_BYTES))))
     }
 }
 
 impl InputBudget {
     /// Waits until this many bytes are free, or the whole budget if that is less.
     pub(crate) async fn reserve(&self, bytes: usize) -> Result<Reservation, ExternalError> {
-        let acquiring = self.0.clone().acquire_many_owned(bytes.min(BUDGET_BYTES) as u32);
+        let acquiring =
+            self.0.clone().acquire_many_owned(bytes.min(budgets::SERVICE.cap(BUDGET_BYTES)) as u32);
         match tokio::time::timeout(WAIT_MAX, acquiring).await {
             Ok(permit) => Ok(Reservation(permit.ok())),
             Err(_) => {

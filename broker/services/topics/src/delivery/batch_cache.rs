@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use fleetline_batch::{BatchHeader, BatchIndex};
+use fleetline_hub::budgets;
 use fleetline_hub::stream::{ReadReply, StoredBatch};
 use fleetline_topics::Message;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
@@ -105,7 +106,7 @@ impl BatchCache {
     }
 
     fn evict(&mut self, start: Offset) {
-        while self.bytes > BYTES_MAX && self.eviction_order.len() > 1
+        while self.bytes > budgets::PARTITION_CACHE.cap(BYTES_MAX) && self.eviction_order.len() > 1
             || self.eviction_order.front().is_some_and(|base| *base < start.0)
         {
             let Some(base) = self.eviction_order.pop_front() else { return };

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use fleetline_hub::budgets;
 use fleetline_hub::stream::{Hub, HubError, ReadReply};
 use fleetline_topics::Message;
 use fleetline_types::{Offset, PartitionId, situation};
@@ -223,7 +224,7 @@ impl TopicIndex {
     }
 
     fn is_over_limit(&self, segments: &Segments) -> bool {
-        segments.bytes > OWN_BYTES && self.node.0.load(Ordering::Relaxed) > BYTES_MAX
+        segments.bytes > OWN_BYTES && self.node.0.load(Ordering::Relaxed) > budgets::SERVICE.cap(BYTES_MAX)
     }
 
     /// Whether a segment at this offset is worth making. Newer ones take the place of older ones, as every reader needs the newest.

@@ -5,6 +5,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use fleetline_hub::budgets;
 use fleetline_topics::{Message, matching, message};
 use fleetline_types::{Offset, PartitionId, mutant};
 use parking_lot::Mutex;
@@ -133,7 +134,7 @@ impl PageCache {
         *bytes = page.bytes();
         state.bytes += page.bytes();
         metrics::gauge!("fleetline_topics_retained_bytes").set(state.bytes as f64);
-        if state.bytes > BYTES_MAX {
+        if state.bytes > budgets::SERVICE.cap(BYTES_MAX) {
             self.forget(&mut state);
         }
     }

@@ -1,0 +1,138 @@
+//! Limits the memory of large messages that are being received.
+//!
+//! Connections read freely until they together exceed [`INPUT`]. From then on, a connection needs one of a few turns to
+//! continue with a large message, and TCP slows the other senders down. Small messages never wait, and are not counted.
+//!
+//! Invariants:
+//! 1. A connection with a turn can complete its message, so incomplete messages can't block each other.
+//! 2. A sender that doesn't use its turn within [`TURN_TIMEOUT`] is disconnected, if memory is still short.
+
+use std::fmt;
+use std::io;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Sleep, sleep, timeout};
+
+use super::{Charge, INPUT, is_under_pressure, report_shed};
+
+/// The size from which a message is large. It is also the size of a read while memory is short.
+const LARGE_BYTES: usize = 8 << 10;
+/// How long a sender may take for the rest of its message, and how long an HTTP request waits for a turn.
+pub const TURN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a waiting connection checks whether it still needs a turn.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+static TURNS: Semaphore = Semaphore::const_new(4);
+
+type Permit = SemaphorePermit<'static>;
+
+fn is_short() -> bool {
+    INPUT.is_exceeded() || is_under_pressure()
+}
+
+/// Waits for a turn. `None`: memory isn't short any more.
+async fn wait_for_turn() -> Option<Permit> {
+    let mut acquiring = pin!(TURNS.acquire());
+    while is_short() {
+        if let Ok(permit) = timeout(RECHECK_INTERVAL, &mut acquiring).await {
+            return permit.ok();
+        }
+    }
+    None
+}
+
+/// The memory of a message whose size is known in advance. Dropping it frees the memory.
+#[derive(Debug, Default)]
+pub struct Reservation {
+    _charge: Option<Charge>,
+    _turn: Option<Permit>,
+}
+
+/// Waits until a message of this size may be received. `None`: the sender has to try again later.
+pub async fn reserve(bytes: usize) -> Option<Reservation> {
+    if bytes < LARGE_BYTES || !INPUT.is_set() {
+        return Some(Reservation::default());
+    }
+    let Ok(turn) = Box::pin(timeout(TURN_TIMEOUT, wait_for_turn())).await else {
+        report_shed("a large request was told to try again");
+        return None;
+    };
+    Some(Reservation { _charge: Some(INPUT.charge(bytes)), _turn: turn })
+}
+
+/// One connection's share of the budget.
+#[derive(Default)]
+pub struct InputShare(Option<Box<LargeMessage>>);
+
+struct LargeMessage {
+    charge: Charge,
+    turn: Turn,
+}
+
+enum Turn {
+    None,
+    Waiting(Pin<Box<dyn Future<Output = Option<Permit>> + Send + Sync>>),
+    Taken { _permit: Permit, deadline: Pin<Box<Sleep>> },
+}
+
+impl fmt::Debug for InputShare {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("InputShare").field(&self.0.as_ref().map(|large| large.charge.bytes)).finish()
+    }
+}
+
+impl InputShare {
+    /// Records how many received bytes the connection holds. Its turn ends when it has handled a large message.
+    #[inline]
+    pub fn hold(&mut self, bytes: usize) {
+        match &mut self.0 {
+            _ if bytes < LARGE_BYTES || !INPUT.is_set() => self.0 = None,
+            Some(large) if bytes + LARGE_BYTES > large.charge.bytes => large.charge = INPUT.charge(bytes),
+            _ => self.0 = Some(Box::new(LargeMessage { charge: INPUT.charge(bytes), turn: Turn::None })),
+        }
+    }
+
+    /// Reads as much as the budget allows, and returns the number of bytes, which is 0 at the end of the stream.
+    pub(crate) fn poll_read<IO: AsyncRead + Unpin>(
+        &mut self,
+        io: &mut IO,
+        buffer: &mut [u8],
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<usize>> {
+        let is_short = is_short();
+        match &mut self.0 {
+            Some(large) if is_short => ready!(large.turn.poll_take(cx)),
+            Some(large) => large.turn = Turn::None,
+            None => {}
+        }
+        let mut buffer = ReadBuf::new(if is_short { &mut buffer[..LARGE_BYTES] } else { buffer });
+        if Pin::new(io).poll_read(cx, &mut buffer)?.is_ready() {
+            return Poll::Ready(Ok(buffer.filled().len()));
+        }
+        if let Some(LargeMessage { turn: Turn::Taken { deadline, .. }, .. }) = self.0.as_deref_mut() {
+            ready!(deadline.as_mut().poll(cx));
+            report_shed("a client that didn't finish a large message was disconnected");
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        Poll::Pending
+    }
+}
+
+impl Turn {
+    fn poll_take(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if matches!(self, Turn::None) {
+            *self = Turn::Waiting(Box::pin(wait_for_turn()));
+        }
+        if let Turn::Waiting(waiting) = self {
+            *self = match ready!(waiting.as_mut().poll(cx)) {
+                Some(permit) => Turn::Taken { _permit: permit, deadline: Box::pin(sleep(TURN_TIMEOUT)) },
+                None => Turn::None,
+            };
+        }
+        Poll::Ready(())
+    }
+}
