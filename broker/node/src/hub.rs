@@ -25,6 +25,7 @@ use crate::backup::export::Exports;
 use crate::control_group::Control;
 use crate::hub::admin::Admin;
 use crate::hub::partition_end::{catch_up, resolve};
+use crate::memory::pressure::Throttle;
 use crate::replicas::LocalReplicas;
 
 /// Answers requests from the replicas on this node. A request for another node gets `NotLeader`.
@@ -38,6 +39,7 @@ pub(crate) struct NodeHub {
     pub(crate) era: u32,
     pub(crate) archives: Exports,
     pub(crate) admin: Admin,
+    pub(crate) throttle: Throttle,
 }
 
 impl NodeHub {
@@ -90,6 +92,7 @@ impl Hub for NodeHub {
         check_client_batch(&batch)?;
         let hosted = self.partition(partition)?;
         self.control.check_room(&hosted)?;
+        let _appending = self.throttle.append(batch.len())?;
         hosted.append(batch).await
     }
 
@@ -100,7 +103,8 @@ impl Hub for NodeHub {
         max_bytes: u64,
         wait: Duration,
     ) -> Result<ReadReply, HubError> {
-        self.partition(partition)?.read(from, max_bytes, wait).await
+        let hosted = self.partition(partition)?;
+        hosted.read(from, self.throttle.read(max_bytes).await, wait).await
     }
 
     fn metadata(&self) -> Metadata {

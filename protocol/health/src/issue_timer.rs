@@ -6,12 +6,13 @@ use std::time::Duration;
 use crate::{Finding, State};
 
 /// The issues that usually resolve themselves, with their grace periods in seconds: an election, a restart, a burst.
-const GRACE_PERIODS_S: [(&str, u64); 6] = [
+const GRACE_PERIODS_S: [(&str, u64); 7] = [
     ("partition-without-leader", 10),
     ("control-without-leader", 10),
     ("node-away", 60),
     ("near-bound", 300),
     ("clock-off", 60),
+    ("memory-pressure", 60),
     // An upgrade takes its time.
     ("releases-differ", 24 * 60 * 60),
 ];

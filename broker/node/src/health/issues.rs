@@ -13,6 +13,7 @@ use std::time::Duration;
 use fleetline_cluster::placement::replica_count;
 use fleetline_env::Clock;
 use fleetline_health::{Bound, Cluster, Finding, Node, Watch};
+use fleetline_hub::budgets;
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::stream::{Hub, Metadata};
 use fleetline_raft_driver::Driver;
@@ -23,6 +24,7 @@ use tokio::time::Instant;
 use crate::backup::{last_backup, resume};
 use crate::control_group::Control;
 use crate::maintenance::retained_messages;
+use crate::memory::sizes::Sizes;
 use crate::pki::certificates::Certificates;
 use crate::replicas::LocalReplicas;
 
@@ -54,6 +56,7 @@ pub(crate) struct Health {
     pub(crate) gauges: Gauges,
     /// Set when the services have been constructed.
     pub(crate) services: OnceLock<ServiceIssues>,
+    pub(crate) sizes: Sizes,
     pub(crate) reserve_bytes: u64,
     pub(crate) begun: Instant,
     pub(crate) past: Mutex<Past>,
@@ -168,6 +171,8 @@ impl Health {
         past.keep(Sample { at: now, free_bytes, terms });
         found.extend(fleetline_health::node(&node));
         found.extend(crate::health::quorum::finding(&self.driver));
+        found.extend(crate::memory::health_issue(self.sizes, this, partitions.len()));
+        found.extend(budgets::is_under_pressure().then(|| fleetline_health::memory_pressure(this)));
         found.extend(retained_messages::findings(&self.hosting, this));
         found.extend(last_backup::finding(&self.control, self.clock.as_ref()));
         past.watch.look(found, now)

@@ -24,10 +24,11 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    pub(crate) fn start(self, flush_interval: Duration, tasks: &mut JoinSet<()>) {
+    /// The state is flushed at each `flush_interval`, and whenever the log has grown by `flush_bytes`.
+    pub(crate) fn start(self, flush_interval: Duration, flush_bytes: Option<u64>, tasks: &mut JoinSet<()>) {
         tasks.spawn(self.clone().follow_placement());
         tasks.spawn(self.clone().expire_consumers());
-        tasks.spawn(self.clone().flush_state(flush_interval));
+        tasks.spawn(self.clone().flush_state(flush_interval, flush_bytes));
         tasks.spawn(self.watch_groups());
     }
 
@@ -105,10 +106,25 @@ impl Supervisor {
         }
     }
 
-    async fn flush_state(self, interval: Duration) {
+    /// Returns when the log has grown by `bytes`, and never for `None`.
+    async fn log_growth(&self, bytes: Option<u64>) {
+        let Some(mut left) = bytes else { return std::future::pending().await };
+        let mut before = self.driver.log().stats().bytes;
+        while left > 0 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            let now = self.driver.log().stats().bytes;
+            left = left.saturating_sub(now.saturating_sub(before));
+            before = now;
+        }
+    }
+
+    async fn flush_state(self, interval: Duration, bytes: Option<u64>) {
         let mut ticks = ticks(interval);
         loop {
-            ticks.tick().await;
+            tokio::select! {
+                _ = ticks.tick() => {}
+                () = self.log_growth(bytes) => {}
+            }
             if let Err(error) = self.driver.flush_state().await {
                 self.fail(format!("state can't be flushed: {error}"));
                 return;

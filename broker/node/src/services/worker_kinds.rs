@@ -11,6 +11,7 @@ use fleetline_wasm::{WasmHost, WasmKind, WasmOptions};
 use fleetline_workers::{Options as WorkerOptions, RunAs, WorkerKind, Workers};
 use tokio::sync::watch;
 
+use crate::memory::sizes::Sizes;
 use crate::pki::ca_rotation::Authorities;
 use crate::pki::certificates::Certificates;
 use crate::storage::data_dir::FrontPorts;
@@ -43,6 +44,7 @@ impl Kinds {
             return Kinds { kinds, workers: None };
         }
         let mut options = WorkerOptions::of_prefix(&scratch.join("workers"), &config.workers);
+        options.memory = Sizes::of(config).worker(options.memory);
         if config.functions_trusted {
             options.run_as = RunAs::Node;
         }

@@ -8,6 +8,7 @@ use fleetline_auth::Authority;
 use fleetline_config::NodeConfig;
 use fleetline_env::Clock;
 use fleetline_env::real::{RealClock, RealEntropy};
+use fleetline_log::SegLog;
 use fleetline_partition::HubTime;
 use fleetline_raft_driver::{Driver, DriverOptions};
 use fleetline_raft_group::{GroupConfig, align_ticks};
@@ -21,6 +22,7 @@ use crate::control_group::Control;
 use crate::error::NodeError;
 use crate::membership::cloned_data_dir::{self, RejectingPeers};
 use crate::membership::greeting;
+use crate::memory::sizes::Sizes;
 use crate::pki::authentication::Authenticator;
 use crate::pki::certificates::Certificates;
 use crate::recovery;
@@ -44,6 +46,7 @@ pub(super) struct Replication {
     pub(super) certs: Arc<Certificates>,
     pub(super) rights: Arc<Authenticator>,
     pub(super) refused_by: Arc<RejectingPeers>,
+    pub(super) segments: Arc<SegLog>,
     pub(super) driver: Arc<Driver>,
     pub(super) control: Control,
     pub(super) hosting: Arc<LocalReplicas>,
@@ -85,6 +88,7 @@ impl Replication {
         let driver = start_driver(&config, &identity, &certs, &storage, meeting).await?;
         driver.let_groups_rest(QUIESCE_AFTER);
         for (peer, address) in identity.peers.iter().filter(|(peer, _)| **peer != node.0) {
+            crate::addresses::name_in_logs(NodeId(*peer), address);
             driver.transport().set_peer(NodeId(*peer), PeerAddress { address: address.clone() });
         }
         greeting::load_addresses(&driver, &data);
@@ -113,6 +117,7 @@ impl Replication {
             certs,
             rights,
             refused_by,
+            segments: storage.segments,
             driver,
             control,
             hosting,
@@ -143,7 +148,7 @@ async fn start_driver(
     let election_max = config.election_max.duration();
     let options = DriverOptions {
         node: identity.node_id(),
-        config: GroupConfig::of_node(beat, (election_min, election_max)),
+        config: Sizes::of(config).group(GroupConfig::of_node(beat, (election_min, election_max))),
         log: storage.log.clone(),
         store: storage.store.clone(),
     };

@@ -10,7 +10,6 @@ use async_trait::async_trait;
 use fleetline_worker::LogLevel;
 use parking_lot::Mutex;
 
-use crate::cgroup;
 use crate::custom_handler::{Port, Protection};
 use crate::disk_limit::{self, Used};
 use crate::dotnet;
@@ -72,8 +71,7 @@ impl Workers {
         Self::start_with(options, Some(data.to_owned())).await
     }
 
-    async fn start_with(mut options: Options, data: Option<PathBuf>) -> io::Result<Self> {
-        options.memory = options.memory.min(cgroup::memory_limit().map_or(u64::MAX, cgroup::worker_share));
+    async fn start_with(options: Options, data: Option<PathBuf>) -> io::Result<Self> {
         let gate = GrpcServer::open(options.message_bytes, options.in_flight).await?;
         let identity = Identity::of(options.run_as);
         let kernel = Kernel::ask();

@@ -19,7 +19,6 @@
 //! limit, outlive the node, or flood the log. It can use the network except for the node's internal ports
 //! (`network_filter`), and read files that every user of the machine can read (`os_user`, `file_access`, `sandbox`).
 
-mod cgroup;
 mod channel;
 mod custom_handler;
 mod disk_limit;

@@ -1,0 +1,232 @@
+//! Derives the size of every cache, queue and window from the memory limit. `docs/memory.md` lists the results.
+//!
+//! A size is a fraction of the limit, and never more than its default. The fractions add up to more than the limit, because no
+//! workload fills everything. `pressure` handles the rest. After a change, run `packaging/prove/memory.py`.
+//!
+//! Invariants:
+//! 1. Without a limit, every size is its default.
+//! 2. No size limits a message or affects what a replica stores, so the nodes of a cluster may have different limits.
+
+use fleetline_amqp_front::AmqpLimits;
+use fleetline_config::{Given, NodeConfig};
+use fleetline_functions::FunctionsOptions;
+use fleetline_hub::budgets;
+use fleetline_mqtt_front::MqttLimits;
+use fleetline_native_front::limits::QuicLimits;
+use fleetline_raft_group::GroupConfig;
+use fleetline_realtime::RealtimeOptions;
+
+const KIB: u64 = 1 << 10;
+const MIB: u64 = 1 << 20;
+
+/// A node refuses to start with less. With the smallest sizes, a burst takes over 110 MiB besides the program's code.
+pub(super) const LIMIT_MIN: u64 = 192 * MIB;
+/// A node warns if it has less.
+pub(super) const LIMIT_RECOMMENDED: u64 = 256 * MIB;
+/// The part of the limit that is not available for connections.
+const BASE_BYTES: u64 = 160 * MIB;
+/// A TLS connection with a small message in flight.
+const CONNECTION_BYTES: u64 = 32 * KIB;
+/// A replica with a batch in flight.
+const REPLICA_BYTES: u64 = MIB;
+/// The memory that a function worker must leave to the node, or half of the limit if that is less.
+const WORKER_LEAVES_BYTES: u64 = 512 * MIB;
+
+/// The most runtime threads. The allocator keeps free memory for each thread.
+pub(super) fn threads(limit: u64) -> usize {
+    (limit / (96 * MIB)).max(2) as usize
+}
+
+/// The sizes for one node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sizes {
+    /// `u64::MAX` if there is none.
+    limit: u64,
+    partitions: u64,
+    /// The sum of the options for caches and queues.
+    option_bytes: u64,
+    connections_max: u32,
+}
+
+impl Sizes {
+    pub(crate) fn of(config: &NodeConfig) -> Sizes {
+        let options = [config.log_cache, config.log_queue, config.state_cache, config.state_memtable];
+        Sizes {
+            limit: if config.memory_limit.0 == 0 { u64::MAX } else { config.memory_limit.0 },
+            partitions: config.partitions.max(32).into(),
+            option_bytes: options.iter().fold(0, |sum, size| sum.saturating_add(size.0)),
+            connections_max: config.connections_max,
+        }
+    }
+
+    pub(crate) fn limit(self) -> Option<u64> {
+        (self.limit < u64::MAX).then_some(self.limit)
+    }
+
+    /// Scales a size from the smallest limit to this limit.
+    fn scale(self, at_minimum: u64) -> u64 {
+        (self.limit.max(LIMIT_MIN) / MIB).saturating_mul(at_minimum) / (LIMIT_MIN / MIB)
+    }
+
+    /// Lowers `size` to what the limit allows. `at_minimum` is its value at the smallest limit.
+    fn fit<T: Copy + Ord + TryFrom<u64>>(self, size: &mut T, at_minimum: u64) {
+        if let (Some(_), Ok(allowed)) = (self.limit(), T::try_from(self.scale(at_minimum))) {
+            *size = allowed.min(*size);
+        }
+    }
+
+    fn fitted<T: Copy + Ord + TryFrom<u64>>(self, mut default: T, at_minimum: u64) -> T {
+        self.fit(&mut default, at_minimum);
+        default
+    }
+
+    /// The limit below which the node is reported as tight.
+    pub(super) fn recommended(self, replicas: usize) -> u64 {
+        self.option_bytes.saturating_add(BASE_BYTES + replicas as u64 * REPLICA_BYTES).max(LIMIT_RECOMMENDED)
+    }
+
+    pub(super) fn fit_options(self, config: &mut NodeConfig, given: &Given) {
+        for (name, size, at_minimum) in [
+            ("log_cache", &mut config.log_cache, 6 * MIB),
+            ("log_queue", &mut config.log_queue, 8 * MIB),
+            // A start reads the newest segment into memory.
+            ("log_segment", &mut config.log_segment, 32 * MIB),
+            ("state_cache", &mut config.state_cache, 4 * MIB),
+            ("state_memtable", &mut config.state_memtable, 4 * MIB),
+        ] {
+            if !given.has(name) {
+                self.fit(&mut size.0, at_minimum);
+            }
+        }
+    }
+
+    pub(super) fn set_budgets(self) {
+        for (budget, at_minimum) in [
+            (&budgets::INPUT, 4 * MIB),
+            (&budgets::OUTPUT, 4 * MIB),
+            (&budgets::INGEST, 6 * MIB / self.partitions),
+            (&budgets::KAFKA, 4 * MIB),
+            (&budgets::SERVICE, 8 * MIB),
+            (&budgets::PARTITION_CACHE, 256 * KIB),
+        ] {
+            budget.set(self.fitted(usize::MAX, at_minimum));
+        }
+    }
+
+    /// The most connections of devices and services.
+    pub(crate) fn connections(self) -> usize {
+        match self.connections_max {
+            0 => usize::try_from(self.limit.saturating_sub(BASE_BYTES) / CONNECTION_BYTES)
+                .unwrap_or(usize::MAX),
+            given => given as usize,
+        }
+    }
+
+    /// The size of each kernel buffer of a client's socket, which cgroup v2 counts. `None`: the kernel decides.
+    pub(crate) fn socket_buffer(self) -> Option<usize> {
+        (self.limit < 512 * MIB).then(|| self.fitted(usize::MAX, 64 * KIB))
+    }
+
+    /// These windows also limit what waits in the queues to peers. The queues keep their size, because a connection whose
+    /// answers overflow is closed.
+    pub(crate) fn group(self, mut config: GroupConfig) -> GroupConfig {
+        self.fit(&mut config.append_bytes_max, 128 * KIB);
+        self.fit(&mut config.append_window, 2);
+        config
+    }
+
+    /// How much the log may grow before the state is flushed. A start reads the entries after the last flush.
+    pub(crate) fn unflushed_log(self) -> Option<u64> {
+        self.limit().map(|_| self.scale(32 * MIB))
+    }
+
+    /// The most bytes of one read of a partition.
+    pub(super) fn read(self) -> u64 {
+        self.fitted(u64::MAX, 128 * KIB)
+    }
+
+    /// The batches of producers that may be in flight under pressure.
+    pub(super) fn appends(self) -> usize {
+        self.fitted(usize::MAX, 2 * MIB)
+    }
+
+    /// The usage from which the node is under pressure. The rest is for the program's code, the kernel and work in progress.
+    pub(super) fn pressure(self) -> u64 {
+        self.limit.saturating_sub(48 * MIB + self.limit / 8)
+    }
+
+    pub(crate) fn native(self) -> QuicLimits {
+        let mut limits = QuicLimits::default();
+        self.fit(&mut limits.connections_max, 128);
+        self.fit(&mut limits.append_window_bytes, 128 * KIB);
+        self.fit(&mut limits.read_bytes_max, 128 * KIB);
+        self.fit(&mut limits.stream_window, 64 * KIB);
+        // A connection must keep room for new streams while a dozen append streams are blocked.
+        self.fit(&mut limits.connection_window, MIB);
+        self.fit(&mut limits.socket_buffer_bytes, MIB);
+        limits
+    }
+
+    pub(crate) fn mqtt(self) -> MqttLimits {
+        let mut limits = MqttLimits::default();
+        self.fit(&mut limits.output_bytes_max, 64 * KIB);
+        limits
+    }
+
+    /// The receive window of an MQTT connection over QUIC.
+    pub(crate) fn mqtt_quic_window(self) -> u32 {
+        self.fitted(512 << 10, 32 * KIB)
+    }
+
+    pub(crate) fn amqp(self) -> AmqpLimits {
+        let mut limits = AmqpLimits::default();
+        self.fit(&mut limits.output_bytes_max, 64 * KIB);
+        self.fit(&mut limits.read_bytes, 64 * KIB);
+        self.fit(&mut limits.waiting_bytes_max, 512 * KIB);
+        limits
+    }
+
+    pub(crate) fn realtime(self, mut options: RealtimeOptions) -> RealtimeOptions {
+        self.fit(&mut options.limits.publish_bytes_max, 8 * MIB);
+        options
+    }
+
+    pub(crate) fn functions(self, mut options: FunctionsOptions) -> FunctionsOptions {
+        self.fit(&mut options.http_bodies_max, 16 * MIB);
+        options
+    }
+
+    /// The memory of one function worker. If all workers together exceed the limit, the kernel kills a worker.
+    pub(crate) fn worker(self, default: u64) -> u64 {
+        default.min(self.limit - WORKER_LEAVES_BYTES.min(self.limit / 2))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetline_config::ByteSize;
+
+    use super::*;
+
+    fn sizes(mib: u64) -> Sizes {
+        Sizes::of(&NodeConfig { memory_limit: ByteSize(mib * MIB), ..NodeConfig::default() })
+    }
+
+    #[test]
+    fn defaults_stay_without_a_limit_and_with_a_large_limit() {
+        for sizes in [sizes(0), sizes(16 << 10)] {
+            let mut config = NodeConfig::default();
+            sizes.fit_options(&mut config, &Given::default());
+            assert_eq!(config, NodeConfig::default());
+            assert_eq!(sizes.native(), QuicLimits::default());
+            assert_eq!(sizes.group(GroupConfig::default()), GroupConfig::default());
+            assert_eq!(sizes.socket_buffer(), None);
+        }
+    }
+
+    #[test]
+    fn a_worker_leaves_room_for_the_node() {
+        let shares = [256, 1024, 2048, 0].map(|mib| sizes(mib).worker(2000 * MIB) / MIB);
+        assert_eq!(shares, [128, 512, 1536, 2000]);
+    }
+}

@@ -1,0 +1,73 @@
+//! Runs the real binary with the option `memory_limit`. `packaging/prove/memory.py` tests real limits under load.
+#![allow(clippy::unwrap_used)]
+
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+fn fleetline(data: &Path, arguments: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_fleetline"));
+    command.args(arguments.split(' ')).env_clear().env("FLEETLINE_CONTEXT", data.join("client"));
+    command
+}
+
+fn serve(data: &Path, limit: &str) -> Command {
+    let mut serve =
+        fleetline(data, "serve --partitions 1 --mqtt-listen off --amqp-listen off --kafka-listen off");
+    for port in ["--listen", "--peer-listen", "--ops-listen", "--https-listen"] {
+        serve.args([port, "127.0.0.1:0"]);
+    }
+    serve.arg("--data").arg(data).env("FLEETLINE_MEMORY_LIMIT", limit);
+    serve
+}
+
+fn printed(command: &mut Command) -> String {
+    String::from_utf8(command.output().unwrap().stdout).unwrap()
+}
+
+/// A process that is killed when its test ends.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        drop(self.0.kill());
+        drop(self.0.wait());
+    }
+}
+
+#[test]
+fn a_limit_that_cannot_work_is_refused_before_anything_is_written() {
+    let root = tempfile::tempdir().unwrap();
+    let data = root.path().join("data");
+    let output = serve(&data, "128 MiB").output().unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert!(error.contains("the memory limit is 128 MiB, but a node needs at least"), "{error}");
+    assert!(!output.status.success() && !data.exists());
+}
+
+#[test]
+fn sizes_follow_the_limit_unless_they_are_given() {
+    let root = tempfile::tempdir().unwrap();
+    let config =
+        printed(serve(root.path(), "384 MiB").arg("--print-config").env("FLEETLINE_LOG_CACHE", "64 MiB"));
+    for line in [r#"log_cache = "64 MiB""#, r#"log_queue = "16 MiB""#, r#"state_cache = "8 MiB""#] {
+        assert!(config.contains(line), "{line} is not in {config}");
+    }
+}
+
+#[test]
+fn a_node_with_a_tight_limit_warns_and_serves_more_than_its_windows_hold() {
+    let root = tempfile::tempdir().unwrap();
+    let data = root.path().join("data");
+    let mut node = Running(serve(&data, "192 MiB").stderr(Stdio::piped()).spawn().unwrap());
+    let mut lines = BufReader::new(node.0.stderr.take().unwrap()).lines().map_while(Result::ok);
+    let log: Vec<String> = lines.by_ref().take_while(|line| !line.contains("node is ready")).collect();
+    std::thread::spawn(move || lines.for_each(drop));
+    assert!(log.iter().any(|line| line.contains("WARN") && line.contains("limit of 192 MiB")), "{log:?}");
+    let health = printed(&mut fleetline(&data, "cluster health --json"));
+    assert!(health.contains("memory-tight"), "{health}");
+
+    let produced = fleetline(&data, "stream produce --count 20 --size 60000").output().unwrap();
+    assert!(produced.status.success(), "{produced:?}");
+    assert_eq!(printed(&mut fleetline(&data, "stream consume --json --max 20")).lines().count(), 20);
+}
