@@ -1,41 +1,121 @@
-# Nodes. One keeps one copy of everything, three keep three and go on when one is lost. More can join later, fewer need
-# `fleetline cluster drain` first.
+# docs/kubernetes.md explains these values.
+
+# The number of nodes. Three nodes keep three copies of the data, and tolerate the loss of one node. If you lower the number,
+# `helm upgrade` first moves the data off the nodes that it removes.
 nodes: 3
 
-# The secret with the cluster's key, which all nodes begin with:
+scaleDown:
+  # When the job that removes nodes runs: auto (when Helm sees that `nodes` was lowered), always (for Argo CD) or never.
+  hook: auto
+  # How long the job waits for the data to move. Give Helm a --timeout that is at least as long.
+  timeout: 1h
+  # Allow fewer nodes than the replication factor.
+  fewerReplicas: false
+
+# The secret that contains `cluster.key`. If empty, the chart uses the secret `fleetline-key` if it exists, and otherwise generates
+# a key. `helm template` and Argo CD can't keep a generated key, so create the secret yourself for them:
 #   fleetline cluster prepare > cluster.key
 #   kubectl create secret generic fleetline-key --from-file=cluster.key
-keySecret: fleetline-key
+keySecret: ""
 
-# The hub's name in connection strings, by which devices reach the service. Empty: the service's name in the cluster.
+# The host name in connection strings, by which devices reach the service. If empty, the service's name inside Kubernetes.
 hubName: ""
 
 image:
-  repository: fleetline # As `make package` makes it, in a registry of yours.
-  tag: "" # Empty: the chart's appVersion.
+  repository: fleetline # Push the image from `make package` to your own registry.
+  tag: "" # If empty, the chart's appVersion.
   pullPolicy: IfNotPresent
+imagePullSecrets: []
 
-# Options of nodes, as docs/options.md has them, like { partitions: 64, audit: required }.
+# Node options from docs/options.md, for example { partitions: 64, audit: required, proxies: [10.0.0.0/8] }.
 options: {}
 
-# Secrets in the environment, like AWS_* and AZURE_* for `objects`: names of secrets, whole.
+# Secrets whose keys become environment variables, for `$env` in the hub file, or AWS_* and AZURE_* for object stores.
 environmentFrom: []
+
+# The hub file (docs/hub-file.md), which each node applies when it starts.
+hub:
+  # The file itself, as values or as text: --set-file hub.file=hub.yaml
+  file: null
+  # Instead of `file`: your own ConfigMap with the key `hub.yaml`.
+  configMap: ""
+  # Text files beside the hub file, by their relative paths.
+  files: {}
+  # Volumes beside the hub file, by their relative paths, for example { secrets: { secret: { secretName: hub-secrets } } }.
+  mounts: {}
+
+tls:
+  # A secret with `tls.crt` and `tls.key`: the certificate that devices and services see.
+  secret: ""
+  # A ConfigMap with more CA certificates (PEM) to trust in outbound connections.
+  trustedConfigMap: ""
+
+# Encryption at rest. Each secret contains `data.key`.
+dataKey:
+  secret: ""
+  previousSecret: "" # Only while you rotate the key.
+
+backup:
+  # A cron schedule such as "0 * * * *". If empty, no backups are made.
+  schedule: ""
+  # Where backups are stored: s3://bucket/prefix or azure://container/prefix, or else your own PersistentVolumeClaim.
+  url: ""
+  claim: ""
+  # A secret with `backup.key`, which encrypts the backups.
+  keySecret: ""
+  # Secrets with the object store's credentials. The nodes don't get them.
+  environmentFrom: []
+  # How long backups are kept.
+  keep: 30d
+  # More flags for `fleetline backup create`, for example [--warn-after=3h, --rate=50MiB].
+  extraArgs: []
+
+# Stops all nodes and scheduled backups, and keeps the volumes and services.
+stopped: false
+
+# Restores a backup from the location in `backup` into the volume of pod 0. The nodes stay stopped until you disable it.
+restore:
+  enabled: false
+  # More flags for `fleetline restore`, for example ["--at=2027-03-01T11:58:00Z"].
+  extraArgs: []
+
+# Runs `fleetline recover` on the only surviving volume. The nodes stay stopped until you disable it.
+recover:
+  enabled: false
+  pod: 0
 
 service:
   type: LoadBalancer
   annotations: {}
   # With kafka: null, the service has no Kafka port, and Kafka clients inside Kubernetes connect to the pods.
+  # If your load balancer can mix TCP and UDP, you can add mqttQuic: 8883, and clients: 4433 for the CLI and the Rust client.
   ports: { mqtt: 8883, https: 443, amqp: 5671, kafka: 9093 }
 
 storage:
   size: 20Gi
-  className: "" # Empty: the cluster's default. Local disks are quickest: each write waits for a sync.
+  className: "" # If empty, the default class. Local disks are fastest, because each write waits for a sync.
 
 resources:
   requests: { cpu: 500m, memory: 1Gi }
+# For the jobs that scale down and back up. Restore and recovery jobs use `resources`.
+# Without a CPU request, a job gets almost no CPU time on a busy machine, and its connections time out.
+jobResources:
+  requests: { cpu: 100m, memory: 128Mi }
 
-# Replicas are spread over the values of this label of the machines, as Kubernetes can.
+# How long a restarted pod must be ready before the next pod is stopped.
+minReadySeconds: 10
+# How long a pod keeps serving after it has left the service, so that load balancers can follow. Needs Kubernetes 1.30.
+preStopSeconds: 5
+
+# Kubernetes spreads the pods over the values of this node label, where it can.
 spreadOver: kubernetes.io/hostname
 
+# These apply to the nodes and to all jobs.
 nodeSelector: {}
 tolerations: []
+serviceAccountName: ""
+podLabels: {}
+podAnnotations: {}
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []

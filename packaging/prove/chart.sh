@@ -1,26 +1,30 @@
 #!/usr/bin/env bash
-# Renders the chart with its defaults and with values as people set them, and looks whether each option that it sets exists.
-# Says so and does nothing where helm isn't installed.
+# Runs the tests of the Helm chart, which need no Kubernetes: chart.sh [BINARY [TEST...]]
+#
+# Helm is the installed one, or else comes from conda-forge, because Debian has none. Without it the tests are reported as skipped.
 set -euo pipefail
-cd "$(dirname "$0")/../.."
-if ! command -v helm >/dev/null; then echo "helm isn't installed: the chart isn't rendered"; exit 0; fi
-stop() { echo "prove: $1" >&2; exit 1; }
+root=$(realpath "$(dirname "$0")/../..")
+binary=$(realpath "${1:-${CARGO_TARGET_DIR:-$root/target}/debug/fleetline}")
+tools=$root/target/chart
+cd "$root"
 
-helm lint --quiet --strict packaging/chart
-for values in nodes=1 nodes=3 nodes=5,hubName=hub.example,options.audit=required,storage.className=local,service.type=ClusterIP; do
-  text=$(helm template fleet packaging/chart --namespace iot --set "$values")
-  names=$(grep -o 'FLEETLINE_[A-Z_]*' <<<"$text" | sort --unique)
-  for name in $names; do
-    option=${name#FLEETLINE_}
-    grep -q "^| \`${option,,}\` |" docs/options.md || stop "the chart sets $name, which is no option"
-  done
-  seeds=$(sed -n 's/.*FLEETLINE_SEEDS, value: "\(.*\)".*/\1/p' <<<"$text" | tr , '\n' | wc -l)
-  echo "$values: $(grep -c '^kind:' <<<"$text") objects, $seeds seeds, $(wc -w <<<"$names") options"
-done
+# record STATUS [REASON]: prints the outcome, and adds it to the summary of `make test`.
+record() {
+  echo "$1: the Helm chart${2:+ ($2)}"
+  printf '%s\tthe Helm chart\t%s\n' "$1" "${2:-}" >>"${TEST_RESULTS:-/dev/null}"
+}
+trap 'record failed "exit code $?"' ERR
 
-text=$(helm template fleet packaging/chart --set hubName=hub.example,service.ports.kafka=19093)
-for wanted in 'port: 19093, targetPort: kafka' 'KAFKA_SINGLE_ADDRESS, value: "true"' 'KAFKA_ADVERTISE, value: "hub.example:19093"'; do
-  grep -qF "$wanted" <<<"$text" || stop "the chart lacks $wanted"
-done
-text=$(helm template fleet packaging/chart --set service.ports.kafka=null)
-if grep -E 'targetPort: kafka|FLEETLINE_KAFKA' <<<"$text"; then stop "the Kafka port can't be turned off"; fi
+if ! command -v helm >/dev/null; then
+  if ! reason=$(jepsen/interop/conda-forge.sh "$tools/helm" kubernetes-helm=3.19); then
+    record skipped "helm is not installed, and $reason"
+    exit 0
+  fi
+  PATH=$tools/helm/bin:$PATH
+fi
+if ! "$tools/venv/bin/python" -c 'import yaml' 2>/dev/null; then
+  python3 -m venv --clear "$tools/venv"
+  "$tools/venv/bin/pip" install --quiet --disable-pip-version-check PyYAML==6.0.3
+fi
+FLEETLINE_BIN=$binary timeout --foreground --kill-after 10 1800 "$tools/venv/bin/python" -B packaging/prove/chart_tests.py "${@:2}"
+record passed

@@ -1,77 +1,55 @@
 {{- $name := include "fleetline.name" . -}}
-{{- $hubName := .Values.hubName | default (printf "%s.%s.svc" $name .Release.Namespace) -}}
+{{- $hub := .Values.hub | default dict -}}
+{{- $hasHubFile := or $hub.file $hub.configMap -}}
+{{- $preStop := int (dig "preStopSeconds" 5 .Values.AsMap) -}}
+{{- $annotations := dict "prometheus.io/scrape" "true" "prometheus.io/port" "4480" -}}
+{{- if or $hub.file $hub.files -}}
+{{- $_ := set $annotations "checksum/hub" (list $hub.file $hub.files | toJson | sha256sum) -}}
+{{- end -}}
+# Kubernetes refuses changes to serviceName, podManagementPolicy, selector and volumeClaimTemplates.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {{- include "fleetline.labels" . | nindent 4 }}
+  annotations:
+    # The size of the cluster, which `replicas` doesn't show while the nodes are stopped.
+    fleetline/nodes: {{ int .Values.nodes | default (include "fleetline.installedNodes" .) | quote }}
 spec:
   serviceName: {{ $name }}-nodes
-  replicas: {{ .Values.nodes }}
-  # All together: the cluster is begun when all seeds are there. Updates still take one after the other.
+  replicas: {{ if include "fleetline.isStopped" . }}0{{ else }}{{ int .Values.nodes }}{{ end }}
+  # A new cluster needs all seeds at once. Updates still restart one pod at a time.
   podManagementPolicy: Parallel
+  minReadySeconds: {{ int (dig "minReadySeconds" 10 .Values.AsMap) }}
   selector:
     matchLabels: {{- include "fleetline.chosen" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "fleetline.labels" . | nindent 8 }}
-      annotations:
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "4480"
+      labels: {{- merge (include "fleetline.labels" . | fromYaml) (.Values.podLabels | default dict) | toYaml | nindent 8 }}
+      annotations: {{- mergeOverwrite $annotations (.Values.podAnnotations | default dict) | toYaml | nindent 8 }}
     spec:
-      # stop_spread and half a minute.
-      terminationGracePeriodSeconds: 45
-      securityContext:
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        # Port 443 without being root.
-        sysctls: [{ name: net.ipv4.ip_unprivileged_port_start, value: "0" }]
+      {{- include "fleetline.pod" . | nindent 6 }}
+      # The wait before the stop, stop_spread, and half a minute to flush the state.
+      terminationGracePeriodSeconds: {{ add $preStop 45 }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: {{ .Values.spreadOver }}
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {{- include "fleetline.chosen" . | nindent 14 }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
       containers:
         - name: fleetline
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
+          {{- include "fleetline.container" (list . .Values.environmentFrom) | nindent 10 }}
           env:
             - name: POD
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
-            - { name: FLEETLINE_ADVERTISE, value: "$(POD).{{ $name }}-nodes.{{ .Release.Namespace }}.svc" }
-            - { name: FLEETLINE_HUB_NAME, value: {{ $hubName | quote }} }
-            - { name: FLEETLINE_SEEDS, value: {{ include "fleetline.seeds" . | quote }} }
-            - { name: FLEETLINE_CLUSTER_KEY, value: /run/secrets/fleetline/cluster.key }
-            # The machine's own agents: probes and metrics come from outside of the pod here.
-            - { name: FLEETLINE_OPS_LISTEN, value: "0.0.0.0:4480" }
-            {{- $options := .Values.options | default dict }}
-            {{- if and .Values.service.ports.kafka (not (hasKey $options "kafka_single_address")) (not (hasKey $options "kafka_advertise")) }}
-            # Kafka clients outside Kubernetes can't reach the pods, so they must see the service as the only broker.
-            - { name: FLEETLINE_KAFKA_SINGLE_ADDRESS, value: "true" }
-            - { name: FLEETLINE_KAFKA_ADVERTISE, value: "{{ $hubName }}:{{ .Values.service.ports.kafka }}" }
+            # A removed node idles in its pod. In a later pod it joins as a new node.
+            - name: FLEETLINE_INSTANCE_ID
+              valueFrom: { fieldRef: { fieldPath: metadata.uid } }
+            {{- include "fleetline.nodeEnv" . | nindent 12 }}
+            {{- if $hasHubFile }}
+            - { name: FLEETLINE_APPLY, value: /etc/fleetline/hub/hub.yaml }
             {{- end }}
-            {{- range $option, $value := .Values.options }}
-            - { name: FLEETLINE_{{ $option | upper }}, value: {{ $value | quote }} }
-            {{- end }}
-          {{- with .Values.environmentFrom }}
-          envFrom:
-            {{- range . }}
-            - secretRef: { name: {{ . }} }
-            {{- end }}
-          {{- end }}
           ports:
             - { name: mqtt, containerPort: 8883 }
             - { name: https, containerPort: 443 }
@@ -80,31 +58,35 @@ spec:
             - { name: clients, containerPort: 4433, protocol: UDP }
             - { name: peers, containerPort: 4434 }
             - { name: ops, containerPort: 4480 }
-          # Updates go on to the next node when this one's replicas have caught up.
+          # An update continues with the next pod once this node's replicas have caught up.
           readinessProbe:
             httpGet: { path: /readyz, port: ops }
             periodSeconds: 2
+            timeoutSeconds: 2
             failureThreshold: 2
+          {{- if and $preStop (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) }}
+          lifecycle:
+            preStop: { sleep: { seconds: {{ $preStop }} } }
+          {{- end }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
-            - { name: data, mountPath: /var/lib/fleetline }
-            - { name: key, mountPath: /run/secrets/fleetline, readOnly: true }
-            - { name: tmp, mountPath: /tmp }
+            {{- include "fleetline.nodeMounts" . | nindent 12 }}
+            {{- if $hasHubFile }}
+            - { name: hub, mountPath: /etc/fleetline/hub, readOnly: true }
+            {{- end }}
+            {{- range $path, $_ := $hub.mounts }}
+            - { name: {{ include "fleetline.hubEntry" $path }}, mountPath: {{ print "/etc/fleetline/hub/" $path | quote }}, readOnly: true }
+            {{- end }}
       volumes:
-        - name: key
-          secret: { secretName: {{ .Values.keySecret }}, defaultMode: 0440 }
-        - name: tmp
-          emptyDir: {}
+        {{- include "fleetline.nodeVolumes" . | nindent 8 }}
+        {{- if $hasHubFile }}
+        {{- include "fleetline.hubVolumes" . | nindent 8 }}
+        {{- end }}
   volumeClaimTemplates:
     - metadata: { name: data }
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.className }}
-        storageClassName: {{ . }}
-        {{- end }}
-        resources: { requests: { storage: {{ .Values.storage.size }} } }
+      spec: {{- include "fleetline.claim" . | nindent 8 }}
 ---
-# Machines are emptied one after the other.
+# Draining Kubernetes nodes evicts one pod at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -10,8 +10,8 @@ metadata:
   {{- end }}
 spec:
   type: {{ .Values.service.type }}
-  # Address rules and bounds see the callers.
   {{- if ne .Values.service.type "ClusterIP" }}
+  # Preserves client addresses for IP rules and connection limits.
   externalTrafficPolicy: Local
   {{- end }}
   selector: {{- include "fleetline.chosen" . | nindent 4 }}
@@ -21,6 +21,12 @@ spec:
     - { name: amqp, port: {{ .Values.service.ports.amqp }}, targetPort: amqp }
     {{- with .Values.service.ports.kafka }}
     - { name: kafka, port: {{ . }}, targetPort: kafka }
+    {{- end }}
+    {{- with .Values.service.ports.mqttQuic }}
+    - { name: mqtt-quic, port: {{ . }}, targetPort: 8883, protocol: UDP }
+    {{- end }}
+    {{- with .Values.service.ports.clients }}
+    - { name: clients, port: {{ . }}, targetPort: clients, protocol: UDP }
     {{- end }}
 ---
 # Nodes among themselves: they find each other before any of them is ready.

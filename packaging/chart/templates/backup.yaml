@@ -1,0 +1,31 @@
+{{- $backup := .Values.backup | default dict -}}
+{{- if $backup.schedule -}}
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: {{ include "fleetline.jobName" (list . "backup") }}
+  labels: {{- include "fleetline.jobLabels" . | nindent 4 }}
+spec:
+  schedule: {{ quote $backup.schedule }}
+  suspend: {{ include "fleetline.isStopped" . | default false }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: 2
+      template:
+        metadata: {{- include "fleetline.jobPodMetadata" . | nindent 10 }}
+        spec:
+          {{- include "fleetline.pod" . | nindent 10 }}
+          restartPolicy: Never
+          # Old backups are pruned only after the new backup has succeeded.
+          initContainers:
+            {{- include "fleetline.contextContainer" . | nindent 12 }}
+            - name: create
+              args: {{ concat (list "backup" "create") (include "fleetline.backupArgs" . | fromJsonArray) ($backup.extraArgs | default list) | toJson }}
+              {{- include "fleetline.backupContainer" . | nindent 14 }}
+          containers:
+            - name: prune
+              args: [backup, prune, {{ include "fleetline.backupPlace" . | quote }}, "--keep={{ $backup.keep | default "30d" }}"]
+              {{- include "fleetline.backupContainer" . | nindent 14 }}
+          volumes: {{- print (include "fleetline.volumes" .) (include "fleetline.backupVolumes" .) | nindent 12 }}
+{{- end }}

@@ -1,0 +1,323 @@
+"""Tests of the Helm chart that need no Kubernetes. chart.sh runs them, and kubernetes.py uses a real cluster."""
+
+import base64
+import json
+import os
+import shutil
+import socket
+import subprocess
+import tempfile
+import tomllib
+import unittest
+from pathlib import Path
+
+import yaml
+from chart_kit import (
+    CHART,
+    Object,
+    Refused,
+    containers,
+    existing,
+    helm,
+    main_container,
+    notes,
+    of_kind,
+    one,
+    pod,
+    render,
+    variables,
+    volume_at,
+)
+
+OLD_VALUES = Path(__file__).with_name("chart-values-0.2.0.yaml")
+KEY = existing("Secret", "hub-fleetline-cluster-key")
+BACKUP = {"backup": {"schedule": "@daily", "claim": "backups", "keySecret": "backup-key"}}
+RESTORE = {**BACKUP, "restore": {"enabled": True}}
+MOUNTS = {
+    "tls": {"secret": "public", "trustedConfigMap": "company"},
+    "dataKey": {"secret": "new", "previousSecret": "old"},
+    "extraVolumes": [{"name": "share", "persistentVolumeClaim": {"claimName": "files"}}],
+    "extraVolumeMounts": [{"name": "share", "mountPath": "/files"}],
+}
+
+
+def cluster(replicas: int, claims: tuple[int, ...] = ()) -> list[Object]:
+    volumes = [existing("PersistentVolumeClaim", f"data-hub-fleetline-{number}") for number in claims]
+    return [KEY, existing("StatefulSet", "hub-fleetline", spec={"replicas": replicas}), *volumes]
+
+
+def key_secret(objects: list[Object]) -> str:
+    return volume_at(pod(objects), variables(pod(objects))["FLEETLINE_CLUSTER_KEY"])["secret"]["secretName"]
+
+
+def hook_events(objects: list[Object]) -> str:
+    return one(objects, "Job")["metadata"]["annotations"]["helm.sh/hook"]
+
+
+class Values(unittest.TestCase):
+    def test_lint(self) -> None:
+        helm(["lint", "--strict", str(CHART)], {**RESTORE, **MOUNTS}, [])
+
+    def test_schema_and_manual_have_every_value(self) -> None:
+        schema = json.loads((CHART / "values.schema.json").read_text())["properties"]
+        manual = (CHART / "../../docs/kubernetes.md").read_text()
+        values = yaml.safe_load((CHART / "values.yaml").read_text())
+        self.assertEqual(set(values), set(schema))
+        for name, rule in schema.items():
+            for path in [f"{name}.{field}" for field in rule.get("properties", {})] or [name]:
+                self.assertTrue(f"`{path}`" in manual, path)
+
+    def test_mistakes_are_named(self) -> None:
+        for values, message in [
+            ({"nodes": "three"}, "nodes"),
+            ({"backup": {"shedule": "@daily"}}, "shedule"),
+            ({"backup": {"url": "/tmp/lost-with-the-pod"}}, "url"),
+            ({"backup": {"schedule": "@daily"}}, "backup.url or backup.claim"),
+            ({"hub": {"file": "{}", "configMap": "hub"}}, "not both"),
+            ({"hub": {"files": {"a": ""}}}, "need a hub file"),
+        ]:
+            self.assertRaisesRegex(Refused, message, render, values)
+
+    def test_options_are_written_as_nodes_read_them(self) -> None:
+        options = {"connections_per_address": 1_000_000, "proxies": ["a", "b"], "ops_exposed": False, "zone": None}
+        found = variables(pod(render({"options": options})))
+        texts = [found.get(f"FLEETLINE_{name.upper()}") for name in options]
+        self.assertEqual(texts, ["1000000", "a,b", "false", None])
+
+    def test_ports(self) -> None:
+        objects = render({"hubName": "hub.example", "service": {"ports": {"kafka": 19093, "mqttQuic": 8883}}})
+        ports = of_kind(objects, "Service")[0]["spec"]["ports"]
+        self.assertIn({"name": "kafka", "port": 19093, "targetPort": "kafka"}, ports)
+        self.assertIn({"name": "mqtt-quic", "port": 8883, "targetPort": 8883, "protocol": "UDP"}, ports)
+        found = variables(pod(objects))
+        self.assertEqual(found["FLEETLINE_KAFKA_ADVERTISE"], "hub.example:19093")
+        self.assertEqual(found["FLEETLINE_KAFKA_SINGLE_ADDRESS"], "true")
+        self.assertEqual(found["FLEETLINE_PUBLIC_PORTS"], "kafka=19093")
+        without = json.dumps(render({"service": {"ports": {"kafka": None}}}))
+        self.assertNotRegex(without, 'FLEETLINE_KAFKA|"targetPort": "kafka"')
+
+    def test_certificates_and_keys_reach_nodes_and_the_restore(self) -> None:
+        objects = render({**RESTORE, **MOUNTS})
+        for template in pod(objects), pod(objects, "Job"):
+            found = variables(template)
+            for option, secret in [("FRONT_KEY", "public"), ("DATA_KEY", "new"), ("DATA_KEY_BEFORE", "old")]:
+                volume = volume_at(template, found[f"FLEETLINE_{option}"].removeprefix("file:"))
+                self.assertEqual(volume["secret"], {"secretName": secret, "defaultMode": 0o440})
+            self.assertEqual(volume_at(template, found["FLEETLINE_CLIENT_FOLDER"])["emptyDir"]["medium"], "Memory")
+            self.assertEqual(volume_at(template, found["SSL_CERT_DIR"])["configMap"]["name"], "company")
+            self.assertEqual(volume_at(template, "/files")["name"], "share")
+
+    def test_hub_file_with_secrets_and_apps(self) -> None:
+        file = {"devices": {"a": {"tags": {"count": 1_000_000}}}}
+        hub = {"file": file, "files": {"apps/a/host.json": "{}"}, "mounts": {"keys": {"secret": {"secretName": "k"}}}}
+        objects = render({"hub": hub})
+        path = Path(variables(pod(objects))["FLEETLINE_APPLY"])
+        items = volume_at(pod(objects), str(path))["projected"]["sources"][0]["secret"]["items"]
+        files = {item["path"]: base64.b64decode(one(objects, "Secret")["data"][item["key"]]) for item in items}
+        self.assertEqual(json.loads(files[path.name], parse_float=str), file)
+        self.assertEqual(files["apps/a/host.json"], b"{}")
+        self.assertEqual(volume_at(pod(objects), f"{path.parent}/keys/owner")["secret"]["secretName"], "k")
+        changed = render({"hub": {**hub, "files": {"apps/a/host.json": "{ }"}}})
+        self.assertNotEqual(pod(changed), pod(objects), "a changed app must restart the pods")
+
+
+class Upgrades(unittest.TestCase):
+    def test_reused_values_of_0_2_0_get_the_current_defaults(self) -> None:
+        with tempfile.TemporaryDirectory() as directory:
+            chart = Path(shutil.copytree(CHART, f"{directory}/chart"))
+            shutil.copy(OLD_VALUES, chart / "values.yaml")
+            old = {"keySecret": "fleetline-key", "service": {"ports": {"kafka": None}}}
+            for values in {}, BACKUP:
+                self.assertEqual(render(values, cluster(5), chart), render({**old, **values}, cluster(5)))
+            for values in RESTORE, {"recover": {"enabled": True}}:
+                self.assertEqual(pod(render(values, chart=chart), "Job"), pod(render({**old, **values}), "Job"))
+
+    def test_immutable_fields_are_those_of_0_2_0(self) -> None:
+        spec = one(render({**MOUNTS, "podLabels": {"team": "iot"}}), "StatefulSet")["spec"]
+        for mutable in "replicas", "template", "minReadySeconds":
+            del spec[mutable]
+        claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "20Gi"}}}
+        self.assertEqual(spec, {
+            "serviceName": "hub-fleetline-nodes",
+            "podManagementPolicy": "Parallel",
+            "selector": {"matchLabels": {"app.kubernetes.io/name": "fleetline", "app.kubernetes.io/instance": "hub"}},
+            "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": claim}],
+        })
+
+    def test_restarts_wait_before_and_after_each_pod(self) -> None:
+        objects = render({})
+        self.assertEqual(one(objects, "StatefulSet")["spec"]["minReadySeconds"], 10)
+        self.assertEqual(main_container(pod(objects))["lifecycle"], {"preStop": {"sleep": {"seconds": 5}}})
+        for without in render({}, kubernetes="1.29.0"), render({"preStopSeconds": 0}):
+            self.assertNotIn("lifecycle", main_container(pod(without)))
+
+
+class ClusterKey(unittest.TestCase):
+    def test_a_key_is_generated_once(self) -> None:
+        objects = render({}, [])
+        secret = one(objects, "Secret")
+        self.assertEqual(key_secret(objects), secret["metadata"]["name"])
+        self.assertIn("pre-install", secret["metadata"]["annotations"]["helm.sh/hook"])
+        again = render({}, [secret, existing("Secret", "fleetline-key")])
+        self.assertEqual((key_secret(again), of_kind(again, "Secret")), (key_secret(objects), []))
+
+    def test_the_users_key_is_never_replaced(self) -> None:
+        for objects, name in [
+            (render({}), "fleetline-key"),
+            (render({}, [existing("Secret", "fleetline-key")]), "fleetline-key"),
+            (render({"keySecret": "mine"}, []), "mine"),
+        ]:
+            self.assertEqual((key_secret(objects), of_kind(objects, "Secret")), (name, []))
+
+    def test_existing_data_gets_no_new_key(self) -> None:
+        for values, installed in ({}, [existing("PersistentVolumeClaim", "data-hub-fleetline-1")]), (RESTORE, []):
+            self.assertRaisesRegex(Refused, "would not match", render, values, installed)
+
+    def test_notes(self) -> None:
+        text = notes({})
+        self.assertIn("exec hub-fleetline-0 -- fleetline ca-certificate", text)
+        self.assertNotIn("WARNING", text)
+        self.assertIn("The secret mine doesn't exist", notes({"keySecret": "mine"}))
+
+
+class Scaling(unittest.TestCase):
+    def test_nodes_are_removed_before_their_pods(self) -> None:
+        objects = render({"nodes": 4}, cluster(5))
+        self.assertEqual(hook_events(objects), "pre-upgrade,pre-rollback")
+        host = variables(pod(objects))["FLEETLINE_ADVERTISE"]
+        kept = ",".join(host.replace("$(POD)", f"hub-fleetline-{number}") for number in range(4))
+        self.assertIn(f"--keep={kept}", main_container(pod(objects, "Job"))["args"])
+
+    def test_other_upgrades_need_no_working_cluster(self) -> None:
+        same, grown = render({}, cluster(3)), render({"nodes": 5}, cluster(3))
+        self.assertEqual([hook_events(same), hook_events(grown)], ["pre-rollback"] * 2)
+        self.assertEqual(pod(same), pod(grown), "scaling must not restart pods")
+
+    def test_a_removed_node_can_tell_a_new_pod_from_a_restart(self) -> None:
+        variable = {"name": "FLEETLINE_INSTANCE_ID", "valueFrom": {"fieldRef": {"fieldPath": "metadata.uid"}}}
+        self.assertIn(variable, main_container(pod(render({})))["env"])
+
+    def test_jobs_get_cpu_time_on_a_busy_machine(self) -> None:
+        objects = render(BACKUP, cluster(5))
+        for container in containers(pod(objects, "Job")) + containers(pod(objects, "CronJob")):
+            self.assertIn("cpu", container["resources"]["requests"])
+
+    def test_hook_modes(self) -> None:
+        self.assertEqual(of_kind(render({}), "Job"), [])
+        self.assertEqual(hook_events(render({"scaleDown": {"hook": "always"}})), "pre-upgrade")
+        self.assertEqual(of_kind(render({"scaleDown": {"hook": "never"}}, cluster(5)), "Job"), [])
+
+    def test_a_stopped_cluster_keeps_its_size(self) -> None:
+        for values in {"nodes": 5, "stopped": True}, {"nodes": 0}:
+            stopped = render(values, cluster(5))
+            self.assertEqual((one(stopped, "StatefulSet")["spec"]["replicas"], of_kind(stopped, "Job")), (0, []))
+            self.assertRaisesRegex(Refused, "nodes=5 first", render, {}, [KEY, *stopped])
+
+
+class Backups(unittest.TestCase):
+    def test_the_restore_reads_what_the_schedule_writes(self) -> None:
+        objects = render(RESTORE, cluster(0))
+        place, key = containers(pod(objects, "CronJob"))[1]["args"][2:]
+        self.assertEqual(main_container(pod(objects, "Job"))["args"], ["restore", place, key])
+        for template in pod(objects, "CronJob"), pod(objects, "Job"):
+            self.assertEqual(volume_at(template, place)["persistentVolumeClaim"]["claimName"], "backups")
+            self.assertEqual(volume_at(template, key.removeprefix("--key="))["secret"]["secretName"], "backup-key")
+            selector = of_kind(objects, "Service")[0]["spec"]["selector"]
+            self.assertFalse(selector.items() <= template["metadata"]["labels"].items())
+        claim = one(objects, "PersistentVolumeClaim")["metadata"]
+        self.assertEqual(claim["name"], "data-hub-fleetline-0")
+        self.assertEqual(claim["annotations"]["helm.sh/resource-policy"], "keep")
+        self.assertEqual(one(objects, "StatefulSet")["spec"]["replicas"], 0)
+        self.assertIs(one(objects, "CronJob")["spec"]["suspend"], True)
+
+    def test_only_jobs_get_the_object_stores_credentials(self) -> None:
+        objects = render({"backup": {"schedule": "@daily", "url": "s3://b/hub", "environmentFrom": ["s3"]}})
+        self.assertIs(one(objects, "CronJob")["spec"]["suspend"], False)
+        for container in containers(pod(objects, "CronJob"))[1:]:
+            self.assertEqual(container["args"][2], "s3://b/hub")
+            self.assertEqual(container["envFrom"], [{"secretRef": {"name": "s3"}}])
+        self.assertNotIn("envFrom", main_container(pod(objects)))
+
+    def test_unsafe_restores_and_recoveries_are_refused(self) -> None:
+        self.assertRaisesRegex(Refused, "stopped=true", render, RESTORE, cluster(3))
+        self.assertRaisesRegex(Refused, "exist: data-hub-fleetline-4", render, RESTORE, cluster(0, (0, 4)))
+        self.assertRaisesRegex(Refused, "recover.pod", render, {"recover": {"enabled": True}}, cluster(0, (2,)))
+
+    def test_nodes_start_only_after_a_successful_restore(self) -> None:
+        job = one(render(RESTORE), "Job")
+        self.assertRaisesRegex(Refused, "not succeeded", render, {}, [*cluster(0), {**job, "status": {"failed": 1}}])
+        started = render({}, [*cluster(0), {**job, "status": {"succeeded": 1}}])
+        self.assertEqual(one(started, "StatefulSet")["spec"]["replicas"], 3)
+
+    def test_recovery_uses_the_surviving_volume(self) -> None:
+        job = pod(render({"recover": {"enabled": True, "pod": 2}}, cluster(0, (2,))), "Job")
+        self.assertEqual(variables(job)["POD"], "hub-fleetline-2")
+        volume = volume_at(job, "/var/lib/fleetline")
+        self.assertEqual(volume["persistentVolumeClaim"]["claimName"], "data-hub-fleetline-2")
+
+    def test_long_release_names(self) -> None:
+        objects = render(RESTORE, release="r" * 53)
+        for kind, limit in ("CronJob", 52), ("Job", 63):
+            self.assertLessEqual(len(one(objects, kind)["metadata"]["name"]), limit)
+
+
+class RealBinary(unittest.TestCase):
+    """The binary must accept what the chart renders."""
+
+    def setUp(self) -> None:
+        self.binary = os.environ["FLEETLINE_BIN"]
+        self.directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+
+    def fleetline(self, arguments: list[str], env: dict[str, str]) -> str:
+        done = subprocess.run([self.binary, *arguments], env=env, cwd=self.directory, capture_output=True, text=True)
+        self.assertEqual(done.returncode, 0, f"{arguments}: {done.stderr}")
+        return done.stdout
+
+    def test_every_variable_is_an_option(self) -> None:
+        found = variables(pod(render({**MOUNTS, "hub": {"configMap": "hub"}, "service": {"ports": {"https": 8443}}})))
+        env = {name: value.replace("$(POD)", "hub-0") for name, value in found.items() if name.startswith("FLEETLINE_")}
+        config = tomllib.loads(self.fleetline(["serve", "--print-config"], env))
+        self.assertLessEqual({name.removeprefix("FLEETLINE_").lower() for name in env}, set(config))
+        self.assertIs(config["ops_exposed"], True, "a default installation would log a warning")
+
+    def start_node(self, env: dict[str, str]) -> None:
+        flags = [f"--{name}-listen=off" for name in ("mqtt", "https", "amqp", "kafka")]
+        flags += [f"--listen={env['FLEETLINE_SEEDS']}", "--peer-listen=127.0.0.1:0", "--ops-listen=127.0.0.1:0"]
+        log = self.directory / "node.log"
+        with log.open("w") as output:
+            command = [self.binary, "serve", "--data=node", "--partitions=1", *flags]
+            node = subprocess.Popen(command, env=env, cwd=self.directory, stdout=output, stderr=output)
+        self.addCleanup(node.wait)
+        self.addCleanup(node.kill)
+        while "node is ready" not in log.read_text():
+            with self.assertRaises(subprocess.TimeoutExpired, msg=log.read_text()):
+                node.wait(0.1)
+
+    def test_a_node_and_all_jobs_work_with_a_generated_key(self) -> None:
+        objects = render({**BACKUP, "nodes": 1, "scaleDown": {"fewerReplicas": True}}, [])
+        cluster_key = base64.b64decode(one(objects, "Secret")["data"]["cluster.key"])
+        for name, content in ("cluster.key", cluster_key), ("backup.key", base64.b64encode(os.urandom(32))):
+            (self.directory / name).write_bytes(content)
+            (self.directory / name).chmod(0o440)
+        with socket.socket(type=socket.SOCK_DGRAM) as probe:
+            probe.bind(("127.0.0.1", 0))
+            seed = f"127.0.0.1:{probe.getsockname()[1]}"
+        env = {"FLEETLINE_SEEDS": seed, "FLEETLINE_CLUSTER_KEY": "cluster.key"}
+        self.start_node(env)
+
+        def local(argument: str) -> str:
+            for mount in "/run/secrets/backup-key/", "/backups/", "/tmp/":
+                argument = argument.replace(mount, "")
+            return argument.replace("hub-fleetline-0.hub-fleetline-nodes.iot.svc", "127.0.0.1")
+
+        context = local(variables(pod(objects, "Job"))["FLEETLINE_CONTEXT"])
+        env |= {"FLEETLINE_CONTEXT": context, "FLEETLINE_DATA": "restored"}
+        for job in pod(objects, "Job"), pod(objects, "CronJob"), pod(render(RESTORE), "Job"):
+            for container in containers(job):
+                self.fleetline([local(argument) for argument in container["args"]], env)
+        restored = json.loads((self.directory / "restored/node.json").read_text())
+        self.assertRegex(restored["cluster"], "^fleetline-[0-9a-f]{16}$")
+
+
+if __name__ == "__main__":
+    unittest.main()
