@@ -6,13 +6,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
-/// How long a job should compute before it yields.
-const TIME_SLICE: Duration = Duration::from_millis(10);
+use super::slice::Slice;
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -53,19 +51,6 @@ impl Queue {
     }
 }
 
-/// The time that a job has used.
-pub(super) struct Slice(Option<Instant>);
-
-impl Slice {
-    pub(super) fn elapsed(&self) -> Duration {
-        self.0.map_or(Duration::ZERO, |began| began.elapsed())
-    }
-
-    pub(super) fn is_over(&self) -> bool {
-        self.elapsed() >= TIME_SLICE
-    }
-}
-
 impl Compute {
     /// With 0 `threads`, uses a quarter of the cores.
     pub(super) fn new(threads: usize) -> Compute {
@@ -82,7 +67,7 @@ impl Compute {
 
     /// Starts to measure a job's time.
     pub(super) fn slice(&self) -> Slice {
-        Slice((self.threads > 0).then(Instant::now))
+        if self.threads > 0 { Slice::start() } else { Slice::UNTIMED }
     }
 
     /// Runs a job for a workflow. A panic of the job continues in the caller.

@@ -220,7 +220,7 @@ pub(super) async fn take_first_turns<T: Send + 'static>(
 ) -> Vec<(T, FirstTurns)> {
     let (shared, mut admissions) = (partition.clone(), std::mem::take(queue));
     let job = move || {
-        let slice = shared.resources.compute.slice();
+        let mut slice = shared.resources.compute.slice();
         let mut taken = Vec::new();
         while let Some((event, admission)) = admissions.pop_front() {
             taken.push((event, admission.take_turns(&shared)));
