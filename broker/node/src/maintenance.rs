@@ -1,5 +1,6 @@
 //! Periodic background tasks of a node.
 
+pub(crate) mod log_cache;
 pub(crate) mod retained_messages;
 pub(crate) mod retention;
 pub(crate) mod supervisor;

@@ -204,6 +204,13 @@ impl SegLog {
             .unwrap_or(false)
     }
 
+    /// Removes a group's entries up to `upto` from the cache. Entries that aren't on the disk yet stay.
+    pub fn evict(&self, group: GroupId, upto: LogIndex) {
+        if let Some(cell) = self.core.find(group) {
+            cell.state.lock().evict(upto.0, &self.core.cache_bytes);
+        }
+    }
+
     fn with_cell<T>(&self, group: GroupId, ask: impl FnOnce(&CellState) -> T) -> Option<T> {
         self.core.find(group).map(|cell| ask(&cell.state.lock()))
     }

@@ -505,3 +505,20 @@ fn a_panicking_completion_fails_the_rest() {
         }
     }
 }
+
+#[test]
+fn eviction_keeps_unwritten_entries_and_leaves_all_readable() {
+    let (log, _) = open(&MemDisk::new(), LogOptions { cache_bytes: 1 << 20, ..options("/log", 1 << 20) });
+    let entries: Vec<_> = (0..4).map(|index| entry_sized(1, index, 100)).collect();
+    append_all(&*log, G, &entries[..3]);
+    settle(&log);
+    append_all(&*log, G, &entries[3..]);
+    let cached = || [0, 1, 2, 3].map(|index| log.is_in_memory(G, LogIndex(index)));
+    log.evict(G, LogIndex(1));
+    assert_eq!(cached(), [false, false, true, true]);
+    log.evict(G, LogIndex(3));
+    assert_eq!(cached(), [false, false, false, true]);
+    for entry in entries {
+        assert_eq!(log.read(G, entry.id.index..entry.id.index.next(), u64::MAX).unwrap(), [entry]);
+    }
+}

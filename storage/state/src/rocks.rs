@@ -111,7 +111,7 @@ impl RocksState {
         std::fs::create_dir_all(dir).map_err(|error| {
             StateError::Store(format!("directory {} can't be created: {error}", dir.display()))
         })?;
-        let family = family_options(options);
+        let family = family_options(options).map_err(store)?;
         let families = FAMILIES.map(|name| ColumnFamilyDescriptor::new(name, family.clone()));
         let db = DB::open_cf_descriptors(&database_options(options), dir, families).map_err(|error| {
             if is_lock_error(&error) { StateError::InUse(dir.display().to_string()) } else { store(error) }
@@ -379,7 +379,7 @@ fn database_options(options: &RocksOptions) -> Options {
     database
 }
 
-fn family_options(options: &RocksOptions) -> Options {
+fn family_options(options: &RocksOptions) -> Result<Options, Error> {
     let mut blocks = BlockBasedOptions::default();
     blocks.set_format_version(TABLE_FORMAT);
     blocks.set_checksum_type(ChecksumType::XXH3);
@@ -391,7 +391,11 @@ fn family_options(options: &RocksOptions) -> Options {
     blocks.set_bloom_filter(10.0, false);
     blocks.set_cache_index_and_filter_blocks(true);
     blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
-    let mut family = Options::default();
+    // Without this, the indexes and filters of deleted files fill the cache.
+    let mut family = Options::default().get_options_from_string("uncache_aggressiveness=300")?;
+    // A compaction keeps eight bytes for each key of the file that it writes. Deeper levels get larger files, to limit their number.
+    family.set_target_file_size_base(16 << 20);
+    family.set_target_file_size_multiplier(2);
     family.set_block_based_table_factory(&blocks);
     family.set_compression_type(DBCompressionType::Lz4);
     family.set_bottommost_compression_type(DBCompressionType::Zstd);
@@ -399,7 +403,7 @@ fn family_options(options: &RocksOptions) -> Options {
     // Two families fill memtables; with the one being flushed that is the budget.
     family.set_write_buffer_size((options.memtable_bytes / 4).max(64 << 10));
     family.set_max_write_buffer_number(3);
-    family
+    Ok(family)
 }
 
 /// RocksDB has no error kind of its own for a lock that is held.
@@ -480,6 +484,26 @@ mod tests {
     use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
     use super::*;
+
+    #[test]
+    fn deleted_files_leave_the_cache() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = RocksState::open(&RocksOptions::new(dir.path())).unwrap();
+        let rewrite = || {
+            let mut batch = StateBatch::default();
+            for number in 0..10_000 {
+                batch.put(GroupId(1), KeyKind::Twin, format!("site/{number}"), vec![7; 10]);
+            }
+            state.write(batch).unwrap();
+            state.flush().unwrap();
+            state.compact().unwrap();
+            state.property("rocksdb.block-cache-usage")
+        };
+        let first = rewrite();
+        // Files are deleted in the background, so some rounds still see the files that they replaced.
+        let later = (0..20).map(|_| rewrite()).collect::<Vec<_>>()[10..].iter().copied().min().unwrap();
+        assert!(later < 5 * first, "the cache grew from {first} to {later} bytes");
+    }
 
     /// The index and filter of a large file stay in the cache.
     #[test]

@@ -58,7 +58,7 @@ impl<'a> Renumbering<'a> {
         taken_over: &[PartitionId],
         given_up: &[PartitionId],
     ) -> Result<(), NodeError> {
-        let Storage { log, store, snapshots } = self.storage;
+        let Storage { log, store, snapshots, .. } = self.storage;
         let mut applied = Vec::new();
         for &partition in taken_over {
             let last = log.state(GroupId::of_partition(partition)).last;

@@ -19,6 +19,8 @@ use crate::storage::file_descriptors::DescriptorLimits;
 /// The stores of a node.
 pub(crate) struct Storage {
     pub(crate) log: Arc<dyn NodeLog>,
+    /// The same log below its encryption.
+    pub(crate) segments: Arc<SegLog>,
     pub(crate) store: Arc<dyn StateStore>,
     pub(crate) snapshots: SnapshotDir,
 }
@@ -62,10 +64,11 @@ pub(crate) fn open_storage(
     let has_peers = identity.as_ref().is_some_and(|this| this.peers.keys().any(|peer| *peer != this.node));
     let store = Arc::new(damaged_state::open_state(&rocks, log.as_ref(), has_peers)?);
     let partitions = identity.map_or(0, |this| this.partitions);
+    let segments = log.clone();
     let (log, store, disk) = encrypt_stores(data, partitions, log, store, disk)?;
     let mut snapshots = SnapshotOptions::new(data.path("snapshots"));
     snapshots.reserve_bytes = config.disk_reserve.0;
     let snapshots = SnapshotDir::open(disk, snapshots)
         .map_err(|error| NodeError::data(&data.path("snapshots"), error))?;
-    Ok(Storage { log, store, snapshots })
+    Ok(Storage { log, segments, store, snapshots })
 }
