@@ -197,6 +197,16 @@ impl Servers {
         self.children.iter().map(of_server).collect()
     }
 
+    /// The resident MiB of each server, without the pages of its program. The kernel can drop those at any time.
+    pub(crate) fn anonymous_mib(&mut self) -> Outcome<Vec<u64>> {
+        self.check()?;
+        let of_server = |child: &Child| {
+            let status = std::fs::read_to_string(format!("/proc/{}/status", child.id()))?;
+            Ok(status_kib(&status, "RssAnon:").ok_or("a server has no RssAnon")? / 1024)
+        };
+        self.children.iter().map(of_server).collect()
+    }
+
     fn log_of(&self, number: usize) -> PathBuf {
         self.root().join(format!("{number}.log"))
     }

@@ -14,6 +14,7 @@ use crate::mqtt::dial;
 use crate::mqtt::link::{Link, Pace, run_all};
 use crate::mqtt::packet::{Publish, remaining};
 use crate::mqtt::subscriber::{Answers, join};
+use crate::ratios::median;
 use crate::{Outcome, fleetline};
 
 const MESSAGE_BYTES: usize = 100;
@@ -23,8 +24,8 @@ const PUBLISHERS: usize = 64;
 /// The looping runs at any time, and the iterations of each.
 const LOOPS: usize = 4;
 const ITERATIONS: u32 = 1000;
-/// How often the phases with and without loops alternate.
-const ROUNDS: u32 = 3;
+/// The length of a phase with or without loops. Phases are short, so that a slow period of the machine hits both kinds.
+const PHASE: Duration = Duration::from_secs(1);
 const WARM_UP: Duration = Duration::from_secs(1);
 
 fn measured(tally: &Tally, duration: Duration, hub: &mut Hub) -> Outcome<Measured> {
@@ -91,6 +92,7 @@ async fn exchange(stream: &mut TcpStream, device: usize) -> Outcome<(Duration, D
 }
 
 /// Measures publishing while runs loop without a pause. Also returns the 99th percentile without runs, in milliseconds.
+/// Both percentiles are medians over the phases, because one stall of the disk would otherwise decide the result.
 pub async fn beside_loop(per_s: f64, duration: Duration) -> Outcome<(Measured, f64)> {
     let mut hub = Hub::start(1, fleetline::partitions()).await?;
     let counter = json!({ "name": "n", "type": "integer", "value": 0 });
@@ -111,15 +113,29 @@ pub async fn beside_loop(per_s: f64, duration: Duration) -> Outcome<(Measured, f
     run_all(&mut links, pace(WARM_UP)).await?;
     let mut alone = Tally::new()?;
     let mut beside = Tally::new()?;
-    for _ in 0..ROUNDS {
-        alone.add(run_all(&mut links, pace(duration)).await?)?;
-        let (runs, published) =
-            tokio::try_join!(loops.closed(duration), run_all(&mut links, pace(duration)))?;
-        if let Some(error) = runs.errors().1.or(alone.errors().1) {
+    let (mut alone_p99s, mut beside_p99s) = (Vec::new(), Vec::new());
+    let (mut iterations, mut looped) = (0, Duration::ZERO);
+    let rounds = (3 * duration).div_duration_f64(PHASE).ceil() as u32;
+    for _ in 0..rounds {
+        let baseline = run_all(&mut links, pace(PHASE)).await?;
+        let begun = Instant::now();
+        let (runs, published) = tokio::try_join!(loops.closed(PHASE), run_all(&mut links, pace(PHASE)))?;
+        if let Some(error) = runs.errors().1.or(baseline.errors().1) {
             return Err(format!("a looping run or a message of the baseline has failed: {error}").into());
         }
-        eprintln!("  {} runs of {ITERATIONS} iterations", runs.done());
+        looped += begun.elapsed();
+        iterations += runs.done() * u64::from(ITERATIONS);
+        alone_p99s.push(baseline.millis(0.99));
+        beside_p99s.push(published.millis(0.99));
+        alone.add(baseline)?;
         beside.add(published)?;
     }
-    Ok((measured(&beside, duration * ROUNDS, &mut hub)?, alone.millis(0.99)))
+    eprintln!(
+        "  {:.0} iterations a second; the p99 of all messages is {:.1} ms with loops and {:.1} ms without",
+        iterations as f64 / looped.as_secs_f64(),
+        beside.millis(0.99),
+        alone.millis(0.99)
+    );
+    let measured = Measured { p99_ms: median(&beside_p99s), ..measured(&beside, PHASE * rounds, &mut hub)? };
+    Ok((measured, median(&alone_p99s)))
 }

@@ -71,13 +71,13 @@ pub async fn waiting(runs: u32) -> Outcome<(Measured, WaitingRuns)> {
     let mut hub = Hub::start(NODES, partitions).await?;
     let receiver = Receiver::parsing().await?;
     hub.deploy("probe", on_temperature("less"), vec![post(&receiver.url, json!([0]))]).await?;
+    let mut memory = vec![settled_memory(&mut hub).await?];
     store(&hub, 95, half).await?;
     probe(&hub, &receiver, partitions).await?;
     hub.wait_for_runs("ended", partitions.into()).await?;
 
     let cpu_before = hub.cluster.servers.cpu_seconds()?;
     let mut took = Duration::ZERO;
-    let mut memory = vec![settled_memory(&mut hub).await?];
     for (name, live) in [("first", half), ("second", 2 * half)] {
         let begun = Instant::now();
         let wait = json!({ "type": "Wait", "inputs": { "interval": { "count": 1, "unit": "Day" } } });
@@ -89,7 +89,7 @@ pub async fn waiting(runs: u32) -> Outcome<(Measured, WaitingRuns)> {
     let measured = Measured {
         per_s: f64::from(runs) / took.as_secs_f64(),
         cpu_s_per_million: (hub.cluster.servers.cpu_seconds()? - cpu_before) / f64::from(runs) * 1e6,
-        rss_mib: memory[2].iter().sum(),
+        rss_mib: hub.cluster.servers.rss_mib()?,
         ..Measured::default()
     };
 
@@ -108,10 +108,10 @@ pub async fn waiting(runs: u32) -> Outcome<(Measured, WaitingRuns)> {
     Ok((measured, waiting))
 }
 
-/// The resident MiB of each node.
+/// The anonymous resident MiB of each node.
 async fn settled_memory(hub: &mut Hub) -> Outcome<Vec<u64>> {
     sleep(SETTLE).await;
-    let memory = hub.cluster.servers.memory_mib()?.into_iter().map(|(now, _)| now).collect();
+    let memory = hub.cluster.servers.anonymous_mib()?;
     eprintln!("  the nodes have {memory:?} MiB");
     Ok(memory)
 }
