@@ -39,8 +39,14 @@ pub fn read_text(input: impl Read) -> Result<String, String> {
     fleetline_saved::text(&bytes)
 }
 
-/// Whether the text is a variable as shells and Compose write it: `${NAME}` or `${NAME:-default}`.
+/// Whether the text is a variable as shells, Compose and Kubernetes write it: `${NAME}`, `${NAME:-default}`, `$NAME` or
+/// `$(NAME)`. The last two count only in upper case, because a password may start with `$`.
 pub(crate) fn is_shell_variable(text: &str) -> bool {
+    let bare = text.strip_prefix("$(").and_then(|rest| rest.strip_suffix(')')).or(text.strip_prefix('$'));
+    let is_upper_case = |byte: u8| matches!(byte, b'A'..=b'Z' | b'0'..=b'9' | b'_');
+    if bare.is_some_and(|name| !name.is_empty() && name.bytes().all(is_upper_case)) {
+        return true;
+    }
     let name = text.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')?.split(':').next());
     name.is_some_and(|name| name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_'))
 }
@@ -112,5 +118,16 @@ impl Resolver<'_> {
         let value = fleetline_saved::value(&text).ok_or_else(|| format!("{} is empty", path.display()))?;
         // A certificate must not count as changed because it was checked out on Windows.
         Ok(value.replace("\r\n", "\n"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_variable_without_braces_is_recognized() {
+        assert!(["$BACKEND_KEY", "$(KEY_2)", "${key}"].into_iter().all(is_shell_variable));
+        assert!(!["$", "$Default", "$7$101$AB"].into_iter().any(is_shell_variable));
     }
 }

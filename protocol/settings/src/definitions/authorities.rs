@@ -67,9 +67,28 @@ fn check_usable(authorities: &Value, out: &mut Vec<Problem>) {
 fn keep_verification(authorities: &mut Value, current: &Value) {
     for (name, authority) in authorities.as_object_mut().into_iter().flatten() {
         let Some(authority) = authority.as_object_mut() else { continue };
-        let known = current.get(name).filter(|known| known.get("pem") == authority.get("pem"));
+        // A hub file removes the final line end of a certificate, and converts CRLF.
+        let pem = authority.get("pem").and_then(Value::as_str).unwrap_or_default();
+        let known = current.get(name).filter(|known| {
+            known["pem"].as_str().is_some_and(|stored| stored.trim().lines().eq(pem.trim().lines()))
+        });
         let known = known.unwrap_or(&Value::Null);
         authority.insert("verified".to_owned(), known["verified"].as_bool().unwrap_or_default().into());
         authority.insert("code".to_owned(), known["code"].as_str().unwrap_or_default().into());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ca_stays_verified_if_only_its_line_ends_change() {
+        let current = json!({ "ca": { "pem": "a\r\nb\r\n", "verified": true } });
+        for (pem, is_verified) in [("a\nb", true), ("a\nc", false)] {
+            let mut value = json!({ "ca": { "pem": pem } });
+            keep_verification(&mut value, &current);
+            assert_eq!(value["ca"]["verified"], is_verified);
+        }
     }
 }

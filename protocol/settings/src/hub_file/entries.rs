@@ -45,6 +45,22 @@ pub fn merge(section: &Setting, current: &Value, given: &Value, removed: &BTreeS
     fields.into()
 }
 
+/// Fields that keep their values if a file omits them. Their defaults would undo a revocation, or enable a route again.
+const KEPT_FIELDS: [&str; 2] = ["crl", "isEnabled"];
+
+/// `given`, with the [`KEPT_FIELDS`] of `current` that it omits.
+fn with_kept_fields(given: &Value, current: Option<&Value>) -> Value {
+    let mut value = given.clone();
+    for field in KEPT_FIELDS {
+        if let Some(fields) = value.as_object_mut()
+            && let Some(kept) = current.and_then(|current| current.get(field))
+        {
+            fields.entry(field).or_insert_with(|| kept.clone());
+        }
+    }
+    value
+}
+
 impl Schema {
     fn property(&self, name: &str) -> Option<Schema> {
         let Kind::Object { properties, .. } = self.kind else { return None };
@@ -76,7 +92,9 @@ impl Schema {
             (Kind::Map { .. }, Value::Object(current), Value::Object(_) | Value::Null) => {
                 let mut members = current.clone();
                 members.retain(|name, _| !removed.contains(&join(path, name)));
-                members.extend(given.as_object().cloned().unwrap_or_default());
+                for (name, value) in given.as_object().into_iter().flatten() {
+                    members.insert(name.clone(), with_kept_fields(value, current.get(name)));
+                }
                 members.into()
             }
             (_, Value::Array(current), Value::Array(_) | Value::Null) if self.key.is_some() => {
@@ -85,10 +103,15 @@ impl Schema {
                     let name = self.item_name(item, path);
                     !named.contains_key(&name) && !removed.contains(&name)
                 };
-                given.as_array().into_iter().flatten().chain(current.iter().filter(stays)).cloned().collect()
+                let old: BTreeMap<String, &Value> =
+                    current.iter().map(|item| (self.item_name(item, path), item)).collect();
+                let new =
+                    |item: &Value| with_kept_fields(item, old.get(&self.item_name(item, path)).copied());
+                let items = given.as_array().into_iter().flatten().map(new);
+                items.chain(current.iter().filter(stays).cloned()).collect()
             }
             (_, _, Value::Null) => current.clone(),
-            _ => given.clone(),
+            _ => with_kept_fields(given, Some(current)),
         }
     }
 }

@@ -49,3 +49,15 @@ fn a_difference_names_a_secret_without_showing_it() {
         assert!(!json!(changes).to_string().contains("hidden"));
     }
 }
+
+#[test]
+fn a_merge_keeps_omitted_revocation_lists_and_disabled_routes() {
+    let merged = |name: &str, current: &Value, given: Value| {
+        merge(section(name).unwrap(), current, &given, &BTreeSet::new())
+    };
+    let current = json!({ "ca": { "pem": "a", "crl": "b" } });
+    assert_eq!(merged("authorities", &current, json!({ "ca": { "pem": "a" } })), current);
+    assert_eq!(merged("authorities", &current, json!({ "ca": { "pem": "a", "crl": "" } }))["ca"]["crl"], "");
+    let current = json!({ "routes": [{ "name": "a", "isEnabled": false }] });
+    assert_eq!(merged("routing", &current, json!({ "routes": [{ "name": "a" }] })), current);
+}
