@@ -70,6 +70,20 @@ async fn small_messages_pass_while_large_requests_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_requests_do_not_block_other_senders() {
+    let _alone = limited(true).await;
+    let slow = join_all((0..4).map(|_| async {
+        let request = std::pin::pin!(pending::<()>());
+        reserve(MIB).await.unwrap().run(request).await;
+    }));
+    tokio::select! {
+        biased;
+        _ = slow => unreachable!(),
+        reservation = reserve(MIB) => assert!(reservation.is_some()),
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_slow_reader_is_given_up_only_under_pressure() {
     let _alone = limited(false).await;
     let blocked = |bytes| unless_stalled(bytes, pending::<()>());

@@ -252,10 +252,15 @@ async fn respond(context: Arc<HttpContext>, peer: PeerInfo, request: Request<Inc
     let mount = mount.filter(|_| !websocket::opens_default_path(path, request.headers()));
     let (kind, answer) = match (mount.cloned(), body::reserve(request).await) {
         (_, Err(error)) => ("none", Err(error)),
-        (Some(mount), Ok((request, _memory))) => {
-            (mount.kind(), mounted(&context, mount, peer, request, &tracking).await)
+        (Some(mount), Ok((request, memory))) => {
+            let kind = mount.kind();
+            let answer = std::pin::pin!(mounted(&context, mount, peer, request, &tracking));
+            (kind, memory.run(answer).await)
         }
-        (None, Ok((request, _memory))) => router::answer(Call::new(context, peer, request), &tracking).await,
+        (None, Ok((request, memory))) => {
+            let answer = std::pin::pin!(router::answer(Call::new(context, peer, request), &tracking));
+            memory.run(answer).await
+        }
     };
     let mut response = match answer {
         Ok(response) => response,

@@ -25,6 +25,8 @@ const LARGE_BYTES: usize = 8 << 10;
 pub const TURN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a waiting connection checks whether it still needs a turn.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long an HTTP request keeps its turn.
+const REQUEST_TURN: Duration = Duration::from_secs(2);
 
 static TURNS: Semaphore = Semaphore::const_new(4);
 
@@ -49,7 +51,19 @@ async fn wait_for_turn() -> Option<Permit> {
 #[derive(Debug, Default)]
 pub struct Reservation {
     _charge: Option<Charge>,
-    _turn: Option<Permit>,
+    turn: Option<Permit>,
+}
+
+impl Reservation {
+    /// Runs a request. A slow request stays counted, but gives up its turn so that it doesn't block other senders.
+    pub async fn run<F: Future>(mut self, mut request: Pin<&mut F>) -> F::Output {
+        if let Some(_turn) = self.turn.take()
+            && let Ok(answer) = timeout(REQUEST_TURN, request.as_mut()).await
+        {
+            return answer;
+        }
+        request.await
+    }
 }
 
 /// Waits until a message of this size may be received. `None`: the sender has to try again later.
@@ -61,7 +75,7 @@ pub async fn reserve(bytes: usize) -> Option<Reservation> {
         report_shed("a large request was told to try again");
         return None;
     };
-    Some(Reservation { _charge: Some(INPUT.charge(bytes)), _turn: turn })
+    Some(Reservation { _charge: Some(INPUT.charge(bytes)), turn })
 }
 
 /// One connection's share of the budget.
