@@ -26,7 +26,7 @@ const NOTICE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Flags of `fleetline cluster shrink`.
 #[derive(Args, Debug)]
 pub struct ShrinkArgs {
-    /// The names or IDs of the nodes that stay. They may include nodes that have not joined yet.
+    /// The names or IDs of the nodes that stay. If any node leaves, all of them must be members.
     #[arg(long, required = true, value_delimiter = ',', value_name = "NODE,…")]
     keep: Vec<String>,
     /// Shrink even if too few nodes remain to keep the replication factor.
@@ -35,6 +35,10 @@ pub struct ShrinkArgs {
     /// How long to wait for the replicas to move.
     #[arg(long, default_value = "1h", value_parser = duration, value_name = "TIME")]
     wait: Duration,
+}
+
+fn is_name_of(name: &str, info: &NodeInfo) -> bool {
+    info.is_named(name.trim()) || name.trim().parse() == Ok(info.node.0)
 }
 
 impl ShrinkArgs {
@@ -95,10 +99,7 @@ impl ShrinkArgs {
     }
 
     fn keeps(&self, info: &NodeInfo) -> bool {
-        self.keep
-            .iter()
-            .map(|name| name.trim())
-            .any(|name| info.is_named(name) || name.parse() == Ok(info.node.0))
+        self.keep.iter().any(|name| is_name_of(name, info))
     }
 
     /// The members that are not kept. Fails if the others can't take their replicas.
@@ -107,8 +108,16 @@ impl ShrinkArgs {
             metadata.nodes.iter().cloned().partition(|info| self.keeps(info));
         let remain = kept.iter().filter(|info| !info.draining).count();
         let replicas = metadata.leaders.iter().map(|(_, _, replicas)| replicas.len()).max().unwrap_or(1);
-        if leaving.is_empty() || (remain > 0 && (remain >= replicas || self.fewer_replicas)) {
+        if leaving.is_empty() {
             return Ok(leaving);
+        }
+        if remain > 0 && (remain >= replicas || self.fewer_replicas) {
+            let is_unknown = |name: &&String| !kept.iter().any(|info| is_name_of(name, info));
+            let Some(unknown) = self.keep.iter().find(is_unknown) else { return Ok(leaving) };
+            return Err(CliError::Failed(format!(
+                "nothing was changed, because --keep names {unknown:?}, which is not a member. The nodes are {}",
+                node_names::list(&metadata.nodes)
+            )));
         }
         let hint = match kept.iter().find(|info| info.draining) {
             Some(info) => {
@@ -206,6 +215,11 @@ mod tests {
         assert!(is_temporary(&drain, &ClientError::Unreachable { what: "change", reason: String::new() }));
         assert!(is_temporary(&drain, &HubError::Unavailable(String::new()).into()));
         assert!(!is_temporary(&drain, &HubError::Invalid(String::new()).into()));
+    }
+
+    #[test]
+    fn a_misspelled_name_does_not_remove_its_node() {
+        assert!(leaving("n1,n2,n3,m4", false, &[]).unwrap_err().contains("\"m4\", which is not a member"));
     }
 
     #[test]
