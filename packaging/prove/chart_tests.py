@@ -249,6 +249,11 @@ class Backups(unittest.TestCase):
         started = render({}, [*cluster(0), {**job, "status": {"succeeded": 1}}])
         self.assertEqual(one(started, "StatefulSet")["spec"]["replicas"], 3)
 
+    def test_recovery_of_more_than_three_nodes_is_refused(self) -> None:
+        values = {"nodes": 5, "recover": {"enabled": True}}
+        for claims in (0,), (0, 4):
+            self.assertRaisesRegex(Refused, "more than three nodes", render, values, cluster(0, claims))
+
     def test_recovery_uses_the_surviving_volume(self) -> None:
         job = pod(render({"recover": {"enabled": True, "pod": 2}}, cluster(0, (2,))), "Job")
         self.assertEqual(variables(job)["POD"], "hub-fleetline-2")
