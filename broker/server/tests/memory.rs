@@ -14,7 +14,10 @@ fn fleetline(data: &Path, arguments: &str) -> Command {
 fn serve(data: &Path, limit: &str) -> Command {
     let mut serve =
         fleetline(data, "serve --partitions 1 --mqtt-listen off --amqp-listen off --kafka-listen off");
-    for port in ["--listen", "--peer-listen", "--ops-listen", "--https-listen"] {
+    // Commands can't find a client port that the kernel chose, so this process uses a loopback address of its own.
+    let [.., high, low] = std::process::id().to_be_bytes();
+    serve.arg(format!("--listen=127.77.{high}.{low}:4434"));
+    for port in ["--peer-listen", "--ops-listen", "--https-listen"] {
         serve.args([port, "127.0.0.1:0"]);
     }
     serve.arg("--data").arg(data).env("FLEETLINE_MEMORY_LIMIT", limit);
