@@ -21,6 +21,7 @@ const CALL_BYTES_MAX: usize = 64 << 20;
 const RUN_OVERHEAD_BYTES: usize = 16 << 10;
 /// The shortest pause of a looping run.
 pub(super) const PAUSE_MIN: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// The limits that tests lower.
 #[derive(Clone, Copy)]
@@ -186,11 +187,10 @@ impl Lease {
     }
 }
 
-/// Loops get 2% of the time, because a larger share can show in the 99th percentile of the devices' latency. Slow turns
-/// get a tenth, so that a loop still proceeds on an overloaded node.
+/// Loops get 2% of the time, because a larger share shows in the 99th percentile of the devices' latency. Slow turns get
+/// more, so that a loop still proceeds on an overloaded node.
 pub(super) fn pause_after(cost: Duration) -> Duration {
-    let after_slow_turn = (cost * 9).min(Duration::from_millis(200));
-    (cost * 49).clamp(PAUSE_MIN, Duration::from_millis(100)).max(after_slow_turn)
+    (cost * 49).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
 impl Drop for Lease {

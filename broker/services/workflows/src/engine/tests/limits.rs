@@ -197,9 +197,8 @@ async fn loops_of_slow_calls_are_not_paced() {
 
 #[test]
 fn a_pause_grows_with_the_cost_of_its_turn() {
-    let pauses =
-        [0, 1, 2, 10, 20, 500].map(|cost_ms| pause_after(Duration::from_millis(cost_ms)).as_millis());
-    assert_eq!(pauses, [20, 49, 98, 100, 180, 200]);
+    let pauses = [0, 1, 2, 5, 20, 500].map(|cost_ms| pause_after(Duration::from_millis(cost_ms)).as_millis());
+    assert_eq!(pauses, [20, 49, 98, 245, 250, 250]);
 }
 
 #[tokio::test(start_paused = true)]
