@@ -10,6 +10,7 @@
 //! | [`rpc`] | call the same service on other nodes |
 //! | [`settings`] | follow a hub setting |
 //! | [`resources`] | offer a section of the hub file, whose entries [`ownership`] tracks |
+//! | [`scheme`] | write links with the scheme that an HTTP client has used |
 //! | [`health`] | report a health issue |
 //! | [`outbound`] | call systems outside the hub |
 //!
@@ -36,6 +37,7 @@ pub mod page;
 pub mod resources;
 pub mod retry;
 pub mod rpc;
+pub mod scheme;
 pub mod service;
 pub mod settings;
 #[cfg(test)]

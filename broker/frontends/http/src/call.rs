@@ -48,6 +48,8 @@ pub(super) struct Call {
     /// The settings as of the request's start.
     pub(super) settings: Arc<HubSettings>,
     pub(super) method: Method,
+    /// `http` or `https`, as the caller has used it.
+    pub(super) scheme: &'static str,
     pub(super) path: String,
     pub(super) query: Query,
     pub(super) headers: HeaderMap,
@@ -72,6 +74,7 @@ impl Call {
             context,
             peer,
             method: meant_method(&parts.method, &parts.headers),
+            scheme: fleetline_runtime::scheme::of(&parts.extensions, &parts.headers),
             path: parts.uri.path().to_owned(),
             query: Query::parse(parts.uri.query().unwrap_or_default()),
             upgrade: parts.extensions.remove(),

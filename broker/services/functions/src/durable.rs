@@ -32,8 +32,8 @@ pub const ORCHESTRATOR_STATE_MARK: &str = "\n\n$OutOfProcData$:";
 pub struct DurableRequest {
     /// The app.
     pub app: String,
-    /// The `host[:port]` that the caller has used. `None` for a worker.
-    pub host: Option<String>,
+    /// The `scheme://host[:port]` that the caller has used. `None` for a worker.
+    pub origin: Option<String>,
     /// The method.
     pub method: Method,
     /// The decoded path segments after `durabletask`.

@@ -33,6 +33,7 @@ use fleetline_access::route::Route;
 use fleetline_hub::http::mount::{Body, HttpMount, PeerInfo};
 use fleetline_hub::http::reserved_paths::{is_hub_path, is_reserved};
 use fleetline_hub::http::rest::RestApi;
+use fleetline_runtime::scheme;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Method, Request, Response, header};
 use http_body_util::BodyExt;
@@ -104,6 +105,11 @@ impl WebRequest {
     /// `host[:port]` as the caller has written it.
     pub(crate) fn host(&self) -> &str {
         self.header(header::HOST.as_str()).unwrap_or_default()
+    }
+
+    /// `scheme://host[:port]` as the caller has used it.
+    pub(crate) fn origin(&self) -> String {
+        format!("{}://{}", scheme::recorded(&self.headers), self.host())
     }
 
     /// The key that the caller presents.
@@ -231,9 +237,10 @@ impl Functions {
 
     async fn route(
         self: &Arc<Self>,
-        request: Request<Incoming>,
+        mut request: Request<Incoming>,
         peer: PeerInfo,
     ) -> Result<Response<Body>, Refusal> {
+        scheme::record(&mut request);
         let (parts, body) = request.into_parts();
         let host = parts.headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
         let place = self.place(parts.uri.path(), host)?;

@@ -15,6 +15,8 @@ const OF_CONNECTION: [HeaderName; 7] = [
 
 /// Replaces the headers that describe the caller's connection. A worker would believe the caller's own values.
 pub(crate) fn rewrite_headers(headers: &mut HeaderMap) {
+    // The functions service has already replaced the caller's value of this header.
+    let is_plain = headers.get("x-forwarded-proto").is_some_and(|scheme| scheme == "http");
     remove_hop_by_hop(headers);
     let host = headers.remove(header::HOST);
     replace_header(
@@ -22,7 +24,7 @@ pub(crate) fn rewrite_headers(headers: &mut HeaderMap) {
         "x-forwarded-host",
         host.as_ref().and_then(|host| host.to_str().ok()).unwrap_or_default(),
     );
-    replace_header(headers, "x-forwarded-proto", "https");
+    replace_header(headers, "x-forwarded-proto", if is_plain { "http" } else { "https" });
 }
 
 /// Sets a header, or removes it if the value is empty or invalid.
@@ -68,6 +70,14 @@ pub(crate) const INVALID_TARGET: &str = "the request's path has a `.` or `..` se
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_request_without_tls_keeps_its_scheme() {
+        let mut headers = HeaderMap::new();
+        replace_header(&mut headers, "x-forwarded-proto", "http");
+        rewrite_headers(&mut headers);
+        assert_eq!(headers["x-forwarded-proto"], "http");
+    }
 
     #[test]
     fn the_prefix_is_removed_and_dot_segments_are_rejected() {

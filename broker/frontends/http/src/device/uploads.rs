@@ -177,7 +177,7 @@ async fn event(call: &Call, key: &DeviceKey, blob: &str) -> Result<EventRow, Htt
     let now_ms = call.hub().now_ms();
     let body = json!({
         "deviceId": key.device,
-        "blobUri": format!("https://{}/{CONTAINER}/{}", call.host(), encode_path(blob)),
+        "blobUri": format!("{}://{}/{CONTAINER}/{}", call.scheme, call.host(), encode_path(blob)),
         "blobName": blob,
         "lastUpdatedTime": format_offset_time(found.modified_ms),
         "blobSizeInBytes": found.size,

@@ -68,7 +68,7 @@ pub(super) async fn update(call: &mut Call) -> Answer {
         reply::put(
             &mut response,
             header::LOCATION.as_str(),
-            &format!("https://{}{}", call.host(), call.path),
+            &format!("{}://{}{}", call.scheme, call.host(), call.path),
         );
         return Ok(response);
     }

@@ -18,14 +18,14 @@ use data_encoding::HEXLOWER;
 use fleetline_access::route::Route;
 use fleetline_devices::{DeviceView, Op, Report};
 use fleetline_hub::devices::hub::DeviceHub;
-use fleetline_hub::http::mount::{Body, HttpMount, Unencrypted};
+use fleetline_hub::http::mount::{Body, HttpMount};
 use fleetline_hub::http::reply::{self, JSON};
 use fleetline_hub::http::reserved_paths::is_hub_path;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult};
-use fleetline_runtime::Service;
+use fleetline_runtime::{Service, scheme};
 use fleetline_twins::{DocumentLimits, parse_patch};
 use fleetline_types::percent;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
@@ -39,8 +39,6 @@ use super::twin::{Reported, Twin};
 
 const CREDENTIAL: &str = "a hawkBit token or the device's certificate";
 const BODY_BYTES_MAX: usize = 256 << 10;
-/// Has the scheme that the client used. A proxy may set it, and it changes only that client's links.
-const SCHEME_HEADER: &str = "x-forwarded-proto";
 
 /// Claims hawkBit's paths, whose first segment can be any word.
 pub(super) struct Ddi {
@@ -123,9 +121,7 @@ impl RestApi for Ddi {
     }
 
     fn rewrite(request: &mut Request<Incoming>) {
-        if request.extensions().get::<Unencrypted>().is_some() {
-            request.headers_mut().entry(SCHEME_HEADER).or_insert(HeaderValue::from_static("http"));
-        }
+        scheme::record(request);
     }
 
     fn device_hub(&self) -> Arc<dyn DeviceHub> {
@@ -263,8 +259,7 @@ impl Ddi {
 fn base_url(request: &RestRequest) -> Result<String, RestError> {
     let host = request.headers.get(header::HOST).and_then(|host| host.to_str().ok());
     let host = host.ok_or_else(|| RestError::invalid("the request has no Host header"))?;
-    let is_plain = request.headers.get(SCHEME_HEADER).is_some_and(|scheme| scheme == "http");
-    let mut url = format!("{}://{host}/", if is_plain { "http" } else { "https" });
+    let mut url = format!("{}://{host}/", scheme::recorded(&request.headers));
     percent::encode_into(&mut url, request.params.get("tenant"));
     url.push_str("/controller/v1/");
     percent::encode_into(&mut url, request.params.get("device"));

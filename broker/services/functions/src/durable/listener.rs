@@ -128,8 +128,15 @@ impl Server {
             return refuse(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping");
         };
         let query = query(head.uri.query().unwrap_or_default());
-        let request =
-            DurableRequest { app, host: None, method: head.method, path, query, headers: head.headers, body };
+        let request = DurableRequest {
+            app,
+            origin: None,
+            method: head.method,
+            path,
+            query,
+            headers: head.headers,
+            body,
+        };
         api.answer(request).await.map(full)
     }
 }

@@ -41,10 +41,17 @@ impl Functions {
         let outstanding = self.enter_http(app)?;
         let timeout = self.core.options.http_body_timeout;
         let body = read(body, DURABLE_VALUE_BYTES_MAX, timeout, Some(&outstanding)).await?;
-        let host = Some(request.host().to_owned());
+        let origin = Some(request.origin());
         let WebRequest { method, query, headers, .. } = request;
-        let request =
-            DurableRequest { app: app.name.clone(), host, method, path: path.to_vec(), query, headers, body };
+        let request = DurableRequest {
+            app: app.name.clone(),
+            origin,
+            method,
+            path: path.to_vec(),
+            query,
+            headers,
+            body,
+        };
         Ok(api.answer(request).await.map(full))
     }
 }

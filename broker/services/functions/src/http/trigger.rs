@@ -234,7 +234,7 @@ fn message(request: &WebRequest, params: Vec<(String, String)>) -> HttpMessage {
         if request.raw_query.is_empty() { String::new() } else { format!("?{}", request.raw_query) };
     HttpMessage {
         method: request.method.as_str().to_owned(),
-        url: format!("https://{}{}{query_text}", request.host(), request.path),
+        url: format!("{}{}{query_text}", request.origin(), request.path),
         headers: request.headers.iter().filter_map(header).collect(),
         query: request.query.clone(),
         params,

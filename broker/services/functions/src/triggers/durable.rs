@@ -27,11 +27,11 @@ impl Functions {
         drop(self.core.durable.api.set(api));
     }
 
-    /// The URLs of an app's management API, under `host` or else the hub's own address. `None` if the app has never had
+    /// The URLs of an app's management API, under `origin` or else the hub's own address. `None` if the app has never had
     /// Durable Functions.
-    pub fn management_urls(&self, app: &str, host: Option<&str>) -> Option<ManagementUrls> {
+    pub fn management_urls(&self, app: &str, origin: Option<&str>) -> Option<ManagementUrls> {
         let key = self.app(app)?.keys.read().durable.clone();
-        let origin = host.map_or_else(|| self.core.origin(), |host| format!("https://{host}"));
+        let origin = origin.map_or_else(|| self.core.origin(), str::to_owned);
         (!key.is_empty()).then(|| ManagementUrls::new(&origin, app, &key))
     }
 

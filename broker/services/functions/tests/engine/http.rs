@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_functions::{ClientEvent, ClientReply, Functions, FunctionsOptions};
-use fleetline_hub::http::mount::{HttpMount, PeerInfo};
+use fleetline_hub::http::mount::{HttpMount, PeerInfo, Unencrypted};
 use fleetline_hub::http::reserved_paths::RESERVED;
 use fleetline_hub::manual::check_routes;
 use fleetline_iothub::sas::{SasKey, generate_token};
@@ -24,6 +24,9 @@ use tokio::task::JoinHandle;
 
 use super::fakes::{ALL_BUT_LAST, Answer, Handler, Rig, handler, outputs, throws};
 use super::world::{HOST, KEY};
+
+/// Requests for this host arrive on the port without TLS.
+const PLAIN_HOST: &str = "localhost:8088";
 
 struct Web {
     tier: Arc<Functions>,
@@ -83,7 +86,10 @@ impl Web {
         let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
         let peer = PeerInfo { address, certificate: None, chained: Arc::new(|_| false) };
         let server = tokio::spawn(async move {
-            let answer = service_fn(move |request| {
+            let answer = service_fn(move |mut request: http::Request<hyper::body::Incoming>| {
+                if request.headers().get("host").is_some_and(|host| host == PLAIN_HOST) {
+                    request.extensions_mut().insert(Unencrypted);
+                }
                 let tier = tier.clone();
                 let peer = peer.clone();
                 async move { Ok::<_, std::convert::Infallible>(tier.answer(request, peer).await) }
@@ -200,6 +206,11 @@ async fn a_request() {
     let names: Vec<&str> = message.headers.iter().map(|(name, _)| name.as_str()).collect();
     // Keys are for the host, not for the function.
     assert!(names.contains(&"x-in") && !names.contains(&"x-functions-key"), "{names:?}");
+
+    web.call("POST", "/apps/app/api/hello/anna", &[("host", PLAIN_HOST)], "").await;
+    let seen = rig.workers.seen.lock().clone();
+    let Value::Http(message) = &seen[1].2.inputs[0].1 else { panic!("{seen:?}") };
+    assert_eq!(message.url, format!("http://{PLAIN_HOST}/apps/app/api/hello/anna"));
 }
 
 /// A worker that takes requests as streams gets them whatever their size; the app's own headers are on each answer.

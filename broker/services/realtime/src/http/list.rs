@@ -1,5 +1,6 @@
 //! `GET …/groups/{group}/connections`: a page of a group's connections, and the address of the next one.
 
+use fleetline_runtime::scheme;
 use fleetline_signalr::rest::RestError;
 use http::header::HOST;
 use http::request::Parts;
@@ -50,6 +51,7 @@ fn link(realtime: &Realtime, head: &Parts, next: Position, top: Option<u64>) -> 
     let endpoint = realtime.tokens().endpoint().trim_end_matches('/');
     let named = head.headers.get(HOST).and_then(|host| host.to_str().ok());
     let base = match (named, endpoint.split_once("://")) {
+        (Some(host), _) if scheme::of(&head.extensions, &head.headers) == "http" => format!("http://{host}"),
         (Some(host), Some((scheme, _))) => format!("{scheme}://{host}"),
         _ => endpoint.to_owned(),
     };

@@ -34,7 +34,7 @@ type Answer = Result<Response<Bytes>, EngineError>;
 #[async_trait]
 impl DurableApi for Durable {
     async fn answer(&self, request: DurableRequest) -> Response<Bytes> {
-        let Some(urls) = self.functions.management_urls(&request.app, request.host.as_deref()) else {
+        let Some(urls) = self.functions.management_urls(&request.app, request.origin.as_deref()) else {
             return refusal(StatusCode::NOT_FOUND, &format!("app {} has no Durable Functions", request.app));
         };
         let handler = Handler { durable: self, request, urls };
