@@ -11,8 +11,8 @@ use fleetline_functions::KeptLine;
 use fleetline_node::Node;
 use fleetline_telemetry::{LogFormat, Metrics, init_logs};
 
-use crate::failed;
 use crate::serve::ServeArgs;
+use crate::{failed, free_ports};
 
 /// Runs the app until Ctrl-C.
 pub async fn run(args: &StartArgs) -> Result<(), CliError> {
@@ -35,7 +35,11 @@ pub async fn run(args: &StartArgs) -> Result<(), CliError> {
         workers: args.workers.clone(),
         ..ServeArgs::default()
     };
-    let mut node = Node::start(serve.to_config()?, metrics).await.map_err(failed)?;
+    let mut config = serve.to_config()?;
+    let reserved_ports = free_ports::reserve(&mut config)?;
+    let listen = if let FrontListen::At(address) = config.http_plain_listen { address } else { args.listen };
+    let mut node = Node::start(config, metrics).await.map_err(failed)?;
+    drop(reserved_ports);
     let Some(functions) = node.functions() else {
         node.shutdown().await;
         return Err(CliError::Usage(
@@ -43,7 +47,7 @@ pub async fn run(args: &StartArgs) -> Result<(), CliError> {
         ));
     };
     println!("{app} runs from {}; press Ctrl-C to stop", args.folder.display());
-    println!("functions with HTTP triggers: http://{}/apps/{app}/api/…", args.listen);
+    println!("functions with HTTP triggers: http://{listen}/apps/{app}/api/…");
     if args.workers.is_none() {
         println!(
             "only WebAssembly functions run: for Python and Node, pass --workers with the directory from `fleetline \

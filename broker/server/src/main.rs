@@ -10,6 +10,7 @@ mod command_line;
 mod dev;
 mod dev_summary;
 mod empty_values;
+mod free_ports;
 mod functions_start;
 mod man_pages;
 mod ready;

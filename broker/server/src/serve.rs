@@ -16,7 +16,7 @@ use fleetline_telemetry::{LogFormat, Metrics, export};
 use crate::seeds;
 use crate::signals::StopSignals;
 use crate::systemd::ServiceManager;
-use crate::{apply, dev_summary, empty_values, failed};
+use crate::{apply, dev_summary, empty_values, failed, free_ports};
 
 /// How long a node that runs but isn't ready counts as starting. After that it is waiting for its cluster.
 const STARTING_MAX: Duration = Duration::from_secs(30);
@@ -159,7 +159,7 @@ pub async fn run(args: ServeArgs) -> Result<(), CliError> {
 }
 
 /// Runs a node until it is told to stop or can't go on.
-pub async fn run_node(args: ServeArgs, config: NodeConfig) -> Result<(), CliError> {
+pub async fn run_node(args: ServeArgs, mut config: NodeConfig) -> Result<(), CliError> {
     let variables = fleetline_saved::variables("FLEETLINE_").map_err(CliError::Usage)?;
     let mut warnings = config.unknown_variables(&variables);
     if args.print_config {
@@ -175,6 +175,7 @@ pub async fn run_node(args: ServeArgs, config: NodeConfig) -> Result<(), CliErro
     development::check_directory(&config).map_err(failed)?;
     warnings.extend(empty_values::check(&args, &config, is_member, variable)?);
     let token = empty_values::join_token(&args, variable).unwrap_or_default();
+    let reserved_ports = free_ports::reserve(&mut config)?;
     let starting = Starting::announce(&config.data);
     let format = if config.log_format == "json" { LogFormat::Json } else { LogFormat::Text };
     let host =
@@ -204,6 +205,7 @@ pub async fn run_node(args: ServeArgs, config: NodeConfig) -> Result<(), CliErro
         return tokio::task::spawn_blocking(move || exports.end()).await.map_err(failed);
     };
     let mut node = started?;
+    drop(reserved_ports);
     let applying = apply::run(hub_file, &node);
     tokio::spawn(end_start(starting, node.ready(), config.clone()));
     if std::io::stderr().is_terminal() && !config.development {
