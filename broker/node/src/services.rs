@@ -8,6 +8,7 @@ mod console_feed;
 mod console_meters;
 mod console_peers;
 mod mqtt_output;
+mod public_keys;
 mod route_topics;
 mod signalr_output;
 mod signalr_trigger;
@@ -112,6 +113,10 @@ impl NodeServices {
         console_peers::serve(cluster.as_ref(), &console);
         let workflows = Workflows::new(cluster.clone(), functions.clone(), workflows_options(config, ports));
         topics.store_matching(workflows.topic_filters());
+        let mut hub_file = fleetline_http_front::HubFileOptions::default();
+        if !config.functions {
+            hub_file.turned_off = functions.clone().resources();
+        }
         let functions = config.functions.then_some(functions);
 
         let mut all = Services::default();
@@ -130,9 +135,13 @@ impl NodeServices {
         let delivery = Delivery::new(cluster.clone(), delivery);
         delivery.services().into_iter().for_each(|service| all.add(service));
         all.add(workflows);
+        if !config.development {
+            hub_file.public_keys = &public_keys::PUBLIC_KEYS;
+            all.add(Arc::new(public_keys::PublicKeys(cluster.clone())));
+        }
         let mut resources = all.resources();
         resources.extend(functions.clone().into_iter().flat_map(Service::resources));
-        all.add(fleetline_http_front::HubFileApi::new(cluster.clone(), resources));
+        all.add(fleetline_http_front::HubFileApi::with_options(cluster.clone(), resources, hub_file));
         // Function apps come last, because their routes can claim any path.
         if let Some(functions) = &functions {
             all.add(functions.clone());

@@ -38,10 +38,25 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Says that a resource was created from a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
-    /// The name under which the file was applied. Empty if a restore has ended the claim.
+    /// The owners of the files that list the resource, separated by commas. Empty if a restore has ended the claim.
     pub owner: String,
     /// The identity of the resource. The claim doesn't cover a resource with another identity.
     pub identity: String,
+}
+
+impl Claim {
+    /// The claim after an owner has joined or left it, if that changes it. The last owner stays, and an ended claim stays ended.
+    pub fn shared(&self, owner: &str, joins: bool) -> Option<Claim> {
+        if self.owner.is_empty()
+            || self.owner == owner
+            || self.owner.split(',').any(|name| name == owner) == joins
+        {
+            return None;
+        }
+        let others = self.owner.split(',').filter(|name| *name != owner);
+        let owners: Vec<&str> = others.chain(joins.then_some(owner)).collect();
+        Some(Claim { owner: owners.join(","), identity: self.identity.clone() })
+    }
 }
 
 fn locate(devices: &dyn DeviceHub, section: &str, key: &str) -> (PartitionId, String) {
@@ -131,6 +146,7 @@ mod tests {
         assert_eq!(CLAIMS.name("streams/alarms"), name);
         assert_eq!(serde_json::to_string(&claim).unwrap(), value);
         assert_eq!(serde_json::from_str::<Claim>(value).unwrap(), claim);
+        assert_eq!(claim.shared("other", true).unwrap().owner, "default,other");
     }
 
     #[test]

@@ -48,6 +48,12 @@ pub trait Resources: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Finds the deletions and changes that would delete or detach a resource that the file doesn't manage. Each error comes with
+    /// its entry's name. All entries of the section have been checked before.
+    async fn check_dependents(&self, _plan: &Plan) -> ResourceResult<Vec<(String, Problem)>> {
+        Ok(Vec::new())
+    }
+
     /// Entries with a lower rank are written first.
     fn rank(&self, _entry: Entry<'_>, _plan: &Plan) -> usize {
         0

@@ -49,7 +49,8 @@ pub async fn prepare(config: &NodeConfig) -> Result<Option<Startup>, CliError> {
     }
     let file = LoadedFile::read(&config.apply).await?;
     file.check()?;
-    let is_first_start = !config.data.join("node.json").exists();
+    // No cluster needs a development hub, so a rejected file always stops it.
+    let is_first_start = config.development || !config.data.join("node.json").exists();
     Ok(Some(Startup {
         path: config.apply.clone(),
         data: config.data.clone(),
@@ -99,7 +100,10 @@ impl Startup {
         };
         // In a container, the data directory may be the only writable directory.
         let options = ApplyOptions::new(self.data.clone());
-        file.apply(&mut rest, &options, |report| {
+        file.apply(&mut rest, &options, |report, warnings| {
+            for warning in warnings {
+                tracing::warn!("hub file: {warning}");
+            }
             tracing::info!(file = %self.path.display(), "hub file: {}", summary(report, false));
         })
         .await?;

@@ -56,17 +56,18 @@ fn rows(hub: &Value, context: &ContextArgs) -> impl Iterator<Item = (&'static st
         (!open.is_empty()).then(|| open.join(", "))
     };
     let ca_file = hub["authority"].as_str();
+    let hint = |command: &str| Some(format!("not shown; run `fleetline {command}`"));
     let rows = [
-        ("Service", service),
+        ("Service", service.or_else(|| hint("connection-string"))),
         ("Device", Some(format!("HostName={host};DeviceId={DEVICE};SharedAccessKey={KEY}"))),
         ("Event Hubs", emulator),
         ("", event_hubs),
-        ("SignalR", with_key(&hub["realtime"], KEY)),
+        ("SignalR", with_key(&hub["realtime"], KEY).or_else(|| hint("signalr connection-string"))),
         ("With TLS", ports(["https", "mqtt", "amqp", "kafka"])),
         ("Without TLS", ports(["httpPlain", "mqttPlain", "amqpPlain", "kafkaPlain"])),
         ("CA file", ca_file.map(str::to_owned)),
         ("CA URL", ca_file.and(port("httpPlain")).map(|port| format!("http://{host}:{port}/ca.pem"))),
-        ("Console", console),
+        ("Console", console.or_else(|| hint("console"))),
     ];
     rows.into_iter().filter_map(|(name, value)| Some((name, value?)))
 }

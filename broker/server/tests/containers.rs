@@ -322,3 +322,46 @@ fn each_development_hub_serves_its_own_ca_under_private_names() {
     });
     assert_ne!(certificates[0], certificates[1]);
 }
+
+#[test]
+fn commands_and_peers_reach_a_node_that_listens_on_port_0() {
+    let [first, second] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    drop(Node::start(&mut command(first.path(), "serve")));
+    let node = Node::start(&mut command(first.path(), "serve"));
+    let token = node.run("cluster token", 0);
+    let joined = Node::start(command(second.path(), "serve").env("FLEETLINE_JOIN", token.trim()));
+    joined.run("stream produce --count 1", 0);
+}
+
+#[test]
+fn only_a_production_hub_warns_about_development_keys() {
+    let key = fleetline_node::development::KEY;
+    for mode in ["serve", "dev"] {
+        let directory = tempfile::tempdir().unwrap();
+        let file = format!("devices:\n  pump:\n    primaryKey: {key}\n");
+        fs::write(directory.path().join("hub.yaml"), file).unwrap();
+        let mut node = Node::start(&mut command(directory.path(), &format!("{mode} --apply hub.yaml")));
+        let output = |line: &str| format!("{:?}", command(directory.path(), line).output().unwrap());
+        for text in [node.read("log"), output("apply hub.yaml --dry-run")] {
+            assert_eq!(text.contains("devices.pump has a public development key"), mode == "serve", "{text}");
+        }
+        assert!(!output("cluster health").contains("development key"));
+        if mode == "serve" {
+            node.run("hub settings set policies service.secondaryKey=SAS_KEY_VALUE", 0);
+            assert_has(&node.wait_for_log("policies has a public development key"), &["WARN"]);
+            assert_has(&output("cluster health"), &["policies has a public development key"]);
+        }
+    }
+}
+
+#[test]
+fn a_rejected_file_stops_a_development_hub_at_every_start() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("hub.yaml"), "modules: { nobody/m: {} }").unwrap();
+    for _ in 0..2 {
+        assert_has(
+            &ends(&mut command(directory.path(), "dev --apply hub.yaml"), 1),
+            &["there is no device nobody"],
+        );
+    }
+}

@@ -101,7 +101,11 @@ impl ApplyArgs {
             owner: self.owner.clone(),
             ..ApplyOptions::new(std::env::temp_dir())
         };
-        file.apply(&mut rest, &options, |report| self.print(report)).await?;
+        file.apply(&mut rest, &options, |report, warnings| {
+            self.print(report);
+            warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+        })
+        .await?;
         if let Some(context) = rest.hub().context.as_ref().filter(|_| !self.dry_run) {
             file.wait_for_keys(context).await;
         }

@@ -19,6 +19,7 @@
 mod convert;
 mod diff;
 mod error;
+mod export;
 mod file;
 mod parse;
 mod references;
@@ -29,6 +30,7 @@ mod write;
 
 pub use diff::{describe_change, entry_path, summary};
 pub use error::FileError;
+pub use export::{is_export, likely_secrets};
 pub use file::HubFile;
 pub use references::{Environment, read_text};
 pub use write::{to_json, to_yaml};

@@ -117,13 +117,13 @@ class Copy:
 
 
 @contextlib.contextmanager
-def empty_hub(data: Path) -> Iterator[Copy]:
+def second_hub(data: Path, **variables: str) -> Iterator[Copy]:
     ports = {"listen": 7400, "peer-listen": 7401, "ops-listen": 7402, "mqtt-listen": 8883, "https-listen": 443}
     command = [runner.info()["binary"], "serve", "--data", str(data), "--partitions", "1", "--advertise", HOST]
     command += ["--amqp-listen", "off", "--http-plain-listen", "off", "--kafka-listen", "off"]
     command += ["--workers", str(WORKERS.resolve())]
     command += [word for flag, port in ports.items() for word in (f"--{flag}", f"{HOST}:{port}")]
-    with subprocess.Popen(command, stdin=subprocess.DEVNULL) as node:
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, env={**os.environ, **variables}) as node:
         try:
             copy = Copy(data)
             until("the second hub answers", lambda: copy.attempt("device list").returncode == 0)
@@ -259,7 +259,7 @@ def export_and_apply() -> None:
         public = b"".join(files_in(folder / "public").values()).decode(errors="replace")
         equal(re.findall(rf"{SECRET}|\w+Key:|[kK]eys:\n|Secret:|password|PRIVATE", public), [], "exported secrets")
 
-        with empty_hub(folder / "data") as copy:
+        with second_hub(folder / "data") as copy:
             created = copy.changes(f"{folder}/first/hub.yaml")
             copy.run(f"export {folder}/second/hub.yaml --secrets")
             equal(files_in(folder / "second"), files_in(folder / "first"), "the export of the second hub")
@@ -269,6 +269,13 @@ def export_and_apply() -> None:
             check_errors(copy, folder)
             check_updates(copy, folder)
             check_pruning(copy, folder, created)
+            copy.run(f"functions deploy {folder}/shop")
+
+        with second_hub(folder / "data", FLEETLINE_FUNCTIONS="false") as copy:
+            partial = copy.attempt("export")
+            equal(partial.returncode, 1, "the status of an export without functions")
+            assert "function-apps.shop is missing" in partial.stderr, partial.stderr
+            assert "valve" in partial.stdout, partial.stdout
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ mod export;
 mod identities;
 mod lease;
 mod planning;
+mod registry_passwords;
 mod request;
 mod settings;
 mod streams;
@@ -37,31 +38,50 @@ use http::StatusCode;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
+pub use self::request::HubFileOptions;
 use self::request::{Context, File};
 
 /// The files that a node holds in memory at a time. Further requests wait in their connections.
 const FILES_MAX: usize = 2;
 
+/// A response with the warnings for its caller.
+#[derive(Serialize)]
+struct WithWarnings<'a, T> {
+    #[serde(flatten)]
+    body: &'a T,
+    warnings: &'a [String],
+}
+
 /// The service that answers these requests.
 pub struct HubFileApi {
     cluster: Arc<dyn Cluster>,
     resources: Vec<Arc<dyn Resources>>,
+    options: HubFileOptions,
     files: Arc<Semaphore>,
 }
 
 impl HubFileApi {
     /// The service of a node. It adds streams, devices and modules to the `resources` of the other services.
-    pub fn new(cluster: Arc<dyn Cluster>, mut resources: Vec<Arc<dyn Resources>>) -> Arc<HubFileApi> {
+    pub fn new(cluster: Arc<dyn Cluster>, resources: Vec<Arc<dyn Resources>>) -> Arc<HubFileApi> {
+        HubFileApi::with_options(cluster, resources, HubFileOptions::default())
+    }
+
+    /// Like [`HubFileApi::new`], with other options than the defaults.
+    pub fn with_options(
+        cluster: Arc<dyn Cluster>,
+        mut resources: Vec<Arc<dyn Resources>>,
+        options: HubFileOptions,
+    ) -> Arc<HubFileApi> {
         resources.push(Arc::new(streams::Streams(cluster.clone())));
         for are_modules in [false, true] {
             resources.push(Arc::new(identities::Identities { hub: cluster.devices(), are_modules }));
         }
-        Arc::new(HubFileApi { cluster, resources, files: Arc::new(Semaphore::new(FILES_MAX)) })
+        Arc::new(HubFileApi { cluster, resources, options, files: Arc::new(Semaphore::new(FILES_MAX)) })
     }
 
     async fn context(&self, request: &RestRequest) -> Result<Context, RestError> {
         self.cluster.refresh_settings().await?;
-        Ok(Context::new(self.cluster.clone(), self.resources.clone(), request))
+        Ok(Context::new(self.cluster.clone(), self.resources.clone(), self.options.clone(), request))
     }
 
     async fn apply(self: Arc<Self>, mut request: RestRequest, writes: bool) -> RestResult {
@@ -69,15 +89,16 @@ impl HubFileApi {
         let file = File::read(&mut request).await?;
         let context = self.context(&request).await?;
         if context.devices.feature_level() < LEVEL {
-            return respond(&Report { needs_upgrade: true, ..Report::default() });
+            return respond(&Report { needs_upgrade: true, ..Report::default() }, &[]);
         }
         let mut planned = planning::plan(&context, file).await?;
+        let warnings = std::mem::take(&mut planned.warnings);
         if !writes
-            || planned.steps.is_empty()
+            || (planned.steps.is_empty() && planned.sharing.is_empty())
             || !planned.report.problems.is_empty()
             || !planned.report.uploads.is_empty()
         {
-            return respond(&planned.report);
+            return respond(&planned.report, &warnings);
         }
         planned.report.changes.clear();
         // A task finishes even if the caller disconnects, so each new resource gets its claim.
@@ -85,13 +106,16 @@ impl HubFileApi {
             let _permit = permit;
             lease::hold(&*context.devices, execution::run(&context, planned)).await
         });
-        respond(&task.await.map_err(internal)??)
+        respond(&task.await.map_err(internal)??, &warnings)
     }
 
     async fn export(self: Arc<Self>, request: RestRequest) -> RestResult {
         let context = self.context(&request).await?;
         let with_secrets = request.query.get("secrets") == Some("true");
-        respond(&export::page(&context, request.query.get("from").unwrap_or_default(), with_secrets).await?)
+        let page =
+            export::page(&context, request.query.get("from").unwrap_or_default(), with_secrets).await?;
+        let warnings = if page.next.is_none() { export::missing(&context).await? } else { Vec::new() };
+        respond(&page, &warnings)
     }
 }
 
@@ -99,8 +123,12 @@ fn internal(cause: impl ToString) -> RestError {
     RestError::new(StatusCode::INTERNAL_SERVER_ERROR, cause.to_string())
 }
 
-fn respond(body: &impl Serialize) -> RestResult {
-    Ok(reply::text(StatusCode::OK, reply::JSON, serde_json::to_vec(body).map_err(internal)?))
+fn respond(body: &impl Serialize, warnings: &[String]) -> RestResult {
+    Ok(reply::text(
+        StatusCode::OK,
+        reply::JSON,
+        serde_json::to_vec(&WithWarnings { body, warnings }).map_err(internal)?,
+    ))
 }
 
 impl RestApi for HubFileApi {

@@ -66,7 +66,7 @@ use tracing::{Instrument, Span};
 use call::Call;
 
 pub use fleetline_hub::http::mount::{Body, Chained, HttpMount, PeerInfo};
-pub use hub_file::HubFileApi;
+pub use hub_file::{HubFileApi, HubFileOptions};
 pub use node_queries::NodeQueries;
 pub use router::routes;
 pub use storage::{BytesLeft, ObjectFront, ObjectLimits};

@@ -60,12 +60,23 @@ impl From<ApplyError> for CliError {
     }
 }
 
+/// A response with the hub's warnings.
+#[derive(serde::Deserialize)]
+pub(super) struct WithWarnings<T> {
+    #[serde(flatten)]
+    pub(super) body: T,
+    #[serde(default)]
+    pub(super) warnings: Vec<String>,
+}
+
 /// A hub file with its secrets and its apps.
 pub struct LoadedFile {
     /// The file's name in messages.
     name: String,
     file: HubFile,
     archives: ArchivePaths,
+    /// The warnings of the last response.
+    warnings: Vec<String>,
 }
 
 impl LoadedFile {
@@ -88,7 +99,7 @@ impl LoadedFile {
             let mut file =
                 HubFile::parse(&text, &Environment { directory, variable: &|name| std::env::var(name).ok() });
             let archives = sources::load(&mut file, directory);
-            Ok(LoadedFile { name, file, archives })
+            Ok(LoadedFile { name, file, archives, warnings: Vec::new() })
         })
         .await
     }
@@ -116,7 +127,7 @@ impl LoadedFile {
         Err(CliError::Failed(lines.join("\n")))
     }
 
-    /// Applies the file. `on_report` gets the changes without secrets, also if a later change has failed.
+    /// Applies the file. `on_report` gets the changes without secrets and the warnings, also if a later change has failed.
     ///
     /// # Errors
     /// The errors of the file, or the request or change that failed.
@@ -124,7 +135,7 @@ impl LoadedFile {
         &mut self,
         rest: &mut Rest,
         options: &ApplyOptions,
-        on_report: impl FnOnce(&Report),
+        on_report: impl FnOnce(&Report, &[String]),
     ) -> Result<(), ApplyError> {
         if self.check().is_err() {
             let plan =
@@ -141,7 +152,7 @@ impl LoadedFile {
             self.check_with(&report.problems)?;
         }
         self.file.hide_references(&mut report);
-        on_report(&report);
+        on_report(&report, &self.warnings);
         let Some(failure) = report.failure else { return Ok(()) };
         let place = entry_path(&[&failure.section, &failure.name]);
         let text = format!(
@@ -155,7 +166,7 @@ impl LoadedFile {
         })
     }
 
-    async fn send(&self, rest: &mut Rest, options: &ApplyOptions) -> Result<Report, ApplyError> {
+    async fn send(&mut self, rest: &mut Rest, options: &ApplyOptions) -> Result<Report, ApplyError> {
         let call = if options.dry_run {
             Call::new(Method::POST, &["hub", "plan"]).reads()
         } else {
@@ -163,7 +174,8 @@ impl LoadedFile {
         };
         let call = call
             .json(&json!({ "sections": self.file.sections, "prune": options.prune, "owner": options.owner }));
-        let report: Report = request(rest, call).await?;
+        let WithWarnings::<Report> { body: report, warnings } = request(rest, call).await?;
+        self.warnings = warnings.iter().map(|warning| escape::line(warning).into_owned()).collect();
         if report.needs_upgrade {
             let text = "hub files need feature level 3, so nothing was changed\nhint: run `fleetline cluster upgrade` to see \
                         when the level rises";

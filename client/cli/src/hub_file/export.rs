@@ -1,7 +1,7 @@
 //! `fleetline export`: writes the hub's sections to a file, and its apps to `SECTION/NAME` beside that file.
 //!
 //! Invariant: everything is downloaded before any existing file is replaced. An app directory with other contents may be
-//! the user's source code, so it is replaced only with `--force`.
+//! the user's source code, so it is replaced only with `--force`. The same holds for a hand-written hub file.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -9,13 +9,14 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use fleetline_hub_file::{to_json, to_yaml};
+use fleetline_hub_file::{is_export, likely_secrets, read_text, to_json, to_yaml};
+use fleetline_saved::escape;
 use fleetline_settings::hub_file::{ExportPage, SourceForm};
 use fleetline_workflow::project::File;
 use http::Method;
 use serde_json::{Map, Value};
 
-use super::apply::request;
+use super::apply::{WithWarnings, request};
 use super::sources::{self, Source};
 use crate::functions::pack;
 use crate::hub::HubArgs;
@@ -34,7 +35,7 @@ pub struct ExportHubArgs {
     /// Write JSON instead of YAML. This is the default for a file name that ends in .json.
     #[arg(long)]
     json: bool,
-    /// Replace existing app directories that differ from the hub's apps.
+    /// Replace a hand-written file, and app directories that differ from the hub's apps.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -46,14 +47,39 @@ impl ExportHubArgs {
         let mut rest = Rest::new(self.hub.find(context)?);
         let file = self.file.as_deref().filter(|path| *path != Path::new("-"));
         let directory = Path::new(".").join(file.and_then(Path::parent).unwrap_or(Path::new("")));
-        let mut sections = self.sections(&mut rest).await?;
+        if let Some(path) = file.filter(|path| !self.force && is_hand_written(path)) {
+            return Err(CliError::Failed(format!(
+                "{} exists and is not an earlier export, so nothing was written\nhint: export to another file, or replace it \
+                 with --force",
+                path.display()
+            )));
+        }
+        let WithWarnings { body: mut sections, warnings } = self.sections(&mut rest).await?;
         fs::create_dir_all(&directory).map_err(unwritable(&directory))?;
         self.write_apps(&mut rest, sources::all(&mut sections), &directory).await?;
+        if !self.secrets {
+            for path in likely_secrets(&sections) {
+                eprintln!(
+                    "warning: {path} seems to contain a credential; replace it with $env or $file before you share the file"
+                );
+            }
+        }
         let is_json =
             self.json || file.and_then(Path::extension).is_some_and(|end| end.eq_ignore_ascii_case("json"));
         let text = if is_json { to_json(sections) } else { to_yaml(sections) };
+        self.write(file, &text)?;
+        if warnings.is_empty() {
+            return Ok(());
+        }
+        Err(CliError::Failed(format!(
+            "the export is incomplete: {}\nhint: export from a node that runs all services, and don't prune with this file",
+            escape::line(&warnings.join("; "))
+        )))
+    }
+
+    fn write(&self, file: Option<&Path>, text: &str) -> Result<(), CliError> {
         match file {
-            Some(path) => self.write_file(path, &text).map_err(unwritable(path)),
+            Some(path) => self.write_file(path, text).map_err(unwritable(path)),
             None => match io::stdout().write_all(text.as_bytes()) {
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
                 _ => Ok(()),
@@ -62,12 +88,14 @@ impl ExportHubArgs {
     }
 
     /// Reads all pages, and merges their entries.
-    async fn sections(&self, rest: &mut Rest) -> Result<Map<String, Value>, CliError> {
+    async fn sections(&self, rest: &mut Rest) -> Result<WithWarnings<Map<String, Value>>, CliError> {
         let first = Call::new(Method::GET, &["hub", "export"]).query("secrets", &self.secrets.to_string());
         let mut next = Some(first.clone());
         let mut sections = Map::new();
+        let mut warnings = Vec::new();
         while let Some(call) = next {
-            let page: ExportPage = request(rest, call).await?;
+            let WithWarnings::<ExportPage> { body: page, warnings: more } = request(rest, call).await?;
+            warnings.extend(more);
             for (name, value) in page.sections {
                 match (sections.entry(name).or_insert(Value::Null), value) {
                     (Value::Object(entries), Value::Object(more)) => entries.extend(more),
@@ -76,7 +104,7 @@ impl ExportHubArgs {
             }
             next = page.next.map(|from| first.clone().query("from", &from));
         }
-        Ok(sections)
+        Ok(WithWarnings { body: sections, warnings })
     }
 
     /// Writes the apps below `directory`, and replaces each source by its relative path.
@@ -169,6 +197,13 @@ async fn stage(rest: &mut Rest, app: &Source<'_>, staging: &Path) -> Result<Stri
     let path = format!("{path}.{}", if &magic == b"PK" { "zip" } else { "tar.gz" });
     fs::rename(archive, staging.join(&path))?;
     Ok(path)
+}
+
+/// Whether replacing a file would lose comments, references or other contents that no export has.
+fn is_hand_written(path: &Path) -> bool {
+    let text = || read_text(fs::File::open(path).ok()?).ok();
+    path.metadata().is_ok_and(|file| file.is_file() && file.len() > 0)
+        && !text().is_some_and(|text| is_export(&text))
 }
 
 fn unwritable(path: &Path) -> impl Fn(io::Error) -> CliError {

@@ -88,11 +88,44 @@ fn a_second_apply_and_an_export_change_nothing() {
         assert!(![KEY, device_key, "hunter2"].iter().any(|secret| text.contains(secret)), "{text}");
     }
 
+    assert!(cluster.fleetline(&["export", &file]).unwrap_err().to_string().contains("not an earlier export"));
+    assert!(fs::read_to_string(&file).unwrap().contains("$file"));
     let edited = write(cluster.root(), "copy/workflow-apps/plant/overheat/workflow.json", "edited");
     assert!(cluster.fleetline(&["export", &exported]).unwrap_err().to_string().contains("--force"));
     assert_eq!(fs::read_to_string(&edited).unwrap(), "edited");
     run(&["export", &exported, "--force"]);
     assert_changes_nothing(&cluster, &exported);
+}
+
+#[test]
+fn registry_passwords_are_secrets() {
+    const MANIFESTS: &str = "
+x-agent: &agent
+  runtime: { settings: { registryCredentials: { acr: { address: acr.test, username: puller, password: hunter2 } } } }
+devices: { gateway: { edge: true } }
+modules: { gateway/$edgeAgent: { desired: *agent } }
+configurations:
+  base: { priority: 17, content: { modulesContent: { $edgeAgent: { properties.desired: *agent } } } }
+  layer:
+    content:
+      modulesContent:
+        $edgeAgent: { properties.desired.runtime.settings.registryCredentials.acr.Password: hunter2 }
+";
+    let cluster = LocalCluster::start(&ONE_NODE).unwrap();
+    let apply =
+        |text: &str| cluster.fleetline(&["apply", &write(cluster.root(), "hub.yaml", text), "--json"]);
+    let printed = apply(MANIFESTS).unwrap();
+    let public = cluster.fleetline(&["export"]).unwrap();
+    for text in [&printed, &public] {
+        assert!(text.contains("puller") && !text.contains("hunter2"), "{text}");
+    }
+    assert_changes_nothing(&cluster, &write(cluster.root(), "public.yaml", &public));
+    apply(&public.replace("priority: 17", "priority: 18")).unwrap();
+    let all = export(&cluster);
+    assert_eq!(all["configurations"]["base"]["priority"], 18);
+    assert_eq!(all.to_string().matches("hunter2").count(), 3);
+    let error = apply(&public.replace("base:", "copy:")).unwrap_err().to_string();
+    assert!(error.contains("acr: the registry has no password"), "{error}");
 }
 
 #[test]

@@ -11,13 +11,13 @@ use fleetline_settings::hub_file::{self, Change, ChangeAction, Failure, Report};
 use futures::future::join_all;
 use serde_json::Value;
 
-use super::planning::{Planned, Steps, Write, compare, deletion, entry_value};
+use super::planning::{Planned, Sharing, Steps, Write, compare, deletion, entry_value};
 use super::request::Context;
-use super::settings;
+use super::{registry_passwords, settings};
 
 /// How often a setting is written while other writers are faster.
 const SETTING_ATTEMPTS: u32 = 8;
-/// The claims on a setting's entries that are written at a time.
+/// The claims that are written at a time.
 const CLAIMS_AT_ONCE: usize = 32;
 
 pub(super) async fn run(context: &Context, mut planned: Planned) -> Report {
@@ -61,6 +61,12 @@ struct Execution<'a> {
 
 impl Execution<'_> {
     async fn all(&self, report: &mut Report) -> Result<(), Failure> {
+        for batch in self.planned.sharing.chunks(CLAIMS_AT_ONCE) {
+            let results = join_all(batch.iter().map(|sharing| self.share(sharing))).await;
+            for (sharing, result) in batch.iter().zip(results) {
+                result.map_err(|error| failure(sharing.section, &sharing.key, error))?;
+            }
+        }
         let sections: Vec<(&Setting, &Steps)> = hub_file::sections()
             .filter_map(|section| Some((section, self.planned.steps.get(section.documented_name())?)))
             .collect();
@@ -171,7 +177,10 @@ impl Execution<'_> {
             }
         }
         let Write { change, current, .. } = renewed.as_ref().unwrap_or(planned);
-        let value = entry_value(&self.planned.plan, kind.section, name)?;
+        let mut value = entry_value(&self.planned.plan, kind.section, name)?;
+        if let Some(stored) = current {
+            registry_passwords::keep(&mut value, &stored.value);
+        }
         let write = resources.write(Entry { name, value: &value, current: current.as_ref() });
         self.context.audited(kind.audit, change.action, [kind.section.name, name].join("/"), write).await?;
         self.claim(resources, name, current.as_ref().map(|stored| stored.identity.as_str())).await?;
@@ -198,6 +207,16 @@ impl Execution<'_> {
         Ok(())
     }
 
+    async fn share(&self, sharing: &Sharing) -> ResourceResult<()> {
+        let (devices, section) = (&*self.context.devices, sharing.section.documented_name());
+        let claim = ownership::get(devices, section, &sharing.key).await?;
+        if let Some(claim) = claim.and_then(|claim| claim.shared(&self.planned.owner, sharing.joins)) {
+            ownership::put(devices, section, &sharing.key, &claim).await?;
+        }
+        Ok(())
+    }
+
+    /// The claim on a resource, if the file's owner is its only owner.
     async fn own_claim(&self, section: &str, key: &str) -> ResourceResult<Option<Claim>> {
         let claim = ownership::get(&*self.context.devices, section, key).await?;
         Ok(claim.filter(|claim| claim.owner == self.planned.owner))

@@ -6,6 +6,7 @@ use fleetline_settings::Setting;
 use fleetline_settings::hub_file::{self, ExportPage};
 use serde_json::{Map, Value};
 
+use super::registry_passwords;
 use super::request::Context;
 
 /// A page ends as soon as it has this many bytes.
@@ -27,7 +28,7 @@ pub(super) async fn page(context: &Context, from: &str, with_secrets: bool) -> R
             let value = context.devices.settings().json(section);
             // A new hub doesn't start with the default of a setting that has an initial value.
             if value != section.to_json(b"") || section.initial_value().is_some() {
-                bytes += add(&mut page, section, &value, with_secrets);
+                bytes += add(&mut page, section, &canonical(section, value), with_secrets);
             }
         } else if let Some(resources) = context.resources(section) {
             context.require(section, resources.kind().read)?;
@@ -37,13 +38,49 @@ pub(super) async fn page(context: &Context, from: &str, with_secrets: bool) -> R
                     page.next = Some(format!("{}:{from}", section.name));
                     return Ok(page);
                 }
-                let Listing { entries, next } = resources.list(&from).await?;
+                let Listing { mut entries, next } = resources.list(&from).await?;
+                if !with_secrets {
+                    entries.iter_mut().for_each(|(_, entry)| registry_passwords::remove(entry));
+                }
                 bytes += add(&mut page, section, &Value::from_iter(entries), with_secrets);
                 position = next;
             }
         }
     }
     Ok(page)
+}
+
+/// A warning for each resource that this node can't export.
+pub(super) async fn missing(context: &Context) -> Result<Vec<String>, RestError> {
+    let mut warnings = Vec::new();
+    for resources in &context.options.turned_off {
+        let kind = resources.kind();
+        context.require(kind.section, kind.read)?;
+        let mut position = Some(String::new());
+        while let Some(from) = position {
+            let Listing { entries, next } = resources.list(&from).await?;
+            for (name, _) in entries {
+                let section = kind.section.name;
+                warnings.push(format!(
+                    "{section}.{name} is missing, because its service is turned off on this node"
+                ));
+            }
+            position = next;
+        }
+    }
+    Ok(warnings)
+}
+
+/// A setting that is stored verbatim has no defaults, so equal hubs can differ in whether they store an empty list or map.
+fn canonical(setting: &Setting, mut value: Value) -> Value {
+    if setting.to_json(b"").is_null()
+        && let Some(fields) = value.as_object_mut()
+    {
+        fields.retain(|_, field| {
+            !field.as_array().is_some_and(Vec::is_empty) && !field.as_object().is_some_and(Map::is_empty)
+        });
+    }
+    value
 }
 
 /// Adds members to a section of the page, and returns their size.

@@ -25,6 +25,7 @@ use fleetline_runtime::resources::{
 use fleetline_settings::hub_file::registry::{DEVICES, MODULES};
 use fleetline_twins::{DocumentLimits, Section, merge_tags, parse_patch};
 use fleetline_types::{PartitionId, partition_of_key};
+use futures::future::join_all;
 use serde_json::{Value, json};
 
 use crate::service::SYSTEM_MODULES;
@@ -104,6 +105,11 @@ fn depth(entry: Entry<'_>, plan: &Plan) -> usize {
         .count()
 }
 
+/// Whether an entry turns a gateway into an ordinary device.
+fn demotes(entry: Entry<'_>) -> bool {
+    entry.before()["edge"] == true && entry.value["edge"] != true
+}
+
 fn changed_meanwhile() -> ResourceError {
     ResourceError::Transient("somebody else has changed the identity or its gateway meanwhile".to_owned())
 }
@@ -132,6 +138,54 @@ impl Identities {
             parent = gateway.device.key.device;
         }
         Ok(Stored { value: describe(view, &parent)?, identity: view.device.generation.clone() })
+    }
+
+    /// The names of a device's modules, without the system modules that come and go with the device.
+    async fn modules_of(&self, device: &str) -> ResourceResult<Vec<String>> {
+        let partition = self.partition(&DeviceKey::device(device));
+        let (mut names, mut from) = (Vec::new(), Bytes::new());
+        loop {
+            let list = Request::List(List { from, limit: PAGE_ROWS, device: device.to_owned() });
+            let answer = answered(self.hub.ask(partition, list).await?)?;
+            for DeviceView { device, .. } in &answer.views {
+                if device.key.is_module() && !is_system_module(&device.key) {
+                    names.push(device.key.text());
+                }
+            }
+            from = answer.next;
+            if from.is_empty() {
+                return Ok(names);
+            }
+        }
+    }
+
+    /// The gateways that the file prunes or demotes, each with a child that the file neither lists nor prunes.
+    async fn gateways_in_use(&self, plan: &Plan) -> ResourceResult<BTreeMap<String, String>> {
+        let mut gateways = BTreeMap::new();
+        let mut position = Some(String::new());
+        while let Some(from) = position {
+            let Listing { entries, next } = self.list(&from).await?;
+            for (id, device) in entries {
+                let parent = text(&device["parent"]);
+                if (plan.prunes(&DEVICES, parent)
+                    || plan.offers.lock().contains_key(&(DEVICES.name, parent.to_owned())))
+                    && !plan.prunes(&DEVICES, &id)
+                    && plan.entry(&DEVICES, &id).is_none()
+                {
+                    gateways.insert(parent.to_owned(), id);
+                }
+            }
+            position = next;
+        }
+        Ok(gateways)
+    }
+
+    /// Whether a device is a gateway, and its modules that the file doesn't prune.
+    async fn dependents(&self, id: &str, plan: &Plan) -> ResourceResult<(bool, Vec<String>)> {
+        let Some(view) = self.view(&DeviceKey::device(id)).await? else { return Ok((false, Vec::new())) };
+        let mut modules = self.modules_of(id).await?;
+        modules.retain(|name| !plan.prunes(&MODULES, name));
+        Ok((view.device.spec.edge, modules))
     }
 
     fn credentials(&self, entry: Entry<'_>) -> ResourceResult<AuthRow> {
@@ -282,6 +336,10 @@ impl Resources for Identities {
 
     async fn check(&self, entry: Entry<'_>, plan: &Plan) -> ResourceResult<Value> {
         let mut problems = Vec::from_iter(self.reference_problem(entry, plan).await?);
+        if demotes(entry) {
+            // It no longer offers anything that a child can refer to.
+            plan.offers.lock().insert((DEVICES.name, entry.name.to_owned()), Vec::new());
+        }
         let mut value = Value::Null;
         match self.spec(entry) {
             Err(ResourceError::Invalid(found)) => problems.extend(found),
@@ -308,8 +366,41 @@ impl Resources for Identities {
         plan.names(&MODULES).filter(|_| self.are_modules).filter_map(count).collect()
     }
 
+    async fn check_dependents(&self, plan: &Plan) -> ResourceResult<Vec<(String, Problem)>> {
+        if self.are_modules {
+            return Ok(Vec::new());
+        }
+        let pruned: Vec<String> = plan.pruned.get(DEVICES.name).into_iter().flatten().cloned().collect();
+        let mut problems = Vec::new();
+        let mut has_gateway = plan.offers.lock().keys().any(|(section, _)| *section == DEVICES.name);
+        for ids in pruned.chunks(self.kind().concurrency) {
+            let results = join_all(ids.iter().map(|id| self.dependents(id, plan))).await;
+            for (id, result) in ids.iter().zip(results) {
+                let (is_gateway, modules) = result?;
+                has_gateway |= is_gateway;
+                if !modules.is_empty() {
+                    let modules = modules.join(", ");
+                    let text = format!(
+                        "the device can't be pruned while it has other modules ({modules}): delete them first"
+                    );
+                    problems.push((id.clone(), Problem::new("", text)));
+                }
+            }
+        }
+        if has_gateway {
+            for (id, child) in self.gateways_in_use(plan).await? {
+                let text = format!(
+                    "the device must stay, with `edge: true`, while it has children, such as {child}: detach them first"
+                );
+                problems.push((id, Problem::new("", text)));
+            }
+        }
+        Ok(problems)
+    }
+
     fn rank(&self, entry: Entry<'_>, plan: &Plan) -> usize {
-        depth(entry, plan)
+        // Children leave a gateway while it still is a gateway.
+        if demotes(entry) { usize::MAX } else { depth(entry, plan) }
     }
 
     async fn write(&self, entry: Entry<'_>) -> ResourceResult<()> {
@@ -319,7 +410,12 @@ impl Resources for Identities {
         if entry.current.is_some() {
             let view = self.view(&key).await?.ok_or_else(changed_meanwhile)?;
             // The ETag must belong to the values that omitted fields keep.
-            if Some(&self.stored(&view).await?) != entry.current {
+            let mut stored = self.stored(&view).await?;
+            if demotes(entry) {
+                // Its own gateway may be demoted at the same time, and its scopes are replaced anyway.
+                stored.value = describe(&view, text(&entry.before()["parent"]))?;
+            }
+            if Some(&stored) != entry.current {
                 return Err(changed_meanwhile());
             }
             old = Some(view.device);
@@ -350,6 +446,10 @@ impl Resources for Identities {
     }
 
     async fn delete(&self, name: &str, _current: &Stored) -> ResourceResult<()> {
+        // Modules are pruned before their devices.
+        if !self.are_modules && !self.modules_of(name).await?.is_empty() {
+            return Err(ResourceError::Transient("somebody else has added a module meanwhile".to_owned()));
+        }
         let key = key_of(name);
         self.hub
             .change(self.partition(&key), Op::DeleteDevice(DeleteDevice { key, condition: Condition::any() }))

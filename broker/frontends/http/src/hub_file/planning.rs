@@ -9,8 +9,10 @@ use fleetline_hub::http::rest::RestError;
 use fleetline_hub::settings::HubSettings;
 use fleetline_runtime::ownership::{self, Claim};
 use fleetline_runtime::resources::{Entry, Plan, ResourceError, ResourceResult, Resources, Stored};
+use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_settings::definitions::routing::ROUTING;
 use fleetline_settings::hub_file::messaging::STREAMS;
+use fleetline_settings::hub_file::registry::CONFIGURATIONS;
 use fleetline_settings::hub_file::{self, Change, ChangeAction, EntryName, FileProblem, Report, SourceForm};
 use fleetline_settings::{Problem, SETTINGS, Setting};
 use futures::future::join_all;
@@ -19,7 +21,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::request::{Context, File};
-use super::settings;
+use super::{registry_passwords, settings};
 use crate::call::hex;
 
 /// A checked file.
@@ -27,10 +29,19 @@ pub(super) struct Planned {
     pub(super) plan: Plan,
     pub(super) owner: String,
     pub(super) report: Report,
+    pub(super) warnings: Vec<String>,
+    pub(super) sharing: Vec<Sharing>,
     /// The work by section. A section without work has no element.
     pub(super) steps: BTreeMap<&'static str, Steps>,
     /// The file's sections that are hub settings.
     pub(super) settings: BTreeMap<&'static str, Value>,
+}
+
+/// A claim of other owners that the file's owner joins or leaves.
+pub(super) struct Sharing {
+    pub(super) section: &'static Setting,
+    pub(super) key: String,
+    pub(super) joins: bool,
 }
 
 /// The work in one section.
@@ -63,6 +74,8 @@ pub(super) async fn plan(context: &Context, file: File) -> Result<Planned, RestE
         plan,
         owner: file.owner,
         report: Report::default(),
+        warnings: Vec::new(),
+        sharing: Vec::new(),
         steps: BTreeMap::new(),
         settings: BTreeMap::new(),
     };
@@ -73,8 +86,14 @@ pub(super) async fn plan(context: &Context, file: File) -> Result<Planned, RestE
     }
     let mut unnamed: BTreeMap<String, Vec<(String, Claim)>> = BTreeMap::new();
     ownership::for_each(&*context.devices, |section, key, claim| {
-        if claim.owner == planned.owner && !named.get(section).is_some_and(|keys| keys.contains(key)) {
+        let is_named = named.get(section).is_some_and(|keys| keys.contains(key));
+        if claim.owner == planned.owner && !is_named {
             unnamed.entry(section.to_owned()).or_default().push((key.to_owned(), claim));
+        } else if (is_named || file.prune)
+            && claim.shared(&planned.owner, is_named).is_some()
+            && let Some(section) = hub_file::section(section)
+        {
+            planned.sharing.push(Sharing { section, key: key.to_owned(), joins: is_named });
         }
     })
     .await?;
@@ -119,6 +138,7 @@ impl Planned {
             return Ok(keys);
         };
         let Some(entries) = entries.filter(|entries| !entries.is_empty()) else { return Ok(keys) };
+        self.warnings.extend(public_key_warning(context.options.public_keys, name, &entries));
         if hub_file::is_setting(section) {
             let value =
                 serde_json::from_str(text).map_err(|error| RestError::invalid(format!("{name}: {error}")))?;
@@ -174,6 +194,10 @@ impl Planned {
             existing
                 .extend(claims.iter().map(|(key, _)| key.clone()).filter(|key| entries.contains_key(key)));
         } else {
+            if prunes {
+                self.warnings
+                    .push(format!("{name} is not pruned, because its service is turned off on this node"));
+            }
             return Ok(());
         }
         if prunes {
@@ -207,6 +231,9 @@ impl Planned {
                         hub_file::split(setting, given).into_keys().filter(is_unchanged).count() as u64;
                     if !changes.is_empty() {
                         self.steps.entry(name).or_default();
+                    }
+                    if name == POLICIES.name {
+                        self.warnings.extend(owner_warning(&snapshot.json(setting), &value));
                     }
                     self.report.changes.extend(changes);
                     values.insert(setting.name, Bytes::from(value.to_string()));
@@ -244,11 +271,31 @@ impl Planned {
                 }
             }
         }
-        for (name, problem) in resources.check_together(&self.plan) {
+        let mut problems = resources.check_together(&self.plan);
+        problems.extend(resources.check_dependents(&self.plan).await?);
+        for (name, problem) in problems {
             self.refuse(section, &name, [problem]);
         }
         Ok(())
     }
+}
+
+/// The CLI signs with the policy `iothubowner` by default.
+fn owner_warning(before: &Value, after: &Value) -> Option<String> {
+    let [before, after] = [before, after]
+        .map(|policies| policies["iothubowner"]["rights"].as_array().cloned().unwrap_or_default());
+    let text = "policies.iothubowner loses rights that commands need: give them another policy with --connection-string";
+    before.iter().any(|right| !after.contains(right)).then(|| text.to_owned())
+}
+
+fn public_key_warning(keys: &[&str], section: &str, entries: &BTreeMap<String, &RawValue>) -> Option<String> {
+    let mut found = entries.iter().filter(|(_, text)| keys.iter().any(|key| text.get().contains(key)));
+    let (first, _) = found.next()?;
+    let subject = match found.count() {
+        0 => format!("{section}.{first} has"),
+        more => format!("{section}.{first} and {more} more have"),
+    };
+    Some(format!("{subject} a public development key: replace it, because this is a production hub"))
 }
 
 pub(super) fn deletion(section: &Setting, key: &str) -> Change {
@@ -266,7 +313,13 @@ pub(super) fn entry_value(plan: &Plan, section: &Setting, name: &str) -> Resourc
     let value = value.ok_or_else(|| {
         ResourceError::invalid("", "the entry is nested too deeply, or has a number out of range")
     })?;
-    hub_file::checked_entry(section, name, value).map_err(ResourceError::Invalid)
+    // The default of this field would let an existing stream delete its records.
+    let skips_default = section.name == STREAMS.name && value.get("keepAll").is_none();
+    let mut value = hub_file::checked_entry(section, name, value).map_err(ResourceError::Invalid)?;
+    if skips_default && let Some(fields) = value.as_object_mut() {
+        fields.remove("keepAll");
+    }
+    Ok(value)
 }
 
 /// Checks an entry against its resource. Returns `None` if they match.
@@ -276,8 +329,17 @@ pub(super) async fn compare(
     name: &str,
 ) -> ResourceResult<Option<Write>> {
     let section = resources.kind().section;
-    let value = entry_value(plan, section, name)?;
+    let mut value = entry_value(plan, section, name)?;
     let current = resources.read(name).await?;
+    if let Some(stored) = &current {
+        registry_passwords::keep(&mut value, &stored.value);
+    } else if section.name == CONFIGURATIONS.name {
+        // The content can't change, so a password can't be added later.
+        let problems = registry_passwords::missing(&value);
+        if !problems.is_empty() {
+            return Err(ResourceError::Invalid(problems));
+        }
+    }
     let entry = Entry { name, value: &value, current: current.as_ref() };
     let wanted = resources.check(entry, plan).await.map_err(|error| with_places(error, &value))?;
     if wanted == *entry.before() {
@@ -288,7 +350,8 @@ pub(super) async fn compare(
         && value["source"].get("id").is_none();
     let rank = resources.rank(entry, plan);
     let before = current.as_ref().map_or(Value::Null, |stored| as_section(name, stored.value.clone()));
-    let change = hub_file::difference(section, &before, &as_section(name, wanted)).pop();
+    let mut change = hub_file::difference(section, &before, &as_section(name, wanted)).pop();
+    change.iter_mut().for_each(registry_passwords::hide);
     Ok(change.map(|change| Write { change, current, rank, needs_upload }))
 }
 

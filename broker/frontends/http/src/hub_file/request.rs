@@ -47,12 +47,23 @@ impl File {
     }
 }
 
+/// The parts of a node's configuration that affect hub files.
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub struct HubFileOptions {
+    /// The resources of services that this node doesn't run. An export names them as missing.
+    pub turned_off: Vec<Arc<dyn Resources>>,
+    /// A file that contains one of these keys gets a warning.
+    pub public_keys: &'static [&'static str],
+}
+
 /// The hub and the caller.
 pub(super) struct Context {
     pub(super) cluster: Arc<dyn Cluster>,
     pub(super) devices: Arc<dyn DeviceHub>,
     pub(super) principal: Principal,
     pub(super) address: SocketAddr,
+    pub(super) options: HubFileOptions,
     caller: String,
     resources: Vec<Arc<dyn Resources>>,
 }
@@ -61,6 +72,7 @@ impl Context {
     pub(super) fn new(
         cluster: Arc<dyn Cluster>,
         resources: Vec<Arc<dyn Resources>>,
+        options: HubFileOptions,
         request: &RestRequest,
     ) -> Context {
         Context {
@@ -69,6 +81,7 @@ impl Context {
             principal: request.principal.clone(),
             address: request.peer().address,
             caller: claimed_name(token(&request.headers), request.peer().certificate.as_deref()),
+            options,
             resources,
         }
     }

@@ -32,11 +32,12 @@ fn partitions(count: &Value) -> u32 {
     count.as_u64().and_then(|count| count.try_into().ok()).unwrap_or(STREAM_PARTITIONS_DEFAULT)
 }
 
-fn retention(value: &Value) -> StreamRetention {
+/// Omitted fields keep their values, because a default could delete records.
+fn retention(entry: Entry<'_>) -> StreamRetention {
     StreamRetention {
-        time_ms: value["retentionMs"].as_u64(),
-        bytes: value["retentionBytes"].as_u64(),
-        keep_all: value["keepAll"] == true,
+        time_ms: entry.given_or_kept("retentionMs").as_u64(),
+        bytes: entry.given_or_kept("retentionBytes").as_u64(),
+        keep_all: *entry.given_or_kept("keepAll") == true,
     }
 }
 
@@ -90,8 +91,8 @@ impl Resources for Streams {
             let text = format!("the stream has {before} partitions, and that number can't be changed");
             return Err(ResourceError::invalid("partitions", text));
         }
-        retention(entry.value).check().map_err(|error| failed(error.into()))?;
-        Ok(describe(count, retention(entry.value)))
+        retention(entry).check().map_err(|error| failed(error.into()))?;
+        Ok(describe(count, retention(entry)))
     }
 
     fn check_together(&self, plan: &Plan) -> Vec<(String, Problem)> {
@@ -106,15 +107,16 @@ impl Resources for Streams {
         plan.names(&STREAMS).filter_map(add).collect()
     }
 
-    async fn write(&self, Entry { name, value, current }: Entry<'_>) -> ResourceResult<()> {
+    async fn write(&self, entry: Entry<'_>) -> ResourceResult<()> {
+        let Entry { name, value, current } = entry;
         if current.is_some() {
-            return named_streams::set_retention(&*self.0, name, retention(value))
+            return named_streams::set_retention(&*self.0, name, retention(entry))
                 .await
                 .map(drop)
                 .map_err(failed);
         }
         let created =
-            named_streams::create(&*self.0, name, partitions(&value["partitions"]), retention(value)).await;
+            named_streams::create(&*self.0, name, partitions(&value["partitions"]), retention(entry)).await;
         named_streams::wait_until_ready(&*self.0, &created.map_err(failed)?, READY_TIMEOUT).await;
         Ok(())
     }

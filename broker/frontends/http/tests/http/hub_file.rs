@@ -191,3 +191,83 @@ async fn a_file_needs_level_3_and_the_actions_of_its_sections() {
         403
     );
 }
+
+#[tokio::test]
+async fn an_omitted_retention_stays() {
+    let world = world();
+    let mut stream =
+        json!({ "partitions": 1, "retentionMs": 5000, "retentionBytes": 1 << 30, "keepAll": true });
+    apply(&world, json!({ "streams": { "s": stream } }), false).await;
+    assert!(apply(&world, json!({ "streams": { "s": null } }), false).await.is_empty());
+    apply(&world, json!({ "streams": { "s": { "retentionMs": 9000 } } }), false).await;
+    stream["retentionMs"] = json!(9000);
+    assert_eq!(export(&world).await["streams"]["s"], stream);
+    apply(&world, json!({ "streams": { "s": { "keepAll": false } } }), false).await;
+    stream.as_object_mut().unwrap().remove("keepAll");
+    assert_eq!(export(&world).await["streams"]["s"], stream);
+}
+
+#[tokio::test]
+async fn a_device_with_foreign_modules_or_children_is_not_pruned() {
+    let world = world();
+    apply(&world, plant(), false).await;
+    assert_eq!(world.owner("PUT", "/devices/a-leaf/modules/own", &[], "{}").await.status, 200);
+    let child = json!({ "devices": { "child": { "parent": "gateway" } } });
+    post(&world, "/hub/apply", json!({ "sections": child, "owner": "other" })).await;
+    let before = export(&world).await;
+    let report = post(&world, "/hub/apply", json!({ "sections": {}, "prune": true })).await;
+    let [modules, children] = &report.problems[..] else { panic!("{report:?}") };
+    assert!(modules.name == "a-leaf" && modules.text.contains("(a-leaf/own)"), "{modules:?}");
+    assert!(children.name == "gateway" && children.text.contains("such as child"), "{children:?}");
+    assert_eq!(export(&world).await, before);
+
+    world.owner("DELETE", "/devices/a-leaf/modules/own", &[], "").await;
+    let pruned = apply(&world, json!({ "devices": { "child": {} } }), true).await;
+    for line in ["Delete modules a-leaf/m", "Delete devices a-leaf", "Delete devices gateway"] {
+        assert!(pruned.iter().any(|found| found == line), "{pruned:?}");
+    }
+}
+
+#[tokio::test]
+async fn an_entry_of_several_owners_is_pruned_by_the_last_owner() {
+    for order in [["a", "b"], ["b", "a"]] {
+        let world = world();
+        for owner in ["a", "b"] {
+            post(&world, "/hub/apply", json!({ "sections": plant(), "owner": owner })).await;
+        }
+        for (owner, deleted) in order.into_iter().zip([0, 7]) {
+            let report =
+                post(&world, "/hub/apply", json!({ "sections": {}, "owner": owner, "prune": true })).await;
+            assert_eq!(report.changes.len(), deleted, "{report:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_gateway_is_demoted_only_after_its_children_have_left() {
+    let world = world();
+    let tree = json!({ "a": { "edge": true }, "b": { "edge": true, "parent": "a" }, "c": { "parent": "b" } });
+    apply(&world, json!({ "devices": tree }), false).await;
+    let report = post(&world, "/hub/apply", json!({ "sections": { "devices": { "a": {} } } })).await;
+    assert!(report.problems[0].text.contains("such as b"), "{report:?}");
+    assert_eq!(apply(&world, json!({ "devices": { "a": {}, "b": {}, "c": {} } }), false).await.len(), 3);
+    apply(&world, json!({ "devices": { "a": { "edge": true }, "b": { "edge": true } } }), false).await;
+    assert!(!export(&world).await["devices"].to_string().contains("parent"));
+}
+
+#[tokio::test]
+async fn empty_lists_of_a_verbatim_setting_do_not_change_the_export() {
+    let world = world();
+    apply(&world, json!({ "signalr": { "accessKeys": { "primary": POLICY_KEY } } }), false).await;
+    let before = export(&world).await;
+    apply(&world, json!({ "signalr": { "bridges": [], "hubs": {} } }), false).await;
+    assert_eq!(export(&world).await, before);
+}
+
+#[tokio::test]
+async fn taking_rights_from_the_owner_policy_gets_a_warning() {
+    let policies = json!({ "admin": { "rights": ["registryWrite", "serviceConnect"] }, "iothubowner": { "rights": ["registryRead"] } });
+    let body = json!({ "sections": { "policies": policies } }).to_string();
+    let report = world().owner("POST", "/hub/plan", &[], &body).await.json();
+    assert!(report["warnings"].to_string().contains("iothubowner loses rights"), "{report}");
+}
