@@ -17,6 +17,8 @@ pub static INPUT: Budget = Budget::new();
 pub static OUTPUT: Budget = Budget::new();
 /// The open batch and the batches in flight of one partition's ingest.
 pub static INGEST: Budget = Budget::new();
+/// Each window for the batches that producers have in flight under pressure.
+pub static APPENDS: Budget = Budget::new();
 /// Each kind of buffer of all Kafka connections.
 pub static KAFKA: Budget = Budget::new();
 /// Each node-wide cache or queue of a service.

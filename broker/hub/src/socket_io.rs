@@ -135,6 +135,7 @@ pub fn poll_read<L: InputHandler>(listener: &mut L, cx: &mut Context<'_>) -> Res
         let held = listener.held_bytes();
         listener.wire().share.hold(held);
         if !listener.has_room() {
+            listener.wire().share.pause(cx).map_err(|_| Broken::Socket)?;
             return Ok(any);
         }
         let read = READ.with_borrow_mut(|buffer| {
@@ -225,6 +226,7 @@ impl<IO: AsyncWrite + Unpin> Wire<IO> {
     /// Writes the remaining output and shuts the stream down. Gives up after `limit` if the peer is gone or doesn't
     /// read.
     pub async fn finish(&mut self, output: &[u8], limit: Duration) {
+        self.share.hold(0);
         let last = async {
             self.io.write_all(&output[self.written..]).await?;
             self.io.shutdown().await

@@ -3,15 +3,15 @@
 
 use std::future::{pending, poll_fn};
 use std::io;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
-use fleetline_hub::budgets::input::{InputShare, TURN_TIMEOUT, reserve};
+use fleetline_hub::budgets::input::{InputShare, PAUSED_TURN, TURN_TIMEOUT, reserve};
 use fleetline_hub::budgets::output::{STALL_TIMEOUT, unless_stalled};
 use fleetline_hub::budgets::{INPUT, OUTPUT, set_pressure};
-use fleetline_hub::socket_io::{Broken, Wire, poll_within};
+use fleetline_hub::socket_io::{Broken, InputHandler, Wire, poll_read, poll_within};
 use futures::FutureExt;
 use futures::future::join_all;
-use tokio::io::{AsyncWriteExt, duplex};
+use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 
@@ -56,6 +56,102 @@ async fn an_unfinished_message_ends_its_connection_only_when_memory_is_short() {
     assert!(timeout(10 * TURN_TIMEOUT, receive(MIB, MIB / 2)).await.is_err());
     set_pressure(true);
     assert_eq!(receive(MIB, MIB / 2).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+}
+
+/// A connection that has no room for more input once it holds `room` bytes.
+struct Stalling {
+    wire: Wire<DuplexStream>,
+    held: usize,
+    room: usize,
+}
+
+impl InputHandler for Stalling {
+    type Io = DuplexStream;
+    type End = Broken;
+
+    fn wire(&mut self) -> &mut Wire<DuplexStream> {
+        &mut self.wire
+    }
+
+    fn has_room(&self) -> bool {
+        self.held < self.room
+    }
+
+    fn held_bytes(&self) -> usize {
+        self.held
+    }
+
+    fn received(&mut self, bytes: &[u8], _: &mut Context<'_>) -> Result<(), Broken> {
+        self.held += bytes.len();
+        Ok(())
+    }
+}
+
+impl Stalling {
+    async fn new(room: usize) -> Stalling {
+        let (mut peer, socket) = duplex(room);
+        peer.write_all(&vec![7; room]).await.unwrap();
+        Stalling { wire: Wire::new(socket), held: 0, room }
+    }
+
+    /// Returns when the connection must close.
+    async fn run(&mut self) -> Broken {
+        poll_fn(|cx| poll_read(self, cx).err().map_or(Poll::Pending, Poll::Ready)).await
+    }
+}
+
+/// Checks that all turns are free soon, while `stalled` keeps running.
+async fn assert_turns_are_passed_on(stalled: impl Future) {
+    let others = async {
+        tokio::time::sleep(2 * PAUSED_TURN).await;
+        timeout(PAUSED_TURN, join_all((0..4).map(|_| reserve(MIB)))).await
+    };
+    tokio::select! {
+        _ = stalled => panic!("the stalled connection was closed"),
+        turns = others => assert_eq!(turns.unwrap().iter().flatten().count(), 4),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_that_is_not_read_passes_its_turn_on() {
+    let _alone = limited(true).await;
+    assert_turns_are_passed_on(Stalling::new(MIB / 8).await.run()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_that_stalls_in_the_queue_takes_no_turn() {
+    let _alone = limited(true).await;
+    let turns = join_all((0..4).map(|_| reserve(MIB))).await;
+    let mut connection = Stalling::new(MIB).await;
+    assert!(timeout(PAUSED_TURN, connection.run()).await.is_err());
+    connection.room = 0;
+    drop(turns);
+    assert_turns_are_passed_on(connection.run()).await;
+
+    connection.room = MIB;
+    assert!(timeout(PAUSED_TURN, connection.run()).await.is_err());
+    assert_eq!(connection.held, MIB);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_passes_its_turn_on_during_a_slow_step() {
+    let _alone = limited(true).await;
+    let mut share = InputShare::default();
+    let mut input = Vec::new();
+    while input.len() < MIB / 8 {
+        poll_fn(|cx| poll_within(&mut share, &mut tokio::io::repeat(7), &mut input, cx)).await.unwrap();
+    }
+    assert_turns_are_passed_on(share.pause_during(pending::<()>())).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_connections_beyond_the_budget_are_closed_only_under_pressure() {
+    for (is_under_pressure, expected) in [(true, 6), (false, 0)] {
+        let _alone = limited(is_under_pressure).await;
+        let stall = || async { Stalling::new(MIB / 2).await.run().await };
+        let ends = join_all((0..8).map(|_| timeout(10 * TURN_TIMEOUT, stall()))).await;
+        assert_eq!((ends.iter().flatten().count(), INPUT.used()), (expected, 0));
+    }
 }
 
 #[tokio::test(start_paused = true)]

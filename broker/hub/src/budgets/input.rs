@@ -6,8 +6,11 @@
 //! Invariants:
 //! 1. A connection with a turn can complete its message, so incomplete messages can't block each other.
 //! 2. A sender that doesn't use its turn within [`TURN_TIMEOUT`] is disconnected, if memory is still short.
+//! 3. A connection that isn't being read takes no turn, and passes its turn on after [`PAUSED_TURN`]. Its message stays in
+//!    memory, so under pressure such messages may together be only as large as [`INPUT`]. Beyond that, rule 2 applies.
 
 use std::fmt;
+use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
@@ -15,20 +18,24 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Sleep, sleep, timeout};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
-use super::{Charge, INPUT, is_under_pressure, report_shed};
+use super::{Budget, Charge, INPUT, is_under_pressure, report_shed};
 
 /// The size from which a message is large. It is also the size of a read while memory is short.
 const LARGE_BYTES: usize = 8 << 10;
 /// How long a sender may take for the rest of its message, and how long an HTTP request waits for a turn.
 pub const TURN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a turn lasts if its connection isn't being read. A short wait for a busy partition must slow other senders down.
+pub const PAUSED_TURN: Duration = Duration::from_secs(1);
 /// How often a waiting connection checks whether it still needs a turn.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an HTTP request keeps its turn.
 const REQUEST_TURN: Duration = Duration::from_secs(2);
 
 static TURNS: Semaphore = Semaphore::const_new(4);
+/// The messages whose connections have passed their turn on. They count towards [`INPUT`] too.
+static PARKED: Budget = Budget::new();
 
 type Permit = SemaphorePermit<'static>;
 
@@ -85,12 +92,38 @@ pub struct InputShare(Option<Box<LargeMessage>>);
 struct LargeMessage {
     charge: Charge,
     turn: Turn,
+    parked: Option<Charge>,
 }
 
 enum Turn {
     None,
     Waiting(Pin<Box<dyn Future<Output = Option<Permit>> + Send + Sync>>),
-    Taken { _permit: Permit, deadline: Pin<Box<Sleep>> },
+    Taken { _permit: Permit, clock: TurnClock },
+    Expired,
+}
+
+/// Measures how long a turn has lasted.
+struct TurnClock {
+    began: Instant,
+    timer: Pin<Box<Sleep>>,
+}
+
+impl TurnClock {
+    fn start() -> TurnClock {
+        TurnClock { began: Instant::now(), timer: Box::pin(sleep(TURN_TIMEOUT)) }
+    }
+
+    /// If the turn is younger than `age`, the task is woken when it reaches that age.
+    fn has_reached(&mut self, age: Duration, cx: &mut Context<'_>) -> bool {
+        let deadline = self.began + age;
+        if deadline <= Instant::now() {
+            return true;
+        }
+        if self.timer.deadline() != deadline {
+            self.timer.as_mut().reset(deadline);
+        }
+        self.timer.as_mut().poll(cx).is_ready()
+    }
 }
 
 impl fmt::Debug for InputShare {
@@ -106,8 +139,38 @@ impl InputShare {
         match &mut self.0 {
             _ if bytes < LARGE_BYTES || !INPUT.is_set() => self.0 = None,
             Some(large) if bytes + LARGE_BYTES > large.charge.bytes => large.charge = INPUT.charge(bytes),
-            _ => self.0 = Some(Box::new(LargeMessage { charge: INPUT.charge(bytes), turn: Turn::None })),
+            _ => {
+                self.0 = Some(Box::new(LargeMessage {
+                    charge: INPUT.charge(bytes),
+                    turn: Turn::None,
+                    parked: None,
+                }))
+            }
         }
+    }
+
+    /// Must be called instead of a read whenever the connection's task goes to sleep without reading.
+    ///
+    /// # Errors
+    /// The connection must close to free its memory.
+    #[inline]
+    pub fn pause(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let Some(large) = &mut self.0 else { return Ok(()) };
+        large.pause(cx);
+        large.turn.check()
+    }
+
+    /// Runs a step during which the connection isn't read. The step is never cancelled: if the turn expires, the next read fails.
+    pub fn pause_during<F: Future + Unpin>(&mut self, mut step: F) -> impl Future<Output = F::Output> {
+        poll_fn(move |cx| {
+            let polled = Pin::new(&mut step).poll(cx);
+            if polled.is_pending()
+                && let Some(large) = &mut self.0
+            {
+                large.pause(cx);
+            }
+            polled
+        })
     }
 
     /// Reads as much as the budget allows, and returns the number of bytes, which is 0 at the end of the stream.
@@ -119,7 +182,10 @@ impl InputShare {
     ) -> Poll<io::Result<usize>> {
         let is_short = is_short();
         match &mut self.0 {
-            Some(large) if is_short => ready!(large.turn.poll_take(cx)),
+            Some(large) if is_short => {
+                large.turn.check()?;
+                ready!(large.turn.poll_take(cx));
+            }
             Some(large) => large.turn = Turn::None,
             None => {}
         }
@@ -127,23 +193,59 @@ impl InputShare {
         if Pin::new(io).poll_read(cx, &mut buffer)?.is_ready() {
             return Poll::Ready(Ok(buffer.filled().len()));
         }
-        if let Some(LargeMessage { turn: Turn::Taken { deadline, .. }, .. }) = self.0.as_deref_mut() {
-            ready!(deadline.as_mut().poll(cx));
-            report_shed("a client that didn't finish a large message was disconnected");
-            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        if let Some(large) = &mut self.0
+            && let Turn::Taken { clock, .. } = &mut large.turn
+            && clock.has_reached(TURN_TIMEOUT, cx)
+        {
+            large.turn = Turn::Expired;
+            large.turn.check()?;
         }
         Poll::Pending
     }
 }
 
+impl LargeMessage {
+    fn pause(&mut self, cx: &mut Context<'_>) {
+        match &mut self.turn {
+            Turn::None | Turn::Expired => {}
+            // The connection keeps its place in the queue, because most pauses are short.
+            Turn::Waiting(waiting) => {
+                if waiting.as_mut().poll(cx).is_ready() {
+                    self.turn = Turn::None;
+                }
+            }
+            Turn::Taken { clock, .. } => {
+                if !clock.has_reached(PAUSED_TURN, cx) {
+                    return;
+                }
+                if !is_under_pressure() || PARKED.used() < INPUT.cap(usize::MAX) {
+                    self.parked.replace(PARKED.charge(self.charge.bytes));
+                    self.turn = Turn::None;
+                } else if clock.has_reached(TURN_TIMEOUT, cx) {
+                    self.turn = Turn::Expired;
+                }
+            }
+        }
+    }
+}
+
 impl Turn {
+    /// Fails if the turn has expired.
+    fn check(&self) -> io::Result<()> {
+        if matches!(self, Turn::Expired) {
+            report_shed("a client whose large message took too long was disconnected");
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        Ok(())
+    }
+
     fn poll_take(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if matches!(self, Turn::None) {
             *self = Turn::Waiting(Box::pin(wait_for_turn()));
         }
         if let Turn::Waiting(waiting) = self {
             *self = match ready!(waiting.as_mut().poll(cx)) {
-                Some(permit) => Turn::Taken { _permit: permit, deadline: Box::pin(sleep(TURN_TIMEOUT)) },
+                Some(permit) => Turn::Taken { _permit: permit, clock: TurnClock::start() },
                 None => Turn::None,
             };
         }

@@ -63,12 +63,14 @@ impl Connection {
         loop {
             let mut output = socket_io::buffer();
             if !input.is_empty() && self.doubts_rights() {
-                Box::pin(self.confirm_rights()).await?;
+                share.pause_during(Box::pin(self.confirm_rights())).await?;
             }
             let hands_over = self.check_link()?;
             self.inbound.failed()?;
             if let Some(wait) = self.handle_input(input, &mut output)? {
-                Box::pin(self.wait_and_handle_input(wait, hands_over, input, &mut output)).await?;
+                share
+                    .pause_during(Box::pin(self.wait_and_handle_input(wait, hands_over, input, &mut output)))
+                    .await?;
             }
             socket_io::trim(input);
             share.hold(input.len());
@@ -78,23 +80,23 @@ impl Connection {
             }
             self.inbound.flush(self.version, &mut output);
             if self.send(&mut output) {
-                Box::pin(self.read_and_send(&mut output)).await?;
+                share.pause_during(Box::pin(self.read_and_send(&mut output))).await?;
             }
             self.topics.traffic.count(take(&mut self.inbound.count), take(&mut self.outbound.count));
             if self.wants_system
                 && self.sys_sent_at.is_none_or(|sys_sent_at| sys_sent_at.elapsed() >= SYS_TOPICS_INTERVAL)
             {
-                Box::pin(self.send_sys_topics(&mut output)).await;
+                share.pause_during(Box::pin(self.send_sys_topics(&mut output))).await;
             }
             // The output may depend on the saved session.
             if self.is_persistent
                 && (self.must_save || self.is_changed && self.saved.elapsed() >= SAVE_INTERVAL)
             {
-                Box::pin(self.save()).await?;
+                share.pause_during(Box::pin(self.save())).await?;
             }
             if !output.is_empty() {
                 if self.doubts_rights() {
-                    Box::pin(self.confirm_rights()).await?;
+                    share.pause_during(Box::pin(self.confirm_rights())).await?;
                 }
                 for part in if is_tls { split_off_last_packet(&output) } else { [&[], output.as_slice()] } {
                     if part.is_empty() {
@@ -102,9 +104,9 @@ impl Connection {
                     }
                     match poll_fn(|cx| Poll::Ready(write_now(io, part, cx))).await {
                         Ok(None) => {}
-                        Ok(Some(rest)) => Box::pin(self.write_rest(io, &part[rest..])).await?,
+                        Ok(Some(rest)) => Box::pin(self.write_rest(io, &part[rest..], &mut share)).await?,
                         Err(broken) => {
-                            Box::pin(self.handle_remaining_input(input)).await?;
+                            share.pause_during(Box::pin(self.handle_remaining_input(input))).await?;
                             return Err(broken);
                         }
                     }
@@ -136,9 +138,10 @@ impl Connection {
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), Close>> {
         // Poll the client first. While the connection catches up, something else is always ready.
-        if self.inbound.has_room()
-            && let Poll::Ready(read) =
-                socket_io::poll_within(share, io, input, cx).map_err(|error| self.unreadable(error))?
+        if !self.inbound.has_room() {
+            share.pause(cx).map_err(|error| self.unreadable(error))?;
+        } else if let Poll::Ready(read) =
+            socket_io::poll_within(share, io, input, cx).map_err(|error| self.unreadable(error))?
         {
             self.last_received = Instant::now();
             return Poll::Ready(match read {
@@ -161,7 +164,12 @@ impl Connection {
     }
 
     /// Writes the rest, unless the client doesn't read for too long, or the connection has to end.
-    async fn write_rest<IO: AsyncWrite + Unpin>(&mut self, io: &mut IO, rest: &[u8]) -> Result<(), Close> {
+    async fn write_rest<IO: AsyncWrite + Unpin>(
+        &mut self,
+        io: &mut IO,
+        rest: &[u8],
+        share: &mut InputShare,
+    ) -> Result<(), Close> {
         self.is_torn = true;
         let written = timeout(self.idle_timeout, async {
             io.write_all(rest).await?;
@@ -170,6 +178,9 @@ impl Connection {
         let written = unless_stalled(rest.len(), written);
         let this = &mut *self;
         let ended = poll_fn(move |cx| {
+            if share.pause(cx).is_err() {
+                return Poll::Ready(Close::error(reason::SUCCESS, "not_read"));
+            }
             while this.registered.link.poll_changed(cx, u64::MAX).is_ready() {
                 match this.check_link() {
                     Ok(false) => {}
