@@ -44,6 +44,7 @@ use tokio::sync::watch;
 use tracing::{Instrument, Span};
 
 use crate::control_group::Control;
+use crate::memory::throttle::AppendWindow;
 use crate::replicas::LocalReplicas;
 use crate::{hub_name, peer_operation};
 
@@ -83,6 +84,10 @@ pub(crate) struct NodeDevices {
     late: notifications::DeferredWakes,
     refusals: shared_barrier::SharedBarriers,
     searches: searches::Searches,
+    /// The appends of this node's front ends and services.
+    own_appends: AppendWindow,
+    /// The appends that other nodes forward. With one window for both, two nodes could block each other.
+    peer_appends: AppendWindow,
 }
 
 /// The dependencies of [`NodeDevices`].
@@ -126,6 +131,8 @@ impl NodeDevices {
             late: notifications::DeferredWakes::default(),
             refusals: shared_barrier::SharedBarriers::default(),
             searches: searches::Searches::new(),
+            own_appends: AppendWindow::default(),
+            peer_appends: AppendWindow::default(),
             connections,
             driver,
             control,
@@ -249,6 +256,18 @@ impl NodeDevices {
         hosted.or(known)
     }
 
+    /// The node to ask first after `round` waits for the leader.
+    fn first_to_ask(&self, partition: PartitionId, round: usize) -> Option<NodeId> {
+        if round == 0 {
+            return self.leader_of(partition);
+        }
+        let state = self.control.view();
+        let other = state.placements.get(&partition).and_then(|placement| {
+            leader_search::other_replica(placement, self.driver.node(), round, |node| self.hears(node))
+        });
+        other.or_else(|| self.leader_of(partition))
+    }
+
     /// Tries nodes until the leader answers. With `once`, a request whose outcome is unknown is not repeated.
     pub(crate) async fn at_leader<T, F>(
         &self,
@@ -272,7 +291,11 @@ impl NodeDevices {
                 }
             }
         };
-        let answer = find_leader(&what, once, || self.leader_of(partition), ask).await;
+        let stretch = |timer: Duration| {
+            self.hosting.partition(partition).map_or(timer, |hosted| hosted.group().stretch(timer))
+        };
+        let answer =
+            find_leader(&what, once, |round| self.first_to_ask(partition, round), stretch, ask).await;
         answer.map_err(|error| self.check_not_deleted(partition).err().unwrap_or(error))
     }
 
@@ -418,6 +441,7 @@ impl DeviceHub for NodeDevices {
     }
 
     async fn append(&self, partition: PartitionId, batch: Bytes) -> Result<(Appended, u32), HubError> {
+        let _appending = self.own_appends.admit(&batch)?;
         let this = self.driver.node();
         let span = tracing::info_span!(
             target: traces::TARGET,
@@ -528,6 +552,9 @@ impl NodeDevices {
 
     /// Appends a gateway's batch to a partition that this node leads.
     pub(crate) async fn on_append(&self, partition: PartitionId, batch: Bytes) -> Bytes {
-        wire_format::write_appended(self.append_here(partition, batch).await)
+        wire_format::write_appended(match self.peer_appends.admit(&batch) {
+            Ok(_appending) => self.append_here(partition, batch).await,
+            Err(busy) => Err(busy),
+        })
     }
 }

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use fleetline_access::audit::Audit;
 use fleetline_batch::BatchHeader;
 use fleetline_devices::OUTBOX_PRODUCER;
+use fleetline_hub::budgets;
 use fleetline_hub::named_streams;
 use fleetline_hub::stream::{Appended, Hub, HubError, Metadata, ReadReply, Reply, Request};
 use fleetline_native::model::Release;
@@ -25,7 +26,7 @@ use crate::backup::export::Exports;
 use crate::control_group::Control;
 use crate::hub::admin::Admin;
 use crate::hub::partition_end::{catch_up, resolve};
-use crate::memory::pressure::Throttle;
+use crate::memory::throttle::{AppendWindow, ReadThrottle};
 use crate::replicas::LocalReplicas;
 
 /// Answers requests from the replicas on this node. A request for another node gets `NotLeader`.
@@ -39,7 +40,8 @@ pub(crate) struct NodeHub {
     pub(crate) era: u32,
     pub(crate) archives: Exports,
     pub(crate) admin: Admin,
-    pub(crate) throttle: Throttle,
+    pub(crate) appends: AppendWindow,
+    pub(crate) reads: ReadThrottle,
 }
 
 impl NodeHub {
@@ -92,7 +94,7 @@ impl Hub for NodeHub {
         check_client_batch(&batch)?;
         let hosted = self.partition(partition)?;
         self.control.check_room(&hosted)?;
-        let _appending = self.throttle.append(batch.len())?;
+        let _appending = self.appends.admit(&batch)?;
         hosted.append(batch).await
     }
 
@@ -104,7 +106,12 @@ impl Hub for NodeHub {
         wait: Duration,
     ) -> Result<ReadReply, HubError> {
         let hosted = self.partition(partition)?;
-        hosted.read(from, self.throttle.read(max_bytes).await, wait).await
+        let read = std::pin::pin!(hosted.read(from, max_bytes.min(self.reads.bytes_max), wait));
+        // Readers at the end of a partition share the new batches, which are in memory anyway.
+        if budgets::is_under_pressure() && from < hosted.head().next {
+            return self.reads.pace(read).await;
+        }
+        read.await
     }
 
     fn metadata(&self) -> Metadata {

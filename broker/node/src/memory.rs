@@ -5,11 +5,13 @@
 //!
 //! - `cgroup`: reads the limit of the container or service
 //! - `sizes`: derives every cache, queue and window from the limit
-//! - `pressure`: measures the usage, and slows clients down near the limit
+//! - `pressure`: measures the usage
+//! - `throttle`: slows producers and consumers down near the limit
 
 mod cgroup;
 pub(crate) mod pressure;
 pub(crate) mod sizes;
+pub(crate) mod throttle;
 
 use fleetline_config::{ByteSize, Given, NodeConfig};
 use fleetline_health::Finding;

@@ -5,28 +5,51 @@
 
 use std::time::Duration;
 
+use fleetline_cluster::Placement;
 use fleetline_hub::stream::HubError;
 use fleetline_types::NodeId;
 use tokio::time::Instant;
 
-/// How long the search may take.
+/// How long the search may take while the partition's timers run at full speed.
 const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same while slow peers stretch those timers. One round of an election can then take six seconds.
+const SLOW_SEARCH_TIMEOUT: Duration = Duration::from_secs(25);
 /// The shortest and the longest wait between attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 
-/// Tries nodes until the leader of `what` answers. `known` returns the node to ask first. With `once`, a request whose
-/// outcome is unknown is not repeated.
+/// The node with which a repeated search begins, if `this` node can't rely on its own replica. A replica that has left its
+/// group, or hasn't joined it yet, hears of no new leader. So the reachable nodes of the placement take turns.
+pub(super) fn other_replica(
+    placement: &Placement,
+    this: NodeId,
+    round: usize,
+    is_up: impl Fn(NodeId) -> bool,
+) -> Option<NodeId> {
+    if !placement.in_motion() && placement.holds(this) {
+        return None;
+    }
+    let holders = placement.replicas.iter().chain(&placement.leaving).copied();
+    let reachable: Vec<NodeId> = holders.filter(|node| is_up(*node)).collect();
+    round.checked_rem(reachable.len()).map(|position| reachable[position])
+}
+
+/// Tries nodes until the leader of `what` answers. `known` gets the number of waits so far, and returns the node to ask
+/// first. With `once`, a request whose outcome is unknown is not repeated. `stretch` returns the real time that a
+/// timer of the partition takes now.
 pub(crate) async fn find_leader<T, F>(
     what: &str,
     once: bool,
-    known: impl Fn() -> Option<NodeId>,
+    known: impl Fn(usize) -> Option<NodeId>,
+    stretch: impl Fn(Duration) -> Duration,
     mut ask: impl FnMut(NodeId) -> F,
 ) -> Result<T, HubError>
 where
     F: Future<Output = Result<T, HubError>>,
 {
-    let deadline = Instant::now() + LEADER_SEARCH_TIMEOUT;
-    let mut next = known();
+    let started = Instant::now();
+    let mut limit = LEADER_SEARCH_TIMEOUT;
+    let mut round = 0;
+    let mut next = known(round);
     // The nodes that were asked since the last wait. Bounded by the size of the cluster.
     let mut asked = Vec::new();
     let mut wait = BACKOFF.0;
@@ -47,14 +70,17 @@ where
                 }
             }
         };
-        if Instant::now() + wait >= deadline {
+        // The limit never shrinks, because a replica's timers return to full speed before its new leader serves.
+        limit = stretch(LEADER_SEARCH_TIMEOUT).clamp(limit, SLOW_SEARCH_TIMEOUT);
+        if started.elapsed() + wait >= limit {
             return Err(last);
         }
         if next.is_none() {
             tokio::time::sleep(wait).await;
             wait = (wait * 2).min(BACKOFF.1);
             asked.clear();
-            next = known();
+            round += 1;
+            next = known(round);
         }
     }
 }
@@ -62,6 +88,7 @@ where
 #[cfg(test)]
 mod tests {
     use std::cell::{Cell, RefCell};
+    use std::convert::identity;
 
     use super::*;
 
@@ -76,7 +103,8 @@ mod tests {
         let found = find_leader(
             "it",
             true,
-            || Some(NodeId(1)),
+            |_| Some(NodeId(1)),
+            identity,
             async |node: NodeId| match node.0 {
                 3 => Ok(node),
                 other => Err(hint(other + 1)),
@@ -93,7 +121,8 @@ mod tests {
         let found: Result<(), _> = find_leader(
             "it",
             true,
-            || Some(NodeId(1)),
+            |_| Some(NodeId(1)),
+            identity,
             async |node: NodeId| {
                 asked.borrow_mut().push((started.elapsed(), node.0));
                 assert!(asked.borrow().len() < 1000, "asks without a pause");
@@ -108,6 +137,48 @@ mod tests {
         assert!(asked.last().unwrap().0 < LEADER_SEARCH_TIMEOUT, "{asked:?}");
     }
 
+    /// The replica of node 3 has left the group, and only the leader knows who leads. Node 5 is down.
+    #[tokio::test(start_paused = true)]
+    async fn a_replica_that_has_left_does_not_hide_the_leader() {
+        let replicas = [4, 5, 1].map(NodeId).to_vec();
+        let moved = Placement { replicas, leaving: Vec::new(), epoch: 2, reached: 2 };
+        let moving = Placement { leaving: vec![NodeId(2), NodeId(3)], reached: 1, ..moved.clone() };
+        for (placement, leader) in [(&moved, 4), (&moved, 1), (&moving, 1), (&moving, 2)] {
+            let started = Instant::now();
+            let found = find_leader(
+                "it",
+                true,
+                |round| other_replica(placement, NodeId(3), round, |node| node.0 != 5),
+                identity,
+                async |node: NodeId| {
+                    assert_ne!(node.0, 5);
+                    let unaware = HubError::NotLeader { what: "it".to_owned(), leader: None };
+                    if node.0 == leader { Ok(()) } else { Err(unaware) }
+                },
+            );
+            assert_eq!(found.await, Ok(()));
+            assert!(started.elapsed() < BACKOFF.1);
+        }
+        assert_eq!(other_replica(&moved, NodeId(1), 1, |_| true), None);
+        assert_eq!(other_replica(&moved, NodeId(3), 1, |_| false), None);
+    }
+
+    /// The timers are slow for the first nine seconds, and the new leader serves some time after that.
+    #[tokio::test(start_paused = true)]
+    async fn the_search_outlasts_a_slow_election() {
+        for (slowdown, serves_after, is_found) in [(1_u32, 13, false), (10, 13, true), (10, 26, false)] {
+            let started = Instant::now();
+            let found = find_leader(
+                "it",
+                true,
+                |_| (started.elapsed() >= Duration::from_secs(serves_after)).then_some(NodeId(1)),
+                |timer| if started.elapsed().as_secs() < 9 { timer * slowdown } else { timer },
+                |_| std::future::ready(Ok(())),
+            );
+            assert_eq!(found.await.is_ok(), is_found, "slowdown {slowdown}, {serves_after} s");
+        }
+    }
+
     /// A write with an unknown outcome is not repeated, but a read is.
     #[tokio::test(start_paused = true)]
     async fn an_unknown_outcome() {
@@ -116,7 +187,8 @@ mod tests {
             let found = find_leader(
                 "it",
                 once,
-                || Some(NodeId(1)),
+                |_| Some(NodeId(1)),
+                identity,
                 async |_| {
                     count.set(count.get() + 1);
                     if count.get() == 1 { Err(HubError::Unknown("cut".to_owned())) } else { Ok(()) }

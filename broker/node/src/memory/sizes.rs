@@ -105,6 +105,7 @@ impl Sizes {
             (&budgets::INPUT, 4 * MIB),
             (&budgets::OUTPUT, 4 * MIB),
             (&budgets::INGEST, 6 * MIB / self.partitions),
+            (&budgets::APPENDS, 2 * MIB),
             (&budgets::KAFKA, 4 * MIB),
             (&budgets::SERVICE, 8 * MIB),
             (&budgets::PARTITION_CACHE, 256 * KIB),
@@ -143,11 +144,6 @@ impl Sizes {
     /// The most bytes of one read of a partition.
     pub(super) fn read(self) -> u64 {
         self.fitted(u64::MAX, 128 * KIB)
-    }
-
-    /// The batches of producers that may be in flight under pressure.
-    pub(super) fn appends(self) -> usize {
-        self.fitted(usize::MAX, 2 * MIB)
     }
 
     /// The usage from which the node is under pressure. The rest is for the program's code, the kernel and work in progress.

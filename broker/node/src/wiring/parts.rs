@@ -20,8 +20,8 @@ use crate::hub::admin::Admin;
 use crate::membership::decommission::Decommissioner;
 use crate::membership::join_tokens::JoinTokens;
 use crate::membership::membership_check::MembershipCheck;
-use crate::memory::pressure::Throttle;
 use crate::memory::sizes::Sizes;
+use crate::memory::throttle::{AppendWindow, ReadThrottle};
 use crate::placement::moves::Moves;
 use crate::repair::replica_comparison::ReplicaComparison;
 use crate::storage::data_dir::DataDir;
@@ -75,7 +75,8 @@ impl Replication {
             moves: Moves { driver: driver.clone(), hosting: hosting.clone(), newcomers: Arc::default() },
         };
         Ok(Arc::new(NodeHub {
-            throttle: Throttle::new(Sizes::of(&self.config)),
+            appends: AppendWindow::default(),
+            reads: ReadThrottle::new(Sizes::of(&self.config)),
             driver: driver.clone(),
             control: control.clone(),
             hosting: hosting.clone(),
