@@ -43,6 +43,11 @@ impl Acknowledged {
         *known = if known.0 == term { (term, known.1.max(upto)) } else { (term, upto) };
     }
 
+    /// `peer` joins the group. If it was a member before, it has been free to delete its log since then.
+    pub(crate) fn forget(&self, peer: NodeId) {
+        self.0.lock().remove(&peer);
+    }
+
     /// `peer` doesn't have the entry `prev`: gives how far it had acknowledged the log, if that was farther. It is
     /// forgotten with this.
     pub(crate) fn denied(&self, peer: NodeId, term: Term, prev: Option<LogIdOf>) -> Option<LogIndex> {

@@ -107,6 +107,9 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, _node: &openraft::impls::EmptyNode) -> PeerClient {
+        // openraft calls this only when a peer joins or this replica begins to lead, and before it replicates to that peer.
+        // `new_client` is also called for votes, transfers and snapshots.
+        self.acknowledged.forget(NodeId(target));
         PeerClient::new(self, target, true)
     }
 }

@@ -13,7 +13,7 @@ use fleetline_raft_transport::memory::LinkFaults;
 use fleetline_state::{StateBatch, StateStore};
 use fleetline_types::{LogIndex, NodeId};
 
-use super::{GROUP, TestCluster, TestNode, on_virtual_time, without_a_follower};
+use super::{GROUP, TestCluster, TestNode, on_virtual_time, with_a_leaver, without_a_follower};
 
 /// A disk with an old image of its log doesn't know that it has forgotten. The leader that it had answered does: the
 /// replica is told, and doesn't vote until it is refilled.
@@ -42,6 +42,34 @@ fn a_log_that_went_back_is_noticed() {
         cluster.nodes.insert(follower, node);
         cluster.put("k0", "w").await;
         cluster.wait_value(follower, "k0", "w").await;
+    });
+}
+
+/// A replica leaves, deletes its log, and returns under the same leader. A notice from that leader would mark the new log.
+#[test]
+fn a_removed_replica_that_returns_is_not_reported() {
+    on_virtual_time(async {
+        let (mut cluster, leader, left) = with_a_leaver(false).await;
+        let group = cluster.nodes[&leader].group();
+        let term = group.status().term;
+        cluster.network.kill(left);
+        cluster.nodes.remove(&left).unwrap().driver.shutdown().await;
+        let slow = Duration::from_millis(20);
+        cluster.network.set_all_faults(LinkFaults {
+            delay_min: slow,
+            delay_max: slow,
+            ..LinkFaults::default()
+        });
+        let node = TestNode::start(&cluster.network, left.0).await;
+        node.start_group().await;
+        let watching = async {
+            for _ in 0..5000 {
+                assert!(!node.log.state(GROUP).amnesia, "the leader has reported lost entries");
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        futures::future::join(group.add_learner(left), watching).await.0.unwrap();
+        assert_eq!((node.value("a"), group.status().term), (Some("1".into()), term));
     });
 }
 
