@@ -8,10 +8,10 @@ use fleetline_hub::http::mount::PeerInfo;
 use fleetline_iothub::mqtt_login;
 use fleetline_mqtt::Connect;
 use fleetline_settings::definitions::mqtt_anonymous::MQTT_ANONYMOUS;
-use fleetline_topics_tier::Topics;
 use fleetline_topics_tier::clients::{Proof, Rights};
+use fleetline_topics_tier::{Topics, TopicsError};
 
-use super::connect_refusals::{BAD_LOGIN, BAD_METHOD, Refusal, UNAVAILABLE};
+use super::connect_refusals::{BAD_LOGIN, BAD_METHOD, Refused, unavailable};
 use super::token_auth;
 use crate::context::MqttContext;
 
@@ -43,7 +43,7 @@ pub(super) async fn rights(
     peer: &PeerInfo,
     connect: &Connect<'_>,
     client_id: &str,
-) -> Result<Rights, Refusal> {
+) -> Result<Rights, Refused> {
     let address = peer.address.ip().to_canonical();
     let has_credentials = connect.username.is_some_and(|name| !name.is_empty())
         || connect.password.is_some_and(|password| !password.is_empty());
@@ -58,11 +58,11 @@ pub(super) async fn rights(
     };
     let open = match topics.opened() {
         Some(open) => open,
-        None if as_stranger.is_some() => topics.ensure().await.map_err(|error| {
-            tracing::warn!(%error, "the topic partitions can't be created");
-            UNAVAILABLE
-        })?,
-        None => return Err(BAD_LOGIN),
+        None if as_stranger.is_some() => topics
+            .ensure()
+            .await
+            .map_err(|error| unavailable("the topic partitions can't be created", &error))?,
+        None => return Err(BAD_LOGIN.into()),
     };
     let certificate = peer.certificate.as_ref().map(|shown| {
         let chained = (peer.chained)(shown);
@@ -72,25 +72,26 @@ pub(super) async fn rights(
     let (by_method, data) = match connect.properties.authentication_method {
         None => (false, connect.password),
         Some(token_auth::METHOD) => (true, connect.properties.authentication_data),
-        Some(_) => return Err(BAD_METHOD),
+        Some(_) => return Err(BAD_METHOD.into()),
     };
     let vouched = token_auth::judge(context, data.unwrap_or_default()).await?;
     if by_method && vouched.is_none() {
-        return Err(BAD_LOGIN);
+        return Err(BAD_LOGIN.into());
     }
     // A certificate or a token can supply the name.
     let shown_name = certificate.as_ref().map(|shown| shown.common_name.as_str());
     let vouched_name = vouched.as_ref().map(|vouched| vouched.name.as_str());
     let name = connect.username.or(vouched_name).or(shown_name).unwrap_or_default();
     if name.is_empty() {
-        return as_stranger.filter(|_| !by_method).ok_or(BAD_LOGIN);
+        return as_stranger.filter(|_| !by_method).ok_or_else(|| BAD_LOGIN.into());
     }
+    let unreadable = |error: TopicsError| unavailable("the login can't be read", &error);
     if let Some(rights) = as_stranger.filter(|_| !by_method)
-        && open.clients.find(name).await.map_err(|_| UNAVAILABLE)?.is_none()
+        && open.clients.find(name).await.map_err(unreadable)?.is_none()
     {
         return Ok(rights);
     }
     let password = connect.password.filter(|_| !by_method).unwrap_or_default();
     let proof = Proof { password, certificate: certificate.as_ref(), vouched: vouched.as_ref() };
-    open.clients.login(name, client_id, proof).await.map_err(|_| UNAVAILABLE)?.ok_or(BAD_LOGIN)
+    open.clients.login(name, client_id, proof).await.map_err(unreadable)?.ok_or_else(|| BAD_LOGIN.into())
 }

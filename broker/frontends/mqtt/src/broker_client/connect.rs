@@ -18,7 +18,9 @@ use fleetline_types::TimestampMs;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
-use super::connect_refusals::{BAD_CLIENT_ID, BUSY, OTHER_LOGIN, Refusal, TOO_LARGE, UNAVAILABLE};
+use super::connect_refusals::{
+    BAD_CLIENT_ID, BUSY, OTHER_LOGIN, Refusal, Refused, TOO_LARGE, UNAVAILABLE, unavailable,
+};
 use super::connection::{CLOSE_TIMEOUT, Connection};
 use super::inbound::Inbound;
 use super::limits::{ALIASES_MAX, CLIENT_ID_BYTES_MAX, ConnectionLimits, SERVER_ALIASES_MAX, WINDOW_MAX};
@@ -70,14 +72,15 @@ pub(crate) async fn open<IO: AsyncRead + AsyncWrite + Unpin>(
             }
             Some(connection)
         }
-        Err((v311, v5, why)) => {
+        Err(Refused { refusal: (v311, v5, why), cause }) => {
             refused(why);
             let client = connect.client_id;
             let login = connect.username.unwrap_or_default();
             let will = connect.will.as_ref().filter(|_| why.starts_with("will"));
             let (event, topic) =
                 will.map_or((Event::ConnectRefused, ""), |will| (Event::WillRefused, will.topic));
-            context.report(Subject { client, login, address: peer.address }, event, topic, &explain(why));
+            let cause = cause.as_deref().unwrap_or_else(|| explain(why));
+            context.report(Subject { client, login, address: peer.address }, event, topic, &cause);
             let code = if connect.version == Version::V5 { v5 } else { v311 };
             encode::connack(&mut output, &ConnAck::new(connect.version, code)).ok()?;
             None
@@ -108,13 +111,13 @@ async fn begin(
     connect: &Connect<'_>,
     terms: ConnectionLimits,
     is_there: &AtomicBool,
-) -> Result<(Box<Connection>, bool, Option<String>), Refusal> {
+) -> Result<(Box<Connection>, bool, Option<String>), Refused> {
     let gateway = &context.gateway;
     if gateway.connections.closing().is_shut() {
-        return Err(UNAVAILABLE);
+        return Err(UNAVAILABLE.into());
     }
     if connect.client_id.len() > CLIENT_ID_BYTES_MAX {
-        return Err(BAD_CLIENT_ID);
+        return Err(BAD_CLIENT_ID.into());
     }
     let _waiting = context.logins.enter().ok_or(BUSY)?;
     let sign_in = gateway.hub.settings().sign_in_version;
@@ -151,21 +154,17 @@ async fn begin(
     };
     let opened = broker.sessions.open_as(&opening, identity, &place, is_there).await;
     let Opened { session, journal, present, .. } = opened.map_err(|error| match error {
-        TopicsError::OtherLogin => OTHER_LOGIN,
-        error => {
-            tracing::debug!(%error, "a session can't be opened now");
-            UNAVAILABLE
-        }
+        TopicsError::OtherLogin => Refused::from(OTHER_LOGIN),
+        error => unavailable("the session can't be opened", &error),
     })?;
     registered.link.opened(session.number);
     tracing::debug!(client = ?session.client, number = session.number, ?place, present, "a session is open");
     let login = Login { registered, rights, session, journal };
     let mut connection = new_connection(context, topics, broker, peer, connect, terms, login);
     if let Err(error) = connection.resume().await {
-        tracing::debug!(%error, "a session can't be resumed now");
         connection.shared.end(None).await;
         connection.leave_all();
-        return Err(UNAVAILABLE);
+        return Err(unavailable("the session can't be resumed", &error));
     }
     Ok((connection, present, assigned))
 }

@@ -1,9 +1,28 @@
 //! The reasons for which a client's CONNECT is refused.
 
+use std::fmt::Display;
+
 use fleetline_mqtt::reason;
 
 /// The reason codes of MQTT 3.1.1 and MQTT 5, and the label for the metric.
 pub(super) type Refusal = (u8, u8, &'static str);
+
+/// A refusal, with the cluster's error for the log if that was the cause.
+pub(super) struct Refused {
+    pub(super) refusal: Refusal,
+    pub(super) cause: Option<String>,
+}
+
+impl From<Refusal> for Refused {
+    fn from(refusal: Refusal) -> Refused {
+        Refused { refusal, cause: None }
+    }
+}
+
+/// The cluster has failed at this step of the login.
+pub(super) fn unavailable(step: &str, error: &dyn Display) -> Refused {
+    Refused { refusal: UNAVAILABLE, cause: Some(format!("{step}: {error}")) }
+}
 
 pub(super) const UNAVAILABLE: Refusal =
     (reason::V311_SERVER_UNAVAILABLE, reason::SERVER_UNAVAILABLE, "unavailable");

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_hub::memory::Fate;
+use fleetline_hub::stream::HubError;
 use fleetline_mqtt::{Connect, Publish, QoS, Version, Will, encode};
 use fleetline_settings::definitions::mqtt::MQTT;
 use fleetline_topics_tier::Topics;
@@ -229,6 +230,15 @@ async fn refused_logins_and_publishes_are_remembered() {
     drop(client);
     settle().await;
     assert_refusal(&topics, &["publish refused", "pump", "$SYS/mine", "permission"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_names_the_error_of_the_cluster() {
+    let (world, topics) = world().await;
+    *world.hub.asks.failing.lock() = Some(HubError::Unavailable("partition 77".into()));
+    assert_eq!(answer(&world, &hello(Version::V5, "pump")).await.1, "connack 0x88 present=false");
+    *world.hub.asks.failing.lock() = None;
+    assert_refusal(&topics, &["connection refused", "partition 77"]).await;
 }
 
 /// Logs in with MQTT 3.1 and a persistent session.
