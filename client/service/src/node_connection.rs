@@ -5,7 +5,7 @@
 //! (with jitter), so that callers try other nodes.
 //!
 //! If the node's own address fails or stays silent, the endpoints are asked to forward the connection. They are not asked
-//! for a node that is known to be down, or that was reached directly before, so forwarding doesn't slow a failover.
+//! for a node that is known to be down, or whose address worked until a moment ago, so forwarding doesn't slow a failover.
 //!
 //! The UDP socket is connected to the node's address, so the kernel reports a closed port and a dead process is
 //! noticed at the next packet. quinn ignores that report, so [`Refusals`] watches the socket.
@@ -39,6 +39,9 @@ const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 const HEAD_START_INSIDE: Duration = Duration::from_secs(1);
 /// The same for a client that has entered at another address, and is probably outside the nodes' network.
 const HEAD_START_OUTSIDE: Duration = Duration::from_millis(250);
+/// How long an address that has worked before must fail until the endpoints are asked to forward. If the node is still alive
+/// then, the client has lost its route, or has an outdated answer from DNS.
+const DIRECT_ONLY_FOR: Duration = Duration::from_secs(2);
 /// How often an endpoint is tried while nodes of release 0.2.0 answer there. A load balancer may choose another node each
 /// time.
 const OLD_RELEASE_ATTEMPTS: usize = 8;
@@ -120,6 +123,8 @@ type Attempt = Shared<BoxFuture<'static, Result<Arc<NodeConnection>, Unreachable
 struct State {
     current: Option<Arc<NodeConnection>>,
     detour: Option<Detour>,
+    /// When the first attempt since the last success began.
+    trying_since: Option<Instant>,
     /// The attempt that is under way.
     attempt: Option<Attempt>,
     backoff: Backoff,
@@ -135,7 +140,8 @@ impl Link {
         cluster: Arc<OnceLock<String>>,
     ) -> Link {
         let backoff = Backoff::new(options.backoff_min, options.backoff_max);
-        let state = State { current: None, detour: None, attempt: None, backoff, refused: None };
+        let state =
+            State { current: None, detour: None, trying_since: None, attempt: None, backoff, refused: None };
         Link { connector: Connector { address, config, options, cluster }, state: Mutex::new(state) }
     }
 
@@ -171,7 +177,8 @@ impl Link {
                 (None, Some((until, error))) if Instant::now() < *until => return Err(error.clone()),
                 (None, _) => {
                     let was_direct = state.current.as_ref().is_some_and(|last| !last.is_forwarded);
-                    let detour = state.detour.clone().filter(|_| !was_direct);
+                    let tried_for = state.trying_since.get_or_insert_with(Instant::now).elapsed();
+                    let detour = state.detour.clone().filter(|_| !was_direct || tried_for >= DIRECT_ONLY_FOR);
                     let attempt = self.connector.clone().attempt(detour).boxed().shared();
                     state.attempt = Some(attempt.clone());
                     attempt
@@ -199,6 +206,7 @@ impl State {
             Ok(connection) => {
                 self.backoff.reset();
                 self.refused = None;
+                self.trying_since = None;
                 self.current = Some(connection.clone());
             }
             Err(error) => self.refused = Some((Instant::now() + self.backoff.next(), error.clone())),

@@ -98,3 +98,24 @@ async fn each_node_answers_for_itself_during_an_upgrade() {
     let led: Vec<usize> = reports.into_iter().map(|node| node.partitions.unwrap().len()).collect();
     assert_eq!(led, [4, 0, 0]);
 }
+
+/// The leader returns at another address while its advertised address stays the same, as with a cached answer from DNS.
+#[tokio::test]
+async fn a_node_whose_address_stops_working_is_reached_through_another_node() {
+    let mut nodes = Nodes::start(2, 1);
+    let mut options = nodes.options(Some(&nodes.authority.client));
+    options.endpoints = vec![nodes.nodes[1].address.to_string()];
+    let client = Client::connect(options).await.unwrap();
+    let producer = small_batches(&client, LONG);
+    send_numbers(&producer, "d", 0..10).await;
+    let moved = tokio::task::spawn_blocking(move || {
+        let advertised = nodes.nodes[0].address;
+        nodes.kill(1);
+        nodes.launch(NodeId(1), "127.0.0.1:0".parse().unwrap());
+        nodes.store.set_node(NodeId(1), advertised);
+        nodes
+    });
+    let _nodes = moved.await.unwrap();
+    send_numbers(&producer, "d", 10..20).await;
+    assert_eq!(numbers(&read_all(&client, 0, 20).await), (0..20).collect::<Vec<_>>());
+}
