@@ -219,6 +219,17 @@ mod tests {
     }
 
     #[test]
+    fn secrets_are_read_from_files() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "AccountKey=a2V5\n").unwrap();
+        let path = file.path().to_str().unwrap();
+        let found = aws(vars(&[("AWS_SECRET_ACCESS_KEY_FILE", path)])).unwrap();
+        assert_eq!(found["AWS_SECRET_ACCESS_KEY"], "AccountKey=a2V5");
+        let found = azure(vars(&[("AZURE_STORAGE_CONNECTION_STRING_FILE", path)])).unwrap();
+        assert_eq!(found["AZURE_STORAGE_ACCOUNT_KEY"], "a2V5");
+    }
+
+    #[test]
     fn profiles() {
         let home = tempfile::tempdir().unwrap();
         std::fs::create_dir(home.path().join(".aws")).unwrap();

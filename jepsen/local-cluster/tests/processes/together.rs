@@ -77,3 +77,21 @@ fn nodes_that_start_the_same_way() {
     cluster.wait_replicated(3).unwrap();
     cluster.fleetline(&["device", "show", "pump-7"]).unwrap();
 }
+
+/// In a new installation, nodes dial each other before all of them listen. Only the loss of a peer is a warning.
+#[test]
+fn a_peer_that_has_not_started_yet_causes_no_warning() {
+    const UNREACHED: &str = "peer can't be reached";
+    let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 2, partitions: 1 }).unwrap();
+    cluster.node(1).kill().unwrap();
+    let node = cluster.node(0);
+    wait_for_log(node, &format!("WARN {UNREACHED}"), 1);
+    node.kill().unwrap();
+
+    let earlier = node.log().matches(UNREACHED).count();
+    node.start(&[]).unwrap();
+    wait_for_log(node, UNREACHED, earlier + 1);
+    let log = node.log();
+    let first = log.lines().filter(|line| line.contains(UNREACHED)).nth(earlier).unwrap();
+    assert!(first.contains(" INFO "), "{first}");
+}
