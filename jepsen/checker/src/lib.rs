@@ -16,11 +16,12 @@
 //! - [`check_availability`]: how long nothing was acknowledged (P17).
 //!
 //! The binary `fleetline-checker` does the same for a file; `docs/history-format.md` describes it.
+//! For runs whose history is too long to keep, [`streaming`] checks a partition while it is written.
 //!
 //! Invariants:
 //! 1. A checker never answers [`Verdict::Valid`] for a history in which it could not look at what it
 //!    promises to check: that is [`Verdict::Unknown`] or [`Verdict::Vacuous`], and counts as failure.
-//! 2. Every check sorts and scans: O(n log n) time, and at most about 200 bytes of memory an operation. The
+//! 2. Every check of a history sorts and scans: O(n log n) time, and at most about 200 bytes of memory an operation. The
 //!    one exception is an object without a witness of its order, which needs a search with a budget.
 //! 3. The same history gives the same verdict, byte for byte: ties are broken by the order of recording.
 //!
@@ -46,6 +47,7 @@ mod report;
 mod session;
 mod sort;
 mod stream;
+pub mod streaming;
 mod topic;
 mod verdict;
 

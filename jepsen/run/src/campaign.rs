@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::account::{Findings, Reading};
 use crate::devices::{self, DEVICES, Doors};
-use crate::leaders::watch_leaders;
+use crate::leaders::watch_world;
 use crate::load::{Group, JOURNALLED, Progress, Shared, follow_bulk, send, send_journalled};
 use crate::nemesis::Nemesis;
 use crate::read_back::{PROGRESS_TIMEOUT, connect, ends, judge, read_replicas, wait_read};
@@ -27,7 +27,7 @@ use crate::verdict::Reasons;
 use crate::world::World;
 
 /// The longest that one round of faults can take, with healing and recovery.
-const ROUND_MAX: Duration = Duration::from_secs(15 * 60);
+pub const ROUND_MAX: Duration = Duration::from_secs(15 * 60);
 /// Journalled sends of a campaign, at the most: a history of some million operations fits into memory.
 const JOURNALLED_MAX: u64 = 300_000;
 /// Journalled sends a second, at the most.
@@ -136,33 +136,15 @@ impl Campaign {
         let context = cluster.context();
         let timeline =
             Arc::new(Timeline::new((0..self.partitions).filter(|partition| *partition != DEVICES.0)));
-        let (over, until_over) = watch::channel(false);
-        let watching = |ops, timeline: &Arc<Timeline>| {
-            let timeline = timeline.clone();
-            let over = until_over.clone();
-            drop(std::thread::spawn(move || watch_leaders(ops, &timeline, &over)));
-        };
-        for place in 0..cluster.len() {
-            watching(cluster.node(place).addresses().ops, &timeline);
-        }
         let doors = Doors::of(&mut cluster);
         let load = Load::start(self, connect(&context).await?, timeline.clone(), &doors).await?;
         if self.functions {
             devices::functions::start(&load.shared.client, &doors).await.map_err(io::Error::other)?;
         }
-        let on_added = {
-            let timeline = timeline.clone();
-            let over = until_over.clone();
-            move |ops| {
-                let timeline = timeline.clone();
-                let over = over.clone();
-                drop(std::thread::spawn(move || watch_leaders(ops, &timeline, &over)));
-            }
-        };
         let mut world =
             World::new(&mut ground, cluster, load.shared.client.clone(), timeline.clone(), self.replicas);
         world.journal = load.shared.journal.clone();
-        world.on_added = Box::new(on_added);
+        let over = watch_world(&mut world);
         let schedule = Schedule {
             nemeses: ground.nemeses.clone(),
             seed: self.seed,
@@ -186,10 +168,7 @@ impl Campaign {
         shown.reasons.invalid.extend(world.complaints.iter().cloned());
         shown.not_run = ground.not_run.clone();
         over.send_replace(true);
-        for log in ground.logs() {
-            let name = log.file_name().unwrap_or_default();
-            std::fs::copy(&log, self.report.join(name))?;
-        }
+        ground.copy_logs(&self.report)?;
         let faults = shown.summary.faults.len() as u64;
         shown.reasons.need(shown.totals.0, faults, shown.summary.leader_changes());
         Ok(shown)

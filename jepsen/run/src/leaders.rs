@@ -9,6 +9,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 
 use crate::timeline::Timeline;
+use crate::world::World;
 
 /// How long a killed node is away.
 const DOWNTIME: Duration = Duration::from_secs(2);
@@ -45,6 +46,22 @@ pub fn kill_until(
         due = Instant::now() + every;
     }
     Ok(kills as usize)
+}
+
+/// Watches the leaders on all nodes, including those that join later, until `true` is sent.
+pub fn watch_world(world: &mut World) -> watch::Sender<bool> {
+    let (over, until_over) = watch::channel(false);
+    let timeline = world.timeline.clone();
+    let watch_node = move |ops: std::net::SocketAddr| {
+        let timeline = timeline.clone();
+        let over = until_over.clone();
+        drop(std::thread::spawn(move || watch_leaders(ops, &timeline, &over)));
+    };
+    for place in 0..world.cluster.len() {
+        watch_node(world.cluster.node(place).addresses().ops);
+    }
+    world.on_added = Box::new(watch_node);
+    over
 }
 
 /// Asks a node again and again who leads what.

@@ -65,7 +65,8 @@ pub fn device_of(partition: PartitionId, partitions: u32, name: &str) -> String 
     fitting.next().unwrap_or_default()
 }
 
-fn producer(client: &Client) -> Result<Producer, String> {
+/// A producer that waits out most faults.
+pub fn producer(client: &Client) -> Result<Producer, String> {
     let options = ProducerOptions {
         delivery_timeout: DELIVERY_TIMEOUT,
         batch_bytes: 128 * 1024,

@@ -9,7 +9,7 @@
 //!         └─ read_back: every replica, judged                → verdict, report
 //! ```
 //! Standard output has one line of JSON, progress goes to standard error. Exit code 0 means *valid*; 1
-//! anything else. `succession` is a measurement of its own, and `once`, `fleet`, `routes` and `workflows` are campaigns.
+//! anything else. `succession` is a measurement of its own, and `endurance`, `once`, `fleet`, `routes` and `workflows` are campaigns.
 //! Not here: the history checkers (`jepsen/checker`) and simulation (`jepsen/sim`).
 
 mod account;
@@ -19,6 +19,7 @@ mod clocks;
 mod damage;
 mod devices;
 mod disks;
+mod endurance;
 mod leaders;
 mod load;
 mod nemesis;
@@ -39,12 +40,12 @@ mod tools;
 mod verdict;
 mod world;
 
-use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use campaign::{Campaign, Shown};
 use clap::{Args, Parser, Subcommand};
@@ -66,6 +67,10 @@ enum Command {
     /// Example: `fleetline-jepsen run --minutes 10`. As root everything can run; else, or where a tool is
     /// missing, the report lists what couldn't. Ctrl-C (SIGINT) ends it early, with a verdict.
     Run(RunArgs),
+    /// Sends very many messages under all kinds of faults while retention runs, and checks each without keeping a history.
+    ///
+    /// Prints one line of JSON. Ctrl-C ends it early. Example: `fleetline-jepsen endurance --messages 1000000000`.
+    Endurance(endurance::Options),
     /// Measures how long a device waits when the leader of its partition is killed or falls silent.
     ///
     /// Prints one line of JSON: times in ms, and the machine's load before and after.
@@ -198,6 +203,11 @@ fn main() -> ExitCode {
         Command::Fleet(options) => print_report(runtime.block_on(devices::fleet::run(options))),
         Command::Routes(options) => print_report(runtime.block_on(routes::run(options))),
         Command::Workflows(options) => runtime.block_on(workflows(options)),
+        Command::Endurance(options) => {
+            let code = runtime.block_on(endurance(options));
+            runtime.shutdown_background();
+            code
+        }
         Command::Run(args) => {
             let code = runtime.block_on(run(args));
             // Threads may still wait for nodes that are gone.
@@ -241,15 +251,29 @@ async fn workflows(options: devices::workflows::Options) -> ExitCode {
     print_report(devices::workflows::run(options, outside).await)
 }
 
-async fn run(args: RunArgs) -> ExitCode {
-    let mut outside = None;
-    if !sandbox::inside() {
-        let scratch = args.scratch.clone().unwrap_or_else(std::env::temp_dir);
-        match sandbox::enter(&scratch).await {
-            Ok(code) => return code,
-            Err(why) => outside = Some(why),
+async fn endurance(options: endurance::Options) -> ExitCode {
+    match enter_sandbox(options.scratch.clone()).await {
+        ControlFlow::Break(code) => code,
+        ControlFlow::Continue(outside) => {
+            print_report(endurance::run(options, outside, stop_on_ctrl_c()).await)
         }
     }
+}
+
+/// Breaks with the exit code once the campaign has run in a sandbox. Otherwise this process must run it, and gets the
+/// reason if there is no sandbox.
+async fn enter_sandbox(scratch: Option<PathBuf>) -> ControlFlow<ExitCode, Option<String>> {
+    if sandbox::inside() {
+        return ControlFlow::Continue(None);
+    }
+    match sandbox::enter(&scratch.unwrap_or_else(std::env::temp_dir)).await {
+        Ok(code) => ControlFlow::Break(code),
+        Err(why) => ControlFlow::Continue(Some(why)),
+    }
+}
+
+/// Returns a flag that Ctrl-C sets.
+fn stop_on_ctrl_c() -> Arc<AtomicBool> {
     let stop = Arc::new(AtomicBool::new(false));
     let stopping = stop.clone();
     tokio::spawn(async move {
@@ -259,6 +283,15 @@ async fn run(args: RunArgs) -> ExitCode {
             }
         }
     });
+    stop
+}
+
+async fn run(args: RunArgs) -> ExitCode {
+    let outside = match enter_sandbox(args.scratch.clone()).await {
+        ControlFlow::Break(code) => return code,
+        ControlFlow::Continue(outside) => outside,
+    };
+    let stop = stop_on_ctrl_c();
     let campaign = campaign(&args, outside);
     if let Err(error) = std::fs::create_dir_all(&campaign.report) {
         return failed(&format!("{}: {error}", campaign.report.display()));
@@ -274,16 +307,12 @@ async fn run(args: RunArgs) -> ExitCode {
 }
 
 fn campaign(args: &RunArgs, outside: Option<String>) -> Campaign {
-    let drawn = || {
-        let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        random::mix(since.map_or(0, |since| since.as_nanos() as u64)) % 1_000_000
-    };
     let nemeses = if args.nemesis.is_empty() { setup::all() } else { args.nemesis.clone() };
     Campaign {
         lasts: Duration::from_secs_f64(args.minutes * 60.0),
         rounds: args.rounds,
         calm: Duration::from_secs_f64(args.calm),
-        seed: args.seed.unwrap_or_else(drawn),
+        seed: args.seed.unwrap_or_else(random::new_seed),
         nemeses,
         outside,
         // Fewer nodes than replicas would leave some without a place.
@@ -300,10 +329,7 @@ fn campaign(args: &RunArgs, outside: Option<String>) -> Campaign {
 
 /// Writes the report and prints the line.
 fn conclude(campaign: &Campaign, shown: &Shown) -> ExitCode {
-    let mut faults: BTreeMap<&'static str, u64> = BTreeMap::new();
-    for fault in &shown.summary.faults {
-        *faults.entry(fault.nemesis).or_default() += 1;
-    }
+    let faults = timeline::count_by_kind(&shown.summary.faults);
     let tenth = |ms: f64| (ms * 10.0).round() / 10.0;
     let outcome = Outcome {
         verdict: shown.reasons.verdict(),

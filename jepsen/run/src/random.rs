@@ -1,5 +1,7 @@
 //! Choices that a seed repeats, in every release.
 
+use std::time::SystemTime;
+
 /// A generator of numbers from a seed (SplitMix64).
 #[derive(Clone, Debug)]
 pub struct Random(u64);
@@ -38,6 +40,12 @@ impl Random {
         }
         items
     }
+}
+
+/// A seed for a campaign that was given none.
+pub fn new_seed() -> u64 {
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    mix(since.map_or(0, |since| since.as_nanos() as u64)) % 1_000_000
 }
 
 /// Spreads a number over all bits.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use fleetline_checker::Verdict as Judged;
 use fleetline_client::model::{ClusterChange, ReadFrom};
-use fleetline_client::{Client, ClientOptions, ConsumerOptions, NodeId, PartitionId};
+use fleetline_client::{Client, ClientOptions, ConsumerOptions, NodeId, PartitionId, ReceivedBatch};
 use fleetline_local_cluster::SharedJournal;
 use tokio::time::{sleep, timeout};
 
@@ -81,11 +81,14 @@ pub async fn read_replicas(
         eprintln!("reading all partitions from {}", node.node);
         let mut whole = true;
         for (partition, reading) in (0..).map(PartitionId).zip(first) {
-            match read_replica(context, node.node, partition, reading.next, timeline).await {
+            let mut found = Reading::default();
+            let take = |batch: &ReceivedBatch| take_in(&mut found, batch, reading.next);
+            let span = (ReadFrom::Earliest, reading.next);
+            match read_replica(context, node.node, partition, span, timeline, take).await {
                 // More nodes than replicas: it has no copy of this one.
-                Ok(None) => {}
-                Ok(Some(found)) if found.same_as(reading) => {}
-                Ok(Some(_)) => {
+                Ok(false) => {}
+                Ok(true) if found.same_as(reading) => {}
+                Ok(true) => {
                     whole = false;
                     reasons.invalid.push(format!("{partition} on {} isn't what others gave", node.node));
                 }
@@ -101,20 +104,25 @@ pub async fn read_replicas(
     Ok(read)
 }
 
-async fn read_replica(
+/// Makes `node` the leader, and passes its batches between `from` and `end` to `take`. Returns whether it has a replica.
+///
+/// # Errors
+/// When the node doesn't become the leader, or doesn't deliver all records.
+pub async fn read_replica(
     context: &Path,
     node: NodeId,
     partition: PartitionId,
-    end: u64,
+    (from, end): (ReadFrom, u64),
     timeline: &Timeline,
-) -> Result<Option<Reading>, String> {
+    mut take: impl FnMut(&ReceivedBatch),
+) -> Result<bool, String> {
     let begun = Instant::now();
     // A client of its own knows only the leader of this moment.
     let client = loop {
         let client = connect(context).await.map_err(|error| error.to_string())?;
         match client.admin().partition(partition).await {
             Ok(info) if info.leader == Some(node) => break client,
-            Ok(info) if !info.voters.contains(&node) => return Ok(None),
+            Ok(info) if !info.voters.contains(&node) => return Ok(false),
             _ if begun.elapsed() > PROGRESS_TIMEOUT => return Err("it can't be made the leader".to_owned()),
             _ => {}
         }
@@ -125,29 +133,29 @@ async fn read_replica(
     };
     // After half of this time-out a consumer turns to another replica, which would hide a stall of this one.
     let options = ConsumerOptions { unreachable_timeout: 4 * PROGRESS_TIMEOUT, ..ConsumerOptions::default() };
-    let mut consumer = client.consumer(partition, ReadFrom::Earliest, options);
-    let mut reading = Reading::default();
+    let mut consumer = client.consumer(partition, from, options);
+    let mut next = consumer.position().unwrap_or_default().0;
     let mut last = Instant::now();
-    while reading.next < end {
-        let Ok(next) = timeout(PROGRESS_TIMEOUT, consumer.next_batch()).await else {
+    while next < end {
+        let Ok(given) = timeout(PROGRESS_TIMEOUT, consumer.next_batch()).await else {
             // A replica that has lost the rest gives nothing either.
             let info = client.admin().partition(partition).await;
             let own = info.map_or_else(|error| error.to_string(), |info| info.high_watermark.to_string());
-            let next = reading.next;
             return Err(format!(
                 "it gives nothing from offset {next} on; its end is {own}, that of others {end}"
             ));
         };
-        match next {
+        match given {
             Ok(batch) => {
-                take_in(&mut reading, &batch, end);
+                take(&batch);
+                next = batch.next_offset().0;
                 last = Instant::now();
             }
             Err(error) if last.elapsed() > PROGRESS_TIMEOUT => return Err(error.to_string()),
             Err(error) => timeline.error(&format!("read: {error}")),
         }
     }
-    Ok(Some(reading))
+    Ok(true)
 }
 
 /// Reads the journalled partition once more and asks the checker. The history goes to the report's folder.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
@@ -136,8 +137,31 @@ impl Ground {
 
     /// Where a node's log is.
     pub fn logs(&self) -> Vec<PathBuf> {
+        self.files("log")
+    }
+
+    /// Copies the nodes' logs into a directory.
+    ///
+    /// # Errors
+    /// When a file can't be copied.
+    pub fn copy_logs(&self, to: &Path) -> io::Result<()> {
+        for log in self.logs() {
+            std::fs::copy(&log, to.join(log.file_name().unwrap_or_default()))?;
+        }
+        Ok(())
+    }
+
+    /// The space that the nodes' disk images take. It is 0 where nodes use plain directories.
+    pub fn image_bytes(&self) -> u64 {
+        self.files("ext4").iter().filter_map(|image| Some(image.metadata().ok()?.blocks() * 512)).sum()
+    }
+
+    fn files(&self, extension: &str) -> Vec<PathBuf> {
         let files = std::fs::read_dir(self.folder.path()).into_iter().flatten().flatten();
-        files.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|e| e == "log")).collect()
+        files
+            .map(|entry| entry.path())
+            .filter(|path| path.extension().is_some_and(|e| e == extension))
+            .collect()
     }
 }
 

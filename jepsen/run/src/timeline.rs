@@ -37,6 +37,15 @@ pub struct Fault {
     pub recovered_ms: Option<u64>,
 }
 
+/// Counts faults by the name of their nemesis.
+pub fn count_by_kind(faults: &[Fault]) -> BTreeMap<&'static str, u64> {
+    let mut counts = BTreeMap::new();
+    for fault in faults {
+        *counts.entry(fault.nemesis).or_default() += 1;
+    }
+    counts
+}
+
 /// A partition whose leader was killed.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Gap {
@@ -159,6 +168,11 @@ impl Timeline {
     /// Notes a fault that is over.
     pub fn fault(&self, fault: Fault) {
         self.state.lock().faults.push(fault);
+    }
+
+    /// How many faults of each kind are over.
+    pub fn fault_counts(&self) -> BTreeMap<&'static str, u64> {
+        count_by_kind(&self.state.lock().faults)
     }
 
     /// Whether every partition has acknowledged something since `moment`.

@@ -43,3 +43,23 @@ fn messages_come_once() {
     assert!(line["came_once_in_order"].as_u64() >= Some(30_000), "{line:#}");
     assert!(line["killed_nodes"].as_u64() >= Some(1), "{line:#}");
 }
+
+/// The streaming checker follows a partition through a killed node and retention, and reads every replica.
+#[test]
+fn a_short_endurance_campaign_is_valid() {
+    let report = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_fleetline-jepsen"))
+        .args(["endurance", "--messages", "250000", "--rate", "40000", "--partitions", "1"])
+        .args(["--retention-mib", "4", "--nemesis", "kill", "--calm", "3", "--seed", "5"])
+        .arg("--report")
+        .arg(report.path())
+        .stderr(Stdio::inherit())
+        .output()
+        .unwrap();
+    let line: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert!(output.status.success() && line["verdict"] == "valid", "{line:#}");
+    let count = |name: &str| line[name].as_u64().unwrap();
+    assert!(count("acked") >= 250_000 && count("read_twice") >= count("acked"), "{line:#}");
+    assert!(count("deleted_by_retention") > 0 && count("replicas_read") == 3, "{line:#}");
+    assert!(line["faults"]["kill"].as_u64() >= Some(1), "{line:#}");
+}

@@ -13,5 +13,6 @@ mod planted;
 mod random;
 mod registers;
 mod sessions;
+mod streaming;
 mod streams;
 mod topics;
