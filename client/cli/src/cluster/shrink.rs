@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use fleetline_client::model::{ClusterChange, Metadata, NodeInfo, Report};
-use fleetline_client::{Admin, ClientError, HubError};
+use fleetline_client::{Admin, ClientError, HubError, NodeId};
 use tokio::time::{sleep, timeout};
 
 use super::{Status, explain, gather, node_names};
@@ -47,28 +47,32 @@ impl ShrinkArgs {
     /// # Errors
     /// Why the cluster can't shrink, or what is unfinished after the time limit.
     pub async fn run(self, context: &ContextArgs) -> Result<(), CliError> {
-        let admin = context.admin().await?;
-        match self.shrink(&admin).await {
+        let client = context.connect().await?;
+        let admin = client.admin();
+        let entry = client.metadata().node;
+        match self.shrink(&admin, entry).await {
             Err(error) => Err(explain(&admin, error).await),
             done => done,
         }
     }
 
-    async fn shrink(&self, admin: &Admin) -> Result<(), CliError> {
+    /// `entry` is the node at the endpoint that has answered. The others may be reachable only through it, so it leaves last.
+    async fn shrink(&self, admin: &Admin, entry: NodeId) -> Result<(), CliError> {
         let begun = Instant::now();
-        let (metadata, leaving) = self.plan(admin, begun).await?;
+        let (metadata, mut leaving) = self.plan(admin, begun).await?;
+        leaving.sort_by_key(|info| info.node == entry);
         if leaving.is_empty() {
             say!("no node has to leave");
             return Ok(());
         }
         for info in &leaving {
-            self.change(admin, ClusterChange::Drain(info.node), begun).await?;
+            self.change(admin, ClusterChange::Drain(info.node), entry, begun).await?;
             say!("node {} is being drained", metadata.label(info.node));
         }
         self.until_empty(admin, &leaving, begun).await?;
         for info in &leaving {
             let node = info.node;
-            self.change(admin, ClusterChange::Remove { node, force: false }, begun).await?;
+            self.change(admin, ClusterChange::Remove { node, force: false }, entry, begun).await?;
             say!("node {} is removed", metadata.label(node));
         }
         let _ = timeout(NOTICE_TIMEOUT, until_stopped(admin, &leaving)).await;
@@ -134,15 +138,34 @@ impl ShrinkArgs {
     }
 
     /// Repeats a change until it is done or its node has left.
-    async fn change(&self, admin: &Admin, change: ClusterChange, begun: Instant) -> Result<(), CliError> {
+    async fn change(
+        &self,
+        admin: &Admin,
+        change: ClusterChange,
+        entry: NodeId,
+        begun: Instant,
+    ) -> Result<(), CliError> {
+        let mut reported = String::new();
         loop {
             match admin.change(change.clone()).await {
                 Ok(()) | Err(ClientError::Hub(HubError::NotFound(_))) => return Ok(()),
+                Err(error) if has_lost_entry(&change, entry, &error) => {
+                    return Err(CliError::Failed(format!(
+                        "the removal of node {}, through which this command entered, is unconfirmed: {error}\nhint: \
+                         put the address of a kept node into the context's `endpoints` file, and repeat the command",
+                        entry.0
+                    )));
+                }
                 Err(error) if !is_temporary(&change, &error) || begun.elapsed() >= self.wait => {
                     return Err(error.into());
                 }
-                Err(_) => sleep(POLL_INTERVAL).await,
+                Err(error) if error.to_string() != reported => {
+                    reported = error.to_string();
+                    eprintln!("waiting: {reported}");
+                }
+                Err(_) => {}
             }
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -167,6 +190,11 @@ impl ShrinkArgs {
             sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+/// Whether no node answers since the command has asked to remove the node through which it entered.
+fn has_lost_entry(change: &ClusterChange, entry: NodeId, error: &ClientError) -> bool {
+    matches!((change, error), (ClusterChange::Remove { node, .. }, ClientError::Unreachable { .. }) if *node == entry)
 }
 
 fn is_temporary(change: &ClusterChange, error: &ClientError) -> bool {
@@ -211,10 +239,19 @@ mod tests {
 
     #[test]
     fn an_outage_is_waited_out_and_a_refusal_is_not() {
-        let drain = ClusterChange::Drain(fleetline_client::NodeId(4));
+        let drain = ClusterChange::Drain(NodeId(4));
         assert!(is_temporary(&drain, &ClientError::Unreachable { what: "change", reason: String::new() }));
         assert!(is_temporary(&drain, &HubError::Unavailable(String::new()).into()));
         assert!(!is_temporary(&drain, &HubError::Invalid(String::new()).into()));
+    }
+
+    #[test]
+    fn a_removed_endpoint_is_not_waited_for() {
+        let remove = ClusterChange::Remove { node: NodeId(4), force: false };
+        let unreachable = ClientError::Unreachable { what: "change", reason: String::new() };
+        assert!(has_lost_entry(&remove, NodeId(4), &unreachable));
+        assert!(!has_lost_entry(&remove, NodeId(1), &unreachable));
+        assert!(!has_lost_entry(&ClusterChange::Drain(NodeId(4)), NodeId(4), &unreachable));
     }
 
     #[test]
