@@ -23,7 +23,7 @@ hubName: ""
 
 image:
   repository: fleetline # Push the image from `make package` to your own registry.
-  tag: "" # If empty, the chart's appVersion.
+  tag: "" # If empty, the chart's appVersion. Quote a tag such as "1.10", which YAML reads as the number 1.1.
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
@@ -114,6 +114,7 @@ spreadOver: kubernetes.io/hostname
 nodeSelector: {}
 tolerations: []
 serviceAccountName: ""
+podSecurityContext: {} # Overrides single fields, such as runAsUser and fsGroup.
 podLabels: {}
 podAnnotations: {}
 extraEnv: []

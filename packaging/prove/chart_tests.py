@@ -75,6 +75,7 @@ class Values(unittest.TestCase):
             ({"backup": {"schedule": "@daily"}}, "backup.url or backup.claim"),
             ({"hub": {"file": "{}", "configMap": "hub"}}, "not both"),
             ({"hub": {"files": {"a": ""}}}, "need a hub file"),
+            ({"extraEnv": [{"name": "FLEETLINE_HUB_NAME", "value": "a"}]}, "FLEETLINE_HUB_NAME, which is already set"),
         ]:
             self.assertRaisesRegex(Refused, message, render, values)
 
@@ -83,6 +84,34 @@ class Values(unittest.TestCase):
         found = variables(pod(render({"options": options})))
         texts = [found.get(f"FLEETLINE_{name.upper()}") for name in options]
         self.assertEqual(texts, ["1000000", "a,b", "false", None])
+
+    def test_unknown_values_get_a_warning(self) -> None:
+        text = notes({"node": 5, "global": {}, "service": {"ports": {"mqttPlain": 1883}}})
+        self.assertIn("unknown values: node, service.ports.mqttPlain\n", text)
+
+    def test_all_objects_name_their_namespace(self) -> None:
+        objects = render(RESTORE) + render({"hub": {"file": "{}"}}, [])
+        self.assertEqual({item["metadata"].get("namespace") for item in objects}, {"iot"})
+
+    def test_requests_stay_within_limits(self) -> None:
+        for limits, requests in [
+            ({"memory": "256Mi", "cpu": 2}, {"memory": "256Mi", "cpu": "500m"}),
+            ({"memory": "1Ti", "cpu": 0.25}, {"memory": "1Gi", "cpu": 0.25}),
+        ]:
+            found = main_container(pod(render({"resources": {"limits": limits}})))["resources"]
+            self.assertEqual(found, {"limits": limits, "requests": requests})
+
+    def test_another_user_keeps_the_other_restrictions(self) -> None:
+        found = pod(render({"podSecurityContext": {"runAsUser": 1000650000}}))["spec"]["securityContext"]
+        self.assertEqual((found["runAsUser"], found["seccompProfile"]), (1000650000, {"type": "RuntimeDefault"}))
+
+    def test_options_keep_the_service_working(self) -> None:
+        template = pod(render({"options": {"https-listen": "0.0.0.0:8443", "host_names": ["a.example"]}}))
+        self.assertIn({"name": "https", "containerPort": 8443}, main_container(template)["ports"])
+        found = variables(template)
+        self.assertEqual(found["FLEETLINE_HTTPS_LISTEN"], "0.0.0.0:8443")
+        self.assertEqual(found["FLEETLINE_PUBLIC_PORTS"], "https=443")
+        self.assertRegex(found["FLEETLINE_HOST_NAMES"], "^hub-fleetline,.*,a.example$")
 
     def test_ports(self) -> None:
         objects = render({"hubName": "hub.example", "service": {"ports": {"kafka": 19093, "mqttQuic": 8883}}})
@@ -210,8 +239,15 @@ class Scaling(unittest.TestCase):
     def test_a_stopped_cluster_keeps_its_size(self) -> None:
         for values in {"nodes": 5, "stopped": True}, {"nodes": 0}:
             stopped = render(values, cluster(5))
-            self.assertEqual((one(stopped, "StatefulSet")["spec"]["replicas"], of_kind(stopped, "Job")), (0, []))
+            self.assertEqual(one(stopped, "StatefulSet")["spec"]["replicas"], 0)
             self.assertRaisesRegex(Refused, "nodes=5 first", render, {}, [KEY, *stopped])
+
+    def test_a_rollback_to_a_stopped_revision_removes_later_nodes(self) -> None:
+        running = render({}, cluster(3))
+        for values in {"stopped": True}, {"nodes": 0}:
+            stopped = render({**values, "scaleDown": {"hook": "always"}}, cluster(3))
+            self.assertEqual(hook_events(stopped), "pre-rollback")
+            self.assertEqual(pod(stopped, "Job"), pod(running, "Job"))
 
 
 class Backups(unittest.TestCase):

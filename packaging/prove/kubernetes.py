@@ -12,6 +12,7 @@ Steps run in the given order. `install` and `upgrade` each begin with a new hub,
   restart    restarts all pods, one at a time
   scale      scales from 3 nodes to 5, 3 and 5
   rollback   directly after `scale`: rolls back to the revision with 3 nodes
+  stop       with 3 nodes: stops them, starts 5 nodes, rolls back to the stopped revision, and starts it
   backup     waits for a scheduled, encrypted backup to a volume
   restore    after `backup`: deletes all volumes of the nodes, and restores that backup
   recover    with 3 nodes: deletes two volumes, and recovers from the third
@@ -31,7 +32,7 @@ from pathlib import Path
 from kubernetes_devices import Device
 from kubernetes_release import CHART, NAME, Failed, Object, Release, run, wait_until
 
-STEPS = ["install", "upgrade", "restart", "scale", "rollback", "backup", "restore", "recover", "reinstall"]
+STEPS = ["install", "upgrade", "restart", "scale", "rollback", "stop", "backup", "restore", "recover", "reinstall"]
 WAIT_MAX_S = 5
 HUB_NAME = "hub.example"
 HUB_FILE = """
@@ -86,13 +87,14 @@ class Scenario:
     def measure(self, step: str, stops_hub: bool = False) -> Iterator[None]:
         """Runs a step, and then looks for every message that the hub has acknowledged since its installation."""
         start = time.monotonic()
-        yield
-        self.release.wait_for_nodes()
-        settled = time.monotonic()
         try:
+            yield
+            self.release.wait_for_nodes()
+            settled = time.monotonic()
             wait_until("devices publish", lambda: all(len(d.messages(settled, float("inf"))) > 3 for d in self.devices))
         except Failed as error:
-            raise Failed(f"{error}: {[device.last_error for device in self.devices]}") from None
+            waits = [f"{device.longest_wait(start):.1f} s ({device.last_error})" for device in self.devices]
+            raise Failed(f"{step}: {error}\nlongest waits and last errors: {', '.join(waits)}") from None
         end = time.monotonic()
         lost = self.release.missing(self.messages(0, end) - self.after_backup)
         wait = max(device.longest_wait(start) for device in self.devices)
@@ -143,6 +145,7 @@ class Scenario:
 
     def install(self) -> None:
         key = random_key()
+        self.release.kubectl("label", "ns", self.release.namespace, "pod-security.kubernetes.io/enforce=restricted")
         self.release.create("Secret", "hub-secrets", stringData={"DEVICE_KEY": key})
         self.release.create("Secret", "data-key", stringData={"data.key": random_key()})
         hub = {
@@ -183,6 +186,15 @@ class Scenario:
     def rollback(self) -> None:
         with self.measure("rollback"):
             self.release.helm("rollback", "hub")
+
+    def stop(self) -> None:
+        with self.measure("stop", stops_hub=True):
+            for values in {"stopped": True}, {"stopped": False, "nodes": 5}:
+                self.release.deploy(values)
+                self.release.wait_for_nodes()
+            self.release.helm("rollback", "hub")
+            self.release.wait_for_nodes()
+            self.release.deploy({"stopped": False})
 
     def backup(self) -> None:
         self.release.create("Secret", "backup-key", stringData={"backup.key": random_key()})

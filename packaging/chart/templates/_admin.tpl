@@ -5,7 +5,7 @@
 {{- $root := first . -}}
 {{ include "fleetline.container" . }}
 env: {{- include "fleetline.env" (list $root (dict "context" "/tmp/context")) | nindent 2 }}
-resources: {{ $root.Values.jobResources | default (dict "requests" (dict "cpu" "100m" "memory" "128Mi")) | toJson }}
+resources: {{ $root.Values.jobResources | default (dict "requests" (dict "cpu" "100m" "memory" "128Mi")) | include "fleetline.resources" }}
 volumeMounts: {{- include "fleetline.mounts" $root | nindent 2 }}
 {{- end }}
 

@@ -4,7 +4,7 @@
 
 {{- define "fleetline.chosen" -}}
 app.kubernetes.io/name: fleetline
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- end }}
 
 {{- define "fleetline.labels" -}}
@@ -17,7 +17,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- /* Jobs have another name than the nodes, so that the services and the disruption budget don't select their pods. */}}
 {{- define "fleetline.jobLabels" -}}
 app.kubernetes.io/name: fleetline-job
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- end }}
 
 {{- /* (list ROOT SUFFIX): the name of a job. A CronJob's name can have 52 characters. */}}
@@ -39,5 +39,5 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 
 {{- /* The first three nodes, through which later nodes and jobs find the cluster. */}}
 {{- define "fleetline.seeds" -}}
-{{- include "fleetline.hosts" (list . (min 3 (int .Values.nodes))) -}}
+{{- include "fleetline.hosts" (list . (min 3 (include "fleetline.size" .))) -}}
 {{- end }}

@@ -1,21 +1,33 @@
 {{- /* The options and volumes of a node. The jobs that restore or recover its data directory need them too. */}}
 
+{{- /* The user's options as texts, in a JSON object. */}}
+{{- define "fleetline.givenOptions" -}}
+{{- $given := dict -}}
+{{- range $option, $value := .Values.options -}}
+{{- if not (kindIs "invalid" $value) }}{{ $_ := set $given (lower $option | replace "-" "_") (include "fleetline.text" $value) }}{{ end -}}
+{{- end -}}
+{{- toJson $given }}
+{{- end }}
+
+{{- /* (list ROOT OPTION DEFAULT): the port of a listen option. */}}
+{{- define "fleetline.port" -}}
+{{- get (include "fleetline.givenOptions" (first .) | fromJson) (index . 1) | regexFind "[0-9]+$" | default (last .) }}
+{{- end }}
+
 {{- /* The variable POD must come first. */}}
 {{- define "fleetline.nodeEnv" -}}
 {{- $name := include "fleetline.name" . -}}
 {{- $service := printf "%s.%s.svc" $name .Release.Namespace -}}
 {{- $hubName := .Values.hubName | default $service -}}
 {{- $ports := .Values.service.ports -}}
-{{- $given := dict -}}
-{{- range $option, $value := .Values.options -}}
-{{- if not (kindIs "invalid" $value) }}{{ $_ := set $given (lower $option) $value }}{{ end -}}
-{{- end -}}
+{{- $given := include "fleetline.givenOptions" . | fromJson -}}
 {{- $options := dict "advertise" (printf "$(POD).%s-nodes.%s.svc" $name .Release.Namespace) "hub_name" $hubName -}}
-{{- $_ := set $options "host_names" (list $name (print $name "." .Release.Namespace) $service (print $service ".cluster.local")) -}}
+{{- $_ := set $given "host_names" (list $name (print $name "." .Release.Namespace) $service (print $service ".cluster.local") $given.host_names | compact) -}}
 {{- /* Probes and metrics scrapers connect from outside the pod. */ -}}
 {{- $_ = merge $options (dict "ops_listen" "0.0.0.0:4480" "ops_exposed" true) -}}
 {{- $public := list -}}
-{{- range $protocol, $inner := dict "mqtt" 8883 "https" 443 "amqp" 5671 "kafka" 9093 -}}
+{{- range $protocol, $default := dict "mqtt" 8883 "https" 443 "amqp" 5671 "kafka" 9093 -}}
+{{- $inner := include "fleetline.port" (list $ (print $protocol "_listen") $default) | int -}}
 {{- $outer := index $ports $protocol | default $inner | int -}}
 {{- if ne $outer $inner }}{{ $public = append $public (printf "%s=%d" $protocol $outer) }}{{ end -}}
 {{- end -}}
@@ -67,7 +79,7 @@
 {{- define "fleetline.claim" -}}
 accessModes: [ReadWriteOnce]
 {{- with .Values.storage.className }}
-storageClassName: {{ . }}
+storageClassName: {{ quote . }}
 {{- end }}
 resources: { requests: { storage: {{ .Values.storage.size }} } }
 {{- end }}

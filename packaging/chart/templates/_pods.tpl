@@ -5,17 +5,21 @@ The parts that the pods of nodes and jobs share.
 lacked is missing, and must then use the same default as values.yaml.
 */}}
 
+{{- define "fleetline.podSecurity" -}}
+runAsNonRoot: true
+runAsUser: 10001
+runAsGroup: 10001
+fsGroup: 10001
+fsGroupChangePolicy: OnRootMismatch
+seccompProfile: { type: RuntimeDefault }
+# Port 443 without being root.
+sysctls: [{ name: net.ipv4.ip_unprivileged_port_start, value: "0" }]
+{{- end }}
+
 {{- define "fleetline.pod" -}}
 # The variables of a service named fleetline would look like node options.
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
-  fsGroupChangePolicy: OnRootMismatch
-  # Port 443 without being root.
-  sysctls: [{ name: net.ipv4.ip_unprivileged_port_start, value: "0" }]
+securityContext: {{ mergeOverwrite (include "fleetline.podSecurity" . | fromYaml) (.Values.podSecurityContext | default dict) | toJson }}
 {{- range $field := list "nodeSelector" "tolerations" "imagePullSecrets" "serviceAccountName" }}
 {{- with index $.Values $field }}
 {{ $field }}: {{ toJson . }}
@@ -64,6 +68,11 @@ envFrom:
 {{- if ($root.Values.tls).trustedConfigMap -}}
 {{- $env = append $env (dict "name" "SSL_CERT_FILE" "value" "/etc/ssl/certs/ca-certificates.crt") -}}
 {{- $env = append $env (dict "name" "SSL_CERT_DIR" "value" "/etc/fleetline/trusted") -}}
+{{- end -}}
+{{- $seen := dict -}}
+{{- range $env -}}
+{{- if hasKey $seen .name }}{{ fail (printf "extraEnv has %s, which is already set: use `options` for node options" .name) }}{{ end -}}
+{{- $_ := set $seen .name true -}}
 {{- end -}}
 {{- toYaml $env }}
 {{- end }}

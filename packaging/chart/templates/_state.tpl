@@ -22,6 +22,11 @@ fleetline.isOnline holds. A condition is "true" or empty.
 {{- max (dig "spec" "replicas" 0 $set) (dig "metadata" "annotations" "fleetline/nodes" 0 $set) }}
 {{- end }}
 
+{{- /* The size of the cluster in this revision. `nodes: 0` stops the nodes, and keeps the size. */}}
+{{- define "fleetline.size" -}}
+{{- int .Values.nodes | default (include "fleetline.installedNodes" .) }}
+{{- end }}
+
 {{- /* The names of the nodes' existing claims, as a JSON list. */}}
 {{- define "fleetline.installedClaims" -}}
 {{- $pattern := printf "^data-%s-[0-9]+$" (include "fleetline.name" . | regexQuoteMeta) -}}

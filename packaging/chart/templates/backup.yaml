@@ -4,6 +4,7 @@ apiVersion: batch/v1
 kind: CronJob
 metadata:
   name: {{ include "fleetline.jobName" (list . "backup") }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "fleetline.jobLabels" . | nindent 4 }}
 spec:
   schedule: {{ quote $backup.schedule }}

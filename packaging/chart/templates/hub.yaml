@@ -9,6 +9,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ include "fleetline.name" . }}-hub
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "fleetline.labels" . | nindent 4 }}
 data:
   {{- with $hub.file }}

@@ -14,6 +14,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $secret }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "fleetline.labels" . | nindent 4 }}
   annotations:
     helm.sh/hook: pre-install,pre-upgrade

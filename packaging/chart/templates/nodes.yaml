@@ -2,7 +2,7 @@
 {{- $hub := .Values.hub | default dict -}}
 {{- $hasHubFile := or $hub.file $hub.configMap -}}
 {{- $preStop := int (dig "preStopSeconds" 5 .Values.AsMap) -}}
-{{- $annotations := dict "prometheus.io/scrape" "true" "prometheus.io/port" "4480" -}}
+{{- $annotations := dict "prometheus.io/scrape" "true" "prometheus.io/port" (include "fleetline.port" (list . "ops_listen" 4480)) -}}
 {{- if or $hub.file $hub.files -}}
 {{- $_ := set $annotations "checksum/hub" (list $hub.file $hub.files | toJson | sha256sum) -}}
 {{- end -}}
@@ -11,10 +11,11 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "fleetline.labels" . | nindent 4 }}
   annotations:
     # The size of the cluster, which `replicas` doesn't show while the nodes are stopped.
-    fleetline/nodes: {{ int .Values.nodes | default (include "fleetline.installedNodes" .) | quote }}
+    fleetline/nodes: {{ include "fleetline.size" . | quote }}
 spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ if include "fleetline.isStopped" . }}0{{ else }}{{ int .Values.nodes }}{{ end }}
@@ -51,13 +52,13 @@ spec:
             - { name: FLEETLINE_APPLY, value: /etc/fleetline/hub/hub.yaml }
             {{- end }}
           ports:
-            - { name: mqtt, containerPort: 8883 }
-            - { name: https, containerPort: 443 }
-            - { name: amqp, containerPort: 5671 }
-            - { name: kafka, containerPort: 9093 }
+            - { name: mqtt, containerPort: {{ include "fleetline.port" (list . "mqtt_listen" 8883) }} }
+            - { name: https, containerPort: {{ include "fleetline.port" (list . "https_listen" 443) }} }
+            - { name: amqp, containerPort: {{ include "fleetline.port" (list . "amqp_listen" 5671) }} }
+            - { name: kafka, containerPort: {{ include "fleetline.port" (list . "kafka_listen" 9093) }} }
             - { name: clients, containerPort: 4433, protocol: UDP }
             - { name: peers, containerPort: 4434 }
-            - { name: ops, containerPort: 4480 }
+            - { name: ops, containerPort: {{ include "fleetline.port" (list . "ops_listen" 4480) }} }
           # An update continues with the next pod once this node's replicas have caught up.
           readinessProbe:
             httpGet: { path: /readyz, port: ops }
@@ -68,7 +69,7 @@ spec:
           lifecycle:
             preStop: { sleep: { seconds: {{ $preStop }} } }
           {{- end }}
-          resources: {{- toYaml .Values.resources | nindent 12 }}
+          resources: {{ include "fleetline.resources" .Values.resources }}
           volumeMounts:
             {{- include "fleetline.nodeMounts" . | nindent 12 }}
             {{- if $hasHubFile }}
@@ -91,6 +92,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "fleetline.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1

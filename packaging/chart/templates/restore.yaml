@@ -34,6 +34,7 @@ kind: Job
 metadata:
   # A job can't be changed, so other values get another job.
   name: {{ include "fleetline.jobName" (list . $task) }}-{{ list .Chart.Version .Values | toJson | sha256sum | trunc 8 }}
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "fleetline.jobLabels" . | nindent 4 }}
     app.kubernetes.io/component: {{ $task }}
@@ -51,7 +52,7 @@ spec:
           env:
             - { name: POD, value: {{ $pod }} }
             {{- include "fleetline.nodeEnv" . | nindent 12 }}
-          resources: {{- toYaml .Values.resources | nindent 12 }}
+          resources: {{ include "fleetline.resources" .Values.resources }}
           volumeMounts: {{- $mounts | nindent 12 }}
       volumes:
         - { name: data, persistentVolumeClaim: { claimName: {{ $claim }} } }
@@ -63,6 +64,7 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: {{ $claim }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "fleetline.chosen" . | nindent 4 }}
   annotations:
     helm.sh/resource-policy: keep

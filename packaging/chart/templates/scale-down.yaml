@@ -1,6 +1,6 @@
 {{- $scaleDown := .Values.scaleDown | default dict -}}
 {{- $mode := $scaleDown.hook | default "auto" -}}
-{{- $nodes := int .Values.nodes -}}
+{{- $nodes := int (include "fleetline.size" .) -}}
 {{- $installed := int (include "fleetline.installedNodes" .) -}}
 {{- $isOnline := include "fleetline.isOnline" . -}}
 {{- /* A restore or a recovery leaves a cluster of one node, which can grow to any size. */ -}}
@@ -10,15 +10,16 @@
 {{- fail (printf "the cluster has %d nodes, and only a running cluster can be scaled down: run it with nodes=%d first" $installed $installed) -}}
 {{- end -}}
 {{- $events := list -}}
-{{- if or $shrinks (eq $mode "always") }}{{ $events = append $events "pre-upgrade" }}{{ end -}}
-{{- /* A rollback runs the hooks of the revision that it returns to, and the cluster may have grown since. */ -}}
+{{- if or $shrinks (and (eq $mode "always") (not (include "fleetline.isStopped" .))) }}{{ $events = append $events "pre-upgrade" }}{{ end -}}
+{{- /* A rollback runs the hooks of the revision that it returns to, even a stopped revision, and the cluster may have grown since. */ -}}
 {{- if $isOnline }}{{ $events = append $events "pre-rollback" }}{{ end -}}
-{{- if and $events (not .Values.stopped) -}}
+{{- if $events -}}
 # Drains and removes the nodes whose pods are about to be deleted. If it fails, Helm leaves the StatefulSet as it is.
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ include "fleetline.jobName" (list . "scale-down") }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "fleetline.jobLabels" . | nindent 4 }}
   annotations:
     helm.sh/hook: {{ join "," $events }}

@@ -4,6 +4,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "fleetline.labels" . | nindent 4 }}
   {{- with .Values.service.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
@@ -23,7 +24,7 @@ spec:
     - { name: kafka, port: {{ . }}, targetPort: kafka }
     {{- end }}
     {{- with .Values.service.ports.mqttQuic }}
-    - { name: mqtt-quic, port: {{ . }}, targetPort: 8883, protocol: UDP }
+    - { name: mqtt-quic, port: {{ . }}, targetPort: {{ include "fleetline.port" (list $ "mqtt_listen" 8883) }}, protocol: UDP }
     {{- end }}
     {{- with .Values.service.ports.clients }}
     - { name: clients, port: {{ . }}, targetPort: clients, protocol: UDP }
@@ -34,6 +35,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-nodes
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "fleetline.labels" . | nindent 4 }}
 spec:
   clusterIP: None
