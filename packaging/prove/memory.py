@@ -2,6 +2,7 @@
 """Sends bursts to three nodes in containers with a memory limit. Fails if a node is killed or a record is missing.
 
     packaging/prove/memory.py target/release/fleetline --limit 192
+    packaging/prove/memory.py target/release/fleetline --limit 128 --refused
 
 Needs a local Docker daemon, and pulls no image: the containers use this machine's libraries and its loopback address.
 """
@@ -29,7 +30,6 @@ from typing import Any
 Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 NAME = f"fleetline-memory-{os.getpid()}"
 DEVICE_KEY = base64.b64encode(os.urandom(32)).decode()
-DEVICES = 2700
 
 
 def docker(*arguments: str, stdin: bytes = b"") -> str:
@@ -107,7 +107,9 @@ class Node:
 
 
 class Cluster:
-    def __init__(self, root: Path, binary: str) -> None:
+    def __init__(self, root: Path, binary: str, limit: int) -> None:
+        # Per node: seven eighths of the connections that the limit allows (docs/memory.md), and at most 900.
+        self.connections = min(900, (limit - 160) * 14)
         ports = free_ports(18)
         self.nodes = [Node(root, number, ports[number::3]) for number in range(3)]
         self.context = self.nodes[0].folder / "data/client"
@@ -115,6 +117,7 @@ class Cluster:
         self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self.logins = asyncio.Semaphore(100)
         self.acknowledged = 0
+        self.owner_token = ""
 
     async def cli(self, arguments: str, stdin: bytes = b"", stdout: int = subprocess.PIPE) -> bytes:
         process = await asyncio.create_subprocess_exec(
@@ -209,19 +212,30 @@ async def start(cluster: Cluster) -> None:
     await cluster.settle()
     cluster.tls.load_verify_locations(cluster.context / "authority.pem")
     key = (cluster.context / "hub.json").read_text().split("iothubowner;SharedAccessKey=")[1].split('"')[0]
+    cluster.owner_token = token("localhost", key) + "&skn=iothubowner"
     keys = {"type": "sas", "symmetricKey": {"primaryKey": DEVICE_KEY, "secondaryKey": DEVICE_KEY}}
-    for first in range(0, DEVICES, 100):
+    for first in range(0, 3 * cluster.connections, 100):
         rows = [{"id": f"d{first + at}", "importMode": "createOrUpdate", "authentication": keys} for at in range(100)]
-        await cluster.post(0, "/devices", token("localhost", key) + "&skn=iothubowner", json.dumps(rows).encode())
+        await cluster.post(0, "/devices", cluster.owner_token, json.dumps(rows).encode())
 
 
 async def https(cluster: Cluster) -> None:
     body = os.urandom(250_000)
+    count = min(500, cluster.connections)
     await asyncio.gather(*[
         cluster.post(0, f"/devices/d{number}/messages/events", device_token(f"d{number}"), body)
-        for number in range(500)
+        for number in range(count)
     ])
-    cluster.acknowledged += 500
+    cluster.acknowledged += count
+
+
+async def http_producers(cluster: Cluster) -> None:
+    """The REST API of Event Hubs, whose batches reach a partition in the same way as those of AMQP and Kafka."""
+    body = os.urandom(500_000)
+    await asyncio.gather(*[
+        cluster.post(number, "/localhost/messages", cluster.owner_token, body) for number in range(150)
+    ])
+    cluster.acknowledged += 150
 
 
 async def slow_subscribers(cluster: Cluster) -> None:
@@ -285,9 +299,10 @@ STEPS: dict[str, Callable[[Cluster], Awaitable[None]]] = {
     "start": start,
     "large-records": lambda cluster: cluster.produce(400, 60_000, producers=8),
     "small-records": lambda cluster: cluster.produce(40_000, 1_000, producers=4),
-    "many-devices": lambda cluster: cluster.devices(DEVICES, 40, 1_000),
+    "many-devices": lambda cluster: cluster.devices(3 * cluster.connections, 40, 1_000),
     "large-messages": lambda cluster: cluster.devices(900, 1, 250_000),
     "https": https,
+    "http-producers": http_producers,
     "slow-subscribers": slow_subscribers,
     "slow-consumers": slow_consumers,
     "catch-up": catch_up,
@@ -314,10 +329,23 @@ async def run(cluster: Cluster, steps: list[str]) -> None:
     print(f"ok: no node was killed, and {cluster.acknowledged} records were acknowledged")
 
 
+def expect_refusal(cluster: Cluster, limit: int) -> None:
+    """Each node must exit by itself, name the cause, and write nothing."""
+    for node in cluster.nodes:
+        command = ["docker", "start", "--attach", node.name]
+        ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+        print(f"status {ended.returncode}: {ended.stderr.strip()}")
+        assert 0 < ended.returncode < 128
+        assert f"the memory limit is {limit} MiB, but a node needs at least" in ended.stderr
+        assert not (node.folder / "data").exists()
+    print("ok: every node refused to start")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=os.path.abspath)
     parser.add_argument("--limit", type=int, default=192, help="each node's memory in MiB")
+    parser.add_argument("--refused", action="store_true", help="expect that the nodes refuse this limit")
     parser.add_argument("--only", nargs="+", choices=list(STEPS)[1:], default=list(STEPS)[1:])
     parser.add_argument("--env", action="append", default=[], metavar="NAME=VALUE", help="a variable for the nodes")
     parser.add_argument("--docker", action="append", default=[], metavar="FLAG", help="a flag for `docker create`")
@@ -332,13 +360,16 @@ def main() -> None:
         (root / "key").write_bytes(subprocess.check_output([options.binary, "cluster", "prepare"]))
         docker("import", "-", NAME, stdin=bytes(1024))
         cleanup.callback(docker, "rmi", NAME)
-        cluster = Cluster(root, options.binary)
+        cluster = Cluster(root, options.binary, options.limit)
         for node in cluster.nodes:
             node.create(options, ",".join(f"127.0.0.1:{seed.ports['']}" for seed in cluster.nodes))
             cleanup.callback(docker, "rm", "--force", node.name)
+        if options.refused:
+            expect_refusal(cluster, options.limit)
+            return
         try:
             asyncio.run(run(cluster, ["start", *options.only]))
-        except Exception:
+        except (Exception, KeyboardInterrupt):
             for node in cluster.nodes:
                 print(node.name, docker("inspect", "--format={{json .State}}", node.name), file=sys.stderr)
                 subprocess.run(["docker", "logs", "--tail=10", node.name], check=False)

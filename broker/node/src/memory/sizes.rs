@@ -25,8 +25,8 @@ pub(super) const LIMIT_MIN: u64 = 192 * MIB;
 pub(super) const LIMIT_RECOMMENDED: u64 = 256 * MIB;
 /// The part of the limit that is not available for connections.
 const BASE_BYTES: u64 = 160 * MIB;
-/// A TLS connection with a small message in flight.
-const CONNECTION_BYTES: u64 = 32 * KIB;
+/// A TLS connection in a burst: its state, an encrypted and a decrypted record, and the messages that wait.
+const CONNECTION_BYTES: u64 = 64 * KIB;
 /// A replica with a batch in flight.
 const REPLICA_BYTES: u64 = MIB;
 /// The memory that a function worker must leave to the node, or half of the limit if that is less.
