@@ -50,13 +50,13 @@ const REPLIES_MAX: usize = 64;
 /// a leader. Clients that pool devices send at most a few wrong tokens in a row.
 const REFUSALS_MAX: usize = 16;
 
-/// The node that a link is attached to.
+/// The node that a link is attached to. Large variants are boxed, because each device has up to six links.
 #[derive(Debug)]
 enum Node {
     CbsRequests,
     ManagementRequests,
     RegistrationRequests,
-    Replies(Replies),
+    Replies(Box<Replies>),
     Device(u64),
     /// Commands of services.
     Commands(Box<Commands>),
@@ -74,12 +74,6 @@ struct Replies {
     kind: ReplyKind,
     target: Option<String>,
     queue: VecDeque<Vec<u8>>,
-}
-
-impl Replies {
-    fn new(kind: ReplyKind, target: Option<String>) -> Replies {
-        Replies { kind, target, queue: VecDeque::new() }
-    }
 }
 
 /// The node whose answers a link carries.
@@ -171,6 +165,8 @@ pub(crate) struct Front {
     refused: usize,
     /// Asked for each message, as `devices` is: by a hash that costs little.
     nodes: HashMap<LinkId, Node, RandomState>,
+    /// The links with a [`Node::Replies`], so that a response need not search the links of all devices.
+    reply_links: HashSet<LinkId>,
     grants: HashMap<LinkId, Grant>,
     unfinished: HashMap<LinkId, Unfinished, RandomState>,
     devices: HashMap<u64, Box<Device>, RandomState>,
@@ -220,6 +216,7 @@ impl Front {
             refused: 0,
             waiting_bytes: 0,
             nodes: HashMap::default(),
+            reply_links: HashSet::new(),
             grants: HashMap::new(),
             unfinished: HashMap::default(),
             farewell: None,
@@ -569,10 +566,15 @@ impl Front {
         Err(refusal)
     }
 
+    fn add_reply_link(&mut self, link: LinkId, kind: ReplyKind, target: Option<String>) {
+        self.nodes.insert(link, Node::Replies(Box::new(Replies { kind, target, queue: VecDeque::new() })));
+        self.reply_links.insert(link);
+    }
+
     /// Sends a response on its reply link. It prefers the link in the request's session whose target is `reply_to`,
     /// then any reply link in that session, then any reply link at all.
     fn reply(&mut self, request: LinkId, kind: ReplyKind, reply_to: Option<&str>, message: Vec<u8>) {
-        let rank = |(link, node): (&LinkId, &Node)| match node {
+        let rank = |link: &LinkId| match self.nodes.get(link)? {
             Node::Replies(replies) if replies.kind == kind => {
                 let is_near = link.channel == request.channel;
                 let is_meant = reply_to.is_some() && replies.target.as_deref() == reply_to;
@@ -580,7 +582,7 @@ impl Front {
             }
             _ => None,
         };
-        let Some((_, _, link)) = self.nodes.iter().filter_map(rank).max() else { return };
+        let Some((_, _, link)) = self.reply_links.iter().filter_map(rank).max() else { return };
         self.queue_reply(link, message);
     }
 

@@ -146,6 +146,7 @@ impl Device {
         if let Some(former) = former {
             self.detached(former);
         }
+        self.links.reserve_exact(1);
         self.links.push(link);
         if link.to_device && link.node == DeviceNode::Commands {
             self.conversation.commands.want(true);
@@ -216,6 +217,10 @@ impl Device {
 
     /// Records up to `sent` were given to the ingest for this delivery.
     pub(crate) fn given(&mut self, receipt: Receipt) {
+        // Most devices never have a second delivery in flight.
+        if self.acks.capacity() == 0 {
+            self.acks.reserve_exact(1);
+        }
         self.acks.push_back((self.sent, receipt));
     }
 
@@ -249,7 +254,11 @@ impl Device {
             0
         };
         let takes_changes = self.takes_changes();
-        self.conversation.next(room, takes_changes)
+        let work = self.conversation.next(room, takes_changes);
+        if work.is_none() {
+            self.conversation.give_back();
+        }
+        work
     }
 
     /// Outcomes that wait; the device's end must not lose them.
@@ -280,14 +289,14 @@ impl Device {
 
     /// The first fetched command was sent.
     pub(crate) fn command_sent(&mut self, sent: SentId) {
-        if let Some(row) = self.commands.fetched.pop_front() {
+        if let Some(row) = pop_and_free(&mut self.commands.fetched) {
             self.commands.open.insert(sent, row.sequence);
         }
     }
 
     /// The device has given its word on a command.
     pub(crate) fn on_outcome(&mut self, sent: SentId, outcome: &PeerOutcome, settled: bool) {
-        let Some(sequence) = self.commands.open.remove(&sent) else { return };
+        let Some(sequence) = remove_and_free(&mut self.commands.open, &sent) else { return };
         let settle = match outcome {
             PeerOutcome::Accepted | PeerOutcome::None => Settle::Complete,
             PeerOutcome::Rejected => Settle::Reject,
@@ -304,4 +313,22 @@ impl Device {
         self.conversation.commands.settled(sequence, comes_again);
         self.want_commands();
     }
+}
+
+/// Takes the first item, and frees the buffer of an empty queue. Most devices are idle most of the time.
+fn pop_and_free<T>(queue: &mut VecDeque<T>) -> Option<T> {
+    let first = queue.pop_front();
+    if queue.is_empty() {
+        *queue = VecDeque::new();
+    }
+    first
+}
+
+/// Removes an entry, and frees the node that an empty map would keep.
+fn remove_and_free<K: Ord, V>(map: &mut BTreeMap<K, V>, key: &K) -> Option<V> {
+    let value = map.remove(key);
+    if map.is_empty() {
+        *map = BTreeMap::new();
+    }
+    value
 }

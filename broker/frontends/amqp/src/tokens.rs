@@ -30,9 +30,12 @@ const GENERAL_MAX: usize = 64;
 /// A token.
 #[derive(Debug)]
 struct Token {
-    text: String,
-    shown: Shown,
-    device: Option<DeviceKey>,
+    text: Box<str>,
+    /// Until when it is accepted, in seconds since 1970.
+    taken_until: u64,
+    slot: Slot,
+    /// The parsed token. It isn't kept for a single device, because a device's login needs only the text.
+    shown: Option<Box<Shown>>,
 }
 
 #[derive(Debug)]
@@ -61,7 +64,7 @@ impl Shown {
 }
 
 /// A token's scope. A new token with the same scope replaces the old token.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Debug, PartialEq, Eq)]
 enum Slot {
     /// A device or module. Its ids are case-sensitive.
     Device(DeviceKey, Option<String>),
@@ -109,8 +112,8 @@ pub(crate) enum Auth {
 /// All tokens of a connection.
 #[derive(Debug)]
 pub(crate) struct Tokens {
-    by_id: BTreeMap<u64, Token>,
-    by_slot: HashMap<Slot, u64>,
+    /// Boxed, because ascending keys leave the nodes of the map half empty.
+    by_id: BTreeMap<u64, Box<Token>>,
     by_device: HashMap<String, Vec<u64>>,
     general: Vec<u64>,
     last: u64,
@@ -124,7 +127,6 @@ impl Tokens {
     pub(crate) fn new(max: usize) -> Tokens {
         Tokens {
             by_id: BTreeMap::new(),
-            by_slot: HashMap::new(),
             by_device: HashMap::new(),
             general: Vec::new(),
             last: 0,
@@ -142,25 +144,21 @@ impl Tokens {
     /// Stores a verified token. Returns `false` if there are too many. `signer` is the identity whose own key has
     /// signed it.
     pub(crate) fn put(&mut self, text: &str, signer: Option<DeviceKey>) -> bool {
-        let taken = self.insert(text, signer);
-        self.look_at_expiry();
-        taken
-    }
-
-    fn look_at_expiry(&mut self) {
-        self.next_expiry = self.by_id.values().map(|token| token.shown.taken_until()).min();
-    }
-
-    fn insert(&mut self, text: &str, signer: Option<DeviceKey>) -> bool {
         let Some(shown) = Shown::read(text) else { return false };
         let device = match &shown {
             Shown::Signed(sas) => signer.or_else(|| device_of(&sas.resource, as_written)),
             Shown::Issued(_) => None,
         };
         let slot = Slot::of(&shown, device.as_ref());
-        let token = Token { text: text.to_owned(), device: device.clone(), shown };
-        if let Some(id) = self.by_slot.get(&slot) {
-            self.by_id.insert(*id, token);
+        let candidates = device.as_ref().map_or(self.general.as_slice(), |key| self.of_device(key));
+        let has_slot = |id: &u64| self.by_id.get(id).is_some_and(|token| token.slot == slot);
+        let replaced = candidates.iter().copied().find(has_slot);
+        let taken_until = shown.taken_until();
+        let shown = device.is_none().then(|| Box::new(shown));
+        let token = Box::new(Token { text: text.into(), taken_until, slot, shown });
+        if let Some(id) = replaced {
+            self.by_id.insert(id, token);
+            self.look_at_expiry();
             return true;
         }
         if self.by_id.len() >= self.max || (device.is_none() && self.general.len() >= self.general_max) {
@@ -168,12 +166,21 @@ impl Tokens {
         }
         self.last += 1;
         self.by_id.insert(self.last, token);
-        self.by_slot.insert(slot, self.last);
+        self.next_expiry = Some(self.next_expiry.map_or(taken_until, |next| next.min(taken_until)));
         match device {
             Some(key) => self.by_device.entry(key.device).or_default().push(self.last),
             None => self.general.push(self.last),
         }
         true
+    }
+
+    fn look_at_expiry(&mut self) {
+        self.next_expiry = self.by_id.values().map(|token| token.taken_until).min();
+    }
+
+    /// The tokens of a device and of its modules.
+    fn of_device(&self, key: &DeviceKey) -> &[u64] {
+        self.by_device.get(&key.device).map(Vec::as_slice).unwrap_or_default()
     }
 
     /// When the next token expires, in seconds since 1970.
@@ -183,14 +190,12 @@ impl Tokens {
 
     /// Removes the expired tokens and returns their numbers.
     pub(crate) fn expire(&mut self, now_secs: u64) -> Vec<u64> {
-        let is_over = |token: &Token| now_secs > token.shown.taken_until();
-        let over = self.by_id.iter().filter(|(_, token)| is_over(token)).map(|(id, _)| *id);
+        let over = self.by_id.iter().filter(|(_, token)| now_secs > token.taken_until).map(|(id, _)| *id);
         let over: Vec<u64> = over.collect();
         for id in &over {
             let Some(token) = self.by_id.remove(id) else { continue };
-            self.by_slot.remove(&Slot::of(&token.shown, token.device.as_ref()));
             self.general.retain(|known| known != id);
-            if let Some(key) = token.device
+            if let Slot::Device(key, _) = &token.slot
                 && let Some(ids) = self.by_device.get_mut(&key.device)
             {
                 ids.retain(|known| known != id);
@@ -213,12 +218,11 @@ impl Tokens {
         now_secs: u64,
         key: &DeviceKey,
     ) -> Result<(Presented, Auth), LoginError> {
-        let own = self.by_device.get(&key.device).map(Vec::as_slice).unwrap_or_default();
         let mut error = LoginError::Missing;
-        for id in own.iter().chain(&self.general) {
+        for id in self.of_device(key).iter().chain(&self.general) {
             let Some(token) = self.by_id.get(id) else { continue };
             // The issuer vouches for no device.
-            if matches!(token.shown, Shown::Issued(_)) {
+            if matches!(token.slot, Slot::Issued(_)) {
                 continue;
             }
             match device_login(settings, now_secs, key, Some(&token.text), None, |_| false) {
@@ -242,8 +246,8 @@ impl Tokens {
     ) -> Result<(Principal, Auth), LoginError> {
         let mut error = LoginError::Missing;
         for id in &self.general {
-            let Some(token) = self.by_id.get(id) else { continue };
-            let principal = match &token.shown {
+            let Some(shown) = self.by_id.get(id).and_then(|token| token.shown.as_deref()) else { continue };
+            let principal = match shown {
                 Shown::Signed(sas) => verify_for_path(settings, now_secs, sas, path),
                 Shown::Issued(bearer) => bearer.who(settings, now_secs).map(Principal::from),
             };
@@ -261,7 +265,7 @@ impl Tokens {
             Some(Auth::Token(id)) => Some(id),
             _ => self.general.last().copied(),
         };
-        claimed_name(id.and_then(|id| self.by_id.get(&id)).map(|token| token.text.as_str()), None)
+        claimed_name(id.and_then(|id| self.by_id.get(&id)).map(|token| &*token.text), None)
     }
 }
 
@@ -501,6 +505,7 @@ mod tests {
         assert!(tokens.put(&token("hub/devices/a", 1000, None), None));
         assert!(tokens.put(&token("hub/devices/b", 2000, None), None));
         assert!(!tokens.put(&token("hub/devices/c", 2000, None), None));
+        assert_eq!(tokens.next_expiry(), Some(1300));
         assert!(tokens.put(&token("HUB/devices/a", 3000, None), None));
         assert_eq!(tokens.next_expiry(), Some(2300), "clocks may be apart");
         assert_eq!(tokens.expire(2300), [0u64; 0]);

@@ -13,7 +13,7 @@ use fleetline_hub::devices::record_origin::Stamps;
 use fleetline_hub::session;
 use futures::future::abortable;
 
-use super::{Done, Front, Grant, Node, Replies, ReplyKind};
+use super::{Done, Front, Grant, Node, ReplyKind};
 use crate::address::{Address, DeviceNode, parse, path_of};
 use crate::cloud_to_device::Commands;
 use crate::device::{Device, DeviceLink};
@@ -144,7 +144,7 @@ impl Front {
             Some(Terminus::Target(target)) => target.address.map(str::to_owned),
             _ => None,
         };
-        self.nodes.insert(link, Node::Replies(Replies::new(kind, target)));
+        self.add_reply_link(link, kind, target);
         self.accept_outgoing(link, true, &[]);
     }
 

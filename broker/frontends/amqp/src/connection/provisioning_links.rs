@@ -25,7 +25,7 @@ use fleetline_dps::registration::REQUEST_BYTES_MAX;
 use fleetline_hub::provisioning::{Registrant, Registrar};
 use fleetline_tpm::sasl as tpm;
 
-use super::{Done, Front, Node, Replies, ReplyKind};
+use super::{Done, Front, Node, ReplyKind};
 use crate::provisioning::{self, Request};
 use crate::refusal_log;
 
@@ -178,7 +178,7 @@ impl Front {
             self.nodes.insert(link, Node::RegistrationRequests);
             return self.accept_incoming(link, PENDING_MAX as u32, REQUEST_BYTES_MAX as u64);
         }
-        self.nodes.insert(link, Node::Replies(Replies::new(ReplyKind::Registration, None)));
+        self.add_reply_link(link, ReplyKind::Registration, None);
         self.accept_outgoing(link, true, &[]);
         if let Some(registration) = &mut self.registration {
             registration.responses = Some(link);

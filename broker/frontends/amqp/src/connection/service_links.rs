@@ -37,6 +37,9 @@ impl Front {
                 }
                 self.close_device_if_idle(id);
             }
+            Some(Node::Replies(_)) => {
+                self.reply_links.remove(&link);
+            }
             Some(Node::Feedback(_) | Node::Files(_)) => self.services -= 1,
             Some(Node::Commands(commands)) => {
                 self.services -= 1;

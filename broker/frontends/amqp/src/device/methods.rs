@@ -8,7 +8,7 @@ use fleetline_hub::devices::connections::MethodJob;
 use fleetline_hub::devices::hub::MethodAnswer;
 use tokio::sync::oneshot;
 
-use super::Device;
+use super::{Device, pop_and_free, remove_and_free};
 use crate::address::DeviceNode;
 
 /// Method calls that wait for the device, or for its answer.
@@ -51,7 +51,7 @@ impl Device {
 
     /// The first call was sent under this id.
     pub(crate) fn call_sent(&mut self, id: [u8; 16]) {
-        if let Some(job) = self.methods.waiting.pop_front() {
+        if let Some(job) = pop_and_free(&mut self.methods.waiting) {
             self.methods.open.insert(id, job.answer);
         }
     }
@@ -69,7 +69,7 @@ impl Device {
         });
         let (Some(id), Some(status)) = (id, status) else { return false };
         // The caller may have given up.
-        let Some(answer) = self.methods.open.remove(&id) else { return true };
+        let Some(answer) = remove_and_free(&mut self.methods.open, &id) else { return true };
         let payload = message.data().into_owned().into();
         drop(answer.send(MethodAnswer { outcome: MethodAnswer::DONE, status, payload }));
         true

@@ -8,7 +8,7 @@ use fleetline_amqp::{Receipt, Writer};
 use fleetline_devices::DesiredChange;
 use fleetline_hub::session::TwinAnswer;
 
-use super::{Device, Work};
+use super::{Device, Work, pop_and_free};
 
 /// Answers and changes that wait for a twin's link.
 const REPLIES_MAX: usize = 64;
@@ -151,7 +151,7 @@ impl Device {
     }
 
     pub(crate) fn reply_sent(&mut self) {
-        self.twin.replies.pop_front();
+        pop_and_free(&mut self.twin.replies);
         if self.twin.notifies && self.twin.replies.len() + 1 == REPLIES_MAX {
             self.want_desired();
         }
