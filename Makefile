@@ -66,7 +66,7 @@ interop: binary ## Runs the public SDKs and clients (Python, Node, Java, Go, .NE
 	@jepsen/interop/setup.sh
 	@.ci/supervise.py jepsen/interop/run.py --no-setup
 
-bench: setup ## Runs benchmarks: make bench WHAT=core|mqtt|topics|live|amqp|fair|operations|fleet|routes|kafka|workflows SECONDS=5 PEERS=1; JSON lines on standard output.
+bench: setup ## Runs benchmarks: make bench WHAT=core|mqtt|topics|live|amqp|fair|operations|fleet|routes|kafka|workflows|scale SECONDS=5 PEERS=1; JSON lines on standard output.
 	@. .ci/env.sh && cargo build --quiet --release -p fleetline -p fleetline-load >&2
 	@target/release/fleetline-bench $(WHAT) --seconds $(SECONDS) --peers $(PEERS) $(ARGS)
 

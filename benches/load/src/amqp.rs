@@ -5,7 +5,7 @@
 //!
 //! Not here: the phases of a measurement and their figures (`load`), and what is printed (`report`).
 
-mod connection;
+pub mod connection;
 mod hub;
 mod rabbitmq;
 mod reader;
@@ -243,7 +243,7 @@ mod tests {
                 tokio::spawn(serve(io, kept.clone()));
             }
         });
-        let login = ("user".to_owned(), "secret".to_owned());
+        let login = Some(("user".to_owned(), "secret".to_owned()));
         let node = |number| format!("node-{}", number % PARTITIONS);
         let mut broker = Broker {
             servers: Servers::new().unwrap(),

@@ -3,9 +3,9 @@
 //! Loading takes long, so each system is loaded once and all cases use it. The cases that only read come first.
 
 mod devices;
-mod hub;
+pub mod hub;
 mod postgres;
-mod twins;
+pub mod twins;
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -38,9 +38,9 @@ const SETTLE_SECONDS_MAX: usize = 600;
 #[derive(Args)]
 #[command(next_help_heading = "Fleet")]
 pub struct Options {
-    /// The number of devices.
+    /// The number of devices, also for `scale`.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(2000..))]
-    devices: u32,
+    pub devices: u32,
     /// The number of nodes. With three or more, each partition has three replicas.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
     nodes: u8,

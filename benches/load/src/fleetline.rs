@@ -104,6 +104,15 @@ pub async fn start_binary(
     Ok(Cluster { servers, client, context, listeners })
 }
 
+/// Starts a further node, which joins with this token.
+pub fn join(servers: &mut Servers, number: usize, token: &str) -> Outcome<()> {
+    let data = servers.root().join(format!("n{number}")).display().to_string();
+    let ports: Vec<String> = free_ports(3)?.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    let listen = ["--listen", &ports[0], "--peer-listen", &ports[1], "--ops-listen", &ports[2]];
+    let serve = ["serve", "--data", &data, "--join", token];
+    servers.start(&beside("fleetline")?, [&serve[..], &listen[..]].concat())
+}
+
 async fn connect(context: &Path, servers: &mut Servers) -> Outcome<Client> {
     let mut last = None;
     for _ in 0..600 {
@@ -241,9 +250,18 @@ pub async fn append(nodes: usize, load: &Load) -> Outcome<Measured> {
 
 /// Reads all records with one consumer for each partition, and returns their number.
 pub async fn read_all(client: &Client) -> Outcome<u64> {
+    read_bodies(client, partitions(), |_| {}).await
+}
+
+/// Like [`read_all`], and passes the body of each record to `visit`.
+pub async fn read_bodies(
+    client: &Client,
+    partitions: u32,
+    visit: impl Fn(&[u8]) + Clone + Send + 'static,
+) -> Outcome<u64> {
     let mut reading = tokio::task::JoinSet::new();
-    for partition in (0..partitions()).map(PartitionId) {
-        let client = client.clone();
+    for partition in (0..partitions).map(PartitionId) {
+        let (client, visit) = (client.clone(), visit.clone());
         reading.spawn(async move {
             let end = client.admin().partition(partition).await?.high_watermark;
             let mut consumer = client.consumer(partition, ReadFrom::Earliest, ConsumerOptions::default());
@@ -251,7 +269,7 @@ pub async fn read_all(client: &Client) -> Outcome<u64> {
             while count < end.0 {
                 let batch = tokio::time::timeout(READ_PATIENCE, consumer.next_batch()).await??;
                 for record in batch.records() {
-                    record?;
+                    visit(&record?.body);
                     count += 1;
                 }
             }

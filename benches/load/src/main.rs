@@ -25,6 +25,7 @@ mod ratios;
 mod report;
 mod results;
 mod routes;
+mod scale;
 mod stamp;
 mod topics;
 mod workflows;
@@ -66,6 +67,8 @@ enum What {
     Kafka,
     /// Workflow runs, their triggers, and their effect on devices.
     Workflows,
+    /// Many connected devices, a reconnect storm, and scaling out and in.
+    Scale,
     /// Not a group: a process of ours that holds idle connections.
     #[value(hide = true)]
     Hold,
@@ -101,6 +104,8 @@ struct Arguments {
     fleet: fleet::Options,
     #[command(flatten)]
     workflows: workflows::Options,
+    #[command(flatten)]
+    scale: scale::Options,
 }
 
 impl Arguments {
@@ -275,6 +280,7 @@ async fn run(arguments: &Arguments) -> Outcome<()> {
         What::Routes => routes::run(arguments, &mut report).await?,
         What::Kafka => kafka::java::run(arguments, &mut report).await?,
         What::Workflows => workflows::run(arguments, &mut report).await?,
+        What::Scale => scale::run(arguments, &mut report).await?,
         What::Hold => return mqtt::hold::serve().await,
         What::Listen => return live::listen::serve().await,
     }

@@ -83,7 +83,7 @@ pub async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
 }
 
 /// Runs a command of the binary to its end; how long it took.
-async fn command(arguments: &[&OsStr]) -> Outcome<Duration> {
+pub async fn command(arguments: &[&OsStr]) -> Outcome<Duration> {
     let begun = Instant::now();
     let mut command = tokio::process::Command::new(beside("fleetline")?);
     let output = command.args(arguments).kill_on_drop(true).output().await?;
@@ -272,11 +272,7 @@ async fn replace(partitions: u32, gib: u64, duration: Duration) -> Outcome<Moved
     let token = cluster.client.admin().create_join_token(OPERATION_TIMEOUT).await?;
     cluster.servers.kill(2)?;
     let begun = Instant::now();
-    let data = cluster.servers.root().join("n3").display().to_string();
-    let ports: Vec<String> = free_ports(3)?.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-    let listen = ["--listen", &ports[0], "--peer-listen", &ports[1], "--ops-listen", &ports[2]];
-    let serve = ["serve", "--data", &data, "--join", &token];
-    cluster.servers.start(&beside("fleetline")?, [&serve[..], &listen[..]].concat())?;
+    fleetline::join(&mut cluster.servers, 3, &token)?;
     let client = cluster.client.clone();
     let context = cluster.context.clone();
     let replacing = async {

@@ -79,6 +79,14 @@ impl Servers {
         Ok(())
     }
 
+    /// Kills all processes except the first `count`, and leaves them out of later figures.
+    pub fn keep_first(&mut self, count: usize) -> Outcome<()> {
+        (count..self.children.len()).try_for_each(|number| self.kill(number))?;
+        self.children.truncate(count);
+        self.commands.truncate(count);
+        Ok(())
+    }
+
     /// Starts the process of that number again, which has ended.
     ///
     /// # Errors

@@ -54,6 +54,8 @@ pub struct Line {
     peak_rss_mib: Option<u64>,
     #[serde(flatten)]
     waiting_runs: Option<WaitingRuns>,
+    #[serde(flatten)]
+    details: Option<serde_json::Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     skipped: Option<String>,
 }
@@ -99,7 +101,8 @@ impl Figure {
     }
 }
 
-fn round(value: f64) -> f64 {
+/// Rounds to three decimals.
+pub fn round(value: f64) -> f64 {
     (value * 1000.0).round() / 1000.0
 }
 
@@ -207,6 +210,12 @@ impl Line {
     #[must_use]
     pub fn with_waiting_runs(self, waiting: WaitingRuns) -> Line {
         Line { waiting_runs: Some(waiting), ..self }
+    }
+
+    /// With the fields of a JSON object, for figures that only one case has.
+    #[must_use]
+    pub fn with_details(self, details: serde_json::Value) -> Line {
+        Line { details: Some(details), ..self }
     }
 
     /// With how many records came at a time.

@@ -1,7 +1,7 @@
 //! The client side of an AMQP 1.0 connection, as lean as a load needs it: login, one session, links.
 //!
 //! Frames and performatives are those of `protocol/amqp`; the state of connection, session and links is the load's own.
-//! Used by `sender` and `reader` for all systems alike.
+//! Used by `sender` and `reader` for all systems alike, and by the gateways of `scale`.
 //!
 //! Invariant: the peer's `detach`, `end` and `close` are errors with what it says; nothing ends quietly.
 
@@ -41,8 +41,8 @@ pub struct Access {
     pub tls: Option<TlsConnector>,
     /// Its name.
     pub host: String,
-    /// User and password, for SASL PLAIN.
-    pub login: (String, String),
+    /// User and password, for SASL PLAIN. Without them the login is anonymous.
+    pub login: Option<(String, String)>,
 }
 
 /// Links that are there.
@@ -85,8 +85,10 @@ impl Connection {
     async fn begin(mut self, access: &Access) -> Outcome<Connection> {
         let host = Some(access.host.as_str());
         self.out.extend(Protocol::Sasl.header());
-        let response = format!("\0{}\0{}", access.login.0, access.login.1).into_bytes();
-        let init = SaslInit { mechanism: "PLAIN", initial_response: Some(&response), hostname: host };
+        let response =
+            access.login.as_ref().map(|(user, password)| format!("\0{user}\0{password}").into_bytes());
+        let mechanism = if response.is_some() { "PLAIN" } else { "ANONYMOUS" };
+        let init = SaslInit { mechanism, initial_response: response.as_deref(), hostname: host };
         write_init(&mut self.out, &init);
         self.expect(Protocol::Sasl).await?;
         let code = self
@@ -137,22 +139,9 @@ impl Connection {
     /// # Errors
     /// When one is refused.
     pub async fn attach(&mut self, role: Role, addresses: &[String]) -> Outcome<Attached> {
+        let settle = if role == Role::Receiver { SenderSettle::Settled } else { SenderSettle::Mixed };
         for (handle, address) in (0..).zip(addresses) {
-            let (from, to) = match role {
-                Role::Receiver => (Some(address.as_str()), None),
-                Role::Sender => (None, Some(address.as_str())),
-            };
-            let mut source = Vec::new();
-            let mut target = Vec::new();
-            Source { address: from, ..Source::default() }.write(&mut source);
-            Target { address: to, ..Target::default() }.write(&mut target);
-            let name = handle.to_string();
-            let mut attach = Attach::new(&name, handle, role);
-            (attach.source_raw, attach.target_raw) = (&source, &target);
-            if role == Role::Receiver {
-                attach.snd_settle_mode = SenderSettle::Settled;
-            }
-            self.put(&Performative::Attach(Box::new(attach)), &[]);
+            write_attach(&mut self.out, handle, role, address, settle);
         }
         let mut attached = Attached { by_peer: vec![u32::MAX; addresses.len()], flows: Vec::new() };
         for _ in addresses {
@@ -176,10 +165,7 @@ impl Connection {
 
     /// Puts a frame behind what is to be written.
     pub fn put(&mut self, performative: &Performative<'_>, payload: &[u8]) {
-        let start = begin_frame(&mut self.out, FrameType::Amqp, CHANNEL);
-        performative.write(&mut self.out);
-        self.out.extend_from_slice(payload);
-        finish_frame(&mut self.out, start);
+        write_frame(&mut self.out, performative, payload);
     }
 
     /// Writes all that was put.
@@ -238,6 +224,31 @@ impl Connection {
             self.read().await?;
         }
     }
+}
+
+/// Appends a frame of the session.
+pub fn write_frame(out: &mut Vec<u8>, performative: &Performative<'_>, payload: &[u8]) {
+    let start = begin_frame(out, FrameType::Amqp, CHANNEL);
+    performative.write(out);
+    out.extend_from_slice(payload);
+    finish_frame(out, start);
+}
+
+/// Appends the attach frame of a link whose name is its handle.
+pub fn write_attach(out: &mut Vec<u8>, handle: u32, role: Role, address: &str, settle: SenderSettle) {
+    let (from, to) = match role {
+        Role::Receiver => (Some(address), None),
+        Role::Sender => (None, Some(address)),
+    };
+    let mut source = Vec::new();
+    let mut target = Vec::new();
+    Source { address: from, ..Source::default() }.write(&mut source);
+    Target { address: to, ..Target::default() }.write(&mut target);
+    let name = handle.to_string();
+    let mut attach = Attach::new(&name, handle, role);
+    (attach.source_raw, attach.target_raw) = (&source, &target);
+    attach.snd_settle_mode = settle;
+    write_frame(out, &Performative::Attach(Box::new(attach)), &[]);
 }
 
 /// A frame's performative and payload.

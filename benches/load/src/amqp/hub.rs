@@ -25,7 +25,7 @@ pub async fn start(tls: bool) -> Outcome<Broker> {
         access: Access {
             address: cluster.listeners[0][0].parse()?,
             tls: tls.then_some(trusted),
-            login: ("iothubowner@sas.root.hub".to_owned(), owner.token()?),
+            login: Some(("iothubowner@sas.root.hub".to_owned(), owner.token()?)),
             host: owner.host,
         },
         servers: cluster.servers,

@@ -61,7 +61,7 @@ pub async fn start(tls: bool) -> Outcome<Broker> {
             address,
             tls: tls.then(|| dial::trust(&certificate.pem)).transpose()?,
             host: HOST.to_owned(),
-            login: (USER.to_owned(), USER.to_owned()),
+            login: Some((USER.to_owned(), USER.to_owned())),
         },
         servers,
         targets: (0..devices()).map(|device| queue(device % grown(PARTITIONS))).collect(),

@@ -47,10 +47,32 @@ pub struct Hub {
     turn: usize,
 }
 
-fn connect(cluster: &Cluster, turn: usize) -> Outcome<Rest> {
+/// A REST connection to a node whose first listener is HTTPS. Consecutive turns go to different nodes.
+pub fn connect(cluster: &Cluster, turn: usize) -> Outcome<Rest> {
     let https = Some(cluster.listeners[turn % cluster.listeners.len()][HTTPS].clone());
     let context = ContextArgs { context: cluster.context.clone() };
     Ok(Rest::new(HubArgs { https, ..HubArgs::default() }.find(&context)?))
+}
+
+/// Imports the lines of these numbers through all nodes.
+pub async fn import(cluster: &Cluster, numbers: Range<usize>, line: impl Fn(usize) -> String) -> Outcome<()> {
+    let (line, end) = (&line, numbers.end);
+    let senders = (0..PIECES_IN_FLIGHT).map(|sender| {
+        let starts = numbers.clone().step_by(PIECE_LINES).skip(sender).step_by(PIECES_IN_FLIGHT);
+        async move {
+            let mut rest = connect(cluster, sender)?;
+            for start in starts {
+                let piece: String = (start..end.min(start + PIECE_LINES)).map(line).collect();
+                let call = Call::new(Method::POST, &["hub", "devices", "import"]).bytes(piece.into());
+                let outcome = rest.call(call.hub_waits(PATIENCE)).await?.json()?;
+                if outcome["errors"] != json!([]) {
+                    return Err(format!("the import failed: {}", outcome["errors"][0]).into());
+                }
+            }
+            Outcome::Ok(())
+        }
+    });
+    try_join_all(senders).await.map(drop)
 }
 
 impl Hub {
@@ -123,23 +145,7 @@ impl Hub {
 
     /// Imports the lines of these numbers.
     pub async fn import(&self, numbers: Range<usize>, line: impl Fn(usize) -> String) -> Outcome<()> {
-        let (line, end) = (&line, numbers.end);
-        let senders = (0..PIECES_IN_FLIGHT).map(|sender| {
-            let starts = numbers.clone().step_by(PIECE_LINES).skip(sender).step_by(PIECES_IN_FLIGHT);
-            async move {
-                let mut rest = self.connect(sender)?;
-                for start in starts {
-                    let piece: String = (start..end.min(start + PIECE_LINES)).map(line).collect();
-                    let call = Call::new(Method::POST, &["hub", "devices", "import"]).bytes(piece.into());
-                    let outcome = rest.call(call.hub_waits(PATIENCE)).await?.json()?;
-                    if outcome["errors"] != json!([]) {
-                        return Err(format!("the import failed: {}", outcome["errors"][0]).into());
-                    }
-                }
-                Outcome::Ok(())
-            }
-        });
-        try_join_all(senders).await.map(drop)
+        import(&self.cluster, numbers, line).await
     }
 
     /// Starts a twin job, and returns its ID.
