@@ -82,7 +82,8 @@ fn nodes_that_start_the_same_way() {
 #[test]
 fn a_peer_that_has_not_started_yet_causes_no_warning() {
     const UNREACHED: &str = "peer can't be reached";
-    let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 2, partitions: 1 }).unwrap();
+    let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 1, partitions: 1 }).unwrap();
+    cluster.add_node().unwrap();
     cluster.node(1).kill().unwrap();
     let node = cluster.node(0);
     wait_for_log(node, &format!("WARN {UNREACHED}"), 1);
