@@ -235,6 +235,10 @@ fn stream_ended(
 ) {
     match ended {
         Ok(Ok(())) => {}
+        // A client that drops a stream, for example after a refused batch, finishes it wherever its last write ended.
+        Ok(Err(StreamEnd::Protocol(error @ ProtocolError::UnexpectedEnd { .. }))) => {
+            tracing::debug!(%error, remote = %connection.remote_address(), "a stream was abandoned");
+        }
         Ok(Err(end)) => close_if_broken(connection, shared, &end),
         Err(error) => {
             tracing::error!(%error, "a stream's task failed");

@@ -105,6 +105,29 @@ async fn strangers_are_kept_small() {
     assert_eq!(close_code(&connection).await, Some(CloseCode::Protocol));
 }
 
+/// A client that drops a stream finishes it wherever its last write ended.
+#[tokio::test]
+async fn an_abandoned_stream_stores_nothing_and_leaves_the_connection_open() {
+    let nodes = Nodes::start(1, 1);
+    let (_endpoint, connection) = connect(&nodes, true).await;
+    greet(&connection).await;
+    let open = frame(FrameKind::AppendOpen, &proto::AppendOpen { partition: 0 }, &[]);
+    let batch = crate::fake::build_as(0, &[("d", "x")]);
+    let whole = [open.clone(), frame(FrameKind::Append, &proto::Append { sequence: 0 }, &batch)].concat();
+    for length in [0, 3, open.len() + 3, whole.len() - 1] {
+        let (mut send, mut recv) = connection.open_bi().await.unwrap();
+        send.write_all(&whole[..length]).await.unwrap();
+        drop(send);
+        assert!(recv.read_to_end(1024).await.unwrap().is_empty(), "{length} bytes");
+    }
+    let (mut send, mut recv) = connection.open_bi().await.unwrap();
+    send.write_all(&whole).await.unwrap();
+    let answer = next(&mut recv, &mut FrameDecoder::new(1 << 20), &mut Bytes::new()).await;
+    assert_eq!(answer.kind, FrameKind::Appended);
+    let answer: proto::Appended = answer.decode_head().unwrap();
+    assert_eq!((answer.base_offset, answer.duplicate), (0, false));
+}
+
 /// An append stream goes on when its client moves to another address.
 #[tokio::test]
 async fn a_client_may_move() {
