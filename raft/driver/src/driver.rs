@@ -49,6 +49,7 @@ use crate::heartbeats::Heartbeats;
 use crate::messages;
 use crate::transfer_progress::{Transfer, Transfers};
 use crate::transfer_rate::TransferRate;
+use crate::transfer_slots::TransferSlots;
 
 /// The components and options of a driver.
 pub struct DriverOptions {
@@ -114,6 +115,7 @@ pub struct Driver {
     transfers: Arc<Transfers>,
     /// How fast it sends them.
     pace: Arc<TransferRate>,
+    transfer_slots: Arc<TransferSlots>,
     /// Tracks quiescent groups. Set when quiescence is enabled.
     resting: std::sync::OnceLock<Arc<Resting>>,
 }
@@ -152,6 +154,7 @@ impl Driver {
             arriving_bytes: Arc::default(),
             transfers: Arc::default(),
             pace,
+            transfer_slots: Arc::default(),
             resting: std::sync::OnceLock::new(),
         });
         handler.set(Inbound { driver: Arc::downgrade(&driver) });
@@ -191,6 +194,7 @@ impl Driver {
             acknowledged: Arc::default(),
             transfers: self.transfers.clone(),
             pace: self.pace.clone(),
+            transfer_slots: self.transfer_slots.clone(),
             driver: Arc::downgrade(self),
         };
         let torn = Arc::new(VoteRestriction::new(self.options.log.as_ref(), group));
@@ -207,6 +211,11 @@ impl Driver {
     /// Snapshots that this node sends now.
     pub fn transfers(&self) -> Vec<Transfer> {
         self.transfers.list()
+    }
+
+    /// Limits how many snapshots this node sends to one peer at a time. Only the first call has an effect.
+    pub fn limit_transfers(&self, per_peer: usize) {
+        self.transfer_slots.set_limit(per_peer);
     }
 
     /// Bounds how many bytes a second this node sends to fill replicas at others; 0: no bound.

@@ -27,6 +27,7 @@ mod replica_phase;
 mod resend;
 mod transfer_progress;
 mod transfer_rate;
+mod transfer_slots;
 
 pub use driver::{CallError, Driver, DriverOptions, ForwardError, PeerService};
 pub use replica_phase::Phase;

@@ -136,6 +136,11 @@ impl Sizes {
         config
     }
 
+    /// How many snapshots may be sent to one peer at a time.
+    pub(crate) fn transfers(self) -> Option<usize> {
+        self.limit().map(|_| self.fitted(usize::MAX, 2))
+    }
+
     /// How much the log may grow before the state is flushed. A start reads the entries after the last flush.
     pub(crate) fn unflushed_log(self) -> Option<u64> {
         self.limit().map(|_| self.scale(32 * MIB))

@@ -181,4 +181,9 @@ async fn start_driver(
         Ok(transport as Arc<dyn PeerTransport>)
     })
     .await
+    .inspect(|driver| {
+        if let Some(per_peer) = Sizes::of(config).transfers() {
+            driver.limit_transfers(per_peer);
+        }
+    })
 }

@@ -30,6 +30,7 @@ use crate::messages::{self, MessageError};
 use crate::resend;
 use crate::transfer_progress::Transfers;
 use crate::transfer_rate::TransferRate;
+use crate::transfer_slots::TransferSlots;
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
@@ -50,6 +51,7 @@ pub(crate) struct NetworkFactory {
     pub(crate) acknowledged: Arc<Acknowledged>,
     pub(crate) transfers: Arc<Transfers>,
     pub(crate) pace: Arc<TransferRate>,
+    pub(crate) transfer_slots: Arc<TransferSlots>,
     pub(crate) driver: Weak<Driver>,
 }
 

@@ -145,6 +145,7 @@ pub(crate) async fn send(
     let sender = Sender { transport: factory.transport.as_ref(), target, group };
     let covered = snapshot.meta.last_log_id.as_ref().map(log_id_from_raft);
     let watched = factory.transfers.begin(group, target);
+    let _slot = factory.transfer_slots.take(group, target).await;
     let mut source = snapshots.source(covered).await.map_err(broken)?;
     let meta = source.meta().clone();
     tracing::info!(%target, %group, last = %meta.last, entries = meta.entry_count(), "sending a snapshot");
