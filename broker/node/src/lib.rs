@@ -60,7 +60,7 @@ pub use local_api::LocalApi;
 pub use membership::join::{JoinPlan, fetch_authority, prepare_join};
 pub use membership::removed_node::RemovedNode;
 pub use membership::seeds::{ClusterKey, Next, gather, gather_with_key_file};
-pub use memory::{check_memory, fit_to_memory, threads_for_memory};
+pub use memory::{cgroup_memory_limit, check_memory, fit_to_memory, threads_for_memory};
 pub use node::Node;
 pub use recovery::Recovery;
 pub use storage::data_dir::{DataDir, Identity};

@@ -28,6 +28,11 @@ pub fn fit_to_memory(config: &mut NodeConfig, given: &Given) {
     Sizes::of(config).fit_options(config, given);
 }
 
+/// The memory limit of this process's control group, in bytes.
+pub fn cgroup_memory_limit() -> Option<u64> {
+    cgroup::memory_limit()
+}
+
 /// The number of runtime threads, if the control group's memory limit allows fewer than one per core.
 pub fn threads_for_memory() -> Option<usize> {
     let allowed = sizes::threads(cgroup::memory_limit()?);

@@ -3,6 +3,7 @@
 //! This crate only turns flags into a configuration and a call into `broker/node` or `client/cli`. Exit codes: 0 success, 1
 //! failure, 2 wrong usage, 3 unknown outcome.
 
+mod allocator;
 mod apply;
 mod backup;
 mod cluster;
@@ -129,6 +130,9 @@ fn failed(error: impl std::fmt::Display) -> CliError {
 
 fn main() -> ExitCode {
     let arguments: Arguments = command_line::parse();
+    if matches!(arguments.command, Command::Serve(_) | Command::Dev(_)) {
+        allocator::fit_to_memory_limit();
+    }
     // Disable transparent huge pages, like `MIMALLOC_ALLOW_THP=0`. Each Raft group has large queues that are mostly
     // untouched, and each touch would cost 2 MiB. If the system forbids this, the process only uses more memory.
     let _only_memory = rustix::thread::disable_transparent_huge_pages(true);
