@@ -70,7 +70,7 @@ bench: setup ## Runs benchmarks: make bench WHAT=core|mqtt|topics|live|amqp|fair
 	@. .ci/env.sh && cargo build --quiet --release -p fleetline -p fleetline-load >&2
 	@target/release/fleetline-bench $(WHAT) --seconds $(SECONDS) --peers $(PEERS) $(ARGS)
 
-package: setup ## Builds and tests binaries for x86-64 and ARM64, Debian packages and a container image in target/package. BINARY=… uses an existing binary.
+package: setup ## Builds and tests binaries for x86-64 and ARM64, Debian packages and a container image in target/package. BINARY=… uses an existing binary. PGO=1 adds profile-guided optimization.
 	@.ci/setup.sh jq:jq ip:iproute2 setpriv:util-linux
 	@. .ci/env.sh && packaging/package.sh $(BINARY)
 

@@ -4,10 +4,12 @@
 #   packaging/package.sh [BINARY]      into target/package, with SHA256SUMS
 #
 # Without a binary it builds one for x86-64 and one for ARM64, which run on any Linux of the last years (portable.sh).
+# PGO=1 and LTO=1 apply to those builds.
 # The proofs need root; without it the packages are made all the same, and it says so.
 set -euo pipefail
 foreign=
 if [ -n "${1:-}" ]; then
+  if [ "${PGO:-0}${LTO:-0}" != 00 ]; then echo "PGO and LTO can't be applied to an existing binary" >&2; exit 1; fi
   binary=$(realpath "$1")
 else
   here=$(uname -m)

@@ -5,10 +5,15 @@
 #
 # Compiler and C library are those of Zig, from PyPI, whatever this system has: the program needs glibc and nothing else.
 # PROFILE=dev builds as developers do, in a tenth of the time.
+# LTO=1 adds thin link-time optimization. PGO=1 adds that and profile-guided optimization (pgo.sh).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 architecture=${1:?for which processors? x86_64 or aarch64}
 profile=${PROFILE:-release}
+pgo=${PGO:-0}
+lto=${LTO:-$pgo}
+if [[ $pgo$lto != [01][01] ]]; then echo "PGO and LTO must be 0 or 1" >&2; exit 1; fi
+if [ "$pgo$lto" != 00 ] && [ "$profile" != release ]; then echo "PGO and LTO need PROFILE=release" >&2; exit 1; fi
 glibc=2.28
 zigbuild=0.24.1
 zig=0.17.1
@@ -36,6 +41,14 @@ export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1
 export PATH=$kept/bin:$PATH
 # Other programs can't take debug information away from a program for another processor.
 export CARGO_PROFILE_RELEASE_STRIP=debuginfo CARGO_PROFILE_DEV_STRIP=debuginfo
-cargo zigbuild --locked --profile "$profile" --package fleetline --target "$target.$glibc" >&2
+if [ "$lto" = 1 ]; then export CARGO_PROFILE_RELEASE_LTO=thin; fi
+build=(cargo zigbuild --locked --profile "$profile" --package fleetline --target "$target.$glibc")
 folder=${profile/#dev/debug}
-echo "${CARGO_TARGET_DIR:-target}/$target/$folder/fleetline"
+binary=${CARGO_TARGET_DIR:-target}/$target/$folder/fleetline
+if [ "$pgo" = 1 ] && [ "$architecture" = "$(uname -m)" ]; then
+  build=(packaging/pgo.sh "$binary" "${build[@]}")
+elif [ "$pgo" = 1 ]; then
+  echo "building for $architecture without PGO: this machine can't run its training" >&2
+fi
+"${build[@]}" >&2
+echo "$binary"
