@@ -7,6 +7,7 @@
 mod attach;
 mod device_links;
 mod graceful_close;
+mod login_pacing;
 mod provisioning_links;
 mod send;
 mod service_links;
@@ -42,6 +43,7 @@ use crate::wakers::{WakeQueue, WakeTarget};
 use crate::{AmqpContext, entity, errors, refusal_log};
 pub(crate) use graceful_close::CONFIRM_WITHIN;
 use graceful_close::Unfinished;
+use login_pacing::LoginPacing;
 use provisioning_links::{Called, Registration};
 
 /// Answers that wait for a link of `$cbs` or `$management`.
@@ -63,7 +65,7 @@ enum Node {
     Feedback(Box<Feedback>),
     Files(Box<Files>),
     /// An event receiver whose start position is being resolved.
-    Opening(Held),
+    Opening(Box<Held>),
     Reader(Box<Reader>),
     Events(Box<EventSender>),
 }
@@ -158,6 +160,7 @@ pub(crate) struct Front {
     pub(crate) jobs: FuturesUnordered<Request>,
     pub(crate) duties: FuturesUnordered<Request>,
     tokens: Tokens,
+    pacing: LoginPacing,
     registration: Option<Box<Registration>>,
     /// The client has authenticated.
     known: bool,
@@ -178,7 +181,7 @@ pub(crate) struct Front {
     pub(crate) closes: bool,
     /// Links that may have something to send, in turn.
     sending: VecDeque<LinkId>,
-    queued: HashSet<LinkId>,
+    queued: HashSet<LinkId, RandomState>,
     /// The links whose session window is currently full.
     blocked: Vec<LinkId>,
     parked: Option<Parked>,
@@ -208,6 +211,7 @@ impl Front {
         Front {
             engine,
             tokens: Tokens::new(context.limits.tokens_max).of_partitions(context.gateway.hub.partitions()),
+            pacing: LoginPacing::default(),
             registration: None,
             ready: Arc::default(),
             jobs: FuturesUnordered::new(),
@@ -225,7 +229,7 @@ impl Front {
             last_device: 0,
             closes: false,
             sending: VecDeque::new(),
-            queued: HashSet::new(),
+            queued: HashSet::default(),
             blocked: Vec::new(),
             parked: None,
             arrived: None,
@@ -394,7 +398,7 @@ impl Front {
                 self.engine.sasl_outcome(code);
             }
             Done::Token { link, receipt, put, outcome } => {
-                self.on_token(link, receipt, &put, outcome);
+                self.on_token(link, receipt, put, outcome);
                 self.request_ended(link);
             }
             Done::Managed { link, receipt, reply_to, message } => {
@@ -402,7 +406,10 @@ impl Front {
                 self.engine.settle(receipt, &Outcome::Accepted);
                 self.request_ended(link);
             }
-            Done::Opened { device, result } => self.on_opened(device, result),
+            Done::Opened { device, result } => {
+                self.on_opened(device, result);
+                self.opening_ended();
+            }
             Done::Worked { device, done } => self.on_worked(device, done),
             Done::Sent { link, receipt, bytes, outcome } => {
                 self.waiting_bytes -= bytes;
@@ -482,16 +489,20 @@ impl Front {
         &mut self,
         link: LinkId,
         receipt: Receipt,
-        put: &PutToken,
+        put: PutToken,
         outcome: Result<Option<DeviceKey>, Refusal>,
     ) {
+        let must_wait = matches!(&outcome, Ok(Some(signer)) if self.must_delay_token(signer));
         let outcome = outcome.and_then(|signer| {
             if self.tokens.put(&put.token, signer) { Ok(()) } else { Err(Refusal::TooMany) }
         });
         if outcome.is_ok() {
             self.become_known();
+            if must_wait {
+                return self.delay_token(receipt, put);
+            }
         }
-        self.on_token_checked(link, receipt, put, outcome);
+        self.on_token_checked(link, receipt, &put, outcome);
     }
 
     fn on_token_checked(
@@ -610,14 +621,14 @@ impl Front {
         if over.is_empty() {
             return;
         }
-        let is_over = |auth: Auth| matches!(auth, Auth::Token(id) if over.contains(&id));
+        let is_over = |auth: Auth| matches!(auth, Auth::Token(id) if over.binary_search(&id).is_ok());
         let settings = self.context.gateway.hub.settings();
         let lapsed = Error::new(condition::UNAUTHORIZED_ACCESS, "ExpiredToken: the token has expired");
         let devices: Vec<u64> =
             self.devices.values().filter(|device| is_over(device.auth)).map(|device| device.id).collect();
         for id in devices {
             let Some(device) = self.devices.get_mut(&id) else { continue };
-            match self.tokens.device(&settings, now_secs, &device.key) {
+            match self.tokens.device(&settings, now_secs, device.key()) {
                 Ok((_, auth)) => device.auth = auth,
                 Err(_) => self.end_device(id, &lapsed),
             }

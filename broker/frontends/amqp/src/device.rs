@@ -59,7 +59,6 @@ pub(crate) enum LinkChange {
 #[derive(Debug)]
 pub(crate) struct Device {
     pub(crate) id: u64,
-    pub(crate) key: DeviceKey,
     pub(crate) partition: PartitionId,
     pub(crate) auth: Auth,
     pub(crate) registered: Registered,
@@ -78,9 +77,11 @@ pub(crate) struct Device {
     conversation: DeviceSession<TwinRequest, LinkChange, Option<SentId>>,
     /// Ends with the request that is at the leader.
     pub(crate) running: Option<oneshot::Receiver<()>>,
-    commands: Commands,
+    /// Allocated at the first command.
+    commands: Option<Box<Commands>>,
     twin: Twin,
-    methods: Methods,
+    /// Allocated at the first method call.
+    methods: Option<Box<Methods>>,
 }
 
 /// Commands that the device has, or gets next.
@@ -103,7 +104,6 @@ impl Device {
     ) -> Device {
         Device {
             id,
-            key: registered.link.key.clone(),
             partition,
             auth,
             registered,
@@ -117,9 +117,9 @@ impl Device {
             acks: VecDeque::new(),
             conversation: DeviceSession::default(),
             running: None,
-            commands: Commands::default(),
+            commands: None,
             twin: Twin::default(),
-            methods: Methods::default(),
+            methods: None,
         }
     }
 
@@ -133,6 +133,20 @@ impl Device {
 
     pub(crate) fn link(&self) -> &Arc<Link> {
         &self.registered.link
+    }
+
+    pub(crate) fn key(&self) -> &DeviceKey {
+        &self.registered.link.key
+    }
+
+    /// Whether a message waits to be sent on the device's link for this node.
+    pub(crate) fn has_message_for(&mut self, node: DeviceNode) -> bool {
+        match node {
+            DeviceNode::Commands => self.next_command().is_some(),
+            DeviceNode::Methods => self.next_call().is_some(),
+            DeviceNode::Twin => self.next_reply().is_some(),
+            DeviceNode::Events => false,
+        }
     }
 
     /// The link towards the device for a node.
@@ -186,7 +200,7 @@ impl Device {
             || self.running.is_some()
             || self.conversation.waiting() > 0
             || has_replies
-            || self.methods.open.values().any(|caller| !caller.is_closed())
+            || self.methods.iter().flat_map(|methods| methods.open.values()).any(|caller| !caller.is_closed())
     }
 
     /// A link is gone.
@@ -197,8 +211,8 @@ impl Device {
         match link.node {
             DeviceNode::Commands => {
                 // Its messages are fetched again for the next link. Messages that are being settled stay locked.
-                let dropped = self.commands.fetched.drain(..).map(|row| row.sequence);
-                let open = std::mem::take(&mut self.commands.open);
+                let Commands { fetched, open } = *self.commands.take().unwrap_or_default();
+                let dropped = fetched.into_iter().map(|row| row.sequence);
                 self.conversation.commands.restart(dropped.chain(open.into_values()));
             }
             DeviceNode::Twin if link.to_device => {
@@ -248,7 +262,7 @@ impl Device {
         if !self.is_open || self.running.is_some() {
             return None;
         }
-        let room = if self.commands.fetched.is_empty() {
+        let room = if self.next_command().is_none() {
             deliveries_max.saturating_sub(self.conversation.commands.held()).min(credit as usize)
         } else {
             0
@@ -280,23 +294,28 @@ impl Device {
     /// Commands were fetched.
     pub(crate) fn on_commands(&mut self, rows: Vec<CommandRow>) {
         let listens = self.receiver(DeviceNode::Commands).is_some();
-        self.commands.fetched.extend(self.conversation.commands.take_new(rows, listens));
+        let rows = self.conversation.commands.take_new(rows, listens);
+        if !rows.is_empty() {
+            self.commands.get_or_insert_default().fetched.extend(rows);
+        }
     }
 
     pub(crate) fn next_command(&self) -> Option<&CommandRow> {
-        self.commands.fetched.front()
+        self.commands.as_ref()?.fetched.front()
     }
 
     /// The first fetched command was sent.
     pub(crate) fn command_sent(&mut self, sent: SentId) {
-        if let Some(row) = pop_and_free(&mut self.commands.fetched) {
-            self.commands.open.insert(sent, row.sequence);
+        let Some(commands) = &mut self.commands else { return };
+        if let Some(row) = pop_and_free(&mut commands.fetched) {
+            commands.open.insert(sent, row.sequence);
         }
     }
 
     /// The device has given its word on a command.
     pub(crate) fn on_outcome(&mut self, sent: SentId, outcome: &PeerOutcome, settled: bool) {
-        let Some(sequence) = remove_and_free(&mut self.commands.open, &sent) else { return };
+        let Some(commands) = &mut self.commands else { return };
+        let Some(sequence) = remove_and_free(&mut commands.open, &sent) else { return };
         let settle = match outcome {
             PeerOutcome::Accepted | PeerOutcome::None => Settle::Complete,
             PeerOutcome::Rejected => Settle::Reject,
@@ -331,4 +350,15 @@ fn remove_and_free<K: Ord, V>(map: &mut BTreeMap<K, V>, key: &K) -> Option<V> {
         *map = BTreeMap::new();
     }
     value
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A multiplexed device has 4 KiB of memory in all, and the allocator rounds a larger size up to 512 bytes.
+    #[test]
+    fn a_device_is_small() {
+        assert!(size_of::<Device>() <= 448, "{} bytes", size_of::<Device>());
+    }
 }

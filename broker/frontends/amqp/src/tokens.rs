@@ -119,8 +119,8 @@ pub(crate) struct Tokens {
     last: u64,
     max: usize,
     general_max: usize,
-    /// When the next token expires. It is cached because it is read often.
-    next_expiry: Option<u64>,
+    /// The number of tokens that expire in each second, so that a renewal need not look at the other tokens.
+    expiries: BTreeMap<u64, u32>,
 }
 
 impl Tokens {
@@ -132,7 +132,7 @@ impl Tokens {
             last: 0,
             max,
             general_max: GENERAL_MAX,
-            next_expiry: None,
+            expiries: BTreeMap::new(),
         }
     }
 
@@ -157,25 +157,33 @@ impl Tokens {
         let shown = device.is_none().then(|| Box::new(shown));
         let token = Box::new(Token { text: text.into(), taken_until, slot, shown });
         if let Some(id) = replaced {
-            self.by_id.insert(id, token);
-            self.look_at_expiry();
+            self.store(id, token);
             return true;
         }
         if self.by_id.len() >= self.max || (device.is_none() && self.general.len() >= self.general_max) {
             return false;
         }
         self.last += 1;
-        self.by_id.insert(self.last, token);
-        self.next_expiry = Some(self.next_expiry.map_or(taken_until, |next| next.min(taken_until)));
+        self.store(self.last, token);
         match device {
-            Some(key) => self.by_device.entry(key.device).or_default().push(self.last),
+            Some(key) => {
+                self.by_device.entry(key.device).or_insert_with(|| Vec::with_capacity(1)).push(self.last)
+            }
             None => self.general.push(self.last),
         }
         true
     }
 
-    fn look_at_expiry(&mut self) {
-        self.next_expiry = self.by_id.values().map(|token| token.taken_until).min();
+    fn store(&mut self, id: u64, token: Box<Token>) {
+        *self.expiries.entry(token.taken_until).or_default() += 1;
+        if let Some(replaced) = self.by_id.insert(id, token)
+            && let Some(count) = self.expiries.get_mut(&replaced.taken_until)
+        {
+            *count -= 1;
+            if *count == 0 {
+                self.expiries.remove(&replaced.taken_until);
+            }
+        }
     }
 
     /// The tokens of a device and of its modules.
@@ -185,10 +193,10 @@ impl Tokens {
 
     /// When the next token expires, in seconds since 1970.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
-        self.next_expiry
+        self.expiries.keys().next().copied()
     }
 
-    /// Removes the expired tokens and returns their numbers.
+    /// Removes the expired tokens and returns their numbers in ascending order.
     pub(crate) fn expire(&mut self, now_secs: u64) -> Vec<u64> {
         let over = self.by_id.iter().filter(|(_, token)| now_secs > token.taken_until).map(|(id, _)| *id);
         let over: Vec<u64> = over.collect();
@@ -204,7 +212,7 @@ impl Tokens {
                 }
             }
         }
-        self.look_at_expiry();
+        self.expiries = self.expiries.split_off(&now_secs);
         over
     }
 
@@ -495,6 +503,18 @@ mod tests {
             assert!(tokens.put(&token(resource, 1000, Some("service")), None));
             assert_eq!(tokens.by_id.len(), count, "{resource}");
         }
+    }
+
+    #[test]
+    fn a_renewal_keeps_the_expiry_of_another_token_in_the_same_second() {
+        let mut tokens = Tokens::new(2);
+        for (id, expiry, next) in [("a", 1000, 1300), ("b", 1000, 1300), ("a", 3000, 1300), ("b", 2000, 2300)]
+        {
+            assert!(tokens.put(&token(&format!("hub/devices/{id}"), expiry, None), None));
+            assert_eq!(tokens.next_expiry(), Some(next));
+        }
+        assert_eq!(tokens.expire(3300), [2]);
+        assert_eq!(tokens.next_expiry(), Some(3300));
     }
 
     /// Renewing keeps the number; what is over is forgotten; there is a bound.

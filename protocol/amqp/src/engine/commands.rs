@@ -11,7 +11,7 @@ use crate::write::Writer;
 impl Engine {
     pub(super) fn link(&mut self, id: LinkId) -> Option<&mut super::link::Link> {
         let session = self.sessions.get_mut(&id.channel).filter(|session| !session.ending)?;
-        session.links.get_mut(&id.handle).filter(|link| link.serial == id.serial)
+        session.links.get_mut(&id.handle).map(|link| &mut **link).filter(|link| link.serial == id.serial)
     }
 
     /// Accepts a link; source and target are answered as they were asked for. `false` when the peer has

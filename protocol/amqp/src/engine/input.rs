@@ -263,7 +263,7 @@ impl Engine {
         if links >= limits.links_max {
             return self.turn_away(channel, &attach, too_many("links"));
         }
-        session.links.insert(attach.handle, Link::new(serial, &attach));
+        session.links.insert(attach.handle, Box::new(Link::new(serial, &attach)));
         self.links += 1;
         let link = LinkId { channel, handle: attach.handle, serial };
         Ok(Step::Event(Event::Attach(link, attach)))
@@ -281,7 +281,7 @@ impl Engine {
         };
         let mut link = Link::new(serial, &Attach::new(attach.name, attach.handle, attach.role));
         let state = std::mem::replace(&mut link.state, LinkState::Detaching);
-        session.links.insert(attach.handle, link);
+        session.links.insert(attach.handle, Box::new(link));
         self.links += 1;
         let id = LinkId { channel, handle: attach.handle, serial };
         if let LinkState::Asked(wanted) = state {

@@ -52,7 +52,7 @@ pub(super) struct Link {
     /// When the peer receives: deliveries without an outcome.
     pub(super) unsettled: u32,
     pub(super) message_bytes_max: u64,
-    pub(super) partial: Option<Partial>,
+    pub(super) partial: Option<Box<Partial>>,
 }
 
 impl Link {
@@ -125,6 +125,12 @@ mod tests {
 
     fn link(peer: Role) -> Link {
         Link::new(1, &Attach::new("l", 0, peer))
+    }
+
+    /// A multiplexed device has six links, and 4 KiB of memory in all.
+    #[test]
+    fn a_link_is_small() {
+        assert!(size_of::<Link>() <= 64, "{} bytes", size_of::<Link>());
     }
 
     /// Credit of 2³²−1, credit that is older than what was sent, and a count from the future.

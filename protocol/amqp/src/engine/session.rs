@@ -42,7 +42,8 @@ pub(super) struct Session {
     pub(super) last_delivery: Option<u32>,
     /// Our next delivery. Its number on the wire is the lower half.
     pub(super) next_delivery: u64,
-    pub(super) links: BTreeMap<u32, Link>,
+    /// Boxed, because ascending handles leave the nodes of the map half empty.
+    pub(super) links: BTreeMap<u32, Box<Link>>,
     pub(super) sent: BTreeMap<u64, Sent>,
     pub(super) pending: Option<Pending>,
 }

@@ -83,7 +83,7 @@ impl Engine {
                 session.last_delivery = started;
                 return finish_delivery(link, id, &delivery, transfer, Cow::Borrowed(payload));
             }
-            link.partial = Some(delivery);
+            link.partial = Some(Box::new(delivery));
         }
         let received = continue_delivery(link, id, transfer, payload, room);
         if started.is_some() {

@@ -268,6 +268,7 @@ impl Front {
 
     fn open_device(&mut self, key: DeviceKey, presented: Presented, auth: Auth, model: String) -> u64 {
         let gateway = &self.context.gateway;
+        self.pacing.opening += 1;
         self.last_device += 1;
         let id = self.last_device;
         let registered = gateway.connections.register(key.clone());
@@ -389,7 +390,7 @@ impl Front {
         let devices = self.context.gateway.hub.clone();
         let claim = held.claim();
         self.readers += 1;
-        self.nodes.insert(link, Node::Opening(held));
+        self.nodes.insert(link, Node::Opening(Box::new(held)));
         let opening = event_receiver::open(stream, devices, partition, from, claim.clone());
         self.request_begun(link);
         // A duty: a claim that was made must be given back, also when the link or the socket is gone.
@@ -424,7 +425,7 @@ impl Front {
         };
         let partition = held.claim().partition();
         let shown = self.context.identity.shows_hub_events || !partition.is_of_devices();
-        let reader = event_receiver::Reader::new(partition, next, held, metrics, shown, event_hub);
+        let reader = event_receiver::Reader::new(partition, next, *held, metrics, shown, event_hub);
         self.nodes.insert(link, Node::Reader(Box::new(reader)));
         self.accept_outgoing(link, true, if metrics { &[RUNTIME_METRIC] } else { &[] });
         self.watch(link);

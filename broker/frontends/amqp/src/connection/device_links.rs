@@ -60,7 +60,10 @@ impl Front {
                 let error = errors::tracked(self.context.gateway.hub.as_ref(), error);
                 let waiting = std::mem::take(&mut device.waiting);
                 self.forget_device(id);
-                self.on_refused();
+                // A client that is told to try again has done nothing wrong.
+                if error.condition != condition::INTERNAL_ERROR {
+                    self.on_refused();
+                }
                 for waiting in waiting {
                     self.nodes.remove(&waiting.id);
                     self.engine.refuse(waiting.id, &error);
@@ -71,8 +74,8 @@ impl Front {
 
     fn forget_device(&mut self, id: u64) -> Option<Device> {
         let device = *self.devices.remove(&id)?;
-        if self.by_key.get(&device.key) == Some(&id) {
-            self.by_key.remove(&device.key);
+        if self.by_key.get(device.key()) == Some(&id) {
+            self.by_key.remove(device.key());
         }
         Some(device)
     }
@@ -160,7 +163,7 @@ impl Front {
     /// Whether another token of this connection authorizes a device whose credential is no longer valid. Clients put
     /// new tokens before the old tokens expire.
     fn stands_again(&mut self, id: u64) -> bool {
-        let Some(key) = self.devices.get(&id).map(|device| device.key.clone()) else { return false };
+        let Some(key) = self.devices.get(&id).map(|device| device.key().clone()) else { return false };
         let (Ok((presented, auth @ Auth::Token(_))), Some(device)) =
             (self.device_login(&key), self.devices.get_mut(&id))
         else {
@@ -397,7 +400,7 @@ fn push(
     let pairs = message.properties.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes()));
     let properties: Vec<(&[u8], &[u8])> = pairs.collect();
     let record = RecordRef {
-        device: device.key.device.as_bytes(),
+        device: device.key().device.as_bytes(),
         time: now,
         endpoints: endpoints::TELEMETRY,
         system: &system,

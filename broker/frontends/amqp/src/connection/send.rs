@@ -134,18 +134,22 @@ impl Front {
         let Some(node) = device.links.iter().find(|known| known.id == link).map(|known| known.node) else {
             return false;
         };
+        if !device.has_message_for(node) {
+            return false;
+        }
         let mut tag = [0; 16];
         self.context.gateway.hub.random(&mut tag);
         let mut head = Vec::new();
         match node {
             DeviceNode::Commands => {
-                let to = if device.key.is_module() {
+                let to = if device.key().is_module() {
                     format!(
                         "/devices/{}/modules/{}/messages/deviceBound",
-                        device.key.device, device.key.module
+                        device.key().device,
+                        device.key().module
                     )
                 } else {
-                    format!("/devices/{}/messages/deviceBound", device.key.device)
+                    format!("/devices/{}/messages/deviceBound", device.key().device)
                 };
                 let Some(command) = device.next_command() else { return false };
                 // ".NET builds Guid(tag)": its first three groups are little-endian there; here it is a name

@@ -25,34 +25,37 @@ impl Device {
     /// Method calls have come for the device.
     pub(crate) fn on_calls(&mut self, jobs: Vec<MethodJob>) {
         let listens = self.receiver(DeviceNode::Methods).is_some();
-        self.methods.open.retain(|_, answer| !answer.is_closed());
-        self.methods.waiting.retain(|job| !job.answer.is_closed());
+        let methods = self.methods.get_or_insert_default();
+        methods.open.retain(|_, answer| !answer.is_closed());
+        methods.waiting.retain(|job| !job.answer.is_closed());
         for job in jobs {
             let refusal = if !listens {
                 Some(MethodAnswer::NOT_ONLINE)
-            } else if self.methods.open.len() + self.methods.waiting.len() >= METHODS_MAX {
+            } else if methods.open.len() + methods.waiting.len() >= METHODS_MAX {
                 Some(MethodAnswer::BUSY)
             } else {
                 None
             };
             match refusal {
                 Some(outcome) => drop(job.answer.send(MethodAnswer::without(outcome))),
-                None => self.methods.waiting.push_back(job),
+                None => methods.waiting.push_back(job),
             }
         }
     }
 
     pub(crate) fn next_call(&mut self) -> Option<&MethodJob> {
-        while self.methods.waiting.front().is_some_and(|job| job.answer.is_closed()) {
-            self.methods.waiting.pop_front();
+        let methods = self.methods.as_mut()?;
+        while methods.waiting.front().is_some_and(|job| job.answer.is_closed()) {
+            methods.waiting.pop_front();
         }
-        self.methods.waiting.front()
+        methods.waiting.front()
     }
 
     /// The first call was sent under this id.
     pub(crate) fn call_sent(&mut self, id: [u8; 16]) {
-        if let Some(job) = pop_and_free(&mut self.methods.waiting) {
-            self.methods.open.insert(id, job.answer);
+        let Some(methods) = &mut self.methods else { return };
+        if let Some(job) = pop_and_free(&mut methods.waiting) {
+            methods.open.insert(id, job.answer);
         }
     }
 
@@ -69,7 +72,8 @@ impl Device {
         });
         let (Some(id), Some(status)) = (id, status) else { return false };
         // The caller may have given up.
-        let Some(answer) = remove_and_free(&mut self.methods.open, &id) else { return true };
+        let Some(methods) = &mut self.methods else { return true };
+        let Some(answer) = remove_and_free(&mut methods.open, &id) else { return true };
         let payload = message.data().into_owned().into();
         drop(answer.send(MethodAnswer { outcome: MethodAnswer::DONE, status, payload }));
         true
@@ -77,10 +81,10 @@ impl Device {
 
     /// Calls end: those that were not sent were not called.
     pub(crate) fn drop_methods(&mut self) {
-        for job in self.methods.waiting.drain(..) {
+        let Some(methods) = self.methods.take() else { return };
+        for job in methods.waiting {
             drop(job.answer.send(MethodAnswer::without(MethodAnswer::NOT_ONLINE)));
         }
-        self.methods.open.clear();
     }
 }
 

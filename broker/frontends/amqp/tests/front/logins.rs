@@ -90,6 +90,23 @@ async fn no_leader() {
     client.sender(EVENTS).await;
 }
 
+/// Only wrong credentials count towards the limit that closes an unauthenticated connection.
+#[tokio::test(start_paused = true)]
+async fn a_device_that_must_try_again_keeps_its_connection() {
+    let world = World::new().await;
+    let (thumbprint, address) = ("AB".repeat(32), "/devices/c/messages/events");
+    world.add_certified("c", &thumbprint);
+    let mut client = world.client_with(Some(&thumbprint)).await;
+    *world.hub.asks.failing.lock() = Some(HubError::Unavailable("partition".into()));
+    for _ in 0..40 {
+        let attached = client.try_attach(0, Role::Sender, address, Wish::default()).await;
+        assert_eq!(attached.unwrap_err(), "amqp:internal-error");
+    }
+    *world.hub.asks.failing.lock() = None;
+    let events = client.sender(address).await;
+    assert_eq!(client.deliver(events, &data("x")).await, "accepted");
+}
+
 /// Tokens are refused when they are put, not later.
 #[tokio::test(start_paused = true)]
 async fn tokens() {

@@ -7,6 +7,8 @@ use fleetline_amqp::{DeliveryState, Limits};
 use fleetline_amqp_front::AmqpLimits;
 use fleetline_devices::{CommandRow, DeviceKey};
 use fleetline_hub::devices::ingest::IngestOptions;
+use fleetline_hub::memory::Fate;
+use tokio::time::timeout;
 
 use crate::client::{Wish, body, data};
 use crate::world::World;
@@ -55,6 +57,30 @@ async fn many_devices() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert!(!world.hub.view(&DeviceKey::device("d9")).session.unwrap().connected);
+}
+
+/// While many sessions of a connection are opening, the next device waits. Connected devices send and renew their tokens.
+#[tokio::test(start_paused = true)]
+async fn logins_are_paced() {
+    const MOMENT: Duration = Duration::from_millis(100);
+    let world = World::new().await;
+    let mut client = world.device("a").await;
+    let connected = client.sender(&events("a")).await;
+    assert_eq!(client.deliver(connected, &data("before")).await, "accepted");
+    let mut opening = Vec::new();
+    for name in (0..16).map(|number| format!("d{number}")) {
+        world.add(&name);
+        assert_eq!(client.put_token(&world.token(&name)).await, 200);
+        opening.push(world.hub.questions.hold(Fate::done()));
+        assert!(timeout(MOMENT, client.sender(&events(&name))).await.is_err());
+    }
+    assert_eq!(client.put_token(&world.token("a")).await, 200);
+    assert_eq!(client.deliver(connected, &data("meanwhile")).await, "accepted");
+    let token = world.token("b");
+    let mut response = std::pin::pin!(client.put_token(&token));
+    assert!(timeout(MOMENT, &mut response).await.is_err());
+    opening.pop().unwrap().send(()).unwrap();
+    assert_eq!(timeout(MOMENT, response).await.unwrap(), 200);
 }
 
 /// The later connection of a device displaces the earlier one's links.
