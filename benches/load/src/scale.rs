@@ -3,6 +3,7 @@
 //!
 //! A lost message, a device that can't connect or a failed probe fails the command. A missed goal is only reported.
 
+mod backoff;
 mod connected;
 mod gateway;
 mod ledger;
@@ -11,6 +12,7 @@ mod observed;
 mod probes;
 mod resize;
 mod session;
+mod usage;
 
 use std::time::Duration;
 
@@ -70,7 +72,7 @@ fn measured(tally: &Tally, took: Duration, cpu_seconds: f64, rss_mib: u64) -> Me
         cpu_s_per_million: cpu_seconds / tally.done().max(1) as f64 * 1e6,
         rss_mib,
         errors: tally.errors().0,
-        disk_syncs_per_s: None,
+        ..Measured::default()
     }
 }
 

@@ -6,26 +6,31 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::gateway::{self, Shared, home_of};
+use super::messages::key;
 use super::observed::Window;
+use super::usage::Usage;
 use super::{CONNECTED, NODES, STORM, line, measured, probes};
 use crate::amqp::connection::Access;
 use crate::fleet::hub::{connect, import};
-use crate::fleet::twins::Twins;
 use crate::fleetline::{self, Cluster};
 use crate::load::{DRAIN, Measured};
 use crate::mqtt::dial;
 use crate::report::{Line, round};
 use crate::{Arguments, Outcome, Report};
 
+/// The node that the storm kills.
+const KILLED: usize = NODES - 1;
 /// A case fails if no further device comes online for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-/// The time that nodes get to release temporary memory before it is measured.
-const SETTLE_TIME: Duration = Duration::from_secs(3);
+/// Registration prints its progress after this many devices.
+const REGISTRATION_STEP: usize = 100_000;
+/// The devices that connect at the same time before the storm.
+const CONNECTING_MAX: usize = 250 * gateway::DEVICES;
 
 pub async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
     let devices = arguments.fleet.devices as usize;
@@ -37,13 +42,19 @@ pub async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
         .into());
     }
     let mut run = Run::start(arguments, devices).await?;
-    report.print(run.connected(arguments.duration()).await?)?;
+    let empty = Usage::when_idle(&mut run.cluster.servers).await?;
+    let registered = run.register(&empty, report).await?;
+    let online = run.log_in(&registered, report).await?;
+    report.print(run.send([&empty, &registered, &online], arguments.duration()).await?)?;
     if arguments.wants(STORM) {
-        report.print(run.storm(arguments.duration()).await?)?;
+        report.print(run.storm().await?)?;
+        let probes = run.probe(|device| home_of(*device) == KILLED, arguments.duration()).await?;
+        report.print(line("reconnect-storm-probes", Measured::default(), probes))?;
     }
     run.gateways.shutdown().await;
     let stored = run.shared.ledger.check(&run.cluster.client, arguments.scale.partitions).await?;
-    report.print(line("connected-devices-stored", Measured::default(), stored))
+    report.print(line("connected-devices-stored", Measured::default(), stored))?;
+    run.failure.map_or(Ok(()), |failure| Err(failure.into()))
 }
 
 struct Run {
@@ -53,11 +64,13 @@ struct Run {
     devices: usize,
     /// The devices whose gateways have started.
     started: usize,
-    /// The number of running nodes. The storm kills the last node.
+    /// The number of running nodes.
     nodes: usize,
     /// The highest anonymous memory of a node that was seen while devices connected.
     peak_mib: u64,
     last_progress: Instant,
+    /// The first failed probe. It fails the command at the end, so that a long run still prints its other results.
+    failure: Option<String>,
 }
 
 impl Run {
@@ -65,17 +78,20 @@ impl Run {
         let listeners = ["--https-listen", "--amqp-listen"];
         let mut cluster = fleetline::start(NODES, arguments.scale.partitions, &listeners).await?;
         let (owner, authority) = crate::mqtt::hub::owner(&mut cluster).await?;
-        eprintln!("  registering {devices} devices");
-        let (twins, key) = (Twins { count: devices, bytes: 0 }, dial::key());
-        import(&cluster, 0..devices, |number| twins.line(number, &key)).await?;
         let mut nodes = Vec::new();
         for addresses in &cluster.listeners {
             let tls = Some(dial::trust(&authority)?);
             nodes.push(Access { address: addresses[1].parse()?, tls, host: owner.host.clone(), login: None });
         }
         let interval = Duration::from_secs(arguments.scale.message_interval);
-        let shared =
-            Arc::new(Shared { nodes, interval, observed: Default::default(), ledger: Default::default() });
+        let shared = Arc::new(Shared {
+            nodes,
+            interval,
+            devices,
+            sending_from: Default::default(),
+            observed: Default::default(),
+            ledger: Default::default(),
+        });
         Ok(Run {
             gateways: JoinSet::new(),
             cluster,
@@ -85,29 +101,65 @@ impl Run {
             nodes: NODES,
             peak_mib: 0,
             last_progress: Instant::now(),
+            failure: None,
         })
     }
 
-    async fn connected(&mut self, duration: Duration) -> Outcome<Line> {
-        let registered_mib = self.settled_mib().await?;
-        let mut connecting = self.connect_up_to(self.devices / 2).await?;
-        let (second_half, half_mib) = (self.devices - self.started, self.settled_mib().await?);
-        connecting += self.connect_up_to(self.devices).await?;
-        let all_mib = self.settled_mib().await?;
-        eprintln!("  all devices are online");
+    async fn register(&mut self, empty: &Usage, report: &mut Report) -> Outcome<Usage> {
+        let begun = Instant::now();
+        for first in (0..self.devices).step_by(REGISTRATION_STEP) {
+            let end = self.devices.min(first + REGISTRATION_STEP);
+            import(&self.cluster, first..end, identity).await?;
+            eprintln!("  {end} devices are registered after {} s", begun.elapsed().as_secs());
+        }
+        let took = begun.elapsed();
+        let registered = Usage::when_idle(&mut self.cluster.servers).await?;
+        let details = json!({
+            "took_s": round(took.as_secs_f64()),
+            "empty_mib": empty.mib,
+            "registered_mib": registered.mib,
+            "per_device": registered.cost_since(empty, self.devices),
+        });
+        report.print(line("connected-devices-registered", self.rate(took), details))?;
+        Ok(registered)
+    }
 
+    async fn log_in(&mut self, registered: &Usage, report: &mut Report) -> Outcome<Usage> {
+        let mut took = self.connect_up_to(self.devices / 2).await?;
+        let second_half = self.devices - self.started;
+        let half = Usage::when_idle(&mut self.cluster.servers).await?;
+        took += self.connect_up_to(self.devices).await?;
+        let online = Usage::when_idle(&mut self.cluster.servers).await?;
+        let details = json!({
+            "took_s": round(took.as_secs_f64()),
+            "online_mib": online.mib,
+            "per_login": online.cost_since(registered, self.devices),
+            "second_half_kib_per_device": online.cost_since(&half, second_half).kib,
+            "refusals": self.take_refusals(),
+        });
+        report.print(line("connected-devices-logins", self.rate(took), details))?;
+        Ok(online)
+    }
+
+    fn rate(&self, took: Duration) -> Measured {
+        Measured { per_s: self.devices as f64 / took.as_secs_f64(), ..Measured::default() }
+    }
+
+    /// Starts the telemetry, and measures until each device has sent a message.
+    async fn send(&mut self, [empty, registered, online]: [&Usage; 3], duration: Duration) -> Outcome<Line> {
+        sleep_until(*self.shared.sending_from.get_or_init(|| Instant::now() + gateway::START_NOTICE)).await;
         self.open_window()?;
         let cpu_before = self.cluster.servers.cpu_seconds()?;
         let probes = self.probe(|_| true, duration.max(self.shared.interval)).await?;
         let (measured, max_ms) = self.close_window(cpu_before).await?;
-        let sending_mib = self.cluster.servers.anonymous_mib()?;
+        let sending = Usage::now(&mut self.cluster.servers)?;
         let details = json!({
             "devices": self.devices,
-            "connect_s": round(connecting.as_secs_f64()),
-            "registered_mib": registered_mib,
-            "connected_mib": sending_mib,
-            "kib_per_device": kib_per_device(&registered_mib, &sending_mib, self.devices),
-            "second_half_kib_per_device": kib_per_device(&half_mib, &all_mib, second_half),
+            "connected_mib": sending.mib,
+            "kib_per_device": sending.cost_since(registered, self.devices).kib,
+            "total_kib_per_device": sending.cost_since(empty, self.devices).kib,
+            "busy_cores": busy_cores(&measured),
+            "per_message": sending.cost_since(online, self.shared.ledger.issued()),
             "max_ms": max_ms,
             "probes": probes,
             "refusals": self.take_refusals(),
@@ -115,11 +167,10 @@ impl Run {
         Ok(line(CONNECTED, measured, details))
     }
 
-    async fn storm(&mut self, duration: Duration) -> Outcome<Line> {
-        let killed = NODES - 1;
-        let moved = self.shared.observed.lock().online[killed];
-        eprintln!("  killing node {killed}, which has {moved} devices");
-        (self.nodes, self.peak_mib) = (killed, 0);
+    async fn storm(&mut self) -> Outcome<Line> {
+        let moved = self.shared.observed.lock().online[KILLED];
+        eprintln!("  killing node {KILLED}, which has {moved} devices");
+        (self.nodes, self.peak_mib) = (KILLED, 0);
         let begun = Instant::now();
         // The window opens first, because a large process takes a while to end.
         self.open_window()?;
@@ -128,23 +179,22 @@ impl Run {
         self.wait_online(self.devices).await?;
         let back = begun.elapsed();
         let (measured, max_ms) = self.close_window(cpu_before).await?;
-        let probes = self.probe(|device| home_of(*device) == killed, duration).await?;
         let details = json!({
             "devices": moved,
             "back_s": round(back.as_secs_f64()),
             "peak_mib": self.peak_mib,
+            "busy_cores": busy_cores(&measured),
             "max_ms": max_ms,
-            "probes": probes,
             "refusals": self.take_refusals(),
         });
         Ok(line(STORM, measured, details))
     }
 
-    /// Connects further gateways, about one for each node at a time. Returns how long that took.
+    /// Connects further gateways. Returns how long that took.
     async fn connect_up_to(&mut self, devices: usize) -> Outcome<Duration> {
         let begun = Instant::now();
         while self.started < devices {
-            self.wait_online(self.started.saturating_sub((NODES - 1) * gateway::DEVICES)).await?;
+            self.wait_online(self.started.saturating_sub(CONNECTING_MAX - gateway::DEVICES)).await?;
             let end = self.devices.min(self.started + gateway::DEVICES);
             self.gateways.spawn(gateway::run(self.shared.clone(), self.started..end));
             self.started = end;
@@ -168,6 +218,14 @@ impl Run {
                 self.last_progress = Instant::now();
                 let refusals = json!(self.shared.observed.lock().refusals);
                 eprintln!("  {online} devices are online, nodes use {mib:?} MiB, refusals: {refusals}");
+                if let Some(Window { tally, .. }) = &self.shared.observed.lock().window {
+                    eprintln!(
+                        "    {} messages so far, p50 {} ms, p99 {} ms",
+                        tally.done(),
+                        tally.millis(0.5),
+                        tally.millis(0.99)
+                    );
+                }
             }
             if online > most {
                 (most, since) = (online, Instant::now());
@@ -178,17 +236,18 @@ impl Run {
         }
     }
 
-    async fn settled_mib(&mut self) -> Outcome<Vec<u64>> {
-        sleep(SETTLE_TIME).await;
-        self.cluster.servers.anonymous_mib()
-    }
-
-    async fn probe(&self, is_wanted: impl Fn(&usize) -> bool, duration: Duration) -> Outcome<Value> {
+    /// Probes devices for this long. Returns the figures, or the failure.
+    async fn probe(&mut self, is_wanted: impl Fn(&usize) -> bool, duration: Duration) -> Outcome<Value> {
+        let end = Instant::now() + duration;
         let mut rest = connect(&self.cluster, 0)?;
         let devices: Vec<usize> = (0..self.devices).filter(is_wanted).collect();
-        let figures = probes::run(&mut rest, &devices, duration).await?;
-        probes::check_connected(&mut rest, self.devices).await?;
-        Ok(figures)
+        let probed = probes::run(&mut rest, &devices, duration).await;
+        sleep_until(end).await;
+        let counted = probes::check_connected(&mut rest, self.devices).await;
+        Ok(counted.and(probed).unwrap_or_else(|error| {
+            self.failure.get_or_insert_with(|| error.to_string());
+            json!({ "failed": error.to_string() })
+        }))
     }
 
     /// Starts to measure the messages of the devices that first connected to the running nodes.
@@ -218,8 +277,14 @@ impl Run {
     }
 }
 
-/// The growth of all nodes together, divided by the devices that caused it.
-fn kib_per_device(before_mib: &[u64], after_mib: &[u64], devices: usize) -> f64 {
-    let kib = |mib: &[u64]| mib.iter().sum::<u64>() as f64 * 1024.0;
-    round((kib(after_mib) - kib(before_mib)) / devices as f64)
+/// A line of the import: an identity with its keys and an empty twin.
+fn identity(number: usize) -> String {
+    let (primary, secondary) = (key(number, "primary"), key(number, "secondary"));
+    let keys = format!(r#"{{"symmetricKey":{{"primaryKey":"{primary}","secondaryKey":"{secondary}"}}}}"#);
+    format!("{{\"id\":\"{}\",\"authentication\":{keys}}}\n", dial::device(number))
+}
+
+/// The cores that the nodes used on average.
+fn busy_cores(measured: &Measured) -> f64 {
+    round(measured.per_s * measured.cpu_s_per_million / 1e6)
 }

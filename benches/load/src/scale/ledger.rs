@@ -47,6 +47,11 @@ impl Ledger {
         messages.count - 1
     }
 
+    /// The number of messages so far.
+    pub fn issued(&self) -> usize {
+        self.0.lock().count
+    }
+
     pub fn acknowledge(&self, number: usize) {
         set(&mut self.0.lock().acknowledged, number);
     }

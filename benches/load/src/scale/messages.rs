@@ -1,7 +1,10 @@
 //! The AMQP messages that a simulated device sends, in the forms that the Azure SDKs use.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use fleetline_amqp::message::{Message, MessageWriter, Properties};
 use fleetline_amqp::value::Value;
+use ring::digest::{SHA256, digest};
 use serde_json::json;
 
 use super::ledger;
@@ -11,10 +14,15 @@ use crate::mqtt::{dial, sas};
 /// The operation that subscribes to desired properties. A twin request has its operation as its correlation ID.
 pub const SUBSCRIBE: &str = "PUT";
 
+/// A key of the device with this number. All keys differ, so that they take as much disk space as real keys.
+pub fn key(device: usize, name: &str) -> String {
+    STANDARD.encode(digest(&SHA256, format!("{name}{device}").as_bytes()))
+}
+
 /// Authenticates the device with this number by its own key. The response has `id` as its correlation ID.
 pub fn put_token(host: &str, device: usize, id: &str) -> Outcome<Vec<u8>> {
     let resource = format!("{host}/devices/{}", dial::device(device));
-    let token = sas::token(&resource, &dial::key(), None)?;
+    let token = sas::token(&resource, &key(device, "primary"), None)?;
     let mut out = Vec::new();
     MessageWriter::new(&mut out)
         .properties(&Properties { message_id: Value::String(id), ..Properties::default() })

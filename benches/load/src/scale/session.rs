@@ -3,11 +3,10 @@
 //!
 //! Invariants:
 //! 1. Nothing is sent without link credit and room in the session. Only that credit limits concurrent logins.
-//! 2. Every refusal is counted. A device whose token or link is refused logs in again after [`RETRY_PAUSE`].
+//! 2. Every refusal is counted. A device whose token or link is refused logs in again after its [`Backoff`].
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::time::Duration;
 
 use fleetline_amqp::DeliveryState;
 use fleetline_amqp::frame::Frame;
@@ -17,6 +16,7 @@ use fleetline_amqp::performative::{
 };
 use tokio::time::Instant;
 
+use super::backoff::Backoff;
 use super::gateway::{Shared, home_of};
 use super::messages;
 use crate::Outcome;
@@ -38,7 +38,6 @@ const TWIN_REQUESTS: usize = 2;
 const TWIN_RESPONSES: usize = 3;
 const METHOD_RESPONSES: usize = 4;
 const METHOD_CALLS: usize = 5;
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Default, PartialEq)]
 enum LinkState {
@@ -79,7 +78,8 @@ pub struct Session<'a> {
     devices: Vec<DeviceState>,
     /// The links of all devices, and then the sender and the receiver of `$cbs`.
     links: Vec<Link>,
-    logins: VecDeque<(Instant, usize)>,
+    logins: BTreeSet<(Instant, usize)>,
+    backoffs: Vec<Backoff>,
     /// Messages that wait for credit.
     waiting: Vec<Outgoing>,
     /// Unacknowledged telemetry by delivery ID.
@@ -109,6 +109,7 @@ impl<'a> Session<'a> {
             devices: vec![DeviceState::Authenticating; devices.len()],
             links: vec![Link::default(); devices.len() * LINKS.len() + 2],
             logins: (0..devices.len()).map(|device| (now, device)).collect(),
+            backoffs: vec![Backoff::default(); devices.len()],
             waiting: Vec::new(),
             in_flight: BTreeMap::new(),
             received: 0,
@@ -127,7 +128,7 @@ impl<'a> Session<'a> {
     }
 
     pub fn next_login(&self) -> Option<Instant> {
-        self.logins.front().map(|(time, _)| *time)
+        self.logins.first().map(|(time, _)| *time)
     }
 
     /// Queues a device's message. An offline device skips it, which counts as a missing acknowledgement.
@@ -153,7 +154,7 @@ impl<'a> Session<'a> {
         }
         while self.can_send(self.cbs())
             && self.next_login().is_some_and(|time| time <= now)
-            && let Some((_, device)) = self.logins.pop_front()
+            && let Some((_, device)) = self.logins.pop_first()
         {
             let host = &self.shared.nodes[self.node].host;
             let payload = messages::put_token(host, self.first + device, &device.to_string())?;
@@ -285,7 +286,7 @@ impl<'a> Session<'a> {
 
     fn retry(&mut self, device: usize, refusal: String) {
         self.refused(refusal);
-        self.logins.push_back((Instant::now() + RETRY_PAUSE, device));
+        self.logins.insert((Instant::now() + self.backoffs[device].pause(), device));
     }
 
     fn on_disposition(&mut self, disposition: &Disposition<'_>) {
@@ -355,6 +356,7 @@ impl<'a> Session<'a> {
             && self.has_all_links(device)
         {
             self.devices[device] = DeviceState::Online;
+            self.backoffs[device] = Backoff::default();
             self.shared.observed.lock().online[self.node] += 1;
         }
     }
@@ -364,5 +366,55 @@ impl Drop for Session<'_> {
     fn drop(&mut self) {
         let online = self.devices.iter().filter(|state| **state == DeviceState::Online).count();
         self.shared.observed.lock().online[self.node] -= online;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetline_amqp::message::MessageWriter;
+
+    use super::*;
+    use crate::amqp::connection::Access;
+
+    fn respond(session: &mut Session<'_>, status: i32) {
+        let mut bytes = Vec::new();
+        MessageWriter::new(&mut bytes)
+            .application_properties(|writer| {
+                writer.string("status-code");
+                writer.int(status);
+            })
+            .data(b"");
+        session.on_token_response(0, &Message::parse(&bytes).unwrap());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refused_device_logs_in_once_more_after_its_pause() {
+        let node = Access { address: ([127, 0, 0, 1], 0).into(), tls: None, host: "hub".into(), login: None };
+        let shared = Shared {
+            nodes: vec![node],
+            interval: Default::default(),
+            devices: 1,
+            sending_from: Default::default(),
+            observed: Default::default(),
+            ledger: Default::default(),
+        };
+        let mut session = Session::new(&shared, 0, 0..1, 100);
+        session.links[LINKS.len()].limit = 100;
+        let start = Instant::now();
+        let tokens_after = |session: &mut Session<'_>, millis: u64| {
+            session.write(start + std::time::Duration::from_millis(millis), &mut Vec::new()).unwrap();
+            session.sent
+        };
+        assert_eq!(tokens_after(&mut session, 0), 1);
+        respond(&mut session, 500);
+        assert_eq!([499, 1000].map(|millis| tokens_after(&mut session, millis)), [1, 2]);
+        respond(&mut session, 200);
+        for handle in 0..6 {
+            session.on_detach(&Detach { handle, closed: true, error: None }).unwrap();
+        }
+        assert_eq!([999, 2000, 60_000].map(|millis| tokens_after(&mut session, millis)), [2, 3, 3]);
+        respond(&mut session, 200);
+        assert!(session.links[handles_of(0)].iter().all(|link| link.state == LinkState::Attaching));
+        assert_eq!(shared.observed.lock().refusals.values().sum::<u64>(), 2);
     }
 }
