@@ -89,8 +89,7 @@ impl Sender {
             }
             let has_more = self.connection.out.len() > WRITE_BYTES;
             self.connection.flush().await?;
-            // One that is due and has no room is woken by what the peer says.
-            let wake = next.filter(|next| *next > now).unwrap_or(give_up);
+            let wake = pace.wake_at(next, now);
             tokio::select! {
                 biased;
                 read = self.connection.read() => {

@@ -83,6 +83,13 @@ impl Pace {
         }
     }
 
+    /// When a sender must wake up if the server says nothing. `next` is when its next message is due.
+    pub fn wake_at(&self, next: Option<Instant>, now: Instant) -> Instant {
+        // A message that is due and has no room waits for an acknowledgement.
+        let wake = next.unwrap_or(self.end());
+        if wake > now { wake } else { self.end() + DRAIN }
+    }
+
     /// How many of those from `number` on should still have been sent.
     pub fn missed(&self, number: u64) -> u64 {
         match self {
@@ -193,9 +200,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Link<S> {
             if self.window.in_flight == 0 && next.is_none() && now >= pace.end() {
                 return Ok(tally);
             }
-            // A PUBLISH that is due and waits for a slot is woken by a PUBACK.
-            let ends = Some(pace.end()).filter(|end| next.is_none() && *end > now);
-            let wake = next.filter(|next| *next > now).or(ends).unwrap_or(give_up);
+            let wake = pace.wake_at(next, now);
             if alarm.deadline() != wake {
                 alarm.as_mut().reset(wake);
             }
@@ -406,5 +411,17 @@ mod tests {
         drop(theirs);
         assert!(link.run(closed(2, 1)).await.is_err());
         assert!(Window::new().give_back(0).is_err());
+    }
+
+    #[test]
+    fn a_sender_with_nothing_left_wakes_at_the_end_of_the_phase() {
+        let now = Instant::now();
+        let gap = Duration::from_secs(1);
+        let end = now + gap * 3;
+        let pace = Pace::Open { begun: now, gap, end };
+        assert_eq!(pace.wake_at(None, now), end);
+        assert_eq!(pace.wake_at(None, end), end + DRAIN);
+        assert_eq!(pace.wake_at(Some(now + gap), now), now + gap);
+        assert_eq!(pace.wake_at(Some(now), now), end + DRAIN);
     }
 }
