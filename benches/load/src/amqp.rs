@@ -37,6 +37,8 @@ const WINDOW: usize = 1_600;
 const PARTITIONS: usize = 8;
 /// Bytes of a message's body.
 const BYTES: usize = 100;
+/// The common rate of the ingest cases, well below the maximum of RabbitMQ.
+const COMMON_PER_S: u32 = 5_000;
 
 /// Devices of this run; a connection has room for some 4,000.
 fn devices() -> usize {
@@ -76,16 +78,17 @@ struct Broker {
 /// # Errors
 /// When nobody reads the output.
 pub async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
+    let load = arguments.compared_load(BYTES, Flight::Eager, COMMON_PER_S);
     for (name, work, tls) in CASES.into_iter().filter(|(name, ..)| arguments.wants(name)) {
         for system in arguments.turns(name, &[System::Fleetline, System::RabbitMq]) {
-            let measured = case(system, work, tls, arguments.duration()).await;
+            let measured = case(system, work, tls, &load).await;
             report.print(Line::of(name, system.name(), "fsync", measured))?;
         }
     }
     Ok(())
 }
 
-async fn case(system: System, work: Work, tls: bool, duration: Duration) -> Outcome<Measured> {
+async fn case(system: System, work: Work, tls: bool, load: &Load) -> Outcome<Measured> {
     let mut broker = match system {
         System::Fleetline => hub::start(tls).await?,
         System::RabbitMq => rabbitmq::start(tls).await?,
@@ -93,12 +96,9 @@ async fn case(system: System, work: Work, tls: bool, duration: Duration) -> Outc
     };
     let mut devices = Devices(Sender::open(&broker.access, &broker.targets, BYTES).await?);
     match work {
-        Work::Ingest => {
-            let load = Load { bytes: BYTES, duration, flight: Flight::Eager };
-            measure(&load, 1, &mut devices, &mut broker.servers).await
-        }
+        Work::Ingest => measure(load, 1, &mut devices, &mut broker.servers).await,
         Work::Read(consumers) => {
-            let sent = devices.closed(duration).await?;
+            let sent = devices.closed(load.duration).await?;
             drop(devices);
             read(&mut broker, consumers, sent.done()).await
         }

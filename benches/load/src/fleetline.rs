@@ -180,11 +180,15 @@ impl Target for Appends {
         }
         Ok(())
     }
+
+    fn stop_batching(&mut self) {
+        self.records = 1;
+    }
 }
 
 /// One device per partition and producer, so that load is even.
-fn devices(producer: &Producer) -> Vec<String> {
-    let mut chosen: Vec<Option<String>> = vec![None; partitions() as usize];
+fn devices(producer: &Producer, partitions: usize) -> Vec<String> {
+    let mut chosen: Vec<Option<String>> = vec![None; partitions];
     for n in 0.. {
         let device = format!("device-{n}");
         if let Some(place) = chosen.get_mut(producer.partition_of(&device).0 as usize) {
@@ -199,7 +203,7 @@ fn devices(producer: &Producer) -> Vec<String> {
 
 fn appends(client: &Client, bytes: usize, records: u64) -> Outcome<Appends> {
     let producers = (0..4).map(|_| client.producer(Default::default())).collect::<Result<Vec<_>, _>>()?;
-    let devices = devices(&producers[0]);
+    let devices = devices(&producers[0], client.partitions().len());
     Ok(Appends {
         producers: Arc::new(producers),
         devices: Arc::new(devices),
@@ -286,7 +290,7 @@ pub async fn read_bodies(
 /// Reads everything that an append phase has left, by one consumer a partition.
 pub async fn read(duration: Duration) -> Outcome<Measured> {
     let mut cluster = start(3, partitions(), &[]).await?;
-    let load = Load { bytes: 100, duration, flight: Flight::Eager };
+    let load = Load::new(100, duration, Flight::Eager);
     let shape = eager(load.bytes);
     let target = appends(&cluster.client, load.bytes, shape.records_per_unit)?;
     run(&load, shape, target, &mut cluster.servers).await?;

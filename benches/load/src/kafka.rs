@@ -105,6 +105,10 @@ impl Target for Produce {
     async fn send(&self, number: u64) -> Outcome<()> {
         self.partitions[(number % self.partitions.len() as u64) as usize].send(self.records).await
     }
+
+    fn stop_batching(&mut self) {
+        self.records = 1;
+    }
 }
 
 /// The class path with Kafka's server and clients.

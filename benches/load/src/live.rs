@@ -27,6 +27,8 @@ use crate::{Arguments, Outcome, Report, System};
 
 /// Bytes of a message's text in broadcasts.
 const MESSAGE_BYTES: usize = 100;
+/// The common rate of broadcasts, in deliveries per second. The slowest system is Socket.IO.
+const COMMON_PER_S: u32 = 20_000;
 const BROADCASTS: [(&str, usize); 2] = [("broadcast-1000", 1_000), ("broadcast-10000", 10_000)];
 const PATHS: [(&str, By); 2] =
     [("device-to-browser", By::Function), ("device-to-browser-bridge", By::Bridge)];
@@ -54,7 +56,7 @@ const FSYNC: &str = "fsync";
 pub async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
     let duration = arguments.duration();
     for (name, count) in BROADCASTS.into_iter().filter(|(name, _)| arguments.wants(name)) {
-        let load = Load { bytes: MESSAGE_BYTES, duration, flight: Flight::Eager };
+        let load = arguments.compared_load(MESSAGE_BYTES, Flight::Eager, COMMON_PER_S);
         for system in arguments.turns(name, &SYSTEMS) {
             report.print(match broadcast(system, count, &load).await {
                 Ok((measured, processes)) => {

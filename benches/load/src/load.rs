@@ -1,4 +1,4 @@
-//! The work: a saturating phase for rate and CPU, then an open loop at half that rate for latency.
+//! The work: a saturating phase for rate and CPU, then open loops for latency, at half that rate and at a common rate.
 //!
 //! Used by each system's module with a [`Target`] of its own, and by `mqtt`, which brings [`Phases`] of
 //! its own. Several workers share the units, so that one core's worth of client code is no bound.
@@ -11,6 +11,8 @@
 //!
 //! Not here: what a unit is, and whether the server still lives (`process`).
 
+pub mod common_rate;
+
 use std::future::Future;
 use std::time::Duration;
 
@@ -20,6 +22,7 @@ use hdrhistogram::Histogram;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
+use self::common_rate::CommonRate;
 use crate::Outcome;
 use crate::process::Servers;
 
@@ -52,6 +55,15 @@ pub struct Load {
     pub duration: Duration,
     /// How much is on its way while saturating.
     pub flight: Flight,
+    /// Records per second in the last phase, the same for all systems. Without it, that phase is left out.
+    pub common_per_s: Option<u32>,
+}
+
+impl Load {
+    /// A load without a phase at a common rate.
+    pub fn new(bytes: usize, duration: Duration, flight: Flight) -> Load {
+        Load { bytes, duration, flight, common_per_s: None }
+    }
 }
 
 /// What came out.
@@ -65,18 +77,23 @@ pub struct Measured {
     pub p99_ms: f64,
     /// Server CPU seconds per million acknowledged records at saturation, over all nodes.
     pub cpu_s_per_million: f64,
-    /// Resident memory of all servers at the end.
+    /// Resident memory of all servers at the end, but before the phase at the common rate.
     pub rss_mib: u64,
-    /// Records that were not acknowledged, in both phases.
+    /// Records that were not acknowledged, at saturation and at half that rate.
     pub errors: u64,
     /// The disk's own rate just before.
     pub disk_syncs_per_s: Option<u64>,
+    /// The latency at the common rate, if the load has such a rate.
+    pub common_rate: Option<CommonRate>,
 }
 
 /// Something that units of records can be sent to.
 pub trait Target: Clone + Send + Sync + 'static {
     /// Sends one unit and resolves when it is acknowledged.
     fn send(&self, number: u64) -> impl Future<Output = Outcome<()>> + Send;
+
+    /// Makes each later unit a single record. A target whose units are batches must implement this.
+    fn stop_batching(&mut self) {}
 }
 
 /// How records are put together and how many units are sent at a time.
@@ -304,6 +321,8 @@ pub trait Phases {
     async fn closed(&mut self, duration: Duration) -> Outcome<Tally>;
     /// Sends that many units per second, whatever comes back, then waits for the rest.
     async fn open(&mut self, per_s: f64, duration: Duration) -> Outcome<Tally>;
+    /// Makes each unit of later phases a single record.
+    fn stop_batching(&mut self) {}
 }
 
 /// Units for a system, phase by phase.
@@ -322,9 +341,13 @@ impl<T: Target> Phases for Units<T> {
     async fn open(&mut self, per_s: f64, duration: Duration) -> Outcome<Tally> {
         open_loop(&self.target, per_s, duration).await
     }
+
+    fn stop_batching(&mut self) {
+        self.target.stop_batching();
+    }
 }
 
-/// Runs both phases (or the one with one in flight) against a system.
+/// Runs all phases (or the one with one in flight) against a system.
 ///
 /// # Errors
 /// When nothing was acknowledged, or a server has ended.
@@ -364,14 +387,21 @@ pub async fn measure(
         eprintln!("  {errors} units failed, the first: {error}");
     }
     let records = (units * records_per_unit) as f64;
+    let rss_mib = servers.rss_mib()?;
+    let common_rate = match load.common_per_s {
+        Some(per_s) => Some(common_rate::measure(phases, per_s, records / seconds, load.duration).await?),
+        None => None,
+    };
+    servers.check()?;
     Ok(Measured {
         per_s: records / seconds,
         p50_ms: tally.millis(0.5),
         p99_ms: tally.millis(0.99),
         cpu_s_per_million: cpu / (records / 1e6),
-        rss_mib: servers.rss_mib()?,
+        rss_mib,
         errors: tally.errors * records_per_unit,
         disk_syncs_per_s,
+        common_rate,
     })
 }
 

@@ -97,6 +97,9 @@ struct Arguments {
     /// So many times the devices, partitions and stored records: what a message costs in a hub that has grown.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
     times: u16,
+    /// The rate per second at which the latency of all systems is compared. Each case has a default. 0 skips that phase.
+    #[arg(long, value_name = "PER_SECOND")]
+    common_rate: Option<u32>,
     /// Only this system.
     #[arg(long)]
     system: Option<System>,
@@ -117,6 +120,13 @@ impl Arguments {
 
     fn duration(&self) -> Duration {
         Duration::from_secs(self.seconds)
+    }
+
+    /// The load of a case that compares systems. `common_per_s` is the case's default for `--common-rate`.
+    fn compared_load(&self, bytes: usize, flight: Flight, common_per_s: u32) -> Load {
+        let per_s = self.common_rate.unwrap_or(common_per_s);
+        let common_per_s = (per_s > 0 && flight != Flight::One).then_some(per_s);
+        Load { bytes, duration: self.duration(), flight, common_per_s }
     }
 
     /// Which of the systems take turns in a case, round by round; says so at each turn.
@@ -240,6 +250,8 @@ const APPENDS: [Case; 6] = [
     Case { name: "append-100B-r3-x1000", bytes: 100, nodes: 3, flight: Flight::Thousand },
     Case { name: "append-100B-r3-1x1", bytes: 100, nodes: 3, flight: Flight::One },
 ];
+/// The common rate of appends. The slowest systems are etcd, and NATS on one node, which syncs each record.
+const COMMON_PER_S: u32 = 1_000;
 /// Which keep streams of records.
 const LOGS: [System; 5] =
     [System::Fleetline, System::Nats, System::Etcd, System::Kafka, System::KafkaDefaults];
@@ -298,7 +310,7 @@ async fn run(arguments: &Arguments) -> Outcome<()> {
 async fn core(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
     let duration = arguments.duration();
     for case in APPENDS.iter().filter(|case| arguments.wants(case.name)) {
-        let load = Load { bytes: case.bytes, duration, flight: case.flight };
+        let load = arguments.compared_load(case.bytes, case.flight, COMMON_PER_S);
         for system in arguments.turns(case.name, &LOGS) {
             let measured = system.append(case.nodes, &load).await;
             report.print(Line::of(case.name, system.name(), system.durability(case.nodes), measured))?;

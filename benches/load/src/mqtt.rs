@@ -41,6 +41,9 @@ use crate::{Arguments, Outcome, Report, System};
 pub const CONNECTIONS: usize = 100;
 /// PUBLISHes in flight on each at saturation.
 pub const WINDOW: usize = 16;
+/// The common rates. The slowest system is NATS, which syncs each message on one node, and batches on three.
+const COMMON_PER_S_R1: u32 = 1_000;
+const COMMON_PER_S_R3: u32 = 5_000;
 
 /// A case of ingest.
 struct Case {
@@ -69,7 +72,8 @@ pub const SYSTEMS: [System; 5] =
 /// When nobody reads the output.
 pub async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
     for case in INGESTS.iter().filter(|case| arguments.wants(case.name)) {
-        let load = Load { bytes: case.bytes, duration: arguments.duration(), flight: case.flight };
+        let common_per_s = if case.nodes == 1 { COMMON_PER_S_R1 } else { COMMON_PER_S_R3 };
+        let load = arguments.compared_load(case.bytes, case.flight, common_per_s);
         for system in arguments.turns(case.name, &SYSTEMS) {
             let measured = ingest(system, case.nodes, &load).await;
             report.print(Line::of(case.name, system.name(), durability(system, case.nodes), measured))?;

@@ -51,14 +51,15 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(600);
 pub async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
     let only = [System::Fleetline];
     for (case, records, devices) in [(STREAMS, RECORDS, 1), (DEVICES, 0, DEVICE_COUNT)] {
-        if arguments.wants(case) {
+        let restore_case = case.replace("backup", "restore");
+        if arguments.wants(case) || arguments.wants(&restore_case) {
             for _ in arguments.turns(case, &only) {
                 let (backup, restore) = match back_up(records, devices).await {
                     Ok((backup, restore)) => (Ok(backup), Ok(restore)),
                     Err(error) => (Err(error), Err("there is no backup".into())),
                 };
                 report.print(Line::moved(case, backup))?;
-                report.print(Line::moved(&case.replace("backup", "restore"), restore))?;
+                report.print(Line::moved(&restore_case, restore))?;
             }
         }
     }
@@ -246,7 +247,7 @@ async fn wait_without(client: &Client, node: NodeId, mut check: impl FnMut() -> 
             node.partitions.iter().flatten().filter(|info| info.leader == Some(node.node.node))
         });
         let whole = infos.filter(|info| info.voters.len() == 3 && !info.voters.contains(&node));
-        if whole.filter(|info| info.learners.is_empty()).count() == partitions() as usize {
+        if whole.filter(|info| info.learners.is_empty()).count() == client.partitions().len() {
             return Ok(());
         }
         sleep(Duration::from_millis(50)).await;

@@ -3,7 +3,7 @@
 //! `main` collects the lines. Of several rounds it is the medians that count. Peers whose acknowledgements mean the same
 //! and those whose mean less are compared apart.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use crate::report::{Figure, Line};
@@ -21,12 +21,17 @@ type Systems = BTreeMap<(String, &'static str), Rounds>;
 pub struct Ratios {
     /// In the order in which they ran.
     cases: Vec<(String, Systems)>,
+    /// The case and the system of each round in which the common rate was not sustained.
+    overloaded: BTreeSet<(String, String)>,
 }
 
 impl Ratios {
     /// Adds what a line says.
     pub fn add(&mut self, line: &Line) {
         let name = line.label();
+        if line.missed_common_rate() {
+            self.overloaded.insert((name.clone(), line.system().to_owned()));
+        }
         let at = self.cases.iter().position(|(case, _)| *case == name).unwrap_or_else(|| {
             self.cases.push((name, BTreeMap::new()));
             self.cases.len() - 1
@@ -37,7 +42,7 @@ impl Ratios {
         }
     }
 
-    /// The table; empty when no peer gave a figure.
+    /// The table, which is empty when no peer gave a figure, and a note for each common rate that was not sustained.
     #[must_use]
     pub fn table(&self) -> String {
         let mut table = String::new();
@@ -47,7 +52,11 @@ impl Ratios {
             let mut kinds: Vec<&str> = systems.keys().map(|(_, durability)| *durability).collect();
             kinds.sort_unstable_by_key(|kind| (kind != durability, *kind));
             kinds.dedup();
+            let is_overloaded = self.overloaded.iter().any(|(overloaded, _)| overloaded == case);
             for (figure, ours) in ours {
+                if is_overloaded && matches!(figure, Figure::CommonP50 | Figure::CommonP99) {
+                    continue;
+                }
                 for kind in &kinds {
                     let of_kind = systems.iter().filter(|((system, of), _)| system != OURS && of == kind);
                     let found = of_kind
@@ -58,7 +67,7 @@ impl Ratios {
                         // Writing to a text can't fail.
                         let _ = writeln!(
                             table,
-                            "{case:<26} {:<12} {ours:>12.2} {theirs:>12.2} {system:<14} {kind:<13} {:>8.2}",
+                            "{case:<26} {:<13} {ours:>12.2} {theirs:>12.2} {system:<14} {kind:<13} {:>8.2}",
                             figure.name(),
                             ours / theirs,
                         );
@@ -70,9 +79,12 @@ impl Ratios {
             let head = ["case", "figure", OURS, "best peer", "", "which keeps it", "ratio"];
             let [case, figure, ours, theirs, system, kind, ratio] = head;
             let head = format!(
-                "{case:<26} {figure:<12} {ours:>12} {theirs:>12} {system:<14} {kind:<13} {ratio:>8}\n"
+                "{case:<26} {figure:<13} {ours:>12} {theirs:>12} {system:<14} {kind:<13} {ratio:>8}\n"
             );
             table.insert_str(0, &head);
+        }
+        for (case, system) in &self.overloaded {
+            let _ = writeln!(table, "{case}: {system} did not sustain the common rate; lower --common-rate");
         }
         table
     }
@@ -89,6 +101,7 @@ pub(crate) fn median(values: &[f64]) -> f64 {
 mod tests {
     use super::*;
     use crate::load::Measured;
+    use crate::load::common_rate::CommonRate;
 
     fn line(system: &str, durability: &'static str, per_s: f64, cpu: f64) -> Line {
         let measured = Measured { per_s, cpu_s_per_million: cpu, ..Measured::default() };
@@ -123,6 +136,22 @@ mod tests {
                 ["fanout", "cpu", "4.00", "1.00", "slow", "memory", "4.00"],
             ]
         );
+    }
+
+    #[test]
+    fn the_common_rate_is_compared_only_if_all_rounds_sustained_it() {
+        let round = |system: &str, p99_ms: f64, sustained: bool| {
+            let common_rate = Some(CommonRate { per_s: 1000, p50_ms: 1.0, p99_ms, sustained });
+            Line::of("fanout", system, "fsync", Ok(Measured { common_rate, ..Measured::default() }))
+        };
+        let mut ratios = Ratios::default();
+        ratios.add(&round(OURS, 2.0, true));
+        ratios.add(&round("nats", 8.0, true));
+        let table = ratios.table();
+        let row: Vec<&str> = table.lines().nth(2).unwrap().split_whitespace().collect();
+        assert_eq!(row, ["fanout", "common_p99_ms", "2.00", "8.00", "nats", "fsync", "0.25"]);
+        ratios.add(&round("nats", 900.0, false));
+        assert_eq!(ratios.table(), "fanout: nats did not sustain the common rate; lower --common-rate\n");
     }
 
     /// Without peers there is nothing to compare.

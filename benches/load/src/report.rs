@@ -25,6 +25,14 @@ pub struct Line {
     #[serde(skip_serializing_if = "Option::is_none")]
     disk_syncs_per_s: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    common_per_s: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    common_p50_ms: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    common_p99_ms: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    common_sustained: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     idle_cpu: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     kib_per_connection: Option<f64>,
@@ -71,6 +79,10 @@ pub enum Figure {
     Half,
     /// 99 % of them did.
     Late,
+    /// The median latency at the common rate, in milliseconds.
+    CommonP50,
+    /// The 99th percentile at the common rate.
+    CommonP99,
     /// KiB that a connection takes.
     Connection,
     /// The longest time without an acknowledgement, in milliseconds.
@@ -86,6 +98,8 @@ impl Figure {
             Figure::Cpu => "cpu",
             Figure::Half => "p50_ms",
             Figure::Late => "p99_ms",
+            Figure::CommonP50 => "common_p50_ms",
+            Figure::CommonP99 => "common_p99_ms",
             Figure::Connection => "kib",
             Figure::Gap => "gap_ms",
         }
@@ -122,6 +136,12 @@ impl Line {
                 line.server_rss_mib = measured.rss_mib;
                 line.errors = measured.errors;
                 line.disk_syncs_per_s = measured.disk_syncs_per_s;
+                if let Some(common) = measured.common_rate {
+                    line.common_per_s = Some(common.per_s);
+                    line.common_p50_ms = Some(round(common.p50_ms));
+                    line.common_p99_ms = Some(round(common.p99_ms));
+                    line.common_sustained = Some(common.sustained);
+                }
             }
             Err(error) => line.skipped = Some(error.to_string()),
         }
@@ -267,10 +287,17 @@ impl Line {
             (Figure::Cpu, self.server_cpu_s_per_million),
             (Figure::Half, self.p50_ms),
             (Figure::Late, self.p99_ms),
+            (Figure::CommonP50, self.common_p50_ms.unwrap_or_default()),
+            (Figure::CommonP99, self.common_p99_ms.unwrap_or_default()),
             (Figure::Connection, self.kib_per_connection.unwrap_or_default()),
             (Figure::Gap, self.gap_ms.unwrap_or_default()),
         ];
         all.into_iter().filter(|(_, value)| *value > 0.0)
+    }
+
+    /// Whether the case has a common rate that the system did not sustain.
+    pub fn missed_common_rate(&self) -> bool {
+        self.common_sustained == Some(false)
     }
 
     /// Whether our own system gave no result.
@@ -292,6 +319,7 @@ impl Line {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::load::common_rate::CommonRate;
 
     fn check(line: Line, expected: &str) {
         assert_eq!(serde_json::to_string(&line).unwrap(), expected);
@@ -308,6 +336,7 @@ mod tests {
             rss_mib: 64,
             errors: 3,
             disk_syncs_per_s: Some(900),
+            common_rate: None,
         };
         check(
             Line::of("append-100B-r3", "nats", "quorum-fsync", Ok(measured.clone())),
@@ -341,6 +370,17 @@ mod tests {
              \"p50_ms\":0.0,\"p99_ms\":0.0,\"server_cpu_s_per_million\":0.0,\"server_rss_mib\":400,\
              \"errors\":0,\"idle_cpu\":0.01,\"kib_per_connection\":12.346,\"connections\":19000,\
              \"client_processes\":3}",
+        );
+    }
+
+    #[test]
+    fn the_common_rate_has_its_own_fields() {
+        let common_rate = Some(CommonRate { per_s: 1000, p50_ms: 1.5, p99_ms: 4.0, sustained: true });
+        check(
+            Line::of("a", "nats", "fsync", Ok(Measured { common_rate, ..Measured::default() })),
+            "{\"case\":\"a\",\"system\":\"nats\",\"durability\":\"fsync\",\"per_s\":0,\"p50_ms\":0.0,\
+             \"p99_ms\":0.0,\"server_cpu_s_per_million\":0.0,\"server_rss_mib\":0,\"errors\":0,\
+             \"common_per_s\":1000,\"common_p50_ms\":1.5,\"common_p99_ms\":4.0,\"common_sustained\":true}",
         );
     }
 

@@ -49,6 +49,8 @@ struct Case {
     receivers: u64,
     /// Deliveries on their way while saturating.
     window: u64,
+    /// The common rate in deliveries per second, well below the maximum of the slowest system.
+    common_per_s: u32,
     /// One more subscriber reads nothing meanwhile, and all of it afterwards.
     has_slow: bool,
     /// Servers. Publishers are spread over them, and subscribers are at the first; one publisher alone is elsewhere.
@@ -68,6 +70,7 @@ const CASES: [Case; 9] = [
         qos: 1,
         receivers: 1,
         window: 4000,
+        common_per_s: 500,
         has_slow: false,
         nodes: NODES,
     },
@@ -86,6 +89,7 @@ const FANOUT: Case = Case {
     qos: 0,
     receivers: 1000,
     window: 32_000,
+    common_per_s: 10_000,
     has_slow: false,
     nodes: NODES,
 };
@@ -98,6 +102,7 @@ const PAIRS: Case = Case {
     qos: 0,
     receivers: 1,
     window: 4000,
+    common_per_s: 5_000,
     has_slow: false,
     nodes: NODES,
 };
@@ -112,7 +117,7 @@ const CLUSTERED: [System; 2] = [System::Fleetline, System::Nats];
 /// When nobody reads the output.
 pub async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
     for case in CASES.iter().filter(|case| arguments.wants(case.name)) {
-        let load = Load { bytes: BYTES, duration: arguments.duration(), flight: Flight::Eager };
+        let load = arguments.compared_load(BYTES, Flight::Eager, case.common_per_s);
         let systems: &[System] = if case.nodes == 1 { &SYSTEMS } else { &CLUSTERED };
         for system in arguments.turns(case.name, systems) {
             let measured = deliver(system, case, &load).await;

@@ -84,7 +84,7 @@ pub async fn warm(kind: Kind, duration: Duration) -> Outcome<Measured> {
     let (mut hub, folder) = prepare(kind, Job::Hello, 1).await?;
     hub.deploy("warm", &folder).await?;
     let caller = Caller::new(hub.http, "/apps/warm/api/hello");
-    let load = Load { bytes: 0, duration, flight: Flight::Eager };
+    let load = Load::new(0, duration, Flight::Eager);
     run(&load, Shape::single(CALLS_IN_FLIGHT), caller, &mut hub.cluster.servers).await
 }
 

@@ -41,7 +41,7 @@ pub(super) async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<(
     let line = |case, nodes, measured| {
         Line::of(case, System::Fleetline.name(), System::Fleetline.durability(nodes), measured)
     };
-    let load = Load { bytes: MESSAGE_BYTES, duration: arguments.duration(), flight: Flight::Eager };
+    let load = Load::new(MESSAGE_BYTES, arguments.duration(), Flight::Eager);
     let cases: Vec<_> = CASES.into_iter().filter(|(case, _)| arguments.wants(case)).collect();
     if arguments.wants(BASELINE) || !cases.is_empty() {
         for _ in arguments.turns(BASELINE, &[System::Fleetline]) {

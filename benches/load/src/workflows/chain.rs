@@ -61,7 +61,7 @@ impl Target for Requests {
 
 /// Measures one server with many runs at a time.
 pub async fn concurrent(system: System, duration: Duration) -> Outcome<Measured> {
-    let load = Load { bytes: BODY_BYTES, duration, flight: Flight::Eager };
+    let load = Load::new(BODY_BYTES, duration, Flight::Eager);
     match system {
         System::Temporal => {
             let (mut server, _worker, url) = peers::temporal().await?;
@@ -78,7 +78,7 @@ pub async fn concurrent(system: System, duration: Duration) -> Outcome<Measured>
 
 /// Measures three nodes with one run at a time. Also returns the median of single appends, in milliseconds.
 pub async fn one_at_a_time(duration: Duration) -> Outcome<(Measured, f64)> {
-    let load = Load { bytes: BODY_BYTES, duration, flight: Flight::One };
+    let load = Load::new(BODY_BYTES, duration, Flight::One);
     Ok((on_hub(3, &load).await?, fleetline::append(3, &load).await?.p50_ms))
 }
 
