@@ -190,7 +190,13 @@ async fn serve_connection<I>(
         let peer = forwarded::caller(&context.limits.proxies, &peer, request.headers());
         async move {
             let span = span_of(&request);
+            let has_body = !hyper::body::Body::is_end_stream(request.body());
             let response = respond(context, peer, request).instrument(span.clone()).await;
+            if has_body {
+                // hyper closes a connection whose request body was dropped before it arrived. It must notice that before
+                // it writes the response, so that it adds `Connection: close`. Otherwise the client's next request is lost.
+                tokio::task::yield_now().await;
+            }
             span.record("http.response.status_code", response.status().as_u16());
             if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                 asked.give_away();

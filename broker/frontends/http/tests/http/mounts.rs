@@ -49,3 +49,19 @@ async fn the_host_decides_first() {
         assert_eq!(reply.body, kind.as_bytes(), "{path}");
     }
 }
+
+/// A client must not reuse a connection that the hub closes because it answered before the body arrived.
+#[tokio::test(start_paused = true)]
+async fn an_early_response_announces_the_close() {
+    let mut world = World::new();
+    let mount = Arc::new(Mount { kind: "first", owns: &[], claims: &["/a"] });
+    Arc::get_mut(&mut world.context).unwrap().mounts.push(mount);
+    for framing in ["content-length: 2", "content-length: 2000000", "transfer-encoding: chunked"] {
+        let head = format!("POST /a HTTP/1.1\r\nhost: h\r\n{framing}\r\n\r\n");
+        let reply = world.connect().raw(head.as_bytes()).await.to_lowercase();
+        assert!(reply.contains("\r\nconnection: close\r\n"), "{framing}: {reply}");
+    }
+    let complete = "POST /a HTTP/1.1\r\nhost: h\r\ncontent-length: 2\r\n\r\n{}";
+    let replies = world.connect().raw(complete.repeat(2).as_bytes()).await;
+    assert_eq!(replies.matches("HTTP/1.1 200").count(), 2, "{replies}");
+}
