@@ -4,15 +4,21 @@
 //! partition, which answers it in `requests`. Wake-ups and direct method calls travel the other way, from the leader to the
 //! gateway, which is the node that holds the device's connection (see `notifications`).
 
+mod batch_queue;
 mod expiry;
 mod leader_search;
+mod login_limit;
+mod missed_wakes;
 mod notifications;
 mod peer_status;
 mod requests;
 mod runs;
 mod searches;
+mod session_batches;
 mod shared_barrier;
 mod stale_sessions;
+#[cfg(test)]
+mod test_hub;
 mod wire_format;
 
 use std::collections::BTreeMap;
@@ -30,7 +36,7 @@ use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::{DeviceHub, GatewayAnswer, GatewayCall, Leaders};
 use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::{Appended, HubError};
-use fleetline_hub::traces;
+use fleetline_hub::{budgets, traces};
 use fleetline_outbound::AddressRule;
 use fleetline_partition::HubTime;
 use fleetline_raft_driver::{CallError, Driver};
@@ -81,6 +87,9 @@ pub(crate) struct NodeDevices {
     stream_leaders: RwLock<BTreeMap<PartitionId, (Option<NodeId>, Term)>>,
     /// The device connections of this node.
     connections: Arc<Connections>,
+    logins: login_limit::LoginLimit,
+    batches: session_batches::SessionBatches,
+    rechecks: missed_wakes::Rechecks,
     late: notifications::DeferredWakes,
     refusals: shared_barrier::SharedBarriers,
     searches: searches::Searches,
@@ -118,7 +127,7 @@ impl NodeDevices {
             audit,
             address_rule,
         } = parts;
-        let devices = NodeDevices {
+        let devices = Arc::new_cyclic(|this| NodeDevices {
             // Later settings inherit this cache of the OIDC provider's keys.
             settings: RwLock::new(Arc::new(HubSettings {
                 issuer: fleetline_access::oidc::Issuer::new(address_rule.clone()),
@@ -128,6 +137,9 @@ impl NodeDevices {
             refreshes: Arc::default(),
             leaders: watch::channel(Leaders::default()).0,
             stream_leaders: RwLock::default(),
+            logins: login_limit::LoginLimit::new(partitions),
+            batches: session_batches::SessionBatches::new(this),
+            rechecks: missed_wakes::Rechecks::default(),
             late: notifications::DeferredWakes::default(),
             refusals: shared_barrier::SharedBarriers::default(),
             searches: searches::Searches::new(),
@@ -143,16 +155,17 @@ impl NodeDevices {
             host_names,
             audit,
             address_rule,
-        };
+        });
         devices.read_settings();
         devices.read_leaders();
-        Arc::new(devices)
+        devices
     }
 
     /// Starts the tasks that follow settings and leaders and do a leader's work. They run until the set is dropped.
     pub(crate) fn start(self: &Arc<Self>, tasks: &mut tokio::task::JoinSet<()>) {
         tasks.spawn(self.clone().follow_settings());
         tasks.spawn(self.clone().follow_leaders());
+        tasks.spawn(self.clone().recheck_connections());
         tasks.spawn(self.clone().lead());
         tasks.spawn(self.clone().send_deferred_wakes());
         tasks.spawn(self.clone().poll_clocks());
@@ -190,7 +203,7 @@ impl NodeDevices {
     /// Records the current leaders. Connections of a partition with a new leader check for notifications that they missed.
     fn read_leaders(&self) {
         let state = self.control.view();
-        let leader = |partition: PartitionId| match self.hosting.partition(partition) {
+        let local = |partition: PartitionId| match self.hosting.partition(partition) {
             Some(hosted) => hosted.group().leader(),
             None => {
                 // The local replica may be unable to start. Then any other reachable replica can name the leader.
@@ -200,6 +213,12 @@ impl NodeDevices {
                 let up = others().find(|node| self.driver.transport().is_up(*node));
                 (up.or_else(|| others().next()), Term(0))
             }
+        };
+        // A replica that is missing, is still joining or has left its group hears of no election.
+        let leader = |partition: PartitionId| {
+            let known = local(partition);
+            let newer = self.hosting.remote_leader(partition).filter(|(_, term)| *term > known.1);
+            newer.map_or(known, |(node, term)| (Some(node), term))
         };
         let streams = self.control.streams();
         let of_streams: BTreeMap<_, _> =
@@ -222,12 +241,7 @@ impl NodeDevices {
             })
             .collect();
         self.leaders.send_replace(now);
-        let connections = self.connections.clone();
-        let partitions = self.partitions;
-        // Scanning a million connections would block this thread for too long.
-        tokio::task::spawn_blocking(move || {
-            notifications::recheck_connections(&connections, partitions, &changed)
-        });
+        self.rechecks.request(changed);
     }
 
     /// The recorded leader and term of a partition.
@@ -251,9 +265,9 @@ impl NodeDevices {
 
     /// The node to ask first.
     pub(crate) fn leader_of(&self, partition: PartitionId) -> Option<NodeId> {
-        let (known, _) = self.recorded(&self.leaders.borrow(), partition);
-        let hosted = self.hosting.partition(partition).and_then(|hosted| hosted.group().leader().0);
-        hosted.or(known)
+        let (known, known_term) = self.recorded(&self.leaders.borrow(), partition);
+        let hosted = self.hosting.partition(partition).map(|hosted| hosted.group().leader());
+        hosted.filter(|(_, term)| *term >= known_term).and_then(|(leader, _)| leader).or(known)
     }
 
     /// The node to ask first after `round` waits for the leader.
@@ -350,6 +364,26 @@ impl NodeDevices {
             CallError::NotSent { .. } => HubError::Unavailable(error.to_string()),
             CallError::Unknown { .. } => HubError::Unknown(error.to_string()),
         })
+    }
+
+    /// Sends one request to `node`, which may be this node.
+    async fn ask_alone(
+        &self,
+        partition: PartitionId,
+        node: NodeId,
+        request: Request,
+    ) -> Result<DeviceAnswer, HubError> {
+        if node == self.driver.node() {
+            return self.answer(partition, request).await;
+        }
+        // Large responses must not delay heartbeats and wake-ups.
+        let is_long =
+            requests::is_long(&request) || matches!(request, Request::Commit(_) | Request::GuardedAppend(_));
+        let lane = if is_long { Lane::Bulk } else { Lane::Control };
+        let body = fleetline_devices::DeviceRequest { request: Some(request) }.encode_to_vec();
+        let group = GroupId::of_partition(partition);
+        let answer = self.call(node, lane, group, peer_operation::ASK, body.into()).await?;
+        wire_format::read_answer(&answer)
     }
 
     async fn append_here(&self, partition: PartitionId, batch: Bytes) -> Result<(Appended, u32), HubError> {
@@ -466,32 +500,36 @@ impl DeviceHub for NodeDevices {
     }
 
     async fn ask(&self, partition: PartitionId, request: Request) -> Result<DeviceAnswer, HubError> {
+        if let Some(answer) = self.local_fences(partition, &request) {
+            return Ok(answer);
+        }
         let once = matches!(request, Request::Change(_) | Request::Commit(_) | Request::GuardedAppend(_));
-        // Large responses must not delay heartbeats and wake-ups.
-        let is_long =
-            requests::is_long(&request) || matches!(request, Request::Commit(_) | Request::GuardedAppend(_));
-        let lane = if is_long { Lane::Bulk } else { Lane::Control };
-        let this = self.driver.node();
+        let admitted = if matches!(request, Request::Connect(_)) {
+            Some(self.logins.admit(partition, budgets::is_under_pressure()).await?)
+        } else {
+            None
+        };
         let span = if once {
             tracing::info_span!(target: traces::TARGET, "change", fleetline.partition = partition.0)
         } else {
             Span::none()
         };
-        self.at_leader(partition, once, |node| {
-            let request = request.clone();
-            async move {
-                if node == this {
-                    // Boxed, because the enclosing futures are moved several times and would grow by its size.
-                    return Box::pin(self.answer(partition, request)).await;
+        let request = &request;
+        // The attempts and their answers are boxed, because the enclosing futures are moved several times.
+        let attempt = |node: NodeId| {
+            Box::pin(async move {
+                if let Some(answer) = self.ask_in_batch(partition, node, request).await? {
+                    return Ok(answer);
                 }
-                let body = fleetline_devices::DeviceRequest { request: Some(request) }.encode_to_vec();
-                let group = GroupId::of_partition(partition);
-                let answer = self.call(node, lane, group, peer_operation::ASK, body.into()).await?;
-                wire_format::read_answer(&answer)
-            }
-        })
-        .instrument(span)
-        .await
+                Box::pin(self.ask_alone(partition, node, request.clone())).await.map(Box::new)
+            })
+        };
+        let answer: Result<Box<DeviceAnswer>, HubError> =
+            self.at_leader(partition, once, attempt).instrument(span).await;
+        if admitted.is_some() && answer.is_err() {
+            login_limit::report(partition, "unavailable");
+        }
+        Ok(*answer?)
     }
 
     async fn commit_runs(&self, partition: PartitionId, commit: &RunCommit) -> Result<Committed, HubError> {
@@ -533,6 +571,9 @@ impl NodeDevices {
     /// Wakes connections and calls direct methods of the devices that are connected to this node.
     pub(crate) async fn at_gateway(&self, call: GatewayCall) -> GatewayAnswer {
         call.wakes.iter().for_each(|wake| self.connections.wake(wake));
+        if call.wakes.iter().any(|wake| wake.wake == notifications::WAKES_DROPPED) {
+            self.rechecks.request(0..self.partitions);
+        }
         let refused = self.connections.refusals().last_of(&call.refused);
         let mut told = GatewayAnswer { refused, ..GatewayAnswer::default() };
         self.connections.tell(&call, &mut told);

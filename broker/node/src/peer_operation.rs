@@ -26,3 +26,7 @@ pub(crate) const DIFFERS: u32 = 10;
 pub(crate) const GREET: u32 = 11;
 /// A question about workflow runs. From feature level 3 on.
 pub(crate) const RUNS: u32 = 12;
+/// A long poll for the partitions that a node leads.
+pub(crate) const LEADERS: u32 = 13;
+/// A batch of requests of device sessions. From feature level 3 on.
+pub(crate) const ASK_BATCH: u32 = 14;

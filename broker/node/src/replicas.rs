@@ -25,6 +25,7 @@ use crate::error::NodeError;
 mod damaged;
 mod deleted_streams;
 mod lost_log_tail;
+mod remote_leaders;
 mod removal;
 #[cfg(test)]
 pub(crate) mod test_kit;
@@ -64,6 +65,7 @@ pub(crate) struct LocalReplicas {
     unreadable: RwLock<BTreeSet<PartitionId>>,
     /// Partitions that this node leads whose replicas differ without a majority.
     differing: RwLock<BTreeSet<PartitionId>>,
+    remote_leaders: remote_leaders::RemoteLeaders,
 }
 
 impl LocalReplicas {
@@ -73,8 +75,17 @@ impl LocalReplicas {
         clock: Arc<dyn Clock>,
         partitions: u32,
     ) -> Arc<LocalReplicas> {
-        let (hosted, unreadable, differing) = Default::default();
-        Arc::new(LocalReplicas { driver, snapshots, clock, partitions, hosted, unreadable, differing })
+        let (hosted, unreadable, differing, remote_leaders) = Default::default();
+        Arc::new(LocalReplicas {
+            driver,
+            snapshots,
+            clock,
+            partitions,
+            hosted,
+            unreadable,
+            differing,
+            remote_leaders,
+        })
     }
 
     /// Records whether the replicas of a partition differ without a majority.

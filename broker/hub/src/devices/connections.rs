@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -26,6 +26,8 @@ use super::revocation::Reviews;
 
 /// Shards of the map of connections.
 const SHARDS: usize = 64;
+/// The devices that a scan visits before it lets connections register.
+const SCAN_PAGE: usize = 512;
 /// The maximum number of queued method calls per connection.
 const METHODS_MAX: usize = 64;
 /// The maximum number of top senders in one response.
@@ -57,6 +59,14 @@ pub struct Link {
     acked: AtomicU64,
     /// Bits of [`Link::DESIRED`] and its like.
     bits: AtomicU32,
+    /// Which of [`Link::DESIRED`] and [`Link::COMMANDS`] had nothing to fetch when the session opened.
+    opened_empty: AtomicU8,
+    /// Which of those two bits have ever been set.
+    notified: AtomicU8,
+    /// Which of the two the session has ever started to fetch.
+    fetched: AtomicU8,
+    /// The session needs no changes of the desired properties up to this version.
+    desired_version: AtomicU64,
     methods: Mutex<Vec<MethodJob>>,
     waker: AtomicWaker,
     /// The credential and address that its login relies on, if they can be revoked.
@@ -98,6 +108,10 @@ impl Link {
             over_up_to: AtomicU64::new(0),
             acked: AtomicU64::new(0),
             bits: AtomicU32::new(0),
+            opened_empty: AtomicU8::new(0),
+            notified: AtomicU8::new(0),
+            fetched: AtomicU8::new(0),
+            desired_version: AtomicU64::new(0),
             methods: Mutex::default(),
             waker: AtomicWaker::new(),
             ground: Mutex::default(),
@@ -123,6 +137,35 @@ impl Link {
     /// Its session is open under this epoch.
     pub fn opened(&self, epoch: u64) {
         self.epoch.store(epoch, Ordering::Release);
+    }
+
+    /// Records the leader's state right after it opened the session, which saves the session its first fetches.
+    pub fn starts_from(&self, desired_version: u64, has_no_commands: bool) {
+        self.fetched_desired(desired_version);
+        let empty = if has_no_commands { Link::DESIRED | Link::COMMANDS } else { Link::DESIRED };
+        self.opened_empty.store(empty as u8, Ordering::Release);
+    }
+
+    /// Whether a fetch for [`Link::DESIRED`] or [`Link::COMMANDS`] can be skipped: it is the first, there was nothing to
+    /// fetch when the session opened, and no notification has come. A notification in flight causes another fetch.
+    pub(crate) fn skips_fetch(&self, bit: u32) -> bool {
+        let bit = bit as u8;
+        let seen = self.fetched.fetch_or(bit, Ordering::AcqRel) | self.notified.load(Ordering::Acquire);
+        self.opened_empty.load(Ordering::Acquire) & !seen & bit != 0
+    }
+
+    /// Whether the session has ever started a fetch for this bit. A device that has never subscribed hasn't.
+    pub fn has_fetched(&self, bit: u32) -> bool {
+        u32::from(self.fetched.load(Ordering::Acquire)) & bit != 0
+    }
+
+    /// The version up to which the session needs no changes of the desired properties, or 0 if that is unknown.
+    pub fn desired_version(&self) -> u64 {
+        self.desired_version.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn fetched_desired(&self, version: u64) {
+        self.desired_version.fetch_max(version, Ordering::AcqRel);
     }
 
     /// Its session's epoch.
@@ -176,6 +219,10 @@ impl Link {
 
     /// Sets notification bits, and wakes the connection's task.
     pub fn set(&self, bits: u32) {
+        let fetches = bits & (Link::DESIRED | Link::COMMANDS);
+        if fetches != 0 {
+            self.notified.fetch_or(fetches as u8, Ordering::AcqRel);
+        }
         self.bits.fetch_or(bits, Ordering::AcqRel);
         self.waker.wake();
     }
@@ -369,9 +416,9 @@ impl Connections {
         let seconds = last_sampled.replace(now).map_or(0.0, |last| (now - last).as_secs_f64());
         let per_second = |count: u64| (count as f64 / seconds.max(0.1)) as u64;
         let mut found: Vec<TopSender> = Vec::with_capacity(most + 1);
-        for (device, links) in self.by_device.read().iter() {
+        self.scan(|device, links| {
             let Some([messages, bytes]) = links.first().map(|link| link.account.since_marked()) else {
-                continue;
+                return;
             };
             // A message costs about as much as a hundred bytes.
             let weight = |messages: u64, bytes: u64| messages * 100 + bytes;
@@ -380,11 +427,24 @@ impl Connections {
             let at =
                 found.partition_point(|other| weight(other.messages, other.bytes) >= weight(messages, bytes));
             if at < most && weight(messages, bytes) > 0 {
-                found.insert(at, TopSender { device: device.clone(), messages, bytes });
+                found.insert(at, TopSender { device: device.to_owned(), messages, bytes });
                 found.truncate(most);
             }
-        }
+        });
         found
+    }
+
+    /// Visits the devices in order, and releases the lock after each page. It may miss devices that connect meanwhile.
+    fn scan(&self, mut visit: impl FnMut(&str, &[Arc<Link>])) {
+        let mut next = Some(String::new());
+        while let Some(from) = next {
+            let by_device = self.by_device.read();
+            let mut devices = by_device.range(from..);
+            for (device, links) in devices.by_ref().take(SCAN_PAGE) {
+                visit(device, links);
+            }
+            next = devices.next().map(|(device, _)| device.clone());
+        }
     }
 
     fn forget(&self, link: &Arc<Link>) {
@@ -427,8 +487,9 @@ impl Connections {
 
     /// The connections whose identity matches.
     pub fn matching(&self, wanted: impl Fn(&DeviceKey) -> bool) -> Vec<Arc<Link>> {
-        let by_device = self.by_device.read();
-        by_device.values().flatten().filter(|link| wanted(&link.key)).cloned().collect()
+        let mut found = Vec::new();
+        self.scan(|_, links| found.extend(links.iter().filter(|link| wanted(&link.key)).cloned()));
+        found
     }
 
     /// The connections whose device ids start with `prefix`.
@@ -536,6 +597,35 @@ mod tests {
         let begun = tokio::time::Instant::now();
         connections.end(Duration::ZERO).await;
         assert!(begun.elapsed().is_zero() && connections.closing().is_shut());
+    }
+
+    #[test]
+    fn a_scan_of_several_pages_finds_each_connection_once() {
+        let connections = Connections::new(7);
+        let all: Vec<_> = (0..=2 * SCAN_PAGE)
+            .map(|n| connections.register(DeviceKey::device(format!("d{n:05}"))))
+            .collect();
+        let found = connections.matching(|_| true);
+        assert!(found.iter().map(|link| link.id).eq(all.iter().map(|one| one.link.id)));
+    }
+
+    /// A notification counts even if it overtakes the leader's answer, and is taken before the device subscribes.
+    #[test]
+    fn only_a_fetch_that_would_be_empty_is_skipped() {
+        for (has_no_commands, notified, expected) in [
+            (true, 0, [true, true]),
+            (false, 0, [true, false]),
+            (true, Link::COMMANDS, [true, false]),
+            (true, Link::DESIRED, [false, true]),
+        ] {
+            let link = Connections::new(7).register(DeviceKey::device("d")).link.clone();
+            let skips = || [Link::DESIRED, Link::COMMANDS].map(|bit| link.skips_fetch(bit));
+            link.set(notified);
+            link.take();
+            link.starts_from(1, has_no_commands);
+            assert_eq!(skips(), expected);
+            assert_eq!(skips(), [false; 2]);
+        }
     }
 
     /// A device's fence reaches its modules only if it says so.

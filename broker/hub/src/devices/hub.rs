@@ -156,7 +156,7 @@ pub struct WakeCall {
     /// Its session's epoch.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// Why: 1 fenced, 2 desired properties, 3 commands.
+    /// Why: 1 fenced, 2 desired properties, 3 commands, 4 the leader has dropped wake-ups for this node.
     #[prost(uint32, tag = "3")]
     pub wake: u32,
 }

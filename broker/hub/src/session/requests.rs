@@ -91,6 +91,8 @@ pub async fn perform<T, S, C>(
                 };
             Ok(Done::Settled { request, sequence, settle, lost })
         }
+        Work::Commands { .. } if link.skips_fetch(Link::COMMANDS) => Ok(Done::Commands(Vec::new())),
+        Work::Desired { .. } if link.skips_fetch(Link::DESIRED) => Ok(Done::Desired(Vec::new())),
         Work::Commands { after, limit } => {
             let answer = ask_until_answered(&hub, partition, Request::Commands(ask(after, limit))).await.0;
             Ok(Done::Commands(answer.map_err(ended)?.commands))
@@ -100,6 +102,7 @@ pub async fn perform<T, S, C>(
                 .await
                 .0
                 .map_err(ended)?;
+            link.fetched_desired(answer.changes.last().map_or(after, |change| change.version));
             // If some changes are missing, the leader returns the twin instead.
             Ok(match answer.views.first().map(|view| Section::decode(&view.twin.desired)) {
                 None => Done::Desired(answer.changes),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_devices::{DeviceCommand, DeviceKey, ExpireCommands, Op, Page, limits};
+use fleetline_devices::{ConnectionPlace, DeviceCommand, DeviceKey, ExpireCommands, Op, Page, limits};
 use fleetline_env::Clock;
 use fleetline_hub::stream::HubError;
 use fleetline_partition::Partition;
@@ -38,6 +38,8 @@ struct ExpiryState {
     away: BTreeMap<NodeId, UnreachableNode>,
     expiry: Expiry,
     pass: Pass,
+    /// The end of the outbox at the previous check.
+    outbox_next: Option<u64>,
 }
 
 /// An unreachable node.
@@ -76,7 +78,9 @@ impl NodeDevices {
 
     async fn look(&self, partition: &Arc<Partition>, looks: &mut ExpiryState) {
         let head = partition.device_head();
-        if head.outbox_done < head.outbox_next {
+        // `notifications` is publishing the newer events, and a second append of them would be wasted.
+        let overdue = looks.outbox_next.replace(head.outbox_next).unwrap_or(head.outbox_next);
+        if head.outbox_done < overdue {
             self.drain_outbox(partition).await;
         }
         if let Err(error) = self.expire(partition, &mut looks.expiry).await {
@@ -134,14 +138,28 @@ impl NodeDevices {
         if lost.is_empty() {
             return Ok(());
         }
-        let nodes = lost.clone();
-        let ended = self.end_sessions(partition, move |place| nodes.contains(&NodeId(place.node))).await?;
+        let mut ended = 0;
+        let mut next = Some(Bytes::new());
+        while let Some(from) = next {
+            let nodes = lost.clone();
+            let driver = self.driver.clone();
+            // A node may come back during the scan, and open new sessions.
+            let gone = move |place: &ConnectionPlace| {
+                nodes.contains(&NodeId(place.node)) && !driver.transport().is_up(NodeId(place.node))
+            };
+            let (count, rest) = self.end_sessions(partition, from, gone).await?;
+            ended += count;
+            next = rest;
+            if next.is_some() {
+                self.logins.pause_scan().await;
+            }
+        }
         if ended > 0 {
             tracing::info!(partition = %partition.id(), nodes = ?lost, ended, "sessions of lost nodes ended");
         }
         away.iter_mut()
             .filter(|(node, _)| lost.contains(*node))
-            .for_each(|(_, away)| *away = away.later(now));
+            .for_each(|(_, away)| *away = away.later(Instant::now()));
         Ok(())
     }
 }

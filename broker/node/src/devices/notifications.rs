@@ -5,16 +5,15 @@
 //!
 //! This module also triggers the periodic checks in `expiry`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_devices::{Effect, Wake};
-use fleetline_hub::devices::connections::{Connections, Link};
 use fleetline_hub::devices::hub::{DeviceHub, GatewayCall, WakeCall};
 use fleetline_hub::devices::outbox::events_batch;
 use fleetline_partition::Partition;
-use fleetline_types::{NodeId, PartitionId, partition_of_key};
+use fleetline_types::{NodeId, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -29,9 +28,13 @@ const EVENTS_MAX: usize = 512;
 const EVENTS_BYTES_MAX: usize = 2 << 20;
 /// The maximum number of queued wake-ups for one disconnected node.
 const DEFERRED_WAKES_MAX: usize = 4096;
+/// The pause between two attempts to send queued wake-ups.
+const DEFERRED_WAKES_PAUSE: Duration = Duration::from_millis(250);
+/// The reason of a wake-up that makes a gateway check all its connections. Release 0.2.0 ignores it.
+pub(super) const WAKES_DROPPED: u32 = 4;
 
-/// Wake-ups for disconnected nodes. A separate task sends them, so that a dead node delays no partition. Wake-ups beyond
-/// [`DEFERRED_WAKES_MAX`] are dropped, because a gateway checks for itself later.
+/// Wake-ups for nodes that are disconnected or didn't answer. A separate task sends them, so that a dead node delays no
+/// partition. Wake-ups beyond [`DEFERRED_WAKES_MAX`] are replaced by one [`WAKES_DROPPED`].
 #[derive(Debug, Default)]
 pub(super) struct DeferredWakes {
     waiting: Mutex<BTreeMap<NodeId, Vec<WakeCall>>>,
@@ -46,7 +49,11 @@ impl DeferredWakes {
         if wakes.len() > room {
             metrics::counter!("fleetline_gateway_wakes_failed_total").increment(1);
         }
+        let needs_recheck = wakes.iter().skip(room).any(must_arrive);
         kept.extend(wakes.into_iter().take(room));
+        if needs_recheck && let Some(last) = kept.last_mut() {
+            *last = wakes_dropped();
+        }
         drop(waiting);
         self.filled.notify_one();
     }
@@ -63,12 +70,13 @@ impl DeferredWakes {
     }
 }
 
-/// Makes the connections of these partitions check for notifications that they may have missed.
-pub(super) fn recheck_connections(connections: &Connections, partitions: u32, changed: &[u32]) {
-    let changed: BTreeSet<u32> = changed.iter().copied().collect();
-    let links =
-        connections.matching(|key| changed.contains(&partition_of_key(key.device.as_bytes(), partitions).0));
-    links.iter().for_each(|link| link.set(Link::DESIRED | Link::COMMANDS));
+fn wakes_dropped() -> WakeCall {
+    WakeCall { wake: WAKES_DROPPED, ..WakeCall::default() }
+}
+
+/// Whether a wake-up is repeated until it arrives. A gateway learns of a fence with its next append anyway.
+fn must_arrive(wake: &WakeCall) -> bool {
+    wake.reason() != Some(Wake::Fenced)
 }
 
 /// The tasks of one partition.
@@ -121,7 +129,16 @@ impl NodeDevices {
             let taken = effects.take().await;
             let count = taken.len();
             if partition.group().is_leader() {
+                if count == effects.capacity() {
+                    self.control
+                        .view()
+                        .nodes
+                        .keys()
+                        .for_each(|node| self.late.put(*node, vec![wakes_dropped()]));
+                }
                 self.perform(partition, taken).await;
+            } else {
+                self.rechecks.remember(partition.id(), self.driver.node(), taken);
             }
             effects.performed(count);
         }
@@ -155,24 +172,30 @@ impl NodeDevices {
         loop {
             let calls = self.late.take().await;
             self.tell(calls).await;
+            tokio::time::sleep(DEFERRED_WAKES_PAUSE).await;
         }
     }
 
     async fn tell(&self, calls: impl IntoIterator<Item = (NodeId, Vec<WakeCall>)>) {
-        let fenced = |wakes: &[WakeCall]| wakes.iter().any(|wake| wake.reason() == Some(Wake::Fenced));
         let calls = calls.into_iter().map(|(node, wakes)| async move {
-            let fenced = fenced(&wakes);
+            let again: Vec<WakeCall> = wakes.iter().filter(|wake| must_arrive(wake)).cloned().collect();
+            let fenced = again.len() < wakes.len();
             if let Err(error) = self.call_gateway(node, GatewayCall { wakes, ..GatewayCall::default() }).await
             {
                 tracing::debug!(%node, fenced, %error, "a gateway could not be notified");
                 metrics::counter!("fleetline_gateway_wakes_failed_total").increment(1);
+                if !again.is_empty() && self.control.view().nodes.contains_key(&node) {
+                    self.late.put(node, again);
+                }
             }
         });
         futures::future::join_all(calls).await;
     }
 
-    /// Appends the pending events to the stream, in order and exactly once.
+    /// Appends the pending events to the stream, in order and exactly once. It doesn't continue with later events, because
+    /// a steady flow of them would hold back the wake-ups.
     pub(super) async fn drain_outbox(&self, partition: &Arc<Partition>) {
+        let end = partition.device_head().outbox_next;
         loop {
             let (first, events) = match partition.devices().outbox_up_to(EVENTS_MAX, EVENTS_BYTES_MAX) {
                 Ok((_, events)) if events.is_empty() => return,
@@ -184,6 +207,7 @@ impl NodeDevices {
             };
             let Some(batch) = events_batch(first, &events) else { return };
             match partition.append(batch).await {
+                Ok(_) if partition.device_head().outbox_done >= end => return,
                 Ok(_) => {}
                 // A concurrent run was faster, or the leadership has moved. The current leader continues.
                 Err(error) => {
@@ -204,6 +228,20 @@ mod tests {
     fn wakes(count: usize) -> Vec<WakeCall> {
         let place = |connection| ConnectionPlace { node: 2, incarnation: 1, connection };
         (0..count).map(|at| WakeCall { place: place(at as u64), epoch: 1, wake: 1 }).collect()
+    }
+
+    /// A gateway must check all its connections if a wake-up for commands was dropped, but not if only fences were.
+    #[tokio::test]
+    async fn a_full_queue_requests_a_recheck() {
+        for (dropped, expected) in [(Wake::Fenced, 0), (Wake::Commands, 1), (Wake::Desired, 1)] {
+            let late = DeferredWakes::default();
+            late.put(NodeId(2), wakes(DEFERRED_WAKES_MAX));
+            late.put(NodeId(2), vec![WakeCall { wake: WakeCall::number(dropped), ..WakeCall::default() }; 3]);
+            let taken = late.take().await.remove(&NodeId(2)).unwrap();
+            assert_eq!(taken.len(), DEFERRED_WAKES_MAX);
+            let repeated: Vec<u32> = taken.into_iter().filter(must_arrive).map(|call| call.wake).collect();
+            assert_eq!(repeated, vec![WAKES_DROPPED; expected]);
+        }
     }
 
     /// The wake-ups for a disconnected node are taken once and together. The oldest are kept when the queue is full.

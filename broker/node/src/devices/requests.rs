@@ -13,7 +13,7 @@ use bytes::Bytes;
 use fleetline_devices::search::{self, Search};
 use fleetline_devices::{
     Answers, Bulk, Connect, ConnectionPlace, DeviceAnswer, DeviceCommand, DeviceKey, ErrorReply, FLEET_LEVEL,
-    GuardedAppend, Op, Proof, Request, Verified, Verify,
+    GuardedAppend, Op, Proof, Request, Verified, Verify, missed_fences,
 };
 use fleetline_env::Clock;
 use fleetline_hub::stream::HubError;
@@ -59,6 +59,18 @@ impl NodeDevices {
             Request::Search(search) => self.search(hosted, search).await,
             question => self.read(&hosted, question).await,
         }
+    }
+
+    /// Answers a request for fences from this node's replica, if that has newer fences than the caller. The ingest sends
+    /// nothing while it waits for them. An incomplete list is safe, because apply checks each batch against later fences.
+    pub(super) fn local_fences(&self, partition: PartitionId, request: &Request) -> Option<DeviceAnswer> {
+        let Request::Fences(ask) = request else { return None };
+        let hosted = self.hosting.partition(partition)?;
+        let answer = answers(&hosted, self.clock.wall().0).answer(request).ok()??;
+        // A replica that installs a snapshot may have only some of its rows.
+        let after = u32::try_from(ask.after).ok()?;
+        let is_gapless = missed_fences(after, answer.fences.last()?.number) as usize == answer.fences.len();
+        is_gapless.then_some(answer)
     }
 
     /// A partition reaches the cluster's feature level a moment after the cluster. A change that needs the level raises it now.
@@ -149,35 +161,31 @@ impl NodeDevices {
     async fn sync(&self, hosted: &Arc<Partition>, place: &ConnectionPlace) -> Result<DeviceAnswer, HubError> {
         hosted.read_barrier().await?;
         let ConnectionPlace { node, incarnation, .. } = *place;
-        self.end_sessions(hosted, move |found| found.node == node && found.incarnation != incarnation)
-            .await?;
+        let gone = move |found: &ConnectionPlace| found.node == node && found.incarnation != incarnation;
+        let mut next = Some(Bytes::new());
+        while let Some(from) = next {
+            (_, next) = self.end_sessions(hosted, from, gone).await?;
+        }
         Ok(DeviceAnswer { head: Some(hosted.device_head()), ..DeviceAnswer::default() })
     }
 
-    /// Ends the sessions of closed connections.
+    /// Ends the sessions of closed connections in one page of sessions. Returns their number, and the start of the next page.
     pub(super) async fn end_sessions(
         &self,
         hosted: &Arc<Partition>,
-        gone: impl Fn(&ConnectionPlace) -> bool + Clone + Send + 'static,
-    ) -> Result<usize, HubError> {
-        let mut from = Bytes::new();
-        let mut ended = 0;
-        loop {
-            let partition = hosted.clone();
-            let gone = gone.clone();
-            let now_ms = self.clock.wall().0;
-            // Reading all sessions can take seconds, and must not block this thread.
-            let page = tokio::task::spawn_blocking(move || answers(&partition, now_ms).ends(&from, gone));
-            let page = page.await.map_err(|error| HubError::Internal(error.to_string()))?.map_err(state)?;
-            if !page.rows.is_empty() {
-                ended += page.rows.len();
-                hosted.change_devices(DeviceCommand::new(Op::Bulk(Bulk { ops: page.rows }))).await?;
-            }
-            match page.next {
-                Some(next) => from = next,
-                None => return Ok(ended),
-            }
+        from: Bytes,
+        gone: impl Fn(&ConnectionPlace) -> bool + Send + 'static,
+    ) -> Result<(usize, Option<Bytes>), HubError> {
+        let partition = hosted.clone();
+        let now_ms = self.clock.wall().0;
+        // Reading may wait for the disk, and must not block this thread.
+        let page = tokio::task::spawn_blocking(move || answers(&partition, now_ms).ends(&from, gone));
+        let page = page.await.map_err(|error| HubError::Internal(error.to_string()))?.map_err(state)?;
+        let ended = page.rows.len();
+        if ended > 0 {
+            hosted.change_devices(DeviceCommand::new(Op::Bulk(Bulk { ops: page.rows }))).await?;
         }
+        Ok((ended, page.next))
     }
 }
 
@@ -187,7 +195,7 @@ pub(super) fn is_long(question: &Request) -> bool {
         || matches!(question, Request::Documents(ask) if ask.all)
 }
 
-fn answers(hosted: &Partition, now_ms: u64) -> Answers<'_> {
+pub(super) fn answers(hosted: &Partition, now_ms: u64) -> Answers<'_> {
     Answers { head: hosted.device_head(), query: hosted.devices(), now_ms }
 }
 

@@ -1,7 +1,7 @@
-//! The encoding of responses between nodes: a result or an error.
+//! The encoding of batches and responses between nodes. A response is a result or an error.
 
 use bytes::Bytes;
-use fleetline_devices::DeviceAnswer;
+use fleetline_devices::{DeviceAnswer, DeviceRequest};
 use fleetline_hub::stream::{Appended, HubError};
 use fleetline_native::{error_map, proto};
 use fleetline_runs::RunAnswer;
@@ -50,6 +50,45 @@ struct RunsRow {
     error: Option<ErrorRow>,
     #[prost(message, optional, tag = "2")]
     answer: Option<RunAnswer>,
+}
+
+/// Several requests for one partition.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct BatchRequest {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) requests: Vec<DeviceRequest>,
+}
+
+/// The response to one request of a batch.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct BatchedAnswer {
+    /// `None` if the leader has skipped the request.
+    #[prost(message, optional, boxed, tag = "1")]
+    pub(super) answer: Option<Box<DeviceAnswer>>,
+    /// For a login: the device's command queue was empty after the session had opened.
+    #[prost(bool, tag = "2")]
+    pub(super) has_no_commands: bool,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct BatchRow {
+    #[prost(message, optional, tag = "1")]
+    error: Option<ErrorRow>,
+    #[prost(message, repeated, tag = "2")]
+    answers: Vec<BatchedAnswer>,
+}
+
+pub(super) fn write_batch(answers: Result<Vec<BatchedAnswer>, HubError>) -> Bytes {
+    let error = answers.as_ref().err().map(error_row);
+    BatchRow { error, answers: answers.unwrap_or_default() }.encode_to_vec().into()
+}
+
+pub(super) fn read_batch(bytes: &[u8]) -> Result<Vec<BatchedAnswer>, HubError> {
+    let row = BatchRow::decode(bytes).map_err(|error| HubError::Unknown(error.to_string()))?;
+    match row.error {
+        Some(error) => Err(error_of(error)),
+        None => Ok(row.answers),
+    }
 }
 
 pub(super) fn write_runs(answer: Result<RunAnswer, HubError>) -> Bytes {
@@ -148,6 +187,7 @@ mod tests {
         ];
         for error in errors {
             assert_eq!(read_answer(&write_answer(Err(error.clone()))), Err(error.clone()));
+            assert_eq!(read_batch(&write_batch(Err(error.clone()))), Err(error.clone()));
             assert_eq!(read_appended(&write_appended(Err(error.clone()))), Err(error));
         }
         // The bytes that every release writes.

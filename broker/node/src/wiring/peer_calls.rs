@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use fleetline_hub::devices::hub::GatewayCall;
+use fleetline_hub::devices::hub::{DeviceHub, GatewayCall};
 use fleetline_raft_driver::{Driver, PeerService};
 use fleetline_types::{GroupId, NodeId};
 use prost::Message;
@@ -18,10 +18,12 @@ use crate::membership::greeting;
 use crate::membership::membership_check::MembershipCheck;
 use crate::peer_operation;
 use crate::repair::replica_comparison::ReplicaComparison;
+use crate::replicas::LocalReplicas;
 
 /// Answers other nodes.
 pub(crate) struct PeerCalls {
     devices: Arc<NodeDevices>,
+    hosting: Arc<LocalReplicas>,
     /// Weak, because the driver owns this handler, and the hub owns the driver.
     forwarding_hub: Weak<ForwardingHub>,
     driver: Weak<Driver>,
@@ -32,12 +34,14 @@ pub(crate) struct PeerCalls {
 impl PeerCalls {
     pub(super) fn new(
         driver: &Arc<Driver>,
+        hosting: &Arc<LocalReplicas>,
         admin: &Admin,
         devices: &Arc<NodeDevices>,
         forwarding_hub: &Arc<ForwardingHub>,
     ) -> PeerCalls {
         PeerCalls {
             devices: devices.clone(),
+            hosting: hosting.clone(),
             forwarding_hub: Arc::downgrade(forwarding_hub),
             driver: Arc::downgrade(driver),
             compare: admin.compare.clone(),
@@ -59,6 +63,7 @@ impl PeerService for PeerCalls {
         let forwarding_hub = || self.forwarding_hub.upgrade().ok_or("the node is stopping");
         match operation {
             peer_operation::ASK => self.devices.on_ask(partition()?, body).await,
+            peer_operation::ASK_BATCH => self.devices.on_ask_batch(partition()?, body).await,
             peer_operation::RUNS => self.devices.on_ask_runs(partition()?, body).await,
             peer_operation::APPEND => Ok(self.devices.on_append(partition()?, body).await),
             peer_operation::GATEWAY => {
@@ -69,6 +74,7 @@ impl PeerService for PeerCalls {
                 let call = StatusRequest::decode(body).map_err(|error| error.to_string())?;
                 Ok(self.devices.answer_status(&call).encode_to_vec().into())
             }
+            peer_operation::LEADERS => self.hosting.on_leaders_poll(body, self.devices.leaders()).await,
             peer_operation::CALL => forwarding_hub()?.on_call(body).await,
             peer_operation::READ => forwarding_hub()?.on_read(partition()?, body).await,
             peer_operation::TIER => forwarding_hub()?.on_tier(from, body).await,

@@ -78,7 +78,8 @@ impl Node {
         let hub = node.hub(connections.clone(), metrics.clone())?;
         let devices = node.devices(connections.clone(), hub.admin.audit.clone(), address_rule);
         let forwarding_hub = ForwardingHub::new(hub.clone(), devices.clone());
-        driver.set_service(Arc::new(PeerCalls::new(driver, &hub.admin, &devices, &forwarding_hub)));
+        let peer_calls = PeerCalls::new(driver, &node.hosting, &hub.admin, &devices, &forwarding_hub);
+        driver.set_service(Arc::new(peer_calls));
         let scratch = data.path("functions");
         let kinds = Kinds::find(config, &scratch).await;
         let given = Arc::<ReadTotals>::default();

@@ -63,6 +63,7 @@ pub(super) fn start(
     };
     tasks.spawn(planner.run());
     tasks.spawn(reconciler.run());
+    tasks.spawn(hosting.clone().follow_remote_leaders(control.clone()));
 
     tasks.spawn(node.rights.clone().enforce(driver.clone()));
     tasks.spawn(certificates::refresh::run(node.certs.clone(), control.clone()));

@@ -12,7 +12,7 @@ use crate::recent_batches::Recent;
 use crate::replica_digest::Marks;
 
 /// The maximum number of queued effects. Further effects are dropped and counted. An effect only prompts a gateway to
-/// check its sessions, which gateways also do when a partition's leader changes.
+/// check its sessions, and the leader makes gateways check all sessions when the queue was full.
 const EFFECTS_MAX: usize = 1 << 16;
 
 /// The effects of applied commands, queued for the leader to perform.
@@ -26,6 +26,11 @@ pub struct Effects {
 }
 
 impl Effects {
+    /// If [`Effects::take`] returns this many effects, later effects may have been dropped.
+    pub fn capacity(&self) -> usize {
+        EFFECTS_MAX
+    }
+
     pub(crate) fn put(&self, effects: Vec<Effect>) {
         if effects.is_empty() {
             return;

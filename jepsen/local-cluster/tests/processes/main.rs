@@ -10,6 +10,7 @@ mod folder;
 mod hub_file;
 mod kill;
 mod leaving;
+mod logins;
 mod named_streams;
 mod one_address;
 mod operations;
