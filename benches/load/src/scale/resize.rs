@@ -1,6 +1,7 @@
 //! The case `resize`: a cluster grows from three nodes to nine and shrinks again, while a producer sends at a fixed rate.
 //!
-//! The rate and the batch size are the same in all phases, so their CPU times per message can be compared.
+//! The rate and the batch size are the same in all phases, so their CPU times per message can be compared. Each
+//! size is also measured without load, because a node has a fixed cost that weighs more at a lower rate.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -9,8 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_client::{Client, Producer, Record};
+use futures::future::LocalBoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, interval, sleep};
 
 use super::ledger::{self, Ledger};
 use super::{NODES, line, measured};
@@ -26,6 +30,10 @@ const REPLICAS: usize = 3;
 const BATCH: u32 = 100;
 /// How long the load runs before a measurement, and between two checks whether a change has finished.
 const LOAD_STEP: Duration = Duration::from_secs(3);
+/// How long partitions take to quiesce, and moved replicas to be deleted.
+const SETTLE_TIME: Duration = Duration::from_secs(6);
+/// The maximum duration of a measurement without load.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(5);
 const MOVE_TIMEOUT: Duration = Duration::from_secs(1800);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -134,20 +142,29 @@ impl Target for Batches {
 struct Load {
     units: Units<Batches>,
     batches_per_s: f64,
-    /// The CPU seconds per million messages of the first steady phase.
-    first_cpu: Option<f64>,
+    /// The CPU seconds per million messages of the first steady phase, with and without the idle cost.
+    first_cpu: Option<(f64, f64)>,
 }
 
 impl Load {
     /// Measures a cluster in which nothing moves.
     async fn steady(&mut self, case: &str, cluster: &mut Cluster, duration: Duration) -> Outcome<Line> {
+        let idle_cores = idle_cores(cluster, duration.min(IDLE_TIME_MAX)).await?;
         self.units.open(self.batches_per_s, LOAD_STEP).await?;
         let (cpu_before, begun) = (cluster.servers.cpu_seconds()?, Instant::now());
         let tally = self.units.open(self.batches_per_s, duration).await?;
         let (cpu_seconds, took) = (cluster.servers.cpu_seconds()? - cpu_before, begun.elapsed());
         let measured = per_message(measured(&tally, took, cpu_seconds, cluster.servers.rss_mib()?));
-        let ratio = measured.cpu_s_per_million / *self.first_cpu.get_or_insert(measured.cpu_s_per_million);
-        let details = json!({ "busy_cores": round(cpu_seconds / took.as_secs_f64()) });
+        let busy_cores = cpu_seconds / took.as_secs_f64();
+        let without_idle = (busy_cores - idle_cores) / measured.per_s * 1e6;
+        let (first, first_without_idle) =
+            *self.first_cpu.get_or_insert((measured.cpu_s_per_million, without_idle));
+        let ratio = measured.cpu_s_per_million / first;
+        let details = json!({
+            "busy_cores": round(busy_cores),
+            "idle_cores": round(idle_cores),
+            "ratio_without_idle": round(without_idle / first_without_idle),
+        });
         Ok(line(case, measured, details).with_ratio(Some(ratio)))
     }
 
@@ -161,8 +178,19 @@ impl Load {
         };
         let sending = async {
             let mut tally = Tally::new()?;
-            while !is_done.get() {
-                tally.add(self.units.open(self.batches_per_s, LOAD_STEP).await?)?;
+            // A step doesn't wait for the answers of the previous step, so the load continues during a stall.
+            let mut starts = interval(LOAD_STEP);
+            let mut steps = FuturesUnordered::<LocalBoxFuture<'_, Outcome<Tally>>>::new();
+            let per_s = self.batches_per_s;
+            loop {
+                tokio::select! {
+                    _ = starts.tick(), if !is_done.get() => {
+                        let mut units = Units { target: self.units.target.clone(), in_flight: 1 };
+                        steps.push(async move { units.open(per_s, LOAD_STEP).await }.boxed_local());
+                    }
+                    Some(step) = steps.next() => tally.add(step?)?,
+                    else => break,
+                }
             }
             Outcome::Ok(tally)
         };
@@ -170,6 +198,14 @@ impl Load {
         let details = json!({ "took_s": round(took.as_secs_f64()), "max_ms": tally.millis(1.0), "first_error": tally.errors().1 });
         Ok(line(case, per_message(measured(&tally, begun.elapsed(), 0.0, 0)), details))
     }
+}
+
+/// The CPU seconds per second that all nodes together use without load.
+async fn idle_cores(cluster: &mut Cluster, duration: Duration) -> Outcome<f64> {
+    sleep(SETTLE_TIME).await;
+    let (cpu_before, begun) = (cluster.servers.cpu_seconds()?, Instant::now());
+    sleep(duration).await;
+    Ok((cluster.servers.cpu_seconds()? - cpu_before) / begun.elapsed().as_secs_f64())
 }
 
 fn per_message(batches: Measured) -> Measured {
