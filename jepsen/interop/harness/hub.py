@@ -33,9 +33,11 @@ KINDS = {
     "stored-azure": (1, False),
     "relayed": (1, True),
     "cluster": (3, True),
+    "five-nodes": (5, True),
     "tiers": (1, False),
     "tiers-cluster": (3, True),
 }
+REPLICAS = 3
 # Their cases break nothing that others need: many run at a time.
 SHARED = {"single"}
 # Where Python and Node functions find their packages (`broker/services/workers/setup.sh`); a kind named `tiers` runs them.
@@ -261,7 +263,7 @@ class Hub:
     def _is_replicated(self):
         partitions = self._partition_states()
         return partitions and all(
-            len(p["voters"]) == len(self.nodes) and p["leader"] is not None for p in partitions
+            len(p["voters"]) == min(len(self.nodes), REPLICAS) and p["leader"] is not None for p in partitions
         )
 
     def restore(self):

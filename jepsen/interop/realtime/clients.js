@@ -1,5 +1,5 @@
 // `@microsoft/signalr` (Node) against realtime hubs: every transport with every protocol, sending by REST,
-// groups, wrong tokens, closing, three nodes.
+// groups, wrong tokens, closing, clusters.
 'use strict';
 
 const { assert, main, test, until, within, runner } = require('../node/kit');
@@ -198,6 +198,23 @@ test(
     }
   },
   'tiers-cluster',
+);
+
+test(
+  'realtime.cluster.nodes_without_replica',
+  async () => {
+    const { nodes } = await runner('info');
+    const services = await Promise.all(Array.from({ length: nodes }, (_, node) => Service.of(node)));
+    // A client joins through the leaders of its hub's and its user's partitions.
+    for (const hub of ['north', 'east', 'south', 'west']) {
+      for (const [node, service] of services.entries()) {
+        const client = await service.client(hub, { user: `u${node}` });
+        await reached(services[(node + 1) % nodes], hub, client);
+        await client.connection.stop();
+      }
+    }
+  },
+  'five-nodes',
 );
 
 main();
