@@ -689,9 +689,10 @@ impl Front {
             }
         }
         self.grants.clear();
+        self.pacing.connection_ended();
         self.parked = None;
         let devices: Vec<u64> = self.devices.keys().copied().collect();
-        // Those that are opening are closed when they are open.
+        // Those that are opening are closed when they are open, or abandoned if that takes long.
         for id in devices {
             if let Some(device) = self.devices.get_mut(&id) {
                 let links: Vec<LinkId> = device.links.iter().map(|link| link.id).collect();

@@ -295,9 +295,21 @@ impl Front {
         self.devices.insert(id, Box::new(Device::new(id, partition, auth, registered, flag, stamps)));
         self.by_key.insert(key, id);
         let hub = gateway.hub.clone();
+        let abandoned = self.pacing.abandoned();
         self.duties.push(Box::pin(async move {
-            link.may_ask().await;
-            let result = session::open(hub.as_ref(), partition, open, presented.proof).await;
+            let place = open.place.clone();
+            let opening = async {
+                link.may_ask().await;
+                session::open(hub.as_ref(), partition, open, presented.proof).await
+            };
+            let result = tokio::select! {
+                biased;
+                result = opening => result,
+                () = abandoned => {
+                    session::withdraw(hub.as_ref(), partition, &link.key, &place).await;
+                    Err(session::OpenError::Unavailable)
+                }
+            };
             if result.is_ok() {
                 link.has_asked();
             }

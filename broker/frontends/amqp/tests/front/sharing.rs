@@ -83,6 +83,24 @@ async fn logins_are_paced() {
     assert_eq!(timeout(MOMENT, response).await.unwrap(), 200);
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_abandoned_login_does_not_take_the_next_session() {
+    const SECOND: Duration = Duration::from_secs(1);
+    let world = World::new().await;
+    let mut first = world.device("a").await;
+    tokio::time::sleep(SECOND).await;
+    let queued = world.hub.questions.hold(Fate::done());
+    assert!(timeout(SECOND, first.sender(&events("a"))).await.is_err());
+    drop(first);
+    tokio::time::sleep(SECOND).await;
+    let mut second = world.device("a").await;
+    let telemetry = second.sender(&events("a")).await;
+    drop(queued);
+    tokio::time::sleep(SECOND).await;
+    assert!(world.hub.view(&DeviceKey::device("a")).session.unwrap().connected);
+    assert_eq!(second.deliver(telemetry, &data("x")).await, "accepted");
+}
+
 /// The later connection of a device displaces the earlier one's links.
 #[tokio::test(start_paused = true)]
 async fn takeover() {
