@@ -37,6 +37,9 @@ pub struct Options {
     /// The seconds between two messages of a connected device.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=240))]
     message_interval: u64,
+    /// The devices that share a connection. The Azure SDKs pool up to 995.
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u16).range(1..=2000))]
+    gateway_devices: u16,
     /// The messages per second while the cluster is resized.
     #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u32).range(100..))]
     message_rate: u32,

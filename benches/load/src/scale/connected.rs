@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::gateway::{self, Shared, home_of};
+use super::gateway::{self, Shared};
 use super::messages::key;
 use super::observed::Window;
 use super::usage::Usage;
@@ -29,17 +29,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Registration prints its progress after this many devices.
 const REGISTRATION_STEP: usize = 100_000;
-/// The devices that connect at the same time before the storm.
-const CONNECTING_MAX: usize = 250 * gateway::DEVICES;
+/// The gateways that connect at the same time before the storm.
+const CONNECTING_MAX: usize = 250;
 
 pub async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
     let devices = arguments.fleet.devices as usize;
-    if devices < NODES * gateway::DEVICES {
-        return Err(format!(
-            "--devices must be at least {}, so that each node has a connection",
-            NODES * gateway::DEVICES
-        )
-        .into());
+    let fewest = NODES * usize::from(arguments.scale.gateway_devices);
+    if devices < fewest {
+        return Err(format!("--devices must be at least {fewest}, so that each node has a connection").into());
     }
     let mut run = Run::start(arguments, devices).await?;
     let empty = Usage::when_idle(&mut run.cluster.servers).await?;
@@ -48,7 +45,7 @@ pub async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
     report.print(run.send([&empty, &registered, &online], arguments.duration()).await?)?;
     if arguments.wants(STORM) {
         report.print(run.storm().await?)?;
-        let probes = run.probe(|device| home_of(*device) == KILLED, arguments.duration()).await?;
+        let probes = run.probe(arguments.duration()).await?;
         report.print(line("reconnect-storm-probes", Measured::default(), probes))?;
     }
     run.gateways.shutdown().await;
@@ -88,6 +85,7 @@ impl Run {
             nodes,
             interval,
             devices,
+            gateway_devices: arguments.scale.gateway_devices.into(),
             sending_from: Default::default(),
             observed: Default::default(),
             ledger: Default::default(),
@@ -150,7 +148,7 @@ impl Run {
         sleep_until(*self.shared.sending_from.get_or_init(|| Instant::now() + gateway::START_NOTICE)).await;
         self.open_window()?;
         let cpu_before = self.cluster.servers.cpu_seconds()?;
-        let probes = self.probe(|_| true, duration.max(self.shared.interval)).await?;
+        let probes = self.probe(duration.max(self.shared.interval)).await?;
         let (measured, max_ms) = self.close_window(cpu_before).await?;
         let sending = Usage::now(&mut self.cluster.servers)?;
         let details = json!({
@@ -194,8 +192,9 @@ impl Run {
     async fn connect_up_to(&mut self, devices: usize) -> Outcome<Duration> {
         let begun = Instant::now();
         while self.started < devices {
-            self.wait_online(self.started.saturating_sub(CONNECTING_MAX - gateway::DEVICES)).await?;
-            let end = self.devices.min(self.started + gateway::DEVICES);
+            self.wait_online(self.started.saturating_sub((CONNECTING_MAX - 1) * self.shared.gateway_devices))
+                .await?;
+            let end = self.devices.min(self.started + self.shared.gateway_devices);
             self.gateways.spawn(gateway::run(self.shared.clone(), self.started..end));
             self.started = end;
         }
@@ -237,11 +236,10 @@ impl Run {
     }
 
     /// Probes devices for this long. Returns the figures, or the failure.
-    async fn probe(&mut self, is_wanted: impl Fn(&usize) -> bool, duration: Duration) -> Outcome<Value> {
+    async fn probe(&mut self, duration: Duration) -> Outcome<Value> {
         let end = Instant::now() + duration;
         let mut rest = connect(&self.cluster, 0)?;
-        let devices: Vec<usize> = (0..self.devices).filter(is_wanted).collect();
-        let probed = probes::run(&mut rest, &devices, duration).await;
+        let probed = probes::run(&mut rest, self.devices, duration).await;
         sleep_until(end).await;
         let counted = probes::check_connected(&mut rest, self.devices).await;
         Ok(counted.and(probed).unwrap_or_else(|error| {
@@ -269,7 +267,13 @@ impl Run {
         let unacknowledged = window.unacknowledged();
         window.tally.unanswered(unacknowledged);
         let rss_mib = self.cluster.servers.rss_mib()?;
-        Ok((measured(&window.tally, end - window.start, cpu_seconds, rss_mib), window.tally.millis(1.0)))
+        let acknowledged = measured(&window.tally, end - window.start, cpu_seconds, rss_mib);
+        // A message without an acknowledgement must not improve the latency.
+        if unacknowledged > 0 {
+            window.tally.received(DRAIN.as_micros() as u64, unacknowledged);
+        }
+        let [p50_ms, p99_ms, max_ms] = [0.5, 0.99, 1.0].map(|quantile| window.tally.millis(quantile));
+        Ok((Measured { p50_ms, p99_ms, ..acknowledged }, max_ms))
     }
 
     fn take_refusals(&self) -> BTreeMap<String, u64> {

@@ -19,8 +19,6 @@ use super::session::Session;
 use crate::Outcome;
 use crate::amqp::connection::{Access, Connection};
 
-/// The devices of a gateway. The Azure SDKs pool up to 995.
-pub const DEVICES: usize = 1000;
 /// A gateway notices [`Shared::sending_from`] within this time.
 pub const START_NOTICE: Duration = Duration::from_secs(2);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(120);
@@ -31,22 +29,26 @@ pub struct Shared {
     /// The time between two messages of a device.
     pub interval: Duration,
     pub devices: usize,
+    /// The devices of each gateway.
+    pub gateway_devices: usize,
     /// When the devices start to send.
     pub sending_from: OnceLock<Instant>,
     pub observed: Mutex<Observed>,
     pub ledger: Ledger,
 }
 
-/// The node that a device connects to first.
-pub fn home_of(device: usize) -> usize {
-    device / DEVICES % NODES
+impl Shared {
+    /// The node that a device connects to first.
+    pub fn home_of(&self, device: usize) -> usize {
+        device / self.gateway_devices % NODES
+    }
 }
 
 /// Keeps these devices connected until it is dropped.
 pub async fn run(shared: Arc<Shared>, devices: Range<usize>) {
-    let mut node = home_of(devices.start);
+    let mut node = shared.home_of(devices.start);
     let mut gateway = Gateway { shared: &shared, devices, turns: 0, backoff: Backoff::default() };
-    for attempt in gateway.devices.start / DEVICES.. {
+    for attempt in gateway.devices.start / shared.gateway_devices.. {
         let Err(error) = gateway.serve(node).await;
         shared.observed.lock().refused(format!("connection to node {node}: {error}"));
         // The gateways of a lost node spread evenly over the other nodes.

@@ -22,13 +22,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 ///
 /// # Errors
 /// When a probe fails.
-pub async fn run(rest: &mut Rest, devices: &[usize], duration: Duration) -> Outcome<Value> {
+pub async fn run(rest: &mut Rest, devices: usize, duration: Duration) -> Outcome<Value> {
     let (mut twins, mut methods, mut commands) = (Tally::new()?, Tally::new()?, Tally::new()?);
     let end = Instant::now() + duration;
     while Instant::now() < end {
         let next = Instant::now() + PROBE_INTERVAL;
         let value = RandomState::new().hash_one(twins.done()) as u32;
-        let device = devices[value as usize % devices.len()];
+        let device = value as usize % devices;
         let id = dial::device(device);
         twins.acknowledged(timed("twin", &id, twin(rest, &id, value)).await?);
         methods.acknowledged(timed("method", &id, method(rest, device, value)).await?);

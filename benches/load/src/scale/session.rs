@@ -17,7 +17,7 @@ use fleetline_amqp::performative::{
 use tokio::time::Instant;
 
 use super::backoff::Backoff;
-use super::gateway::{Shared, home_of};
+use super::gateway::Shared;
 use super::messages;
 use crate::Outcome;
 use crate::amqp::connection::{INCOMING_WINDOW, write_attach, write_frame};
@@ -133,7 +133,7 @@ impl<'a> Session<'a> {
 
     /// Queues a device's message. An offline device skips it, which counts as a missing acknowledgement.
     pub fn send_telemetry(&mut self, device: usize, due: Instant) {
-        if let Some(window) = self.shared.observed.lock().window_of(home_of(self.first), due) {
+        if let Some(window) = self.shared.observed.lock().window_of(self.shared.home_of(self.first), due) {
             window.due += 1;
         }
         if self.devices[device] == DeviceState::Online {
@@ -294,7 +294,9 @@ impl<'a> Session<'a> {
             match (&disposition.state, self.in_flight.remove(&id)) {
                 (Some(DeliveryState::Accepted), Some((number, due))) => {
                     self.shared.ledger.acknowledge(number);
-                    if let Some(window) = self.shared.observed.lock().window_of(home_of(self.first), due) {
+                    if let Some(window) =
+                        self.shared.observed.lock().window_of(self.shared.home_of(self.first), due)
+                    {
                         window.tally.acknowledged(due.elapsed());
                     }
                 }
@@ -394,6 +396,7 @@ mod tests {
             nodes: vec![node],
             interval: Default::default(),
             devices: 1,
+            gateway_devices: 1,
             sending_from: Default::default(),
             observed: Default::default(),
             ledger: Default::default(),
