@@ -48,7 +48,9 @@ pub async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
         let probes = run.probe(arguments.duration()).await?;
         report.print(line("reconnect-storm-probes", Measured::default(), probes))?;
     }
-    run.gateways.shutdown().await;
+    // The devices stay connected, because closing all their sessions would compete with reading the stream.
+    run.shared.stopped.get_or_init(|| ());
+    Usage::when_idle(&mut run.cluster.servers).await?;
     let stored = run.shared.ledger.check(&run.cluster.client, arguments.scale.partitions).await?;
     report.print(line("connected-devices-stored", Measured::default(), stored))?;
     run.failure.map_or(Ok(()), |failure| Err(failure.into()))
@@ -87,6 +89,7 @@ impl Run {
             devices,
             gateway_devices: arguments.scale.gateway_devices.into(),
             sending_from: Default::default(),
+            stopped: Default::default(),
             observed: Default::default(),
             ledger: Default::default(),
         });

@@ -33,6 +33,8 @@ pub struct Shared {
     pub gateway_devices: usize,
     /// When the devices start to send.
     pub sending_from: OnceLock<Instant>,
+    /// Once this is set, the gateways neither send nor read, but stay connected.
+    pub stopped: OnceLock<()>,
     pub observed: Mutex<Observed>,
     pub ledger: Ledger,
 }
@@ -80,6 +82,9 @@ impl Gateway<'_> {
         let mut heartbeat = Instant::now() + HEARTBEAT_INTERVAL;
         let mut timer = std::pin::pin!(sleep_until(heartbeat));
         loop {
+            if self.shared.stopped.get().is_some() {
+                return std::future::pending().await;
+            }
             connection.frames(|frame| session.on_frame(frame).map(|()| None::<()>))?;
             let now = Instant::now();
             while let Some(due) = self.due().filter(|due| *due <= now) {

@@ -398,6 +398,7 @@ mod tests {
             devices: 1,
             gateway_devices: 1,
             sending_from: Default::default(),
+            stopped: Default::default(),
             observed: Default::default(),
             ledger: Default::default(),
         };
