@@ -40,6 +40,7 @@ const LABELED: &[(&str, &[Values])] = &[
     ("fleetline_function_failures_total", &[]),
     ("fleetline_function_invocations_total", &[]),
     ("fleetline_function_poison_total", &[]),
+    ("fleetline_gateway_logins_deferred_total", &[("reason", "memory overflow timeout unavailable")]),
     ("fleetline_import_lines_total", &[("result", "created updated deleted skipped failed")]),
     ("fleetline_http_login_refused_total", &[("reason", LOGIN_ERRORS)]),
     ("fleetline_http_login_refused_total", &[("reason", "address console proof")]),

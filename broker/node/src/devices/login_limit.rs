@@ -104,7 +104,7 @@ impl LoginLimit {
     ) -> Result<Admitted<'_>, HubError> {
         let permits = self.partitions.get(partition.0 as usize);
         let permits = permits.ok_or_else(|| HubError::NotFound(format!("partition {}", partition.0)))?;
-        let accepted = permits.accepted.try_acquire().map_err(|_| refuse(partition, "queue_full"))?;
+        let accepted = permits.accepted.try_acquire().map_err(|_| refuse(partition, "overflow"))?;
         let now = Instant::now();
         let is_short = now < *permits.short_wait_until.lock();
         let deadline = now + if is_short { SHORT_WAIT_MAX } else { WAIT_MAX };
