@@ -202,6 +202,11 @@ impl<T, S, C> DeviceSession<T, S, C> {
         self.commands.look(room).map(|(after, limit)| Work::Commands { after, limit })
     }
 
+    /// Whether some of the queued work must finish after a disconnect.
+    pub fn has_duties(&self) -> bool {
+        self.queue.iter().any(Work::must_finish)
+    }
+
     /// Removes the queued work, and returns the part that must finish after a disconnect ([`Work::must_finish`]).
     pub fn take_duties(&mut self) -> Vec<Work<T, S, C>> {
         self.queue.drain(..).filter(Work::must_finish).collect()

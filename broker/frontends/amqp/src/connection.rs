@@ -5,6 +5,7 @@
 //! `duties` are completed first (opening and closing sessions, and settling cloud-to-device messages).
 
 mod attach;
+mod device_close;
 mod device_links;
 mod graceful_close;
 mod login_pacing;
@@ -691,16 +692,7 @@ impl Front {
         self.grants.clear();
         self.pacing.connection_ended();
         self.parked = None;
-        let devices: Vec<u64> = self.devices.keys().copied().collect();
-        // Those that are opening are closed when they are open, or abandoned if that takes long.
-        for id in devices {
-            if let Some(device) = self.devices.get_mut(&id) {
-                let links: Vec<LinkId> = device.links.iter().map(|link| link.id).collect();
-                links.into_iter().for_each(|link| device.detached(link));
-                device.waiting.clear();
-            }
-            self.close_device_if_idle(id);
-        }
+        self.close_all_devices();
     }
 
     /// Whether nothing must be brought to its end any more.

@@ -275,6 +275,10 @@ impl Device {
         work
     }
 
+    pub(crate) fn has_duties(&self) -> bool {
+        self.conversation.has_duties()
+    }
+
     /// Outcomes that wait; the device's end must not lose them.
     pub(crate) fn take_duties(&mut self) -> Vec<Work> {
         self.conversation.take_duties()

@@ -10,11 +10,10 @@ use fleetline_batch::RecordRef;
 use fleetline_devices::{SessionOpened, Settle, endpoints};
 use fleetline_hub::devices::connections::Link;
 use fleetline_hub::devices::ingest::Pushed;
-use fleetline_hub::session::{self, End, Ending, TwinAnswer};
+use fleetline_hub::session::{self, End, TwinAnswer};
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::limits::D2C_MESSAGE_BYTES_MAX;
 use fleetline_types::TimestampMs;
-use futures::FutureExt;
 use tokio::sync::oneshot;
 
 use super::{Done, Front, Parked};
@@ -72,8 +71,8 @@ impl Front {
         }
     }
 
-    fn forget_device(&mut self, id: u64) -> Option<Device> {
-        let device = *self.devices.remove(&id)?;
+    pub(super) fn forget_device(&mut self, id: u64) -> Option<Box<Device>> {
+        let device = self.devices.remove(&id)?;
         if self.by_key.get(device.key()) == Some(&id) {
             self.by_key.remove(device.key());
         }
@@ -93,29 +92,6 @@ impl Front {
         }
         self.unblock();
         self.close_device_if_idle(id);
-    }
-
-    /// Closes a device that has no links: first its settlements are stored, and then its session ends after its last
-    /// record.
-    pub(super) fn close_device_if_idle(&mut self, id: u64) {
-        if self.devices.get(&id).is_none_or(|device| device.has_links() || !device.is_open) {
-            return;
-        }
-        let Some(mut device) = self.forget_device(id) else { return };
-        device.drop_methods();
-        let hub = self.context.gateway.hub.clone();
-        let running = device.running.take();
-        self.duties.push(Box::pin(async move {
-            let ending = Ending {
-                // An error also means that it has ended.
-                running: running.map(|running| running.map(drop).boxed()),
-                duties: device.take_duties(),
-                sent: device.sent,
-                graceful: true,
-            };
-            session::close(hub, device.partition, device.link(), ending).await;
-            Done::Finished(device.detaching)
-        }));
     }
 
     /// Polls a device for its end, wake-ups and acknowledgements, and starts the work that is due.
