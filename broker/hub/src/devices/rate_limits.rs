@@ -34,7 +34,7 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long another node may take to report its use.
 const USAGE_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
-/// With this many disconnected devices, those whose allowance has refilled are removed.
+/// From this many disconnected devices on, those whose allowance has refilled are removed before the map grows.
 const DISCONNECTED_MAX: usize = 1024;
 
 /// What is counted.
@@ -309,8 +309,12 @@ impl DisconnectedUsage {
     pub(crate) fn put(&self, device: &str, account: &Arc<DeviceUsage>) {
         if account.owes() {
             let mut kept = self.0.lock();
-            if kept.len() >= DISCONNECTED_MAX {
+            if kept.len() >= DISCONNECTED_MAX.max(kept.capacity()) {
                 kept.retain(|_, account| account.owes());
+                // The spare room delays the next scan, so a mass disconnect takes linear time.
+                let remaining = kept.len();
+                kept.shrink_to(2 * remaining);
+                kept.reserve(remaining);
             }
             kept.insert(device.to_owned(), account.clone());
         }
