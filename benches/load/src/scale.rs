@@ -5,6 +5,7 @@
 
 mod backoff;
 mod connected;
+mod disconnect;
 mod gateway;
 mod ledger;
 mod messages;

@@ -12,7 +12,7 @@ use super::gateway::{self, Shared};
 use super::messages::key;
 use super::observed::Window;
 use super::usage::Usage;
-use super::{CONNECTED, NODES, STORM, line, measured, probes};
+use super::{CONNECTED, NODES, STORM, disconnect, line, measured, probes};
 use crate::amqp::connection::Access;
 use crate::fleet::hub::{connect, import};
 use crate::fleetline::{self, Cluster};
@@ -48,11 +48,12 @@ pub async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
         let probes = run.probe(arguments.duration()).await?;
         report.print(line("reconnect-storm-probes", Measured::default(), probes))?;
     }
-    // The devices stay connected, because closing all their sessions would compete with reading the stream.
+    // The devices stay connected, so that the check doesn't depend on the last phase.
     run.shared.stopped.get_or_init(|| ());
     Usage::when_idle(&mut run.cluster.servers).await?;
-    let stored = run.shared.ledger.check(&run.cluster.client, arguments.scale.partitions).await?;
-    report.print(line("connected-devices-stored", Measured::default(), stored))?;
+    let stored = run.shared.ledger.check(&run.cluster.client, arguments.scale.partitions).await;
+    report.print(line("connected-devices-stored", Measured::default(), run.figures_or_failure(stored)))?;
+    report.print(run.disconnect().await?)?;
     run.failure.map_or(Ok(()), |failure| Err(failure.into()))
 }
 
@@ -68,7 +69,7 @@ struct Run {
     /// The highest anonymous memory of a node that was seen while devices connected.
     peak_mib: u64,
     last_progress: Instant,
-    /// The first failed probe. It fails the command at the end, so that a long run still prints its other results.
+    /// The first failed probe or check. It fails the command at the end, so that a long run still prints its other results.
     failure: Option<String>,
 }
 
@@ -191,6 +192,17 @@ impl Run {
         Ok(line(STORM, measured, details))
     }
 
+    /// Drops all connections at once, without an AMQP close.
+    async fn disconnect(&mut self) -> Outcome<Line> {
+        let mut rest = connect(&self.cluster, 0)?;
+        self.gateways.abort_all();
+        let details = disconnect::measure(&mut self.cluster, &mut rest, self.devices).await?;
+        if let Some(failure) = details["failed"].as_str() {
+            self.failure.get_or_insert_with(|| failure.to_owned());
+        }
+        Ok(line("connected-devices-disconnect", Measured::default(), details))
+    }
+
     /// Connects further gateways. Returns how long that took.
     async fn connect_up_to(&mut self, devices: usize) -> Outcome<Duration> {
         let begun = Instant::now();
@@ -245,10 +257,14 @@ impl Run {
         let probed = probes::run(&mut rest, self.devices, duration).await;
         sleep_until(end).await;
         let counted = probes::check_connected(&mut rest, self.devices).await;
-        Ok(counted.and(probed).unwrap_or_else(|error| {
+        Ok(self.figures_or_failure(counted.and(probed)))
+    }
+
+    fn figures_or_failure(&mut self, outcome: Outcome<Value>) -> Value {
+        outcome.unwrap_or_else(|error| {
             self.failure.get_or_insert_with(|| error.to_string());
             json!({ "failed": error.to_string() })
-        }))
+        })
     }
 
     /// Starts to measure the messages of the devices that first connected to the running nodes.

@@ -48,6 +48,12 @@ pub async fn check_connected(rest: &mut Rest, devices: usize) -> Outcome<()> {
     wait_for(rest, &["statistics", "service"], |found| found["connectedDeviceCount"] == devices).await
 }
 
+/// The hub's count of connected devices.
+pub async fn count_connected(rest: &mut Rest) -> Outcome<u64> {
+    let found = rest.call(Call::new(Method::GET, &["statistics", "service"])).await?.json()?;
+    Ok(found["connectedDeviceCount"].as_u64().ok_or("the statistics have no count of connected devices")?)
+}
+
 async fn timed(kind: &str, id: &str, probe: impl Future<Output = Outcome<()>>) -> Outcome<Duration> {
     let begun = Instant::now();
     probe.await.map_err(|error| format!("the {kind} probe of {id} failed: {error}"))?;
