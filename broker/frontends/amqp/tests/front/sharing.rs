@@ -8,9 +8,10 @@ use fleetline_amqp_front::AmqpLimits;
 use fleetline_devices::{CommandRow, DeviceKey};
 use fleetline_hub::devices::ingest::IngestOptions;
 use fleetline_hub::memory::Fate;
+use fleetline_types::PartitionId;
 use tokio::time::timeout;
 
-use crate::client::{Wish, body, data};
+use crate::client::{Client, Wish, body, data};
 use crate::world::World;
 
 fn events(device: &str) -> String {
@@ -99,6 +100,57 @@ async fn an_abandoned_login_does_not_take_the_next_session() {
     tokio::time::sleep(SECOND).await;
     assert!(world.hub.view(&DeviceKey::device("a")).session.unwrap().connected);
     assert_eq!(second.deliver(telemetry, &data("x")).await, "accepted");
+}
+
+/// Connects 300 devices over one connection, and returns their names.
+async fn connect_many(world: &World) -> (Client, Vec<String>) {
+    let names: Vec<String> = (0..300).map(|at| format!("d{at}")).collect();
+    names.iter().for_each(|name| world.add(name));
+    let tokens: Vec<String> = names.iter().map(|name| world.token(name)).collect();
+    let mut client = world.client_of(&tokens).await;
+    for (channel, name) in (1u16..).zip(&names) {
+        client.begin(channel).await;
+        client.try_attach(channel, Role::Sender, &events(name), Wish::default()).await.unwrap();
+    }
+    (client, names)
+}
+
+fn is_connected(world: &World, device: &str) -> bool {
+    world.hub.view(&DeviceKey::device(device)).session.unwrap().connected
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_connection_closes_few_sessions_at_a_time() {
+    let world = World::new().await;
+    let (client, names) = connect_many(&world).await;
+    let closed = || names.iter().filter(|name| !is_connected(&world, name)).count();
+    // Each request takes effect and then waits for its response, so the closed sessions are the requests in flight.
+    let responses: Vec<_> = names.iter().map(|_| world.hub.asks.hold_answer(Fate::done())).collect();
+    drop(client);
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert!((1..=32).contains(&closed()), "{} requests are in flight", closed());
+    drop(responses);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(closed(), names.len());
+    assert!(world.connections.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_partition_without_a_leader_delays_only_its_own_disconnects() {
+    let world = World::new().await;
+    let (client, names) = connect_many(&world).await;
+    world.hub.lead(PartitionId(0), None);
+    drop(client);
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    for name in &names {
+        assert_eq!(is_connected(&world, name), world.hub.partition_of(name) == PartitionId(0), "{name}");
+    }
+    // The first requests time out, and other devices still wait for their turn.
+    tokio::time::sleep(Duration::from_secs(90)).await;
+    world.hub.lead(PartitionId(0), Some(1));
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert!(!names.iter().any(|name| is_connected(&world, name)));
+    assert!(world.connections.is_empty());
 }
 
 /// The later connection of a device displaces the earlier one's links.
