@@ -28,12 +28,12 @@ class InstantSite:
 
 
 class Hubs(unittest.TestCase):
-    def most_hubs(self, has_room):
+    def most_hubs(self, has_room, kind="tiers"):
         """Runs the cases of 30 kinds of hubs. Returns the largest number of hubs that ran at the same time."""
         self.enterContext(mock.patch.object(schedule, "Site", InstantSite))
         self.enterContext(mock.patch.object(schedule.Load, "has_room", return_value=has_room))
         self.enterContext(mock.patch("os.sched_getaffinity", return_value=range(CORES)))
-        cases = [Case(f"case.{hub}.{number}", f"tiers/{hub}", "") for hub in range(30) for number in range(5)]
+        cases = [Case(f"case.{hub}.{number}", f"{kind}/{hub}", "") for hub in range(30) for number in range(5)]
         hubs, most, ran = 0, 0, []
         for _, event in schedule.Schedule(cases, "", True, {}).results():
             hubs += isinstance(event, Ready) - isinstance(event, Over)
@@ -48,6 +48,10 @@ class Hubs(unittest.TestCase):
 
     def test_an_idle_machine_gets_a_limited_number_of_hubs(self):
         self.assertEqual(self.most_hubs(has_room=True), schedule.AT_MOST * CORES)
+
+    def test_a_cluster_counts_once_for_each_node(self):
+        self.assertEqual(3 * self.most_hubs(has_room=False, kind="cluster"), schedule.ALWAYS * CORES)
+        self.assertEqual(3 * self.most_hubs(has_room=True, kind="cluster"), schedule.AT_MOST * CORES)
 
 
 if __name__ == "__main__":

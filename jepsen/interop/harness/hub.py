@@ -279,6 +279,19 @@ class Hub:
         if len(self.nodes) > 1:
             until("every partition replicated", self._is_replicated)
         self.wait_rest()
+        if self.kind == "tiers-cluster":
+            # Each case has its own app. The timers of earlier apps would keep their workers running on the nodes.
+            for app in list(self.deployed):
+                self._delete_app(app)
+
+    def _delete_app(self, app: str) -> None:
+        # A node has just restarted, so a change of leader can leave the outcome of a request unknown.
+        def is_deleted() -> bool:
+            self.rest.expect("DELETE", f"/functions/apps/{app}", wanted=(204, 404))
+            return True
+
+        until(f"app {app} deleted", is_deleted)
+        del self.deployed[app]
 
     def cpu_s(self):
         """What the nodes that run have used of the processors, with those of their workers that have ended."""

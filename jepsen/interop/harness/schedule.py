@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator
 
 from .catalog import Case
-from .hub import SHARED
+from .hub import KINDS, SHARED
 from .site import Over, Ready, Result, Site
 
 # Shares of the processors' time, over how long at least.
@@ -41,6 +41,12 @@ SECONDS = {"single": 2.0, "stored-s3": 5.0, "stored-azure": 5.0, "tiers/wasm": 2
 SECONDS_OTHERS = 12.0
 # A further hub of a kind pays when this much is left for each that stands.
 FURTHER_S = 45.0
+
+
+def _weight(kind: str) -> int:
+    """A case counts once for each node of its hub, because the nodes and their workers split one share of the CPU."""
+    nodes, _ = KINDS[kind.partition("/")[0]]
+    return nodes
 
 
 class Load:
@@ -145,7 +151,7 @@ class Schedule:
 
     def _has_room(self) -> bool:
         # What only begins counts too: a hub that starts is busy.
-        begun = sum(max(len(site.running), not site.is_ready) for site in self._sites)
+        begun = sum(max(len(site.running), not site.is_ready) * _weight(site.kind) for site in self._sites)
         browsers = sum(name.startswith("browser.") for site in self._sites for name in site.running)
         begun += (BROWSER_WEIGHT - 1) * browsers
         return begun < ALWAYS * self._cores or (begun < AT_MOST * self._cores and self._load.has_room())
