@@ -9,6 +9,7 @@ const { Message } = require('azure-iot-device');
 const { Inbox, assert, hub: hubContext, newDevice, runner, until, within } = require('../node/kit');
 const { opened } = require('../node/kit_device');
 const { Service, started } = require('../node/kit_realtime');
+const { appEvidence } = require('./kit_evidence');
 
 // What `build_apps.sh` has built.
 const BUILT = path.resolve(__dirname, '../../../target/interop/apps');
@@ -81,6 +82,7 @@ class History {
   constructor() {
     this.begun = process.hrtime.bigint();
     this.operations = [];
+    this.sendErrors = [];
   }
 
   now() {
@@ -94,7 +96,10 @@ class History {
     this.operations.push(operation);
     operation.outcome = await sendJson(device, body).then(
       () => 'ok',
-      () => 'unknown',
+      (error) => {
+        this.sendErrors.push(`record ${number}: ${error}`);
+        return 'unknown';
+      },
     );
     operation.complete = this.now();
   }
@@ -125,7 +130,11 @@ async function heldBatch(app) {
   const worker = await until(
     'a worker waits at the gate',
     () => fs.existsSync(`${gate}.pid`) && Number(fs.readFileSync(`${gate}.pid`)),
-  );
+  ).catch(async (error) => {
+    const sends = `failed sends: ${history.sendErrors.length} ${history.sendErrors[0] ?? ''}`;
+    error.evidence = `${sends} | ${await appEvidence(app.name, identity.deviceId)}`;
+    throw error;
+  });
   const wanted = Array.from({ length: 20 }, (_, n) => String(n));
   return { open: () => fs.writeFileSync(gate, ''), identity, device, history, worker, wanted };
 }

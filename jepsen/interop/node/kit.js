@@ -20,14 +20,15 @@ function test(name, run, kind = 'single') {
   cases.set(name, { kind, run });
 }
 
-/// Prints an error. Gives the line that tells the runner why a case failed.
+/// Prints an error. Gives the line that tells the runner why a case failed, with all of the error's `evidence`.
 function reason(error) {
   console.error(error);
   const text = String((error && error.message) || error)
     .split(/\s+/)
     .join(' ')
     .slice(0, 400);
-  return `REASON ${(error && error.name) || 'Error'}: ${text}`;
+  const evidence = error?.evidence ? ` | ${error.evidence}`.replace(/\s+/g, ' ') : '';
+  return `REASON ${(error && error.name) || 'Error'}: ${text}${evidence}`;
 }
 
 function fail(error) {
