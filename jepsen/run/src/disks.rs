@@ -99,10 +99,18 @@ impl Disk {
     /// # Errors
     /// What `df` or `fallocate` say.
     pub fn fill(&self, left: u64) -> io::Result<()> {
-        let free = sh(&format!("df --output=avail -B1 {}", self.at.display()))?;
-        let free: u64 = free.split_whitespace().next_back().and_then(|n| n.parse().ok()).unwrap_or_default();
-        let bytes = free.saturating_sub(left).to_string();
-        run(&["fallocate", "-l", &bytes, &self.ballast().to_string_lossy()]).map(drop)
+        let bytes = self.free_bytes()?.saturating_sub(left).to_string();
+        let taken = run(&["fallocate", "-l", &bytes, &self.ballast().to_string_lossy()]);
+        // `fallocate` fails if the disk was full already, or if the node has used the rest meanwhile.
+        if taken.is_err() && self.free_bytes()? <= left {
+            return Ok(());
+        }
+        taken.map(drop)
+    }
+
+    fn free_bytes(&self) -> io::Result<u64> {
+        let text = sh(&format!("df --output=avail -B1 {}", self.at.display()))?;
+        text.split_whitespace().next_back().unwrap_or_default().parse::<u64>().map_err(io::Error::other)
     }
 
     /// Gives the space back.

@@ -37,6 +37,7 @@ use load::Load;
 const NODES: usize = 3;
 /// Longer than any campaign, so that only the size limit deletes records.
 const RETENTION_MS: u64 = 30 * 24 * 60 * 60 * 1000;
+const SUPERVISE_INTERVAL: Duration = Duration::from_millis(500);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The options of the campaign.
@@ -57,6 +58,9 @@ pub struct Options {
     /// While the nodes' disk images together are larger than this, producers offer a twentieth of the rate.
     #[arg(long, default_value_t = 2800)]
     disk_mib: u64,
+    /// Producers also slow down while no round of faults has ended for this long. The default is never.
+    #[arg(long, value_name = "SECONDS")]
+    slow_after: Option<u64>,
     /// The kinds of faults, separated by commas. The default is all kinds.
     #[arg(long, value_delimiter = ',', value_enum)]
     nemesis: Vec<Nemesis>,
@@ -85,6 +89,8 @@ struct Endurance {
     loads: Vec<Arc<Load>>,
     reasons: Reasons,
     disk_peak_mib: u64,
+    /// How long the producers were slowed down.
+    slowed: Duration,
     replicas_read: usize,
 }
 
@@ -119,8 +125,17 @@ pub async fn run(options: Options, outside: Option<String>, stop: Arc<AtomicBool
     let load = |partition| Arc::new(Load::new(client.clone(), timeline.clone(), partition, bytes, rate));
     let loads = (0..partitions).map(PartitionId).map(load).collect();
     let reasons = Reasons::default();
-    let mut campaign =
-        Endurance { options, ground, client, timeline, loads, reasons, disk_peak_mib: 0, replicas_read: 0 };
+    let mut campaign = Endurance {
+        options,
+        ground,
+        client,
+        timeline,
+        loads,
+        reasons,
+        disk_peak_mib: 0,
+        slowed: Duration::ZERO,
+        replicas_read: 0,
+    };
     if let Err(error) = campaign.drive(world, seed, stop).await {
         campaign.reasons.unknown.push(error.to_string());
     }
@@ -167,10 +182,14 @@ impl Endurance {
         let (mut printed, mut printed_at) = (0, Instant::now());
         let (mut faults, mut fault_at) = (0, Instant::now());
         while !rounds.is_finished() {
-            sleep(Duration::from_millis(500)).await;
+            sleep(SUPERVISE_INTERVAL).await;
             let disk_mib = self.ground.image_bytes() >> 20;
             self.disk_peak_mib = self.disk_peak_mib.max(disk_mib);
-            let slowdown = if disk_mib > self.options.disk_mib { 20 } else { 1 };
+            let is_late = self.options.slow_after.is_some_and(|limit| fault_at.elapsed().as_secs() >= limit);
+            let slowdown: u64 = if is_late || disk_mib > self.options.disk_mib { 20 } else { 1 };
+            if slowdown > 1 {
+                self.slowed += SUPERVISE_INTERVAL;
+            }
             let rate = self.options.rate / u64::from(self.options.partitions) / slowdown;
             self.loads.iter().for_each(|load| load.rate.store(rate, Ordering::Relaxed));
             if self.has_anomaly() || self.unmet_goals().is_empty() {
@@ -185,11 +204,12 @@ impl Endurance {
             if printed_at.elapsed() >= PROGRESS_INTERVAL {
                 let acked = self.total(|counts| counts.acknowledged);
                 eprintln!(
-                    "{:6} s    {acked} acknowledged, {:.0}/s now, {} read twice, {} deleted, {disk_mib} MiB of disk",
+                    "{:6} s    {acked} acknowledged, {:.0}/s now, {} read twice, {} deleted, {disk_mib} MiB of disk{}",
                     self.timeline.now().as_secs(),
                     (acked - printed) as f64 / printed_at.elapsed().as_secs_f64(),
                     self.total(|counts| counts.reread),
                     self.total(|counts| counts.deleted),
+                    if slowdown > 1 { ", slowed down" } else { "" },
                 );
                 (printed, printed_at) = (acked, Instant::now());
             }
@@ -318,6 +338,7 @@ impl Endurance {
             "not_run": self.ground.not_run,
             "seed": seed,
             "seconds": self.timeline.now().as_secs(),
+            "slowed_seconds": self.slowed.as_secs(),
             "checker_bytes": checker_bytes,
             "disk_peak_mib": self.disk_peak_mib,
         });

@@ -47,6 +47,8 @@ impl Schedule {
                 wait(self.lasts.saturating_sub(begun.elapsed()), over);
                 return Ok(());
             }
+            // A fault must not hide that a node has crashed during the calm, or meet a node that is still down.
+            world.wait_ready().map_err(|error| error.to_string())?;
             round(world, &plan)?;
         }
         Ok(())

@@ -37,10 +37,15 @@ pub struct Fault {
     pub recovered_ms: Option<u64>,
 }
 
-/// Counts faults by the name of their nemesis.
+/// The detail of a fault that had no effect, because the files could not be reached.
+pub const DARK: &str = "nothing: its disk has no power";
+/// The detail of a fault that had no effect, because the node was not running.
+pub const DOWN: &str = "nothing: the node is down";
+
+/// Counts faults by the name of their nemesis, except those that another fault has prevented.
 pub fn count_by_kind(faults: &[Fault]) -> BTreeMap<&'static str, u64> {
     let mut counts = BTreeMap::new();
-    for fault in faults {
+    for fault in faults.iter().filter(|fault| fault.detail != DARK && fault.detail != DOWN) {
         *counts.entry(fault.nemesis).or_default() += 1;
     }
     counts

@@ -25,7 +25,7 @@ use crate::network::{CLIENTS, Network, address};
 use crate::random::Random;
 use crate::setup::Ground;
 use crate::throttle::Throttle;
-use crate::timeline::Timeline;
+use crate::timeline::{DARK, DOWN, Timeline};
 
 mod lost;
 mod phases;
@@ -155,11 +155,14 @@ impl World {
             Nemesis::LostDisk => self.lose_disk(),
             Nemesis::Operator => self.mistake(one, random),
             Nemesis::DiskFull => {
-                self.may_end = true;
                 let host = self.host(one);
+                if self.dark.contains(&host) {
+                    return Ok(DARK.to_owned());
+                }
+                self.may_end = true;
                 self.disks[host].fill(FULL_LEFT).map(|()| name)
             }
-            Nemesis::SlowDisk => self.slow_disk(one).map(|()| format!("{name}: 2 MB/s")),
+            Nemesis::SlowDisk => self.slow_disk(one),
             Nemesis::Transfer => {
                 self.going_on = Some((GoingOn::Transfers(random.clone()), Instant::now()));
                 Ok("leadership moves every 300 ms".to_owned())
@@ -198,7 +201,7 @@ impl World {
     fn kill(&mut self, place: usize, alone: bool) -> io::Result<String> {
         let name = self.name(place);
         if self.cluster.node(place).pid().is_none() {
-            return Ok(format!("{name}, which was down"));
+            return Ok(DOWN.to_owned());
         }
         let led = self.led_by(place);
         self.cluster.node(place).kill()?;
@@ -336,11 +339,11 @@ impl World {
         self.darken(places)
     }
 
-    fn slow_disk(&mut self, place: usize) -> io::Result<()> {
+    fn slow_disk(&mut self, place: usize) -> io::Result<String> {
         let host = self.host(place);
-        let Some(pid) = self.cluster.node(place).pid() else { return Ok(()) };
+        let Some(pid) = self.cluster.node(place).pid() else { return Ok(DOWN.to_owned()) };
         self.throttle = Some(Throttle::new(&self.disks[host].device()?, SLOW_DISK_BYTES, pid)?);
-        Ok(())
+        Ok(format!("{}: 2 MB/s", self.name(place)))
     }
 
     fn rolling_restart(&mut self) -> io::Result<String> {
@@ -381,6 +384,7 @@ impl World {
         let phases = self.phases().since(&before);
         self.cluster.fleetline(&["cluster", "remove", &id.to_string()])?;
         self.cluster.node(place).stop()?;
+        lost::empty_folder(self.cluster.node(place).folder())?;
         self.cluster.forget(place);
         Ok(format!("{new} joins, {old} goes; replicas: {phases}"))
     }
@@ -487,6 +491,7 @@ impl World {
         let text = ended.to_string();
         let is_told = self.spoiled && text.contains("damaged");
         if !self.may_end && !is_told {
+            eprintln!("INVALID: {text}");
             self.complaints.push(text);
         }
     }

@@ -11,13 +11,11 @@ use std::time::{Duration, Instant};
 use super::World;
 use crate::damage::Part;
 use crate::random::Random;
+use crate::timeline::DARK;
 use crate::tools::run;
 
 /// In so long a replica is refilled.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// What is said when files can't be reached.
-const DARK: &str = "nothing: its disk has no power";
 
 /// What was done to a disk stays done when its power is cut.
 fn sync(folder: &Path) -> io::Result<()> {
@@ -25,7 +23,7 @@ fn sync(folder: &Path) -> io::Result<()> {
 }
 
 /// Leaves a folder empty; it may be where a disk is mounted.
-fn empty_folder(folder: &Path) -> io::Result<()> {
+pub(super) fn empty_folder(folder: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(folder)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
