@@ -400,6 +400,8 @@ fn family_options(options: &RocksOptions) -> Result<Options, Error> {
     family.set_compression_type(DBCompressionType::Lz4);
     family.set_bottommost_compression_type(DBCompressionType::Zstd);
     family.set_level_compaction_dynamic_level_bytes(true);
+    // About the size of a full level 0. With the default of 256 MiB, every fourth flush rewrites up to that much data.
+    family.set_max_bytes_for_level_base((options.memtable_bytes as u64 / 2).max(32 << 20));
     // Two families fill memtables; with the one being flushed that is the budget.
     family.set_write_buffer_size((options.memtable_bytes / 4).max(64 << 10));
     family.set_max_write_buffer_number(3);
