@@ -11,7 +11,7 @@ pub const DEVICES: Setting = Setting::new(
     "devices with their credentials, tags and desired properties",
     Schema::map("DEVICE", device_id, &DEVICE, Schema::UNLIMITED),
 )
-.with_remarks("Pruning a device also deletes all of its modules.")
+.with_remarks("A device can't be pruned while it has a module or a child device that would stay.")
 .with_example(r#"{ "pump-1": { "tags": { "site": "north" }, "desired": { "interval": 30 } } }"#);
 
 /// Modules.
