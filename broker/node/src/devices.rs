@@ -19,6 +19,8 @@ mod shared_barrier;
 mod stale_sessions;
 #[cfg(test)]
 mod test_hub;
+#[cfg(test)]
+mod tests;
 mod wire_format;
 
 use std::collections::BTreeMap;

@@ -8,14 +8,17 @@ use fleetline_hub::memory::MemoryHub;
 
 pub(super) fn create(hub: &MemoryHub, device: &str) -> DeviceKey {
     let key = DeviceKey::device(device);
-    let put = PutDevice {
+    hub.apply_to(&key, put_device(&key));
+    key
+}
+
+pub(super) fn put_device(key: &DeviceKey) -> Op {
+    Op::PutDevice(PutDevice {
         key: key.clone(),
         new_primary_key: "b25l".to_owned(),
         new_secondary_key: "dHdv".to_owned(),
         ..PutDevice::default()
-    };
-    hub.apply_to(&key, Op::PutDevice(put));
-    key
+    })
 }
 
 pub(super) fn login(key: &DeviceKey) -> Connect {

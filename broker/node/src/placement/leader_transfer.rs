@@ -159,46 +159,10 @@ async fn wait_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use fleetline_cluster::{ControlState, Placement};
-    use fleetline_types::PartitionId;
-
-    use crate::replicas::LocalReplicas;
     use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
 
     use super::*;
-    use crate::replicas::test_kit::{driver_of, start};
-
-    const PARTITION: PartitionId = PartitionId(0);
-
-    /// Three voters of one partition. The first node leads. The others campaign only when they are asked to, like
-    /// overloaded nodes whose election timers are stretched.
-    async fn three_voters(network: &MemNetwork) -> (Vec<Arc<LocalReplicas>>, Vec<Group>) {
-        let all = [1, 2, 3].map(NodeId);
-        let mut nodes = Vec::new();
-        let mut groups = Vec::new();
-        for id in 1..=3 {
-            let hosting = start(network, id).await.0;
-            let placement = Placement { replicas: all.to_vec(), leaving: Vec::new(), epoch: 1, reached: 0 };
-            let state =
-                ControlState { placements: [(PARTITION, placement)].into(), ..ControlState::default() };
-            hosting.follow(&state, &mut BTreeSet::new()).await.unwrap();
-            groups.push(hosting.partition(PARTITION).unwrap().group().clone());
-            nodes.push(hosting);
-        }
-        let leader = &groups[0];
-        leader.applied().wait_for(|applied| leader.is_leader() && applied.is_some()).await.unwrap();
-        for node in &all[1..] {
-            leader.add_learner(*node).await.unwrap();
-        }
-        leader.change_voters(&all.into()).await.unwrap();
-        for node in &all[1..] {
-            while !driver_of(&nodes[0]).votes(*node, leader.id(), PROBE_TIMEOUT).await {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        }
-        groups[1..].iter().for_each(|group| group.may_campaign(false));
-        (nodes, groups)
-    }
+    use crate::replicas::test_kit::{PARTITION, driver_of, three_voters};
 
     #[tokio::test(start_paused = true)]
     async fn balancing_waits_for_a_follower_that_lacks_one_entry() {

@@ -1,18 +1,21 @@
 //! In-memory replicas for nodes 1 to 3, for tests.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
+use fleetline_cluster::{ControlState, Placement};
 use fleetline_env::memory::MemDisk;
 use fleetline_env::real::RealClock;
 use fleetline_log::memory::MemLog;
 use fleetline_raft_driver::{Driver, DriverOptions};
-use fleetline_raft_group::GroupConfig;
+use fleetline_raft_group::{Group, GroupConfig};
 use fleetline_raft_transport::memory::MemNetwork;
 use fleetline_raft_transport::{PeerAddress, PeerTransport};
 use fleetline_snapshot::{SnapshotDir, SnapshotOptions};
 use fleetline_state::memory::MemState;
-use fleetline_types::NodeId;
+use fleetline_types::{NodeId, PartitionId};
 
 use super::LocalReplicas;
 
@@ -40,4 +43,36 @@ pub(crate) async fn start(network: &MemNetwork, id: u64) -> (Arc<LocalReplicas>,
     let options = SnapshotOptions::new(Path::new("snapshots"));
     let snapshots = SnapshotDir::open(Arc::new(MemDisk::new()), options).unwrap();
     (LocalReplicas::new(driver, snapshots, Arc::new(RealClock::new()), 2), log)
+}
+
+/// The partition of [`three_voters`].
+pub(crate) const PARTITION: PartitionId = PartitionId(0);
+
+/// Three voters of one partition. The first node leads. The others campaign only when they are asked to, like
+/// overloaded nodes whose election timers are stretched.
+pub(crate) async fn three_voters(network: &MemNetwork) -> (Vec<Arc<LocalReplicas>>, Vec<Group>) {
+    let all = [1, 2, 3].map(NodeId);
+    let mut nodes = Vec::new();
+    let mut groups = Vec::new();
+    for id in 1..=3 {
+        let hosting = start(network, id).await.0;
+        let placement = Placement { replicas: all.to_vec(), leaving: Vec::new(), epoch: 1, reached: 0 };
+        let state = ControlState { placements: [(PARTITION, placement)].into(), ..ControlState::default() };
+        hosting.follow(&state, &mut BTreeSet::new()).await.unwrap();
+        groups.push(hosting.partition(PARTITION).unwrap().group().clone());
+        nodes.push(hosting);
+    }
+    let leader = &groups[0];
+    leader.applied().wait_for(|applied| leader.is_leader() && applied.is_some()).await.unwrap();
+    for node in &all[1..] {
+        leader.add_learner(*node).await.unwrap();
+    }
+    leader.change_voters(&all.into()).await.unwrap();
+    for node in &all[1..] {
+        while !driver_of(&nodes[0]).votes(*node, leader.id(), Duration::from_millis(500)).await {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+    groups[1..].iter().for_each(|group| group.may_campaign(false));
+    (nodes, groups)
 }

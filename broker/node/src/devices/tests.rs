@@ -1,0 +1,95 @@
+//! Device requests on a node that is cut off from the other replicas of its partition.
+
+use std::collections::BTreeSet;
+
+use fleetline_devices::{Ask, Connect, DeviceCommand, DeviceKey, FLEET_LEVEL};
+use fleetline_env::real::RealClock;
+use fleetline_hub::session::{self, OpenError};
+use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
+use fleetline_types::TimestampMs;
+use tokio::time::{sleep, timeout};
+
+use super::test_hub::{login, put_device};
+use super::*;
+use crate::replicas::test_kit::{PARTITION, driver_of, three_voters};
+
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+
+async fn devices_on(hosting: &Arc<LocalReplicas>) -> Arc<NodeDevices> {
+    let driver = driver_of(hosting);
+    let control = Control::start(driver.clone(), hosting).await.unwrap().0;
+    NodeDevices::new(DevicesParts {
+        driver,
+        control,
+        hosting: hosting.clone(),
+        clock: Arc::new(HubTime::new(Arc::new(RealClock::new()), TimestampMs(0))),
+        connections: Connections::new(1),
+        partitions: 2,
+        config: NodeConfig::default(),
+        host_names: Vec::new(),
+        audit: Audit::off(),
+        address_rule: Arc::default(),
+    })
+}
+
+/// Makes node 1 a hub that batches logins, and creates a device.
+async fn start_leader(hosting: &Arc<LocalReplicas>) -> (Arc<NodeDevices>, DeviceKey) {
+    let devices = devices_on(hosting).await;
+    let group = devices.driver.group(GroupId::CONTROL).unwrap();
+    group.initialize(&BTreeSet::from([NodeId(1)])).await.unwrap();
+    let bootstrap = ControlCommand::Bootstrap {
+        cluster: "c".to_owned(),
+        partitions: 2,
+        replicas: 3,
+        authority_pem: String::new(),
+        authority_key_pem: String::new(),
+    };
+    devices.control.propose(&bootstrap).await.unwrap();
+    devices.control.propose(&ControlCommand::RaiseFeatureLevel { to: FLEET_LEVEL }).await.unwrap();
+    let hosted = hosting.partition(PARTITION).unwrap();
+    hosted.follow_level(FLEET_LEVEL).await.unwrap();
+    let key = DeviceKey::device("d");
+    let created = hosted.change_devices(DeviceCommand::new(put_device(&key))).await.unwrap();
+    assert_eq!(created.error, None);
+    (devices, key)
+}
+
+async fn log_in(devices: &NodeDevices, key: &DeviceKey) -> Result<(), OpenError> {
+    let Connect { open, proof } = login(key);
+    let opening = session::open(devices, PARTITION, open, proof);
+    timeout(HANG_TIMEOUT, opening).await.expect("the login gets a response").map(drop)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_without_a_majority_tells_a_login_to_try_again() {
+    let network = MemNetwork::new(MemOptions::default());
+    let (nodes, _groups) = three_voters(&network).await;
+    let (leader, key) = start_leader(&nodes[0]).await;
+    assert_eq!(log_in(&leader, &key).await, Ok(()));
+    network.isolate(NodeId(1));
+    assert_eq!(log_in(&leader, &key).await, Err(OpenError::Unavailable));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_reads_newer_fences_from_its_own_replica() {
+    let network = MemNetwork::new(MemOptions::default());
+    let (nodes, _groups) = three_voters(&network).await;
+    let (leader, key) = start_leader(&nodes[0]).await;
+    let follower = devices_on(&nodes[1]).await;
+    log_in(&leader, &key).await.unwrap();
+    // Each further login fences the previous session.
+    let mut numbers: Vec<u32> = Vec::new();
+    for _ in 0..3 {
+        log_in(&leader, &key).await.unwrap();
+        numbers.push(leader.hosted(PARTITION).unwrap().device_head().fence);
+    }
+    sleep(Duration::from_secs(5)).await;
+    network.isolate(NodeId(2));
+
+    let after = |number: u32| Request::Fences(Ask { after: u64::from(number), limit: 10, ..Ask::default() });
+    let answer = follower.ask(PARTITION, after(numbers[0])).await.unwrap();
+    let listed: Vec<u32> = answer.fences.iter().map(|fence| fence.number).collect();
+    assert_eq!(listed, [numbers[1], numbers[2]]);
+    let newest = follower.ask(PARTITION, after(numbers[2])).await;
+    assert!(newest.is_err(), "only the leader knows that there is no newer fence");
+}
