@@ -376,6 +376,9 @@ impl NodeDevices {
         request: Request,
     ) -> Result<DeviceAnswer, HubError> {
         if node == self.driver.node() {
+            if matches!(request, Request::Connect(_)) {
+                return session_batches::with_local_timeout(self.answer(partition, request)).await;
+            }
             return self.answer(partition, request).await;
         }
         // Large responses must not delay heartbeats and wake-ups.

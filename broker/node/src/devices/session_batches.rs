@@ -31,7 +31,7 @@ use crate::peer_operation;
 const REQUEST_BYTES_MAX: usize = 2048;
 /// When the answers of a batch have this size, its remaining reads are skipped.
 const ANSWER_BYTES_MAX: usize = 256 << 10;
-/// How long a batch may take where this node leads. A leader without a majority would never answer.
+/// How long a batch or a login may take where this node leads. A leader without a majority would never answer.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 type Queues = Arc<BatchQueues<(PartitionId, NodeId), DeviceRequest, BatchedAnswer>>;
@@ -56,6 +56,15 @@ impl SessionBatches {
     }
 }
 
+/// Limits the wait for a partition that this node leads.
+pub(super) fn with_local_timeout<T>(
+    answer: impl Future<Output = Result<T, HubError>>,
+) -> impl Future<Output = Result<T, HubError>> {
+    tokio::time::timeout(LOCAL_TIMEOUT, answer).map(|answered| {
+        answered.unwrap_or_else(|_| Err(HubError::Unknown("no majority answered in time".to_owned())))
+    })
+}
+
 async fn send(
     devices: Weak<NodeDevices>,
     partition: PartitionId,
@@ -66,9 +75,7 @@ async fn send(
     metrics::counter!("fleetline_gateway_batches_total").increment(1);
     metrics::counter!("fleetline_gateway_batched_requests_total").increment(requests.len() as u64);
     if node == devices.driver.node() {
-        let answered = tokio::time::timeout(LOCAL_TIMEOUT, devices.answer_batch(partition, requests)).await;
-        return answered
-            .unwrap_or_else(|_| Err(HubError::Unknown("no majority answered in time".to_owned())));
+        return with_local_timeout(devices.answer_batch(partition, requests)).await;
     }
     let body = BatchRequest { requests }.encode_to_vec().into();
     let group = GroupId::of_partition(partition);

@@ -32,8 +32,8 @@ async fn devices_on(hosting: &Arc<LocalReplicas>) -> Arc<NodeDevices> {
     })
 }
 
-/// Makes node 1 a hub that batches logins, and creates a device.
-async fn start_leader(hosting: &Arc<LocalReplicas>) -> (Arc<NodeDevices>, DeviceKey) {
+/// Makes node 1 a hub at this feature level, and creates a device.
+async fn start_leader(hosting: &Arc<LocalReplicas>, level: u32) -> (Arc<NodeDevices>, DeviceKey) {
     let devices = devices_on(hosting).await;
     let group = devices.driver.group(GroupId::CONTROL).unwrap();
     group.initialize(&BTreeSet::from([NodeId(1)])).await.unwrap();
@@ -45,9 +45,9 @@ async fn start_leader(hosting: &Arc<LocalReplicas>) -> (Arc<NodeDevices>, Device
         authority_key_pem: String::new(),
     };
     devices.control.propose(&bootstrap).await.unwrap();
-    devices.control.propose(&ControlCommand::RaiseFeatureLevel { to: FLEET_LEVEL }).await.unwrap();
+    devices.control.propose(&ControlCommand::RaiseFeatureLevel { to: level }).await.unwrap();
     let hosted = hosting.partition(PARTITION).unwrap();
-    hosted.follow_level(FLEET_LEVEL).await.unwrap();
+    hosted.follow_level(level).await.unwrap();
     let key = DeviceKey::device("d");
     let created = hosted.change_devices(DeviceCommand::new(put_device(&key))).await.unwrap();
     assert_eq!(created.error, None);
@@ -62,19 +62,22 @@ async fn log_in(devices: &NodeDevices, key: &DeviceKey) -> Result<(), OpenError>
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_without_a_majority_tells_a_login_to_try_again() {
-    let network = MemNetwork::new(MemOptions::default());
-    let (nodes, _groups) = three_voters(&network).await;
-    let (leader, key) = start_leader(&nodes[0]).await;
-    assert_eq!(log_in(&leader, &key).await, Ok(()));
-    network.isolate(NodeId(1));
-    assert_eq!(log_in(&leader, &key).await, Err(OpenError::Unavailable));
+    // Logins are batched from `FLEET_LEVEL` on.
+    for level in [FLEET_LEVEL - 1, FLEET_LEVEL] {
+        let network = MemNetwork::new(MemOptions::default());
+        let (nodes, _groups) = three_voters(&network).await;
+        let (leader, key) = start_leader(&nodes[0], level).await;
+        assert_eq!(log_in(&leader, &key).await, Ok(()));
+        network.isolate(NodeId(1));
+        assert_eq!(log_in(&leader, &key).await, Err(OpenError::Unavailable), "level {level}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_follower_reads_newer_fences_from_its_own_replica() {
     let network = MemNetwork::new(MemOptions::default());
     let (nodes, _groups) = three_voters(&network).await;
-    let (leader, key) = start_leader(&nodes[0]).await;
+    let (leader, key) = start_leader(&nodes[0], FLEET_LEVEL).await;
     let follower = devices_on(&nodes[1]).await;
     log_in(&leader, &key).await.unwrap();
     // Each further login fences the previous session.
