@@ -67,7 +67,8 @@ pub struct Link {
     fetched: AtomicU8,
     /// The session needs no changes of the desired properties up to this version.
     desired_version: AtomicU64,
-    methods: Mutex<Vec<MethodJob>>,
+    /// `None` after [`Link::refuse_methods`].
+    methods: Mutex<Option<Vec<MethodJob>>>,
     waker: AtomicWaker,
     /// The credential and address that its login relies on, if they can be revoked.
     ground: Mutex<Option<Grant>>,
@@ -112,7 +113,7 @@ impl Link {
             notified: AtomicU8::new(0),
             fetched: AtomicU8::new(0),
             desired_version: AtomicU64::new(0),
-            methods: Mutex::default(),
+            methods: Mutex::new(Some(Vec::new())),
             waker: AtomicWaker::new(),
             ground: Mutex::default(),
         }
@@ -243,7 +244,15 @@ impl Link {
 
     /// The method calls that wait.
     pub fn take_methods(&self) -> Vec<MethodJob> {
-        std::mem::take(&mut *self.methods.lock())
+        self.methods.lock().as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    /// Tells the callers of waiting and later method calls that the device is offline.
+    pub fn refuse_methods(&self) {
+        let waiting = self.methods.lock().take();
+        for job in waiting.unwrap_or_default() {
+            drop(job.answer.send(MethodAnswer::without(MethodAnswer::NOT_ONLINE)));
+        }
     }
 
     /// Ready when a notification bit is set, records beyond `acked` are acknowledged, or the session has ended.
@@ -255,12 +264,16 @@ impl Link {
 
     /// Queues a method call. Returns `false` if the queue is full.
     fn call(&self, job: MethodJob) -> bool {
-        let mut methods = self.methods.lock();
+        let mut locked = self.methods.lock();
+        let Some(methods) = locked.as_mut() else {
+            drop(job.answer.send(MethodAnswer::without(MethodAnswer::NOT_ONLINE)));
+            return true;
+        };
         if methods.len() >= METHODS_MAX {
             return false;
         }
         methods.push(job);
-        drop(methods);
+        drop(locked);
         self.set(Link::METHODS);
         true
     }

@@ -62,6 +62,7 @@ impl Front {
     fn close_in_order(&mut self, mut queue: Queue) {
         for device in &mut queue {
             device.drop_methods();
+            device.link().refuse_methods();
         }
         let hub = self.context.gateway.hub.clone();
         self.duties.push(Box::pin(async move {

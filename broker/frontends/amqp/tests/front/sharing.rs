@@ -6,6 +6,7 @@ use fleetline_amqp::performative::Role;
 use fleetline_amqp::{DeliveryState, Limits};
 use fleetline_amqp_front::AmqpLimits;
 use fleetline_devices::{CommandRow, DeviceKey};
+use fleetline_hub::devices::hub::MethodAnswer;
 use fleetline_hub::devices::ingest::IngestOptions;
 use fleetline_hub::memory::Fate;
 use fleetline_types::PartitionId;
@@ -151,6 +152,20 @@ async fn a_partition_without_a_leader_delays_only_its_own_disconnects() {
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!names.iter().any(|name| is_connected(&world, name)));
     assert!(world.connections.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_device_is_offline_for_methods_before_its_disconnect_is_stored() {
+    let world = World::new().await;
+    world.add("a");
+    let mut client = world.client_of(&[world.token("a")]).await;
+    client.receiver("/devices/a/methods/devicebound", 10).await;
+    let call = crate::devices::call(&world, "reboot", 5000);
+    world.hub.lead(world.hub.partition_of("a"), None);
+    drop(client);
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert!(!world.connections.is_empty());
+    assert_eq!(world.connections.call(call).await.outcome, MethodAnswer::NOT_ONLINE);
 }
 
 /// The later connection of a device displaces the earlier one's links.
