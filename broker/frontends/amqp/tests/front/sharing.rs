@@ -157,7 +157,6 @@ async fn a_partition_without_a_leader_delays_only_its_own_disconnects() {
 #[tokio::test(start_paused = true)]
 async fn a_device_is_offline_for_methods_before_its_disconnect_is_stored() {
     let world = World::new().await;
-    world.add("a");
     let mut client = world.client_of(&[world.token("a")]).await;
     client.receiver("/devices/a/methods/devicebound", 10).await;
     let call = crate::devices::call(&world, "reboot", 5000);
