@@ -1,44 +1,59 @@
 #!/usr/bin/env bash
-# Installs the system packages that a build needs, when they are missing. Debian and its kin.
+# Installs the Debian packages that are missing: .ci/setup.sh [NEED ...]
 #
-#   build-essential   C and C++ compiler for RocksDB (C++20: gcc 11 or later)
-#   libclang-dev      RocksDB's bindings are made at build time
-#   ccache            keeps RocksDB's objects outside the checkout: the second build is quick
+# A NEED is COMMAND:PACKAGE, or /PATH:PACKAGE for a file, which may be a glob. These packages are always needed:
+#
+#   build-essential   compiles the C libraries, and RocksDB (C++20: gcc 11 or later)
+#   libclang-dev      generates the bindings of RocksDB
 #   pkg-config        used by build scripts
 #   git               tells the checks which files are ignored, also in a source archive
-#   python3           runs the tests
+#   python3-venv      runs the tests and the Python functions
+#
+# Installed services are not started. Parallel calls wait for each other.
 set -euo pipefail
+# An ordinary user's PATH lacks the folders of `nft` and `mkfs.ext4`.
+PATH=$PATH:/usr/sbin:/sbin
 
-missing=()
-command -v g++ >/dev/null || missing+=(build-essential)
-command -v pkg-config >/dev/null || missing+=(pkg-config)
-command -v git >/dev/null || missing+=(git)
-command -v python3 >/dev/null || missing+=(python3)
-command -v ccache >/dev/null || missing+=(ccache)
-# Not libclang-cpp, which is something else.
-compgen -G '/usr/lib/llvm-*/lib/libclang.so*' >/dev/null || compgen -G '/usr/lib/*/libclang[.-][s0-9]*so*' >/dev/null ||
-  missing+=(libclang-dev)
-# What else the caller needs, as COMMAND:PACKAGE.
-for need in "$@"; do
-  command -v "${need%%:*}" >/dev/null || missing+=("${need#*:}")
-done
+find_missing() {
+  local need
+  missing=()
+  for need in g++:build-essential pkg-config:pkg-config git:git "$@"; do
+    case $need in
+      /*) compgen -G "${need%%:*}" ;;
+      *) command -v "${need%%:*}" ;;
+    esac >/dev/null || missing+=("${need#*:}")
+  done
+  python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv)
+  # The second pattern doesn't match libclang-cpp, which is another library.
+  compgen -G '/usr/lib/llvm-*/lib/libclang.so*' >/dev/null || compgen -G '/usr/lib/*/libclang[.-][s0-9]*so*' >/dev/null ||
+    missing+=(libclang-dev)
+}
 
-if ! command -v cargo >/dev/null; then
-  echo "setup: cargo is missing. Install a Rust toolchain (1.95 or later) first, then run this again." >&2
-  exit 1
-fi
-if [ ${#missing[@]} -eq 0 ]; then
-  exit 0
-fi
-if ! command -v apt-get >/dev/null; then
-  echo "setup: please install: ${missing[*]} (no apt-get here to do it)" >&2
-  exit 1
-fi
+stop() { echo "setup: $1" >&2; exit 1; }
+
+command -v cargo >/dev/null || stop "cargo is missing. Install a Rust toolchain (1.95 or later) first, then run this again."
+find_missing "$@"
+if [ ${#missing[@]} -eq 0 ]; then exit 0; fi
+command -v apt-get >/dev/null || stop "please install: ${missing[*]} (no apt-get here to do it)"
 as_root=()
 if [ "$(id -u)" -ne 0 ]; then
-  command -v sudo >/dev/null || { echo "setup: run this as root, or install: ${missing[*]}" >&2; exit 1; }
+  command -v sudo >/dev/null || stop "run this as root, or install: ${missing[*]}"
   as_root=(sudo)
 fi
-echo "setup: installing ${missing[*]}"
-install() { DEBIAN_FRONTEND=noninteractive "${as_root[@]}" apt-get install -y --no-install-recommends "${missing[@]}" >/dev/null; }
-install 2>/dev/null || { "${as_root[@]}" apt-get update >/dev/null && install; }
+
+# The script itself is the lock file, because every user can open it.
+exec 9<"$0"
+flock 9
+find_missing "$@"
+if [ ${#missing[@]} -eq 0 ]; then exit 0; fi
+echo "setup: installing ${missing[*]}" >&2
+
+# Debian starts the services that it installs, unless this file forbids it.
+policy=/usr/sbin/policy-rc.d
+if [ ! -e "$policy" ]; then
+  trap '"${as_root[@]}" rm -f "$policy"' EXIT
+  printf '#!/bin/sh\nexit 101\n' | "${as_root[@]}" install -m 755 /dev/stdin "$policy"
+fi
+apt() { "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=300 "$@" >/dev/null 9<&-; }
+add() { apt install -y --no-install-recommends "${missing[@]}"; }
+add 2>/dev/null || { apt update && add; } || stop "could not install ${missing[*]}: is there a network, and a package source?"

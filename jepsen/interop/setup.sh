@@ -141,7 +141,7 @@ home_assistant() {
   rm -rf "${home:?}/home-assistant-current" "$home/home-assistant.missing"
   if ! "$python" -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 14, 2))' 2>/dev/null; then
     python=$home/home-assistant-python/bin/python
-    reason=$(jepsen/interop/conda-forge.sh "$home/home-assistant-python" "$home_assistant_python_pin") || reason="it needs Python 3.14, and $reason"
+    reason=$(.ci/conda-forge.sh "$home/home-assistant-python" "$home_assistant_python_pin") || reason="it needs Python 3.14, and $reason"
   fi
   if [ -z "$reason" ]; then
     home_assistant_release home-assistant-current "$python" "$home_assistant_pins" && return

@@ -16,7 +16,7 @@ record() {
 trap 'record failed "exit code $?"' ERR
 
 if ! command -v helm >/dev/null; then
-  if ! reason=$(jepsen/interop/conda-forge.sh "$tools/helm" kubernetes-helm=3.19); then
+  if ! reason=$(.ci/conda-forge.sh "$tools/helm" kubernetes-helm=3.19); then
     record skipped "helm is not installed, and $reason"
     exit 0
   fi

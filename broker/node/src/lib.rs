@@ -50,7 +50,7 @@ mod services;
 mod storage;
 mod wiring;
 
-const _: () = assert!(!fleetline_types::zoo::ENABLED, "planted bugs are for the simulation alone");
+const _: () = assert!(cfg!(debug_assertions) || !fleetline_types::zoo::ENABLED, "release builds have no planted bugs");
 
 pub use backup::restore::{restore, restore_hub};
 pub use compat::open_backups;

@@ -38,7 +38,7 @@ find_sdk() {
     [[ $("$dotnet" --list-runtimes) == *"Microsoft.AspNetCore.App 10."* ]]; then
     return
   fi
-  reason=$(jepsen/interop/conda-forge.sh "$home/sdk" "$sdk_pin") || skip "no .NET 10 SDK with ASP.NET Core is installed, and $reason"
+  reason=$(.ci/conda-forge.sh "$home/sdk" "$sdk_pin") || skip "no .NET 10 SDK with ASP.NET Core is installed, and $reason"
   dotnet=$home/sdk/lib/dotnet/dotnet
   "$dotnet" --version >/dev/null || skip "the .NET SDK from conda-forge doesn't run on this machine"
 }

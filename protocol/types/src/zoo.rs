@@ -4,8 +4,9 @@
 //! that the simulation detects it. `situation("what happens")` records that a run has reached that line, so that a
 //! run which exercises nothing is not mistaken for a good run.
 //!
-//! Without the feature `zoo`, both compile to nothing. Only `jepsen/sim` enables the feature, and a node refuses to
-//! be built with it ([`ENABLED`]).
+//! Without the feature `zoo`, both compile to nothing. The development builds of `make` enable the feature, so that
+//! the simulation shares their crates. Both hooks do nothing on a thread that has not called `plant`, and only
+//! `jepsen/sim` calls it. A node refuses a release build with the feature ([`ENABLED`]).
 
 #[cfg(feature = "zoo")]
 pub use seams::{mutant, plant, reached, situation};
@@ -32,6 +33,7 @@ mod seams {
 
     thread_local! {
         static PLANTED: Cell<Option<&'static str>> = const { Cell::new(None) };
+        static SIMULATES: Cell<bool> = const { Cell::new(false) };
         static REACHED: RefCell<BTreeMap<String, u64>> = const { RefCell::new(BTreeMap::new()) };
     }
 
@@ -46,6 +48,9 @@ mod seams {
 
     /// Notes that a run has come here.
     pub fn situation(what: &str) {
+        if !SIMULATES.get() {
+            return;
+        }
         // Late drops can run during thread shutdown, when the result no longer matters.
         let _ended = REACHED.try_with(|reached| {
             let mut reached = reached.borrow_mut();
@@ -56,8 +61,9 @@ mod seams {
         });
     }
 
-    /// Plants a bug on this thread, or takes it out.
+    /// Plants a bug on this thread, or takes it out. From then on, the thread's situations are recorded.
     pub fn plant(wrong: Option<&'static str>) {
+        SIMULATES.set(true);
         PLANTED.set(wrong);
     }
 

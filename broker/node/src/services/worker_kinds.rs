@@ -7,7 +7,6 @@ use std::time::Duration;
 use fleetline_cluster::ControlState;
 use fleetline_config::NodeConfig;
 use fleetline_raft_group::Blocking;
-use fleetline_wasm::{WasmHost, WasmKind, WasmOptions};
 use fleetline_workers::{Options as WorkerOptions, RunAs, WorkerKind, Workers};
 use tokio::sync::watch;
 
@@ -33,13 +32,8 @@ impl Kinds {
         if !config.functions {
             return Kinds { kinds, workers: None };
         }
-        let own = config.functions_cache.as_os_str().is_empty();
-        let cache = if own { scratch.join("compiled") } else { config.functions_cache.clone() };
-        let options = WasmOptions { cache: Some(cache), ..WasmOptions::default() };
-        match WasmHost::new(options) {
-            Ok(host) => kinds.push(Arc::new(WasmKind::new(host))),
-            Err(error) => tracing::warn!(%error, "WebAssembly functions can't run on this node"),
-        }
+        #[cfg(feature = "wasm")]
+        kinds.extend(wasm(config, scratch));
         if config.workers.as_os_str().is_empty() {
             return Kinds { kinds, workers: None };
         }
@@ -83,6 +77,19 @@ impl Kinds {
             }
         })
     }
+}
+
+/// The host of WebAssembly functions, if it can start on this machine.
+#[cfg(feature = "wasm")]
+fn wasm(config: &NodeConfig, scratch: &Path) -> Option<Arc<dyn WorkerKind>> {
+    use fleetline_wasm::{WasmHost, WasmKind, WasmOptions};
+
+    let own = config.functions_cache.as_os_str().is_empty();
+    let cache = if own { scratch.join("compiled") } else { config.functions_cache.clone() };
+    let host = WasmHost::new(WasmOptions { cache: Some(cache), ..WasmOptions::default() })
+        .inspect_err(|error| tracing::warn!(%error, "WebAssembly functions can't run on this node"))
+        .ok()?;
+    Some(Arc::new(WasmKind::new(host)))
 }
 
 /// The CAs that workers trust.
