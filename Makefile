@@ -1,57 +1,64 @@
-# Two commands do everything: `make run` shows Fleetline working, `make test` runs the test suite. Both install the
-# system packages they need and say so. RocksDB is built once for a machine (.ci/rocksdb.sh).
+# Two commands do everything: `make run` shows Fleetline working, and `make test` tests it. Both install the system
+# packages that they need and say so. All development builds go through .ci/cargo, so they share their crates.
 
 SHELL := /usr/bin/env bash
 .SHELLFLAGS := -euo pipefail -c
-CARGO = . .ci/env.sh && cargo
 WHAT ?= core
 SECONDS ?= 5
 PEERS ?= 1
 SEED ?= 1
 MINUTES ?= 10
 TARGET ?= all
-PART ?= all
-FROM ?= 0.2.0
+FROM ?= 0.3.0
 
-.PHONY: help run test setup binary test-tools fmt lint loom sim mutation-tests chaos fuzz interop bench deny package upgrade zoo provers
-# Every build uses the features of the whole workspace, so each dependency is compiled only once.
-WHOLE = --workspace --features fleetline-state/rocks
+.PHONY: help run test test-all test-release setup binary test-tools fmt lint loom sim mutation-tests chaos fuzz interop \
+  bench deny package upgrade zoo provers
 
 help: ## Shows this list.
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):[^#]*## /  make \1\t/' | expand -t 24
 
 setup:
 	@.ci/setup.sh
-	@.ci/rocksdb.sh
+	@.ci/rocksdb.sh >/dev/null
 
-binary: setup # Building the tests of fleetline and fleetline-checker also builds their binaries.
-	@$(CARGO) test --quiet $(WHOLE) --test cli --test checker --no-run
+# These targets need WebAssembly functions in the binary.
+binary test-tools chaos interop lint: export WASM = 1
 
-test-tools: setup # Like `binary`, plus fleetline-jepsen and fleetline-fuzz.
-	@$(CARGO) test --quiet $(WHOLE) --test cli --test checker --test short --no-run
+binary: setup
+	@.ci/cargo build -p fleetline -p fleetline-checker --bins
 
-run: setup ## Runs the demo: real flights as devices, two functions, and a live page at the printed address. Ctrl-C stops it.
+test-tools: binary
+	@.ci/cargo build -p fleetline-jepsen -p fleetline-fuzz --bins
+
+run: setup ## Runs the demo: real flights as devices, two functions, and a live page. Ctrl-C stops it. WASM=1 adds WebAssembly.
 	@mkdir -p target; examples/flights/prepare.sh >target/prepare.log 2>&1 & prepared=$$!; \
 	  echo "building fleetline (minutes the first time); meanwhile the dependencies of its functions are fetched"; \
-	  $(CARGO) test $(WHOLE) --test cli --no-run; \
+	  .ci/cargo build -p fleetline --bins; \
 	  wait $$prepared || { cat target/prepare.log >&2; exit 1; }
 	@target/debug/fleetline demo
 
-test: setup ## Runs the test suite, or one part: make test PART=core|devices|amqp|realtime|functions|sim|interop|dotnet|style
-	@.ci/test $(PART)
+test: setup ## Runs the quick tests. Or one subject: make test PART=core|devices|amqp|realtime|functions|sim|interop|dotnet|style
+	@.ci/test $(if $(filter all,$(PART)),test all,$(or $(PART),test))
 
-deny: ## Checks licences, bans, sources and advisories of all dependencies (needs cargo-deny; FLEETLINE_DENY=1 installs it).
+test-all: setup ## Runs what CI runs: `make test`, the slower tests, all public clients, the linters and the type checkers.
+	@.ci/test test all
+
+test-release: setup ## Adds the slowest tests, all planted bugs, real upgrades, cargo deny, a chaos run and the packages.
+	@.ci/test test all release
+
+deny: ## Checks licenses, bans, sources and advisories of all dependencies.
 	@.ci/deny
 
 loom: setup ## Checks the thread interleavings of hand-written synchronization with loom.
-	@. .ci/env.sh && RUSTFLAGS="--cfg loom" CARGO_TARGET_DIR=target/loom \
-	  .ci/run-tests.py --limit 3600 --filter queue -- -p fleetline-log --lib
+	@.ci/run-tests.py -p fleetline-log loom
 
 sim: setup ## Simulates a cluster from a seed: make sim SEED=7
-	@$(CARGO) run --quiet -p fleetline-sim --features zoo --bin fleetline-sim -- --seed $(SEED) $(ARGS)
+	@.ci/cargo build --quiet -p fleetline-sim --bin fleetline-sim
+	@target/debug/fleetline-sim --seed $(SEED) $(ARGS)
 
 mutation-tests: setup ## Injects known bugs one at a time, and checks that the simulation detects each.
-	@$(CARGO) run --quiet -p fleetline-sim --features zoo --bin fleetline-zoo
+	@.ci/cargo build --quiet -p fleetline-sim --bin fleetline-zoo
+	@target/debug/fleetline-zoo $(ARGS)
 
 chaos: test-tools ## Runs real nodes under injected faults, and writes a report: make chaos MINUTES=10
 	@.ci/setup.sh ip:iproute2 nft:nftables mkfs.ext4:e2fsprogs perl:perl faketime:faketime || echo "some faults can't run: the report lists them" >&2
@@ -60,21 +67,22 @@ chaos: test-tools ## Runs real nodes under injected faults, and writes a report:
 fuzz: test-tools ## Fuzzes decoders, disk formats and sessions, and runs the property tests with a new seed: make fuzz TARGET=all SECONDS=60
 	@target/debug/fleetline-fuzz run $(TARGET) --seconds $(SECONDS)
 	@export PROPTEST_RNG_SEED=$${PROPTEST_RNG_SEED:-$$(od -An -N6 -tu8 /dev/urandom | tr -d ' ')}; \
-	  . .ci/env.sh; .ci/supervise.py .ci/run-tests.py --only protocol --only storage --only broker -- $(WHOLE)
+	  WASM=1 .ci/supervise.py .ci/run-tests.py --only protocol --only storage --only broker
 
-interop: binary ## Runs the public SDKs and clients (Python, Node, Java, Go, .NET, mosquitto) against real nodes, over TLS.
+interop: binary ## Runs all cases of the public SDKs and clients (Python, Node, Java, Go, .NET, mosquitto) against real nodes.
 	@jepsen/interop/setup.sh
 	@.ci/supervise.py jepsen/interop/run.py --no-setup
 
-bench: setup ## Runs benchmarks: make bench WHAT=core|mqtt|topics|live|amqp|fair|operations|fleet|routes|kafka|workflows|scale SECONDS=5 PEERS=1; JSON lines on standard output.
-	@. .ci/env.sh && cargo build --quiet --release -p fleetline -p fleetline-load >&2
+bench: ## Runs benchmarks: make bench WHAT=core|mqtt|topics|live|amqp|fair|operations|fleet|routes|kafka|workflows|scale SECONDS=5 PEERS=1; JSON lines on standard output.
+	@.ci/setup.sh
+	@rocksdb=$$(.ci/rocksdb.sh --static); \
+	  ROCKSDB_LIB_DIR=$$rocksdb ROCKSDB_STATIC=1 cargo build --quiet --release -p fleetline -p fleetline-load >&2
 	@target/release/fleetline-bench $(WHAT) --seconds $(SECONDS) --peers $(PEERS) $(ARGS)
 
-package: setup ## Builds and tests binaries for x86-64 and ARM64, Debian packages and a container image in target/package. BINARY=… uses an existing binary. PGO=1 adds profile-guided optimization.
-	@.ci/setup.sh jq:jq ip:iproute2 setpriv:util-linux
-	@. .ci/env.sh && packaging/package.sh $(BINARY)
+package: ## Builds and tests binaries for x86-64 and ARM64, Debian packages and a container image in target/package. BINARY=… uses an existing binary. PGO=1 adds profile-guided optimization.
+	@packaging/package.sh $(BINARY)
 
-upgrade: setup ## Upgrades three nodes of an earlier release under load, with its real binary: make upgrade FROM=0.2.0
+upgrade: setup ## Upgrades three nodes of an earlier release under load, with its real binary: make upgrade FROM=0.3.0
 	@.ci/supervise.py packaging/upgrade.sh "$(FROM)"
 
 # Former target names.
@@ -82,7 +90,7 @@ zoo: mutation-tests
 provers: test-tools
 
 fmt: ## Formats the source.
-	@$(CARGO) fmt --all
+	@cargo fmt --all
 
-lint: ## Lints the source.
-	@$(CARGO) clippy --workspace --all-targets -- -D warnings
+lint: setup ## Lints the Rust source, and checks it against the API of each release.
+	@.ci/cargo clippy --workspace --all-targets -- -D warnings

@@ -1,4 +1,7 @@
-"""Tests of the scripts that run the tests: `files`, `supervise.py` and `run-tests.py`. Needs rustc and git."""
+"""Tests of the scripts that run the tests: `files`, `supervise.py`, `run-tests.py` and `tiers.py`.
+
+Needs rustc and git.
+"""
 
 import json
 import os
@@ -21,6 +24,8 @@ RUST_TESTS = """
 #[test] #[ignore = "needs a moon"] fn c_ignored() {}
 #[test] fn d_returns() { eprintln!("skipped: needs a sun"); }
 #[test] #[should_panic] fn e_panics() { panic!(); }
+#[test] fn f_exits() { std::process::exit(0); }
+#[test] fn g_aborts() { std::process::abort(); }
 #[test] fn hangs() { loop { std::thread::park(); } }
 """
 
@@ -85,36 +90,110 @@ class Supervise(InFolder):
         self.assertFalse(Path("/proc", pid).exists())
 
 
-class RunTests(InFolder):
-    def test_each_outcome_is_named(self) -> None:
+class WithPackage(InFolder):
+    """The project has one package, and a stand-in for cargo names its test program."""
+
+    RULES = """
+        [packages]
+        test = ["package"]
+        [tests]
+        all = ["package b_*", "package [fg]_*"]
+        release = ["package hangs"]
+        [ignored]
+        "package c_ignored" = "the moon"
+        [by-hand]
+    """
+
+    def setUp(self) -> None:
+        super().setUp()
         program = self.root / "sample"
         built = self.call("rustc", "--test", self.write("sample.rs", RUST_TESTS), "-o", program)
         self.assertEqual(built.returncode, 0, built.stderr)
-        # A stand-in for cargo names that program.
-        artifact = {
+        manifest = str(self.write("package/Cargo.toml"))
+        # The answer to `cargo metadata` and to `cargo test` in one object.
+        answer = {
+            "packages": [{"name": "sample", "manifest_path": manifest, "targets": [{"test": True}]}],
             "reason": "compiler-artifact",
             "profile": {"test": True},
             "executable": str(program),
-            "manifest_path": str(self.write("package/Cargo.toml")),
-            "target": {"kind": ["lib"], "name": "sample"},
+            "manifest_path": manifest,
         }
-        self.write("bin/cargo", f"#!/bin/sh\necho '{json.dumps(artifact)}'\n").chmod(0o755)
-        variables = {"PATH": f"{self.root / 'bin'}:{ENV['PATH']}", "PROPTEST_RNG_SEED": "7"}
+        for path in ("bin/cargo", ".ci/cargo"):
+            self.write(path, f"#!/bin/sh\necho '{json.dumps(answer)}'\n").chmod(0o755)
+        self.write(".ci/tiers.toml", self.RULES)
+        self.write(".ci/test", "python3 .ci/test_runner.py")
 
-        def run(*arguments: str) -> tuple[int, str]:
-            done = self.call(sys.executable, ".ci/run-tests.py", *arguments, **variables)
-            return done.returncode, done.stdout.replace("package lib sample: ", "")
+    def script(self, *command: str) -> tuple[int, str]:
+        variables = {
+            "PATH": f"{self.root / 'bin'}:{ENV['PATH']}",
+            "PROPTEST_RNG_SEED": "7",
+            "CARGO_TARGET_DIR": str(self.root / "target"),
+        }
+        done = self.call(sys.executable, *command, **variables)
+        return done.returncode, done.stderr + done.stdout
 
-        code, output = run("--filter", "_")
-        self.assertEqual((code, output.splitlines()[-1]), (1, "2 passed, 1 failed, 2 skipped"), output)
-        for text in ("c_ignored (needs a moon)", "d_returns (needs a sun)", "failed: b_fails", "the reason", "SEED=7"):
+    def run_tests(self, *arguments: str) -> tuple[int, str]:
+        return self.script(".ci/run-tests.py", *arguments)
+
+
+class RunTests(WithPackage):
+    def test_each_outcome_is_named(self) -> None:
+        code, output = self.run_tests("--limit", "3")
+        self.assertEqual((code, output.splitlines()[-1]), (1, "2 passed, 4 failed, 2 skipped"), output)
+        for text in (
+            "skipped: package c_ignored (needs a moon)",
+            "skipped: package d_returns (needs a sun)",
+            "failed: package b_fails\n",
+            "failed: package f_exits (its program ended without a result)",
+            "failed: package g_aborts (its program ended with -6)",
+            "failed: package hangs (hangs: stopped after 3 s)",
+            "the reason",
+            "SEED=7",
+        ):
             self.assertIn(text, output)
         self.assertNotIn("only shown on request", output)
-        code, output = run("--filter", "hangs", "--limit", "1")
+        times = json.loads((self.root / "target/test-times.json").read_text(encoding="utf-8"))
+        self.assertGreaterEqual(times["package hangs"][0], 3)
+
+    def test_selections(self) -> None:
+        for arguments, expected in (
+            (["a_passes"], (0, "1 passed, 0 failed, 0 skipped")),
+            (["--ignored"], (0, "1 passed, 0 failed, 0 skipped")),
+            (["--tier", "test"], (0, "2 passed, 0 failed, 1 skipped")),
+            (["--tier", "all"], (1, "0 passed, 3 failed, 0 skipped")),
+            (["no such test"], (1, "0 passed, 1 failed, 0 skipped")),
+            (["-p", "other"], (1, "0 passed, 1 failed, 0 skipped")),
+        ):
+            code, output = self.run_tests(*arguments)
+            self.assertEqual((code, output.splitlines()[-1]), expected, output)
+
+
+class Tiers(WithPackage):
+    def test_an_unused_rule_and_a_test_that_never_runs_fail(self) -> None:
+        self.write(".ci/tiers.toml", self.RULES.replace("package c_ignored", "package renamed"))
+        code, output = self.run_tests("--tier", "test")
         self.assertEqual(code, 1)
-        self.assertTrue(output.endswith("failed: hangs (hangs: stopped after 1 s)\n0 passed, 1 failed, 0 skipped\n"))
-        self.assertEqual(run("--filter", "a_passes")[0], 0)
-        self.assertEqual(run("--filter", "no such test")[0], 1)
+        self.assertIn('the rule "package renamed" matches no test', output)
+        self.assertIn("package c_ignored is ignored", output)
+
+    def test_a_package_without_a_tier_fails(self) -> None:
+        self.assertEqual(self.script(".ci/tiers.py"), (0, ""))
+        for rule, fault in (
+            ("test = []", "package must be in [packages] exactly once"),
+            ('test = ["package"]\nall = ["package"]', "package must be in [packages] exactly once"),
+            ('test = ["package", "gone"]', "gone is not a package with tests"),
+            ('never = ["package"]', '"never" is not a tier'),
+        ):
+            self.write(".ci/tiers.toml", self.RULES.replace('test = ["package"]', rule))
+            self.assertEqual(self.script(".ci/tiers.py"), (1, f".ci/tiers.toml: {fault}\n"))
+
+    def test_a_script_that_no_tier_runs_fails(self) -> None:
+        self.write("packaging/prove/new.sh")
+        self.write("packaging/all.sh", "# packaging/prove/new.sh")
+        self.write(".ci/test", "python3 .ci/test_runner.py; packaging/all.sh")
+        self.assertEqual(self.script(".ci/tiers.py"), (1, ".ci/tiers.toml: no tier runs packaging/prove/new.sh\n"))
+        self.write("packaging/all.sh", "packaging/prove/new.sh")
+        self.assertEqual(self.script(".ci/tiers.py"), (0, ""))
 
 
 if __name__ == "__main__":
