@@ -4,7 +4,8 @@
     jepsen/interop/run.py                     every case
     jepsen/interop/run.py --only node.ws      cases whose name contains this (a glob works too; may be given often)
     jepsen/interop/run.py --part amqp         one part; all parts together are every case
-    jepsen/interop/run.py --list              names, the hub that they need, and their part
+    jepsen/interop/run.py --tier test         exactly the cases of one tier (`harness/tiers.py`); may be repeated
+    jepsen/interop/run.py --list              names, the hub that they need, their part and their tier
     jepsen/interop/run.py --rust              with the cases of a Rust package, which takes minutes to build
     jepsen/interop/run.py --write-page        writes what docs/compatibility.md says of these packages, runs nothing
 
@@ -33,8 +34,8 @@ from typing import IO
 sys.dont_write_bytecode = True
 sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), os.pardir, os.pardir, ".ci"))
 
-from harness import compatibility, namespace  # noqa: E402
-from harness.catalog import DOTNET, GO, HERE, HOME, PARTS, ROOT, Case, all_cases  # noqa: E402
+from harness import compatibility, namespace, tiers  # noqa: E402
+from harness.catalog import DOTNET, GO, HERE, HOME, PARTS, ROOT, Case, all_cases, first_tier_cases  # noqa: E402
 from harness.schedule import Load, Schedule  # noqa: E402
 from harness.site import Over, Ready, Result, environment  # noqa: E402
 from results import FAILED, PASSED, SKIPPED, Outcome, report  # noqa: E402
@@ -79,7 +80,7 @@ def page_is_current(cases: list[Case], write: bool) -> bool:
     return write or wanted == page
 
 
-def chosen(cases: list[Case], only: list[str], skip: list[str], parts: list[str]) -> list[Case]:
+def chosen(cases: list[Case], only: list[str], skip: list[str], parts: list[str], in_tiers: list[str]) -> list[Case]:
     def fits(name: str, patterns: list[str]) -> bool:
         return any(fnmatch.fnmatch(name, f"*{pattern}*") for pattern in patterns)
 
@@ -89,6 +90,7 @@ def chosen(cases: list[Case], only: list[str], skip: list[str], parts: list[str]
         if (not only or fits(case.name, only))
         and not fits(case.name, skip)
         and (not parts or case.part in parts)
+        and (not in_tiers or case.tier in in_tiers)
     ]
 
 
@@ -173,7 +175,8 @@ def main() -> int:
     )
     arguments.add_argument("--skip", action="append", default=[], metavar="PATTERN", help="leave these out")
     arguments.add_argument("--part", action="append", default=[], choices=PARTS, help="run this part")
-    arguments.add_argument("--list", action="store_true", help="print names, kinds and parts, run nothing")
+    arguments.add_argument("--tier", action="append", default=[], choices=tiers.NAMES, help="run this tier")
+    arguments.add_argument("--list", action="store_true", help="print names, kinds, parts and tiers, run nothing")
     arguments.add_argument("--write-page", action="store_true", help="write docs/compatibility.md, run nothing")
     arguments.add_argument("--rust", action="store_true", help="with the cases in Rust; builds them first")
     arguments.add_argument("--no-setup", action="store_true", help="packages are installed already")
@@ -183,30 +186,15 @@ def main() -> int:
     )
     options = arguments.parse_args()
     only_dotnet = options.part == ["dotnet"] and not options.write_page
+    last_tier = max(options.tier or tiers.NAMES, key=tiers.NAMES.index)
+    if options.write_page and last_tier == "test":
+        arguments.error("the page needs the cases of all tiers")
     if not options.no_setup:
-        subprocess.run([os.path.join(HERE, "setup.sh")], check=True)
+        subprocess.run([os.path.join(HERE, "setup.sh"), last_tier], check=True)
     lacks_go, lacks_dotnet = why_missing(GO, "go"), why_missing(DOTNET, "dotnet")
     incomplete = (lacks_go and f"no cases in Go: {lacks_go}") or (lacks_dotnet and f"no cases in C#: {lacks_dotnet}")
     if incomplete and options.write_page:
         sys.exit(f"the page needs all cases, but there are {incomplete}")
-    programs = [] if lacks_dotnet else [DOTNET]
-    if only_dotnet and lacks_dotnet:
-        every = []
-    else:
-        programs += [*([] if lacks_go else [GO]), *([build_rust()] if options.rust else [])]
-        every = all_cases(environment(), programs)
-    is_current = only_dotnet or bool(incomplete) or page_is_current(every, options.write_page)
-    if options.write_page:
-        return 0
-    cases = chosen(every, options.only, options.skip, options.part)
-    # The function apps of these cases need a compiler.
-    if lacks_dotnet:
-        cases = [case for case in cases if case.part != "dotnet"]
-    if lacks_go:
-        cases = [case for case in cases if not (case.name.startswith("functions.") and ".custom." in case.name)]
-    if options.list:
-        print("\n".join(f"{case.name}  {case.kind}  {case.part}" for case in cases))
-        return 0
     # These programs list their cases themselves, so one line stands for all cases of a program that isn't there.
     absent = {
         "events.go.*": lacks_go,
@@ -215,10 +203,33 @@ def main() -> int:
         "events.rust.*": None if options.rust else "it runs only with --rust",
         "dotnet.*": lacks_dotnet,
     }
+    programs = [] if lacks_dotnet else [DOTNET]
+    if last_tier == "test":
+        every = first_tier_cases(environment())
+        tiers.check_first_tier([case.name for case in every])
+    elif only_dotnet and lacks_dotnet:
+        every = []
+    else:
+        programs += [*([] if lacks_go else [GO]), *([build_rust()] if options.rust else [])]
+        every = all_cases(environment(), programs)
+        tiers.check([case.name for case in every], [name for name, reason in absent.items() if reason])
+    ignores_page = only_dotnet or last_tier == "test"
+    is_current = ignores_page or bool(incomplete) or page_is_current(every, options.write_page)
+    if options.write_page:
+        return 0
+    cases = chosen(every, options.only, options.skip, options.part, options.tier)
+    # The function apps of these cases need a compiler.
+    if lacks_dotnet:
+        cases = [case for case in cases if case.part != "dotnet"]
+    if lacks_go:
+        cases = [case for case in cases if not (case.name.startswith("functions.") and ".custom." in case.name)]
+    if options.list:
+        print("\n".join(f"{case.name}  {case.kind}  {case.part}  {case.tier}" for case in cases))
+        return 0
     outcomes = [
         Outcome(SKIPPED, name, reason)
         for name, reason in absent.items()
-        if reason and chosen([Case(name, "", "")], options.only, options.skip, options.part)
+        if reason and chosen([Case(name, "", "")], options.only, options.skip, options.part, options.tier)
     ]
     if any("home_assistant" in case.name for case in cases) and (reason := reason_in("home-assistant.missing")):
         outcomes.append(Outcome(SKIPPED, "the current Home Assistant", f"{reason}; the cases use 2024.3 if it is installed"))
@@ -239,7 +250,7 @@ def main() -> int:
             print("one hub at a time, on ports 8883 and 443 of this machine", file=sys.stderr)
         code = run(cases, options.binary, apart, outcomes)
     # Who tries single cases isn't done yet.
-    if not options.only and not only_dotnet and incomplete:
+    if not options.only and not ignores_page and incomplete:
         outcomes.append(Outcome(SKIPPED, "tables of docs/compatibility.md", incomplete))
     elif not options.only and not is_current:
         outcomes.append(Outcome(FAILED, "tables of docs/compatibility.md", "jepsen/interop/run.py --write-page renews them"))

@@ -9,6 +9,8 @@ import os
 import subprocess
 from typing import NamedTuple
 
+from . import tiers
+
 HARNESS = os.path.dirname(os.path.abspath(__file__))
 HERE = os.path.dirname(HARNESS)
 ROOT = os.path.dirname(os.path.dirname(HERE))
@@ -69,6 +71,11 @@ class Case(NamedTuple):
                 return part
         raise ValueError(f"{self.name} belongs to no part: see PARTS of harness/catalog.py")
 
+    @property
+    def tier(self) -> str:
+        """The tier that runs it."""
+        return tiers.tier_of(self.name)
+
 
 def folder_of(file: str) -> str:
     return os.path.basename(os.path.dirname(file))
@@ -89,16 +96,14 @@ def warm(program: str) -> list[str]:
     return [program, os.path.join(HARNESS, "warm.js" if program == "node" else "warm.py")]
 
 
-def case_files() -> dict[str, list[str]]:
-    """Every file with cases, by the program that runs it."""
-    found: dict[str, list[str]] = {}
-    for folder in FOLDERS:
-        path = os.path.join(HERE, folder)
-        for name in sorted(os.listdir(path)):
-            if name.endswith((".py", ".js", ".java")) and not name.startswith("kit"):
-                file = os.path.join(path, name)
-                found.setdefault(program_of(file) or file, []).append(file)
-    return found
+def case_files() -> list[str]:
+    """Every file with cases."""
+    return [
+        os.path.join(HERE, folder, name)
+        for folder in FOLDERS
+        for name in sorted(os.listdir(os.path.join(HERE, folder)))
+        if name.endswith((".py", ".js", ".java")) and not name.startswith("kit")
+    ]
 
 
 def _listed(environment: dict[str, str], command: list[str], *file: str) -> list[Case]:
@@ -113,16 +118,27 @@ def cases_of(environment: dict[str, str], programs: list[str]) -> list[Case]:
     return [case for program in programs for case in _listed(environment, [program, "--list"], program)]
 
 
-def all_cases(environment: dict[str, str], programs: list[str]) -> list[Case]:
-    """Every case, as the files themselves list them, and those of further programs."""
+def _cases_in(environment: dict[str, str], files: list[str]) -> list[Case]:
+    by_program: dict[str, list[str]] = {}
+    for file in files:
+        by_program.setdefault(program_of(file) or file, []).append(file)
 
-    def listed_by(program: str, files: list[str]) -> list[Case]:
-        return _listed(environment, [*warm(program), "--list", *files])
+    def listed_by(program: str) -> list[Case]:
+        return _listed(environment, [*warm(program), "--list", *by_program[program]])
 
     with concurrent.futures.ThreadPoolExecutor() as pool:
-        by_program = pool.map(lambda one: listed_by(*one), case_files().items())
-        found = [case for cases in by_program for case in cases]
-    found += cases_of(environment, programs)
+        return [case for cases in pool.map(listed_by, by_program) for case in cases]
+
+
+def first_tier_cases(environment: dict[str, str]) -> list[Case]:
+    """The cases of the tier `test`. Only their files are loaded, because the others import packages of later tiers."""
+    found = _cases_in(environment, [os.path.join(HERE, file) for file in tiers.TEST])
+    return [case for case in found if case.tier == "test"]
+
+
+def all_cases(environment: dict[str, str], programs: list[str]) -> list[Case]:
+    """Every case, as the files themselves list them, and those of further programs."""
+    found = _cases_in(environment, case_files()) + cases_of(environment, programs)
     empty = set(PARTS) - {case.part for case in found}
     if empty:
         raise SystemExit(f"parts without a case: {', '.join(sorted(empty))}")

@@ -18,22 +18,33 @@ def enter():
     """Moves this process into a fresh network with nothing but loopback. Gives whether that worked."""
     libc = ctypes.CDLL(None, use_errno=True)
     # Who isn't root may make a network inside a user namespace of its own.
-    flags = CLONE_NEWNET if os.geteuid() == 0 else CLONE_NEWNET | CLONE_NEWUSER
+    user, group = os.geteuid(), os.getegid()
+    flags = CLONE_NEWNET if user == 0 else CLONE_NEWNET | CLONE_NEWUSER
     if not hasattr(libc, "unshare") or libc.unshare(flags) != 0:
+        return False
+    if flags & CLONE_NEWUSER and not _set_up_user_namespace(user, group):
         return False
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
         request = struct.pack("16sh14x", b"lo", 0)
         found = fcntl.ioctl(control, SIOCGIFFLAGS, request)
         up = struct.unpack("16sh14x", found)[1] | IFF_UP
         fcntl.ioctl(control, SIOCSIFFLAGS, struct.pack("16sh14x", b"lo", up))
-    return not flags & CLONE_NEWUSER or _allow_low_ports()
+    return True
 
 
-def _allow_low_ports() -> bool:
-    """Lets any program in this network listen on port 443. The rights of a user namespace end when a program starts."""
+def _set_up_user_namespace(user: int, group: int) -> bool:
+    settings = {
+        # The user keeps its ids. Without a mapping, a case couldn't create namespaces of its own.
+        "self/setgroups": "deny",
+        "self/uid_map": f"{user} {user} 1",
+        "self/gid_map": f"{group} {group} 1",
+        # Any program in this network may listen on port 443. The rights of a user namespace end when a program starts.
+        "sys/net/ipv4/ip_unprivileged_port_start": "0",
+    }
     try:
-        with open("/proc/sys/net/ipv4/ip_unprivileged_port_start", "w", encoding="ascii") as file:
-            file.write("0")
+        for path, value in settings.items():
+            with open(f"/proc/{path}", "w", encoding="ascii") as file:
+                file.write(value)
     except OSError:
         return False
     return True

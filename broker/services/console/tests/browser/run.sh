@@ -5,16 +5,13 @@
 # there is none. Does nothing of that when it is there already.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
-home="$here/../../../../../target/console-browser"
+root=$here/../../../../..
+home=$root/target/console-browser
 pins="playwright-core@1.65.1 ws@8.23.0"
 
-if [ -z "${CHROMIUM:-}" ] && ! command -v chromium >/dev/null; then
-  echo "browser test: installing chromium" >&2
-  as_root=()
-  if [ "$(id -u)" -ne 0 ]; then as_root=(sudo); fi
-  install() { DEBIAN_FRONTEND=noninteractive "${as_root[@]}" apt-get install -y --no-install-recommends chromium >/dev/null; }
-  install 2>/dev/null || { "${as_root[@]}" apt-get update >/dev/null && install; }
-fi
+needs=(node:nodejs npm:npm)
+if [ -z "${CHROMIUM:-}" ]; then needs+=(chromium:chromium); fi
+"$root/.ci/setup.sh" "${needs[@]}"
 mkdir -p "$home"
 home=$(cd "$home" && pwd)
 if [ ! -f "$home/.pins" ] || [ "$(cat "$home/.pins")" != "$pins" ]; then

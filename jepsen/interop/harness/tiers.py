@@ -1,0 +1,97 @@
+"""The tier of each case. This is the only place that assigns tiers.
+
+A case is in `test` if `TEST` names it, in `release` if `RELEASE` has a pattern for it, and otherwise in `all`. So a new
+case starts in `all`. `setup.sh` installs what each tier needs, and `run.py` checks these tables whenever it lists the cases.
+"""
+
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+
+NAMES = ("test", "all", "release")
+
+# A real client for each protocol. The cases are listed by file, because this tier loads no other files.
+# These files may import only what `setup.sh test` installs. They must work with Node 18, and without WebAssembly.
+TEST = {
+    "python/device.py": (
+        "python.mqtt.send_message",
+        "python.mqtt.commands",
+        "python.mqtt.methods",
+        "python.mqtt.twin",
+        "python.ws.send_message",
+    ),
+    "node/device_amqp.js": ("node.amqp.sendEvent", "node.amqp.commands"),
+    "node/http.js": ("node.http.sendEvent",),
+    "python/topics.py": ("topics.paho.qos", "topics.paho.retained"),
+    "node/service.js": ("service.node.devices", "service.node.twins", "service.node.query"),
+    "python/events.py": ("events.python.tcp.layout", "events.python.tcp.producer"),
+    "python/named_streams.py": ("events.streams.python.event_grid",),
+    "node/kafka.js": ("kafka.node.telemetry",),
+    "python/provisioning.py": ("provisioning.python.mqtt.keys",),
+    "realtime/clients.js": ("realtime.node.ws.json",),
+    "python/workflow_hub.py": ("workflows.hub.overheat",),
+    # From a device through a function to a SignalR client.
+    "functions/cases.js": ("functions.python.telemetry", "functions.node.telemetry"),
+    # A node of three is killed.
+    "python/faults.py": ("cluster.python.mqtt.telemetry_survives",),
+    "python/manual.py": ("manual.readme",),
+}
+
+
+class Feature(NamedTuple):
+    """Patterns for the cases of a feature: those in `release`, and a real client that stays in `test` or `all`."""
+
+    moved: tuple[str, ...]
+    kept: str
+
+
+# Cases that are slow, or that need a large installation.
+RELEASE = {
+    "MQTT applications": Feature(("*.home_assistant*", "*.node_red*"), kept="topics.paho.zigbee2mqtt"),
+    "Kafka": Feature(("kafka.connect", "kafka.route_to_apache_kafka"), kept="kafka.java.*"),
+    "routes to time series databases": Feature(("routing.influxdb.victoria_metrics",), kept="routing.influxdb.points"),
+    "Event Hubs": Feature(("events.rust.*",), kept="events.python.*"),
+}
+
+
+def _first_tier() -> list[str]:
+    return [name for names in TEST.values() for name in names]
+
+
+def _is_moved(name: str) -> bool:
+    return any(fnmatchcase(name, pattern) for feature in RELEASE.values() for pattern in feature.moved)
+
+
+def tier_of(name: str) -> str:
+    """The tier of the case with this name."""
+    if name in _first_tier():
+        return "test"
+    return "release" if _is_moved(name) else "all"
+
+
+def _fail(problems: list[str]) -> None:
+    if problems:
+        raise SystemExit("\n".join(f"harness/tiers.py: {problem}" for problem in problems))
+
+
+def check_first_tier(names: list[str]) -> None:
+    """Exits unless each case of `TEST` is among `names`, and is in no other tier."""
+    _fail(
+        [f"there is no case {name} in the files of TEST" for name in _first_tier() if name not in names]
+        + [f"{name} is in two tiers" for name in _first_tier() if _is_moved(name)]
+    )
+
+
+def check(names: list[str], absent: list[str]) -> None:
+    """Exits unless the tables fit the names of all cases. `absent` has patterns for cases that this machine can't list."""
+    check_first_tier(names)
+
+    def matches(pattern: str, among: list[str]) -> bool:
+        return any(fnmatchcase(name, pattern) for name in among) or any(fnmatchcase(pattern, one) for one in absent)
+
+    earlier = [name for name in names if tier_of(name) != "release"]
+    problems = []
+    for title, feature in RELEASE.items():
+        problems += [f"{pattern} matches no case" for pattern in feature.moved if not matches(pattern, names)]
+        if not matches(feature.kept, earlier):
+            problems.append(f"{title}: no case {feature.kept} remains in `test` or `all`")
+    _fail(problems)
