@@ -79,6 +79,8 @@ compile() {
   export work
   trap 'rm -rf "$work"' EXIT
   local flags=("$1" "${FLAGS[@]}" -I"$crate/rocksdb/include" -I"$crate/rocksdb" -I"$crate" -I"$lz4/liblz4/lib" -I"$zstd/zstd/lib")
+  # xxHash forces inlining, which gcc refuses at -Og.
+  if [ "$1" = -Og ]; then flags+=(-DXXH_NO_INLINE_HINTS=1); fi
   # Neighbors in the list stay together, because they share the most headers.
   grep -v '^util/build_version.cc$' "$crate/rocksdb_lib_sources.txt" | sed "s|.*|#include \"$crate/rocksdb/&\"|" >"$work/all"
   split --number="l/$PARTS" --numeric-suffixes --additional-suffix=.cc "$work/all" "$work/part"
