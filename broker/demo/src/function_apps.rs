@@ -1,28 +1,37 @@
-//! Deploys the demo's function apps through the management API: an alarm in Python, and averages in WebAssembly.
+//! Deploys the demo's function apps through the management API: an alarm in Python, and averages in WebAssembly or Node.
 
 use std::path::{Path, PathBuf};
 
 use fleetline_cli::{CliError, Deployed, Rest, app_name_of, deploy as deploy_app};
 
-/// The example's apps, each with the command that builds it.
-const APPS: [(&str, &str, &str); 2] = [
-    ("alarm", "examples/flights/alarm", "run it where the repository is checked out"),
-    (
-        "average",
-        "target/demo/average",
-        "`examples/flights/average/build.sh target/demo/average` builds it (npm is needed)",
-    ),
-];
+const ALARM: &str = "examples/flights/alarm";
+const AVERAGE_IN_NODE: &str = "examples/flights/average";
+/// `examples/flights/average/build.sh` builds this app.
+const AVERAGE_IN_WEBASSEMBLY: &str = "target/demo/average";
+
+/// The names and folders of the example's apps.
+fn examples() -> [(&'static str, &'static str); 2] {
+    [("alarm", ALARM), ("average", average(Path::new("."), fleetline_node::HAS_WEBASSEMBLY))]
+}
+
+/// The WebAssembly form of `average` if it has been built and the node can run it, and otherwise the Node form.
+///
+/// Both forms have the same app and function name, so one continues at the checkpoint of the other.
+fn average(checkout: &Path, has_webassembly: bool) -> &'static str {
+    let component = checkout.join(AVERAGE_IN_WEBASSEMBLY).join("average/function.wasm");
+    if has_webassembly && component.is_file() { AVERAGE_IN_WEBASSEMBLY } else { AVERAGE_IN_NODE }
+}
 
 /// Checks that all apps exist, before anything is started.
 ///
 /// # Errors
-/// Names the missing app, and how to build it.
+/// Names the missing app.
 pub(crate) fn check(more: &[PathBuf]) -> Result<(), CliError> {
-    for (name, folder, hint) in APPS {
+    for (name, folder) in examples() {
         if !Path::new(folder).join("host.json").is_file() {
             return Err(CliError::Failed(format!(
-                "the function app {name} is missing: there is no {folder}/host.json\nhint: {hint}; `make run` does it all"
+                "the function app {name} is missing: there is no {folder}/host.json\nhint: run the demo in the \
+                 repository's top directory, as `make run` does"
             )));
         }
     }
@@ -36,7 +45,7 @@ pub(crate) fn check(more: &[PathBuf]) -> Result<(), CliError> {
 /// When the hub refuses an app.
 pub(crate) async fn deploy(rest: &mut Rest, more: &[PathBuf]) -> Result<String, CliError> {
     let mut apps: Vec<(String, PathBuf)> =
-        APPS.iter().map(|(name, folder, _)| ((*name).to_owned(), PathBuf::from(folder))).collect();
+        examples().map(|(name, folder)| (name.to_owned(), PathBuf::from(folder))).into();
     for folder in more {
         apps.push((app_name_of(folder)?, folder.clone()));
     }
@@ -47,10 +56,27 @@ pub(crate) async fn deploy(rest: &mut Rest, more: &[PathBuf]) -> Result<String, 
             CliError::Failed(text) => CliError::Failed(format!("function app {name}: {text}")),
             other => other,
         })?;
+        let form = if folder == Path::new(AVERAGE_IN_WEBASSEMBLY) { " as WebAssembly" } else { "" };
         outcomes.push(match deployed {
-            Deployed::Version(version) => format!("{name} (version {version})"),
-            Deployed::Already(version) => format!("{name} (version {version}, unchanged)"),
+            Deployed::Version(version) => format!("{name}{form} (version {version})"),
+            Deployed::Already(version) => format!("{name}{form} (version {version}, unchanged)"),
         });
     }
     Ok(format!("deployed {}", outcomes.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn webassembly_needs_the_component_and_the_runtime() {
+        let checkout = tempfile::tempdir().unwrap();
+        let function = checkout.path().join("target/demo/average/average");
+        std::fs::create_dir_all(&function).unwrap();
+        assert_eq!(average(checkout.path(), true), AVERAGE_IN_NODE);
+        std::fs::write(function.join("function.wasm"), "").unwrap();
+        assert_eq!(average(checkout.path(), true), AVERAGE_IN_WEBASSEMBLY);
+        assert_eq!(average(checkout.path(), false), AVERAGE_IN_NODE);
+    }
 }

@@ -63,6 +63,7 @@ pub use membership::seeds::{ClusterKey, Next, gather, gather_with_key_file};
 pub use memory::{cgroup_memory_limit, check_memory, fit_to_memory, threads_for_memory};
 pub use node::Node;
 pub use recovery::Recovery;
+pub use services::HAS_WEBASSEMBLY;
 pub use storage::data_dir::{DataDir, Identity};
 pub use storage::data_key::sealer_of;
 pub use storage::ownership::FolderOwner;

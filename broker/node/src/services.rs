@@ -36,6 +36,7 @@ use fleetline_workflows::{Workflows, WorkflowsOptions};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+pub use self::worker_kinds::HAS_WEBASSEMBLY;
 pub(crate) use self::worker_kinds::Kinds;
 use crate::health::issues::ServiceIssues;
 use crate::hub::read_counter::ReadTotals;

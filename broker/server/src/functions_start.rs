@@ -50,7 +50,7 @@ pub async fn run(args: &StartArgs) -> Result<(), CliError> {
     println!("functions with HTTP triggers: http://{listen}/apps/{app}/api/…");
     if args.workers.is_none() {
         println!(
-            "only WebAssembly functions run: for Python and Node, pass --workers with the directory from `fleetline \
+            "functions in Python, Node and other languages need --workers with the directory from `fleetline \
              functions workers install`"
         );
     }

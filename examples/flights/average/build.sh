@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the function app `average` into a folder: build.sh [OUT], by default target/demo/average.
+# Builds the WebAssembly form of the function app `average` into a folder: build.sh [OUT], by default target/demo/average.
 #
 # What makes a component of JavaScript is the script of broker/services/wasm/samples, with the tool in the versions of its
 # package-lock.json, from the npm registry. What is built already isn't built again.
@@ -16,7 +16,7 @@ done_file=$out.done
 
 sum() { cat "$@" | sha256sum | cut -d' ' -f1; }
 
-made_of=$(sum "$here"/function.* "$here/host.json" "$wit" "$samples/build.mjs" "$samples/package-lock.json")
+made_of=$(sum "$here"/function.* "$here/averages.mjs" "$here/host.json" "$wit" "$samples/build.mjs" "$samples/package-lock.json")
 if [ "$(cat "$done_file" 2>/dev/null || true)" = "$made_of" ] && [ -s "$out/average/function.wasm" ]; then
   exit 0
 fi
@@ -37,5 +37,7 @@ mkdir -p "$out/average"
 rm -f "$done_file"
 cp "$here/host.json" "$out/host.json"
 cp "$here/function.json" "$out/average/function.json"
-node "$tool/build.mjs" "$here/function.js" "$wit" "$out/average/function.wasm"
+# The builder takes a single module, so the shared module replaces its import.
+sed -e "/ from '.\/averages.mjs';$/d" "$here/averages.mjs" "$here/function.js" >"$tool/function.js"
+node "$tool/build.mjs" "$tool/function.js" "$wit" "$out/average/function.wasm"
 echo "$made_of" >"$done_file"

@@ -35,7 +35,7 @@ async function started(data) {
   return demo;
 }
 
-/// Waits for the function apps. The first deployment compiles a component, which takes long.
+/// Waits for the function apps. With WebAssembly, the first deployment compiles a component, which takes long.
 async function deployed(demo) {
   await until('the functions are deployed', () => /functions +deployed/.test(demo.said), 8 * WAIT_MS);
   const before = demo.said.split(/functions +deployed/)[0];

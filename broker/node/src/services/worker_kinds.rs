@@ -15,6 +15,9 @@ use crate::pki::ca_rotation::Authorities;
 use crate::pki::certificates::Certificates;
 use crate::storage::data_dir::FrontPorts;
 
+/// Whether this build can run WebAssembly functions, which needs the cargo feature `wasm`.
+pub const HAS_WEBASSEMBLY: bool = cfg!(feature = "wasm");
+
 /// The longest time between two checks of the CAs that workers trust.
 const TRUST_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -48,7 +51,7 @@ impl Kinds {
                 Kinds { kinds, workers: Some(Arc::new(workers)) }
             }
             Err(error) => {
-                tracing::warn!(%error, "only WebAssembly functions can run on this node");
+                tracing::warn!(%error, "functions that need a worker process can't run on this node");
                 Kinds { kinds, workers: None }
             }
         }
