@@ -73,8 +73,9 @@ pub(crate) async fn node(args: &DemoArgs, metrics: Metrics) -> Result<Started, C
         config.amqp_listen = FrontListen::At(amqp);
         config.kafka_listen = FrontListen::At(kafka);
         config.workers = args.workers.clone();
-        // The demo never grows and shares its cores with a browser. Fewer partitions need fewer syncs.
-        config.partitions = 4;
+        // The aircraft send at the same moments. With one partition, their messages share log entries, syncs and
+        // function calls, which cost far more than the messages themselves.
+        config.partitions = 1;
         // Provisioning needs the current feature level, also in the data directory of an earlier release.
         config.upgrade_after = Period::from_millis(0);
     });

@@ -170,7 +170,12 @@ impl<D: Connector> Replay<D> {
         if now.round != self.moment.borrow().round {
             self.next = 0;
         }
-        self.moment.send_replace(now);
+        // Most ticks have no row that is due, so they wake no flight.
+        let is_due = self.oldest_open_row().is_some_and(|at| at <= now.place);
+        self.moment.send_if_modified(|moment| {
+            *moment = now;
+            is_due
+        });
         while let Some(flight) = self.recording.flights.get(self.next)
             && flight.begin() <= now.place
             && !self.in_air.contains_key(&flight.device)
@@ -182,10 +187,15 @@ impl<D: Connector> Replay<D> {
         self.view.send_replace(View { moment: now, in_air: self.in_air.len(), lag, waits });
     }
 
+    /// The time of the oldest row of the aircraft in flight that isn't acknowledged.
+    fn oldest_open_row(&self) -> Option<u64> {
+        self.in_air.values().map(|at| at.load(Ordering::Relaxed)).min()
+    }
+
     /// How long the oldest row has been due.
     fn lag(&self) -> Duration {
         let unsent = self.recording.flights.get(self.next).map(Flight::begin);
-        let open = self.in_air.values().map(|at| at.load(Ordering::Relaxed)).chain(unsent).min();
+        let open = self.oldest_open_row().into_iter().chain(unsent).min();
         let behind = open.map_or(0, |at| self.clock.now().place.saturating_sub(at));
         Duration::from_secs_f64(behind as f64 / 1000.0 / self.speed)
     }
