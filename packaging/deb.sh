@@ -9,6 +9,7 @@
 set -euo pipefail
 
 binary=$(realpath "$1")
+"$(dirname "$0")/check-binary.sh" "$binary"
 tool=$(realpath "${TOOL:-$binary}")
 out=${2:-$(dirname "$0")/../target/package}
 mkdir -p "$out"

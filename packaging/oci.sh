@@ -14,6 +14,7 @@
 set -euo pipefail
 
 binary=$(realpath "$1")
+"$(dirname "$0")/check-binary.sh" "$binary"
 out=${2:-$(dirname "$0")/../target/package}
 mkdir -p "$out"
 out=$(cd "$out" && pwd)

@@ -5,12 +5,15 @@
 #
 # Without a binary it builds one for x86-64 and one for ARM64, which run on any Linux of the last years (portable.sh).
 # PGO=1 and LTO=1 apply to those builds.
-# The proofs need root; without it the packages are made all the same, and it says so.
+# Installing and running the packages needs root or sudo. Without them, those steps are reported as skipped.
 set -euo pipefail
 foreign=
+setup=$(realpath "$(dirname "$0")/../.ci/setup.sh")
+"$setup" readelf:binutils dpkg-shlibdeps:dpkg-dev /etc/ssl/certs/ca-certificates.crt:ca-certificates
 if [ -n "${1:-}" ]; then
   if [ "${PGO:-0}${LTO:-0}" != 00 ]; then echo "PGO and LTO can't be applied to an existing binary" >&2; exit 1; fi
   binary=$(realpath "$1")
+  "$(dirname "$0")/check-binary.sh" "$binary"
 else
   here=$(uname -m)
   binary=$(realpath "$("$(dirname "$0")/portable.sh" "$here")")
@@ -34,27 +37,34 @@ image=$(packaging/oci.sh "$binary" "$out")
 step "the chart, rendered"
 packaging/prove/chart.sh "$binary"
 if [ -n "$foreign" ]; then packaging/prove/portable.sh "$binary" "$foreign"; fi
+as_root=()
 if [ "$(id -u)" != 0 ]; then
-  echo "not tried: only root can install them on a copy of this system"
-  exit 0
+  as_root=(sudo)
+  if ! sudo true; then
+    reason="only root can install them on a copy of this system"
+    echo "skipped: running the packages ($reason)"
+    printf 'skipped\trunning the packages\t%s\n' "$reason" >>"${TEST_RESULTS:-/dev/null}"
+    exit 0
+  fi
 fi
 
-step "what the proofs need: the public SDK, and what function workers run with"
+step "the tools of the tests, the public SDK and the Python worker"
+"$setup" jq:jq ip:iproute2 setpriv:util-linux /lib/systemd/systemd:systemd adduser:adduser man:man-db curl:curl
 sdk=$(realpath --canonicalize-missing target/interop/venv)/bin/python # `make interop` has it.
-if [ ! -x "$sdk" ]; then
-  python3 -m venv target/sdk
+if ! "$sdk" -c 'import azure.iot.device' 2>/dev/null; then
+  if [ ! -x target/sdk/bin/pip ]; then python3 -m venv target/sdk; fi
   sdk=$PWD/target/sdk/bin/python
   "$sdk" -m pip install --quiet --disable-pip-version-check "$(grep -o 'azure-iot-device==[0-9.]*' README.md)"
 fi
-"$binary" functions workers install target/workers
+WORKER_LANGUAGES=python "$binary" functions workers install target/workers
 newer=$(mktemp -d)
 trap 'rm -rf "$newer"' EXIT
 newest=$(VERSION=$("$binary" --version | cut -d' ' -f2)+upgrade packaging/deb.sh "$binary" "$newer")
 
 step "the Debian package, installed"
-packaging/prove/deb.sh "$package" "$newest" "$sdk" target/workers
+"${as_root[@]}" packaging/prove/deb.sh "$package" "$newest" "$sdk" target/workers
 step "the image, run"
-packaging/prove/oci.sh "$image" "$sdk"
+"${as_root[@]}" packaging/prove/oci.sh "$image" "$sdk"
 # With qemu-user-static and libc6-arm64-cross.
 if [ -n "$foreign" ] && command -v qemu-aarch64-static >/dev/null && [ -d /usr/aarch64-linux-gnu/lib ]; then
   step "the archive for ARM64, emulated"

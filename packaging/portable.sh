@@ -35,8 +35,7 @@ for tool in c++ ar; do
   chmod +x "$kept/$architecture-$tool"
 done
 export ROCKSDB_CXX=$kept/$architecture-c++ ROCKSDB_AR=$kept/$architecture-ar
-.ci/rocksdb.sh >&2
-ROCKSDB_LIB_DIR=$(.ci/rocksdb.sh --where)
+ROCKSDB_LIB_DIR=$(.ci/rocksdb.sh --static)
 export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1
 export PATH=$kept/bin:$PATH
 # Other programs can't take debug information away from a program for another processor.

@@ -4,7 +4,7 @@
 #
 #   packaging/prove/deb.sh PACKAGE NEWER SDK [WORKERS]
 #
-# SDK is a Python that has azure-iot-device, WORKERS a folder with what Python functions need: with it one is deployed.
+# SDK is the Python of a venv with azure-iot-device, WORKERS a folder with what Python functions need: with it one is deployed.
 # The copy is an overlay in memory. It has its own processes, network and groups of them, and is gone afterwards; settings
 # of the kernel can't be changed from it. Needs root, and systemd's files, which don't have to run here.
 set -euo pipefail
@@ -22,7 +22,8 @@ if [ "${1:-}" = --guest ]; then
 
   says "install and start"
   START=$(date +%s%N)
-  dpkg --install old.deb
+  # Minimal systems leave out manual pages.
+  dpkg --path-include '/*' --install old.deb
   systemctl enable --now fleetline
   first_message /var/lib/fleetline/client
   systemctl --no-pager --lines 0 status fleetline
@@ -66,7 +67,7 @@ PYTHON
   [ "$before" = "$(systemctl show --property MainPID fleetline)" ] || stop "the upgrade restarted the node"
   systemctl restart fleetline
   [ "$before" != "$(systemctl show --property MainPID fleetline)" ] || stop "the node was not restarted"
-  grep --max-count 1 21.5 < <(cd / && timeout 60 fleetline stream consume) || stop "the message is gone"
+  (cd / && find_first_message) || stop "the message is gone"
 
   says "remove and purge"
   dpkg --purge fleetline
@@ -113,6 +114,10 @@ if [ "${1:-}" = --host ]; then
   cp "$package" "$guest/old.deb"
   cp "$newer" "$guest/new.deb"
   echo "$sdk" >"$guest/sdk"
+  # The overlay shows only the root file system, and the checkout may be on another one.
+  environment=${sdk%/bin/*}
+  mkdir -p "$root$environment"
+  mount --bind -o ro "$environment" "$root$environment"
   if [ -n "$workers" ]; then cp -a "$workers" "$guest/workers"; fi
   # No service of this machine starts there.
   rm -f "$root"/etc/systemd/system/*.wants/*
