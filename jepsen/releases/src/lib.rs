@@ -13,6 +13,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod digests;
+mod forms;
 mod node;
 mod samples;
 mod script;
@@ -32,6 +33,11 @@ const DIGESTS: &str = "digests.txt";
 
 fn kept() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/releases")
+}
+
+/// The folder of each release.
+fn releases() -> Vec<PathBuf> {
+    fs::read_dir(kept()).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_dir()).collect()
 }
 
 /// Copies the files that a node needs. What RocksDB writes for people and for itself (its log, the options that it
@@ -86,15 +92,9 @@ fn check(folder: &Path) {
 /// What earlier releases stored opens, and its entries still mean what they meant.
 #[test]
 fn kept_releases() {
-    let mut releases = 0;
-    for entry in fs::read_dir(kept()).unwrap() {
-        let folder = entry.unwrap().path();
-        if folder.is_dir() {
-            check(&folder);
-            releases += 1;
-        }
-    }
-    assert!(releases > 0, "no release is kept in {}", kept().display());
+    let releases = releases();
+    assert!(!releases.is_empty(), "no release is kept in {}", kept().display());
+    releases.iter().for_each(|folder| check(folder));
 }
 
 /// The script leaves no command and no kind of row out, and what it stores is applied again to the same rows.
@@ -131,5 +131,21 @@ fn the_script_is_complete() {
     }
     assert!(bytes <= BYTES_MAX, "{bytes} bytes are too many to keep");
     fs::write(folder.join(DIGESTS), digests.join("\n") + "\n").unwrap();
+    fs::write(folder.join(forms::FILE), forms::current()).unwrap();
     check(&folder);
+}
+
+/// A release can't read a command or a kind of row that was added later, so an addition needs a new feature level.
+#[test]
+fn new_stored_forms_have_a_new_level() {
+    let lists: Vec<String> =
+        releases().iter().filter_map(|folder| fs::read_to_string(folder.join(forms::FILE)).ok()).collect();
+    assert!(!lists.is_empty(), "no release has {}", forms::FILE);
+    for released in lists {
+        assert_eq!(
+            forms::added_at_same_level(&released, &forms::current()),
+            [""; 0],
+            "a release with this feature level can't read these forms: raise FEATURE_LEVEL, and write them only from that level on"
+        );
+    }
 }

@@ -88,6 +88,11 @@ impl Script<'_> {
     }
 }
 
+/// The names of all commands that a log can contain.
+pub(crate) fn commands() -> Vec<&'static str> {
+    [OPS, STREAM, CONTROL, &COMMITS].concat()
+}
+
 /// Runs the script on a new node; gives the names of commands that it doesn't use.
 pub(crate) async fn run(node: &Node) -> Vec<&'static str> {
     let mut script = Script { node, now: START, used: BTreeSet::new() };
@@ -95,6 +100,5 @@ pub(crate) async fn run(node: &Node) -> Vec<&'static str> {
     devices::run(&mut script).await;
     stream::run(&mut script).await;
     log::run(node.storage.log.as_ref());
-    let all = [OPS, STREAM, CONTROL, &COMMITS].concat();
-    all.into_iter().filter(|name| !script.used.contains(name)).collect()
+    commands().into_iter().filter(|name| !script.used.contains(name)).collect()
 }
