@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 use fleetline_hub::named_streams::NamedStream;
 use fleetline_hub::traces;
 use fleetline_worker::{Events, Invocation, InvocationResult, LogLine};
-use fleetline_workers::{AppFolder, HttpStream, LogSink, Worker, WorkerError};
+use fleetline_workers::{AppFolder, HttpStream, LogSink, Worker, WorkerError, WorkerKind};
 use parking_lot::{Mutex, RwLock};
 use serde_json::Value as Json;
 use tokio::sync::Semaphore;
@@ -281,7 +281,7 @@ impl App {
     /// Whether this node should leave a function to other nodes for now: it has no worker of this kind, or the worker
     /// fails to start or to load the function.
     pub(crate) fn is_unable(&self, function: &str) -> bool {
-        if self.core.kinds.iter().all(|kind| kind.name() != self.kind) {
+        if !self.can_run() {
             return true;
         }
         let failed = self.failed_starts.lock();
@@ -401,9 +401,18 @@ impl App {
         Ok(Running { all: self.running.clone(), id: id.to_owned() })
     }
 
-    /// Whether this node has a worker of the app's kind.
+    /// Whether this node has a worker of the app's kind. A running worker stays in use while its runtime is replaced.
     pub(crate) fn can_run(&self) -> bool {
-        self.core.kinds.iter().any(|kind| kind.name() == self.kind)
+        self.installation().is_some() || self.main.is_running()
+    }
+
+    fn worker_kind(&self) -> Option<&Arc<dyn WorkerKind>> {
+        self.core.kinds.iter().find(|kind| kind.name() == self.kind)
+    }
+
+    /// See [`WorkerKind::installation`].
+    fn installation(&self) -> Option<u64> {
+        self.worker_kind()?.installation()
     }
 
     async fn start(&self) -> Result<Arc<dyn Worker>, WorkerError> {
@@ -412,7 +421,7 @@ impl App {
             folder(&self.core, &self.name, &self.source).await.map_err(|error| failed(error.to_string()))?;
         let settings = worker_settings(&self.name, self.is_held, self.settings.clone());
         let app = AppFolder { root, settings, host_json: self.host_json.clone() };
-        let kind = self.core.kinds.iter().find(|kind| kind.name() == self.kind);
+        let kind = self.worker_kind().filter(|kind| kind.installation().is_some());
         let kind = kind.ok_or_else(|| failed(self.missing_workers("this node")))?;
         if self.functions.iter().any(|spec| spec.trigger.is_ok() && spec.inputs().any(is_client)) {
             self.core.durable.listen(&self.core.kinds).await.map_err(|error| failed(error.to_string()))?;

@@ -89,7 +89,7 @@ impl Workers {
             let (launchers, homes) = prepare_scratch(&scratch.path)?;
             fs::create_dir_all(&own)?;
             let reach = identity.example().map(|user| FileAccess::new(&scratch.path, &own, user));
-            let runtimes = Runtimes::find(for_runtimes, launchers.clone(), reach.transpose()?);
+            let runtimes = Runtimes::new(for_runtimes, launchers.clone(), reach.transpose()?);
             Ok((
                 scratch,
                 is_data_closed,
@@ -134,14 +134,13 @@ impl Workers {
         trust::write(&self.host.launchers, authority_pem)
     }
 
-    /// The kinds of apps whose runtimes this node has.
+    /// All kinds of apps. [`WorkerKind::installation`] tells whether the runtime of a kind is installed at the moment.
     #[must_use]
     pub fn kinds(&self) -> Vec<Arc<dyn WorkerKind>> {
-        let installed = Language::ALL.into_iter().filter(|language| self.host.runtimes.has(*language));
         let host = Arc::clone(&self.host);
         let self_contained: Arc<dyn WorkerKind> =
             Arc::new(Kind { host, language: Language::Dotnet, is_self_contained: true });
-        installed.map(|language| self.kind(language)).chain([self_contained]).collect()
+        Language::ALL.into_iter().map(|language| self.kind(language)).chain([self_contained]).collect()
     }
 
     /// Apps in Python.
@@ -195,6 +194,10 @@ impl WorkerKind for Kind {
         Language::of(app) == Ok(self.language)
             && (self.language != Language::Dotnet
                 || dotnet::is_self_contained(&app.root) == self.is_self_contained)
+    }
+
+    fn installation(&self) -> Option<u64> {
+        if self.is_self_contained { Some(0) } else { self.host.runtimes.installation(self.language) }
     }
 
     fn open_port(&self, port: u16) {

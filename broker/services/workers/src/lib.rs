@@ -30,6 +30,7 @@ mod grpc_server;
 mod host;
 mod http_proxy;
 mod http_streaming;
+mod installation;
 mod java;
 mod language;
 mod launchers;
@@ -63,3 +64,9 @@ pub use shared_temp::shared_temp_directory_of;
 pub use worker::{
     AppFolder, HttpStream, LoadedFunction, LogSink, StreamBody, Worker, WorkerError, WorkerKind,
 };
+
+#[cfg(test)]
+extern crate self as fleetline_workers;
+#[cfg(test)]
+#[path = "../tests/workers/main.rs"]
+mod integration;

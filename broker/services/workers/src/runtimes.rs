@@ -1,15 +1,17 @@
 //! The language runtimes of a node, and the program, arguments and environment that start an app in each language.
 //!
-//! Called by `host.rs`, which adds the connection to the node and the sandbox. These functions block.
+//! Called by `host.rs`, which adds the connection to the node and the sandbox. These functions block. Nothing is looked up
+//! in advance, because a runtime can be installed or updated while the node runs.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::time::Instant;
 
 use crate::custom_handler::Description;
 use crate::file_access::FileAccess;
 use crate::function_json::files;
+use crate::installation::{self, Installation, RuntimeFiles};
 use crate::language::Language;
 use crate::options::Options;
 use crate::process::version_of;
@@ -24,11 +26,10 @@ pub(crate) struct Runtimes {
     launchers: PathBuf,
     /// For workers of another user.
     reach: Option<FileAccess>,
-    node: Option<PathBuf>,
-    java_home: Option<PathBuf>,
-    dotnet: Option<PathBuf>,
-    python_version: OnceLock<String>,
-    node_version: OnceLock<String>,
+    python: Installation,
+    node: Installation,
+    java: Installation,
+    dotnet: Installation,
 }
 
 /// How to start an app. The worker's user can access all of these paths.
@@ -63,28 +64,45 @@ impl Command {
 }
 
 impl Runtimes {
-    pub(crate) fn find(options: Options, launchers: PathBuf, reach: Option<FileAccess>) -> Self {
-        Self {
-            node: executable::of_node(&options.node),
-            java_home: java_home(),
-            dotnet: dotnet::installation(),
-            python_version: OnceLock::new(),
-            node_version: OnceLock::new(),
-            options,
-            launchers,
-            reach,
+    pub(crate) fn new(options: Options, launchers: PathBuf, reach: Option<FileAccess>) -> Self {
+        let (python, node, java, dotnet) = Default::default();
+        Self { options, launchers, reach, python, node, java, dotnet }
+    }
+
+    /// See [`crate::WorkerKind::installation`].
+    pub(crate) fn installation(&self, language: Language) -> Option<u64> {
+        let now = Instant::now();
+        match language {
+            Language::Python => self.python.id(now, || self.python_files()),
+            Language::Node => self.node.id(now, || self.node_files()),
+            Language::Java => self.java.id(now, || self.java_files()),
+            Language::Dotnet => self.dotnet.id(now, dotnet_files),
+            Language::Custom => Some(0),
         }
     }
 
-    /// Whether the node can run apps in this language.
-    pub(crate) fn has(&self, language: Language) -> bool {
-        match language {
-            Language::Python => executable::of_node(&self.options.python).is_some(),
-            Language::Node => self.node.is_some() && self.options.node_modules.is_dir(),
-            Language::Java => self.java_home.is_some() && java::is_installed(&self.java_packages()),
-            Language::Dotnet => self.dotnet.is_some(),
-            Language::Custom => true,
+    fn python_files(&self) -> Option<RuntimeFiles> {
+        let program = executable::of_node(&self.options.python)?;
+        let directory = program.parent().and_then(Path::parent).map(Path::to_owned);
+        let is_incomplete = directory.as_deref().is_some_and(installation::lacks_python_packages);
+        (!is_incomplete).then_some(RuntimeFiles { program, directory })
+    }
+
+    fn node_files(&self) -> Option<RuntimeFiles> {
+        let packages = &self.options.node_modules;
+        if !installation::has_node_packages(packages) {
+            return None;
         }
+        let directory = packages.parent().map(Path::to_owned);
+        Some(RuntimeFiles { program: executable::of_node(&self.options.node)?, directory })
+    }
+
+    fn java_files(&self) -> Option<RuntimeFiles> {
+        let packages = self.java_packages();
+        if !java::is_installed(&packages) {
+            return None;
+        }
+        Some(RuntimeFiles { program: java_home()?.join("bin/java"), directory: Some(packages) })
     }
 
     /// The environment has the app's settings and the variables that the Azure Functions host adds, but nothing of the
@@ -129,7 +147,7 @@ impl Runtimes {
     }
 
     fn python(&self, command: &mut Command) -> Result<(), String> {
-        self.interpreter(command, &self.options.python, &self.python_version)?;
+        self.interpreter(command, &self.options.python)?;
         command.arguments.push(text(&self.launchers.join("python/worker.py")));
         // As in Azure.
         command.set_default("PYTHON_THREADPOOL_THREAD_COUNT", "1000");
@@ -139,7 +157,8 @@ impl Runtimes {
     }
 
     fn node(&self, command: &mut Command) -> Result<(), String> {
-        self.interpreter(command, self.node.as_ref().unwrap_or(&self.options.node), &self.node_version)?;
+        let program = executable::of_node(&self.options.node);
+        self.interpreter(command, program.as_ref().unwrap_or(&self.options.node))?;
         let packages = self.accessible(&self.options.node_modules, FileAccess::to_packages)?;
         command.set("FLEETLINE_NODE_MODULES", text(&packages));
         command.read.push(packages);
@@ -153,22 +172,16 @@ impl Runtimes {
         Ok(())
     }
 
-    fn interpreter(
-        &self,
-        command: &mut Command,
-        program: &Path,
-        known: &OnceLock<String>,
-    ) -> Result<(), String> {
-        let version = known.get().cloned().map_or_else(|| version_of(program), Ok)?;
-        command.set("FUNCTIONS_WORKER_RUNTIME_VERSION", known.get_or_init(|| version));
+    fn interpreter(&self, command: &mut Command, program: &Path) -> Result<(), String> {
+        command.set("FUNCTIONS_WORKER_RUNTIME_VERSION", version_of(program)?);
         command.program = self.accessible(program, FileAccess::to_program)?;
         command.read.extend(sandbox::of_program(&command.program));
         Ok(())
     }
 
     fn java(&self, command: &mut Command, home: &Path) -> Result<(), String> {
-        let installation = self.java_home.as_ref().ok_or("`java` is neither in JAVA_HOME nor in PATH")?;
-        let installation = self.accessible(installation, FileAccess::to)?;
+        let installation = java_home().ok_or("`java` is neither in JAVA_HOME nor in PATH")?;
+        let installation = self.accessible(&installation, FileAccess::to)?;
         let packages = self.accessible(&self.java_packages(), FileAccess::to)?;
         command.program = installation.join("bin/java");
         command.arguments = java::arguments(&packages, home, self.options.memory, &command.environment);
@@ -189,11 +202,11 @@ impl Runtimes {
             dotnet::Entry::SelfContained(program) => command.program = program,
             dotnet::Entry::Assembly(assembly) => {
                 let installation =
-                    self.dotnet.as_ref().ok_or("`dotnet` is neither in DOTNET_ROOT nor in PATH")?;
+                    dotnet::installation().ok_or("`dotnet` is neither in DOTNET_ROOT nor in PATH")?;
                 // An SDK in the same directory is large, and not needed.
                 let runtime =
                     |reach: &FileAccess, path: &Path| reach.to_parts(path, &["dotnet", "host", "shared"]);
-                let installation = self.accessible(installation, runtime)?;
+                let installation = self.accessible(&installation, runtime)?;
                 command.program = installation.join("dotnet");
                 command.arguments.push(assembly);
                 command.read.push(installation);
@@ -218,6 +231,10 @@ impl Runtimes {
         let found = self.reach.as_ref().map_or_else(|| Ok(path.to_owned()), |reach| how(reach, path));
         found.map_err(|error| format!("what the app needs can't be given to its worker: {error}"))
     }
+}
+
+fn dotnet_files() -> Option<RuntimeFiles> {
+    Some(RuntimeFiles { program: dotnet::installation()?.join("dotnet"), directory: None })
 }
 
 fn java_home() -> Option<PathBuf> {

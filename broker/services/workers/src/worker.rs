@@ -169,6 +169,12 @@ pub trait WorkerKind: Send + Sync {
     /// Whether the app in this folder is written for it.
     fn fits(&self, app: &AppFolder) -> bool;
 
+    /// Identifies the installed runtime, or is `None` while the runtime is missing or incomplete. The value changes
+    /// when the runtime is updated. The engine asks for each HTTP request, so the call must be cheap.
+    fn installation(&self) -> Option<u64> {
+        Some(0)
+    }
+
     /// Lets the apps that start from now on connect to a port of the node, which must authenticate its clients.
     fn open_port(&self, _port: u16) {}
 

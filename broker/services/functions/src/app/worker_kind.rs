@@ -12,7 +12,7 @@ const MORE_LANGUAGES_LEVEL: u32 = 3;
 
 /// This call blocks, because it reads the app's files.
 pub(super) fn choose(core: &Core, app: &AppFolder) -> Result<Arc<dyn WorkerKind>, FunctionsError> {
-    let Some(kind) = core.kinds.iter().find(|kind| kind.fits(app)) else {
+    let Some(kind) = core.kinds.iter().find(|kind| kind.fits(app) && kind.installation().is_some()) else {
         let is_wasm = app
             .settings
             .get("FUNCTIONS_WORKER_RUNTIME")
@@ -53,8 +53,8 @@ pub(super) fn missing(kind: &str, nodes: &str) -> String {
         _ => "",
     };
     format!(
-        "{kind} workers are missing on {nodes} ({runtime}run `fleetline functions workers install DIR`, then start the \
-         node with `--workers DIR`{image})"
+        "{kind} workers are missing on {nodes} ({runtime}run `fleetline functions workers install DIR`; a node that was \
+         started with `--workers DIR` then needs no restart{image})"
     )
 }
 

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   none ──first invocation──► starting ──► up ──idle, or a new revision──► none
+//!                                 │          ├─runtime updated─► none
 //!                                 │          ├─worker gone─► none, with a wait that grows
 //!                                 └─failed─► none, with a wait that grows
 //!                                            └─lacks a function─► another one beside it, which takes over
@@ -10,7 +11,7 @@
 //! Invariants:
 //! 1. One worker takes the slot's invocations. A replaced worker finishes the invocations that it has.
 //! 2. A start continues when its caller has gone. Otherwise callers with short timeouts could never get a worker.
-//! 3. A worker is stopped only when it is idle, unless the app is removed or replaced.
+//! 3. A worker is stopped only when it is idle, unless the app is removed or replaced, or its runtime is updated.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -28,6 +29,8 @@ use crate::context::Core;
 
 /// How long the isolated worker may be idle. It runs in addition to the main worker.
 const ISOLATED_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The state of a slot that has a worker.
+const RUNNING: &str = "running";
 
 /// See the module's header.
 pub(super) struct WorkerSlot {
@@ -45,6 +48,8 @@ struct Slot {
     up: Option<Arc<RunningWorker>>,
     backoff: Backoff,
     not_before: Option<Instant>,
+    /// The installation of the runtime to which the worker and the failures belong.
+    installation: Option<u64>,
 }
 
 /// The start of a replacement for a worker that failed to load a function.
@@ -109,7 +114,12 @@ impl RunningWorker {
 impl WorkerSlot {
     pub(super) fn new(core: &Core, turns: usize) -> Arc<WorkerSlot> {
         Arc::new(WorkerSlot {
-            slot: tokio::sync::Mutex::new(Slot { up: None, backoff: core.backoff(), not_before: None }),
+            slot: tokio::sync::Mutex::new(Slot {
+                up: None,
+                backoff: core.backoff(),
+                not_before: None,
+                installation: None,
+            }),
             turns: Arc::new(Semaphore::new(turns)),
             turns_max: turns,
             last_used: Mutex::new(Instant::now()),
@@ -120,6 +130,10 @@ impl WorkerSlot {
 
     pub(super) fn state(&self) -> String {
         self.state.lock().clone()
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        *self.state.lock() == RUNNING
     }
 
     fn set_state(&self, state: &str) {
@@ -179,6 +193,7 @@ impl App {
         if place.turns.is_closed() {
             return Err(WorkerError::NotSent { reason: "the app ends".to_owned() });
         }
+        self.follow_installation(place, &mut slot);
         if let Some(up) = &slot.up {
             let gone = up.worker.exited().borrow().clone();
             match gone {
@@ -200,7 +215,7 @@ impl App {
                 slot.up = Some(up.clone());
                 slot.backoff.reset();
                 slot.not_before = None;
-                place.set_state("running");
+                place.set_state(RUNNING);
                 Ok(up)
             }
             Err(error) => {
@@ -286,14 +301,43 @@ impl App {
             return is_better;
         }
         slot.up = Some(new);
-        let old = old.clone();
-        let limit = self.host.function_timeout;
-        tokio::spawn(async move { old.worker.stop(limit).await });
+        self.retire(old.clone());
         true
     }
 
-    /// Stops workers that have been idle for too long. Called periodically.
+    /// Stops a replaced worker when it has finished its invocations.
+    fn retire(&self, old: Arc<RunningWorker>) {
+        let limit = self.host.function_timeout;
+        tokio::spawn(async move { old.worker.stop(limit).await });
+    }
+
+    /// Starts afresh when the runtime has been installed or updated. Earlier failures say nothing about the new files,
+    /// and the sandbox of a running worker doesn't let it read them.
+    fn follow_installation(&self, place: &WorkerSlot, slot: &mut Slot) {
+        let current = self.installation();
+        if current.is_none() || current == slot.installation {
+            return;
+        }
+        slot.installation = current;
+        slot.backoff.reset();
+        slot.not_before = None;
+        self.failed_starts.lock().clear();
+        place.set_state("stopped");
+        if let Some(old) = slot.up.take() {
+            let text = "the worker is replaced because its runtime was updated";
+            self.core.say(&self.name, "", LogLevel::Information, text);
+            self.retire(old);
+        }
+    }
+
+    /// Stops workers that have been idle for too long, or whose runtime was updated. Called periodically.
     pub(crate) async fn rest(&self) {
+        for place in [&self.main, &self.apart] {
+            // A start holds the lock for long, and must not delay the other apps.
+            if let Ok(mut slot) = place.slot.try_lock() {
+                self.follow_installation(place, &mut slot);
+            }
+        }
         let idle = self.core.options.idle_stop;
         self.rest_at(&self.main, idle).await;
         self.rest_at(&self.apart, idle.min(ISOLATED_IDLE_TIMEOUT)).await;

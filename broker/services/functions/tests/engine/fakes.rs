@@ -53,6 +53,8 @@ pub struct Workers {
     pub held_node: watch::Sender<u64>,
     /// Workers take HTTP requests as streams, and answer them with their own bodies.
     pub stream: AtomicBool,
+    /// The installation of the runtime on all nodes.
+    pub installation: Mutex<Option<u64>>,
 }
 
 impl Workers {
@@ -70,6 +72,7 @@ impl Workers {
             bare_node: AtomicU64::new(0),
             held_node: watch::Sender::default(),
             stream: AtomicBool::new(false),
+            installation: Mutex::new(Some(0)),
         })
     }
 
@@ -165,6 +168,10 @@ impl WorkerKind for Kind {
 
     fn fits(&self, app: &AppFolder) -> bool {
         app.root.join("functions.json").exists()
+    }
+
+    fn installation(&self) -> Option<u64> {
+        *self.workers.installation.lock()
     }
 
     async fn start(&self, app: AppFolder, logs: Arc<dyn LogSink>) -> Result<Arc<dyn Worker>, WorkerError> {

@@ -1,6 +1,7 @@
 //! The HTTP doors: management, functions, webhooks, as raw HTTP over the mount.
 
 mod host;
+mod installation;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

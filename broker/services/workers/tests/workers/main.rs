@@ -7,6 +7,7 @@
 mod failures;
 mod grpc_server;
 mod http_streaming;
+mod installation;
 mod isolation;
 mod kit;
 mod node;
