@@ -9,6 +9,8 @@ cd "$(dirname "$0")/../.."
 tier=${1:-release}
 home=target/interop
 mkdir -p "$home"
+# These runs are too short for the optimising compiler of the JVM.
+export MAVEN_OPTS="-XX:TieredStopAtLevel=1 ${MAVEN_OPTS:-}"
 
 # The tier `test` has the first part of the Python, Node and SignalR packages. These must work with Node 18.
 # paho-mqtt is the version that azure-iot-device asks for; the raw MQTT cases use the same one.
@@ -150,7 +152,7 @@ java_cases() {
   echo "setup: cases in Java" >&2
   rm -rf "${home:?}/java/classes"
   # Not judged: what the packages themselves contain.
-  javac --release 17 -Xlint:all,-path,-processing,-classfile -Werror -cp "$home/java/lib/*" -d "$home/java/classes" \
+  javac -J-XX:TieredStopAtLevel=1 --release 17 -Xlint:all,-path,-processing,-classfile -Werror -cp "$home/java/lib/*" -d "$home/java/classes" \
     "$source"/cases/*.java >&2
   echo "$made_of" >"$home/java/.made_of"
 }
@@ -177,6 +179,8 @@ go_cases() {
 
 # One after the other, because the function apps use the same caches of Go and Maven as the cases.
 go_java_and_apps() {
+  # Go compiles its standard library too, and the optimiser would take a third of that time.
+  export GOFLAGS="'-gcflags=all=-N -l -dwarf=false' ${GOFLAGS:-}"
   go_cases
   java_cases
   jepsen/interop/functions/build_apps.sh >&2

@@ -29,7 +29,6 @@ compile_go() {
   go build -buildvcs=false -ldflags=-s -o handler .
 }
 
-export MAVEN_OPTS="-XX:TieredStopAtLevel=1 ${MAVEN_OPTS:-}"
 WORKER_LANGUAGES=java JAVAC_LINTS="-Xlint:all -Werror" broker/services/workers/setup.sh
 build typescript compile_typescript
 for app in python_sdk python_durable; do

@@ -3,7 +3,7 @@
 Used by `site.py`, one `Interpreters` a hub, since Node and Java take the hub's authority when they start. Python forks
 for each case (`warm.py`); a process of Node has one case after the other, as long as none leaves anything behind
 (`warm.js`); one of Java has all cases, side by side (`java/cases/Runner.java`).
-Files of `OWN_PROCESS` start a process for each case, since theirs start browsers and further programs.
+Files of `OWN_PROCESS` start a process for each case, since theirs start browsers.
 """
 
 import contextlib
@@ -23,7 +23,7 @@ from .catalog import Case, folder_of, program_of, warm
 CASE_S_MAX = 2400
 HUNG = f"hangs: stopped after {CASE_S_MAX} s"
 END_S_MAX = 5
-OWN_PROCESS = ("browser", "functions")
+OWN_PROCESS = ("browser",)
 
 
 @dataclasses.dataclass(frozen=True)

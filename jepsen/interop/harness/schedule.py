@@ -36,6 +36,12 @@ SECONDS_BY_END = {
     "balance": 14.0,
     "positions": 10.0,
     "producer": 12.0,
+    "planned_restart": 20.0,
+    "durable": 20.0,
+    "administration": 25.0,
+    "getting_started": 20.0,
+    "hub_export": 20.0,
+    "openapi": 20.0,
 }
 SECONDS = {"single": 2.0, "stored-s3": 5.0, "stored-azure": 5.0, "tiers/wasm": 20.0, "tiers": 6.0}
 SECONDS_OTHERS = 12.0

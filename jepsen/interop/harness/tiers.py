@@ -49,7 +49,25 @@ RELEASE = {
     "MQTT applications": Feature(("*.home_assistant*", "*.node_red*"), kept="topics.paho.zigbee2mqtt"),
     "Kafka": Feature(("kafka.connect", "kafka.route_to_apache_kafka"), kept="kafka.java.*"),
     "routes to time series databases": Feature(("routing.influxdb.victoria_metrics",), kept="routing.influxdb.points"),
-    "Event Hubs": Feature(("events.rust.*",), kept="events.python.*"),
+    "Event Hubs": Feature(("events.rust.*", "cluster.events.python.failover"), kept="cluster.events.node.failover"),
+    "the clauses of MQTT": Feature(("cluster.topics.clauses.v*",), kept="topics.clauses.v5"),
+    "the MQTT broker on a cluster": Feature(
+        (
+            "cluster.topics.hivemq.*",
+            "cluster.topics.mqttjs",
+            "cluster.topics.paho_java",
+            "cluster.topics.paho.zigbee2mqtt",
+        ),
+        kept="cluster.topics.paho.failover",
+    ),
+    "many devices on one AMQP connection": Feature(("raw.amqp.thousand_devices",), kept="java.*.many_devices"),
+    "functions on a node that is killed": Feature(
+        tuple(f"functions.cluster.{language}.node_killed" for language in ("node_v3", "java", "dotnet", "custom")),
+        kept="functions.cluster.python.node_killed",
+    ),
+    "the console": Feature(
+        ("browser.console.themes_and_phone", "browser.console.cluster"), kept="browser.console.overview"
+    ),
 }
 
 

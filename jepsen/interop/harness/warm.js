@@ -16,6 +16,8 @@ const kit = require('../node/kit');
 // How often to look whether sockets that a case has closed are gone, with a pause between.
 const LOOKS = 20;
 const LOOK_MS = 10;
+// A client whose node was killed may never finish closing. Its process is then not reused.
+const CLOSE_MS = 2000;
 // The case that some code belongs to: what an earlier one left may fail late.
 const belongs = new AsyncLocalStorage();
 
@@ -32,6 +34,15 @@ async function isClean() {
     if (process.getActiveResourcesInfo().filter((kind) => kind !== 'PipeWrap').length === 0) return true;
   }
   return false;
+}
+
+/// Closes the clients that a case has left open. Gives whether they all closed in time.
+function closeClients() {
+  const closing = Promise.allSettled(kit.closers.splice(0).map(async (close) => close()));
+  return kit.within('closing', closing, CLOSE_MS).then(
+    () => true,
+    () => false,
+  );
 }
 
 /// Output goes to the log of the case, from the first one on.
@@ -54,8 +65,9 @@ async function run({ name, file, log }) {
     const { user, system } = process.cpuUsage(before);
     return (user + system) / 1e6;
   };
+  let hasPassed = false;
   const failed = (error) => {
-    if (belongs.getStore() !== name) {
+    if (hasPassed || belongs.getStore() !== name) {
       console.error('left by an earlier case:', error);
       return;
     }
@@ -72,7 +84,8 @@ async function run({ name, file, log }) {
       failed(error);
     }
   });
-  const again = await isClean();
+  hasPassed = true;
+  const again = (await closeClients()) && (await isClean());
   if (!again) console.log('left behind:', ...process.getActiveResourcesInfo());
   tell({ name, code: 0, cpu_s: used(), again });
   if (!again) process.exit(0);

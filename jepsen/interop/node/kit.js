@@ -14,6 +14,11 @@ const { json } = require('node:stream/consumers');
 // that is busy with other things is slow.
 const WAIT_MS = 120000;
 const cases = new Map();
+/**
+ * Functions that close the clients of the running case. `harness/warm.js` calls them, so that it can reuse the process.
+ * @type {(() => Promise<unknown>)[]}
+ */
+const closers = [];
 
 function test(name, run, kind = 'single') {
   assert(!cases.has(name), `two cases are named ${name}`);
@@ -191,6 +196,7 @@ module.exports = {
   assert,
   cases,
   closed,
+  closers,
   expect,
   hub,
   invoke,

@@ -4,7 +4,7 @@
 const { Client, ModuleClient, Message } = require('azure-iot-device');
 const { Mqtt, MqttWs } = require('azure-iot-device-mqtt');
 const { Http } = require('azure-iot-device-http');
-const { Inbox, WAIT_MS, assert, invoke, patchDesired, sendCommand, within } = require('./kit');
+const { Inbox, WAIT_MS, assert, closers, invoke, patchDesired, sendCommand, within } = require('./kit');
 
 const TRANSPORTS = { mqtt: Mqtt, ws: MqttWs };
 
@@ -17,6 +17,7 @@ function client(identity, transport = Mqtt) {
 async function opened(identity, transport = Mqtt) {
   const device = client(identity, transport);
   await within('open', device.open());
+  closers.push(() => device.close());
   return device;
 }
 

@@ -7,7 +7,7 @@ const fs = require('node:fs');
 const path = require('node:path');
 const signalr = require('@microsoft/signalr');
 const { MessagePackHubProtocol } = require('@microsoft/signalr-protocol-msgpack');
-const { Inbox, runner, within } = require('./kit');
+const { Inbox, closers, runner, within } = require('./kit');
 
 const PROTOCOLS = { json: signalr.JsonHubProtocol, msgpack: MessagePackHubProtocol };
 const TRANSPORTS = {
@@ -86,6 +86,7 @@ async function started(url, { transport, protocol = 'json', target, token, adapt
   const closed = new Inbox();
   connection.onclose((error) => closed.put(error));
   await within('start', connection.start());
+  closers.push(() => connection.stop());
   return { connection, inbox, closed };
 }
 
