@@ -23,6 +23,7 @@ const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// One node's report of its partitions.
 #[derive(Debug)]
+#[allow(clippy::exhaustive_structs, reason = "released")]
 pub struct NodePartitions {
     /// The node.
     pub node: NodeInfo,
@@ -32,6 +33,7 @@ pub struct NodePartitions {
 
 /// One node's report of its release.
 #[derive(Debug)]
+#[allow(clippy::exhaustive_structs, reason = "released")]
 pub struct NodeRelease {
     /// The node.
     pub node: NodeInfo,

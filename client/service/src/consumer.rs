@@ -30,6 +30,7 @@ const STABLE_STREAM_AGE: Duration = Duration::from_secs(5);
 
 /// How a consumer reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::exhaustive_structs, reason = "released")]
 pub struct ConsumerOptions {
     /// The bytes of batches that may be in flight or buffered. Default 4 MiB. Memory use is at most this plus one
     /// read of the node (1 MiB). A smaller value saves memory, and a larger value hides latency.
@@ -48,6 +49,7 @@ impl Default for ConsumerOptions {
 
 /// Why there is no next batch.
 #[derive(Debug, Error)]
+#[allow(clippy::exhaustive_enums, reason = "released")]
 pub enum ConsumeError {
     /// Retention has removed the next record. Nothing is skipped silently: call [`Consumer::seek`] with `start` to
     /// continue after the gap.

@@ -11,6 +11,7 @@ use crate::options::OptionsError;
 
 /// Why a request was not done, or may not have been.
 #[derive(Debug, Error)]
+#[allow(clippy::exhaustive_enums, reason = "released")]
 pub enum ClientError {
     /// The options can't work.
     #[error(transparent)]
@@ -52,6 +53,7 @@ impl ClientError {
 
 /// Why a record has no known place in its stream.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[allow(clippy::exhaustive_enums, reason = "released")]
 pub enum SendError {
     /// It was not stored and will not be.
     #[error("not stored: {0}")]

@@ -38,6 +38,7 @@ use crate::scope::Scope;
 
 /// How a member of a group behaves.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::exhaustive_structs, reason = "released")]
 pub struct GroupOptions {
     /// How long the member may be silent before its partitions go to others. Default 10 s. Less
     /// finds dead members sooner, more forgives pauses.
@@ -68,6 +69,7 @@ impl Default for GroupOptions {
 
 /// An event that a group member receives.
 #[derive(Debug)]
+#[allow(clippy::exhaustive_enums, reason = "released")]
 pub enum GroupEvent {
     /// The member owns the partition from now on; reading begins at `next` (`None`: no checkpoint
     /// yet, so where the options say).
@@ -98,6 +100,7 @@ pub enum GroupEvent {
 
 /// Why a member cannot continue, or why a checkpoint was not stored.
 #[derive(Debug, Error)]
+#[allow(clippy::exhaustive_enums, reason = "released")]
 pub enum GroupError {
     /// The member does not own the partition.
     #[error("{0} is not owned by this member")]

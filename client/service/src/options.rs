@@ -19,6 +19,7 @@ const INITIAL_RTT: Duration = Duration::from_millis(100);
 
 /// How to reach a cluster and how to behave there.
 #[derive(Clone, Debug)]
+#[allow(clippy::exhaustive_structs, reason = "released")]
 pub struct ClientOptions {
     /// `host:port` of some nodes, to begin with; the others are learned from them. The host part is
     /// the name that the node's certificate must carry. Nodes that the client can't reach directly are reached through
@@ -184,6 +185,7 @@ fn certificates(pem: &str, what: &str) -> Result<Vec<CertificateDer<'static>>, O
 
 /// Options that can't work.
 #[derive(Debug, Error)]
+#[allow(clippy::exhaustive_enums, reason = "released")]
 pub enum OptionsError {
     /// A file of the context folder can't be read.
     #[error("{path}: {error}; is this a directory written by `fleetline serve`?", path = path.display())]

@@ -34,6 +34,7 @@ const BATCHES_IN_FLIGHT_MAX: usize = 8;
 
 /// How a producer behaves.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::exhaustive_structs, reason = "released")]
 pub struct ProducerOptions {
     /// Bytes of a batch at which it closes. Default 64 KiB. Larger batches cost less per byte and
     /// take longer; a node takes 1 MiB by default.

@@ -13,6 +13,7 @@ use crate::error::SendError;
 
 /// The position of a stored record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[allow(clippy::exhaustive_structs, reason = "released")]
 pub struct Position {
     /// The partition.
     pub partition: PartitionId,
@@ -22,6 +23,7 @@ pub struct Position {
 
 /// The positions of consecutive records of one batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(clippy::exhaustive_structs, reason = "released")]
 pub struct Positions {
     /// The partition.
     pub partition: PartitionId,
