@@ -1,7 +1,7 @@
 """The tier of each case. This is the only place that assigns tiers.
 
 A case is in `test` if `TEST` names it, in `release` if `RELEASE` has a pattern for it, and otherwise in `all`. So a new
-case starts in `all`. `setup.sh` installs what each tier needs, and `run.py` checks these tables whenever it lists the cases.
+case starts in `all`. `setup.sh` installs what each tier needs, and `run.py` checks these tables on every run.
 """
 
 from fnmatch import fnmatchcase
@@ -100,7 +100,7 @@ def check_first_tier(names: list[str]) -> None:
 
 
 def check(names: list[str], absent: list[str]) -> None:
-    """Exits unless the tables fit the names of all cases. `absent` has patterns for cases that this machine can't list."""
+    """Exits unless the tables fit the names of all cases. `absent` has patterns for cases that are not built."""
     check_first_tier(names)
 
     def matches(pattern: str, among: list[str]) -> bool:
