@@ -65,7 +65,8 @@ class Names:
             return self.of_item(item)
         if id not in crate.summaries or crate.summaries[id]["path"][0] in self.api.crates:
             return None
-        owner, *modules, name = crate.summaries[id]["path"]
+        parts: list[str] = crate.summaries[id]["path"]
+        owner, *modules, name = parts
         owner = FACADES.get(owner, owner)
         defined = "::".join([owner, *modules, name])
         default = f"std::{modules[0]}" if owner == "std" else owner
