@@ -48,6 +48,9 @@ pub enum UnsupportedApp {
         "this Java app is not built: run `mvn package`, and deploy the directory `target/azure-functions/APP`"
     )]
     JavaSource,
+    /// WebAssembly components, which the node runs itself.
+    #[error("WebAssembly components don't run in a worker process")]
+    WebAssembly,
     /// Another language, by its name.
     #[error(
         "the language {0} is not supported; use Python, JavaScript, TypeScript, C# (isolated worker), Java, \
@@ -100,6 +103,7 @@ impl Language {
                 // Migrated apps often keep the old value.
                 "dotnet" if is_published(&app.root) => Ok(Self::Dotnet),
                 "dotnet" => Err(UnsupportedApp::InProcess),
+                "wasm" => Err(UnsupportedApp::WebAssembly),
                 "powershell" => Err(UnsupportedApp::Language("PowerShell".to_owned())),
                 _ => Err(UnsupportedApp::Language(format!("{name:?} ({SETTING})"))),
             },
@@ -132,6 +136,8 @@ fn by_files(app: &AppFolder) -> Result<Language, UnsupportedApp> {
         Ok(Language::Java)
     } else if has_script(&["js", "cjs", "mjs", "ts"]) {
         Ok(Language::Node)
+    } else if has_script(&["wasm"]) {
+        Err(UnsupportedApp::WebAssembly)
     } else if has_script(&["ps1", "psm1"]) {
         Err(UnsupportedApp::Language("PowerShell".to_owned()))
     } else if has_file("package.json") && !has_script(&["dll", "csx", "fsx"]) {
@@ -225,5 +231,14 @@ mod tests {
         assert!(detect(None, &[FUNCTION, ("f/run.ps1", "")]).unwrap_err().to_string().contains("PowerShell"));
         assert!(detect(Some("ruby"), &[PACKAGE]).unwrap_err().to_string().contains("ruby"));
         assert_eq!(detect(None, &[]), Err(UnsupportedApp::Unknown));
+    }
+
+    #[test]
+    fn components_are_recognized() {
+        let named = ("f/function.json", r#"{"scriptFile": "../app.wasm"}"#);
+        assert_eq!(detect(None, &[named, PACKAGE]), Err(UnsupportedApp::WebAssembly));
+        assert_eq!(detect(None, &[FUNCTION, ("f/function.wasm", "")]), Err(UnsupportedApp::WebAssembly));
+        assert_eq!(detect(Some("WASM"), &[]), Err(UnsupportedApp::WebAssembly));
+        assert_eq!(detect(None, &[FUNCTION, ("f/index.js", ""), ("f/library.wasm", "")]), Ok(Language::Node));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use fleetline_workers::{AppFolder, Language, WorkerKind};
+use fleetline_workers::{AppFolder, Language, UnsupportedApp, WorkerKind};
 
 use crate::context::Core;
 use crate::error::FunctionsError;
@@ -13,13 +13,9 @@ const MORE_LANGUAGES_LEVEL: u32 = 3;
 /// This call blocks, because it reads the app's files.
 pub(super) fn choose(core: &Core, app: &AppFolder) -> Result<Arc<dyn WorkerKind>, FunctionsError> {
     let Some(kind) = core.kinds.iter().find(|kind| kind.fits(app) && kind.installation().is_some()) else {
-        let is_wasm = app
-            .settings
-            .get("FUNCTIONS_WORKER_RUNTIME")
-            .is_some_and(|name| name.eq_ignore_ascii_case("wasm"));
         return Err(FunctionsError::Invalid(match Language::of(app) {
             Ok(language) => missing(language.name(), "this node"),
-            Err(_) if is_wasm => missing("wasm", "this node"),
+            Err(UnsupportedApp::WebAssembly) => missing("wasm", "this node"),
             Err(unsupported) => unsupported.to_string(),
         }));
     };
@@ -41,7 +37,13 @@ fn check_level(kind: &str, level: u32) -> Result<(), FunctionsError> {
 /// Says that a kind of worker is missing on `nodes`, and how to install it.
 pub(super) fn missing(kind: &str, nodes: &str) -> String {
     let runtime = match kind {
-        "wasm" => return format!("the WebAssembly runtime is unavailable on {nodes} (see the node's log)"),
+        "wasm" => {
+            return format!(
+                "the WebAssembly runtime is missing on {nodes} (a binary that was built without the cargo feature `wasm` \
+                 has none: use `make run WASM=1`, a plain `cargo build` or a package; if the binary has the feature, the \
+                 node's log says why the runtime didn't start)"
+            );
+        }
         "python" => "install Python, ",
         "node" => "install Node.js, ",
         "java" => "install a JDK, ",
