@@ -1,28 +1,74 @@
 #!/usr/bin/env bash
-# A rolling upgrade from an earlier release, with its real binary: packaging/upgrade.sh 0.2.0. `make upgrade FROM=…`
-# calls it.
+# Tests a rolling upgrade from an earlier release, with its real binary. `make upgrade FROM=…` calls it.
 #
-# The release's commit is built once for a machine, outside the checkout. FLEETLINE_OLD_BIN names a binary that is there.
+#   packaging/upgrade.sh VERSION      a release that packaging/releases/README.md lists
+#   packaging/upgrade.sh all          the last two releases, from which the changelog supports a rolling upgrade
+#
+# The release's binary is the first of these:
+#
+#   FLEETLINE_OLD_BIN=FILE            this file
+#   FLEETLINE_RELEASES=FOLDER         FOLDER/fleetline-COMMIT.xz, if it exists
+#   otherwise                         a build of the release's commit, which is kept outside the checkout
 set -euo pipefail
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/fleetline-releases
+old=${FLEETLINE_OLD_BIN:+$(realpath -e "$FLEETLINE_OLD_BIN")}
+archives=${FLEETLINE_RELEASES:+$(realpath -e "$FLEETLINE_RELEASES")}
 cd "$(dirname "$0")/.."
-. .ci/env.sh
-version=${1:?which release? packaging/releases/README.md lists them}
-commit=$(sed -n "s/^| \`$version\` | \`\([0-9a-f]*\)\` |\$/\1/p" packaging/releases/README.md)
-if [ -z "$commit" ]; then echo "there is no release $version: packaging/releases/README.md lists them" >&2; exit 64; fi
 
-if [ -z "${FLEETLINE_OLD_BIN:-}" ]; then
-  kept="${XDG_CACHE_HOME:-$HOME/.cache}/fleetline-releases/$version"
-  if [ ! -x "$kept/fleetline" ]; then
-    echo "building release $version ($commit) once for this machine"
-    mkdir -p "$kept/source"
-    git archive "$commit" | tar -x -C "$kept/source"
-    (cd "$kept/source" && CARGO_TARGET_DIR="$kept/target" cargo build --locked -p fleetline)
-    mv "$kept/target/debug/fleetline" "$kept/fleetline"
-    rm -rf "$kept/source" "$kept/target"
+usage() { echo "$1" >&2; exit 64; }
+# Prints "VERSION COMMIT" for each release, oldest first.
+releases() { sed -n 's/^| `\([0-9.]*\)` | `\([0-9a-f]*\)` |$/\1 \2/p' packaging/releases/README.md; }
+rocksdb_version() { grep -A 1 '^name = "librocksdb-sys"$' "$1/Cargo.lock"; }
+
+# unpack ARCHIVE BINARY
+unpack() {
+  .ci/setup.sh xz:xz-utils
+  xz --decompress --stdout "$1" >"$2.new"
+  chmod +x "$2.new"
+  mv "$2.new" "$2"
+}
+
+# build COMMIT BINARY
+build() (
+  work=$2.build
+  echo "building the release at $1 once for this machine"
+  mkdir -p "$work"
+  git archive "$1" | tar -x -C "$work"
+  if [ "$(rocksdb_version .)" = "$(rocksdb_version "$work")" ]; then
+    .ci/rocksdb.sh >/dev/null
+    . .ci/env.sh
+  else
+    unset ROCKSDB_LIB_DIR ROCKSDB_STATIC
   fi
-  export FLEETLINE_OLD_BIN=$kept/fleetline
+  cd "$work"
+  CARGO_TARGET_DIR=target CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false cargo build --locked -p fleetline
+  mv target/debug/fleetline "$2"
+  rm -rf "$work"
+)
+
+# upgrade_from VERSION COMMIT
+upgrade_from() {
+  local binary=$old archive=$archives/fleetline-$2.xz
+  mkdir -p "$cache/$1"
+  if [ -z "$binary" ] && [ -n "$archives" ] && [ -e "$archive" ]; then
+    binary=$cache/$1/unpacked
+    if [ "$archive" -nt "$binary" ]; then unpack "$archive" "$binary"; fi
+  elif [ -z "$binary" ]; then
+    binary=$cache/$1/fleetline
+    if [ ! -x "$binary" ]; then build "$2" "$binary"; fi
+  fi
+  echo "== a rolling upgrade from $1"
+  FLEETLINE_OLD_BIN=$binary .ci/run-tests.py -p fleetline-local-cluster --ignored --verbose upgrade::
+}
+
+version=${1:?which release? packaging/releases/README.md lists them}
+if [ "$version" = all ]; then
+  if [ -n "$old" ]; then usage "FLEETLINE_OLD_BIN is the binary of one release: name that release instead of all"; fi
+  mapfile -t chosen < <(releases | tail -n 2)
+else
+  mapfile -t chosen < <(releases | awk -v version="$version" '$1 "" == version')
 fi
-# The test runs in the folder of its package.
-FLEETLINE_OLD_BIN=$(realpath -e "$FLEETLINE_OLD_BIN")
-.ci/run-tests.py --only jepsen/local-cluster --filter upgrade:: --ignored --verbose -- \
-  --workspace --features fleetline-state/rocks --test cli --test processes
+if [ ${#chosen[@]} = 0 ]; then usage "there is no release $version: packaging/releases/README.md lists them"; fi
+
+.ci/cargo build -p fleetline --bin fleetline
+for release in "${chosen[@]}"; do upgrade_from "${release% *}" "${release#* }"; done

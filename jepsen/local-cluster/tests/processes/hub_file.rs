@@ -220,6 +220,9 @@ mod upgrade {
         let new = fleetline_binary().unwrap();
         let options = ClusterOptions { nodes: 3, partitions: 2 };
         let mut cluster = LocalCluster::start_at(&options, Layout::plain(old.into())).unwrap();
+        // Release 0.1.0 lacks the command, and 0.2.0 has level 2.
+        let shown = cluster.fleetline(&["cluster", "upgrade"]).unwrap_or_default();
+        let has_hub_files = shown.contains("cluster at level 3");
         let file = write(cluster.root(), "hub.yaml", manual_example(cluster.root()));
         for place in 0..3 {
             let node = cluster.node(place);
@@ -229,7 +232,11 @@ mod upgrade {
             node.wait_ready().unwrap();
         }
         cluster.use_binary(&new);
-        assert!(cluster.fleetline(&["apply", &file]).unwrap_err().to_string().contains("feature level 3"));
+        if !has_hub_files {
+            assert!(
+                cluster.fleetline(&["apply", &file]).unwrap_err().to_string().contains("feature level 3")
+            );
+        }
         cluster.fleetline(&["cluster", "upgrade", "finish"]).unwrap();
         while !cluster
             .fleetline(&["apply", &file, "--dry-run"])

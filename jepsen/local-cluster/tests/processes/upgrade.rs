@@ -1,6 +1,6 @@
 //! A rolling upgrade from an earlier release, with its real binary, while producers and a consumer go on.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use fleetline_client::PartitionId;
@@ -16,9 +16,11 @@ const DEVICES: usize = 8;
 const WINDOW: usize = 400;
 /// What is measured between two restarts.
 const TIME_BETWEEN_RESTARTS: Duration = Duration::from_secs(3);
+/// The feature level of the current code.
+const LEVEL: u32 = 3;
 
 /// One node after the other becomes new, one goes back and comes again, the feature level rises, and from then on the old
-/// release is refused. Nothing acknowledged is lost or doubled.
+/// release is refused. An old release with the current level is still accepted. Nothing acknowledged is lost or doubled.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the binary of an earlier release: `make upgrade` builds it and runs this test"]
 async fn from_an_earlier_release() {
@@ -29,6 +31,9 @@ async fn from_an_earlier_release() {
     let mut cluster = LocalCluster::start_at(&options, Layout::plain(old.clone())).unwrap();
     cluster.write_endpoints().unwrap();
     let client = connect(&cluster.context()).await;
+    let releases = client.admin().releases().await.unwrap();
+    let old_level = releases.into_iter().map(|node| node.release.unwrap().level).max().unwrap();
+    let level_rises = old_level < LEVEL;
     let account = SharedAccount::default();
     let journal = SharedJournal::default();
     let (stop, stopped) = watch::channel(false);
@@ -71,10 +76,15 @@ async fn from_an_earlier_release() {
     restart(&mut cluster, 2, &new);
     cluster.use_binary(&new);
     let shown = cluster.fleetline(&["cluster", "upgrade"]).unwrap();
-    assert!(shown.contains("all nodes know level 3"), "{shown}");
+    assert_eq!(shown.matches(&format!("knows level {LEVEL}")).count(), 3, "{shown}");
+    assert_eq!(shown.contains(&format!("all nodes know level {LEVEL}")), level_rises, "{shown}");
     cluster.fleetline(&["cluster", "upgrade", "finish"]).unwrap();
-    while !cluster.fleetline(&["cluster", "upgrade"]).unwrap().contains("cluster at level 3") {
+    while !cluster.fleetline(&["cluster", "upgrade"]).unwrap().contains(&format!("cluster at level {LEVEL}"))
+    {
         tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    if !level_rises {
+        restart(&mut cluster, 1, &old);
     }
     tokio::time::sleep(TIME_BETWEEN_RESTARTS).await;
 
@@ -89,10 +99,15 @@ async fn from_an_earlier_release() {
     let account = std::mem::take(&mut *account.lock().unwrap());
     let (acknowledged, _) = check(&client, &account, &journal, "upgrade").await;
     eprintln!("{:.0} records a second, over all", acknowledged as f64 / seconds);
+    if level_rises {
+        assert_refused(&mut cluster, &old).await;
+    }
+}
 
+async fn assert_refused(cluster: &mut LocalCluster, old: &Path) {
     let node = cluster.node(1);
     node.stop().unwrap();
-    node.set_binary(&old);
+    node.set_binary(old);
     node.start(&[]).unwrap();
     let refusal = loop {
         match node.check_alive() {
