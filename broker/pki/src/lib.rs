@@ -47,3 +47,9 @@ pub use lifetime::{Lifetime, hosts_of};
 pub use reload::{LiveKey, LiveTls, certified_key};
 pub use rsa_key::RsaPair;
 pub use tls::{ClientAuth, TlsBundle, front_client, front_client_anonymous, is_front_of, is_trusted};
+
+#[cfg(test)]
+extern crate self as fleetline_auth;
+#[cfg(test)]
+#[path = "../tests/main.rs"]
+mod integration;

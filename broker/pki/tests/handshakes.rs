@@ -1,5 +1,4 @@
 //! Real TLS handshakes in memory, to test which certificates are accepted.
-#![allow(clippy::unwrap_used)] // helpers of tests
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,5 +1,4 @@
 //! Certificates of an external PKI, changes while in use, and revocation: real handshakes in memory.
-#![allow(clippy::unwrap_used)] // helpers of tests
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

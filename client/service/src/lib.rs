@@ -24,6 +24,9 @@
 //! may have taken effect once). The options set the timeouts. Each method documents what happens when its future is
 //! dropped.
 #![deny(missing_docs)]
+// A new type must be able to gain variants and fields. Released types are exempt, because `#[non_exhaustive]` would break
+// their users.
+#![deny(clippy::exhaustive_enums, clippy::exhaustive_structs)]
 
 mod admin;
 mod backoff;
@@ -134,3 +137,9 @@ impl Client {
         Admin::new(self.cluster.clone(), self.scope.clone())
     }
 }
+
+#[cfg(test)]
+extern crate self as fleetline_client;
+#[cfg(test)]
+#[path = "../tests/service/main.rs"]
+mod integration;

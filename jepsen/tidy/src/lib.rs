@@ -5,6 +5,7 @@
 //!
 //! - [`source`]: module headers, file size, leftovers, and what deterministic code may not call.
 //! - [`manifest`]: arrows between crates point downward; licence and lints are the workspace's.
+//! - [`targets`]: every test is compiled into a test executable.
 //! - [`imports`]: no import cycle in a crate has more than three modules.
 //! - [`links`]: relative links in documents lead somewhere.
 //! - [`written`]: tables of the manual are those of the source; `main.rs` writes them.
@@ -24,6 +25,7 @@ mod items;
 pub mod links;
 pub mod manifest;
 pub mod source;
+pub mod targets;
 pub mod terms;
 pub mod tree;
 pub mod written;
@@ -52,3 +54,9 @@ impl fmt::Display for Problem {
         write!(f, "{}:{}: {}", self.path, self.line, self.message)
     }
 }
+
+#[cfg(test)]
+extern crate self as fleetline_tidy;
+#[cfg(test)]
+#[path = "../tests/main.rs"]
+mod integration;

@@ -40,6 +40,9 @@ const RESERVED: &[(&str, &[&str])] = &[
     ("tokio", &["raft/", "broker/", "client/", "jepsen/", "benches/"]),
 ];
 
+/// This crate has no code. It depends on all others, whatever their layer, so that builds share one set of features.
+const FEATURES: &str = "jepsen/features/Cargo.toml";
+
 /// What must be the workspace's.
 const INHERITED: &[&str] = &["version", "edition", "license", "rust-version"];
 
@@ -128,6 +131,9 @@ fn check_member(path: &str, table: &Table, folders: &BTreeMap<String, String>, p
             0,
             "`lints.workspace` must be true: unsafe code is forbidden there",
         ));
+    }
+    if path == FEATURES {
+        return;
     }
     let from = path.strip_suffix("/Cargo.toml").unwrap_or(path);
     for (name, value, test) in dependencies(table) {

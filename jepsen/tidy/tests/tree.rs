@@ -1,8 +1,8 @@
 //! The whole tree is tidy.
-#![allow(clippy::unwrap_used)]
 
 use fleetline_tidy::{
-    Problem, citations, code_map, error_codes, imports, links, manifest, source, terms, tree, written,
+    Problem, citations, code_map, error_codes, imports, links, manifest, source, targets, terms, tree,
+    written,
 };
 
 /// Reads all files that end with `suffix`; fewer than `least` means that the walk missed the tree.
@@ -31,6 +31,13 @@ fn manifests() {
     assert_tidy(manifest::check(&manifests));
     let map = std::fs::read_to_string(tree::root().join(code_map::PATH)).unwrap();
     assert_tidy(code_map::check(&map, &manifest::crates(&manifests)));
+}
+
+/// Cargo skips no test file, and no test.
+#[test]
+fn every_test_is_compiled() {
+    let manifests = read("Cargo.toml", 20);
+    assert_tidy(targets::check(&manifest::crates(&manifests), &manifests, &read(".rs", 100)));
 }
 
 /// Import cycles are small, and the SignalR service has none.

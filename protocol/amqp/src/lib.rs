@@ -49,3 +49,9 @@ pub use error::{DecodeError, Error, FrameError, Info};
 pub use limits::Limits;
 pub use state::{DeliveryState, Outcome, PeerOutcome};
 pub use write::Writer;
+
+#[cfg(test)]
+extern crate self as fleetline_amqp;
+#[cfg(test)]
+#[path = "../tests/it/main.rs"]
+mod integration;

@@ -37,3 +37,9 @@ pub use error::{BatchError, PushError};
 pub use header::{BatchHeader, Compression, HEADER_BYTES, Producer, restamp};
 pub use index::BatchIndex;
 pub use reader::{BatchReader, Properties, RecordView, SystemProperties};
+
+#[cfg(test)]
+extern crate self as fleetline_batch;
+#[cfg(test)]
+#[path = "../tests/main.rs"]
+mod integration;

@@ -1,5 +1,4 @@
 //! What a batch promises: records come back as they went, damage is seen, hostile bytes harm nobody.
-#![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
 use fleetline_batch::limits::{

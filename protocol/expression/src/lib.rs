@@ -25,3 +25,9 @@ pub use evaluate::{access, call, call_within};
 pub use functions::function_names;
 pub use template::{Reference, Template};
 pub use value::{DEPTH_MAX, Object, Value};
+
+#[cfg(test)]
+extern crate self as fleetline_expression;
+#[cfg(test)]
+#[path = "../tests/expression/main.rs"]
+mod integration;

@@ -59,3 +59,9 @@ pub use topic::{split_shared, validate_topic_filter, validate_topic_name};
 pub use types::{PacketId, QoS};
 pub use unsubscribe::{TopicFilterIter, UnsubAck, Unsubscribe};
 pub use version::{Dialect, Version};
+
+#[cfg(test)]
+extern crate self as fleetline_mqtt;
+#[cfg(test)]
+#[path = "../tests/it/main.rs"]
+mod integration;

@@ -52,3 +52,9 @@ pub use message::{Completion, Invocation, Message, Outcome, RECORD_SEPARATOR, St
 pub use protocol::Protocol;
 pub use stateful_reconnect::SequenceError;
 pub use value::{Arguments, List, Value};
+
+#[cfg(test)]
+extern crate self as fleetline_signalr;
+#[cfg(test)]
+#[path = "../tests/it/main.rs"]
+mod integration;

@@ -38,3 +38,9 @@ pub use help::FieldHelp;
 pub use problem::Problem;
 pub use schema::{Check, Choice, Property, Schema};
 pub use setting::{LevelRequirement, Setting};
+
+#[cfg(test)]
+extern crate self as fleetline_settings;
+#[cfg(test)]
+#[path = "../tests/main.rs"]
+mod integration;

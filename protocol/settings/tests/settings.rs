@@ -1,5 +1,4 @@
 //! Examples are valid, errors name their field, secrets are removed and restored, and JSON Schemas match the declarations.
-#![allow(clippy::unwrap_used)]
 
 use fleetline_settings::definitions::mqtt::{MQTT, ShareMode};
 use fleetline_settings::definitions::mqtt_groups::MQTT_GROUPS;

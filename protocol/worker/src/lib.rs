@@ -19,3 +19,9 @@ pub use app_json::app_json;
 pub use capabilities::Capabilities;
 pub use deferred::deferred;
 pub use model::*;
+
+#[cfg(test)]
+extern crate self as fleetline_worker;
+#[cfg(test)]
+#[path = "../tests/main.rs"]
+mod integration;

@@ -35,3 +35,9 @@ pub use plan::Plan;
 pub use run::{Input, Run, Turn};
 pub use step::{Failure, Status, StepId};
 pub use trigger::{Concurrency, RequestTrigger, Trigger, TriggerKind};
+
+#[cfg(test)]
+extern crate self as fleetline_workflow;
+#[cfg(test)]
+#[path = "../tests/workflow/main.rs"]
+mod integration;

@@ -32,3 +32,9 @@ mod transfer_slots;
 pub use driver::{CallError, Driver, DriverOptions, ForwardError, PeerService};
 pub use replica_phase::Phase;
 pub use transfer_progress::{Sent, Transfer};
+
+#[cfg(test)]
+extern crate self as fleetline_raft_driver;
+#[cfg(test)]
+#[path = "../tests/cluster/main.rs"]
+mod integration;

@@ -32,3 +32,9 @@ pub use api::{
     Lane, PeerAddress, PeerHandler, PeerMessage, PeerTransport, Replier, ReplyFuture, TransportError,
 };
 pub use frame::RefusedReason;
+
+#[cfg(test)]
+extern crate self as fleetline_raft_transport;
+#[cfg(test)]
+#[path = "../tests/main.rs"]
+mod integration;

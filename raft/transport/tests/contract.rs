@@ -1,9 +1,5 @@
 //! The contract of `PeerTransport`, run on the real and on the memory implementation.
 
-#![allow(clippy::unwrap_used)] // helpers of tests
-
-mod common;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -16,7 +12,7 @@ use fleetline_types::NodeId;
 use futures::future::join_all;
 use parking_lot::Mutex;
 
-use common::{Authority, ECHO, GROW, HOLD, Heard, Recorder, is_pending, joined, message};
+use crate::integration::common::{Authority, ECHO, GROW, HOLD, Heard, Recorder, is_pending, joined, message};
 
 const QUEUE_BYTES: usize = 256 * 1024;
 

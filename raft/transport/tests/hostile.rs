@@ -1,8 +1,5 @@
 //! Strangers and broken peers at the door of the real transport. Frames are built by hand from the
 //! drawing in `frame.rs`, so a change of the layout shows here.
-#![allow(clippy::unwrap_used)] // helpers of tests
-
-mod common;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use common::{Authority, CLUSTER, ECHO, Heard, Recorder, message};
+use crate::integration::common::{Authority, CLUSTER, ECHO, Heard, Recorder, message};
 
 const TRANSPORT: u8 = 0x80;
 

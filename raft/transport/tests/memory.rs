@@ -1,7 +1,4 @@
 //! What only the network in memory does: faults on purpose, repeatable from a seed.
-#![allow(clippy::unwrap_used)] // helpers of tests
-
-mod common;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +9,7 @@ use fleetline_types::NodeId;
 use futures::future::join_all;
 use tokio::time::{Instant, timeout};
 
-use common::{ECHO, HOLD, Heard, Recorder, is_pending, message};
+use crate::integration::common::{ECHO, HOLD, Heard, Recorder, is_pending, message};
 
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);

@@ -1,9 +1,5 @@
 //! Peers are found although their name leads somewhere else. `localhost` stands in for a stale name.
 
-#![allow(clippy::unwrap_used)] // helpers of tests
-
-mod common;
-
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +8,7 @@ use fleetline_raft_transport::tcp::{Listen, TcpTransport};
 use fleetline_raft_transport::{Lane, PeerAddress, PeerTransport};
 use fleetline_types::NodeId;
 
-use common::{Authority, ECHO, message};
+use crate::integration::common::{Authority, ECHO, message};
 
 fn start(authority: &Authority, node: u64) -> Arc<TcpTransport> {
     authority.start(node, |_| {}).0

@@ -1,5 +1,4 @@
 //! The contract of the disk, run on the real one, on the one in memory, and on sealed files in that.
-#![allow(clippy::unwrap_used)]
 
 use std::io::{ErrorKind, IoSlice};
 use std::path::{Path, PathBuf};

@@ -1,5 +1,4 @@
 //! What the disk in memory loses, keeps and breaks on request: power cuts, faults, rot, a full disk.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, IoSlice};

@@ -40,6 +40,9 @@ mod seg_log;
 mod segment;
 mod segment_index;
 mod shared;
+mod sync;
+#[cfg(test)]
+mod tests;
 mod votes;
 mod writer;
 

@@ -1,12 +1,8 @@
 //! The contract of the log, run on the model, on files in memory and on real files, and on sealed entries.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use common::{Acks, append_all, collect, entry, entry_sized, nobody, options};
 use fleetline_env::memory::{ManualClock, MemDisk, SeededEntropy};
 use fleetline_env::real::{RealClock, RealDisk};
 use fleetline_log::memory::MemLog;
@@ -15,6 +11,8 @@ use fleetline_log::{
 };
 use fleetline_seal::{SealedLog, Sealer};
 use fleetline_types::{GroupId, LogId, LogIndex, TimestampMs};
+
+use crate::common::{Acks, append_all, collect, entry, entry_sized, nobody, options};
 
 /// One implementation under test.
 struct Subject {

@@ -2,21 +2,19 @@
 //!
 //! What must hold after any cut: the log is what some prefix of the requested frames makes, that
 //! prefix contains everything acknowledged, and nothing is reported as damaged or forgotten.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use common::{Acks, Picture, collect, entry_sized, nobody, options};
 use fleetline_env::memory::{ManualClock, MemDisk, SeededEntropy};
 use fleetline_env::{Disk, Entropy};
 use fleetline_log::memory::MemLog;
 use fleetline_log::{InstallPrefix, LogEntry, LogOptions, NodeLog, RecoveryReport, SegLog, VoteRecord};
 use fleetline_types::{GroupId, LogId, LogIndex, TimestampMs};
 use proptest::prelude::*;
+
+use crate::common::{Acks, Picture, collect, entry_sized, nobody, options};
 
 /// One frame's worth of change: what a crash can keep or lose as a whole.
 #[derive(Clone, Debug)]

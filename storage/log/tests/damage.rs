@@ -1,19 +1,17 @@
 //! Damage: rot, lost and replaced files. What is known to be lost reads as unavailable and can be
 //! repaired; what may have been a vote gives amnesia; nothing is skipped, and no wrong byte is read.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use common::{collect, entry_sized, nobody, options};
 use fleetline_env::memory::{ManualClock, MemDisk};
 use fleetline_env::{Disk, OpenMode};
 use fleetline_log::{LogEntry, LogError, LogOptions, NodeLog, Past, RecoveryReport, SegLog, VoteRecord};
 use fleetline_types::{GroupId, LogId, LogIndex, TimestampMs};
+
+use crate::common::{collect, entry_sized, nobody, options};
 
 const GROUPS: [GroupId; 2] = [GroupId(1), GroupId(2)];
 

@@ -1,7 +1,4 @@
 //! Space and failures: full disks, failed writes, two openers, segments that go, threads.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -9,7 +6,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use common::{Acks, append_all, collect, entry_sized, nobody, options};
 use fleetline_env::Disk;
 use fleetline_env::memory::{FaultKind, FaultRule, ManualClock, MemDisk};
 use fleetline_env::real::{RealClock, RealDisk};
@@ -17,6 +13,8 @@ use fleetline_log::{
     LogError, LogOptions, MarkPolicy, NodeLog, Purpose, RecoveryReport, SegLog, VoteRecord, WriterMode,
 };
 use fleetline_types::{GroupId, LogId, LogIndex, TimestampMs};
+
+use crate::common::{Acks, append_all, collect, entry_sized, nobody, options};
 
 const G: GroupId = GroupId(1);
 /// More than any disk here holds.

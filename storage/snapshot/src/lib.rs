@@ -51,3 +51,9 @@ pub use restore::{Renew, Until, restore};
 pub use source::{Piece, SnapshotSource};
 pub use staging::Staging;
 pub use verify::{Chunk, Part, SnapshotReader};
+
+#[cfg(test)]
+extern crate self as fleetline_snapshot;
+#[cfg(test)]
+#[path = "../tests/snapshot/main.rs"]
+mod integration;

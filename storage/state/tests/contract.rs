@@ -1,5 +1,4 @@
 //! The contract of the state store, run on every implementation.
-#![allow(clippy::unwrap_used)]
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -374,7 +373,7 @@ mod rocks_only {
     /// Runs `opener` below in a process of its own.
     fn open_in_other_process(dir: &std::path::Path) -> String {
         let output = std::process::Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "rocks_only::opener", "--ignored", "--nocapture"])
+            .args(["--exact", "contract::rocks_only::opener", "--ignored", "--nocapture"])
             .env("FLEETLINE_TEST_STATE_DIR", dir)
             .output()
             .unwrap();

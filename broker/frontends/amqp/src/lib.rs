@@ -209,3 +209,9 @@ where
 fn refused(reason: &'static str) {
     metrics::counter!("fleetline_amqp_ended_total", "reason" => reason).increment(1);
 }
+
+#[cfg(test)]
+extern crate self as fleetline_amqp_front;
+#[cfg(test)]
+#[path = "../tests/front/main.rs"]
+mod integration;

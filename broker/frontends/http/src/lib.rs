@@ -331,3 +331,9 @@ async fn mounted(
     request.extensions_mut().insert(RequestId(request_id.to_owned()));
     Ok(mount.answer(request, peer).await)
 }
+
+#[cfg(test)]
+extern crate self as fleetline_http_front;
+#[cfg(test)]
+#[path = "../tests/http/main.rs"]
+mod integration;

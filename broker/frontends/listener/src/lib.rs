@@ -16,3 +16,9 @@ pub use fleetline_http_front as http;
 pub use fleetline_hub::{devices, stream as hub, tiers};
 pub use fleetline_mqtt_front as mqtt;
 pub use fleetline_native_front::{self as quic, access, limits};
+
+#[cfg(test)]
+extern crate self as fleetline_gateway;
+#[cfg(test)]
+#[path = "../tests/main.rs"]
+mod integration;

@@ -1,5 +1,4 @@
 //! Closing a port refuses new clients, and keeps the existing connections.
-#![allow(clippy::unwrap_used)]
 
 use std::io::ErrorKind;
 

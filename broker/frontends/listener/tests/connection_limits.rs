@@ -1,5 +1,4 @@
 //! Connections of one address, and of many behind a load balancer.
-#![allow(clippy::unwrap_used)]
 
 use std::future::pending;
 use std::net::SocketAddr;

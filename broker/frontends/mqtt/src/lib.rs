@@ -28,3 +28,9 @@ mod socket;
 pub use accept::{serve, serve_tls};
 pub use context::MqttContext;
 pub use limits::MqttLimits;
+
+#[cfg(test)]
+extern crate self as fleetline_mqtt_front;
+#[cfg(test)]
+#[path = "../tests/mqtt/main.rs"]
+mod integration;

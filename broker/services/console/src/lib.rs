@@ -44,3 +44,9 @@ pub use error::SignInError;
 pub use fleetline_access::console_token::AUDIENCE;
 pub use live::{Counters, FeedScope, FunctionsView, Live, Machine, Meters, OtherFeeds};
 pub use reply::Reply;
+
+#[cfg(test)]
+extern crate self as fleetline_console;
+#[cfg(test)]
+#[path = "../tests/console/main.rs"]
+mod integration;

@@ -56,3 +56,9 @@ pub use signalr_api::{
 pub use stats::FunctionNumbers;
 pub use storage::archive::pack;
 pub use storage::manifest::PREFIX as APP_SETTING_PREFIX;
+
+#[cfg(test)]
+extern crate self as fleetline_functions;
+#[cfg(test)]
+#[path = "../tests/engine/main.rs"]
+mod integration;

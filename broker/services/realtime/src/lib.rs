@@ -101,3 +101,9 @@ pub use publish::PublishError;
 pub use service::Realtime;
 pub use settings::{HubOptions, SETTING};
 pub use stats::RealtimeStats;
+
+#[cfg(test)]
+extern crate self as fleetline_realtime;
+#[cfg(test)]
+#[path = "../tests/realtime/main.rs"]
+mod integration;

@@ -41,3 +41,9 @@ pub use host::WasmHost;
 pub use options::WasmOptions;
 pub use state::{STATE, State, StateError, apply_changes};
 pub use worker::WasmKind;
+
+#[cfg(test)]
+extern crate self as fleetline_wasm;
+#[cfg(test)]
+#[path = "../tests/wasm/main.rs"]
+mod integration;

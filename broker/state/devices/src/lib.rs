@@ -73,3 +73,9 @@ pub mod endpoints {
 
 /// The producer of a partition's outbox, which no client has.
 pub const OUTBOX_PRODUCER: u64 = u64::MAX;
+
+#[cfg(test)]
+extern crate self as fleetline_devices;
+#[cfg(test)]
+#[path = "../tests/devices/main.rs"]
+mod integration;

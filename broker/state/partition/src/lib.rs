@@ -52,3 +52,9 @@ pub use replica_digest::{Marks, RowsDigest};
 pub use retention_policy::RetentionPolicy;
 pub use runs::{run_entry, run_result};
 pub use time::HubTime;
+
+#[cfg(test)]
+extern crate self as fleetline_partition;
+#[cfg(test)]
+#[path = "../tests/main.rs"]
+mod integration;

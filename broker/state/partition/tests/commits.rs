@@ -1,8 +1,6 @@
 //! Commits of functions, as a partition's machine applies them: checkpoint and changes together or not
 //! at all, once for each record.
-#![allow(clippy::unwrap_used)]
 
-#[path = "commits/runs.rs"]
 mod runs;
 
 use std::sync::Arc;

@@ -1,6 +1,5 @@
 //! Readers of a replica whose disk has lost entries: they get all that another replica has, and not much later.
 //! Workflow runs on a replica whose disk is full.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

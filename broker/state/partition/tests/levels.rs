@@ -1,6 +1,5 @@
 //! A feature level that doesn't exist yet: what replicas compute with changes at one entry of the log, on all of them,
 //! and a replica of a release that doesn't know the level stops there.
-#![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
 

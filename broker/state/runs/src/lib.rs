@@ -34,3 +34,9 @@ pub use request::{
     AskDue, AskEnded, AskJournal, AskKey, Due, PAGE_MAX, Question, RunAnswer, RunFilter, RunRequest,
 };
 pub use rows::{EngineRow, ROW_KIND, RunHead, RunStatus, TurnRow, WorkflowRow};
+
+#[cfg(test)]
+extern crate self as fleetline_runs;
+#[cfg(test)]
+#[path = "../tests/runs/main.rs"]
+mod integration;

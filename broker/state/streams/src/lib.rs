@@ -40,3 +40,9 @@ pub use stream_index::{BatchPlace, Run};
 // Module names of earlier releases.
 #[doc(hidden)]
 pub use after_restore as renewal;
+
+#[cfg(test)]
+extern crate self as fleetline_streams;
+#[cfg(test)]
+#[path = "../tests/main.rs"]
+mod integration;

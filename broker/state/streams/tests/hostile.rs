@@ -1,6 +1,5 @@
 //! What outsiders can bring into a command must never stop a replica, lose an epoch or write a row that
 //! can't be read: such an entry is committed, so every replica would meet it, again after each restart.
-#![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
 use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};

@@ -1,7 +1,6 @@
 //! Two replicas with different rounds, one of them reloaded and losing power again and again, against each
 //! other and against a plain model: equal replies, equal state, offsets without a hole, reads that find
 //! all.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 

@@ -7,8 +7,8 @@ use fleetline_client::{
     Client, ClientError, ClientOptions, HubError, NodeId, Offset, PartitionId, ProducerOptions, join,
 };
 
-use crate::nodes::Nodes;
-use crate::produce::send_numbers;
+use crate::integration::nodes::Nodes;
+use crate::integration::produce::send_numbers;
 
 fn is_forbidden<T>(result: Result<T, ClientError>) -> bool {
     matches!(result, Err(ClientError::Hub(HubError::Forbidden(_))))
@@ -78,7 +78,7 @@ async fn foreign_nodes_are_refused() {
     let other_cluster = ClientOptions { cluster: Some("other".into()), ..options.clone() };
     let error = Client::connect(other_cluster).await.err().unwrap().to_string();
     assert!(error.contains("this is cluster test, not other"), "{error}");
-    let other = crate::nodes::Authority::new();
+    let other = crate::integration::nodes::Authority::new();
     let error = Client::connect(ClientOptions { authority_pem: other.pem, ..options }).await.err().unwrap();
     assert!(error.to_string().contains("certificate"), "{error}");
 }

@@ -9,9 +9,9 @@ use fleetline_client::{
 };
 use futures::FutureExt;
 
-use crate::fake::Withheld;
-use crate::nodes::{Nodes, READ_CREDIT_MAX};
-use crate::produce::{numbers, send_numbers};
+use crate::integration::fake::Withheld;
+use crate::integration::nodes::{Nodes, READ_CREDIT_MAX};
+use crate::integration::produce::{numbers, send_numbers};
 
 const P0: PartitionId = PartitionId(0);
 
@@ -92,7 +92,7 @@ async fn reading_begins_at_any_place() {
     let nodes = Nodes::start(1, 1);
     let client = nodes.client().await;
     let producer = client.producer(ProducerOptions::default()).unwrap();
-    nodes.store.script(vec![crate::fake::Fault::HangThenStore; 4]);
+    nodes.store.script(vec![crate::integration::fake::Fault::HangThenStore; 4]);
     for i in 0..4u64 {
         drop(producer.send(Record::new("d", &i.to_string())).await.unwrap());
         nodes.store.wait_appends(|appends| appends > i).await;

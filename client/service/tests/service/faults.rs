@@ -8,9 +8,9 @@ use fleetline_client::{
     Record, SendError,
 };
 
-use crate::fake::Fault;
-use crate::nodes::Nodes;
-use crate::produce::{numbers, read_all, send_numbers};
+use crate::integration::fake::Fault;
+use crate::integration::nodes::Nodes;
+use crate::integration::produce::{numbers, read_all, send_numbers};
 
 fn busy() -> Fault {
     Fault::Refuse(HubError::Busy { reason: "scripted".into(), retry_after_ms: 1 })

@@ -7,7 +7,7 @@ use fleetline_client::{
     ProducerOptions, Record,
 };
 
-use crate::nodes::Nodes;
+use crate::integration::nodes::Nodes;
 
 /// Sends `count` records over all partitions.
 async fn fill(producer: &Producer, from: u32, count: u32) {

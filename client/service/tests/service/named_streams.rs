@@ -12,7 +12,7 @@ use fleetline_hub::memory::{MemoryHub, MemoryNode, MemoryOptions};
 use fleetline_hub::named_streams;
 use fleetline_hub::stream::{Appended, Hub, Metadata, ReadFrom, ReadReply, Reply, Request};
 
-use crate::nodes::Nodes;
+use crate::integration::nodes::Nodes;
 
 /// Lists no nodes, because those of the in-memory hub have no addresses. The client then keeps using its endpoint.
 struct Unlisted(Arc<MemoryNode>);

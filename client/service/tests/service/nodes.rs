@@ -21,7 +21,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use tokio::runtime::Runtime;
 
-use crate::fake::{FakeNode, Store};
+use crate::integration::fake::{FakeNode, Store};
 
 /// Credit that a node gives a reader at the most: less than readers ask for.
 pub const READ_CREDIT_MAX: u64 = 1024 * 1024;

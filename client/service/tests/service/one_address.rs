@@ -10,10 +10,10 @@ use fleetline_client::model::ClusterChange;
 use fleetline_client::{Client, ClientError, HubError, NodeId};
 use tokio::net::UdpSocket;
 
-use crate::fake::Fault;
-use crate::faults::{LONG, small_batches};
-use crate::nodes::Nodes;
-use crate::produce::{numbers, read_all, send_numbers};
+use crate::integration::fake::Fault;
+use crate::integration::faults::{LONG, small_batches};
+use crate::integration::nodes::Nodes;
+use crate::integration::produce::{numbers, read_all, send_numbers};
 
 /// Gives each new flow to the next backend.
 async fn balance(front: Arc<UdpSocket>, backends: Vec<SocketAddr>) {

@@ -10,8 +10,8 @@ use fleetline_client::{
 use futures::FutureExt;
 use futures::future::join_all;
 
-use crate::fake::Fault;
-use crate::nodes::Nodes;
+use crate::integration::fake::Fault;
+use crate::integration::nodes::Nodes;
 
 /// Reads `count` records of a partition from its beginning.
 pub async fn read_all(client: &Client, partition: u32, count: usize) -> Vec<ReceivedRecord> {
@@ -177,7 +177,7 @@ async fn built_batches_are_stamped() {
     let producer = client.producer(ProducerOptions::default()).unwrap();
     send_numbers(&producer, "d", 0..3).await;
     nodes.store.script([Fault::StoreThenUnknown]);
-    let built = crate::fake::build(&[("d", "3"), ("d", "4")]);
+    let built = crate::integration::fake::build(&[("d", "3"), ("d", "4")]);
     let one = producer.send_batch(PartitionId(0), built.clone()).await.unwrap();
     let two = producer.send_batch(PartitionId(0), built).await.unwrap();
     assert_eq!(one.await.unwrap().first, Offset(3));
@@ -186,7 +186,7 @@ async fn built_batches_are_stamped() {
     assert_eq!(numbers(&read_all(&client, 0, 8).await), [0, 1, 2, 3, 4, 3, 4, 5]);
     let refused = producer.send_batch(PartitionId(0), "no batch".into()).await;
     assert!(matches!(refused, Err(SendError::Failed(_))));
-    let refused = producer.send_batch(PartitionId(7), crate::fake::build(&[("d", "x")])).await;
+    let refused = producer.send_batch(PartitionId(7), crate::integration::fake::build(&[("d", "x")])).await;
     assert!(matches!(refused, Err(SendError::Failed(_))));
 }
 

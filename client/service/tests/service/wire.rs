@@ -12,7 +12,7 @@ use fleetline_native::proto;
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, TransportConfig};
 
-use crate::nodes::{Authority, Nodes};
+use crate::integration::nodes::{Authority, Nodes};
 
 fn config(authority: &Authority, known: bool) -> quinn::ClientConfig {
     let crypto = QuicClientConfig::try_from(authority.client_tls(known, ALPN)).unwrap();
@@ -112,7 +112,7 @@ async fn an_abandoned_stream_stores_nothing_and_leaves_the_connection_open() {
     let (_endpoint, connection) = connect(&nodes, true).await;
     greet(&connection).await;
     let open = frame(FrameKind::AppendOpen, &proto::AppendOpen { partition: 0 }, &[]);
-    let batch = crate::fake::build_as(0, &[("d", "x")]);
+    let batch = crate::integration::fake::build_as(0, &[("d", "x")]);
     let whole = [open.clone(), frame(FrameKind::Append, &proto::Append { sequence: 0 }, &batch)].concat();
     for length in [0, 3, open.len() + 3, whole.len() - 1] {
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
@@ -144,7 +144,7 @@ async fn a_client_may_move() {
             let here: SocketAddr = "127.0.0.1:0".parse().unwrap();
             endpoint.rebind(std::net::UdpSocket::bind(here).unwrap()).unwrap();
         }
-        let batch = crate::fake::build_as(sequence, &[("d", "x")]);
+        let batch = crate::integration::fake::build_as(sequence, &[("d", "x")]);
         send.write_all(&frame(FrameKind::Append, &proto::Append { sequence }, &batch)).await.unwrap();
         let answer = next(&mut recv, &mut decoder, &mut pending).await;
         assert_eq!(answer.kind, FrameKind::Appended);

@@ -12,7 +12,7 @@ use fleetline_amqp::{
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
-use crate::kit::accept;
+use crate::integration::kit::accept;
 
 #[derive(Default)]
 struct Echo {

@@ -10,7 +10,7 @@ use fleetline_amqp::{DeliveryState, Writer};
 use proptest::prelude::*;
 use serde_amqp::{from_slice, to_vec};
 
-use crate::kit::{attach, leak};
+use crate::integration::kit::{attach, leak};
 
 /// A value that owns what it holds.
 #[derive(Clone, Debug)]

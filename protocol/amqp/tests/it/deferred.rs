@@ -3,7 +3,7 @@
 use fleetline_amqp::performative::{Close, Detach, End, Performative, Role};
 use fleetline_amqp::{Error, condition};
 
-use crate::kit::{World, accept, begin};
+use crate::integration::kit::{World, accept, begin};
 
 fn deferring() -> World {
     let mut world = World::open();

@@ -7,7 +7,7 @@ use fleetline_amqp::value::Value;
 use fleetline_amqp::{Accept, Engine, EngineOptions, Event, Limits, Outcome, Send};
 use proptest::prelude::*;
 
-use crate::kit::{accept, attach, begin, credit_flow, delivery, disposition, frame};
+use crate::integration::kit::{accept, attach, begin, credit_flow, delivery, disposition, frame};
 
 fn engine() -> Engine {
     let options =

@@ -4,7 +4,7 @@ use fleetline_amqp::performative::{Begin, Detach, End, Open, Performative, Role}
 use fleetline_amqp::terminus::Target;
 use fleetline_amqp::{DecodeError, Error, Outcome, Writer, condition};
 
-use crate::kit::{World, delivery, leak};
+use crate::integration::kit::{World, delivery, leak};
 
 fn read(code: u64, fields: impl FnOnce(&mut Writer<'_>)) -> Result<Performative<'static>, DecodeError> {
     let mut out = Vec::new();

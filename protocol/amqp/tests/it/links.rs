@@ -3,7 +3,7 @@
 use fleetline_amqp::performative::{Attach, Detach, Flow, Performative, Role, SenderSettle};
 use fleetline_amqp::{Accept, Blocked, Error, Event, Limits, Outcome, Send, condition};
 
-use crate::kit::{World, accept, attach, credit_flow, delivery, leak};
+use crate::integration::kit::{World, accept, attach, credit_flow, delivery, leak};
 
 fn send<'a>(parts: &'a [&'a [u8]], settled: bool) -> Send<'a> {
     Send { tag: b"t", format: 0, settled, parts }

@@ -5,7 +5,7 @@ use fleetline_amqp::performative::{Close, Open, Performative};
 use fleetline_amqp::sasl::{SaslCode, SaslInit, write_init, write_response};
 use fleetline_amqp::{Event, Limits};
 
-use crate::kit::{World, begin, frame};
+use crate::integration::kit::{World, begin, frame};
 
 fn open<'a>() -> Open<'a> {
     Open { container_id: "client", hostname: Some("hub"), ..Open::default() }
@@ -173,7 +173,7 @@ fn channels() {
     world.send(4096, Performative::Begin(begin()));
     assert_eq!(world.last_error(), "close amqp:connection:framing-error");
     let mut world = World::open();
-    world.send(7, crate::kit::attach(0, fleetline_amqp::performative::Role::Sender));
+    world.send(7, crate::integration::kit::attach(0, fleetline_amqp::performative::Role::Sender));
     assert_eq!(world.last_error(), "close amqp:connection:framing-error");
 }
 
@@ -242,7 +242,7 @@ fn unknown_peers() {
         world.attach(0, handle, fleetline_amqp::performative::Role::Sender);
     }
     world.sent();
-    world.send(0, crate::kit::attach(16, fleetline_amqp::performative::Role::Sender));
+    world.send(0, crate::integration::kit::attach(16, fleetline_amqp::performative::Role::Sender));
     assert_eq!(world.last_error(), "close amqp:resource-limit-exceeded");
     let mut world = World::new();
     world.bytes(&Protocol::Amqp.header());

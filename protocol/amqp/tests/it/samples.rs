@@ -5,7 +5,7 @@ use fleetline_amqp::performative::{Open, Performative, ReceiverSettle, Role, Sen
 use fleetline_amqp::value::Value;
 use fleetline_amqp::{DecodeError, DeliveryState};
 
-use crate::kit::leak;
+use crate::integration::kit::leak;
 
 fn bytes(hex: &str) -> &'static [u8] {
     let digits: Vec<u8> = hex.bytes().filter(u8::is_ascii_hexdigit).collect();

@@ -3,7 +3,7 @@
 use fleetline_amqp::performative::{Begin, End, Flow, Performative, Role};
 use fleetline_amqp::{Blocked, Error, Event, Limits, Outcome, Send, condition};
 
-use crate::kit::{World, attach, begin, credit_flow, delivery, disposition};
+use crate::integration::kit::{World, attach, begin, credit_flow, delivery, disposition};
 
 fn send<'a>(parts: &'a [&'a [u8]]) -> Send<'a> {
     Send { tag: b"t", format: 0, settled: false, parts }
@@ -102,8 +102,8 @@ fn outgoing_window() {
     let mut world = World::open();
     let link = world.attach(0, 0, Role::Receiver);
     let second = world.attach(0, 1, Role::Receiver);
-    world.engine.accept(link, &crate::kit::accept());
-    world.engine.accept(second, &crate::kit::accept());
+    world.engine.accept(link, &crate::integration::kit::accept());
+    world.engine.accept(second, &crate::integration::kit::accept());
     for handle in 0..2 {
         let mut flow = credit_flow(handle, 0, 10);
         let Performative::Flow(inner) = &mut flow else { panic!() };

@@ -3,7 +3,7 @@
 use fleetline_amqp::performative::{Open, Performative, Transfer};
 use fleetline_amqp::{Accept, Event, Limits, Outcome, Received, Send};
 
-use crate::kit::{World, accept, delivery};
+use crate::integration::kit::{World, accept, delivery};
 
 fn received(events: Vec<Event<'static>>) -> Received<'static> {
     match events.into_iter().next() {
@@ -67,7 +67,7 @@ fn partial_bytes_of_the_unknown() {
     let mut world = World::with(limits);
     world.bytes(&fleetline_amqp::frame::Protocol::Amqp.header());
     world.send(0, Performative::Open(Open { container_id: "c", ..Open::default() }));
-    world.send(0, Performative::Begin(crate::kit::begin()));
+    world.send(0, Performative::Begin(crate::integration::kit::begin()));
     world.incoming(0, 0, 5);
     world.incoming(0, 1, 5);
     world.transfer(0, Transfer { more: true, ..delivery(0, 0) }, &[0; 60]);

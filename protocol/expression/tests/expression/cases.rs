@@ -2,7 +2,7 @@
 
 use fleetline_expression::{function_names, time};
 
-use crate::evaluate;
+use crate::integration::evaluate;
 
 const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/workflows-language.md");
 

@@ -2,7 +2,7 @@
 
 use fleetline_expression::{Budget, DEPTH_MAX, FixedContext, Template, Value};
 
-use crate::{context, evaluate};
+use crate::integration::{context, evaluate};
 
 /// Evaluates with a string of 1 MiB as `triggerOutputs()`.
 fn error_with_large_input(template: Value) -> String {

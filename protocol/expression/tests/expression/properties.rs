@@ -4,7 +4,7 @@ use fleetline_expression::{FixedContext, Value, call, document, function_names, 
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use crate::{evaluate, json};
+use crate::integration::{evaluate, json};
 
 const EDGES: &str = r#"[null, true, 0, 1, -1, 3, 9223372036854775807, -9223372036854775808, 1e308, 5e-324, -0.5, "", "é😀ß", "-",
     "Month", "UTC+13", "0001-01-01", "9999-12-31T23:59:59.9999999Z", "data:;base64,é", "a:b", [], [1, 2.5], [{"": 1}, "a"], {"": {}},

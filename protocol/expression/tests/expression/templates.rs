@@ -2,7 +2,7 @@
 
 use fleetline_expression::{Source, Template, document};
 
-use crate::{context, evaluate, json};
+use crate::integration::{context, evaluate, json};
 
 #[test]
 fn strings_and_keys_are_evaluated_at_any_depth() {

@@ -6,7 +6,7 @@ use fleetline_mqtt::{
     TopicError, Version, decode, encode, frame_len, reason,
 };
 
-use crate::kit::{connect, packet, read, text};
+use crate::integration::kit::{connect, packet, read, text};
 
 const V311: Version = Version::V311;
 const V5: Version = Version::V5;

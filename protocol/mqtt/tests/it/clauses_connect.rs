@@ -2,8 +2,8 @@
 
 use fleetline_mqtt::{DecodeError, PacketType, Sender, TopicError, Version, reason};
 
-use crate::clauses::{check, from_client};
-use crate::kit::{connect, packet, read, text};
+use crate::integration::clauses::{check, from_client};
+use crate::integration::kit::{connect, packet, read, text};
 
 const V311: Version = Version::V311;
 const V5: Version = Version::V5;

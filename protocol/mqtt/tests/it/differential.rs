@@ -11,8 +11,8 @@ use proptest::sample::{Index, select};
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
-use crate::generate::{Wire, wire};
-use crate::kit::{packet, read, text};
+use crate::integration::generate::{Wire, wire};
+use crate::integration::kit::{packet, read, text};
 
 /// Why we refuse what the other accepts. Each line is a rule of the standard that we enforce when
 /// decoding, while the other leaves it to its connection, to its caller, or out.

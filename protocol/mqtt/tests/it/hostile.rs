@@ -6,8 +6,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use crate::generate::{Wire, wire};
-use crate::kit::limits_for;
+use crate::integration::generate::{Wire, wire};
+use crate::integration::kit::limits_for;
 
 /// Frames and decodes whatever is there, in every way, and walks all lists of what comes out.
 fn survive(bytes: &[u8]) {

@@ -2,7 +2,7 @@
 
 use fleetline_mqtt::{DecodeError, Dialect, Limits, Packet, Sender, Version};
 
-use crate::kit::{connect, packet, read, text};
+use crate::integration::kit::{connect, packet, read, text};
 
 fn connect_v31(level: u8, flags: u8, payload: &[&[u8]]) -> Vec<u8> {
     packet(0x10, &[&text("MQIsdp"), &[level, flags, 0, 60], &payload.concat()])

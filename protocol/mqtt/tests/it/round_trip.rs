@@ -7,8 +7,8 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 
-use crate::generate::{ack, filter, filters, hello, message, packet_id, version, wire};
-use crate::kit::{limits_for, read};
+use crate::integration::generate::{ack, filter, filters, hello, message, packet_id, version, wire};
+use crate::integration::kit::{limits_for, read};
 
 proptest! {
     #[test]

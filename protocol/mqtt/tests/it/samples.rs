@@ -5,7 +5,7 @@ use fleetline_mqtt::{
     RetainHandling, Sender, SubAck, SubscribeOptions, UnsubAck, Version, Will, encode, reason,
 };
 
-use crate::kit::{packet, read, text};
+use crate::integration::kit::{packet, read, text};
 
 const V311: Version = Version::V311;
 const V5: Version = Version::V5;

@@ -4,7 +4,7 @@ use fleetline_signalr::Protocol;
 use fleetline_signalr::app_server::{AckStatus, AppMessage, Frames, Recipients, ServiceMessage, hub_stream};
 use proptest::prelude::*;
 
-use crate::kit::hex;
+use crate::integration::kit::hex;
 
 /// Type 13, whose extension map isn't its last item.
 const TO_GROUP: &[u8] = b"\x97\x0d\xa1g\x91\xa1c\x81\xa4json\xc4\x03{}\x1e\x81\x01\x07\x91\xa3bob\xc0";

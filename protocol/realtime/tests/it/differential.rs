@@ -6,7 +6,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use rmpv::Value as Other;
 
-use crate::kit::{json_value, value};
+use crate::integration::kit::{json_value, value};
 
 /// The same value in the other library.
 fn other(json: &serde_json::Value) -> Other {

@@ -5,7 +5,9 @@ use fleetline_signalr::{
     DecodeError, Encoded, Limits, Message, Outcome, Protocol, StreamItem, Value, ValueError,
 };
 
-use crate::kit::{BOTH, arguments, completion, decode, decode_with, hex, in_protocol, invocation, value};
+use crate::integration::kit::{
+    BOTH, arguments, completion, decode, decode_with, hex, in_protocol, invocation, value,
+};
 
 /// `json` without its separator and `msgpack` without its length are what the message is written as, and
 /// are read as the message.

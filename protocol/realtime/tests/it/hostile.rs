@@ -10,7 +10,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use crate::kit::{BOTH, decode, message, wide};
+use crate::integration::kit::{BOTH, decode, message, wide};
 
 /// Reads all; an error has to stay.
 fn drain(decoder: &mut Decoder) -> usize {

@@ -13,7 +13,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use crate::kit::{BOTH, invocation};
+use crate::integration::kit::{BOTH, invocation};
 
 fn resumable(options: Options, protocol: Protocol) -> Session {
     let mut session = Session::new(options, Transport::WebSockets, StatefulReconnect::Negotiated, 0);

@@ -6,7 +6,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use crate::kit::{BOTH, decode_with, message, wide};
+use crate::integration::kit::{BOTH, decode_with, message, wide};
 
 fn payload(messages: &[Message], protocol: Protocol) -> Vec<u8> {
     let mut out = Vec::new();

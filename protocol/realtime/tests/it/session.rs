@@ -8,7 +8,7 @@ use fleetline_signalr::session::{
 };
 use fleetline_signalr::{DecodeError, Encoded, Limits, Message, Outcome, Protocol, StreamItem};
 
-use crate::kit::{BOTH, completion, invocation, value};
+use crate::integration::kit::{BOTH, completion, invocation, value};
 
 const SECOND: u64 = 1_000;
 

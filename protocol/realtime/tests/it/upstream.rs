@@ -10,7 +10,7 @@ use fleetline_signalr::upstream::{
 use fleetline_signalr::{Outcome, Protocol};
 use proptest::prelude::*;
 
-use crate::kit::{BOTH, completion, hex, invocation, value};
+use crate::integration::kit::{BOTH, completion, hex, invocation, value};
 
 fn hub() -> HubName {
     HubName::parse("chat").unwrap()

@@ -3,7 +3,7 @@
 use fleetline_workflow::Failure;
 use serde_json::json;
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 #[test]
 fn each_action_gives_its_outputs_or_an_error_code() {

@@ -5,7 +5,7 @@ use fleetline_workflow::mock::{self, Mocks, VirtualHost};
 use fleetline_workflow::{Input, Outcome, Purpose, Status, Target};
 use serde_json::json;
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 #[test]
 fn calls_are_retried_and_polled_with_the_same_inputs() {

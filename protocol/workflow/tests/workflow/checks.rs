@@ -5,7 +5,7 @@ use fleetline_workflow::project::Problem;
 use fleetline_workflow::{Bindings, Checked};
 use serde_json::{Value as Json, json};
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 /// Checks a definition in which `action` follows the action `Check`.
 fn deploy(trigger: Json, action: Json) -> Checked {

@@ -8,7 +8,7 @@ use fleetline_workflow::project::{self, File, Inputs};
 use fleetline_workflow::{Checked, Run, Status, check, mock};
 use serde_json::{Value as Json, json};
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 fn directory() -> Option<PathBuf> {
     let directory = std::env::var_os("FLEETLINE_WORKFLOW_CORPUS").filter(|path| !path.is_empty());

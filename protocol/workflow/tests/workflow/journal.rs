@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use serde_json::{Value as Json, json};
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 /// A definition whose run records every kind of event.
 fn sample() -> Json {

@@ -4,7 +4,7 @@ use fleetline_workflow::mock::{self, VirtualHost};
 use fleetline_workflow::{Input, Run, Status};
 use serde_json::json;
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 #[test]
 fn statuses_follow_run_after_and_the_last_actions() {

@@ -3,7 +3,7 @@
 use fleetline_workflow::history;
 use serde_json::json;
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 #[test]
 fn the_history_shows_no_secret() {

@@ -4,7 +4,7 @@ use fleetline_workflow::mock::{self, VirtualHost};
 use fleetline_workflow::{Concurrency, TriggerKind, Workflow};
 use serde_json::{Value as Json, json};
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 fn triggered_by(trigger: Json) -> Workflow {
     compile(&with(definition(json!({})), "triggers.Start", trigger))

@@ -5,7 +5,7 @@ use fleetline_raft_group::{Command, Group};
 use futures::FutureExt;
 use futures::future::join_all;
 
-use crate::{TestCluster, on_virtual_time};
+use crate::integration::{TestCluster, on_virtual_time};
 
 async fn index_of(group: &Group, bytes: usize) -> u64 {
     let command = Command { head: Bytes::from_static(b"a"), body: Bytes::from(vec![0; bytes]) };

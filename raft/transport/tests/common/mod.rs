@@ -1,5 +1,5 @@
 //! What the tests of both transports share: a recording handler and a throw-away authority.
-#![allow(dead_code)] // each test binary uses its part
+#![allow(dead_code)] // the example `peer_cost` uses only a part
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;

@@ -8,7 +8,7 @@ use fleetline_snapshot::{SnapshotError, SnapshotMeta};
 use fleetline_state::StateStore;
 use fleetline_types::LogIndex;
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 /// Which store the power goes at.
 #[derive(Clone, Copy, Debug)]

@@ -5,7 +5,7 @@ use std::path::Path;
 use fleetline_snapshot::{SnapshotError, SnapshotMeta};
 use proptest::prelude::*;
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 /// Gives `bytes` to a receiver and says what `finish` said.
 fn receive(meta: &SnapshotMeta, bytes: &[u8]) -> Result<SnapshotMeta, SnapshotError> {

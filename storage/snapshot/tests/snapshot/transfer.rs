@@ -8,7 +8,7 @@ use fleetline_state::StateStore;
 use fleetline_types::LogIndex;
 use proptest::prelude::*;
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 fn transfer(sender: &Node, receiver: &Node, meta: &SnapshotMeta, max_bytes: usize) {
     let mut staging = receiver.dir().begin(meta).unwrap();

@@ -16,8 +16,8 @@ use fleetline_hub::stream::HubError;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_types::{PartitionId, TimestampMs};
 
-use crate::client::{Client, Wish, body, data, message, written};
-use crate::world::World;
+use crate::integration::client::{Client, Wish, body, data, message, written};
+use crate::integration::world::World;
 
 pub fn address(partition: u32) -> String {
     format!("amqps://hub.example/telemetry/ConsumerGroups/$Default/Partitions/{partition}")

@@ -11,8 +11,8 @@ use fleetline_hub::devices::hub::MethodCall;
 use fleetline_hub::memory::Fate;
 use fleetline_iothub::bag::SystemProperty;
 
-use crate::client::{Client, Wish, body, data, message, written};
-use crate::world::World;
+use crate::integration::client::{Client, Wish, body, data, message, written};
+use crate::integration::world::World;
 
 const EVENTS: &str = "/devices/a/messages/events";
 const COMMANDS: &str = "/devices/a/messages/deviceBound";
@@ -471,7 +471,7 @@ async fn methods() {
     assert_eq!(id[6] >> 4, 4);
     assert_eq!(message.application_properties.get("IoThub-methodname"), Some(Value::String("reboot")));
     assert_eq!(body(&payload), "{\"x\":1}");
-    let answer = crate::client::message(|w| {
+    let answer = crate::integration::client::message(|w| {
         w.properties(&Properties { correlation_id: Value::Uuid(id), ..Properties::default() })
             .application_properties(|w| {
                 w.string("IoThub-status");
@@ -501,7 +501,8 @@ async fn methods() {
 async fn modules() {
     let world = World::new().await;
     world.put(DeviceKey::module("a", "m"), fleetline_devices::Condition::absent(), false);
-    let token = world.signed("hub.example/devices/a/modules/m", crate::world::DEVICE_KEY, 3600, None);
+    let token =
+        world.signed("hub.example/devices/a/modules/m", crate::integration::world::DEVICE_KEY, 3600, None);
     let mut client = world.client_of(&[token]).await;
     let events = client.sender("/devices/a/modules/m/messages/events").await;
     assert_eq!(client.deliver(events, &data("x")).await, "accepted");

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use fleetline_amqp::performative::{Detach, Performative, Role};
 
-use crate::client::{Client, Wish, written};
-use crate::consumers::{address, append_texts, bodies, consumer};
-use crate::world::World;
+use crate::integration::client::{Client, Wish, written};
+use crate::integration::consumers::{address, append_texts, bodies, consumer};
+use crate::integration::world::World;
 
 fn epoch(epoch: i64) -> Vec<u8> {
     written(|w| {

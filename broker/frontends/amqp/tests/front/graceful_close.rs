@@ -6,10 +6,10 @@ use fleetline_amqp::performative::{Close, Detach, End, Performative, Role};
 use fleetline_devices::DeviceKey;
 use tokio::time::{sleep, timeout};
 
-use crate::client::{Client, Wish, data};
-use crate::consumers::{address, consumer};
-use crate::devices::{reply, twin_links, twin_request};
-use crate::world::World;
+use crate::integration::client::{Client, Wish, data};
+use crate::integration::consumers::{address, consumer};
+use crate::integration::devices::{reply, twin_links, twin_request};
+use crate::integration::world::World;
 
 const EVENTS: &str = "/devices/a/messages/events";
 const METHODS: &str = "/devices/a/methods/devicebound";

@@ -7,8 +7,8 @@ use fleetline_amqp::message::FORMAT_BATCH;
 use fleetline_amqp::performative::Role;
 use tokio::io::AsyncWriteExt;
 
-use crate::client::{data, message};
-use crate::world::World;
+use crate::integration::client::{data, message};
+use crate::integration::world::World;
 
 /// A client that doesn't read for long loses nothing, and doesn't disturb another one.
 #[tokio::test(start_paused = true)]
@@ -30,10 +30,10 @@ async fn slow_reader() {
     let mut quick = world.service().await;
     let other = quick.receiver("telemetry/ConsumerGroups/h/Partitions/0", 5000).await;
     for at in 0..3000 {
-        assert_eq!(crate::client::body(&quick.delivery(other).await.2), body(at));
+        assert_eq!(crate::integration::client::body(&quick.delivery(other).await.2), body(at));
     }
     for at in 0..3000 {
-        assert_eq!(crate::client::body(&slow.delivery(handle).await.2), body(at));
+        assert_eq!(crate::integration::client::body(&slow.delivery(handle).await.2), body(at));
     }
 }
 
@@ -41,7 +41,7 @@ async fn slow_reader() {
 async fn recorded() -> Vec<u8> {
     let world = World::new().await;
     world.command("a", fleetline_devices::CommandRow::default());
-    let service = world.signed("hub.example", crate::world::POLICY_KEY, 3600, Some("service"));
+    let service = world.signed("hub.example", crate::integration::world::POLICY_KEY, 3600, Some("service"));
     let mut client = world.client_of(&[world.token("a"), service]).await;
     let events = client.sender("/devices/a/messages/events").await;
     let twin = client.sender("/devices/a/twin").await;

@@ -7,9 +7,9 @@ use fleetline_amqp::value::Value;
 use fleetline_hub::memory::Fate;
 use fleetline_iothub::bag::SystemProperty;
 
-use crate::client::{Client, Wish, data, message, written};
-use crate::senders::batch;
-use crate::world::World;
+use crate::integration::client::{Client, Wish, data, message, written};
+use crate::integration::senders::batch;
+use crate::integration::world::World;
 
 const ID: &str = "com.microsoft:producer-id";
 const EPOCH: &str = "com.microsoft:producer-epoch";

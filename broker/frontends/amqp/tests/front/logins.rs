@@ -7,8 +7,8 @@ use fleetline_amqp::performative::Role;
 use fleetline_amqp::sasl::{SaslInit, write_init};
 use fleetline_hub::stream::HubError;
 
-use crate::client::{Client, Wish, data};
-use crate::world::{DEVICE_KEY, POLICY_KEY, World};
+use crate::integration::client::{Client, Wish, data};
+use crate::integration::world::{DEVICE_KEY, POLICY_KEY, World};
 
 const EVENTS: &str = "/devices/a/messages/events";
 

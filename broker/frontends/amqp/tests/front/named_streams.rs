@@ -6,10 +6,10 @@ use fleetline_amqp::value::Value;
 use fleetline_hub::named_streams::{self, NamedStream, StreamRetention};
 use serde_json::json;
 
-use crate::client::{Client, Wish, data, message};
-use crate::consumers::{append_texts, ask, bodies, read_request, status};
-use crate::senders::keyed;
-use crate::world::{POLICY_KEY, World};
+use crate::integration::client::{Client, Wish, data, message};
+use crate::integration::consumers::{append_texts, ask, bodies, read_request, status};
+use crate::integration::senders::keyed;
+use crate::integration::world::{POLICY_KEY, World};
 
 /// A stream with four partitions. The device stream has two.
 async fn create(world: &World, name: &str) -> NamedStream {

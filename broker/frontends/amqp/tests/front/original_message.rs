@@ -6,8 +6,8 @@ use fleetline_amqp::message::{
 use fleetline_amqp::value::Value;
 use fleetline_iothub::bag::SystemProperty;
 
-use crate::client::{data, message, written};
-use crate::world::World;
+use crate::integration::client::{data, message, written};
+use crate::integration::world::World;
 
 /// A value that .NET describes by a name of its own.
 fn described(name: &str, write: impl FnOnce(&mut fleetline_amqp::Writer<'_>)) -> Vec<u8> {

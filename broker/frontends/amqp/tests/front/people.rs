@@ -7,8 +7,8 @@ use fleetline_amqp::performative::Role;
 use fleetline_hub::devices::revocation;
 use serde_json::json;
 
-use crate::client::{Wish, data, message};
-use crate::world::World;
+use crate::integration::client::{Wish, data, message};
+use crate::integration::world::World;
 
 const EVENTS: &str = "telemetry/ConsumerGroups/$Default/Partitions/0";
 

@@ -10,10 +10,10 @@ use fleetline_mqtt::{Connect, QoS, Version};
 use fleetline_mqtt_front::{self as mqtt, MqttContext, MqttLimits};
 use serde_json::{Value as Json, json};
 
-use crate::client::{Client as AmqpClient, body, data, message};
-use crate::devices::{TwinLinks, call, reply, twin_links, twin_request};
-use crate::mqtt_client::{Client as MqttClient, settle};
-use crate::world::World;
+use crate::integration::client::{Client as AmqpClient, body, data, message};
+use crate::integration::devices::{TwinLinks, call, reply, twin_links, twin_request};
+use crate::integration::mqtt_client::{Client as MqttClient, settle};
+use crate::integration::world::World;
 
 /// What a device does or hears, in order.
 enum Step {

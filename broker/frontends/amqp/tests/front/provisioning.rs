@@ -16,8 +16,8 @@ use fleetline_dps::{DpsCode, DpsError};
 use fleetline_hub::provisioning::{Registrant, Registrar};
 use serde_json::json;
 
-use crate::client::{Client, Wish, body, message};
-use crate::world::World;
+use crate::integration::client::{Client, Wish, body, message};
+use crate::integration::world::World;
 
 const ADDRESS: &str = "0ne1/registrations/pump";
 

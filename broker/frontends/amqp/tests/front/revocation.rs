@@ -4,7 +4,7 @@ use fleetline_access::ip_filter::IpRule;
 use fleetline_hub::devices::revocation::{self, REVOCATION_DELAY_MAX};
 use tokio::time::Instant;
 
-use crate::world::{DEVICE_KEY, POLICY_KEY, World};
+use crate::integration::world::{DEVICE_KEY, POLICY_KEY, World};
 
 /// Links end with the key of the policy that they rest on, unless a newer token is there; everything ends when the
 /// address is kept out.
@@ -37,7 +37,7 @@ async fn what_let_them_in_is_gone() {
     assert!(matches!(device.put_token(&of_device(DEVICE_KEY)).await, 200 | 202));
     tokio::time::sleep(REVOCATION_DELAY_MAX).await;
     device.alive().await;
-    assert_eq!(device.deliver(events, &crate::client::data("21")).await, "accepted");
+    assert_eq!(device.deliver(events, &crate::integration::client::data("21")).await, "accepted");
     world.hub.set(|settings| {
         settings.policies.remove("device");
     });

@@ -6,7 +6,7 @@ use fe2o3_amqp_types::messaging::{AmqpValue, ApplicationProperties, Data, Messag
 use fe2o3_amqp_types::primitives::SimpleValue;
 use fleetline_devices::CommandRow;
 
-use crate::world::World;
+use crate::integration::world::World;
 
 #[tokio::test(start_paused = true)]
 async fn device_and_consumer() {

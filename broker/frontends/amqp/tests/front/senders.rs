@@ -7,8 +7,8 @@ use fleetline_amqp_front::AmqpLimits;
 use fleetline_hub::devices::ingest::IngestOptions;
 use fleetline_types::partition_of_key;
 
-use crate::client::{Client, Wish, data, message};
-use crate::world::World;
+use crate::integration::client::{Client, Wish, data, message};
+use crate::integration::world::World;
 
 pub fn keyed(key: &str, body: &str) -> Vec<u8> {
     message(|w| {
@@ -47,7 +47,7 @@ async fn partition_with(world: &World, wanted: &str) -> usize {
                     fleetline_amqp::performative::Performative::Transfer(transfer)
                         if transfer.handle == handle =>
                     {
-                        Some(Some(crate::client::body(&seen.payload)))
+                        Some(Some(crate::integration::client::body(&seen.payload)))
                     }
                     fleetline_amqp::performative::Performative::Flow(flow) if flow.handle == Some(handle) => {
                         Some(None)

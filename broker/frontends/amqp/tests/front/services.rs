@@ -13,8 +13,8 @@ use fleetline_hub::devices::outbox::events_batch;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_types::PartitionId;
 
-use crate::client::{Client, Wish, body, data, message};
-use crate::world::{POLICY_KEY, World};
+use crate::integration::client::{Client, Wish, body, data, message};
+use crate::integration::world::{POLICY_KEY, World};
 
 fn command(to: &str, text: &str) -> Vec<u8> {
     message(|w| {

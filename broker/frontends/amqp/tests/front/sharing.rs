@@ -12,8 +12,8 @@ use fleetline_hub::memory::Fate;
 use fleetline_types::PartitionId;
 use tokio::time::timeout;
 
-use crate::client::{Client, Wish, body, data};
-use crate::world::World;
+use crate::integration::client::{Client, Wish, body, data};
+use crate::integration::world::World;
 
 fn events(device: &str) -> String {
     format!("/devices/{device}/messages/events")
@@ -159,7 +159,7 @@ async fn a_device_is_offline_for_methods_before_its_disconnect_is_stored() {
     let world = World::new().await;
     let mut client = world.client_of(&[world.token("a")]).await;
     client.receiver("/devices/a/methods/devicebound", 10).await;
-    let call = crate::devices::call(&world, "reboot", 5000);
+    let call = crate::integration::devices::call(&world, "reboot", 5000);
     world.hub.lead(world.hub.partition_of("a"), None);
     drop(client);
     tokio::time::sleep(Duration::from_secs(5)).await;
@@ -284,7 +284,7 @@ async fn batch_in_a_full_partition() {
     let telemetry = client.sender(&events("a")).await;
     let padding = "x".repeat(20_000);
     let bodies: Vec<String> = (0..10).map(|at| format!("{at} {padding}")).collect();
-    let batch = crate::client::message(|w| {
+    let batch = crate::integration::client::message(|w| {
         for body in &bodies {
             w.data(&data(body));
         }

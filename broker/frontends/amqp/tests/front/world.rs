@@ -22,7 +22,7 @@ use fleetline_iothub::sas::{SasKey, generate_token};
 use tokio::io::DuplexStream;
 use tokio::task::{JoinHandle, JoinSet};
 
-use crate::client::Client;
+use super::client::Client;
 
 /// The key of all policies.
 pub const POLICY_KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";

@@ -3,7 +3,7 @@
 use fleetline_access::audit::Audit;
 use serde_json::Value;
 
-use crate::world::{DEVICE_KEY, POLICY_KEY, World};
+use crate::integration::world::{DEVICE_KEY, POLICY_KEY, World};
 
 /// Each row: method, path, what the log calls it, and whom it was about. Whatever becomes of a request, it has one line,
 /// with the id of its answer; a refusal too. No line has a key.

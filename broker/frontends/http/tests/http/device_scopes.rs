@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::client::Reply;
-use crate::world::{DEVICE_KEY, World};
+use crate::integration::client::Reply;
+use crate::integration::world::{DEVICE_KEY, World};
 
 /// Creates a device below the gateway that has the scope `parent`, and returns the device's own scope.
 async fn add(world: &World, id: &str, is_edge: bool, parent: Option<&str>) -> String {

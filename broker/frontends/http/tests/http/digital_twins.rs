@@ -5,7 +5,7 @@ use fleetline_hub::devices::hub::MethodAnswer;
 use futures::future::join_all;
 use serde_json::json;
 
-use crate::world::World;
+use crate::integration::world::World;
 
 fn add(path: &str, value: usize) -> String {
     json!([{"op": "add", "path": path, "value": value}]).to_string()

@@ -5,7 +5,7 @@ use fleetline_hub::named_streams::{self, NamedStream, StreamRetention};
 use fleetline_iothub::sas::{SasKey, generate_token};
 use serde_json::json;
 
-use crate::world::{POLICY_KEY, World};
+use crate::integration::world::{POLICY_KEY, World};
 
 const BATCH: &str = "Content-Type: application/vnd.microsoft.servicebus.json";
 

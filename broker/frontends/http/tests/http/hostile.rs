@@ -17,7 +17,7 @@ use object_store::path::Path;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};
 
-use crate::world::{VERSION, World};
+use crate::integration::world::{VERSION, World};
 
 fn status(reply: &str) -> &str {
     reply.get(9..12).unwrap_or(reply)

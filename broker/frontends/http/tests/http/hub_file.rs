@@ -8,7 +8,7 @@ use fleetline_settings::hub_file::{ExportPage, Report};
 use fleetline_types::PartitionId;
 use serde_json::{Value, json};
 
-use crate::world::{DEVICE_KEY, POLICY_KEY, World};
+use crate::integration::world::{DEVICE_KEY, POLICY_KEY, World};
 
 fn old_world() -> World {
     let mut world = World::new();

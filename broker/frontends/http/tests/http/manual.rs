@@ -7,7 +7,7 @@ use fleetline_http_front::{HttpMount, HubFileApi, NodeQueries, StreamsApi, route
 use fleetline_hub::manual::{check_routes, check_table};
 use fleetline_settings::actions::ACTIONS;
 
-use crate::world::World;
+use crate::integration::world::World;
 
 #[tokio::test]
 async fn the_manual_has_all_routes() {

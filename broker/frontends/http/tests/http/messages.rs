@@ -4,7 +4,7 @@ use fleetline_iothub::bag::SystemProperty;
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
 
-use crate::world::{VERSION, World};
+use crate::integration::world::{VERSION, World};
 
 const EVENTS: &str = "/devices/d/messages/events";
 const COMMANDS: &str = "/devices/d/messages/devicebound";
@@ -56,7 +56,7 @@ async fn modules_and_batches() {
     world.add_device("d").await;
     let body = format!(
         "{{\"authentication\":{{\"symmetricKey\":{{\"primaryKey\":\"{0}\",\"secondaryKey\":\"{0}\"}}}}}}",
-        crate::world::DEVICE_KEY
+        crate::integration::world::DEVICE_KEY
     );
     world.owner("PUT", "/devices/d/modules/m", &[], &body).await;
     let batch = br#"[{"body":"MQ=="},{"body":"2","base64Encoded":false},{"body":"Mw==","properties":{"iothub-app-A":"b"}}]"#;
@@ -208,7 +208,7 @@ async fn what_is_on_its_way_is_stopped() {
             } else {
                 world.disable("d").await;
                 world.hub.appends.held.send_replace(false);
-                Some(crate::client::read_reply(&mut client.io, false).await)
+                Some(crate::integration::client::read_reply(&mut client.io, false).await)
             }
         };
         let (first, reply) = tokio::join!(first, scenario);
@@ -287,7 +287,7 @@ async fn a_command_has_its_headers() {
     assert_eq!((etag.len(), etag.matches('"').count()), (38, 2));
 }
 
-fn lock(reply: &crate::client::Reply) -> String {
+fn lock(reply: &crate::integration::client::Reply) -> String {
     reply.header("etag").unwrap().trim_matches('"').to_owned()
 }
 

@@ -9,7 +9,7 @@ use fleetline_hub::stream::HubError;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::world::World;
+use crate::integration::world::World;
 
 const CALL: &str = "{\"methodName\":\"reboot\",\"payload\":{\"in\": 1.0}}";
 

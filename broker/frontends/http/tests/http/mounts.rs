@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 
-use crate::world::World;
+use crate::integration::world::World;
 
 struct Mount {
     kind: &'static str,

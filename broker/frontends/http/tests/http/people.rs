@@ -4,7 +4,7 @@ use fleetline_access::audit::Audit;
 use fleetline_access::oidc::testkit::TestIssuer;
 use serde_json::Value;
 
-use crate::world::World;
+use crate::integration::world::World;
 
 /// Each role does what the public service's does, and is written down by its name. What the hub knows as a setting the
 /// table of all settings knows, too.

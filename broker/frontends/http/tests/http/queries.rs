@@ -6,8 +6,8 @@ use fleetline_devices::{
 use fleetline_iothub::errors::ErrorCode;
 use serde_json::{Value, json};
 
-use crate::client::Reply;
-use crate::world::{DEVICE_KEY, World};
+use crate::integration::client::Reply;
+use crate::integration::world::{DEVICE_KEY, World};
 
 /// A hub with the devices `d00` to `d29`.
 fn world() -> World {

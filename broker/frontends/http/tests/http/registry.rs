@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::world::{DEVICE_KEY, World};
+use crate::integration::world::{DEVICE_KEY, World};
 
 /// "3.3 Identity semantics", row by row.
 #[tokio::test]

@@ -5,8 +5,8 @@ use fleetline_http_front::{HttpLimits, ObjectLimits};
 use object_store::memory::InMemory;
 use serde_json::{Value, json};
 
-use crate::twins::query;
-use crate::world::{DEVICE_KEY, VERSION, World};
+use crate::integration::twins::query;
+use crate::integration::world::{DEVICE_KEY, VERSION, World};
 
 const EVENTS: &str = "/devices/d/messages/events";
 const COMMANDS: &str = "/devices/d/messages/deviceBound";
@@ -57,7 +57,8 @@ async fn times_of_creation() {
     assert_eq!(world.device("d", "POST", EVENTS, &[header], b"x").await.status, 204);
     let record = world.hub.records().pop().unwrap();
     assert_eq!(
-        crate::messages::system(&record, fleetline_iothub::bag::SystemProperty::CreationTime).as_deref(),
+        crate::integration::messages::system(&record, fleetline_iothub::bag::SystemProperty::CreationTime)
+            .as_deref(),
         Some("2026-01-01T00:00:00Z")
     );
     assert_eq!(world.owner("POST", COMMANDS, &[header], "x").await.status, 201);

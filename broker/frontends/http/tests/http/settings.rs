@@ -4,7 +4,7 @@ use fleetline_settings::SETTINGS;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::{Value, json};
 
-use crate::world::{POLICY_KEY, World};
+use crate::integration::world::{POLICY_KEY, World};
 
 /// A setting is written under the version that was read, or not at all.
 #[tokio::test]

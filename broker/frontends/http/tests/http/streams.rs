@@ -6,7 +6,7 @@ use fleetline_devices::EventRow;
 use fleetline_http_front::StreamsApi;
 use serde_json::json;
 
-use crate::world::{POLICY_KEY, World};
+use crate::integration::world::{POLICY_KEY, World};
 
 const ALARMS: &str = "/hub/streams/alarms";
 

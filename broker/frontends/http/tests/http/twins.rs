@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::world::World;
+use crate::integration::world::World;
 
 #[tokio::test]
 async fn twins_are_read_merged_and_replaced() {

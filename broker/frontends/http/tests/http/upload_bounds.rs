@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};
 
-use crate::client::Client;
-use crate::uploads::{BLOCK_BLOB, address, begin, storage};
-use crate::world::World;
+use crate::integration::client::Client;
+use crate::integration::uploads::{BLOCK_BLOB, address, begin, storage};
+use crate::integration::world::World;
 
 /// Limits with small parts.
 fn limits() -> ObjectLimits {
@@ -77,7 +77,7 @@ async fn a_shared_disk_keeps_its_reserve() {
     left.store(99, Ordering::Relaxed);
     let chunk = format!("64\r\n{}\r\n", "x".repeat(100));
     client.io.write_all(chunk.as_bytes()).await.unwrap();
-    assert_eq!(crate::client::read_reply(&mut client.io, false).await.status, 507);
+    assert_eq!(crate::integration::client::read_reply(&mut client.io, false).await.status, 507);
     assert!(store.head(&Path::from("uploads/d/g")).await.is_err());
     let sent = world.device("d", "POST", "/devices/d/messages/events", &[], b"on").await;
     assert_eq!((sent.status, world.hub.records().len()), (204, 1));
@@ -223,7 +223,7 @@ async fn complete_files_stay_as_they_are() {
     let done = world.device("d", "POST", path, &[], notify(&begun).as_bytes()).await;
     assert_eq!(done.status, 204, "{done:?}");
     late.io.write_all(b"xxxxxxxx").await.unwrap();
-    assert_eq!(crate::client::read_reply(&mut late.io, false).await.status, 403);
+    assert_eq!(crate::integration::client::read_reply(&mut late.io, false).await.status, 403);
     assert_eq!(put(&world, &target, 9).await, (403, "AuthenticationFailed".to_owned()));
     assert_eq!(storage(&world, "GET", &target, &[], b"").await.body.len(), 10);
 

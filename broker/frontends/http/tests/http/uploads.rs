@@ -7,8 +7,8 @@ use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use serde_json::{Value, json};
 
-use crate::client::Reply;
-use crate::world::World;
+use crate::integration::client::Reply;
+use crate::integration::world::World;
 
 const FILES: &str = "/devices/d/files";
 

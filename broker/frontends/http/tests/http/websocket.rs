@@ -6,8 +6,8 @@ use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::Role;
 
-use crate::client::{Client, Reply, read_reply};
-use crate::world::World;
+use crate::integration::client::{Client, Reply, read_reply};
+use crate::integration::world::World;
 
 const HANDSHAKE: [&str; 5] = [
     "Connection: keep-alive, Upgrade",

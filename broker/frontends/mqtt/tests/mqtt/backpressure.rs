@@ -9,8 +9,8 @@ use fleetline_mqtt::{QoS, Version, encode};
 use fleetline_mqtt_front::MqttLimits;
 use tokio::time::{Instant, sleep};
 
-use crate::client::{events, publish, settle};
-use crate::world::World;
+use crate::integration::client::{events, publish, settle};
+use crate::integration::world::World;
 
 const COMMANDS: &str = "devices/a/messages/devicebound/#";
 
@@ -197,7 +197,7 @@ async fn requests_without_end() {
     *world.hub.asks.failing.lock() = Some(fleetline_hub::stream::HubError::Unavailable("partition 0".into()));
     let mut one = Vec::new();
     let filters = [(COMMANDS, fleetline_mqtt::SubscribeOptions::with_qos(QoS::AtLeastOnce))];
-    encode::subscribe(&mut one, Version::V311, crate::client::id(7), None, &filters).unwrap();
+    encode::subscribe(&mut one, Version::V311, crate::integration::client::id(7), None, &filters).unwrap();
     let all = one.repeat(50_000);
     let sent = a.send_some(&all).await;
     assert!(sent <= (256 + 64 + 4) << 10, "{sent}");

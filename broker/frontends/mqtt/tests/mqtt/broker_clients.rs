@@ -9,8 +9,8 @@ use fleetline_topics_tier::clients::ClientRow;
 use fleetline_topics_tier::{Topics, TopicsOptions};
 use fleetline_types::PartitionId;
 
-use crate::client::{Client, id, settle};
-use crate::world::World;
+use crate::integration::client::{Client, id, settle};
+use crate::integration::world::World;
 
 /// A hub with one login, which may publish anything and have `site/1/#`.
 async fn world() -> World {

@@ -5,8 +5,8 @@ use fleetline_hub::stream::HubError;
 
 use fleetline_hub::memory::Fate;
 
-use crate::client::{Client, settle};
-use crate::world::World;
+use crate::integration::client::{Client, settle};
+use crate::integration::world::World;
 
 /// Numbers that look random; the same for the same seed.
 struct Draw(u64);

@@ -4,8 +4,8 @@ use fleetline_devices::Wake;
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::{QoS, Version};
 
-use crate::client::{Client, settle};
-use crate::world::World;
+use crate::integration::client::{Client, settle};
+use crate::integration::world::World;
 
 const COMMANDS: &str = "devices/a/messages/devicebound/#";
 

@@ -9,9 +9,9 @@ use fleetline_mqtt_front::MqttLimits;
 use tokio::io::AsyncReadExt;
 use tokio::time::Instant;
 
-use crate::client::{Client, publish, settle};
-use crate::counts::Counts;
-use crate::world::{DEVICE_KEY, POLICY_KEY, World};
+use crate::integration::client::{Client, publish, settle};
+use crate::integration::counts::Counts;
+use crate::integration::world::{DEVICE_KEY, POLICY_KEY, World};
 
 fn connect_bytes() -> Vec<u8> {
     let mut out = Vec::new();

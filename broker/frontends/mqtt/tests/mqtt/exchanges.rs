@@ -13,8 +13,8 @@ use fleetline_iothub::bag::SystemProperty;
 use fleetline_mqtt::{Connect, QoS, Version};
 use tokio::task::JoinHandle;
 
-use crate::client::{Client, publish_with, settle};
-use crate::world::{DEVICE_KEY, World};
+use crate::integration::client::{Client, publish_with, settle};
+use crate::integration::world::{DEVICE_KEY, World};
 
 /// What a conversation has so far.
 struct Play {

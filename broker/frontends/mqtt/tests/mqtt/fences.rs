@@ -6,8 +6,8 @@ use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::Version;
 
-use crate::client::{Client, settle};
-use crate::world::World;
+use crate::integration::client::{Client, settle};
+use crate::integration::world::World;
 
 /// A batch with records of several devices is refused for one of them: it is formed anew without that
 /// one's records, and the others' are acknowledged in order.

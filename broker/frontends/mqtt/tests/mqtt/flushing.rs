@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use fleetline_mqtt::Version;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 
-use crate::world::World;
+use crate::integration::world::World;
 
 /// Passes on what was written only when it is flushed twice.
 struct Held {

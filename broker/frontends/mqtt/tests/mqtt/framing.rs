@@ -2,9 +2,9 @@
 
 use fleetline_mqtt::{Auth, Connect, PublishProperties, QoS, UserProperties, Version, encode};
 
-use crate::client::{Client, events, id, publish, publish_with};
-use crate::counts::Counts;
-use crate::world::World;
+use crate::integration::client::{Client, events, id, publish, publish_with};
+use crate::integration::counts::Counts;
+use crate::integration::world::World;
 
 /// What the front says to these bytes, until it closes. What follows them isn't looked at.
 async fn answer(world: &World, version: Version, bytes: &[u8]) -> Vec<String> {

@@ -10,9 +10,9 @@ use fleetline_settings::definitions::mqtt::MQTT;
 use fleetline_topics_tier::Topics;
 use tokio::time::{Instant, sleep};
 
-use crate::broker_clients::world_with_topics;
-use crate::client::{Client, id, publish, settle};
-use crate::world::World;
+use crate::integration::broker_clients::world_with_topics;
+use crate::integration::client::{Client, id, publish, settle};
+use crate::integration::world::World;
 
 const ACCEPTED: &str = "connack 0x00 present=false";
 const ONE: QoS = QoS::AtLeastOnce;

@@ -11,8 +11,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::counts::Counts;
-use crate::world::World;
+use crate::integration::counts::Counts;
+use crate::integration::world::World;
 
 /// A client's side that trusts this certificate.
 fn connector(certificate: CertificateDer<'static>) -> TlsConnector {

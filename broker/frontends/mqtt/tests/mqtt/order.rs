@@ -4,8 +4,8 @@ use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::Version;
 
-use crate::client::{Client, settle};
-use crate::world::World;
+use crate::integration::client::{Client, settle};
+use crate::integration::world::World;
 
 /// Sends a record of its own batch: the front has handed on all that came before.
 async fn one(client: &mut Client, device: &str, number: u16) {

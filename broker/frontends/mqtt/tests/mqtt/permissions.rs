@@ -9,8 +9,8 @@ use fleetline_topics_tier::clients::ClientRow;
 use fleetline_topics_tier::{Topics, TopicsOptions};
 use serde_json::json;
 
-use crate::client::{Client, id, settle};
-use crate::world::World;
+use crate::integration::client::{Client, id, settle};
+use crate::integration::world::World;
 
 /// The password `secret`, hashed with one round.
 const SECRET: &str = "$6$5FzEovlfjYEOHwBq$4EP9icIw2y7SDBVRazO7Eteyvlkp0P8hrME62r1a8lRwNIOqhnmP1ogh5Ya/Ynpdo7eVn5mOPdzIK5YWeSu0og==";

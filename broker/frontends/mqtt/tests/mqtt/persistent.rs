@@ -11,9 +11,9 @@ use fleetline_topics_tier::Topics;
 use fleetline_types::PartitionId;
 use tokio::time::Instant;
 
-use crate::broker_clients::world_with_topics;
-use crate::client::{Client, id, settle};
-use crate::world::World;
+use crate::integration::broker_clients::world_with_topics;
+use crate::integration::client::{Client, id, settle};
+use crate::integration::world::World;
 
 const PARTITION: PartitionId = PartitionId(PartitionId::TOPICS);
 

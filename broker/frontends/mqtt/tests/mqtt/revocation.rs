@@ -15,8 +15,8 @@ use fleetline_mqtt::{Connect, Version};
 use fleetline_mqtt_front::serve;
 use tokio::time::Instant;
 
-use crate::client::Client;
-use crate::world::{DEVICE_KEY, POLICY_KEY, World};
+use crate::integration::client::Client;
+use crate::integration::world::{DEVICE_KEY, POLICY_KEY, World};
 
 /// Logs in with this password, or the certificate of the connection.
 async fn login(client: &mut Client, device: &str, password: Option<&str>) {

@@ -7,8 +7,8 @@ use fleetline_hub::stream::HubError;
 use fleetline_mqtt::encode::{self, DisconnectOut};
 use fleetline_mqtt::{QoS, Version, Will, reason};
 
-use crate::client::settle;
-use crate::world::World;
+use crate::integration::client::settle;
+use crate::integration::world::World;
 
 const COMMANDS: &str = "devices/a/messages/devicebound/#";
 const DESIRED: &str = "$iothub/twin/PATCH/properties/desired/#";

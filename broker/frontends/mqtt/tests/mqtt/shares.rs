@@ -10,8 +10,8 @@ use fleetline_topics_tier::clients::ClientRow;
 use fleetline_topics_tier::{Topics, TopicsOptions};
 use tokio::time::sleep;
 
-use crate::client::{Client, settle};
-use crate::world::World;
+use crate::integration::client::{Client, settle};
+use crate::integration::world::World;
 
 const SHARE: &str = "$share/workers/jobs/#";
 

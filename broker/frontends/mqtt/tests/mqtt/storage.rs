@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use fleetline_mqtt::{Connect, Publish, QoS, Version, encode, reason};
 
-use crate::broker_clients::world_with_topics;
-use crate::client::{Client, id};
-use crate::world::World;
+use crate::integration::broker_clients::world_with_topics;
+use crate::integration::client::{Client, id};
+use crate::integration::world::World;
 
 async fn enter(world: &World, version: Version, client_id: &str) -> Client {
     let mut client = world.open();

@@ -7,8 +7,8 @@ use fleetline_hub::memory::Fate;
 use fleetline_mqtt::{Connect, QoS, Version};
 use tokio::io::AsyncWriteExt;
 
-use crate::client::{events, publish, settle};
-use crate::world::World;
+use crate::integration::client::{events, publish, settle};
+use crate::integration::world::World;
 
 /// Sends on the first connection with its appends delayed, then opens the second. Whether the gateway
 /// is told or learns of it by a refusal, and wherever the append hangs.

@@ -5,9 +5,9 @@ use std::time::Duration;
 use fleetline_mqtt::Version;
 use tokio::time::Instant;
 
-use crate::client::events;
-use crate::counts::Counts;
-use crate::world::World;
+use crate::integration::client::events;
+use crate::integration::counts::Counts;
+use crate::integration::world::World;
 
 /// [MQTT-3.1.2-24]: who is silent for one and a half times its keep-alive is closed, and told so on
 /// MQTT 5 (`[MQTT5-3.1.2-22]`, 0x8D). Each packet begins the time anew.

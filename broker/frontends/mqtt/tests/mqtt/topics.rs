@@ -2,8 +2,8 @@
 
 use fleetline_mqtt::{QoS, SubscribeOptions, UserProperties, Version, encode};
 
-use crate::client::{events, id, publish_with};
-use crate::world::World;
+use crate::integration::client::{events, id, publish_with};
+use crate::integration::world::World;
 
 /// What isn't the device's own topic closes the connection, whatever it looks like; nothing is stored
 /// for anybody.

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use fleetline_devices::Wake;
 use fleetline_mqtt::{QoS, Version};
 
-use crate::client::settle;
-use crate::world::World;
+use crate::integration::client::settle;
+use crate::integration::world::World;
 
 const DESIRED: &str = "$iothub/twin/PATCH/properties/desired/#";
 const ANSWERS: &str = "$iothub/twin/res/#";

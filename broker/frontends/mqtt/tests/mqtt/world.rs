@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::client::{Client, settle};
+use super::client::{Client, settle};
 
 /// The key of all policies.
 pub const POLICY_KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";

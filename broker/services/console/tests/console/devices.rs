@@ -8,7 +8,7 @@ use fleetline_devices::DeviceKey;
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::world::{DEVICE_KEY, World};
+use crate::integration::world::{DEVICE_KEY, World};
 
 fn ids(answer: &Value) -> Vec<String> {
     let devices = answer["devices"].as_array().unwrap();

@@ -12,7 +12,7 @@ use fleetline_hub::stream::{Appended, Hub, HubError, Metadata, ReadReply, Reply,
 use fleetline_types::{Offset, PartitionId};
 use serde_json::{Value, json};
 
-use crate::world::World;
+use crate::integration::world::World;
 
 /// The next message to a target.
 async fn next(world: &mut World, target: &str) -> Value {

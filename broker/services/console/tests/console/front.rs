@@ -12,7 +12,7 @@ use futures::FutureExt;
 use http::Method;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::world::World;
+use crate::integration::world::World;
 
 /// Sends a raw request, and returns the whole response.
 pub async fn exchange(world: &World, request: &str) -> String {

@@ -7,7 +7,7 @@ use fleetline_types::{MemberId, Offset, PartitionId};
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::world::World;
+use crate::integration::world::World;
 
 const GROUP: &str = "site/7";
 const PATH: &str = "groups/site%2F7";

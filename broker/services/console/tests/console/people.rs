@@ -6,8 +6,8 @@ use fleetline_access::oidc::testkit::TestIssuer;
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::front::exchange;
-use crate::world::World;
+use crate::integration::front::exchange;
+use crate::integration::world::World;
 
 const PAGE: &str = "https://hub.example/console/";
 

@@ -5,7 +5,7 @@ use fleetline_types::PartitionId;
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::world::World;
+use crate::integration::world::World;
 
 fn bodies(answer: &Value) -> Vec<Value> {
     answer["records"].as_array().unwrap().iter().map(|record| record["body"].clone()).collect()

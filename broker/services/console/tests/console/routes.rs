@@ -6,7 +6,7 @@ use fleetline_access::{Principal, Resource};
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_hub::manual::check_routes;
 
-use crate::world::World;
+use crate::integration::world::World;
 
 #[tokio::test]
 async fn the_manual_has_all_routes() {

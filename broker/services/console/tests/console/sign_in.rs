@@ -2,7 +2,7 @@
 
 use http::{Method, header};
 
-use crate::world::World;
+use crate::integration::world::World;
 
 /// Only the assets are served without a token.
 #[tokio::test]

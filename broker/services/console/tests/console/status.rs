@@ -9,7 +9,7 @@ use fleetline_types::{MemberId, Offset, PartitionId};
 use http::Method;
 use serde_json::json;
 
-use crate::world::World;
+use crate::integration::world::World;
 
 /// Nodes, every partition (those elsewhere too), and devices counted over all partitions.
 #[tokio::test(start_paused = true)]

@@ -6,7 +6,7 @@ use fleetline_console::limits::{SCAN_BYTES_MAX, SCAN_RECORDS_MAX, TELEMETRY_MAX}
 use fleetline_devices::endpoints;
 use serde_json::{Value, json};
 
-use crate::world::World;
+use crate::integration::world::World;
 
 fn bodies(answer: &Value) -> Vec<Value> {
     answer["records"].as_array().unwrap().iter().map(|record| record["body"].clone()).collect()

@@ -10,8 +10,8 @@ use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::{Error, Message as Frame};
 
-use crate::client::{Client, Wants, connect, open, raw_token};
-use crate::world::{ENDPOINT, Node, World};
+use crate::integration::client::{Client, Wants, connect, open, raw_token};
+use crate::integration::world::{ENDPOINT, Node, World};
 
 pub const HANDSHAKE: &str = "{\"protocol\":\"json\",\"version\":1}\u{1e}";
 /// Connection types.

@@ -8,8 +8,8 @@ use fleetline_realtime::{GroupAction, SETTING};
 use fleetline_types::PartitionId;
 use serde_json::json;
 
-use crate::client::{Client, Wants, negotiate};
-use crate::world::World;
+use crate::integration::client::{Client, Wants, negotiate};
+use crate::integration::world::World;
 
 #[tokio::test]
 async fn records_and_twins_reach_groups() {

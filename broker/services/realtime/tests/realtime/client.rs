@@ -23,7 +23,7 @@ use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message as Frame;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 
-use crate::world::{ENDPOINT, Node, World};
+use super::world::{ENDPOINT, Node, World};
 
 /// Bytes that a pipe holds.
 const PIPE: usize = 64 << 10;

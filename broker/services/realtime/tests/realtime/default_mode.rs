@@ -11,9 +11,11 @@ use rmpv::Value;
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
-use crate::app_server::{AppServer, HANDSHAKE, NORMAL, WEAK, call, items, knock, payloads, token};
-use crate::client::{Client, Wants, client_token, negotiate, open, request, rest, send};
-use crate::world::{ENDPOINT, Node, World};
+use crate::integration::app_server::{
+    AppServer, HANDSHAKE, NORMAL, WEAK, call, items, knock, payloads, token,
+};
+use crate::integration::client::{Client, Wants, client_token, negotiate, open, request, rest, send};
+use crate::integration::world::{ENDPOINT, Node, World};
 
 async fn cluster(count: u64) -> (Arc<World>, Vec<Node>) {
     let (world, nodes) = World::cluster(count).await;

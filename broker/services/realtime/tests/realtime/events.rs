@@ -14,8 +14,8 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
-use crate::client::{Client, Wants};
-use crate::world::{ENDPOINT, World};
+use crate::integration::client::{Client, Wants};
+use crate::integration::world::{ENDPOINT, World};
 
 /// Functions that note what they are told, and answer by the method's name.
 pub struct Functions {

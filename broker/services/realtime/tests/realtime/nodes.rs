@@ -8,9 +8,9 @@ use fleetline_hub::memory::Fate;
 use fleetline_realtime::{Destination, GroupAction, RealtimeLimits, RealtimeOptions};
 use fleetline_types::{NodeId, PartitionId};
 
-use crate::client::{Client, Wants, negotiate, open, rest};
-use crate::sockets::message;
-use crate::world::{ENDPOINT, PARTITIONS, World};
+use crate::integration::client::{Client, Wants, negotiate, open, rest};
+use crate::integration::sockets::message;
+use crate::integration::world::{ENDPOINT, PARTITIONS, World};
 
 fn all() -> Destination {
     Destination::All { excluded: Vec::new() }

@@ -9,10 +9,10 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinHandle;
 
-use crate::client::{Reply, client_token, connect, negotiate, raw, raw_token, request, send};
-use crate::events::functions;
-use crate::sockets::message;
-use crate::world::{ENDPOINT, Node, World};
+use crate::integration::client::{Reply, client_token, connect, negotiate, raw, raw_token, request, send};
+use crate::integration::events::functions;
+use crate::integration::sockets::message;
+use crate::integration::world::{ENDPOINT, Node, World};
 
 const HANDSHAKE: &str = "{\"protocol\":\"json\",\"version\":1}\u{1e}";
 

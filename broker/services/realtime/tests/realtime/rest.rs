@@ -6,8 +6,8 @@ use fleetline_access::route::{ANY_METHOD, Auth};
 use fleetline_signalr::{Completion, Message, Outcome, Value};
 use serde_json::json;
 
-use crate::client::{Client, Reply, Wants, negotiate, request, rest, send};
-use crate::world::{ENDPOINT, Node, World};
+use crate::integration::client::{Client, Reply, Wants, negotiate, request, rest, send};
+use crate::integration::world::{ENDPOINT, Node, World};
 
 const V: &str = "api-version=2022-06-01";
 
@@ -251,7 +251,7 @@ async fn finished_messages() {
     let body = b"\x81\xabmessagepack\xc4\x0a\x09\x96\x01\x80\xc0\xa1t\x91\x07\x90".as_slice();
     let node = scene.nodes.last().expect("a node");
     let path = format!("/api/hubs/chat/:send?{V}");
-    let mut request = crate::client::rest_request(&scene.world, node, "POST", &path, "");
+    let mut request = crate::integration::client::rest_request(&scene.world, node, "POST", &path, "");
     *request.body_mut() = http_body_util::Full::new(body.into());
     request.headers_mut().insert("content-type", http::HeaderValue::from_static("application/octet-stream"));
     assert_eq!(send(&node.tier, request).await.status, 202);

@@ -5,10 +5,10 @@ use std::time::Duration;
 use fleetline_realtime::{Destination, Encoded, RealtimeOptions};
 use fleetline_signalr::{Message, Protocol};
 
-use crate::client::{Client, Wants, negotiate, open};
-use crate::events::{call, functions};
-use crate::sockets::message;
-use crate::world::{ENDPOINT, World};
+use crate::integration::client::{Client, Wants, negotiate, open};
+use crate::integration::events::{call, functions};
+use crate::integration::sockets::message;
+use crate::integration::world::{ENDPOINT, World};
 
 fn all() -> Destination {
     Destination::All { excluded: Vec::new() }

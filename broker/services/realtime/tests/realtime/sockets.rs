@@ -13,8 +13,8 @@ use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio_tungstenite::tungstenite::Message as Frame;
 
-use crate::client::{Client, Wants, client_token, negotiate, open, raw_token, serve};
-use crate::world::{ENDPOINT, World};
+use crate::integration::client::{Client, Wants, client_token, negotiate, open, raw_token, serve};
+use crate::integration::world::{ENDPOINT, World};
 
 pub fn message(target: &str, number: u64) -> Encoded {
     Encoded::invocation(target, Bytes::from(format!("[{number}]"))).expect("json")

@@ -5,8 +5,8 @@ use fleetline_iothub::bag::SystemProperty;
 use fleetline_realtime::{GroupAction, SETTING};
 use serde_json::{Value, json};
 
-use crate::client::{Client, Wants, negotiate};
-use crate::world::World;
+use crate::integration::client::{Client, Wants, negotiate};
+use crate::integration::world::World;
 
 /// The example of the realtime setting, with keys: a changed twin reaches the clients of its device's group.
 #[tokio::test]

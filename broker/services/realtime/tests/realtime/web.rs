@@ -6,9 +6,11 @@ use fleetline_realtime::SETTING;
 use fleetline_signalr::Message;
 use serde_json::json;
 
-use crate::client::{Client, Wants, client_token, negotiate, open, raw_token, request, rest, send};
-use crate::events::{call, functions};
-use crate::world::{ENDPOINT, World};
+use crate::integration::client::{
+    Client, Wants, client_token, negotiate, open, raw_token, request, rest, send,
+};
+use crate::integration::events::{call, functions};
+use crate::integration::world::{ENDPOINT, World};
 
 #[tokio::test]
 async fn negotiation_in_both_versions() {

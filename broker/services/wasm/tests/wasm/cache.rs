@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime};
 use fleetline_wasm::{WasmHost, WasmOptions};
 use fleetline_worker::Outcome;
 
-use crate::app::{App, all_outputs, event};
-use crate::guest::{NOTHING, component, echo};
+use crate::integration::app::{App, all_outputs, event};
+use crate::integration::guest::{NOTHING, component, echo};
 
 fn entries(cache: &Path) -> Vec<PathBuf> {
     let files = fs::read_dir(cache).unwrap().map(|entry| entry.unwrap().path());

@@ -2,8 +2,8 @@
 
 use fleetline_worker::Outcome;
 
-use crate::app::{App, event};
-use crate::guest::{NOTHING, component};
+use crate::integration::app::{App, event};
+use crate::integration::guest::{NOTHING, component};
 
 /// Resident memory of this process in bytes.
 fn resident() -> usize {

@@ -8,8 +8,8 @@ use fleetline_worker::{LogLevel, Outcome, Value};
 use fleetline_workers::WorkerError;
 use serde_json::json;
 
-use crate::app::{App, LIMIT, all_outputs, event, failure, invocation, output};
-use crate::guest::{Constants, NOTHING, component};
+use crate::integration::app::{App, LIMIT, all_outputs, event, failure, invocation, output};
+use crate::integration::guest::{Constants, NOTHING, component};
 
 const FOR_EVER: &str = "(loop $again (br $again)) (unreachable)";
 

@@ -7,8 +7,8 @@ use fleetline_wasm::{WasmHost, WasmKind, WasmOptions};
 use fleetline_workers::{WorkerError, WorkerKind};
 use serde_json::json;
 
-use crate::app::{LIMIT, Lines, all_outputs, event, folder, invocation, start, write_function};
-use crate::guest::{echo, module};
+use crate::integration::app::{LIMIT, Lines, all_outputs, event, folder, invocation, start, write_function};
+use crate::integration::guest::{echo, module};
 
 #[tokio::test]
 async fn functions_that_do_not_load_leave_the_others() {

@@ -8,7 +8,7 @@ use fleetline_worker::{Invocation, Value};
 use fleetline_workers::Worker;
 use serde_json::{Value as Json, json};
 
-use crate::app::{LIMIT, Lines, output, start};
+use crate::integration::app::{LIMIT, Lines, output, start};
 
 /// Where the built samples are.
 fn samples() -> PathBuf {

@@ -3,8 +3,8 @@
 use fleetline_worker::{HttpMessage, RetryContext, Value};
 use serde_json::json;
 
-use crate::app::{App, LIMIT, all_outputs, event, failure, invocation, output};
-use crate::guest::{self, NOTHING, answering, case, component, echo, returning};
+use crate::integration::app::{App, LIMIT, all_outputs, event, failure, invocation, output};
+use crate::integration::guest::{self, NOTHING, answering, case, component, echo, returning};
 
 #[tokio::test]
 async fn events_come_in_with_their_metadata() {

@@ -2,8 +2,8 @@
 
 use fleetline_worker::{LogLevel, Outcome};
 
-use crate::app::{App, event, failure};
-use crate::guest::wasi_module;
+use crate::integration::app::{App, event, failure};
+use crate::integration::guest::wasi_module;
 
 fn guest(body: &str) -> Vec<u8> {
     wasi_module(&format!(

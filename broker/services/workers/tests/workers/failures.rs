@@ -8,7 +8,7 @@ use std::time::Duration;
 use fleetline_worker::{LogLevel, Outcome, Value};
 use fleetline_workers::{RunAs, WorkerError};
 
-use crate::kit::{
+use crate::integration::kit::{
     LONG, Node, act, acted, acted_json, acted_when_up, app, invocation, is_alive, read_json, with_settings,
 };
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::kit::{LONG, Node, acted, app, with_settings};
+use crate::integration::kit::{LONG, Node, acted, app, with_settings};
 
 /// A stranger with a right id and a wrong secret, from beside a running worker: refused.
 #[tokio::test]
@@ -32,7 +32,7 @@ async fn a_stranger_is_refused() {
          \x20   except grpc.RpcError as error:\n\
          \x20       print(error.code().name)\n"
     );
-    let python = crate::kit::prefix().join("python/bin/python");
+    let python = crate::integration::kit::prefix().join("python/bin/python");
     let output = tokio::process::Command::new(python).arg("-c").arg(script).output().await.unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stdout), "UNAUTHENTICATED\nUNAUTHENTICATED\n", "{output:?}");
     acted(&*worker, "number").await;

@@ -14,7 +14,7 @@ use hyper::body::Frame;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::kit::{LONG, Node, has_official_runtime, invocation, pairs, succeeded, timer};
+use crate::integration::kit::{LONG, Node, has_official_runtime, invocation, pairs, succeeded, timer};
 
 /// A call whose caller is this test.
 struct Passed {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use fleetline_worker::{Outcome, Value};
 use fleetline_workers::{APP, AppFolder, Options, RunAs, Worker, WorkerError, Workers};
 
-use crate::kit::{LONG, Node, act, acted, acted_json, acted_when_up, prefix, with_settings};
+use crate::integration::kit::{LONG, Node, act, acted, acted_json, acted_when_up, prefix, with_settings};
 
 const PYTHON: &str = r#"
 import os

@@ -5,7 +5,7 @@ use fleetline_worker::{
     Direction, FunctionError, LogLevel, Outcome, RetryContext, RetryPolicy, RetryStrategy, SameSite, Value,
 };
 
-use crate::kit::{
+use crate::integration::kit::{
     LONG, Node, act, acted, batch_metadata, body, hello_answer, http, invocation, one_event_metadata, output,
     read_json, request, succeeded, timer,
 };

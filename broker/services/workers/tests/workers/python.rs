@@ -5,7 +5,7 @@ use fleetline_worker::{
     Direction, FunctionError, LogLevel, Outcome, RetryContext, RetryPolicy, RetryStrategy, SameSite, Value,
 };
 
-use crate::kit::{
+use crate::integration::kit::{
     LONG, Node, act, acted, acted_json, batch_metadata, body, has_official_runtime, hello_answer, http,
     invocation, one_event_metadata, output, read_json, request, succeeded, timer,
 };
@@ -185,7 +185,7 @@ async fn the_v1_model_runs() {
     assert_eq!(functions[1].load_error, None);
 
     let mut message = request();
-    message.query = crate::kit::pairs(&[("name", "ada")]);
+    message.query = crate::integration::kit::pairs(&[("name", "ada")]);
     let url = message.url.clone();
     let call = invocation("v1", "hello", vec![("req", Value::Http(Box::new(message)))]);
     let result = worker.invoke(call, LONG).await.unwrap();

@@ -6,7 +6,9 @@ use std::time::Duration;
 use fleetline_worker::Value;
 use fleetline_workers::WorkerError;
 
-use crate::kit::{LONG, Node, act, acted, acted_json, acted_when_up, is_alive, read_json, with_settings};
+use crate::integration::kit::{
+    LONG, Node, act, acted, acted_json, acted_when_up, is_alive, read_json, with_settings,
+};
 
 async fn gone(pid: i64) {
     while is_alive(pid) {

@@ -4,7 +4,7 @@ use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::sas::{SasKey, generate_token};
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 fn answers(hub: &Hub) -> Answers<'_> {
     Answers { head: hub.state.head(), query: hub.query(), now_ms: hub.now }

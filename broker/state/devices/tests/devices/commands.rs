@@ -5,7 +5,7 @@ use fleetline_devices::limits::{COMMAND_MAX, COMMAND_TTL_MS, COMMAND_TTL_MS_MAX,
 use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 fn d() -> DeviceKey {
     DeviceKey::device("d")

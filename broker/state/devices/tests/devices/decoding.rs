@@ -5,8 +5,8 @@ use fleetline_devices::*;
 use proptest::prelude::*;
 use prost::Message;
 
-use crate::kit::*;
-use crate::steps::{resolve, step};
+use crate::integration::kit::*;
+use crate::integration::steps::{resolve, step};
 
 /// A command that this release doesn't know, alone and among others.
 #[test]

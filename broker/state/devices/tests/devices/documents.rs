@@ -5,7 +5,7 @@ use fleetline_devices::limits::{DOCUMENT_BYTES_MAX, DOCUMENT_NAME_MAX, MESSAGE_M
 use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 fn put(name: &str, value: &'static [u8], condition: Condition) -> Op {
     let name = name.to_owned();

@@ -9,7 +9,7 @@ use fleetline_state::{KeyKind, StateBatch, StateStore};
 use fleetline_types::GroupId;
 use prost::Message;
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 fn d() -> DeviceKey {
     DeviceKey::device("d")
@@ -131,7 +131,7 @@ fn bounded() {
     ops.push(item(Op::PurgeCommands(PurgeCommands { key: d() })));
     hub.ok(Op::Bulk(Bulk { ops }));
     assert_eq!(hub.state.head().feedback, FEEDBACK_MAX);
-    let left: Vec<FeedbackRow> = crate::steps::rows(&hub, KeyKind::Feedback, b"");
+    let left: Vec<FeedbackRow> = crate::integration::steps::rows(&hub, KeyKind::Feedback, b"");
     let ids = ids(&left);
     assert_eq!((ids[0], &ids[ids.len() - 4..]), ("4", &["new0", "new1", "new2", "new3"][..]));
 }

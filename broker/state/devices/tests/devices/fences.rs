@@ -10,7 +10,7 @@ use fleetline_state::{KeyKind, StateBatch, StateStore};
 use fleetline_types::{GroupId, LogId};
 use prost::Message;
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 fn d() -> DeviceKey {
     DeviceKey::device("d")
@@ -205,7 +205,7 @@ fn forgotten() {
 /// gateway that is behind the whole list is refused for that, and its next batch passes.
 #[test]
 fn forgotten_with_their_devices() {
-    let rows = |hub: &Hub| crate::steps::rows::<FenceRow>(hub, KeyKind::Fence, b"").len();
+    let rows = |hub: &Hub| crate::integration::steps::rows::<FenceRow>(hub, KeyKind::Fence, b"").len();
     for (level, left) in [(1, 20), (2, 3)] {
         let mut hub = Hub::new();
         hub.state.set_limits(DeviceLimits { fences_kept: 3, ..DeviceLimits::at(level) });

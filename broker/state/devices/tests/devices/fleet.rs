@@ -9,7 +9,7 @@ use fleetline_state::KeyKind;
 use fleetline_types::GroupId;
 use prost::Message;
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 fn key(device: &str) -> DeviceKey {
     DeviceKey::device(device)

@@ -7,9 +7,9 @@ use fleetline_twins::Section;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use crate::fleet_steps::{NUMBERS, PATHS, fleet_step};
-use crate::kit::*;
-use crate::steps::{furnished, resolve};
+use crate::integration::fleet_steps::{NUMBERS, PATHS, fleet_step};
+use crate::integration::kit::*;
+use crate::integration::steps::{furnished, resolve};
 
 /// The state of each result or assignment, by number and identity.
 type States = BTreeMap<(u64, DeviceKey), u32>;

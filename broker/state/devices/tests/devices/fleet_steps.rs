@@ -4,8 +4,8 @@ use bytes::Bytes;
 use fleetline_devices::*;
 use proptest::prelude::*;
 
-use crate::kit::*;
-use crate::steps::{Step, What, document, resolve, single, who};
+use crate::integration::kit::*;
+use crate::integration::steps::{Step, What, document, resolve, single, who};
 
 /// The paths that steps declare as indexes. `document` gives them values.
 pub(crate) const PATHS: [&str; 4] =

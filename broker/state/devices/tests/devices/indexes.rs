@@ -7,7 +7,7 @@ use fleetline_state::{KeyKind, StateBatch, StateOp};
 use fleetline_types::LogId;
 use serde_json::{Value, json};
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 const FIRMWARE: &str = "properties.reported.fw";
 

@@ -12,9 +12,9 @@ use fleetline_types::{GroupId, LogId};
 use proptest::prelude::*;
 use prost::encoding::{DecodeContext, decode_key, decode_varint, encode_key, encode_varint, skip_field};
 
-use crate::fleet_steps::fleet_step;
-use crate::kit::*;
-use crate::steps::{resolve, step};
+use crate::integration::fleet_steps::fleet_step;
+use crate::integration::kit::*;
+use crate::integration::steps::{resolve, step};
 
 /// Field 99, an empty message.
 const UNKNOWN: [u8; 3] = [0x9a, 0x06, 0x00];

@@ -4,7 +4,7 @@ use fleetline_devices::limits::{BULK_MAX, MESSAGE_MAX, TEXT_BYTES_MAX};
 use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 fn refused(hub: &mut Hub, op: Op) {
     assert!(DeviceCommand::new(op.clone()).check().is_err(), "{op:?}");

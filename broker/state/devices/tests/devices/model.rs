@@ -10,8 +10,8 @@ use fleetline_twins::Section;
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 
-use crate::kit::*;
-use crate::steps::{furnished, resolve, rows, single};
+use crate::integration::kit::*;
+use crate::integration::steps::{furnished, resolve, rows, single};
 
 type Refused<T> = Result<T, ErrorCode>;
 
@@ -434,7 +434,7 @@ fn check_rows(hub: &Hub, model: &Model) {
             (section(&twin.desired), section(&twin.reported)),
             (identity.desired.clone(), identity.reported.clone())
         );
-        let commands = crate::steps::all_commands(hub, key);
+        let commands = crate::integration::steps::all_commands(hub, key);
         let stored: Vec<_> =
             commands.iter().map(|row| (row.message_id.as_str(), row.sequence, row.deliveries)).collect();
         let waiting: Vec<_> =

@@ -3,7 +3,7 @@
 use fleetline_devices::*;
 use fleetline_state::StateBatch;
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 /// Appends fit only where the outbox begins and as far as it goes; what was appended is gone.
 #[test]

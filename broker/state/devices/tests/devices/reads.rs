@@ -9,7 +9,7 @@ use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, Row, StateBatch, StateError, StateSnapshot, StateStats, StateStore};
 use fleetline_types::GroupId;
 
-use crate::kit::{Hub, PARTITION, command, delete, place, send, settle_in_session};
+use crate::integration::kit::{Hub, PARTITION, command, delete, place, send, settle_in_session};
 
 /// A store that counts the rows that scans give, and how often one is looked up.
 #[derive(Debug)]

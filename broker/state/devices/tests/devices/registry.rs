@@ -5,7 +5,7 @@ use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;
 use serde_json::json;
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 fn d() -> DeviceKey {
     DeviceKey::device("d")

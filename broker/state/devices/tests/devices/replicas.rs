@@ -9,9 +9,9 @@ use fleetline_state::{StateBatch, StateStore};
 use fleetline_types::LogId;
 use proptest::prelude::*;
 
-use crate::fleet_steps::fleet_step;
-use crate::kit::*;
-use crate::steps::{Step, furnished, resolve, step};
+use crate::integration::fleet_steps::fleet_step;
+use crate::integration::kit::*;
+use crate::integration::steps::{Step, furnished, resolve, step};
 
 /// An entry of the log.
 #[derive(Clone, Debug)]

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use serde_json::{Value, json};
 
-use crate::kit::{self, Hub};
+use crate::integration::kit::{self, Hub};
 
 fn create(key: &DeviceKey, tags: &Value) -> Op {
     let Op::PutDevice(put) = kit::put(key.clone(), Condition::absent()) else { unreachable!() };

@@ -7,7 +7,7 @@ use fleetline_twins::Section;
 use proptest::prelude::*;
 use prost::Message;
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 /// What to do, to whom, and how.
 #[derive(Clone, Copy, Debug)]
@@ -233,7 +233,7 @@ pub(crate) fn resolve(hub: &mut Hub, step: &Step) -> Op {
             let event = EventRow { device: key.device, body: vec![a].into(), ..EventRow::default() };
             Op::Emit(fleetline_devices::Emit { event })
         }
-        Fleet => crate::fleet_steps::fleet_op(hub, step),
+        Fleet => crate::integration::fleet_steps::fleet_op(hub, step),
         Bulk => {
             let items = WEIGHTED.iter().cycle().skip(usize::from(a)).step_by(7).take(1 + usize::from(b % 6));
             let ops = items.enumerate().map(|(n, what)| {

@@ -6,7 +6,7 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_twins::Section;
 use serde_json::{Value, json};
 
-use crate::kit::*;
+use crate::integration::kit::*;
 
 fn d() -> DeviceKey {
     DeviceKey::device("d")

@@ -8,7 +8,7 @@ use fleetline_runs::{
 };
 use fleetline_types::Term;
 
-use crate::kit::{Replica, drops, head, id, plan, times, turn, turns};
+use crate::integration::kit::{Replica, drops, head, id, plan, times, turn, turns};
 
 fn with_changes(op: Option<Op>, count: usize) -> RunCommit {
     turns([Turn { changes: vec![BulkItem { op }; count], ..turn(0, head(1, Running)) }])

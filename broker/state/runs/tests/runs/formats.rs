@@ -6,7 +6,7 @@ use fleetline_runs::{CursorMove, RunCommit, RunHead, RunStatus, TriggerState, Tu
 use fleetline_types::Term;
 use proptest::prelude::*;
 
-use crate::kit::{Replica, head, id, plan, turn, turns};
+use crate::integration::kit::{Replica, head, id, plan, turn, turns};
 
 const ENTRY: &str = "\
     080110021a070a01671001180222060a01701201502a330a270a0d080111070000000000000018021201771a01702001\

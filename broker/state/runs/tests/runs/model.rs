@@ -9,7 +9,7 @@ use fleetline_runs::{
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 
-use crate::kit::{Replica, head, id, plan, times, turn};
+use crate::integration::kit::{Replica, head, id, plan, times, turn};
 
 const RUNS: u64 = 12;
 /// One name is a prefix of the other.

@@ -7,7 +7,7 @@ use fleetline_runs::{
 use fleetline_state::{StateBatch, StateStore};
 use fleetline_types::{GroupId, PartitionId};
 
-use crate::kit::{PARTITION, Replica, head, id, times, turn, turns};
+use crate::integration::kit::{PARTITION, Replica, head, id, times, turn, turns};
 
 #[test]
 fn a_large_journal_comes_in_pages() {

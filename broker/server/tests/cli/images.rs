@@ -1,7 +1,6 @@
 //! Checks the container images and the Compose files against each other and against the binary, without Docker.
 //!
 //! `packaging/prove/compose.py` runs them under a real daemon.
-#![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

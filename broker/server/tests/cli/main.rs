@@ -5,6 +5,11 @@
 //! processes use.
 #![allow(clippy::unwrap_used)]
 
+mod containers;
+mod data_key;
+mod images;
+mod memory;
+
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
@@ -116,7 +121,7 @@ fn printed_configuration_reads_back() {
 /// The packaged options are valid, including those that are commented out.
 #[test]
 fn packaged_options() {
-    let packaged = include_str!("../../../packaging/fleetline.toml");
+    let packaged = include_str!("../../../../packaging/fleetline.toml");
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("fleetline.toml");
     let is_option =
@@ -247,7 +252,8 @@ fn first_start() {
 /// With the variables that the images set, the node listens on all interfaces, where published ports arrive.
 #[test]
 fn images_listen_on_all_interfaces() {
-    for image in [include_str!("../../../packaging/Containerfile"), include_str!("../../../packaging/oci.sh")]
+    for image in
+        [include_str!("../../../../packaging/Containerfile"), include_str!("../../../../packaging/oci.sh")]
     {
         let words = image.split(|letter: char| letter.is_whitespace() || letter == '"');
         let variables =
@@ -264,7 +270,7 @@ fn images_listen_on_all_interfaces() {
 /// systemd leaves function workers to the node: it doesn't signal them, and it doesn't stop the node when one is killed.
 #[test]
 fn the_unit_leaves_workers_to_the_node() {
-    let unit = include_str!("../../../packaging/fleetline.service");
+    let unit = include_str!("../../../../packaging/fleetline.service");
     for setting in ["KillMode=mixed", "OOMPolicy=continue"] {
         assert!(unit.lines().any(|line| line == setting), "{setting}");
     }

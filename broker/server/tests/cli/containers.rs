@@ -1,7 +1,6 @@
 //! What a node must do in a container, tested with real processes and without Docker.
 //!
 //! `jepsen/interop/python/development.py` tests the development hub on its default ports, with the SDKs.
-#![allow(clippy::unwrap_used)]
 
 use std::fs::{self, File, Permissions};
 use std::io::{Read, Write};

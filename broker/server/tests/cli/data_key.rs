@@ -1,5 +1,4 @@
 //! Runs the real binary with a data key, as an operator would.
-#![allow(clippy::unwrap_used)]
 
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,4 @@
 //! Runs the real binary with the option `memory_limit`. `packaging/prove/memory.py` tests real limits under load.
-#![allow(clippy::unwrap_used)]
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;

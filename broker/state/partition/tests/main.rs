@@ -1,0 +1,7 @@
+//! Tests of the crate through its public interface.
+#![allow(clippy::unwrap_used)]
+
+mod clocks;
+mod commits;
+mod damage;
+mod levels;

@@ -1,0 +1,4 @@
+//! Tests of the crate through its public interface.
+#![allow(clippy::unwrap_used)]
+
+mod tree;

@@ -1,0 +1,8 @@
+//! Tests of the crate through its public interface.
+#![allow(clippy::unwrap_used)]
+
+mod common;
+mod contract;
+mod crash;
+mod damage;
+mod space;
