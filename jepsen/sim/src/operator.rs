@@ -96,6 +96,7 @@ async fn operate(cluster: Rc<Cluster>) {
     while !cluster.stop.get() {
         sleep(Duration::from_millis(100 + rng.below(400))).await;
         place(&cluster, &mut control);
+        give_up_wrong_node(&cluster, &mut rng, &control).await;
         let is_member = |node: NodeId| cluster.control.borrow().nodes.contains_key(&node);
         let is_away = cluster.nodes.iter().any(|node| is_member(node.id) && node.running().is_none());
         if rng.below(if is_away { 2 } else { 12 }) > 0 {
@@ -104,6 +105,24 @@ async fn operate(cluster: Rc<Cluster>) {
         for _ in 0..=rng.below(3) {
             command(&cluster, &mut rng, &control).await;
         }
+    }
+}
+
+/// After a machine is lost, the operator mistakes another replica's node for it, because that node is also down.
+/// The removal must be refused if the partition needs that node for its majority. Random commands rarely try this.
+async fn give_up_wrong_node(cluster: &Cluster, rng: &mut Rng, control: &BTreeSet<NodeId>) {
+    let state = cluster.control.borrow().clone();
+    let is_lost = |node: &NodeId| is_scrapped(cluster, *node) && state.nodes.contains_key(node);
+    let is_down =
+        |node: &NodeId| !is_scrapped(cluster, *node) && cluster.node(node.0 - 1).running().is_none();
+    let weakened = state.placements.values().filter(|placement| placement.replicas.iter().any(is_lost));
+    let wrong = weakened.flat_map(|placement| placement.replicas.iter().copied()).find(is_down);
+    let asked = (0..cluster.count()).find(|place| cluster.node(*place).running().is_some());
+    if let Some((node, asked)) = wrong.zip(asked)
+        && staying(cluster, &state) > cluster.options.voters
+    {
+        situation("the operator mistakes a node that is down for the lost one");
+        depart(cluster, rng, control, asked, Departure::Remove { node, force: true }).await;
     }
 }
 
@@ -158,13 +177,20 @@ async fn command(cluster: &Cluster, rng: &mut Rng, control: &BTreeSet<NodeId>) {
     let is_drained = state.nodes.get(&node).is_some_and(|member| member.draining);
     // With fewer nodes there would be fewer replicas.
     if staying(cluster, &state) > cluster.options.voters || is_drained || is_scrapped(cluster, node) {
-        depart(cluster, rng, control, departure).await;
+        let asked = rng.below(cluster.count());
+        depart(cluster, rng, control, asked, departure).await;
     }
 }
 
-/// Takes a node away, if that may be.
-async fn depart(cluster: &Cluster, rng: &mut Rng, control: &BTreeSet<NodeId>, departure: Departure) {
-    let Some(seen) = see(cluster, rng, control).await else { return };
+/// Takes a node away, if the node at the place `asked` allows it.
+async fn depart(
+    cluster: &Cluster,
+    rng: &mut Rng,
+    control: &BTreeSet<NodeId>,
+    asked: u64,
+    departure: Departure,
+) {
+    let Some(seen) = see(cluster, asked, control).await else { return };
     // Others may have been faster.
     let state = cluster.control.borrow().clone();
     if let Err(why) = removal_check::check(&state, &seen, departure) {
@@ -195,9 +221,8 @@ async fn depart(cluster: &Cluster, rng: &mut Rng, control: &BTreeSet<NodeId>, de
 }
 
 /// What the node sees at which the command is typed: who answers it, and who votes in what moves.
-async fn see(cluster: &Cluster, rng: &mut Rng, control: &BTreeSet<NodeId>) -> Option<Seen> {
-    let asked = cluster.node(rng.below(cluster.count()));
-    let driver = asked.running()?.driver.clone();
+async fn see(cluster: &Cluster, asked: u64, control: &BTreeSet<NodeId>) -> Option<Seen> {
+    let driver = cluster.node(asked).running()?.driver.clone();
     let members: BTreeSet<NodeId> = cluster.control.borrow().nodes.keys().copied().collect();
     let alive = answering(&driver, &members).await;
     let in_motion =
@@ -229,7 +254,8 @@ pub(crate) async fn settle(cluster: &Cluster, partition: PartitionId) -> Result<
         let is_lost = |node: &NodeId| is_scrapped(cluster, *node);
         let lost = cluster.control.borrow().nodes.keys().copied().find(is_lost);
         if let Some(node) = lost {
-            depart(cluster, &mut rng, &control, Departure::Remove { node, force: true }).await;
+            let asked = rng.below(cluster.count());
+            depart(cluster, &mut rng, &control, asked, Departure::Remove { node, force: true }).await;
         }
         step(cluster, partition).await;
         let placement = cluster.control.borrow().placements[&partition].clone();
