@@ -70,4 +70,11 @@ pub use report::Report;
 pub use shrink::{Failure, in_one_word, shrink};
 pub use situations::SITUATIONS;
 pub use world::{Run, Situations, run, run_noting};
-pub use zoo::mutants;
+pub use zoo::{RecordedSeeds, mutants};
+
+// All tests share the library's test executable, so that the crate is compiled only once for them.
+#[cfg(test)]
+extern crate self as fleetline_sim;
+#[cfg(test)]
+#[path = "../tests/sim/main.rs"]
+mod integration;

@@ -1,7 +1,12 @@
 //! The bug zoo: all bugs that can be planted in production code, each one line with this name. Every one must
 //! be found by simulation; a net that has never caught anything proves nothing.
 //!
-//! A line `mutant("…")` in the code and its name here belong together; a test compares them.
+//! A line `mutant("…")` in the code and its name here belong together; a test compares them. `zoo/seeds.txt` has a seed that
+//! finds each bug. After you add a bug, record its seed with `make mutation-tests ARGS=--record`.
+
+mod seeds;
+
+pub use seeds::RecordedSeeds;
 
 /// All of them: what is wrong, as the line says that does it.
 pub fn mutants() -> impl Iterator<Item = &'static str> {
