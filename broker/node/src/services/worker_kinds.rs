@@ -47,7 +47,7 @@ impl Kinds {
         }
         match Workers::start_for_node(options, &config.data).await {
             Ok(workers) => {
-                kinds.extend(workers.kinds());
+                kinds.extend(workers.all_kinds());
                 Kinds { kinds, workers: Some(Arc::new(workers)) }
             }
             Err(error) => {

@@ -134,9 +134,15 @@ impl Workers {
         trust::write(&self.host.launchers, authority_pem)
     }
 
-    /// All kinds of apps. [`WorkerKind::installation`] tells whether the runtime of a kind is installed at the moment.
+    /// The kinds of apps whose runtimes this node has now.
     #[must_use]
     pub fn kinds(&self) -> Vec<Arc<dyn WorkerKind>> {
+        self.all_kinds().into_iter().filter(|kind| kind.installation().is_some()).collect()
+    }
+
+    /// All kinds of apps, also those whose runtimes may be installed later. See [`WorkerKind::installation`].
+    #[must_use]
+    pub fn all_kinds(&self) -> Vec<Arc<dyn WorkerKind>> {
         let host = Arc::clone(&self.host);
         let self_contained: Arc<dyn WorkerKind> =
             Arc::new(Kind { host, language: Language::Dotnet, is_self_contained: true });

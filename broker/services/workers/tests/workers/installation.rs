@@ -12,11 +12,12 @@ async fn a_runtime_is_used_as_soon_as_it_is_complete() {
     let later = tempfile::tempdir().unwrap();
     let later = later.path();
     let node = Node::with(|options| *options = Options::of_prefix(&options.scratch, later)).await;
-    let kinds = node.workers.kinds();
+    let kinds = node.workers.all_kinds();
     let kind = |name: &str| kinds.iter().find(|kind| kind.name() == name).unwrap();
     let assert_missing = || {
         for name in ["python", "node", "java"] {
             assert_eq!(kind(name).installation(), None, "{name}");
+            assert!(node.workers.kinds().iter().all(|kind| kind.name() != name), "{name}");
         }
     };
     assert_missing();
