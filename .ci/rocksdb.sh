@@ -10,6 +10,7 @@
 # cross build (packaging/portable.sh). Without this script (plain `cargo build`, `cargo install --git`), the crate
 # librocksdb-sys compiles its own library, which takes three times as long as --static.
 set -euo pipefail
+umask 022
 cd "$(dirname "$0")/.."
 PARTS=16 # Each takes up to 1.5 GB to compile.
 FLAGS=(-std=c++20 -fPIC -ffunction-sections -fdata-sections -w -include cstdint -DNDEBUG=1 -DLZ4=1 -DZSTD=1
@@ -23,12 +24,15 @@ version() { sed -n "/^name = \"$1\"\$/{n;s/^version = \"\\(.*\\)\"\$/\\1/p}" Car
 # The crate's version ends with the version of its RocksDB, as in 0.19.0+11.8.1.
 release=$(version librocksdb-sys)
 release=${release#*+}
-prefix=${XDG_CACHE_HOME:-$HOME/.cache}/fleetline/rocksdb-$release
+# Root can run a node as another user, who can't load a library from root's home.
+cache=/var/cache/fleetline-rocksdb
+if [ ! -w "$cache" ] && [ ! -w /var/cache ]; then cache=${XDG_CACHE_HOME:-$HOME/.cache}/fleetline-rocksdb; fi
+prefix=$cache/$release
 cxx=${ROCKSDB_CXX:-g++}
 
 # One process at a time installs or compiles.
 lock() {
-  mkdir -p "$(dirname "$prefix")"
+  mkdir -p "$cache"
   exec 9>"$prefix.lock"
   flock 9
 }

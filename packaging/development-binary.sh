@@ -21,7 +21,7 @@ if packaging/check-binary.sh "$debug/fleetline" 2>/dev/null; then
   exit 0
 fi
 
-STATIC_ROCKSDB=$(.ci/rocksdb.sh --static)
+STATIC_ROCKSDB=$(.ci/rocksdb.sh --compiled)
 SYSTEM_CC=$(command -v cc)
 export STATIC_ROCKSDB SYSTEM_CC
 # Cargo rebuilds everything for another linker, but not for another wrapper.
