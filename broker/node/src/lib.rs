@@ -50,7 +50,8 @@ mod services;
 mod storage;
 mod wiring;
 
-const _: () = assert!(cfg!(debug_assertions) || !fleetline_types::zoo::ENABLED, "release builds have no planted bugs");
+const _: () =
+    assert!(cfg!(debug_assertions) || !fleetline_types::zoo::ENABLED, "release builds have no planted bugs");
 
 pub use backup::restore::{restore, restore_hub};
 pub use compat::open_backups;
