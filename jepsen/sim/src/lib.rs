@@ -65,7 +65,7 @@ mod world;
 mod zoo;
 
 pub use fault_record::Done;
-pub use options::{Fault, Options};
+pub use options::{Fault, Options, Scenario};
 pub use report::Report;
 pub use shrink::{Failure, in_one_word, shrink};
 pub use situations::SITUATIONS;

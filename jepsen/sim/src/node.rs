@@ -144,6 +144,14 @@ impl Running {
         Arc::new(SnapshotStore::new(group, self.snapshots.clone(), log, store, Blocking::Inline))
     }
 
+    /// Whether a replica could start without its peers if its state lost everything since the last flush.
+    pub(crate) fn survives_crash(&self, partition: PartitionId) -> bool {
+        let group = GroupId::of_partition(partition);
+        // A start repeats the installation of a pending snapshot.
+        is_whole(self.log.as_ref(), &self.store.flushed(), group)
+            || self.snapshots.pending(group).is_ok_and(|pending| pending.is_some())
+    }
+
     /// Starts the replica of a partition from what is stored, or an empty one.
     pub(crate) async fn host(
         &self,

@@ -7,7 +7,10 @@ use std::path::PathBuf;
 use crate::rng::Rng;
 use crate::zoo::{OF_FLEET_SERVICES, OF_FLEET_STATE, OF_FULL_SHARE, OF_ONE_NODE, OF_ROUTES, OF_TOPICS};
 
+mod scenario;
 mod text;
+
+pub use scenario::Scenario;
 
 /// What is done to nodes, disks and links.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,6 +132,10 @@ pub struct Options {
     pub jumps: bool,
     /// Free topics and their clients, in place of everything else.
     pub topics: bool,
+    /// With `topics`: a directed run in place of the random clients and faults.
+    pub scenario: Option<Scenario>,
+    /// Whether each replica must always be able to start from its flushed state. Needs disks that aren't damaged.
+    pub check_flushes: bool,
     /// Whether partitions are raised to feature level 3, and get indexes, job results and assignments.
     pub fleet_state: bool,
     /// Jobs, configurations, rollouts and registrations, in place of everything else.
@@ -186,6 +193,8 @@ impl Options {
             clocks_ms: if rng.below(2) == 0 { 0 } else { 3000 },
             jumps: Rng::new(seed, 6).below(4) == 0,
             topics: false,
+            scenario: None,
+            check_flushes: false,
             fleet_state: false,
             fleet_services: false,
             routes: false,
@@ -258,6 +267,9 @@ impl Options {
     /// Some bugs show themselves only where certain things come together. For these `mutant` switches them on;
     /// without the bug the same options hold as all others do.
     pub fn hunting(seed: u64, seconds: u64, mutant: Option<&'static str>) -> Options {
+        if let Some(scenario) = mutant.and_then(Scenario::for_bug) {
+            return Options { mutant, scenario: Some(scenario), ..Options::of_topics(seed, seconds) };
+        }
         if mutant.is_some_and(|name| OF_TOPICS.contains(&name)) {
             // The queue of a share takes about a minute to fill.
             let needs_full_queue = mutant.is_some_and(|name| OF_FULL_SHARE.contains(&name));
@@ -304,8 +316,21 @@ impl Options {
             "a replica that is removed forgets its vote" => {
                 Options { moves: true, nodes: self.voters + 1, faults: crashes, ..self }
             }
-            "an installed snapshot isn't flushed"
-            | "the rows of a snapshot are later than it says"
+            // An isolated leader appends entries that it has to truncate later, unless it is sent a snapshot.
+            "a truncation leaves one entry too many" | "truncated entries stay in the cache" => {
+                Options { faults: vec![Fault::Isolate], fault_every_ms: often, retention_bytes: 0, ..self }
+            }
+            // A replica that has lost its state is refilled by its peers, so clients notice nothing.
+            "an installed snapshot isn't flushed" => Options {
+                check_flushes: true,
+                moves: true,
+                operator: false,
+                nodes: self.voters + 1,
+                faults: crashes,
+                retention_bytes: 500,
+                ..self
+            },
+            "the rows of a snapshot are later than it says"
             | "rows of before stay when a snapshot is installed"
             | "a snapshot comes without the producers"
             | "the machine goes on as before when a snapshot is installed" => {

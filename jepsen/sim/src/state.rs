@@ -33,6 +33,11 @@ impl SimState {
         SimState { rows: self.rows.crash(seed), damaged: Arc::new(Mutex::new(damaged)) }
     }
 
+    /// The store after a crash that loses everything since the last flush.
+    pub(crate) fn flushed(&self) -> MemState {
+        self.rows.crash_all_lost()
+    }
+
     /// All rows of all groups, in order.
     pub(crate) fn rows(&self) -> Vec<(RowKey, Bytes)> {
         self.rows.rows()

@@ -11,6 +11,7 @@
 //! Judged by the history checkers (`seen`): all that was acknowledged reaches each session that had subscribed, with QoS 2
 //! once, in the order of its publisher whatever its QoS; wills if they are due; and what topics retain is a register.
 //! Each run ends with a frozen node (`frozen`), a restore from a backup (`restore`), and a routed topic (`routed`).
+//! A run with [`Options::scenario`] follows a script instead (`scenarios`).
 
 mod clients;
 mod cluster;
@@ -18,6 +19,7 @@ mod frozen;
 mod idle_member;
 mod restore;
 mod routed;
+mod scenarios;
 mod seen;
 mod wills;
 
@@ -67,6 +69,9 @@ impl Parts {
 
 /// Runs clients and faults, and judges.
 pub(crate) async fn run(options: &Options, watch: &Watch) -> Result<Report, String> {
+    if let Some(scenario) = options.scenario {
+        return scenarios::run(scenario, options).await;
+    }
     let cluster = Cluster::start(options);
     let (stop, stopping) = watch::channel(false);
     let (done, is_done) = watch::channel(false);

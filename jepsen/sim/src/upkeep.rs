@@ -90,6 +90,23 @@ async fn retain(cluster: &Cluster, clients: &StreamClients, place: u64, running:
     }
 }
 
+/// Checks until the faults end that no log has dropped entries whose effects aren't flushed.
+pub(crate) async fn check_flushes(cluster: Rc<Cluster>) {
+    while !cluster.stop.get() {
+        for node in &cluster.nodes {
+            let Some(running) = node.running() else { continue };
+            for replica in running.partitions() {
+                let partition = replica.id();
+                if !running.survives_crash(partition) {
+                    let node = node.id;
+                    cluster.watch.fail(format!("P1: a crash of {node} would lose its state of {partition}"));
+                }
+            }
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
 /// A replica may only stop when its disk has failed. One whose rows are damaged ends alone, and starts anew.
 pub(crate) async fn look(cluster: Rc<Cluster>) {
     loop {

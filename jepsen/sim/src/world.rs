@@ -122,6 +122,9 @@ impl World {
             first.group().initialize(&voters).await.map_err(|error| error.to_string())?;
         }
         tokio::task::spawn_local(upkeep::look(cluster.clone()));
+        if cluster.options.check_flushes {
+            tokio::task::spawn_local(upkeep::check_flushes(cluster.clone()));
+        }
         let streams: Vec<_> =
             cluster.partitions().map(|partition| StreamClients::new(&cluster, partition)).collect();
         let devices = cluster.partitions().map(|partition| Clients::new(&cluster, partition)).collect();

@@ -156,11 +156,7 @@ pub(crate) const OF_TOPICS: &[&str] = &[
 ];
 
 /// Those of them that need a hub of one node.
-pub(crate) const OF_ONE_NODE: &[&str] = &[
-    "a message that isn't stored overtakes stored ones",
-    "a message that isn't stored doesn't wait for stored ones",
-];
+pub(crate) const OF_ONE_NODE: &[&str] = &["a message that isn't stored doesn't wait for stored ones"];
 
 /// The bugs of MQTT topics that show only when the queue of a shared subscription is full.
-pub(crate) const OF_FULL_SHARE: &[&str] =
-    &["a slow member stops its whole share", "a share's next giver forgets its parked topics"];
+pub(crate) const OF_FULL_SHARE: &[&str] = &["a slow member stops its whole share"];

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::str::FromStr;
 
-use super::{Fault, Options};
+use super::{Fault, Options, Scenario};
 
 impl Options {
     /// These options with what `changes` says of them.
@@ -50,6 +50,8 @@ impl Options {
             ("clocks_ms", self.clocks_ms.to_string()),
             ("jumps", self.jumps.to_string()),
             ("topics", self.topics.to_string()),
+            ("scenario", self.scenario.map_or("none".to_owned(), |scenario| format!("{scenario:?}"))),
+            ("check_flushes", self.check_flushes.to_string()),
             ("fleet_state", self.fleet_state.to_string()),
             ("fleet_services", self.fleet_services.to_string()),
             ("routes", self.routes.to_string()),
@@ -83,6 +85,9 @@ impl Options {
             "clocks_ms" => self.clocks_ms = parse(value)?,
             "jumps" => self.jumps = parse(value)?,
             "topics" => self.topics = parse(value)?,
+            "scenario" if value == "none" => self.scenario = None,
+            "scenario" => self.scenario = Some(scenario(value)?),
+            "check_flushes" => self.check_flushes = parse(value)?,
             "fleet_state" => self.fleet_state = parse(value)?,
             "fleet_services" => self.fleet_services = parse(value)?,
             "routes" => self.routes = parse(value)?,
@@ -108,6 +113,12 @@ fn parse<T: FromStr<Err: ToString>>(value: &str) -> Result<T, String> {
 fn fault(name: &str) -> Result<Fault, String> {
     let found = Fault::ALL.into_iter().find(|fault| format!("{fault:?}") == name);
     found.ok_or_else(|| format!("no fault has this name; there are {}", list(Fault::ALL)))
+}
+
+fn scenario(name: &str) -> Result<Scenario, String> {
+    let all = Scenario::ALL.map(|(scenario, _)| scenario);
+    let found = all.into_iter().find(|scenario| format!("{scenario:?}") == name);
+    found.ok_or_else(|| format!("no scenario has this name; there are {}", list(all)))
 }
 
 #[cfg(test)]

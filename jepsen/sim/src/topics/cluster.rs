@@ -83,6 +83,12 @@ impl Cluster {
         self.hub.settings().get(&MQTT).shared_subscriptions == ShareMode::OrderPerTopic
     }
 
+    /// The number of a topic's messages in the log.
+    pub(super) fn stored(&self, topic: &str) -> usize {
+        let records = self.partitions().into_iter().flat_map(|partition| self.hub.records_in(partition));
+        records.filter(|record| record.device == topic).count()
+    }
+
     /// A connection to some node that lives.
     fn connect(&self) -> Option<DuplexStream> {
         let mut processes = self.processes.lock();

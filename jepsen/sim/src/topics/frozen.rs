@@ -27,8 +27,7 @@ fn topic(number: u64) -> String {
 }
 
 fn wills(cluster: &Cluster, number: u64) -> usize {
-    let records = cluster.partitions().into_iter().flat_map(|partition| cluster.hub.records_in(partition));
-    records.filter(|record| record.device == topic(number)).count()
+    cluster.stored(&topic(number))
 }
 
 /// The node answers no calls, its own calls wait, and other nodes lead its partitions.

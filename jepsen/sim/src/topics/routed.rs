@@ -27,8 +27,7 @@ pub(super) async fn check(options: &Options) -> Result<(), String> {
     acknowledged(&mut session, "before").await?;
     session.publish(TOPIC, QoS::AtMostOnce, false, "routed".to_owned());
     acknowledged(&mut session, "after").await?;
-    let records = cluster.partitions().into_iter().flat_map(|partition| cluster.hub.records_in(partition));
-    let stored = records.filter(|record| record.device == TOPIC).count();
+    let stored = cluster.stored(TOPIC);
     cluster.kill(1);
     if stored == 3 {
         Ok(())
