@@ -30,9 +30,11 @@ is_current() { [ -d "$prefix/$1" ] && [ "$(cat "$prefix/$1.stamp" 2>/dev/null)" 
 begin() {
   directory=$prefix/$1
   echo "setup: installing the $1 worker into $directory"
+  # A running node ignores the directory while this file exists and the stamp doesn't.
+  : >"$directory.installing"
   rm -rf "$directory" "$directory.stamp"
   mkdir "$directory"
-  trap '[ -e "$directory.stamp" ] || rm -rf "$directory"' EXIT
+  trap '[ -e "$directory.stamp" ] || rm -rf "$directory"; rm -f "$directory.installing"' EXIT
 }
 
 install_python() {
@@ -120,6 +122,9 @@ for language in "${languages[@]}"; do
 done
 mkdir -p "$prefix"
 prefix=$(cd "$prefix" && pwd)
+# A second installation would delete the files of the first. Some network file systems can't lock a directory.
+exec 9<"$prefix"
+flock 9 2>/dev/null || true
 
 installed=() failed=()
 for language in "${languages[@]}"; do

@@ -1,7 +1,8 @@
 //! Notices when the runtime of a language is installed, updated or removed while the node runs.
 //!
-//! `setup.sh` removes a language's directory and its stamp, fills the directory again, and writes the stamp last. A
-//! directory that was prepared in another way has no stamp, and counts as installed if it has the packages.
+//! `setup.sh` creates the file `LANGUAGE.installing`, removes the language's directory and its stamp, fills the directory
+//! again, and writes the stamp last. A directory that was prepared in another way has neither file, and counts as
+//! installed if it has the packages.
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -38,7 +39,6 @@ pub(crate) struct Installation {
 struct Seen {
     at: Instant,
     id: u64,
-    has_stamp: bool,
 }
 
 impl Installation {
@@ -50,15 +50,15 @@ impl Installation {
             return Some(last.id);
         }
         let RuntimeFiles { program, directory } = find()?;
-        let stamp = directory.and_then(|directory| file_version(&directory.with_extension("stamp")));
-        if stamp.is_none() && last.is_some_and(|last| last.has_stamp) {
-            // `setup.sh` is replacing the directory.
+        let beside = |extension: &str| file_version(&directory.as_ref()?.with_extension(extension));
+        let stamp = beside("stamp");
+        if stamp.is_none() && beside("installing").is_some() {
             return None;
         }
         let mut hasher = DefaultHasher::new();
         (file_version(&program)?, stamp).hash(&mut hasher);
         let id = hasher.finish();
-        *self.last_complete.lock() = Some(Seen { at: now, id, has_stamp: stamp.is_some() });
+        *self.last_complete.lock() = Some(Seen { at: now, id });
         Some(id)
     }
 }
@@ -106,6 +106,7 @@ mod tests {
         fs::write(&stamp, "old").unwrap();
         let old = id_after(1).unwrap();
         assert_eq!(id_after(2), Some(old));
+        fs::write(stamp.with_extension("installing"), "").unwrap();
         fs::remove_file(&stamp).unwrap();
         assert_eq!(id_after(3), None);
         fs::write(&stamp, "newer").unwrap();
@@ -114,5 +115,12 @@ mod tests {
 
         fs::write(&program, "20.1").unwrap();
         assert_ne!(id_after(4).unwrap(), updated);
+
+        fs::remove_file(&stamp).unwrap();
+        let restarted = Installation::default();
+        let files = RuntimeFiles { program: program.clone(), directory: Some(prefix.path().join("node")) };
+        assert_eq!(restarted.id(start, || Some(files)), None, "a new node sees the unfinished installation");
+        fs::remove_file(stamp.with_extension("installing")).unwrap();
+        assert!(id_after(5).is_some(), "a directory without a stamp replaces an installation");
     }
 }
