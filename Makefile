@@ -10,6 +10,7 @@ SEED ?= 1
 MINUTES ?= 10
 TARGET ?= all
 FROM ?= 0.3.0
+DEBUG = "$${CARGO_TARGET_DIR:-target}/debug"
 
 .PHONY: help run test test-all test-release setup binary test-tools fmt lint loom sim mutation-tests chaos fuzz interop \
   bench deny package upgrade zoo provers
@@ -17,7 +18,7 @@ FROM ?= 0.3.0
 help: ## Shows this list.
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):[^#]*## /  make \1\t/' | expand -t 24
 
-setup:
+setup: ## Installs the build tools and RocksDB, if they are missing.
 	@.ci/setup.sh
 	@.ci/rocksdb.sh >/dev/null
 
@@ -31,16 +32,17 @@ test-tools: binary
 	@.ci/cargo build -p fleetline-jepsen -p fleetline-fuzz --bins
 
 run: setup ## Runs the demo: real flights as devices, two functions, and a live page. Ctrl-C stops it. WASM=1 adds WebAssembly.
+	@.ci/setup.sh node:nodejs npm:npm
 	@mkdir -p target; examples/flights/prepare.sh >target/prepare.log 2>&1 & prepared=$$!; \
 	  echo "building fleetline (minutes the first time); meanwhile the dependencies of its functions are fetched"; \
 	  .ci/cargo build -p fleetline --bins; \
 	  wait $$prepared || { cat target/prepare.log >&2; exit 1; }
-	@target/debug/fleetline demo
+	@$(DEBUG)/fleetline demo
 
-test: setup ## Runs the quick tests. Or one subject: make test PART=core|devices|amqp|realtime|functions|sim|interop|dotnet|style
+test: setup ## Runs the quick tests. With PART, runs the quick and slower tests of one subject: PART=core|devices|amqp|realtime|functions|sim|interop|dotnet|style
 	@.ci/test $(if $(filter all,$(PART)),test all,$(or $(PART),test))
 
-test-all: setup ## Runs what CI runs: `make test`, the slower tests, all public clients, the linters and the type checkers.
+test-all: setup ## Runs the CI suite: `make test`, the slower tests, all public clients, the linters and the type checkers.
 	@.ci/test test all
 
 test-release: setup ## Adds the slowest tests, all planted bugs, real upgrades, cargo deny, a chaos run and the packages.
@@ -54,18 +56,18 @@ loom: setup ## Checks the thread interleavings of hand-written synchronization w
 
 sim: setup ## Simulates a cluster from a seed: make sim SEED=7
 	@.ci/cargo build --quiet -p fleetline-sim --bin fleetline-sim
-	@target/debug/fleetline-sim --seed $(SEED) $(ARGS)
+	@$(DEBUG)/fleetline-sim --seed $(SEED) $(ARGS)
 
 mutation-tests: setup ## Injects known bugs one at a time, and checks that the simulation detects each.
 	@.ci/cargo build --quiet -p fleetline-sim --bin fleetline-zoo
-	@target/debug/fleetline-zoo $(ARGS)
+	@$(DEBUG)/fleetline-zoo $(ARGS)
 
 chaos: test-tools ## Runs real nodes under injected faults, and writes a report: make chaos MINUTES=10
 	@.ci/setup.sh ip:iproute2 nft:nftables mkfs.ext4:e2fsprogs perl:perl faketime:faketime || echo "some faults can't run: the report lists them" >&2
-	@target/debug/fleetline-jepsen run --minutes $(MINUTES) $(ARGS)
+	@$(DEBUG)/fleetline-jepsen run --minutes $(MINUTES) $(ARGS)
 
 fuzz: test-tools ## Fuzzes decoders, disk formats and sessions, and runs the property tests with a new seed: make fuzz TARGET=all SECONDS=60
-	@target/debug/fleetline-fuzz run $(TARGET) --seconds $(SECONDS)
+	@$(DEBUG)/fleetline-fuzz run $(TARGET) --seconds $(SECONDS)
 	@export PROPTEST_RNG_SEED=$${PROPTEST_RNG_SEED:-$$(od -An -N6 -tu8 /dev/urandom | tr -d ' ')}; \
 	  WASM=1 .ci/supervise.py .ci/run-tests.py --only protocol --only storage --only broker
 
@@ -80,7 +82,7 @@ bench: ## Runs benchmarks: make bench WHAT=core|mqtt|topics|live|amqp|fair|opera
 	@target/release/fleetline-bench $(WHAT) --seconds $(SECONDS) --peers $(PEERS) $(ARGS)
 
 package: ## Builds and tests binaries for x86-64 and ARM64, Debian packages and a container image in target/package. BINARY=… uses an existing binary. PGO=1 adds profile-guided optimization.
-	@packaging/package.sh $(BINARY)
+	@packaging/package.sh "$(BINARY)"
 
 upgrade: setup ## Upgrades three nodes of an earlier release under load, with its real binary: make upgrade FROM=0.3.0
 	@.ci/supervise.py packaging/upgrade.sh "$(FROM)"

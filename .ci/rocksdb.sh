@@ -123,6 +123,7 @@ development() {
   if [ "${PREBUILT_ROCKSDB:-1}" != 0 ]; then
     lock
     if has_prebuilt || download; then where; return; fi
+    echo "setup: there is no prebuilt RocksDB, so it is compiled instead" >&2
   fi
   static "$DEVELOPMENT_LEVEL"
 }

@@ -48,12 +48,15 @@ find_missing "$@"
 if [ ${#missing[@]} -eq 0 ]; then exit 0; fi
 echo "setup: installing ${missing[*]}" >&2
 
-# Debian starts the services that it installs, unless this file forbids it.
-policy=/usr/sbin/policy-rc.d
-if [ ! -e "$policy" ]; then
-  trap '"${as_root[@]}" rm -f "$policy"' EXIT
-  printf '#!/bin/sh\nexit 101\n' | "${as_root[@]}" install -m 755 /dev/stdin "$policy"
-fi
-apt() { "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=300 "$@" >/dev/null 9<&-; }
-add() { apt install -y --no-install-recommends "${missing[@]}"; }
-add 2>/dev/null || { apt update && add; } || stop "could not install ${missing[*]}: is there a network, and a package source?"
+# Debian starts the services that it installs, unless policy-rc.d forbids it. One call of sudo creates and removes that
+# file, so an expired password can't leave it behind. The marker identifies a file that a killed run has left.
+"${as_root[@]}" bash -c '
+  policy=/usr/sbin/policy-rc.d marker="# Temporary file of the Fleetline setup"
+  if [ ! -e "$policy" ] || grep -qxF "$marker" "$policy"; then
+    trap "rm -f $policy" EXIT
+    printf "#!/bin/sh\n%s\nexit 101\n" "$marker" >"$policy" && chmod 755 "$policy"
+  fi
+  apt() { DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=300 "$@" >/dev/null; }
+  add() { apt install -y --no-install-recommends "$@"; }
+  add "$@" 2>/dev/null || { apt update && add "$@"; }' _ "${missing[@]}" 9<&- ||
+  stop "could not install ${missing[*]}: is there a network, and a package source?"

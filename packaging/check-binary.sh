@@ -8,6 +8,6 @@ library=$(grep --max-count 1 -e / -e librocksdb <<<"$needed") || exit 0
 cat >&2 <<TEXT
 $binary can't be packaged: it loads $library, which other machines don't have.
 hint: development builds link a shared RocksDB. Run \`make package\` without BINARY for a release build, or
-\`make package BINARY="\$(packaging/development-binary.sh)"\` for a development build with a static RocksDB.
+\`make package BINARY="\$(WASM=1 packaging/development-binary.sh)"\` for a development build with a static RocksDB.
 TEXT
 exit 1

@@ -20,7 +20,8 @@ else
   if [ "$here" = x86_64 ]; then foreign=$(realpath "$("$(dirname "$0")/portable.sh" aarch64)"); fi
 fi
 cd "$(dirname "$0")/.."
-out=$PWD/target/package
+# `make test-release` sets the suffix, so that its packages don't replace those of a release.
+out=$PWD/target/package${PACKAGE_SUFFIX:-}
 rm -rf "$out"
 mkdir -p "$out"
 step() { printf '== %s  %s\n' "$(date +%T)" "$1"; }

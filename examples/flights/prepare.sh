@@ -29,9 +29,6 @@ step "the recording of flights"
 if [ "${WASM:-0}" != 1 ]; then exit 0; fi
 
 step "the WebAssembly function"
-# These are the versions that the component builder supports.
-node -e 'const [a, b] = process.versions.node.split(".").map(Number);
-  process.exit(a > 22 || (a === 22 && b >= 12) || (a === 20 && b >= 19) ? 0 : 1)' ||
-  stop "WASM=1 needs Node 20.19, 22.12 or later, but this is $(node --version): install one (Debian 13 has it), or omit WASM=1"
+"$root/broker/services/wasm/samples/check-node.sh" || stop "install a newer Node, or omit WASM=1"
 "$here/average/build.sh" "$target/demo/average" ||
   stop "the WebAssembly function could not be built: the npm registry has to be reachable; run this again then"

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Installs the tools and the pinned packages of the interop cases into target/interop: setup.sh [test|all|release]
+# With a second argument `--system`, it installs only the Debian packages, which may ask for a password.
 #
 # A tier includes the tiers before it, and the default is `release`. harness/tiers.py assigns the cases to tiers. The
 # functions install_test, install_all and install_release, at the end of this file, list what each tier adds.
@@ -215,8 +216,17 @@ finish_jobs() {
   if [ -s "$failures" ]; then cat "$failures" >&2; exit 1; fi
 }
 
+system_packages() {
+  local needs=(node:nodejs npm:npm openssl:openssl curl:curl ps:procps)
+  if [ "$tier" != test ]; then
+    needs+=(mosquitto_pub:mosquitto-clients mosquitto:mosquitto kcat:kcat chromium:chromium swtpm:swtpm
+      '/usr/lib/postgresql/*/bin/initdb:postgresql' javac:default-jdk-headless mvn:maven go:golang
+      /usr/include/openssl/ssl.h:libssl-dev)
+  fi
+  .ci/setup.sh "${needs[@]}"
+}
+
 install_test() {
-  .ci/setup.sh node:nodejs npm:npm openssl:openssl curl:curl ps:procps
   job python_packages venv "$test_python_pins"
   job node_packages node "$test_node_pins"
   job node_packages realtime "$test_realtime_pins"
@@ -225,9 +235,6 @@ install_test() {
 }
 
 install_all() {
-  .ci/setup.sh mosquitto_pub:mosquitto-clients mosquitto:mosquitto kcat:kcat chromium:chromium swtpm:swtpm \
-    '/usr/lib/postgresql/*/bin/initdb:postgresql' javac:default-jdk-headless mvn:maven go:golang \
-    /usr/include/openssl/ssl.h:libssl-dev
   # The longest jobs start first.
   job jepsen/interop/dotnet/build.sh
   job go_java_and_apps
@@ -261,11 +268,13 @@ install_release() {
   finish_jobs
 }
 
+[[ $tier =~ ^(test|all|release)$ ]] || { echo "usage: setup.sh [test|all|release] [--system]" >&2; exit 64; }
+system_packages
+if [ "${2:-}" = --system ]; then exit 0; fi
 failures=$(mktemp)
 trap 'rm -f "$failures"' EXIT
 case $tier in
   test) install_test ;;
   all) install_test; install_all ;;
   release) install_test; install_all; install_release ;;
-  *) echo "usage: setup.sh [test|all|release]" >&2; exit 64 ;;
 esac

@@ -8,7 +8,7 @@ binary=$(realpath "${1:-${CARGO_TARGET_DIR:-$root/target}/debug/fleetline}")
 tools=$root/target/chart
 cd "$root"
 
-# record STATUS [REASON]: prints the outcome, and adds it to the summary of `make test`.
+# record STATUS [REASON]: prints the outcome, and adds it to the summary of the tests.
 record() {
   echo "$1: the Helm chart${2:+ ($2)}"
   printf '%s\tthe Helm chart\t%s\n' "$1" "${2:-}" >>"${TEST_RESULTS:-/dev/null}"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the sample functions as WebAssembly components: build.sh [OUT], by default target/wasm-samples.
 #
-# Needs Node 20 or newer with npm; on Debian it installs them when they are missing and it may. The tool
+# Needs Node 20.19 or later with npm; on Debian it installs them when they are missing and it may. The tool
 # comes from the npm registry in the versions of package-lock.json, into OUT/.tool (400 MB; it may be
 # removed). What is built already isn't built again, and then nothing is fetched.
 #
@@ -16,26 +16,9 @@ tool=$out/.tool
 
 sum() { cat "$@" | sha256sum | cut -d' ' -f1; }
 
-have_node() {
-  if ! command -v npm >/dev/null 2>&1; then
-    if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null 2>&1; then
-      echo "installing nodejs and npm"
-      apt-get update -qq && apt-get install -y -qq nodejs npm
-    else
-      echo "node (20 or newer) and npm are needed: apt-get install nodejs npm" >&2
-      exit 1
-    fi
-  fi
-  local major
-  major=$(node -p 'process.versions.node.split(".")[0]')
-  if [ "$major" -lt 20 ]; then
-    echo "node $major is too old: 20 or newer is needed" >&2
-    exit 1
-  fi
-}
-
 have_tool() {
-  have_node
+  "$root/.ci/setup.sh" node:nodejs npm:npm
+  "$here/check-node.sh"
   local wanted
   wanted=$(sum "$here/package.json" "$here/package-lock.json")
   if [ "$(cat "$tool/.done" 2>/dev/null || true)" != "$wanted" ]; then
