@@ -118,9 +118,6 @@ def main() -> int:
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, lambda received, _: sys.exit(128 + received))
-    if options.tier and not any(rules.folders(tier) for tier in options.tier):
-        print("this tier has no Rust tests")
-        return 0
     packages = chosen_packages(options, rules)
     programs = rust_tests.build(packages) if packages else []
     if options.no_run:

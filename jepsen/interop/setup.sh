@@ -255,7 +255,7 @@ install_all() {
   job jepsen/interop/unpack.sh "$home/influxdb" influxdb
   finish_jobs
   # What `fleetline demo` shows. It also checks the workers, so it must not run beside build_apps.sh.
-  examples/flights/prepare.sh >&2
+  WASM=0 examples/flights/prepare.sh >&2
 }
 
 install_release() {
@@ -266,6 +266,8 @@ install_release() {
   # Without Apache Kafka, only its two cases fail.
   maven_packages kafka || echo "setup: Apache Kafka can't be installed" >&2
   finish_jobs
+  # From now on, the demo uses the WebAssembly form of its function if the binary can run it.
+  WASM=1 examples/flights/prepare.sh >&2
 }
 
 [[ $tier =~ ^(test|all|release)$ ]] || { echo "usage: setup.sh [test|all|release] [--system]" >&2; exit 64; }
