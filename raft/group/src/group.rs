@@ -1,7 +1,9 @@
 //! The handle of a running Raft group.
 
 mod lost_entries;
+mod membership;
 mod quiesce;
+mod retention;
 mod timing;
 
 use std::collections::BTreeSet;
@@ -14,17 +16,17 @@ use fleetline_log::NodeLog;
 use fleetline_state::StateStore;
 use fleetline_types::{GroupId, LogId, LogIndex, NodeId, Term, mutant, situation};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{ClientWriteError, RaftError};
+use openraft::errors::ClientWriteError;
 use openraft::network::{NetSnapshot, RaftNetworkFactory};
 use openraft::raft::TransferLeaderRequest;
 use openraft::raft::linearizable_read::Linearizer;
-use openraft::{ChangeMembers, RaftMetrics, ReadPolicy};
+use openraft::{RaftMetrics, ReadPolicy};
 use tokio::sync::watch;
 
 use crate::clock::GroupClock;
 use crate::command::{Command, Reply};
 use crate::config::GroupConfig;
-use crate::convert::{empty_node, log_id_to_raft, vote_parts};
+use crate::convert::{log_id_to_raft, vote_parts};
 use crate::durable_index::DurableMark;
 use crate::error::{GroupError, ProposeError};
 use crate::log_repair::{forget_mixture, mend, unreadable};
@@ -388,31 +390,6 @@ impl Group {
         self.raft.is_leader()
     }
 
-    /// Adds a replica that doesn't vote; returns when the change is committed, not when the replica
-    /// is filled.
-    pub async fn add_learner(&self, node: NodeId) -> Result<(), ProposeError> {
-        drop(self.turn().await);
-        let change = self.raft.add_learner(node.0, empty_node(), false).await;
-        change.map(drop).map_err(|error| self.change_error(error))
-    }
-
-    /// Makes exactly these nodes the voters. New ones must be learners that have caught up; those
-    /// that leave are forgotten. Goes through a joint membership, never below the old majority.
-    pub async fn change_voters(&self, voters: &BTreeSet<NodeId>) -> Result<(), ProposeError> {
-        drop(self.turn().await);
-        let voters: BTreeSet<u64> = voters.iter().map(|node| node.0).collect();
-        let change = self.raft.change_membership(voters, false).await;
-        change.map(drop).map_err(|error| self.change_error(error))
-    }
-
-    /// Forgets learners.
-    pub async fn remove_learners(&self, nodes: &BTreeSet<NodeId>) -> Result<(), ProposeError> {
-        drop(self.turn().await);
-        let nodes: BTreeSet<u64> = nodes.iter().map(|node| node.0).collect();
-        let change = self.raft.change_membership(ChangeMembers::RemoveNodes(nodes), false).await;
-        change.map(drop).map_err(|error| self.change_error(error))
-    }
-
     /// Asks `to` to take over; returns when it is asked. Writes are refused for a moment.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ProposeError> {
         self.gives_up();
@@ -481,61 +458,6 @@ impl Group {
         *self.log_store.lost.borrow()
     }
 
-    /// The last entry whose effects the state store has flushed, as far as that is known.
-    pub fn flushed(&self) -> Option<LogIndex> {
-        self.flushed.load(Ordering::Acquire).checked_sub(1).map(LogIndex)
-    }
-
-    /// The effects of all entries up to `index` are flushed.
-    pub fn set_flushed(&self, index: LogIndex) {
-        self.flushed.fetch_max(index.0 + 1, Ordering::AcqRel);
-    }
-
-    /// Moves the logical purge point up to `upto`, which the state store must have flushed: a start applies
-    /// again what comes behind that.
-    pub async fn compact(&self, upto: LogIndex, patience: Duration) -> Result<(), GroupError> {
-        let raft_error = |error: &dyn fmt::Display| GroupError::Raft(error.to_string());
-        self.raft.trigger().snapshot().await.map_err(|e| raft_error(&e))?;
-        let target = Some(upto.0);
-        self.raft
-            .wait(Some(patience))
-            .metrics(|m| m.snapshot.map(|id| id.index) >= target, "snapshot made")
-            .await
-            .map_err(|e| raft_error(&e))?;
-        self.raft.trigger().purge_log(upto.0).await.map_err(|e| raft_error(&e))?;
-        self.raft
-            .wait(Some(patience))
-            .metrics(|m| m.purged.map(|id| id.index) >= target, "log purged")
-            .await
-            .map(drop)
-            .map_err(|e| raft_error(&e))
-    }
-
-    /// Frees the entries before `first`, except those whose changes are not flushed, because a restart applies them
-    /// again. Needs no free space.
-    ///
-    /// # Errors
-    /// If consensus has stopped, takes longer than `patience`, or the disk fails. The caller should retry.
-    pub async fn release(&self, first: LogIndex, patience: Duration) -> Result<(), GroupError> {
-        let Some(flushed) = self.flushed() else {
-            return Ok(());
-        };
-        let first = if mutant("the log goes before the state that came of it is flushed") {
-            first
-        } else {
-            first.min(flushed)
-        };
-        let state = self.log.state(self.group);
-        if first <= state.first_retained || first.0 == 0 {
-            return Ok(());
-        }
-        let purge_to = LogIndex(first.0 - 1);
-        if state.purged.is_none_or(|purged| purged.index < purge_to) {
-            self.compact(purge_to, patience).await?;
-        }
-        Ok(self.log.retain_from(self.group, first)?)
-    }
-
     /// Stops consensus. Proposals that are open become unknown.
     pub async fn stop(&self) {
         if let Err(error) = self.raft.shutdown().await {
@@ -571,17 +493,6 @@ impl Group {
 
     fn stopped(&self, reason: String) -> ProposeError {
         ProposeError::Stopped { group: self.group, reason }
-    }
-
-    fn change_error(&self, error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ProposeError {
-        match error {
-            RaftError::Fatal(error) => self.stopped(error.to_string()),
-            RaftError::APIError(ClientWriteError::ForwardToLeader(to)) => self.not_leader(to.leader_id),
-            RaftError::APIError(ClientWriteError::LogEntryDiscarded(to)) => self.unknown(to.to_string()),
-            RaftError::APIError(error) => {
-                ProposeError::Refused { group: self.group, reason: error.to_string() }
-            }
-        }
     }
 }
 
