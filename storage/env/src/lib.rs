@@ -8,7 +8,8 @@
 //! Contract of [`Disk`] and [`DiskFile`] (one suite, `tests/contract.rs`, runs on both):
 //! 1. A write is readable at once by every handle, and durable only after `sync_data` of that file.
 //! 2. A created, renamed or removed name is durable only after `sync_dir` of its folder.
-//! 3. After any error of `sync_data` nothing may be assumed of the writes since the last good one.
+//! 3. After any error of `sync_data` nothing may be assumed of the writes since the last good one. They may stay
+//!    readable, also for the next process, and no later sync makes them durable. They have to be written again.
 //!
 //! Not here: formats, retries, policy. A caller that sees an error decides.
 #![deny(missing_docs)]

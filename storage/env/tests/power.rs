@@ -259,3 +259,51 @@ proptest! {
         prop_assert_eq!(twice[0].len(), 5);
     }
 }
+
+/// After a kill, the next process reads unsynced writes, and a power cut can still lose them.
+#[test]
+fn the_page_cache_survives_a_restart() {
+    let disk = disk_with(b"old");
+    put(&*open(&disk, A), 0, b"new");
+    let restarted = disk.restart();
+    assert_eq!(bytes(&restarted), b"new");
+    assert_eq!(bytes(&restarted.crash_all_lost()), b"old");
+    open(&restarted, A).sync_data().unwrap();
+    assert_eq!(bytes(&restarted.crash_all_lost()), b"new");
+}
+
+/// Pages are clean after a failed sync. Only writing them again makes them durable.
+#[test]
+fn a_later_sync_does_not_repeat_a_failed_sync() {
+    let mut cached_only = 0;
+    for earlier in 0..40 {
+        let disk = disk_with(b"old");
+        (0..earlier).for_each(|_| disk.sync_dir(path("/")).unwrap());
+        put(&*open(&disk, A), 0, b"new");
+        disk.inject(FaultRule::once(FaultKind::Sync, A));
+        open(&disk, A).sync_data().unwrap_err();
+        let restarted = disk.restart();
+        let file = open(&restarted, A);
+        file.sync_data().unwrap();
+        cached_only +=
+            usize::from(bytes(&restarted) == b"new" && bytes(&restarted.crash_all_kept()) == b"old");
+        put(&*file, 0, b"new");
+        file.sync_data().unwrap();
+        assert_eq!(bytes(&restarted.crash_all_lost()), b"new");
+    }
+    assert!(cached_only > 0);
+}
+
+/// A bad block fails reads and partial changes, also after a reboot, until it is completely overwritten.
+#[test]
+fn unreadable_blocks() {
+    let disk = disk_with(&[1; 3 * 4096]);
+    disk.make_unreadable(path(A), 5000..5001).unwrap();
+    let disk = disk.crash_all_kept();
+    let file = open(&disk, A);
+    let readable = |from| file.read_at(from, &mut [0; 100]).is_ok();
+    assert_eq!([3996, 4000, 8100, 8192].map(readable), [true, false, false, true]);
+    assert!(file.write_at(4100, &[IoSlice::new(b"x")]).is_err() && file.set_len(4100).is_err());
+    put(&*file, 4096, &[2; 4096]);
+    assert!(readable(5000));
+}

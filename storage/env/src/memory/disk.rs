@@ -108,9 +108,17 @@ impl MemDisk {
         self.after_crash(Survival::Lost)
     }
 
-    /// As [`MemDisk::crash`], but everything unsynced survives (as after a kill of the process).
+    /// As [`MemDisk::crash`], but everything unsynced survives, as after an orderly reboot. Writes whose sync has failed
+    /// don't.
     pub fn crash_all_kept(&self) -> MemDisk {
         self.after_crash(Survival::Kept)
+    }
+
+    /// The disk as the next process finds it after a kill. The page cache stays: unsynced writes and names are readable
+    /// and still not durable, and so are writes whose sync has failed. Locks, handles and injected faults end.
+    pub fn restart(&self) -> MemDisk {
+        let state = self.state.lock();
+        MemDisk::from_image(state.image.clone(), state.capacity_bytes)
     }
 
     /// Starts to record every change, from the present state on.
@@ -179,6 +187,15 @@ impl MemDisk {
     /// As [`MemDisk::corrupt`].
     pub fn zero(&self, path: &Path, range: Range<u64>) -> io::Result<()> {
         self.damage(path, range.end, Rot::Zero { from: range.start, to: range.end })
+    }
+
+    /// Makes the 4 KiB blocks that hold these bytes unreadable, like bad sectors. Reading them fails with `EIO`, and so
+    /// does changing a part of such a block. A block is good again once it is completely overwritten or cut off.
+    ///
+    /// # Errors
+    /// As [`MemDisk::corrupt`].
+    pub fn make_unreadable(&self, path: &Path, range: Range<u64>) -> io::Result<()> {
+        self.damage(path, range.end, Rot::Unreadable { from: range.start, to: range.end })
     }
 
     /// Cuts a stored file; what remains counts as synced.
@@ -277,6 +294,13 @@ impl State {
             }
             _ => wanted,
         }
+    }
+
+    /// Fails if a change that begins or ends at these offsets needs an unreadable block.
+    fn check_blocks(&self, file: FileId, offsets: [u64; 2]) -> io::Result<()> {
+        let can_split =
+            |offset| self.image.files.get(&file).is_none_or(|content| content.can_split_at(offset));
+        if offsets.into_iter().all(can_split) { Ok(()) } else { Err(eio()) }
     }
 
     fn close(&mut self, file: FileId) {
@@ -445,6 +469,7 @@ impl DiskFile for MemFile {
         if len == 0 {
             return Ok(());
         }
+        state.check_blocks(self.file, [offset, end])?;
         let short = state.check(FaultKind::ShortWrite, &self.path);
         let room = state.len_allowed(self.file, end).saturating_sub(offset).min(len);
         let kept = if short.is_err() { room.min(len / 2) } else { room };
@@ -462,6 +487,9 @@ impl DiskFile for MemFile {
         let start = content.current.len().min(usize::try_from(offset).unwrap_or(usize::MAX));
         let found = &content.current[start..];
         let count = found.len().min(buf.len());
+        if !content.is_readable(offset..offset + count as u64) {
+            return Err(eio());
+        }
         buf[..count].copy_from_slice(&found[..count]);
         Ok(count)
     }
@@ -489,6 +517,7 @@ impl DiskFile for MemFile {
         self.writable(&state)?;
         state.check(FaultKind::Write, &self.path)?;
         end_of_write(0, len)?;
+        state.check_blocks(self.file, [0, len])?;
         if state.len_allowed(self.file, len) < len {
             return Err(enospc());
         }

@@ -14,6 +14,7 @@
 //! without the bytes (zeroes). A rename is atomic: old names or new ones, never half.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -22,6 +23,9 @@ use super::entropy::Dice;
 
 /// The unit in which a device writes atomically.
 pub(super) const SECTOR_BYTES: u64 = 512;
+
+/// The unit in which the page cache reads and writes, and in which a disk becomes unreadable.
+const BLOCK_BYTES: u64 = 4096;
 
 /// Number of a file's content, independent of its names.
 pub(super) type FileId = u64;
@@ -47,6 +51,7 @@ pub(super) enum Rot {
     Flip { offset: u64, xor: u8 },
     Zero { from: u64, to: u64 },
     Cut { len: u64 },
+    Unreadable { from: u64, to: u64 },
 }
 
 /// Which unsynced changes survive a power failure.
@@ -80,6 +85,8 @@ pub(super) struct Content {
     pub(super) current: Vec<u8>,
     durable: Vec<u8>,
     pending: Vec<Pending>,
+    /// The numbers of the blocks that can't be read.
+    unreadable: BTreeSet<u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -139,10 +146,13 @@ impl Image {
             }
             Change::Write { file, offset, bytes } => self.with_file(*file, |content| {
                 overlay(&mut content.current, *offset, bytes);
+                let replaced = offset.div_ceil(BLOCK_BYTES)..(offset + bytes.len() as u64) / BLOCK_BYTES;
+                content.unreadable.retain(|block| !replaced.contains(block));
                 content.pending.push(Pending::Write { offset: *offset, bytes: bytes.clone() });
             }),
             Change::SetLen { file, len } => self.with_file(*file, |content| {
                 content.current.resize(*len as usize, 0);
+                content.unreadable.retain(|block| block * BLOCK_BYTES < *len);
                 content.pending.push(Pending::SetLen(*len));
             }),
             Change::Sync { file } => self.with_file(*file, Content::sync),
@@ -163,7 +173,10 @@ impl Image {
         for id in named.collect::<BTreeSet<FileId>>() {
             let Some(content) = self.files.get(&id) else { continue };
             let bytes = content.survivors(survival, &mut survival.dice(id));
-            next.files.insert(id, Content { durable: bytes.clone(), current: bytes, pending: Vec::new() });
+            let mut unreadable = content.unreadable.clone();
+            unreadable.retain(|block| block * BLOCK_BYTES < bytes.len() as u64);
+            let kept = Content { durable: bytes.clone(), current: bytes, pending: Vec::new(), unreadable };
+            next.files.insert(id, kept);
         }
         next
     }
@@ -193,6 +206,21 @@ impl Image {
 }
 
 impl Content {
+    /// Whether the bytes of `range` can be read.
+    pub(super) fn is_readable(&self, range: Range<u64>) -> bool {
+        range.is_empty()
+            || self
+                .unreadable
+                .range(range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES))
+                .next()
+                .is_none()
+    }
+
+    /// Whether a write or a cut can begin or end at `offset`. Inside a block, the kernel has to read that block first.
+    pub(super) fn can_split_at(&self, offset: u64) -> bool {
+        offset.is_multiple_of(BLOCK_BYTES) || !self.unreadable.contains(&(offset / BLOCK_BYTES))
+    }
+
     fn sync(&mut self) {
         for pending in self.pending.drain(..) {
             match pending {
@@ -203,7 +231,8 @@ impl Content {
         // After a failed sync the two may differ permanently. A later successful sync does not reconcile them.
     }
 
-    /// A failed sync: some of the writes reached the disk, and none will be tried again.
+    /// A failed sync: some of the writes reached the disk. Their pages are marked clean, so none is tried again. The cache
+    /// may go on serving them.
     fn lose_sync(&mut self, seed: u64) {
         let mut dice = Dice::new(seed);
         self.durable = self.survivors(Survival::Seeded(seed), &mut dice);
@@ -234,6 +263,10 @@ impl Content {
                 self.current.truncate(*len as usize);
                 self.durable = self.current.clone();
                 self.pending.clear();
+                self.unreadable.retain(|block| block * BLOCK_BYTES < *len);
+            }
+            Rot::Unreadable { from, to } => {
+                self.unreadable.extend(from / BLOCK_BYTES..to.div_ceil(BLOCK_BYTES))
             }
         }
     }
