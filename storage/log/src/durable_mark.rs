@@ -18,9 +18,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_env::{Disk, DiskFile, Monotonic, OpenMode};
+use fleetline_env::{Disk, DiskFile, Monotonic};
 use fleetline_types::mutant;
 use parking_lot::{Condvar, Mutex};
+
+use crate::unreadable::open_or_replace;
 
 const SLOT_BYTES: usize = 512;
 /// Between two writes. On a disk that both share, marks behind every round cost a fifth of what three nodes can take.
@@ -62,9 +64,8 @@ struct State {
 impl DurableMark {
     /// Opens the file; also gives the mark it holds, `None` when there is no readable one.
     pub(crate) fn open(disk: &dyn Disk, dir: &Path, policy: MarkPolicy) -> io::Result<(Self, Option<u64>)> {
-        let file = disk.open(&dir.join(FILE_NAME), OpenMode::OpenOrCreate)?;
-        let mut bytes = [0; 2 * SLOT_BYTES];
-        file.read_at(0, &mut bytes)?;
+        let (file, mut bytes) = open_or_replace(disk, &dir.join(FILE_NAME))?;
+        bytes.resize(2 * SLOT_BYTES, 0);
         let slots = [decode(&bytes[..SLOT_BYTES]), decode(&bytes[SLOT_BYTES..])];
         let mark = slots.iter().flatten().max().copied();
         // The newer slot must survive the next write.

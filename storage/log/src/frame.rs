@@ -34,9 +34,9 @@ pub(crate) const PAYLOAD_BYTES_MAX: usize = 1 << 30;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum FrameKind {
-    /// First frame of a segment; payload: [`SegmentHead`].
+    /// First frame of a checkpoint, and so of a segment; payload: [`SegmentHead`].
     SegmentHeader = 1,
-    /// All that was known of a group when the segment began; payload: see `index.rs`.
+    /// All that was known of a group at a checkpoint; payload: see `index.rs`.
     GroupState = 2,
     /// An entry at the end of its group's log.
     Entry = 3,

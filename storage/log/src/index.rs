@@ -393,6 +393,8 @@ impl GroupMeta {
 pub(crate) struct GroupIndex {
     pub(crate) meta: GroupMeta,
     places: Places,
+    /// During recovery: entries that a missing frame may have truncated. A later checkpoint tells which of them are valid.
+    doubtful: Range<u64>,
 }
 
 impl GroupIndex {
@@ -464,11 +466,17 @@ impl GroupIndex {
     /// Applies any frame except entries at the end; places follow the logical state.
     pub(crate) fn apply_note(&mut self, frame: &Frame, payload: &Bytes) {
         let before = (frame.kind == FrameKind::GroupState).then(|| self.meta.clone());
+        let needs_terms = matches!(frame.kind, FrameKind::Purge | FrameKind::InstallBegin);
+        if needs_terms && self.meta.id_at(frame.index) != Some(frame.id()) {
+            self.lose_doubtful();
+        }
         if self.meta.apply_note(frame, payload) {
             self.places.clear();
+            self.doubtful = 0..0;
         }
         self.reconcile();
         if let Some(before) = before {
+            self.doubtful = 0..0;
             self.distrust(&before);
         }
     }
@@ -476,6 +484,19 @@ impl GroupIndex {
     /// Makes the places cover `first..next` again.
     fn reconcile(&mut self) {
         self.places.cover(self.meta.first, self.meta.next);
+        self.doubtful.end = self.doubtful.end.min(self.meta.next);
+    }
+
+    /// Marks the entries as damaged that a missing frame may have truncated.
+    pub(crate) fn lose_doubtful(&mut self) {
+        let doubtful = std::mem::take(&mut self.doubtful);
+        self.meta.set_terms(doubtful.clone(), UNKNOWN);
+        self.places.lose(doubtful);
+    }
+
+    /// Keeps the entries that a missing frame may have truncated, because the caller knows that there was no truncation.
+    pub(crate) fn trust_doubtful(&mut self) {
+        self.doubtful = 0..0;
     }
 
     /// After a checkpoint: places of entries that it knows under another term are not theirs.
@@ -499,7 +520,7 @@ impl GroupIndex {
 
     /// Replays an entry at its place, where frames before it may have been lost: holes are filled
     /// with damaged entries. With `suspect` a truncation may have been lost as well.
-    /// Returns how many entries became damaged.
+    /// Returns how many entries are missing before it.
     pub(crate) fn replay_entry(&mut self, id: LogId, loc: Loc, suspect: bool) -> u64 {
         let Some(damaged) = self.make_way(id, suspect) else { return 0 };
         self.append(id, loc);
@@ -515,21 +536,17 @@ impl GroupIndex {
                 return None;
             }
         }
-        let mut damaged = 0;
         let last = self.meta.last();
         let certain = last.is_none_or(|last| last.term == id.term || last.index.0 < self.meta.floor());
         if suspect && !certain {
-            let before = self.missing();
-            let all = self.meta.floor()..self.meta.next;
-            self.meta.set_terms(all.clone(), UNKNOWN);
-            self.places.lose(all);
-            damaged = self.missing() - before;
+            let from = if self.doubtful.is_empty() { self.meta.floor() } else { self.doubtful.start };
+            self.doubtful = from..self.meta.next;
         }
         let hole_term = if certain && last.is_some_and(|l| l.term == id.term) { id.term.0 } else { UNKNOWN };
         let hole = id.index.0 - self.meta.next;
         self.meta.extend(hole_term, hole);
         self.places.extend(hole);
-        Some(damaged + hole)
+        Some(hole)
     }
 
     /// Replays entries of a sealed segment that follow each other, as [`GroupIndex::replay_entry`] would do it one by
@@ -549,6 +566,7 @@ impl GroupIndex {
             std::iter::once(from..all.end).collect()
         } else {
             if run.kind != FrameKind::Relocated {
+                self.lose_doubtful();
                 for part in self.meta.of_term(&all, UNKNOWN) {
                     if self.meta.fits(LogId::new(run.term, part.start)) {
                         self.meta.set_terms(part, run.term);
@@ -640,7 +658,8 @@ mod tests {
         assert_eq!(same.damaged(9), vec![LogId::new(2, 3), LogId::new(2, 4)]);
         let mut other = filled(&[1, 2, 2]);
         other.meta.purge(LogId::new(1, 0));
-        assert_eq!(other.replay_entry(LogId::new(3, 3), loc(9), true), 2);
+        other.replay_entry(LogId::new(3, 3), loc(9), true);
+        other.lose_doubtful();
         assert_eq!(other.damaged(9).len(), 2);
         assert_eq!(other.meta.last(), Some(LogId::new(3, 3)));
     }

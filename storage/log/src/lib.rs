@@ -33,6 +33,7 @@ mod queue;
 mod reader;
 mod recovery;
 mod repair;
+mod replay;
 mod retention;
 mod scan;
 mod sealed_locations;
@@ -43,6 +44,7 @@ mod shared;
 mod sync;
 #[cfg(test)]
 mod tests;
+mod unreadable;
 mod votes;
 mod writer;
 

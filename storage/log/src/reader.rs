@@ -8,7 +8,9 @@
 //!
 //! Not here: read-ahead, and keeping what was read (readers that come again hit the page cache).
 
+use std::io::{self, ErrorKind};
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_env::descriptors::is_lacking;
@@ -20,10 +22,13 @@ use crate::frame::{Frame, HEADER_BYTES, Place};
 use crate::group_state::{Cell, CellState};
 use crate::sealed_locations::{self, Block};
 use crate::shared::Core;
-use crate::{LogEntry, LogError, Payload};
+use crate::{LogEntry, LogError, Payload, WriterMode};
 
 /// Most bytes of frames that are read at once.
 const RUN_BYTES_MAX: u64 = 8 << 20;
+/// The pauses before the repetitions of a failed read, on a node without peers.
+const RETRY_PAUSES: [Duration; 3] =
+    [Duration::from_millis(100), Duration::from_millis(400), Duration::from_millis(1500)];
 
 /// An entry to be read from disk. Its id is unknown only if the log is inconsistent.
 #[derive(Clone, Copy)]
@@ -191,7 +196,8 @@ fn step(state: &CellState, index: u64, block: Option<&Block>) -> Look {
 fn read_run(core: &Core, run: &[Wanted], entries: &mut Vec<LogEntry>) -> Result<Option<Wanted>, LogError> {
     let Some(first) = run.first() else { return Ok(None) };
     let bytes: u64 = run.iter().map(|wanted| wanted.loc.frame_bytes()).sum();
-    let buf = match core.files.read(first.loc.segment, u64::from(first.loc.pos), bytes as usize) {
+    let read = || core.files.read(first.loc.segment, u64::from(first.loc.pos), bytes as usize);
+    let buf = match if run.len() == 1 { read_patiently(core, read) } else { read() } {
         Ok(buf) => Bytes::from(buf),
         Err(error) if is_lacking(&error) => return Err(io_error(error)),
         // A block that can't be read spoils its own entries only; so try them one by one.
@@ -215,6 +221,25 @@ fn read_run(core: &Core, run: &[Wanted], entries: &mut Vec<LogEntry>) -> Result<
         at = end;
     }
     Ok(None)
+}
+
+/// Repeats a failed read if no peer has a copy. Readers skip an entry that is lost, so a disk that is away for a moment must
+/// not make the log give up one entry after the other.
+fn read_patiently(core: &Core, read: impl Fn() -> io::Result<Vec<u8>>) -> io::Result<Vec<u8>> {
+    let mut result = read();
+    for pause in if core.has_peers { &[] } else { &RETRY_PAUSES[..] } {
+        if !result
+            .as_ref()
+            .is_err_and(|error| error.raw_os_error().is_some() && error.kind() != ErrorKind::NotFound)
+        {
+            break;
+        }
+        if core.options.writer == WriterMode::Thread {
+            std::thread::sleep(*pause);
+        }
+        result = read();
+    }
+    result
 }
 
 fn decode(wanted: &Wanted, bytes: &Bytes) -> Option<LogEntry> {

@@ -4,9 +4,10 @@
 //!   newest good head: which older segments exist, and their first and last frame
 //!     older segment   sidecar if it says the same, else scan; missing: all its entries are damaged
 //!     newer, last     scan; an honest torn tail is cut off
+//!   the last write is written and synced again, unless the durable mark covers it
 //!   then: a new segment that restates everything begins. Old ones are never written to again.
 //! ```
-//! A range of bad bytes has one of three outcomes:
+//! A range of bad or unreadable bytes has one of three outcomes:
 //! - *Torn tail*: nothing in it was acknowledged, and the durable mark agrees. It is truncated.
 //! - *Damaged entries*: a later checkpoint or the entry numbering shows what belongs there. These entries are
 //!   unavailable until they are repaired.
@@ -21,23 +22,26 @@
 //! that damage.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use fleetline_env::OpenMode;
 use fleetline_env::descriptors::is_lacking;
-use fleetline_types::{GroupId, mutant, situation};
+use fleetline_types::{mutant, situation};
 
 use crate::entry_locations::{Filed, Loc};
 use crate::error::io_error;
 use crate::frame::{Frame, FrameKind, HEADER_BYTES, Place, SegmentHead, SegmentSpan};
 use crate::group_state::{Cell, CellState};
-use crate::index::{GroupIndex, GroupMeta};
+use crate::index::GroupMeta;
+use crate::replay::Replay;
 use crate::scan::{Gap, Scan, scan};
 use crate::segment::{Found, Segment, parse_name, read_file, segment_path, sidecar_path, write_file};
 use crate::segment_index::{EntryRun, Record, Sidecar, SidecarBuilder, decode_first, read_block};
 use crate::shared::{Core, note};
+use crate::unreadable::read_around;
 use crate::votes::Votes;
 use crate::writer::Start;
 use crate::{DamagedRange, LogError, MarkPolicy, Past, RecoveryReport};
@@ -74,6 +78,8 @@ struct Recovery<'a> {
     highest_seq: u64,
     /// The caller knows that the log once had more data.
     emptied: bool,
+    /// The segments that have unreadable blocks.
+    unreadable: BTreeSet<u32>,
 }
 
 impl<'a> Recovery<'a> {
@@ -82,7 +88,7 @@ impl<'a> Recovery<'a> {
         let mut sidecars = BTreeSet::new();
         for name in core.disk.list(core.dir()).map_err(io_error)? {
             if let Some(id) = parse_name(&name, ".seg") {
-                let bytes = core.files.get(id).and_then(|file| file.len()).map_err(io_error)?;
+                let bytes = core.files.get(id).and_then(|file| file.len()).map_err(failed(core, id))?;
                 files.insert(id, Segment::new(id, bytes));
             } else if let Some(id) = parse_name(&name, ".idx") {
                 sidecars.insert(id);
@@ -121,6 +127,7 @@ impl<'a> Recovery<'a> {
             superfluous,
             highest_seq: 0,
             emptied,
+            unreadable: BTreeSet::new(),
         })
     }
 
@@ -130,7 +137,7 @@ impl<'a> Recovery<'a> {
         let last_id = self.tail_ids.last().copied();
         for id in self.tail_ids.clone() {
             let segment = self.files[&id].clone();
-            let mut scan = self.scan(&segment)?;
+            let (mut scan, bytes) = self.scan(&segment)?;
             if let Some(from) = scan.room_from {
                 self.shorten(&segment, from)?;
             }
@@ -149,6 +156,9 @@ impl<'a> Recovery<'a> {
                 self.put_away(id, keep)?;
                 continue;
             }
+            if Some(id) == last_id {
+                self.persist_last_write(id, &scan.frames, &bytes).map_err(failed(self.core, id))?;
+            }
             last_seq = scan.frames.last().map_or(last_seq, |found| found.frame.seq);
             self.replay.collect_drops(&scan.frames);
             self.tail.push((id, scan));
@@ -156,12 +166,40 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    fn scan(&mut self, segment: &Segment) -> Result<Scan, LogError> {
+    /// Makes the last write durable before anything builds on it. The previous process may have been killed before its sync,
+    /// or the sync may have failed. The frames are readable from the page cache in both cases. After a failed sync Linux
+    /// marks their pages clean, so another sync alone would write nothing. All earlier writes were synced (`writer.rs`).
+    fn persist_last_write(&self, id: u32, frames: &[Found], bytes: &[u8]) -> io::Result<()> {
+        let Some(last) = frames.last().map(|found| found.frame) else { return Ok(()) };
+        let is_marked = self.report.mark.is_some_and(|mark| mark >= last.seq);
+        if is_marked || mutant("a start trusts frames that only the page cache has") {
+            return Ok(());
+        }
+        situation("a start writes the last write again");
+        let file = self.core.files.get(id)?;
+        let written = &frames[frames.partition_point(|found| found.frame.seq < last.round_start())..];
+        let end = |found: &Found| u64::from(found.pos) + found.frame.bytes();
+        for run in written.chunk_by(|before, after| end(before) == u64::from(after.pos)) {
+            let (from, to) = (run[0].pos as usize, end(&run[run.len() - 1]) as usize);
+            file.write_at(from as u64, &[IoSlice::new(&bytes[from..to])])?;
+        }
+        file.sync_data()?;
+        // The segment may be so new that its name is not durable either.
+        self.core.files.with_room(|| self.core.disk.sync_dir(self.core.dir()))
+    }
+
+    /// The frames and the bytes of a segment.
+    fn scan(&mut self, segment: &Segment) -> Result<(Scan, Bytes), LogError> {
         self.report.scanned += 1;
-        // A file that can't be read at all is an error of the machine, not a reason to forget it.
-        let file = self.core.files.get(segment.id).map_err(io_error)?;
-        let bytes = read_file(&*file).map_err(io_error)?;
-        let scan = scan(segment.id, &Bytes::from(bytes));
+        let file = self.core.files.get(segment.id);
+        let content = file.and_then(|file| read_around(&*file)).map_err(failed(self.core, segment.id))?;
+        if !content.is_complete {
+            let path = segment_path(self.core.dir(), segment.id);
+            tracing::error!(path = %path.display(), "some blocks of a log segment are unreadable; replace the disk soon");
+            self.unreadable.insert(segment.id);
+        }
+        let bytes = Bytes::from(content.bytes);
+        let scan = scan(segment.id, &bytes);
         if let Some(kind) = scan.unknown_kind {
             return Err(later(segment.id, &format!("a frame of kind {kind}")));
         }
@@ -171,7 +209,7 @@ impl<'a> Recovery<'a> {
             _ => true,
         };
         if scan.frames.iter().all(is_known) {
-            Ok(scan)
+            Ok((scan, bytes))
         } else {
             Err(later(segment.id, "the form of its checkpoint"))
         }
@@ -187,8 +225,12 @@ impl<'a> Recovery<'a> {
     }
 
     fn shorten(&self, segment: &Segment, len: u64) -> Result<(), LogError> {
-        let file = self.core.files.get(segment.id).map_err(io_error)?;
-        file.set_len(len).and_then(|()| file.sync_data()).map_err(io_error)?;
+        let file = self.core.files.get(segment.id).map_err(failed(self.core, segment.id))?;
+        match file.set_len(len) {
+            // A file can't be cut inside an unreadable block. The next segment's head says where this segment ends.
+            Err(_) if self.unreadable.contains(&segment.id) => {}
+            cut => cut.and_then(|()| file.sync_data()).map_err(failed(self.core, segment.id))?,
+        }
         segment.bytes.store(len, Ordering::Relaxed);
         Ok(())
     }
@@ -203,7 +245,7 @@ impl<'a> Recovery<'a> {
         } else {
             self.core.disk.remove(&path)
         };
-        done.map_err(io_error)?;
+        done.map_err(failed(self.core, id))?;
         self.core.files.forget(id);
         self.files.remove(&id);
         Ok(())
@@ -229,7 +271,7 @@ impl<'a> Recovery<'a> {
                 self.replay_sidecar(&sidecar, len);
             } else if let Some(segment) = &segment {
                 situation("a start reads a sealed segment, for want of its index");
-                let mut scan = self.scan(segment)?;
+                let (mut scan, _) = self.scan(segment)?;
                 scan.frames.retain(|found| found.frame.seq <= span.last_seq);
                 self.replay_scan(segment, &scan, Some(span));
             } else {
@@ -390,6 +432,12 @@ impl<'a> Recovery<'a> {
         let mut metas = BTreeMap::new();
         let mut groups = BTreeMap::new();
         for (id, mut group) in std::mem::take(&mut self.replay.groups) {
+            // Only the leader on another node truncates a log.
+            if self.core.has_peers || mutant("a single node discards the entries before damage") {
+                group.index.lose_doubtful();
+            } else {
+                group.index.trust_doubtful();
+            }
             group.index.meta.amnesia |= amnesia_all;
             if group.index.meta.amnesia {
                 self.report.amnesia_groups.push(id);
@@ -407,7 +455,7 @@ impl<'a> Recovery<'a> {
             situation("a log has forgotten what it may have acknowledged");
             tracing::error!(
                 mark = ?self.report.mark, recovered = self.report.recovered_seq,
-                "log has lost frames that it may have acknowledged; its replicas don't vote until they have caught up"
+                "log has lost frames that it may have acknowledged; its replicas don't vote until they are repaired"
             );
         }
         self.core.meters.damaged.increment(self.report.damaged_entries);
@@ -452,154 +500,22 @@ fn read_head(core: &Core, segment: &Segment) -> Result<Option<SegmentHead>, LogE
     }
 }
 
+/// An error that names the segment's file.
+fn failed(core: &Core, segment: u32) -> impl FnOnce(io::Error) -> LogError {
+    move |error| LogError::Io(format!("{}: {error}", segment_path(core.dir(), segment).display()))
+}
+
 fn later(segment: u32, what: &str) -> LogError {
     LogError::LaterRelease { what: format!("{what} in segment {segment}") }
 }
 
-/// The state that the frames build up.
-#[derive(Default)]
-struct Replay {
-    groups: BTreeMap<GroupId, ReplayGroup>,
-    dropped: BTreeSet<u64>,
-    amnesia_unknown: bool,
-    /// Frames were lost since the last complete checkpoint.
-    damaged: bool,
-    checkpoint: Option<Checkpoint>,
-}
-
-#[derive(Default)]
-struct ReplayGroup {
-    index: GroupIndex,
-    /// Frames of this group may have been lost just before.
-    suspect: bool,
-    /// The last frame that records its vote.
-    vote_seq: u64,
-}
-
-struct Checkpoint {
-    left: u32,
-    seen: BTreeSet<GroupId>,
-}
-
-impl Replay {
-    fn collect_drops(&mut self, frames: &[Found]) {
-        let drops = frames.iter().filter(|found| found.frame.kind == FrameKind::SegmentDrop);
-        self.dropped.extend(drops.map(|found| found.frame.index));
-    }
-
-    fn damage(&mut self) {
-        self.damaged = true;
-        self.checkpoint = None;
-        for group in self.groups.values_mut() {
-            group.suspect = true;
-        }
-    }
-
-    fn group(&mut self, id: GroupId) -> &mut ReplayGroup {
-        let amnesia = self.amnesia_unknown;
-        let suspect = self.damaged;
-        self.groups.entry(id).or_insert_with(|| {
-            let mut group = ReplayGroup { suspect, ..ReplayGroup::default() };
-            group.index.meta.amnesia = amnesia;
-            group
-        })
-    }
-
-    /// Gives groups back the votes that went with what was lost.
-    fn restore_votes(&mut self, votes: &Votes) {
-        for (id, kept) in votes.all() {
-            let group = self.group(id);
-            if kept.seq > group.vote_seq {
-                situation("a vote that the log has lost is known from its copy");
-                group.index.meta.vote = Some(kept.vote.clone());
-            }
-        }
-    }
-
-    fn apply(&mut self, frame: &Frame, payload: &Bytes, loc: Loc) {
-        if matches!(frame.kind, FrameKind::Vote | FrameKind::GroupState) {
-            self.group(frame.group).vote_seq = frame.seq;
-        }
-        match frame.kind {
-            FrameKind::SegmentHeader => self.begin_checkpoint(payload),
-            FrameKind::GroupState => {
-                let group = self.group(frame.group);
-                group.index.apply_note(frame, payload);
-                group.suspect = false;
-                if let Some(checkpoint) = &mut self.checkpoint {
-                    checkpoint.left = checkpoint.left.saturating_sub(1);
-                    checkpoint.seen.insert(frame.group);
-                }
-                self.end_checkpoint();
-            }
-            FrameKind::Entry => {
-                let group = self.group(frame.group);
-                let suspect = std::mem::take(&mut group.suspect);
-                group.index.replay_entry(frame.id(), loc, suspect);
-            }
-            FrameKind::Relocated | FrameKind::Repair | FrameKind::InstallEntry => {
-                let index = &mut self.group(frame.group).index;
-                if frame.kind != FrameKind::Relocated && index.meta.fits(frame.id()) {
-                    index.meta.set_term(frame.index, frame.term);
-                }
-                index.set_loc(frame.id(), loc);
-            }
-            FrameKind::RemoveGroup => {
-                let group = self.group(frame.group);
-                group.index.apply_note(frame, payload);
-                group.suspect = false;
-            }
-            FrameKind::SegmentDrop => {}
-            FrameKind::TrustUnknown => self.amnesia_unknown = false,
-            FrameKind::Purge => {
-                let group = self.group(frame.group);
-                if group.suspect {
-                    group.index.pad_to(frame.id());
-                }
-                group.index.apply_note(frame, payload);
-            }
-            FrameKind::Vote
-            | FrameKind::Truncate
-            | FrameKind::Retain
-            | FrameKind::InstallBegin
-            | FrameKind::ClearAmnesia => self.group(frame.group).index.apply_note(frame, payload),
-        }
-    }
-
-    /// Applies entries of a sealed segment, as one by one.
-    fn apply_run(&mut self, run: &EntryRun, segment: u32) {
-        let group = self.group(run.group);
-        let suspect = run.kind == FrameKind::Entry && std::mem::take(&mut group.suspect);
-        group.index.replay_run(run, segment, suspect);
-    }
-
-    fn begin_checkpoint(&mut self, payload: &[u8]) {
-        let Some(head) = SegmentHead::decode(payload) else { return };
-        if head.amnesia_all {
-            self.groups.values_mut().for_each(|group| group.index.meta.amnesia = true);
-        }
-        self.amnesia_unknown = head.amnesia_unknown;
-        self.checkpoint = Some(Checkpoint { left: head.groups, seen: BTreeSet::new() });
-        self.end_checkpoint();
-    }
-
-    /// A complete checkpoint is authoritative: groups that it omits do not exist.
-    fn end_checkpoint(&mut self) {
-        if let Some(checkpoint) = self.checkpoint.take_if(|checkpoint| checkpoint.left == 0) {
-            self.groups.retain(|id, _| checkpoint.seen.contains(id));
-            self.damaged = false;
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::io::IoSlice;
     use std::path::Path;
 
     use fleetline_env::Disk;
     use fleetline_env::memory::{ManualClock, MemDisk};
-    use fleetline_types::TimestampMs;
+    use fleetline_types::{GroupId, TimestampMs};
 
     use super::*;
     use crate::{LogOptions, SegLog};

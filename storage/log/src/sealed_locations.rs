@@ -18,9 +18,10 @@ use crate::entry_locations::{Filed, Loc, Spot};
 use crate::error::io_error;
 use crate::group_state::Cell;
 use crate::scan::scan;
-use crate::segment::{read_file, sidecar_path};
+use crate::segment::sidecar_path;
 use crate::segment_index::{SidecarBuilder, read_block};
 use crate::shared::Core;
+use crate::unreadable::read_around;
 
 /// Most blocks kept: 8 MiB.
 const BLOCKS_MAX: usize = 256;
@@ -100,10 +101,10 @@ pub(crate) fn fetch(
 
 /// Finds the places of a group's entries in the segment itself. Those that aren't there are damaged.
 fn search(core: &Core, cell: &Cell, segment: u32) -> Result<(), LogError> {
-    let bytes = match core.files.get(segment).and_then(|file| read_file(&*file)) {
+    let bytes = match core.files.get(segment).and_then(|file| read_around(&*file)) {
         Err(error) if is_lacking(&error) => return Err(io_error(error)),
-        // No entry needs a deleted segment. All entries of an unreadable segment are damaged.
-        read => read.unwrap_or_default(),
+        // No entry needs a deleted segment. All entries of a segment that can't be opened are damaged.
+        read => read.map(|content| content.bytes).unwrap_or_default(),
     };
     let len = bytes.len() as u64;
     let found = scan(segment, &Bytes::from(bytes));

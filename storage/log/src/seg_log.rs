@@ -23,7 +23,6 @@ use fleetline_types::{GroupId, LogId, LogIndex};
 use parking_lot::Mutex;
 
 use crate::durable_mark::DurableMark;
-use crate::error::io_error;
 use crate::frame::{Frame, FrameKind, HEADER_BYTES, PAYLOAD_BYTES_MAX};
 use crate::group_state::CellState;
 use crate::segment::SEGMENT_BYTES_MAX;
@@ -61,6 +60,30 @@ impl SegLog {
         clock: Arc<dyn Clock>,
         options: LogOptions,
     ) -> Result<(Arc<SegLog>, RecoveryReport), LogError> {
+        SegLog::open_as(disk, clock, options, true)
+    }
+
+    /// Like [`SegLog::open`], for the only node of a hub. No peer can repair its entries, so the log gives up as few as
+    /// possible: it assumes that damage hides no truncation, and it repeats failed reads for two seconds.
+    ///
+    /// # Errors
+    /// Those of [`SegLog::open`].
+    pub fn open_without_peers(
+        disk: Arc<dyn Disk>,
+        clock: Arc<dyn Clock>,
+        options: LogOptions,
+    ) -> Result<(Arc<SegLog>, RecoveryReport), LogError> {
+        SegLog::open_as(disk, clock, options, false)
+    }
+
+    fn open_as(
+        disk: Arc<dyn Disk>,
+        clock: Arc<dyn Clock>,
+        options: LogOptions,
+        has_peers: bool,
+    ) -> Result<(Arc<SegLog>, RecoveryReport), LogError> {
+        let dir = options.dir.clone();
+        let io_error = |error: std::io::Error| LogError::Io(format!("{}: {error}", dir.display()));
         if options.segment_bytes == 0 || options.segment_bytes > SEGMENT_BYTES_MAX {
             return Err(LogError::Misuse(format!(
                 "segment_bytes is {}, it must be from 1 to {SEGMENT_BYTES_MAX}",
@@ -78,7 +101,7 @@ impl SegLog {
         let (mark, found) = DurableMark::open(&*disk, &options.dir, options.mark).map_err(io_error)?;
         let votes = Votes::open(&*disk, &options.dir).map_err(io_error)?;
         let mode = options.writer;
-        let core = Arc::new(Core::new(disk, clock, options, mark, mode == WriterMode::Thread));
+        let core = Arc::new(Core::new(disk, clock, options, mark, has_peers));
         let (start, report) = recovery::recover(&core, found, votes)?;
         let writer = Writer::start(core.clone(), start).map_err(io_error)?;
         core.measure_segments();
@@ -106,6 +129,17 @@ impl SegLog {
         let count = writer.lock().round(false);
         retention::keep_house(&self.core);
         count
+    }
+
+    /// Restates all groups at the end of the log, if anything was written since the last checkpoint. Damage before a
+    /// checkpoint costs only the damaged entries. After the last checkpoint it causes amnesia, because it may hide anything.
+    pub fn checkpoint(&self, done: Done) {
+        self.submit_whole(Work::Checkpoint { forced: true }, done);
+    }
+
+    /// Like [`SegLog::checkpoint`], for regular calls. It is skipped while checkpoints would outweigh the entries.
+    pub fn checkpoint_if_due(&self) {
+        self.submit_whole(Work::Checkpoint { forced: false }, Box::new(drop));
     }
 
     /// Whether requests wait for the writer.
@@ -244,7 +278,7 @@ fn spawn(core: &Arc<Core>, writer: Writer) -> Result<Vec<JoinHandle<()>>, LogErr
         named("log-mark").spawn(move || writer::run_mark(&mark)),
         named("log-keeper").spawn(move || retention::run(&keeper)),
     ];
-    threads.into_iter().map(|thread| thread.map_err(io_error)).collect()
+    threads.into_iter().map(|thread| thread.map_err(crate::error::io_error)).collect()
 }
 
 fn closed() -> LogError {

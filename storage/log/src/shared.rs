@@ -23,7 +23,7 @@ use crate::open_files::OpenFiles;
 use crate::queue::ByteQueue;
 use crate::sealed_locations::Blocks;
 use crate::segment::Segments;
-use crate::{Done, LogEntry, LogError, LogOptions};
+use crate::{Done, LogEntry, LogError, LogOptions, WriterMode};
 
 /// How long a measurement of the free space is valid.
 const FREE_SPACE_MAX_AGE: Duration = Duration::from_millis(100);
@@ -36,6 +36,10 @@ pub(crate) enum Work {
     Entries(FrameKind, Vec<LogEntry>),
     /// A frame whose lengths, sequence number and place the writer fills in.
     Note(Frame, Bytes),
+    /// Restates all groups after the other frames of the round. Unless it is `forced`, the writer decides whether it is due.
+    Checkpoint {
+        forced: bool,
+    },
 }
 
 /// One request in the queue.
@@ -101,6 +105,8 @@ pub(crate) struct Core {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) options: LogOptions,
+    /// Whether other nodes may have copies of the entries.
+    pub(crate) has_peers: bool,
     pub(crate) groups: RwLock<BTreeMap<GroupId, Arc<Cell>>>,
     pub(crate) segments: Segments,
     pub(crate) files: OpenFiles,
@@ -150,8 +156,9 @@ impl Core {
         clock: Arc<dyn Clock>,
         options: LogOptions,
         mark: DurableMark,
-        blocking: bool,
+        has_peers: bool,
     ) -> Core {
+        let blocking = options.writer == WriterMode::Thread;
         let meters = Meters::new();
         meters.queue_bytes_max.set(options.queue_bytes_max as f64);
         Core {
@@ -160,6 +167,7 @@ impl Core {
             disk,
             clock,
             options,
+            has_peers,
             groups: RwLock::default(),
             segments: Segments::default(),
             blocks: Blocks::default(),

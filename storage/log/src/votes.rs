@@ -20,11 +20,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
-use fleetline_env::{Disk, DiskFile, OpenMode};
+use fleetline_env::{Disk, DiskFile};
 use fleetline_types::GroupId;
 
 use crate::VoteRecord;
-use crate::segment::read_file;
+use crate::unreadable::open_or_replace;
 
 const NAMES: [&str; 2] = ["votes-0", "votes-1"];
 const MAGIC: u32 = u32::from_le_bytes(*b"FLV1");
@@ -51,11 +51,19 @@ pub(crate) struct Votes {
 impl Votes {
     /// Reads what was written last; nothing when neither file is good. The caller syncs their names.
     pub(crate) fn open(disk: &dyn Disk, dir: &Path) -> io::Result<Votes> {
-        let open = |name| disk.open(&dir.join(name), OpenMode::OpenOrCreate);
-        let files = [open(NAMES[0])?, open(NAMES[1])?];
-        let read = files.iter().filter_map(|file| decode(read_file(&**file).ok()?.into()));
+        let (first, first_bytes) = open_or_replace(disk, &dir.join(NAMES[0]))?;
+        let (second, second_bytes) = open_or_replace(disk, &dir.join(NAMES[1]))?;
+        let read = [first_bytes, second_bytes].into_iter().filter_map(|bytes| decode(bytes.into()));
         let (number, votes) = read.max_by_key(|(number, _)| *number).unwrap_or_default();
-        Ok(Votes { files, number, votes, changed: false })
+        // The newer file may exist only in the page cache, so the next write repeats it. That write goes to the same file,
+        // because the other file may be the only durable one.
+        let changed = !votes.is_empty();
+        Ok(Votes {
+            files: [first, second],
+            number: number.saturating_sub(u64::from(changed)),
+            votes,
+            changed,
+        })
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = (GroupId, &Kept)> {

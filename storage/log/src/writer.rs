@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_env::descriptors::is_lacking;
@@ -32,7 +33,7 @@ use crate::segment::{SEGMENT_BYTES_MAX, Segment, segment_path};
 use crate::segment_index::SidecarBuilder;
 use crate::shared::{Core, Request, Work, note};
 use crate::votes::Votes;
-use crate::{LogEntry, LogError, VoteRecord};
+use crate::{LogEntry, LogError, Purpose, VoteRecord};
 
 /// Payloads up to this length are copied behind their header: cheaper than a slice of their own.
 const COPY_BYTES_MAX: usize = 512;
@@ -46,6 +47,9 @@ static ZEROES: [u8; 16 << 10] = [0; 16 << 10];
 /// A segment's minimum size, as a multiple of its checkpoint. In a smaller segment, compacted entries would be such a
 /// small share that they would be compacted again without end.
 const CHECKPOINTS_PER_SEGMENT_MIN: u64 = 4;
+
+/// After this time a regular checkpoint is written even if it is larger than the frames since the previous checkpoint.
+const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 /// The writer of one log.
 #[derive(Debug)]
@@ -77,6 +81,10 @@ struct Active {
     small: u64,
     /// Bytes of the checkpoint at its beginning.
     head_bytes: u64,
+    /// Where its last checkpoint ends.
+    checkpoint_end: u64,
+    /// When the last checkpoint after its beginning was written.
+    checkpointed: Option<Monotonic>,
     sidecar: SidecarBuilder,
     /// The next one should have begun already.
     overdue: bool,
@@ -155,7 +163,7 @@ impl Writer {
             return 0;
         }
         let result = self.core.poisoned().and_then(|()| {
-            let written = self.write(&requests);
+            let written = self.write(&requests).and_then(|locs| self.checkpoint(&requests).map(|()| locs));
             written.map_err(|error| self.core.poison("write or sync of the log", &error))
         });
         match result {
@@ -174,6 +182,9 @@ impl Writer {
     /// Writes and syncs all frames of `requests`; gives their places in order.
     fn write(&mut self, requests: &[Request]) -> io::Result<Vec<Loc>> {
         let bytes: u64 = requests.iter().map(|request| request.work.bytes()).sum();
+        if bytes == 0 {
+            return Ok(Vec::new());
+        }
         let limit = self.core.options.segment_bytes.max(CHECKPOINTS_PER_SEGMENT_MIN * self.active.head_bytes);
         if self.active.pos + bytes > limit && self.active.pos > self.active.head_bytes {
             self.rotate(bytes)?;
@@ -208,6 +219,7 @@ impl Writer {
                     }
                     self.note_written(&frame, payload);
                 }
+                Work::Checkpoint { .. } => {}
             }
         }
         let mut slices = gather(&scratch, &parts);
@@ -224,6 +236,40 @@ impl Writer {
         self.scratch = scratch;
         self.synced(locs.len() as u64, self.active.pos - start, begun);
         Ok(locs)
+    }
+
+    /// Writes a checkpoint as a round of its own, if one of `requests` asks for it.
+    fn checkpoint(&mut self, requests: &[Request]) -> io::Result<()> {
+        let asked = requests.iter().filter_map(|request| match request.work {
+            Work::Checkpoint { forced } => Some(forced),
+            _ => None,
+        });
+        let Some(forced) = asked.max() else { return Ok(()) };
+        let now = self.core.clock.monotonic();
+        let written = self.active.pos - self.active.checkpoint_end;
+        let is_due = written >= self.active.head_bytes
+            || self.active.checkpointed.is_none_or(|last| now.since(last) >= CHECKPOINT_INTERVAL_MAX);
+        // A nearly full disk keeps its remaining space for required writes.
+        let needed = Purpose::Readers.part_of(self.core.options.reserve_bytes) + self.active.head_bytes;
+        if written == 0 || !(forced || is_due) || !self.core.room().is_ok_and(|free| free > needed) {
+            return Ok(());
+        }
+        // Only the head at the beginning of a segment lists the older segments.
+        let groups = self.metas.len() as u32;
+        let head = SegmentHead { groups, amnesia_unknown: self.amnesia_unknown, ..SegmentHead::default() };
+        let notes = checkpoint_frames(self.active.segment.id, &head, &self.metas);
+        let notes: Vec<Request> = notes
+            .map(|(frame, payload)| Request {
+                cell: None,
+                work: Work::Note(frame, payload),
+                epoch: 0,
+                done: None,
+            })
+            .collect();
+        self.write(&notes)?;
+        self.active.checkpoint_end = self.active.pos;
+        self.active.checkpointed = Some(now);
+        Ok(())
     }
 
     /// Gives a frame its number and place, and lays out its bytes.
@@ -265,6 +311,7 @@ impl Writer {
                 self.live.remove(&(frame.index as u32));
             }
             FrameKind::TrustUnknown => self.amnesia_unknown = false,
+            FrameKind::SegmentHeader | FrameKind::GroupState => {}
             _ => {
                 self.meta_of(frame.group).apply_note(frame, payload);
             }
@@ -357,7 +404,7 @@ impl Writer {
                     };
                     state.durable(request.epoch, next);
                 }
-                (None, work) => {
+                (_, work) => {
                     locs.by_ref().take(work.frames()).for_each(drop);
                 }
             }
@@ -412,10 +459,7 @@ impl Active {
         let mut bytes = Vec::new();
         let mut sidecar = SidecarBuilder::default();
         let first_seq = *next_seq;
-        let header = (note(FrameKind::SegmentHeader, GroupId::CONTROL, u64::from(id), 0), head.encode());
-        let states =
-            metas.iter().map(|(group, meta)| (note(FrameKind::GroupState, *group, 0, 0), meta.encode()));
-        for (frame, payload) in std::iter::once(header).chain(states) {
+        for (frame, payload) in checkpoint_frames(id, head, metas) {
             let place = Place { segment: id, pos: bytes.len() as u32 };
             let round_place = (*next_seq - first_seq) as u32;
             let frame = Frame { len: payload.len() as u32, seq: *next_seq, place: round_place, ..frame };
@@ -436,8 +480,30 @@ impl Active {
         core.files.keep(id, file.clone());
         core.head_bytes.store(pos, Ordering::Relaxed);
         core.active.store(id, Ordering::Release);
-        Ok(Active { segment, file, pos, len: pos, small: 0, head_bytes: pos, sidecar, overdue: false })
+        Ok(Active {
+            segment,
+            file,
+            pos,
+            len: pos,
+            small: 0,
+            head_bytes: pos,
+            checkpoint_end: pos,
+            checkpointed: None,
+            sidecar,
+            overdue: false,
+        })
     }
+}
+
+/// The frames of a checkpoint in segment `id`, with their payloads.
+fn checkpoint_frames(
+    id: u32,
+    head: &SegmentHead,
+    metas: &BTreeMap<GroupId, GroupMeta>,
+) -> impl Iterator<Item = (Frame, Bytes)> {
+    let header = (note(FrameKind::SegmentHeader, GroupId::CONTROL, u64::from(id), 0), head.encode());
+    let states = metas.iter().map(|(group, meta)| (note(FrameKind::GroupState, *group, 0, 0), meta.encode()));
+    std::iter::once(header).chain(states)
 }
 
 impl Work {
@@ -445,6 +511,7 @@ impl Work {
         match self {
             Work::Entries(_, entries) => entries.len(),
             Work::Note(..) => 1,
+            Work::Checkpoint { .. } => 0,
         }
     }
 
@@ -453,6 +520,7 @@ impl Work {
         match self {
             Work::Entries(_, entries) => entries_bytes(entries),
             Work::Note(_, payload) => (HEADER_BYTES + payload.len()) as u64,
+            Work::Checkpoint { .. } => 0,
         }
     }
 }

@@ -5,4 +5,5 @@ mod common;
 mod contract;
 mod crash;
 mod damage;
+mod real_disks;
 mod space;

@@ -1,0 +1,209 @@
+//! What real disks and kernels do: a page cache that outlives the process, pages that are clean after a failed sync, and
+//! unreadable blocks. Also what damage costs before and after a checkpoint.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use fleetline_env::Disk;
+use fleetline_env::memory::{FaultKind, FaultRule, ManualClock, MemDisk};
+use fleetline_log::{LogEntry, LogOptions, NodeLog, Past, RecoveryReport, SegLog, VoteRecord};
+use fleetline_types::{GroupId, LogIndex, TimestampMs};
+
+use crate::common::{collect, entry_sized, nobody, options};
+
+const G: GroupId = GroupId(1);
+const OTHER: GroupId = GroupId(2);
+
+fn open_as(disk: &MemDisk, has_peers: bool) -> (Arc<SegLog>, RecoveryReport) {
+    let clock = Arc::new(ManualClock::new(TimestampMs(0)));
+    let past = if disk.list(Path::new("/log")).is_ok() { Past::Begun } else { Past::Unknown };
+    let options = LogOptions { past, ..options("/log", 1 << 20) };
+    let open = if has_peers { SegLog::open } else { SegLog::open_without_peers };
+    open(Arc::new(disk.clone()), clock, options).unwrap()
+}
+
+fn open(disk: &MemDisk) -> (Arc<SegLog>, RecoveryReport) {
+    open_as(disk, true)
+}
+
+fn settle(log: &SegLog) {
+    while log.has_pending() {
+        log.pump();
+    }
+    log.pump();
+}
+
+fn write(log: &SegLog, group: GroupId, entry: LogEntry) {
+    log.append(group, vec![entry], nobody()).unwrap();
+    settle(log);
+}
+
+fn newest_segment(disk: &MemDisk) -> PathBuf {
+    let names = disk.list(Path::new("/log")).unwrap();
+    Path::new("/log").join(names.iter().rfind(|name| name.ends_with(".seg")).unwrap())
+}
+
+/// Flips a bit in the last copy of these bytes in the newest segment.
+fn flip(disk: &MemDisk, bytes: &[u8]) {
+    let path = newest_segment(disk);
+    let at = disk.contents(&path).unwrap().windows(bytes.len()).rposition(|window| window == bytes).unwrap();
+    disk.corrupt(&path, at as u64, 1).unwrap();
+}
+
+fn unavailable(log: &SegLog, group: GroupId) -> Vec<u64> {
+    collect(log)[&group].1.iter().filter_map(|entry| Some(entry.as_ref().err()?.0)).collect()
+}
+
+/// Whatever a restarted process finds is durable, although the sync of it has failed.
+#[test]
+fn entries_found_after_a_failed_sync_survive_a_reboot() {
+    let mut found = 0;
+    for before in 1..30 {
+        let disk = MemDisk::new();
+        let (log, _) = open(&disk);
+        (0..before).for_each(|index| write(&log, G, entry_sized(1, index, 100)));
+        disk.inject(FaultRule::once(FaultKind::Sync, ".seg"));
+        write(&log, G, entry_sized(1, before, 3000));
+        let disk = disk.restart();
+        let (log, _) = open(&disk);
+        let seen = collect(&*log);
+        found += usize::from(seen[&G].1.len() as u64 > before);
+        let (log, report) = open(&disk.crash_all_lost());
+        assert_eq!(collect(&*log), seen, "after {before} entries");
+        assert!(report.damaged_ranges.is_empty(), "{report:?}");
+    }
+    assert!(found > 0);
+}
+
+/// The same for a process that is killed at any step of its writes, including the creation of a segment.
+#[test]
+fn entries_found_after_a_kill_survive_a_power_cut() {
+    let disk = MemDisk::new();
+    drop(open(&disk).0);
+    settle(&open(&disk).0);
+    disk.record();
+    let clock = Arc::new(ManualClock::new(TimestampMs(0)));
+    let (log, _) = SegLog::open(Arc::new(disk.clone()), clock, options("/log", 4096)).unwrap();
+    (0..4).for_each(|index| write(&log, G, entry_sized(1, index, 1500)));
+    for changes in 0..=disk.recorded() {
+        let restarted = disk.state_after(changes).restart();
+        let seen = collect(&*open_unknown(&restarted));
+        for seed in 0..6 {
+            assert_eq!(collect(&*open_unknown(&restarted.crash(seed))), seen, "{}", disk.describe(changes));
+        }
+    }
+
+    fn open_unknown(disk: &MemDisk) -> Arc<SegLog> {
+        let clock = Arc::new(ManualClock::new(TimestampMs(0)));
+        SegLog::open(Arc::new(disk.clone()), clock, options("/log", 4096)).unwrap().0
+    }
+}
+
+/// Any block of any file may be unreadable. The log opens, twice, and loses only entries near that block.
+#[test]
+fn an_unreadable_block_costs_only_its_entries() {
+    let filled = MemDisk::new();
+    for start in [0, 30] {
+        let (log, _) = open_as(&filled.clone(), true);
+        log.save_vote(G, VoteRecord(Bytes::from(vec![start as u8; 8])), nobody()).unwrap();
+        (start..start + 30).for_each(|index| write(&log, G, entry_sized(1, index, 1000)));
+    }
+    for name in filled.list(Path::new("/log")).unwrap() {
+        let path = Path::new("/log").join(&name);
+        for at in (0..filled.contents(&path).unwrap().len() as u64).step_by(4096) {
+            let disk = filled.crash_all_kept();
+            disk.make_unreadable(&path, at..at + 1).unwrap();
+            for _ in 0..2 {
+                let (log, _) = open(&disk);
+                let (state, entries) = collect(&*log).remove(&G).unwrap();
+                let readable: Vec<&LogEntry> = entries.iter().flatten().collect();
+                assert!(readable.iter().all(|entry| **entry == entry_sized(1, entry.id.index.0, 1000)));
+                assert!(readable.len() >= 55, "{name} at {at}: {} entries are left", readable.len());
+                assert!(state.amnesia || entries.len() == 60, "{name} at {at}");
+                assert_eq!(state.vote, Some(VoteRecord(Bytes::from(vec![30; 8]))));
+                write(&log, OTHER, entry_sized(1, log.state(OTHER).last.map_or(0, |id| id.index.0 + 1), 10));
+                assert!(log.admit(1).is_ok(), "{name} at {at}");
+            }
+        }
+    }
+}
+
+/// Damage before a checkpoint costs one entry, even the last entry of a group. After the checkpoint it causes amnesia.
+#[test]
+fn a_checkpoint_limits_damage_to_its_entries() {
+    for (damaged, amnesia) in [(2, false), (3, true)] {
+        let disk = MemDisk::new();
+        let (log, _) = open(&disk);
+        (0..3).for_each(|index| write(&log, G, entry_sized(1, index, 100)));
+        write(&log, OTHER, entry_sized(1, 0, 50));
+        log.checkpoint(nobody());
+        settle(&log);
+        if amnesia {
+            (3..5).for_each(|index| write(&log, G, entry_sized(1, index, 100)));
+        }
+        drop(log);
+        flip(&disk, &entry_sized(1, damaged, 100).payload.body);
+        for _ in 0..2 {
+            let (log, _) = open(&disk);
+            settle(&log);
+            assert_eq!((log.state(G).amnesia, log.state(OTHER).amnesia), (amnesia, amnesia));
+            assert_eq!((unavailable(&log, G), unavailable(&log, OTHER)), (vec![damaged], vec![]));
+        }
+    }
+}
+
+/// A sealed segment with a checkpoint in its middle reads the same through its index file.
+#[test]
+fn checkpoints_change_nothing_and_are_skipped_when_idle() {
+    let disk = MemDisk::new();
+    let (log, _) = open(&disk);
+    for index in 0..6 {
+        write(&log, [G, OTHER][index as usize % 2], entry_sized(1, index / 2, 400));
+        log.checkpoint_if_due();
+        settle(&log);
+    }
+    let bytes = log.stats().bytes;
+    log.checkpoint(nobody());
+    settle(&log);
+    assert_eq!(log.stats().bytes, bytes);
+    let before = collect(&*log);
+    drop(log);
+    for _ in 0..3 {
+        let (log, _) = open(&disk);
+        settle(&log);
+        assert_eq!(collect(&*log), before);
+    }
+}
+
+/// A damaged vote before a new term may hide a truncation. The earlier entries stay if a checkpoint confirms them, or if no
+/// other node could have truncated them.
+#[test]
+fn damage_before_a_new_term_keeps_the_earlier_entries() {
+    for (has_peers, checkpoint, lost) in [(true, false, 3), (true, true, 0), (false, false, 0)] {
+        let disk = MemDisk::new();
+        let (log, _) = open(&disk);
+        (0..3).for_each(|index| write(&log, G, entry_sized(1, index, 100)));
+        log.save_vote(G, VoteRecord(Bytes::from_static(b"the second term")), nobody()).unwrap();
+        settle(&log);
+        flip(&disk, b"the second term");
+        write(&log, G, entry_sized(2, 3, 100));
+        if checkpoint {
+            log.checkpoint(nobody());
+            settle(&log);
+        }
+        drop(log);
+        let (log, _) = open_as(&disk, has_peers);
+        assert_eq!(unavailable(&log, G).len(), lost, "peers: {has_peers}, checkpoint: {checkpoint}");
+    }
+}
+
+/// A node without peers doesn't give up an entry for a read that fails only briefly.
+#[test]
+fn a_node_without_peers_repeats_a_failed_read() {
+    let disk = MemDisk::new();
+    let (log, _) = open_as(&disk, false);
+    write(&log, G, entry_sized(1, 0, 100));
+    disk.inject(FaultRule { count: 3, ..FaultRule::once(FaultKind::Read, ".seg") });
+    assert_eq!(log.read(G, LogIndex(0)..LogIndex(1), 1).unwrap(), [entry_sized(1, 0, 100)]);
+}
