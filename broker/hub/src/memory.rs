@@ -649,6 +649,12 @@ impl MemoryHub {
         self.existing(PartitionId(partition)).trim(Offset(first_kept)).expect("the record is there");
     }
 
+    /// Loses whole batches for good, as damage on a disk would. Unlike [`MemoryHub::trim`], this keeps the earlier
+    /// records and the partition's start.
+    pub fn lose_records(&self, partition: u32, records: std::ops::Range<u64>) {
+        self.existing(PartitionId(partition)).lose(Offset(records.start)..Offset(records.end));
+    }
+
     /// Forgets all producers, as a partition does with long-idle producers.
     pub fn forget_producers(&self) {
         for id in self.partition_ids() {

@@ -42,6 +42,10 @@ pub trait Hub: Send + Sync + 'static {
 
     /// Reads committed batches from `from` on, at least one when there is one, up to about
     /// `max_bytes`. When there is none, waits up to `wait` for one.
+    ///
+    /// [`HubError::OffsetGone`] names the offset at which to continue. That is the partition's start if retention has
+    /// deleted `from`. But records can also be lost to damage, anywhere in the stream: the records before them are then
+    /// still readable, and a read ends before the first lost record.
     async fn read(
         &self,
         partition: PartitionId,

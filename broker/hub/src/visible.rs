@@ -2,7 +2,7 @@
 //!
 //! The hub's own events are mixed with the other records, and most receivers do not get them. The reported last
 //! record must be a record that a receiver can reach. Otherwise a client that compares it with its checkpoint would
-//! wait forever.
+//! wait forever. For the same reason, it is never a record that was lost to damage.
 //!
 //! The search runs backwards from the end. For batches from clients and
 //! gateways the header is enough, so the search usually stops at the last batch. Searched ranges are cached. After a
@@ -69,6 +69,8 @@ struct Known {
     last: Option<Last>,
     found: Found,
     at: Instant,
+    /// When `last` was known not to be lost.
+    checked_at: Instant,
 }
 
 type Whose = (PartitionId, Option<Arc<str>>);
@@ -124,15 +126,17 @@ impl LastEnqueuedCache {
         let start = info.start.0;
         let end = info.high_watermark.0;
         let before = |offset: u64| Last { offset: offset - 1, enqueued_ms: info.last_enqueued.0 };
-        let (known_from, known_to, known_last) = match self.known(&whose) {
+        let known = self.known(&whose);
+        let (known_from, known_to, known_last) = match known {
             Some(known) => (known.from, known.to, known.last),
             None => (end, end, None),
         };
         let mut budget = self.search_bytes;
-        let of = (partition, event_hub.map(|name| &**name));
         // Only the partitions of devices have hidden records.
         let shows_all = self.shows_hub_events || !partition.is_of_devices();
-        let (mut from, mut last) = if shows_all && event_hub.is_none() {
+        let of = (partition, event_hub.map(|name| &**name), shows_all);
+        let needs_no_search = shows_all && event_hub.is_none();
+        let (mut from, mut last) = if needs_no_search {
             (end, (end > 0).then(|| before(end)))
         } else {
             search(hub, of, known_to.max(start), end, &mut budget).await?
@@ -144,11 +148,22 @@ impl LastEnqueuedCache {
                 None => search(hub, of, start, known_from.min(from), &mut budget).await?,
             };
         }
+        // A record that no recent query has read may have been lost.
+        let checked = known.filter(|known| known.last == last && known.checked_at.elapsed() < CACHE_VALIDITY);
+        if checked.is_none()
+            && let Some(unread) = last.filter(|last| needs_no_search || Some(*last) == known_last)
+            && unread.offset >= start
+            && is_gone(hub, partition, unread.offset).await
+        {
+            (from, last) = search(hub, of, start, unread.offset, &mut budget).await?;
+        }
         // A partition that retention has emptied still has a last sequence number.
         let is_emptied = start == end && end > 0 && info.last_enqueued.0 > 0;
         let found =
             (info.start, last.or_else(|| (from > start || is_emptied).then(|| before(from.max(start)))));
-        let known = Known { from, to: end.max(known_to), last, found, at: Instant::now() };
+        let at = Instant::now();
+        let checked_at = checked.map_or(at, |known| known.checked_at);
+        let known = Known { from, to: end.max(known_to), last, found, at, checked_at };
         self.partitions.lock().insert(whose, known);
         Ok(found)
     }
@@ -157,14 +172,14 @@ impl LastEnqueuedCache {
 /// Searches from `high` back to `low`. Returns how far it got, and the last visible record in that range.
 async fn search(
     hub: &Arc<dyn Hub>,
-    (partition, event_hub): (PartitionId, Option<&str>),
+    (partition, event_hub, shows_hub_events): (PartitionId, Option<&str>, bool),
     low: u64,
     high: u64,
     budget: &mut u64,
 ) -> Result<(u64, Option<Last>), HubError> {
     let mut last = None;
     let visit = |stored: &StoredBatch| {
-        last = last_shown(stored, event_hub).or(last);
+        last = last_shown(stored, event_hub, shows_hub_events).or(last);
         last.is_some()
     };
     let reached = search_backwards(hub, partition, low..high, budget, visit).await?;
@@ -192,7 +207,7 @@ pub async fn search_backwards(
         let mut first = begin;
         while next < high {
             let reply = match read(hub, partition, next).await {
-                // Retention was faster.
+                // Retention was faster, or these records are lost.
                 Err(HubError::OffsetGone { start, .. }) if start.0 > next => {
                     next = start.0;
                     continue;
@@ -212,6 +227,11 @@ pub async fn search_backwards(
     Ok(high)
 }
 
+/// Whether a record is certainly gone.
+async fn is_gone(hub: &Arc<dyn Hub>, partition: PartitionId, offset: u64) -> bool {
+    matches!(hub.read(partition, Offset(offset), 1, Duration::ZERO).await, Err(HubError::OffsetGone { .. }))
+}
+
 /// Reads records that the leader has reported to exist.
 async fn read(hub: &Arc<dyn Hub>, partition: PartitionId, from: u64) -> Result<ReadReply, HubError> {
     for _ in 0..ATTEMPTS {
@@ -225,14 +245,14 @@ async fn read(hub: &Arc<dyn Hub>, partition: PartitionId, from: u64) -> Result<R
 }
 
 /// The last record of a batch that readers are shown.
-fn last_shown(stored: &StoredBatch, event_hub: Option<&str>) -> Option<Last> {
+fn last_shown(stored: &StoredBatch, event_hub: Option<&str>, shows_hub_events: bool) -> Option<Last> {
     let header = BatchHeader::parse(&stored.batch).ok()?;
     let index = if header.producer.id.0 == OUTBOX_PRODUCER || event_hub.is_some() {
         // Batches of the hub's own events may also contain events from functions.
         BatchReader::new(stored.batch.clone()).ok()?.map_while(Result::ok).enumerate().fold(
             None,
             |last, (index, record)| {
-                if is_shown(&record, event_hub, false) { Some(index as u64) } else { last }
+                if is_shown(&record, event_hub, shows_hub_events) { Some(index as u64) } else { last }
             },
         )?
     } else {
@@ -267,5 +287,24 @@ mod tests {
             told.push(last.offset);
         }
         assert_eq!(told, (0..19).rev().collect::<Vec<u64>>());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_last_record_is_never_a_lost_record() {
+        for shows_hub_events in [false, true] {
+            let hub = MemoryHub::new(MemoryOptions::default());
+            for _ in 0..4 {
+                let record = EventRow { endpoints: endpoints::TELEMETRY, ..EventRow::default() };
+                hub.store_records(PartitionId(0), &[record]);
+            }
+            let node: Arc<dyn Hub> = hub.node(1);
+            let ends = LastEnqueuedCache::new(shows_hub_events);
+            for (lost, expected) in [(1..2, Some(3)), (3..4, Some(2)), (2..3, Some(0)), (0..1, None)] {
+                hub.lose_records(0, lost);
+                tokio::time::sleep(CACHE_VALIDITY).await;
+                let (start, last) = ends.find(&node, PartitionId(0), None).await.unwrap();
+                assert_eq!((start, last.map(|last| last.offset)), (Offset(0), expected));
+            }
+        }
     }
 }

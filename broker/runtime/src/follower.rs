@@ -26,8 +26,8 @@ pub trait Handler: Send {
     /// After an error, the follower waits and reads from the same offset again.
     async fn handle(&mut self, page: Page) -> Result<Offset, HubError>;
 
-    /// Counts records that will never be handled, because retention deleted them or they exceed
-    /// [`Follower::max_age`]. The follower logs them.
+    /// Counts records that will never be handled, because retention deleted them, they are lost to damage, or they
+    /// exceed [`Follower::max_age`]. The follower logs them.
     fn on_gap(&mut self, _records: u64) {}
 }
 
@@ -173,7 +173,11 @@ impl Follower {
         let page = Page::read(&*hub, cursor.partition(), cursor.next, self.read_bytes, wait).await?;
         if page.skipped > 0 {
             handler.gap(page.skipped).await?;
-            self.log_gap(page.partition, page.skipped, "retention deleted them");
+            self.log_gap(
+                page.partition,
+                page.skipped,
+                "they were deleted by retention or lost to disk damage",
+            );
             cursor.next = page.first;
         }
         cursor.next = handler.page(page, cursor).await?;

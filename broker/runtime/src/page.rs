@@ -1,4 +1,4 @@
-//! One read of a partition's log, which continues after records that retention has deleted.
+//! One read of a partition's log, which continues after records that retention has deleted or that are lost to damage.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ pub struct Page {
     pub first: Offset,
     /// The offset at which the next page starts.
     pub next: Offset,
-    /// The number of records between the requested offset and `first`, which retention had deleted.
+    /// The number of records between the requested offset and `first`, which are deleted or lost.
     pub skipped: u64,
     /// The number of committed records after this page.
     pub lag: u64,
@@ -38,7 +38,7 @@ impl Page {
     /// Reads about `max_bytes` from `from` on. Waits up to `wait` if there is no record yet.
     ///
     /// # Errors
-    /// As [`Hub::read`], except that deleted records are reported in [`Page::skipped`].
+    /// As [`Hub::read`], except that deleted and lost records are reported in [`Page::skipped`].
     pub async fn read(
         hub: &dyn Hub,
         partition: PartitionId,

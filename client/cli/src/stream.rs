@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use fleetline_client::model::ReadFrom;
 use fleetline_client::{
-    Client, ConsumeError, ConsumerOptions, GroupEvent, GroupOptions, PartitionId, Producer, ReceivedBatch,
-    Record, SendError, SendReceipt,
+    Client, ConsumeError, ConsumerOptions, GroupEvent, GroupOptions, Offset, PartitionId, Producer,
+    ReceivedBatch, Record, SendError, SendReceipt,
 };
 use fleetline_saved::escape;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -300,6 +300,13 @@ impl Printer {
     }
 }
 
+fn report_gap(partition: PartitionId, first: Offset, next: Offset) {
+    eprintln!(
+        "partition {}: records {first} to {next} were deleted by retention or lost to disk damage",
+        partition.index()
+    );
+}
+
 /// Reads partitions concurrently. The batches of a partition keep their order. An error ends its partition.
 pub(crate) fn batches(
     client: &Client,
@@ -314,10 +321,7 @@ pub(crate) fn batches(
             loop {
                 let batch = consumer.next_batch().await;
                 if let Err(ConsumeError::OffsetGone { asked, start, .. }) = &batch {
-                    eprintln!(
-                        "partition {}: records {asked} to {start} were deleted by retention",
-                        partition.index()
-                    );
+                    report_gap(partition, *asked, *start);
                     consumer.seek(ReadFrom::Offset(*start));
                     continue;
                 }
@@ -368,12 +372,7 @@ async fn consume_group(client: &Client, group: &str, from: ReadFrom, show: ShowA
                     break;
                 }
             }
-            GroupEvent::Gap { partition, asked, start } => {
-                eprintln!(
-                    "partition {}: records {asked} to {start} were deleted by retention",
-                    partition.index()
-                );
-            }
+            GroupEvent::Gap { partition, asked, start } => report_gap(partition, asked, start),
             GroupEvent::Revoking(partition) => {
                 eprintln!("partition {} goes to another member", partition.index())
             }

@@ -51,15 +51,15 @@ impl Default for ConsumerOptions {
 #[derive(Debug, Error)]
 #[allow(clippy::exhaustive_enums, reason = "released")]
 pub enum ConsumeError {
-    /// Retention has removed the next record. Nothing is skipped silently: call [`Consumer::seek`] with `start` to
-    /// continue after the gap.
-    #[error("offset {asked} of {partition} is no longer retained, the stream now starts at {start}")]
+    /// Retention has removed the next record, or it is lost to disk damage. Nothing is skipped silently: call
+    /// [`Consumer::seek`] with `start` to continue after the gap.
+    #[error("offset {asked} of {partition} is no longer retained, the stream continues at {start}")]
     OffsetGone {
         /// The partition.
         partition: PartitionId,
         /// The next record.
         asked: Offset,
-        /// The oldest record that is left.
+        /// The offset after the gap. Records before a gap that damage has caused are still readable.
         start: Offset,
     },
     /// No node serves the partition now; call again.

@@ -81,7 +81,7 @@ pub enum GroupEvent {
     },
     /// Records of an owned partition, in order.
     Batch(ReceivedBatch),
-    /// Retention removed records before the group read them. Reading continues at `start`.
+    /// Records were removed by retention or lost to disk damage before the group read them. Reading continues at `start`.
     Gap {
         /// The partition.
         partition: PartitionId,

@@ -9,6 +9,7 @@ use std::time::Duration;
 use fleetline_amqp::{Error, condition};
 use fleetline_batch::{BatchReader, RecordView};
 use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::{Hub, HubError, ReadFrom, ReadReply, StoredBatch};
 use fleetline_hub::visible::{Last, LastEnqueuedCache, is_shown};
 use fleetline_types::{Backoff, Offset, PartitionId};
@@ -100,7 +101,7 @@ impl Reader {
     /// Batches have come.
     pub(crate) fn on_read(&mut self, reply: ReadReply) {
         self.batches.extend(reply.batches);
-        // The offsets before the next batch were removed by retention, or hold no records.
+        // The offsets before the next batch are deleted or lost, or hold no records.
         if self.is_empty() {
             self.next = self.next.max(reply.next.0);
         }
@@ -200,8 +201,13 @@ pub(crate) async fn read(
     let reply = loop {
         match hub.read(partition, Offset(next), bytes, wait).await {
             Ok(reply) => break reply,
-            // The offset is no longer retained, so start at the oldest event.
-            Err(HubError::OffsetGone { start, .. }) if start.0 > next => next = start.0,
+            Err(HubError::OffsetGone { start, .. }) if start.0 > next => {
+                static LOG: LogLimit = LogLimit::new();
+                if let Some(suppressed) = LOG.allow(partition) {
+                    tracing::warn!(%partition, from = next, next = %start, suppressed, "an Event Hubs receiver continues after records that were deleted by retention or lost to disk damage");
+                }
+                next = start.0;
+            }
             // This replica may lag behind the replica that the client read from before.
             Err(error) => patience.with(error).await?,
         }

@@ -9,6 +9,7 @@
 //! 4. An offset before the start is out of range only if the consumer has lost a record (`retention`). Otherwise the
 //!    consumer continues at the start.
 //! 5. While a request waits for records, it reserves only the memory of the records that it has.
+//! 6. An offset that is lost to damage is never out of range. The consumer continues after it, as in a compacted topic.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -316,17 +317,11 @@ async fn read(
         match hub.read(partition, Offset(from), bytes, wait).await {
             Ok(reply) => return Ok(reply),
             Err(HubError::OffsetGone { asked, start }) if start.0 > from => {
-                let lost = retention::has_lost(front.devices.as_ref(), topic, partition, Offset(from)..start);
-                match Box::pin(lost).await {
-                    Ok(false) => {}
-                    Ok(true) => break HubError::OffsetGone { asked, start },
+                match Box::pin(may_skip(front, topic, partition, Offset(from)..start)).await {
+                    Ok(true) => from = start.0,
+                    Ok(false) => break HubError::OffsetGone { asked, start },
                     Err(error) => break error,
                 }
-                static LOG: LogLimit = LogLimit::new();
-                if let Some(suppressed) = LOG.allow(partition) {
-                    tracing::info!(%partition, from, %start, suppressed, "a Kafka consumer continues at the oldest retained record");
-                }
-                from = start.0;
             }
             Err(error) => break error,
         }
@@ -347,6 +342,31 @@ async fn read(
         _ => ErrorCode::KAFKA_STORAGE_ERROR,
     };
     Err(Refusal::new(code, error.to_string()))
+}
+
+/// Whether a consumer continues after records that are gone, which is then logged. Otherwise it is out of range.
+async fn may_skip(
+    front: &KafkaFront,
+    topic: &Topic,
+    partition: PartitionId,
+    gone: std::ops::Range<Offset>,
+) -> Result<bool, HubError> {
+    static LOG: LogLimit = LogLimit::new();
+    let from = gone.start;
+    let start = front.hub.resolve(partition, ReadFrom::Earliest).await?.min(gone.end);
+    if start <= from {
+        if let Some(suppressed) = LOG.allow((partition, "lost")) {
+            tracing::warn!(%partition, %from, next = %gone.end, suppressed, "a Kafka consumer continues after records that are lost to disk damage");
+        }
+        return Ok(true);
+    }
+    if retention::has_lost(front.devices.as_ref(), topic, partition, from..start).await? {
+        return Ok(false);
+    }
+    if let Some(suppressed) = LOG.allow((partition, "deleted")) {
+        tracing::info!(%partition, %from, %start, suppressed, "a Kafka consumer continues at the oldest retained record");
+    }
+    Ok(true)
 }
 
 impl Cursor<'_> {

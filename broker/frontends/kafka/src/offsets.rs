@@ -12,6 +12,7 @@ use fleetline_kafka::{
     ApiKey, ErrorCode, ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest,
     ListOffsetsResponse, ListOffsetsTopicResponse,
 };
+use fleetline_runtime::page::Page;
 use fleetline_types::{PartitionId, TimestampMs};
 use futures::future::join_all;
 
@@ -118,18 +119,18 @@ async fn search(
     for attempt in 0..=SKIP_READS_MAX {
         // The first batch usually has the record.
         let bytes = if attempt == 0 { 1 } else { SKIP_READ_BYTES };
-        let reply = hub.read(partition, next, bytes, Duration::ZERO).await?;
-        for stored in reply.batches {
+        let page = Page::read(hub, partition, next, bytes, Duration::ZERO).await?;
+        for stored in page.batches {
             for (offset, record) in
                 (stored.base_offset.0..).zip(BatchReader::new(stored.batch).map_err(damaged)?)
             {
-                if offset >= next.0 && topic.shows(&record.map_err(damaged)?) {
+                if offset >= page.first.0 && topic.shows(&record.map_err(damaged)?) {
                     return Ok((offset as i64, stored.enqueued.0 as i64));
                 }
             }
         }
-        next = reply.next;
-        if next >= reply.high_watermark {
+        next = page.next;
+        if page.lag == 0 {
             break;
         }
     }

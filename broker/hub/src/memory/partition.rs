@@ -3,6 +3,7 @@
 //! Each command is applied and committed at once, in its own round, on the caller's thread.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,6 +43,8 @@ struct Log {
     index: u64,
     /// The bodies of the log entries, including batches.
     bodies: BTreeMap<LogIndex, Bytes>,
+    /// The records that reads report as lost to damage.
+    lost: Vec<Range<Offset>>,
 }
 
 fn broken(error: impl std::fmt::Display) -> HubError {
@@ -54,7 +57,7 @@ impl Partition {
         let (mut machine, published) =
             PartitionMachine::new(id, partitions, StreamLimits::default(), store.clone());
         machine.load(store.as_ref()).expect("an empty store can be read");
-        let log = Log { machine, index: 0, bodies: BTreeMap::new() };
+        let log = Log { machine, index: 0, bodies: BTreeMap::new(), lost: Vec::new() };
         Partition { id, store, published, log: Mutex::new(log), steps: steps.clone() }
     }
 
@@ -196,7 +199,7 @@ impl Partition {
             if from > end {
                 return Err(HubError::OffsetBeyondEnd { asked: from, end });
             }
-            let batches = self.batches(from, end, max_bytes)?;
+            let batches = self.batches(from, self.readable_end(from, end)?, max_bytes)?;
             if !batches.is_empty() || Instant::now() >= deadline {
                 let next = batches.last().map_or(from, |(next, _)| *next);
                 let batches = batches.into_iter().map(|(_, batch)| batch).collect();
@@ -204,6 +207,29 @@ impl Partition {
             }
             drop(timeout_at(deadline, changed.changed()).await);
         }
+    }
+
+    /// Where a read from `from` must stop: at the next lost record, or at `end`. Fails if `from` itself is lost.
+    fn readable_end(&self, from: Offset, end: Offset) -> Result<Offset, HubError> {
+        let log = self.log.lock();
+        match log.lost.iter().filter(|lost| lost.end > from).min_by_key(|lost| lost.start) {
+            Some(lost) if lost.start <= from => Err(HubError::OffsetGone { asked: from, start: lost.end }),
+            Some(lost) => Ok(lost.start.min(end)),
+            None => Ok(end),
+        }
+    }
+
+    /// Makes reads report these records as lost. They must be whole batches.
+    pub(super) fn lose(&self, records: Range<Offset>) {
+        let is_boundary = |offset: Offset| {
+            offset == self.head().next
+                || self
+                    .streams()
+                    .locate(offset)
+                    .is_ok_and(|places| places.first().is_some_and(|place| place.base_offset == offset))
+        };
+        assert!(is_boundary(records.start) && is_boundary(records.end), "{records:?} are not whole batches");
+        self.log.lock().lost.push(records);
     }
 
     /// Batches in `from..end`, each with where it ends.

@@ -225,10 +225,19 @@ impl ForwardingHub {
     }
 
     /// Reads from the leader beyond the end of the local replica, which may be stuck. Returns nothing if this node leads.
-    async fn read_ahead(&self, partition: PartitionId, from: Offset, max_bytes: u64) -> Option<ReadReply> {
+    /// The only error is that the next records are gone, so that the reader doesn't wait for them.
+    async fn read_ahead(
+        &self,
+        partition: PartitionId,
+        from: Offset,
+        max_bytes: u64,
+    ) -> Option<Result<ReadReply, HubError>> {
         let leader = self.devices.leader_of(partition).filter(|leader| *leader != self.hub.driver.node())?;
-        let asked = self.read_at(leader, partition, from, max_bytes, Duration::ZERO).await;
-        asked.ok().filter(|reply| !reply.batches.is_empty())
+        match self.read_at(leader, partition, from, max_bytes, Duration::ZERO).await {
+            Ok(reply) if !reply.batches.is_empty() => Some(Ok(reply)),
+            Err(gone @ HubError::OffsetGone { .. }) => Some(Err(gone)),
+            _ => None,
+        }
     }
 
     async fn read_at(
@@ -300,7 +309,7 @@ impl Hub for ForwardingHub {
     ) -> Result<ReadReply, HubError> {
         let mut last = match self.hub.read(partition, from, max_bytes, wait).await {
             Ok(reply) if reply.batches.is_empty() && !wait.is_zero() => {
-                return Ok(self.read_ahead(partition, from, max_bytes).await.unwrap_or(reply));
+                return self.read_ahead(partition, from, max_bytes).await.unwrap_or(Ok(reply));
             }
             Err(error) if is_elsewhere(&error) => error,
             answer => return answer,

@@ -108,3 +108,18 @@ async fn events_leave_out_telemetry() {
     assert_eq!(page.records().count(), 2);
     assert_eq!(page.events().map(|record| record.offset).collect::<Vec<_>>(), [Offset(1)]);
 }
+
+/// The partition accepts a commit in the middle of the stream only if it starts at the stored checkpoint.
+#[tokio::test(start_paused = true)]
+async fn commits_continue_after_lost_records() {
+    let hub = hub();
+    follow(&hub, 1).await;
+    for body in ["a", "lost", "b", "lost"] {
+        append(&hub, "d", &[body]);
+    }
+    hub.lose_records(0, 1..2);
+    hub.lose_records(0, 3..4);
+    assert_eq!(total(&hub).await, Some(2));
+    append(&hub, "d", &["c"]);
+    assert_eq!(total(&hub).await, Some(3));
+}

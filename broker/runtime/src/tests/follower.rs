@@ -103,6 +103,27 @@ async fn a_gap_is_reported_once_and_a_failed_page_is_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn lost_records_are_reported_once_and_nothing_else_is_skipped() {
+    let hub = hub();
+    for body in ["a", "b", "c", "d", "e"] {
+        append(&hub, "d", &[body]);
+    }
+    for lost in [1..2, 2..3, 4..5] {
+        hub.lose_records(0, lost);
+    }
+    let follower = Follower { start: Start::Earliest, ..Follower::new("test") };
+    let recorder = Recorder::default();
+    let first = recorder.follow(&hub, follower, 1);
+    settle().await;
+    assert_eq!(recorder.take(), ["a", "gap of 2", "d", "gap of 1"]);
+    first.abort();
+    append(&hub, "d", &["f"]);
+    recorder.follow(&hub, follower, 2);
+    settle().await;
+    assert_eq!(recorder.take(), ["f"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn records_beyond_the_maximum_age_are_skipped() {
     let hub = hub();
     let follower = Follower { max_age: Some(Duration::from_secs(60)), ..Follower::new("test") };

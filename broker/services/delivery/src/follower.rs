@@ -5,6 +5,7 @@
 //! `Cursor` itself, because it also waits for its endpoint, for memory and for operators.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -102,6 +103,8 @@ struct Work {
     lag: u64,
     /// The bytes that the outputs keep in memory.
     memory: usize,
+    /// The deleted or lost records that the search for later outputs has passed.
+    gaps: Vec<Range<Offset>>,
 }
 
 /// What a follower waits for after a step.
@@ -352,7 +355,7 @@ impl Follower {
             }
             let page = Page::read(&*self.hub, self.partition, work.next, READ_BYTES, Duration::ZERO).await?;
             if page.skipped > 0 {
-                break;
+                work.gaps.push(work.next..page.first);
             }
             self.select(pipeline, page, work).await?;
         }
@@ -387,6 +390,10 @@ impl Follower {
         }
         lanes.push(unsent);
         let is_complete = self.settle(cursor, &lanes, work.next);
+        // A later step counts the gaps that the cursor hasn't passed.
+        for gap in work.gaps.iter().filter(|gap| gap.end <= cursor.next) {
+            self.progress.lost(gap.end.0 - gap.start.0);
+        }
         match outcome {
             Ok(()) if is_complete && work.lag == 0 && !outlet.limits.linger.is_zero() => {
                 Ok(Wait::Time(outlet.limits.linger))

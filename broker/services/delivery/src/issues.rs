@@ -135,9 +135,11 @@ pub(crate) fn of_endpoint(name: &str, report: &Report, now_ms: u64) -> Vec<Findi
         issues.push(issue("endpoint-behind", name, what, todo));
     }
     if report.last_lost_ms.is_some_and(|lost_ms| now_ms < lost_ms + LOSS_REPORTED_MS) {
-        let what =
-            format!("retention has deleted {} records before the endpoint {name} read them", report.lost);
-        let todo = "raise the retention above the longest expected outage; this issue ends an hour after the last loss";
+        let what = format!(
+            "{} records were deleted by retention or lost to disk damage before the endpoint {name} read them",
+            report.lost
+        );
+        let todo = "unless a disk was damaged, raise the retention above the longest expected outage; this issue ends an hour after the last loss";
         issues.push(issue("endpoint-lost-messages", name, what, todo));
     }
     if report.sum(|partition| partition.dead_letters) > 0 {

@@ -353,7 +353,7 @@ impl PartitionProgress {
         self.wants_skip.store(false, Ordering::Relaxed);
     }
 
-    /// Counts records that retention has deleted before the endpoint read them.
+    /// Counts records that were deleted or lost before the endpoint read them.
     pub(crate) fn lost(&self, records: u64) {
         let endpoint = &self.endpoint;
         if let Some(suppressed) = LOG.allow((&endpoint.name, "lost")) {
@@ -363,7 +363,7 @@ impl PartitionProgress {
                 partition,
                 records,
                 suppressed,
-                "retention deleted records before their delivery"
+                "records were deleted by retention or lost to disk damage before their delivery"
             );
         }
         endpoint.lost.increment(records);

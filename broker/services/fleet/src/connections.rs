@@ -50,7 +50,7 @@ impl Connections {
         }
     }
 
-    /// The next identity that connects, or `None` if retention has deleted events. Cancel safe.
+    /// The next identity that connects, or `None` if events are deleted or lost. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<DeviceKey> {
         while self.connected.is_empty() {
             let partition = self.partition;

@@ -163,7 +163,7 @@ impl Broker {
     /// For a subscriber that is behind: reads the next messages from `at` on that one of its filters may match.
     ///
     /// # Errors
-    /// [`HubError::OffsetGone`] if retention has deleted the message at `at`.
+    /// [`HubError::OffsetGone`] if the next message is deleted or lost.
     pub async fn read<'a>(
         &self,
         partition: PartitionId,
@@ -176,7 +176,7 @@ impl Broker {
     /// Reads the message at an offset; `None` if that record is not an MQTT message.
     ///
     /// # Errors
-    /// [`HubError::OffsetGone`] if retention has deleted it.
+    /// [`HubError::OffsetGone`] if it is deleted or lost.
     pub async fn read_one(&self, partition: PartitionId, at: Offset) -> Result<Option<Message>, HubError> {
         self.tails.read_one(partition, at).await
     }

@@ -126,6 +126,25 @@ async fn starts() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_receiver_continues_after_lost_records() {
+    let world = World::new().await;
+    for text in ["0", "1", "2", "3", "4"] {
+        append_texts(&world, &[text]).await;
+    }
+    for lost in [1..2, 2..3, 4..5] {
+        world.hub.lose_records(0, lost);
+    }
+    let mut client = consumer(&world).await;
+    let inside = reader(&mut client, "amqp.annotation.x-opt-offset > '1'", 1).await;
+    assert_eq!(bodies(&mut client, inside, 1).await, ["3"]);
+    client.detach(inside).await;
+    let all = client.receiver(&address(0), 100).await;
+    assert_eq!(bodies(&mut client, all, 2).await, ["0", "3"]);
+    append_texts(&world, &["5"]).await;
+    assert_eq!(bodies(&mut client, all, 1).await, ["5"]);
+}
+
 /// Annotations by name and exact type, of a device's message through the whole front.
 #[tokio::test(start_paused = true)]
 async fn annotations() {

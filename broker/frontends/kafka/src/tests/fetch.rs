@@ -258,3 +258,43 @@ async fn a_search_by_time_finds_the_first_record_that_consumers_get() {
         assert_eq!(list_offset(&mut client, HUB, time).await, offset, "{time}");
     }
 }
+
+/// After `OFFSET_OUT_OF_RANGE`, a consumer would read the partition again or skip to its end.
+#[tokio::test(start_paused = true)]
+async fn a_consumer_continues_after_lost_records() {
+    let world = World::new();
+    let named = world.stream("alarms").await;
+    for (topic, partition) in [(HUB, FIRST), ("alarms", named)] {
+        (0..5).for_each(|_| store_telemetry(&world, partition, b"a"));
+        for lost in [1..2, 2..3, 4..5] {
+            world.hub.lose_records(partition.0, lost);
+        }
+        let mut client = world.client("service").await;
+        for (position, expected) in [(0, vec![0]), (1, vec![3]), (2, vec![3]), (4, vec![])] {
+            let response = client.fetch(topic, position).await;
+            assert_eq!((response.error_code, response.log_start_offset), (ErrorCode::NONE, 0), "{topic}");
+            assert_eq!(offsets(&response), expected, "{topic} {position}");
+        }
+        // The consumer can reach the reported end.
+        assert_eq!(client.fetch(topic, 4).await.high_watermark, 4, "{topic}");
+        assert_eq!(list_offset(&mut client, topic, -1).await, 4, "{topic}");
+        store_telemetry(&world, partition, b"b");
+        assert_eq!(offsets(&client.fetch(topic, 4).await), [5], "{topic}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_search_by_time_continues_after_lost_records() {
+    let world = World::new();
+    let start = world.hub.now_ms() as i64;
+    for _ in 0..4 {
+        store_telemetry(&world, FIRST, b"a");
+        world.hub.advance(1000);
+    }
+    world.hub.lose_records(0, 1..2);
+    world.hub.lose_records(0, 3..4);
+    let mut client = world.client("service").await;
+    for (time, offset) in [(0, 0), (start + 500, 2), (start + 2500, -1)] {
+        assert_eq!(list_offset(&mut client, HUB, time).await, offset, "{time}");
+    }
+}

@@ -249,7 +249,7 @@ impl Connection {
             Ok(page) => page,
             Err(HubError::OffsetGone { start, .. }) => {
                 metrics::counter!("fleetline_topics_missed_total").increment(1);
-                tracing::warn!(client = ?self.session.client, %partition, "retention deleted messages before their subscriber got them");
+                tracing::warn!(client = ?self.session.client, %partition, "messages were deleted by retention or lost to disk damage before their subscriber got them");
                 self.mailbox.read_from(partition, start);
                 return Ok(());
             }

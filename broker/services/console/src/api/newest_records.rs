@@ -152,22 +152,24 @@ impl Search<'_> {
 
     async fn read_partition(&self, partition: PartitionId) -> Result<Window, ConsoleError> {
         let info = self.hub.partition_info(partition).await?;
-        let end = match self.before {
+        let mut end = match self.before {
             Some(before) => before.end_in(self.hub, partition).await?.min(info.high_watermark).0,
             None => info.high_watermark.0,
         };
-        let mut start = info.start.0;
-        let mut from = end.saturating_sub(self.window_records).max(start);
-        // Each repeat raises `from`, so the loop ends.
+        let start = info.start.0;
+        let mut records = self.window_records;
+        let mut from = end.saturating_sub(records).max(start);
+        // Each repeat lowers `end`, or keeps it and raises `from`, so the loop ends.
         while from < end {
-            match self.read_window(partition, from, end).await {
-                Ok(Some(window)) => return Ok(Window { cut: window.cut.filter(|_| from > start), ..window }),
-                Ok(None) => from += (end - from).div_ceil(2),
-                Err(ConsoleError::Hub(HubError::OffsetGone { start: retained, .. })) => {
-                    start = retained.0.max(from + 1);
-                    from = start;
+            match self.read_window(partition, from, end).await? {
+                // All these records are gone, but older records may be left.
+                Some(window) if window.scanned == 0 => {
+                    end = from;
+                    records = records.saturating_mul(2);
+                    from = end.saturating_sub(records).max(start);
                 }
-                Err(error) => return Err(error),
+                Some(window) => return Ok(Window { cut: window.cut.filter(|_| from > start), ..window }),
+                None => from += (end - from).div_ceil(2),
             }
         }
         Ok(Window::default())
@@ -188,7 +190,13 @@ impl Search<'_> {
                 return Ok(None);
             }
             let read_bytes = self.window_bytes.min(READ_BYTES_MAX);
-            let reply = self.hub.read(partition, Offset(next), read_bytes, Duration::ZERO).await?;
+            let reply = match self.hub.read(partition, Offset(next), read_bytes, Duration::ZERO).await {
+                Err(HubError::OffsetGone { start, .. }) if start.0 > next => {
+                    next = start.0;
+                    continue;
+                }
+                reply => reply?,
+            };
             if reply.next.0 <= next {
                 return Err(
                     HubError::Unavailable(format!("the newest records of partition {partition}")).into()

@@ -5,7 +5,8 @@
 use std::time::Duration;
 
 use fleetline_batch::{BatchReader, RecordView};
-use fleetline_hub::stream::{HubError, ReadFrom};
+use fleetline_hub::stream::ReadFrom;
+use fleetline_runtime::page::Page;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use serde_json::{Value, json};
 
@@ -37,16 +38,10 @@ pub(crate) async fn search(console: &Console, call: &Call) -> Result<Value, Cons
     let mut bytes = 0;
     let mut is_end = false;
     while !is_end && found.len() < limit && scanned < SCAN_RECORDS_MAX && bytes < SCAN_BYTES_MAX {
-        let reply = match hub.read(partition, next, READ_BYTES, Duration::ZERO).await {
-            // Retention has deleted these records.
-            Err(HubError::OffsetGone { .. }) => {
-                next = hub.resolve(partition, ReadFrom::Earliest).await?;
-                continue;
-            }
-            reply => reply?,
-        };
-        is_end = reply.batches.is_empty();
-        for stored in &reply.batches {
+        let page = Page::read(hub, partition, next, READ_BYTES, Duration::ZERO).await?;
+        next = page.first;
+        is_end = page.batches.is_empty();
+        for stored in &page.batches {
             bytes += stored.batch.len() as u64;
             let broken = |error| ConsoleError::stored("batch", error);
             for (offset, one) in

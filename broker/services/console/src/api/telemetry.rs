@@ -82,17 +82,14 @@ impl Scan<'_> {
                 return Ok(self.records.len() >= self.limit);
             }
             let from = end.saturating_sub(step_records).max(info.start.0);
-            match self.step(hub, partition, from, end).await {
-                Ok(Step::Whole(found)) => self.records.extend(found.into_iter().rev()),
+            match self.step(hub, partition, from, end).await? {
+                Step::Whole(found) => self.records.extend(found.into_iter().rev()),
                 // The newest records are at the end of the step, so try a shorter step with the same end.
-                Ok(Step::Cut(_)) if end - from <= 1 => return Ok(false),
-                Ok(Step::Cut(records)) => {
+                Step::Cut(_) if end - from <= 1 => return Ok(false),
+                Step::Cut(records) => {
                     step_records = records.min((end - from) / 2).max(1);
                     continue;
                 }
-                // Retention has deleted the older records, so the scan is complete.
-                Err(ConsoleError::Hub(HubError::OffsetGone { .. })) => break,
-                Err(error) => return Err(error),
             }
             self.scanned += end - from;
             end = from;
@@ -112,7 +109,13 @@ impl Scan<'_> {
         let mut found = VecDeque::new();
         let before = self.bytes;
         while next < end {
-            let reply = hub.read(partition, Offset(next), READ_BYTES, Duration::ZERO).await?;
+            let reply = match hub.read(partition, Offset(next), READ_BYTES, Duration::ZERO).await {
+                Err(HubError::OffsetGone { start, .. }) if start.0 > next => {
+                    next = start.0;
+                    continue;
+                }
+                reply => reply?,
+            };
             let read: u64 = reply.batches.iter().map(|stored| stored.batch.len() as u64).sum();
             for stored in &reply.batches {
                 self.bytes += stored.batch.len() as u64;

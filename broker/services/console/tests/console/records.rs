@@ -120,3 +120,19 @@ async fn newest_with_an_unavailable_partition() {
     assert_eq!(bodies(&page), [1]);
     assert_eq!(page["unavailable"][0]["partition"], 2);
 }
+
+/// Every view shows the records on both sides of lost records, also if a whole page is lost.
+#[tokio::test]
+async fn lost_records_hide_no_others() {
+    let world = World::new();
+    let partition = world.hub.partition_of("plane");
+    (0..12).for_each(|number| world.tell("plane", &number.to_string()));
+    for lost in [2..5, 5..8, 10..12] {
+        world.hub.lose_records(partition.0, lost);
+    }
+    assert_eq!(bodies(&world.get(&format!("records?partition={}", partition.0)).await), [0, 1, 8, 9]);
+    assert_eq!(bodies(&world.get("devices/plane/telemetry").await), [9, 8, 1, 0]);
+    for limit in [1, 3, 20] {
+        assert_eq!(newest(&world, &format!("limit={limit}")).await, [9, 8, 1, 0], "{limit}");
+    }
+}

@@ -159,6 +159,21 @@ async fn the_message_to_try_next_can_be_in_a_later_page() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_message_to_try_next_can_follow_lost_records() {
+    let (world, mock) = start(one_by_one(), 1);
+    mock.fail_on("poison", Failure::Suspect("500".into()));
+    for body in ["poison", "lost", "next"] {
+        send(&world.hub, "d", body);
+    }
+    world.hub.lose_records(0, 1..2);
+    mock.expect(&["next"]).await;
+    until(async || parked(&world).await.len() == 1).await;
+    send(&world.hub, "d", "last");
+    mock.expect(&["next", "last"]).await;
+    assert_eq!(world.status("out").await["lost"], 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_ordered_endpoint_waits_for_an_operator_but_only_in_that_partition() {
     let (world, mock) = start(Limits { is_ordered: true, ..one_by_one() }, 2);
     mock.fail_on("poison", Failure::Suspect("500".into()));

@@ -664,6 +664,20 @@ async fn skipped_records_move_the_checkpoint() {
     assert_eq!(rig.workers.calls(), 0);
 }
 
+/// The checkpoint also passes lost records that no record follows.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_function_continues_after_lost_records() {
+    let rig = Rig::with(1, 1, "fake", handler(|_, _| outputs(&[])), |options| {
+        fleetline_functions::FunctionsOptions { skip_checkpoint: 1, ..options }
+    });
+    (0..4).for_each(|number| rig.world.send("d", &number.to_string()));
+    rig.world.hub.lose_records(0, 1..2);
+    rig.world.hub.lose_records(0, 3..4);
+    rig.deploy("app", app(false, json!({}))).await;
+    rig.world.until(|| rig.world.checkpoint(0, GROUP) == Some(4)).await;
+    assert_eq!(rig.workers.calls(), 2);
+}
+
 /// An input binding gives the twin of the record's device.
 #[tokio::test(flavor = "multi_thread")]
 async fn twin_input() {

@@ -240,7 +240,7 @@ impl<'a> Bridge<'a> {
         let Page { partition, first, next, skipped, batches, .. } = page;
         if skipped > 0 {
             metrics::counter!("fleetline_topics_missed_total").increment(1);
-            tracing::warn!(bridge = self.client, %partition, skipped, "retention deleted messages before the bridge forwarded them");
+            tracing::warn!(bridge = self.client, %partition, skipped, "messages were deleted by retention or lost to disk damage before the bridge forwarded them");
         }
         let is_routed = |message: &Message| route(&self.setting.to, message.topic()).is_some();
         let routed = messages(partition, batches, first..next).filter(is_routed);

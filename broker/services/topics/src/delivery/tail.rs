@@ -296,7 +296,7 @@ impl Tail {
             match self.hub.read(self.partition, from, READ_BYTES, IDLE_READ_TIMEOUT).await {
                 Ok(reply) => self.distribute(from, reply),
                 Err(HubError::OffsetGone { start, .. }) => {
-                    tracing::warn!(partition = %self.partition, %from, %start, "retention deleted messages before subscribers got them");
+                    tracing::warn!(partition = %self.partition, %from, %start, "messages were deleted by retention or lost to disk damage before subscribers got them");
                     self.move_on(from, start);
                 }
                 Err(error) => {

@@ -99,7 +99,7 @@ impl Tails {
     /// For a subscriber that is behind: reads the next messages from `at` on that one of its filters may match.
     ///
     /// # Errors
-    /// `OffsetGone` if retention has deleted the message at `at`.
+    /// `OffsetGone` if the next message is deleted or lost.
     pub(crate) async fn read<'a>(
         &self,
         partition: PartitionId,
@@ -120,7 +120,7 @@ impl Tails {
     /// Reads the message at an offset; `None` if that record is not an MQTT message.
     ///
     /// # Errors
-    /// `OffsetGone` if retention has deleted it.
+    /// `OffsetGone` if it is deleted or lost.
     pub(crate) async fn read_one(
         &self,
         partition: PartitionId,

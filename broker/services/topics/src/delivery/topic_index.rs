@@ -416,6 +416,37 @@ mod tests {
         }
     }
 
+    /// An index may have been made before or after the loss.
+    #[tokio::test]
+    async fn lost_messages_hide_no_others() {
+        let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
+        let partition = PartitionId::of_topics(0);
+        store(&hub, partition);
+        let earlier = TopicIndex::new(partition, hub.node(1), IndexBytes::default());
+        let mut expected = all(&earlier, Offset(0), &["site/17/#"]).await;
+        *earlier.cache.lock() = BatchCache::default();
+        hub.lose_records(1, 400..900);
+        expected.retain(|offset| !(400..900).contains(offset));
+        let later = TopicIndex::new(partition, hub.node(1), IndexBytes::default());
+        for topic_index in [&earlier, &later, &later] {
+            let mut at = Offset(0);
+            let mut found = Vec::new();
+            while at.0 < COUNT {
+                at = match topic_index.read(at, ["site/17/#"].into_iter()).await {
+                    Ok(page) => {
+                        let own =
+                            page.messages.iter().filter(|message| matches("site/17/#", message.topic()));
+                        found.extend(own.map(|message| message.offset.0));
+                        page.next
+                    }
+                    Err(HubError::OffsetGone { start, .. }) => start,
+                    Err(error) => panic!("{error}"),
+                };
+            }
+            assert_eq!(found, expected);
+        }
+    }
+
     /// Each of `devices` machines below one prefix gets a command in the middle of its data.
     fn store_plant(hub: &MemoryHub, partition: PartitionId, devices: u64, rounds: u64) {
         for round in 0..rounds {

@@ -91,7 +91,7 @@ impl StoredShare {
             Ok(page) => Some(page),
             Err(HubError::OffsetGone { start, .. }) => {
                 metrics::counter!("fleetline_topics_missed_total").increment(1);
-                tracing::warn!(share = ?self.share, %partition, "retention has removed messages before a member got them");
+                tracing::warn!(share = ?self.share, %partition, "messages were deleted by retention or lost to disk damage before a member got them");
                 Some(Page { messages: Vec::new(), next: start, is_end: false })
             }
             Err(error) => {

@@ -193,7 +193,7 @@ impl FileFollower {
         }
     }
 
-    /// Appends the outputs of a range. Returns the number of its records that retention has deleted.
+    /// Appends the outputs of a range. Returns the number of its records that are deleted or lost.
     async fn fill(
         &mut self,
         upload: &mut Upload,

@@ -23,7 +23,7 @@ pub(crate) struct RecordBatch {
 #[derive(Debug)]
 pub(crate) enum Filled {
     Batch(RecordBatch),
-    /// Nothing was wanted up to here; it is time for a checkpoint.
+    /// All records up to here were unwanted or gone; it is time for a checkpoint.
     Skipped(u64),
     Stopped,
 }
@@ -140,11 +140,9 @@ impl Cursor {
 
     fn take(&mut self, function: &StreamFunction, page: Page) -> Result<(), HubError> {
         if page.skipped > 0 {
-            tracing::warn!(partition = %self.partition, from = self.position, start = %page.first, "retention deleted records before their function processed them");
+            tracing::warn!(partition = %self.partition, from = self.position, start = %page.first, "records were deleted by retention or lost to disk damage before their function processed them");
             metrics::counter!("fleetline_function_gaps_total").increment(1);
             self.position = page.first.0;
-            self.skipped_from = page.first.0;
-            self.skipped_at = Instant::now();
         }
         let origin = function.origin();
         let mut found = Vec::new();

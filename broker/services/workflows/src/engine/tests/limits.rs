@@ -254,3 +254,14 @@ async fn waiting_callers_keep_out_no_other_workflow_and_no_cancellation() {
     });
     assert_eq!(answers.iter().filter(|answer| matches!(answer, Err(EngineError::Busy(_)))).count(), 12);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_trigger_continues_after_lost_records() {
+    let world = World::with(&[("w", chain(telemetry(), []))]).await;
+    (0..4).for_each(|number| world.send("dev-1", json!(number)));
+    world.hub.lose_records(0, 1..2);
+    world.hub.lose_records(0, 3..4);
+    pass(20).await;
+    let status = world.status("w").await;
+    assert_eq!((status.ended, status.missed, status.lag), (2, 2, 0));
+}

@@ -277,7 +277,7 @@ impl Subscriber {
         }
     }
 
-    /// Counts the records before `first`, which retention has deleted.
+    /// Counts the records before `first`, which are deleted or lost.
     fn skip_gap(&mut self, partition: &Partition, first: Offset) {
         let missed = first.0.saturating_sub(self.next.0);
         if missed > 0 {
@@ -285,7 +285,7 @@ impl Subscriber {
                 .increment(missed);
             partition.state.lock().workflow(&self.workflow).report.missed += missed;
             let reason = format!(
-                "retention deleted {missed} records of partition {} before the trigger read them",
+                "{missed} records of partition {} were deleted by retention or lost to disk damage before the trigger read them",
                 partition.id
             );
             partition.resources.report_stall(&self.workflow, &reason);
