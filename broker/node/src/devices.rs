@@ -471,6 +471,10 @@ impl DeviceHub for NodeDevices {
         self.clock.wall().0
     }
 
+    fn credential_time_ms(&self) -> u64 {
+        self.clock.credential_time().0
+    }
+
     fn audit(&self) -> Arc<Audit> {
         self.audit.clone()
     }

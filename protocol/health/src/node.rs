@@ -105,10 +105,11 @@ pub fn node(seen: &Node) -> Vec<Finding> {
         found("near-bound", State::Degraded, &bound.name, what, bound.then.clone());
     }
     if seen.clock_ahead_s.abs() > CLOCK_S {
-        let direction = if seen.clock_ahead_s > 0.0 { "ahead" } else { "behind" };
-        let what = format!("its clock is {:.0} s {direction}", seen.clock_ahead_s.abs());
-        let todo =
-            "set the clock and synchronize it with NTP; record timestamps follow the hub's time".to_owned();
+        let direction = if seen.clock_ahead_s > 0.0 { "ahead of" } else { "behind" };
+        let what = format!("its clock is {:.0} s {direction} the hub's time", seen.clock_ahead_s.abs());
+        let todo = "if the clock is wrong, set it and synchronize it with NTP; if it has just been corrected, the hub's \
+            time follows within minutes"
+            .to_owned();
         found("clock-off", State::Degraded, "", what, todo);
     }
     if let Some(newest) = seen.levels.values().max() {

@@ -119,9 +119,9 @@ pub(crate) async fn verify(
     };
     let refused = |error: &LoginError| refused_because(error, error);
     let settings = hub.settings();
-    let now_secs = hub.now_ms() / 1000;
+    let now_secs = hub.credential_time_ms() / 1000;
     if oidc::jwt(&token).is_some() {
-        let learned = oidc::fetch_keys(&settings, hub.now_ms(), Some(&token)).await;
+        let learned = oidc::fetch_keys(&settings, hub.credential_time_ms(), Some(&token)).await;
         let judged = learned.and_then(|()| oidc::validate(&settings, now_secs, &token));
         return judged.map(|_| None).map_err(|error| refused(&error));
     }

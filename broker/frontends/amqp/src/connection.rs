@@ -244,7 +244,7 @@ impl Front {
     }
 
     fn now_secs(&self) -> u64 {
-        self.context.gateway.hub.now_ms() / 1000
+        self.context.gateway.hub.credential_time_ms() / 1000
     }
 
     fn guid(&self) -> String {

@@ -243,7 +243,7 @@ where
             if self.front.engine.deadline().is_some_and(|deadline| deadline <= engine_now) {
                 self.front.engine.tick(engine_now);
             }
-            let now_secs = self.context.gateway.hub.now_ms() / 1000;
+            let now_secs = self.context.gateway.hub.credential_time_ms() / 1000;
             if self.front.next_expiry().is_some_and(|expiry| expiry < now_secs) {
                 self.front.expire();
             }
@@ -271,7 +271,9 @@ where
             next = next.min(self.started + Duration::from_millis(deadline));
         }
         if let Some(expiry) = self.front.next_expiry() {
-            let left = (expiry + 1).saturating_mul(1000).saturating_sub(self.context.gateway.hub.now_ms());
+            let left = (expiry + 1)
+                .saturating_mul(1000)
+                .saturating_sub(self.context.gateway.hub.credential_time_ms());
             next = next.min(now + Duration::from_millis(left.min(3_600_000)).max(Duration::from_millis(1)));
         }
         next = self.login_until().map_or(next, |until| next.min(until));

@@ -54,7 +54,13 @@ pub(crate) async fn authorize(call: &mut Call, route: &Route, action: Action) ->
         }
         None => {
             let resource = route.resource(&call.params);
-            authenticate_service(&call.settings, call.hub().now_ms(), token(&call.headers), resource).await
+            authenticate_service(
+                &call.settings,
+                call.hub().credential_time_ms(),
+                token(&call.headers),
+                resource,
+            )
+            .await
         }
     };
     call.principal = match call.audit.decide(principal, action, route.resource(&call.params)).await {
@@ -85,7 +91,8 @@ pub(crate) async fn signing_policy(call: &Call) -> Result<Option<Principal>, Htt
     if !text.is_some_and(|text| SasToken::parse(text).is_ok_and(|token| token.policy.is_some())) {
         return Ok(None);
     }
-    let policy = authenticate_service(&call.settings, call.hub().now_ms(), text, Resource::Hub).await;
+    let policy =
+        authenticate_service(&call.settings, call.hub().credential_time_ms(), text, Resource::Hub).await;
     policy.map(Some).map_err(|error| refused(call, &error))
 }
 

@@ -105,7 +105,7 @@ impl Call {
     }
 
     pub(super) fn now_secs(&self) -> u64 {
-        self.hub().now_ms() / 1000
+        self.hub().credential_time_ms() / 1000
     }
 
     /// A header's text; `None` when there is none, or it is not text.

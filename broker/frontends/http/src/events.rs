@@ -79,7 +79,7 @@ async fn authenticate(call: &Call) -> Result<Principal, LoginError> {
         return grid_token::verify(settings, call.now_secs(), text, name);
     }
     let Some(Ok(signed)) = text.map(SasToken::parse) else {
-        return authenticate_service(settings, call.hub().now_ms(), text, Resource::Hub).await;
+        return authenticate_service(settings, call.hub().credential_time_ms(), text, Resource::Hub).await;
     };
     let path = match (call.params.find("partition"), call.params.find("publisher")) {
         (Some(partition), _) => format!("{name}/partitions/{partition}/messages"),

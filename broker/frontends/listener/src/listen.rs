@@ -392,7 +392,7 @@ pub fn peer_info(
         None => never(),
         Some(_) => {
             let hub = hub.clone();
-            Arc::new(move |shown| tls::is_chained(&hub.settings(), shown, hub.now_ms() / 1000))
+            Arc::new(move |shown| tls::is_chained(&hub.settings(), shown, hub.credential_time_ms() / 1000))
         }
     };
     PeerInfo { address, certificate, chained }

@@ -24,6 +24,7 @@ mod login_limit;
 mod provisioning;
 mod refusal_log;
 mod socket;
+mod token_expiry;
 
 pub use accept::{serve, serve_tls};
 pub use context::MqttContext;

@@ -93,6 +93,8 @@ impl Link {
     pub const HAND_OVER: u32 = 32;
     /// An operator disconnects it.
     pub const DISCONNECT: u32 = 1 << 10;
+    /// The time for credentials has jumped, so its token expires at another moment.
+    pub const CLOCK_STEPPED: u32 = 1 << 11;
 
     fn new(
         id: u64,

@@ -8,6 +8,9 @@
 //!                                   └► Reviews::turn, for connections of services         (AMQP)
 //! ```
 //!
+//! A step of the time for credentials starts the same checks, and sets [`Link::CLOCK_STEPPED`], because the timers of tokens
+//! run on the monotonic clock.
+//!
 //! Invariant: a revoked connection closes within [`REVOCATION_DELAY_MAX`] after the settings reach this node, plus the
 //! time that the checks take.
 //!
@@ -21,7 +24,7 @@ use std::time::Duration;
 use fleetline_access::revocation::Changed;
 use fleetline_access::settings::AccessSettings;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::connections::{Connections, Link};
 use super::drain::spread;
@@ -34,6 +37,8 @@ const SETTINGS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const REVIEW_SPREAD: Duration = Duration::from_secs(3);
 /// How often certificates are checked when no setting has changed.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// A smaller step of the clock is ignored.
+const CLOCK_STEP_MIN: Duration = Duration::from_secs(5);
 /// The time between two batches of checks.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// Connections that are checked before the task yields.
@@ -68,9 +73,34 @@ impl Reviews {
     }
 }
 
-/// Checks the node's connections after each change of the settings, and their certificates every hour. Never returns.
+/// Checks the node's connections after each change of the settings or step of the clock, and their certificates every
+/// hour. Never returns.
 pub async fn follow(hub: Arc<dyn DeviceHub>, connections: Arc<Connections>) {
-    tokio::join!(follow_settings(&*hub, &connections), check_certificates(&*hub, &connections));
+    tokio::join!(
+        follow_settings(&*hub, &connections),
+        check_certificates(&*hub, &connections),
+        follow_clock(&*hub, &connections)
+    );
+}
+
+async fn follow_clock(hub: &dyn DeviceHub, connections: &Connections) {
+    let read = || (Instant::now(), Duration::from_millis(hub.credential_time_ms()));
+    let mut last = read();
+    loop {
+        sleep(SETTINGS_POLL_INTERVAL).await;
+        let now = read();
+        let expected = last.1.saturating_add(now.0 - last.0);
+        last = now;
+        if now.1.abs_diff(expected) < CLOCK_STEP_MIN {
+            continue;
+        }
+        connections.reviews().rounds.send_modify(|round| *round += 1);
+        for links in connections.matching(|_| true).chunks(CHECKS_PER_YIELD) {
+            links.iter().for_each(|link| link.set(Link::CLOCK_STEPPED));
+            tokio::task::yield_now().await;
+        }
+        review(connections, &hub.settings(), &Changed::CERTIFICATES, REVIEW_SPREAD).await;
+    }
 }
 
 /// Certificates expire without a change of the settings.

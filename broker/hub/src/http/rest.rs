@@ -265,7 +265,8 @@ impl RestRequest {
             let settings = hub.settings();
             let Auth::Action(action) = route.auth else { return settings.admits(address) };
             let resource = route.resource(&params);
-            let principal = verify_service(&settings, hub.now_ms() / 1000, token.as_deref(), resource);
+            let principal =
+                verify_service(&settings, hub.credential_time_ms() / 1000, token.as_deref(), resource);
             settings.admits(address) && principal.is_ok_and(|principal| principal.may(action, resource))
         }
     }
@@ -275,7 +276,8 @@ impl RestRequest {
         let resource = self.route.resource(&self.params);
         let settings = self.hub.settings();
         let principal =
-            authenticate_service(&settings, self.hub.now_ms(), token(&self.headers), resource).await;
+            authenticate_service(&settings, self.hub.credential_time_ms(), token(&self.headers), resource)
+                .await;
         self.principal = trail.decide(principal, action, resource).await.map_err(|denied| match denied {
             Denied::Unaudited(error) => error.into(),
             Denied::Login(error) => refused(&self.peer, self.route, &error),

@@ -4,8 +4,8 @@
 //! of a token is counted once. Release 0.1.0 keeps the setting without reading it. It contains no secrets.
 //!
 //! Invariants:
-//! 1. A revocation stays in the list until the certificate expires. A full list rejects a new revocation, and never drops an
-//!    old one.
+//! 1. A revocation stays in the list at least until the certificate expires. A full list rejects a new revocation, and never
+//!    drops an old one.
 //! 2. Issued certificates are listed only for operators, as far as there is room. No decision depends on that list.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -140,6 +140,12 @@ impl Credentials {
     }
 }
 
+/// The time by which a list of this size drops expired entries. A clock that is ahead must not erase revocations and the
+/// limits of tokens, so entries expire only to make room.
+fn expiry_time(list_bytes: usize, now: TimestampMs) -> TimestampMs {
+    if list_bytes > HUB_SETTING_BYTES_MAX / 2 { now } else { TimestampMs(0) }
+}
+
 impl Control {
     /// Changes the setting. `change` is called again with the current value after a conflict.
     ///
@@ -154,6 +160,7 @@ impl Control {
             let before = Credentials::read(value)?;
             let mut credentials = before.clone();
             let told = change(state, &mut credentials)?;
+            let now = expiry_time(value.len(), now);
             let next = if credentials == before { None } else { Some(credentials.write(now)?) };
             Ok((next, told))
         })
@@ -167,6 +174,16 @@ mod tests {
 
     fn issued(name: &str, node: Option<u64>, from: i64) -> Issued {
         Issued { name: name.to_owned(), node, from, until: from + 100 }
+    }
+
+    #[test]
+    fn a_clock_that_is_ahead_erases_no_revocation() {
+        let mut list = Credentials::default();
+        list.revoke("feed", 5000);
+        for (list_bytes, kept) in [(1000, 1), (HUB_SETTING_BYTES_MAX, 0)] {
+            list.write(expiry_time(list_bytes, TimestampMs(u64::MAX))).unwrap();
+            assert_eq!(list.revoked.len(), kept);
+        }
     }
 
     /// Expelling a node revokes its certificates. A full list drops valid certificates, but never a revocation. Expired

@@ -31,7 +31,7 @@ pub(crate) fn hub_token(
     let settings = console.devices.settings();
     let own = call.token().unwrap_or_default();
     let (authorization, expires) =
-        access::hub_token(session, &settings, own, console.devices.now_ms() / 1000)
+        access::hub_token(session, &settings, own, console.devices.credential_time_ms() / 1000)
             .ok_or(ConsoleError::Unauthorized)?;
     Ok(json!({ "authorization": authorization, "expires": expires, "host": settings.host_name }))
 }

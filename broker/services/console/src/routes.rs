@@ -295,12 +295,11 @@ fn authenticate(console: &Console, call: &Call) -> Result<ConsoleSession, Consol
     console.may_try(call.address)?;
     // A page without a token asks once and then shows its sign-in form. That doesn't count as a failure.
     let token = call.token().ok_or(ConsoleError::Unauthorized)?;
-    console_token::verify(token, &console.devices.settings(), console.devices.now_ms() / 1000).ok_or_else(
-        || {
+    console_token::verify(token, &console.devices.settings(), console.devices.credential_time_ms() / 1000)
+        .ok_or_else(|| {
             console.failed(call.address);
             ConsoleError::Unauthorized
-        },
-    )
+        })
 }
 
 /// Only a signed-in user learns which paths exist, apart from those of the sign-in.

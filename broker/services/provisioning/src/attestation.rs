@@ -62,7 +62,7 @@ impl Provisioning {
     }
 
     pub(crate) fn now_secs(&self) -> u64 {
-        self.devices.now_ms() / 1000
+        self.devices.credential_time_ms() / 1000
     }
 
     fn attest_individual(

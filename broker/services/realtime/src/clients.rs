@@ -25,6 +25,7 @@ use futures::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::app_servers::MODE_CHANGED;
+use crate::clock::TokenExpiry;
 use crate::connection::long_polling::LongPollingTask;
 use crate::connection::websocket::SocketTask;
 use crate::connection::{Core, Shared, Start};
@@ -231,11 +232,9 @@ impl Clients {
         if let Some(wait) = call.handshake_timeout_ms {
             options.handshake_timeout_ms = wait;
         }
-        let wall_ms = self.devices.now_ms();
-        let left = |secs: u64| secs.saturating_mul(1_000).saturating_sub(wall_ms);
-        let close_at_ms = call.close_at_secs.map(|secs| self.shared.now_ms().saturating_add(left(secs)));
+        let expiry = call.close_at_secs.map(|secs| Box::new(TokenExpiry::new(self.devices.clone(), secs)));
         let shared = self.shared.clone();
-        Ok((member.clone(), Start { shared, member, options, transport, reconnect, close_at_ms }))
+        Ok((member.clone(), Start { shared, member, options, transport, reconnect, expiry }))
     }
 
     /// Opens a connection over server-sent events, and returns the stream of events.

@@ -1,7 +1,9 @@
-//! A monotonic clock for sessions and timers, in milliseconds since the service started.
+//! A monotonic clock for sessions and timers, in milliseconds since the service started, and the expiry of tokens on it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_hub::devices::hub::DeviceHub;
 use tokio::time::Instant;
 
 /// The longest timer. Sleeping for more than a day makes no difference.
@@ -27,5 +29,26 @@ impl Clock {
     pub(crate) fn instant(&self, at_ms: u64) -> Instant {
         let far = Instant::now() + TIMER_MAX;
         self.start.checked_add(Duration::from_millis(at_ms)).map_or(far, |at| at.min(far))
+    }
+}
+
+/// When the token of a connection expires.
+pub(crate) struct TokenExpiry {
+    devices: Arc<dyn DeviceHub>,
+    until_secs: u64,
+    /// The expiry on the service's [`Clock`], as of the last update.
+    pub(crate) deadline_ms: u64,
+}
+
+impl TokenExpiry {
+    pub(crate) fn new(devices: Arc<dyn DeviceHub>, until_secs: u64) -> TokenExpiry {
+        TokenExpiry { devices, until_secs, deadline_ms: u64::MAX }
+    }
+
+    /// Returns the deadline, which comes earlier if the wall clock has stepped forward.
+    pub(crate) fn update(&mut self, now_ms: u64) -> u64 {
+        let left = self.until_secs.saturating_mul(1_000).saturating_sub(self.devices.credential_time_ms());
+        self.deadline_ms = self.deadline_ms.min(now_ms.saturating_add(left));
+        self.deadline_ms
     }
 }

@@ -30,7 +30,7 @@ use fleetline_signalr::{Message, Protocol};
 use futures::future::BoxFuture;
 
 use crate::app_servers::AppServers;
-use crate::clock::Clock;
+use crate::clock::{Clock, TokenExpiry};
 use crate::events::{EventPayload, Events, Reply};
 use crate::limits::RealtimeLimits;
 use crate::log;
@@ -121,8 +121,8 @@ pub(crate) struct Start {
     pub(crate) options: Options,
     pub(crate) transport: Transport,
     pub(crate) reconnect: StatefulReconnect,
-    /// When it has to end, on the service's clock.
-    pub(crate) close_at_ms: Option<u64>,
+    /// Present if it has to end when its token expires.
+    pub(crate) expiry: Option<Box<TokenExpiry>>,
 }
 
 /// A connection without its transport.
@@ -150,7 +150,7 @@ pub(crate) struct Core {
     /// Since when its output has exceeded the limit without progress.
     over_since_ms: Option<u64>,
     ended: Option<CloseReason>,
-    close_at_ms: Option<u64>,
+    expiry: Option<Box<TokenExpiry>>,
     last_ping_ms: u64,
     keep_alive_ms: u64,
     client_timeout_ms: u64,
@@ -159,8 +159,11 @@ pub(crate) struct Core {
 }
 
 impl Core {
-    pub(crate) fn new(start: Start) -> Core {
+    pub(crate) fn new(mut start: Start) -> Core {
         let now = start.shared.now_ms();
+        if let Some(expiry) = &mut start.expiry {
+            expiry.update(now);
+        }
         Core {
             session: Session::new(start.options, start.transport, start.reconnect, now).evicting(),
             relay: start.member.tunnel.is_some().then(Box::default),
@@ -178,7 +181,7 @@ impl Core {
             taken_bytes: 0,
             over_since_ms: None,
             ended: None,
-            close_at_ms: start.close_at_ms,
+            expiry: start.expiry,
             last_ping_ms: now,
             keep_alive_ms: start.options.keep_alive_ms,
             client_timeout_ms: start.options.client_timeout_ms,
@@ -289,7 +292,8 @@ impl Core {
         let over = self.over_since_ms.map(|since| since.saturating_add(self.client_timeout_ms));
         let session =
             self.session.deadline_ms().filter(|_| self.relay.is_none() || self.phase == Phase::Handshake);
-        [session, self.close_at_ms, self.end_at_ms, ping, over].into_iter().flatten().min()
+        let expiry = self.expiry.as_ref().map(|expiry| expiry.deadline_ms);
+        [session, expiry, self.end_at_ms, ping, over].into_iter().flatten().min()
     }
 
     /// Does everything that is possible now. Returns `true` if something changed, so that another step may do more.
@@ -298,8 +302,7 @@ impl Core {
             return false;
         }
         let now = self.shared.now_ms();
-        if self.close_at_ms.is_some_and(|at| at <= now) {
-            self.close_at_ms = None;
+        if self.expiry.take_if(|expiry| expiry.update(now) <= now).is_some() {
             self.member.outbox.end(End::Expired);
         }
         if self.relay.is_some() {

@@ -111,6 +111,6 @@ impl Tokens {
     }
 
     fn now_secs(&self) -> u64 {
-        self.devices.now_ms() / 1_000
+        self.devices.credential_time_ms() / 1_000
     }
 }

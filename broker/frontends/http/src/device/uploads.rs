@@ -66,7 +66,7 @@ pub(super) async fn begin(call: &mut Call) -> Answer {
     let expires_ms = call.hub().now_ms() + UPLOAD_MS;
     let auth_version =
         (call.hub().feature_level() >= signed_url::AUTH_VERSION_LEVEL).then_some(verified.auth_version);
-    let token = signed_url::token(&call.settings, &blob, expires_ms / 1000, auth_version)?;
+    let token = signed_url::token(&call.settings, &blob, call.now_secs() + UPLOAD_MS / 1000, auth_version)?;
     let begin = |auth_version| {
         let correlation_id = correlation_id.clone();
         let blob = blob.clone();

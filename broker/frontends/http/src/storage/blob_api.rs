@@ -99,7 +99,7 @@ pub(crate) async fn authorize(call: &mut Call, route: &Route, action: Action) ->
         return Err(StorageError::bad("InvalidUri", "this is not the name of a file"));
     }
     let resource = route.resource(&call.params);
-    let now_ms = call.hub().now_ms();
+    let now_ms = call.hub().credential_time_ms();
     let is_signed = signed_url::check(&call.settings, blob, &call.query, now_ms);
     let principal = if is_signed {
         check_device(call, blob).await?;

@@ -20,6 +20,7 @@ use super::shared_subscriptions::Memberships;
 use super::subscriptions::{PendingRetained, Subscriptions};
 use crate::close::Close;
 use crate::context::MqttContext;
+use crate::token_expiry::TokenExpiry;
 
 /// The approximate size limit of one write.
 pub(super) const OUTPUT_BYTES: usize = 64 << 10;
@@ -61,7 +62,7 @@ pub(crate) struct Connection {
     pub(super) idle_timeout: Duration,
     pub(super) last_received: Instant,
     /// When the client's token expires.
-    pub(super) expires: Option<Instant>,
+    pub(super) expires: Option<TokenExpiry>,
     /// The client has logged in with an authentication method, so it may send AUTH.
     pub(super) has_method: bool,
     /// The client is a bridge that speaks MQTT 3.1.1.
@@ -110,7 +111,7 @@ impl Connection {
         if !self.inbound.has_room() {
             self.last_received = Instant::now();
         }
-        if self.expires.is_some_and(|expires| expires <= Instant::now()) {
+        if self.expires.is_some_and(|expires| expires.deadline <= Instant::now()) {
             return Err(Close::error(reason::MAXIMUM_CONNECT_TIME, "token_expired"));
         }
         if self.last_received.elapsed() >= self.idle_timeout {
@@ -121,13 +122,16 @@ impl Connection {
     }
 
     /// Fails if the connection has been told to end. Returns whether a new connection is waiting for a handover.
-    pub(super) fn check_link(&self) -> Result<bool, Close> {
+    pub(super) fn check_link(&mut self) -> Result<bool, Close> {
         if self.registered.link.is_over() {
             return Err(taken_over());
         }
         let bits = self.registered.link.take();
         if bits & Link::LAPSED != 0 {
             return Err(Close::error(reason::NOT_AUTHORIZED, REVOKED));
+        }
+        if bits & Link::CLOCK_STEPPED != 0 {
+            self.expires = self.expires.and_then(|expires| expires.after_clock_step(&self.context));
         }
         if bits & Link::DISCONNECT != 0 {
             return Err(Close::error(reason::ADMINISTRATIVE_ACTION, "operator"));

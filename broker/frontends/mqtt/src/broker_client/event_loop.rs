@@ -214,7 +214,7 @@ impl Connection {
     fn deadline(&self) -> Instant {
         let mut next = self.last_received + self.idle_timeout;
         if let Some(expires) = self.expires {
-            next = next.min(expires);
+            next = next.min(expires.deadline);
         }
         if self.is_changed && self.is_persistent {
             next = next.min(self.saved + SAVE_INTERVAL);

@@ -6,12 +6,12 @@ use std::time::Duration;
 use fleetline_access::oidc;
 use fleetline_access::oidc::ClientIdentity;
 use fleetline_mqtt::{Auth, encode, reason};
-use tokio::time::Instant;
 
 use super::connect_refusals::{Refusal, UNAVAILABLE};
 use super::connection::Connection;
 use crate::close::Close;
 use crate::context::MqttContext;
+use crate::token_expiry::TokenExpiry;
 
 /// The name of the authentication method, which is the same as in Azure Event Grid.
 pub(super) const METHOD: &str = "OAUTH2-JWT";
@@ -22,7 +22,7 @@ pub(super) async fn judge(context: &MqttContext, shown: &[u8]) -> Result<Option<
         return Ok(None);
     };
     let settings = context.gateway.hub.settings();
-    let now_ms = context.gateway.hub.now_ms();
+    let now_ms = context.gateway.hub.credential_time_ms();
     oidc::fetch_keys(&settings, now_ms, Some(text)).await.map_err(|error| {
         tracing::debug!(%error, "a client's token can't be validated now");
         UNAVAILABLE
@@ -31,10 +31,9 @@ pub(super) async fn judge(context: &MqttContext, shown: &[u8]) -> Result<Option<
     Ok(judged.inspect_err(|error| tracing::debug!(%error, "a client's token is invalid")).ok())
 }
 
-/// When a token expires, according to the hub's clock.
-pub(super) fn ends(context: &MqttContext, until_secs: u64) -> Option<Instant> {
-    let left = until_secs.saturating_mul(1000).saturating_sub(context.gateway.hub.now_ms());
-    Instant::now().checked_add(Duration::from_millis(left))
+/// When a token expires.
+pub(super) fn ends(context: &MqttContext, until_secs: u64) -> Option<TokenExpiry> {
+    TokenExpiry::new(context, until_secs, Duration::ZERO)
 }
 
 impl Connection {

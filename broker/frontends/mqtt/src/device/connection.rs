@@ -29,6 +29,7 @@ use super::telemetry::{Progress, Sink, handle};
 use crate::close::{Close, refused};
 use crate::context::MqttContext;
 use crate::refusal_log::explain_device_fault;
+use crate::token_expiry::TokenExpiry;
 
 /// How long a closing connection waits for its last write.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,7 +61,7 @@ pub(crate) struct DeviceConnection<IO> {
     work: Option<Running>,
     last_received: Instant,
     idle_timeout: Duration,
-    expires: Option<Instant>,
+    expires: Option<TokenExpiry>,
     /// The node is stopping. No more packets are accepted, and the connection ends after its last answer, or at this time.
     shutdown_deadline: Option<Instant>,
     timer: Pin<Box<Sleep>>,
@@ -89,11 +90,9 @@ where
             0 => context.limits.silence_max,
             seconds => (Duration::from_secs(seconds.into()) * 3 / 2).min(context.limits.silence_max),
         };
-        let expires = opened.expires.and_then(|seconds| {
-            let left = seconds.saturating_mul(1000).saturating_sub(context.gateway.hub.now_ms());
-            now.checked_add(Duration::from_millis(left))?.checked_add(context.limits.expiry_grace)
-        });
-        let first = expires.map_or(now + idle_timeout, |expires| expires.min(now + idle_timeout));
+        let expires =
+            opened.expires.and_then(|until| TokenExpiry::new(&context, until, context.limits.expiry_grace));
+        let first = expires.map_or(now + idle_timeout, |expires| expires.deadline.min(now + idle_timeout));
         DeviceConnection {
             session: Session::new(opened.version, key, limits, &opened.session),
             registered: opened.registered,
@@ -164,6 +163,12 @@ where
             let shutdown_deadline = Instant::now() + SHUTDOWN_ACK_TIMEOUT;
             self.shutdown_deadline = Some(shutdown_deadline);
             self.timer.as_mut().reset(shutdown_deadline);
+        }
+        if bits & Link::CLOCK_STEPPED != 0 {
+            self.expires = self.expires.and_then(|expires| expires.after_clock_step(&self.context));
+            if let Some(expires) = self.expires.filter(|expires| expires.deadline < self.timer.deadline()) {
+                self.timer.as_mut().reset(expires.deadline);
+            }
         }
         if bits & Link::COMMANDS != 0 {
             self.session.want_commands();
@@ -299,15 +304,15 @@ where
                 self.session.answer_open_requests(&answer, &mut self.output);
                 return Err(Close::error(reason::SERVER_SHUTTING_DOWN, "shutdown"));
             }
-            if self.expires.is_some_and(|expires| expires <= now) {
+            if self.expires.is_some_and(|expires| expires.deadline <= now) {
                 return Err(Close::error(reason::MAXIMUM_CONNECT_TIME, "token_expired"));
             }
             let silent_at = self.last_received + self.idle_timeout;
             if silent_at <= now {
                 return Err(Close::error(reason::KEEP_ALIVE_TIMEOUT, "keep_alive"));
             }
-            let next =
-                [self.expires, self.shutdown_deadline].into_iter().flatten().fold(silent_at, Instant::min);
+            let expires = self.expires.map(|expires| expires.deadline);
+            let next = [expires, self.shutdown_deadline].into_iter().flatten().fold(silent_at, Instant::min);
             self.timer.as_mut().reset(next);
         }
         Ok(())

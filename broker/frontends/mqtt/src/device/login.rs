@@ -304,7 +304,7 @@ fn request(context: &MqttContext, peer: &PeerInfo, connect: Received) -> Result<
         return Err(NOT_AUTHORIZED);
     }
     let will = connect.will.as_ref().map(|will| will_row(login.identity, will)).transpose()?;
-    let now_secs = gateway.hub.now_ms() / 1000;
+    let now_secs = gateway.hub.credential_time_ms() / 1000;
     let certificate = peer.certificate.as_deref();
     let presented =
         device_login(&settings, now_secs, &key, connect.password.as_deref(), certificate, |shown| {

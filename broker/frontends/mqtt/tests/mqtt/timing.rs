@@ -68,6 +68,30 @@ async fn token_expiry() {
     assert_eq!((counts.refused("token_expired"), world.records().len()), (2, 18));
 }
 
+/// After the clock has stepped forward, an idle connection ends when its token expires by the new time.
+#[tokio::test(start_paused = true)]
+async fn token_expiry_follows_a_clock_step() {
+    for (step_secs, ends_secs) in [(30 * 86_400, 0..=2), (3500, 99..=101)] {
+        let world = World::new().await;
+        tokio::spawn(fleetline_hub::devices::revocation::follow(
+            world.hub.node(1),
+            world.connections.clone(),
+        ));
+        let token = world.token("hub.example/devices/a", 3600);
+        let mut client = world.open();
+        let mut connect = fleetline_mqtt::Connect::new(Version::V5, "a");
+        (connect.username, connect.password) =
+            (Some("hub.example/a/?api-version=2021-04-12"), Some(token.as_bytes()));
+        connect.keep_alive = 1000;
+        client.connect(&connect).await;
+        assert_eq!(client.next().await, "connack 0x00 present=false");
+        let started = Instant::now();
+        world.hub.advance(step_secs * 1000);
+        assert_eq!(client.until_end().await, ["disconnect 0xa0"]);
+        assert!(ends_secs.contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
+    }
+}
+
 /// A token of years lasts: as a number of 32 bits its milliseconds would be over after 14 days.
 #[tokio::test(start_paused = true)]
 async fn long_tokens() {

@@ -51,7 +51,7 @@ pub(crate) fn is_one(rest: &str) -> bool {
 /// Answers a sign-in route.
 pub(crate) async fn answer(console: &Console, call: &Call, rest: &str) -> Result<Reply, ConsoleError> {
     let settings = console.devices.settings();
-    let now_ms = console.devices.now_ms();
+    let now_ms = console.devices.credential_time_ms();
     let get = call.method == Method::GET;
     let post = call.method == Method::POST;
     match [rest] {

@@ -32,7 +32,7 @@ impl Linked {
         let head = api.run(request).await?;
         let view = history::read(api, head.id, may_read_content(request)).await?;
         let app = api.apps.current(request.params.get("app")).await.ok();
-        Ok(Linked { view, app, expires_ms: api.now_ms() + LINK_TTL_MS })
+        Ok(Linked { view, app, expires_ms: api.credential_time_ms() + LINK_TTL_MS })
     }
 
     fn trigger(&self) -> Value {

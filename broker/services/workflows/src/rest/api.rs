@@ -37,6 +37,11 @@ impl Api {
         self.cluster.devices().now_ms()
     }
 
+    /// The time for signed URLs.
+    pub(super) fn credential_time_ms(&self) -> u64 {
+        self.cluster.devices().credential_time_ms()
+    }
+
     /// Waits until there is room for another journal in memory.
     pub(super) async fn journal_permit(&self) -> Result<OwnedSemaphorePermit, RestError> {
         self.journals.clone().acquire_owned().await.map_err(internal)

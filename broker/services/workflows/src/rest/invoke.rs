@@ -77,7 +77,7 @@ async fn verify_locally(
     match api.apps.current(request.params.get("app")).await {
         Ok(app) => Ok(app
             .urls
-            .verify(request.params.get("workflow"), grant, &request.query, api.now_ms())
+            .verify(request.params.get("workflow"), grant, &request.query, api.credential_time_ms())
             .map(|()| app)),
         Err(error) if error.status == StatusCode::NOT_FOUND => Ok(Err(LoginError::OtherResource)),
         Err(error) => Err(RestError::new(error.status, "this node has not loaded the workflow yet")),

@@ -126,7 +126,7 @@ impl Handshake {
 
     /// The stored validation of this URL. A missing or expired validation is replaced by a new validation.
     async fn current(&self, devices: &dyn DeviceHub, partition: PartitionId) -> Result<Validation, AskError> {
-        let now_ms = devices.now_ms();
+        let now_ms = devices.credential_time_ms();
         let mut code = [0; 24];
         devices.random(&mut code);
         let new = Validation {
@@ -217,7 +217,7 @@ pub(crate) async fn validate_manually(
         Some(EndpointKind::Webhook(setting)) if setting.format == WebhookFormat::Eventgrid => target(setting),
         _ => return Ok(false),
     };
-    let now_ms = devices.now_ms();
+    let now_ms = devices.credential_time_ms();
     // Comparing hashes takes the same time for every wrong code.
     let is_accepted = |stored: &Validation| {
         stored.target == target && now_ms <= stored.expires_ms && guid_of(&[&stored.code]) == guid_of(&[code])

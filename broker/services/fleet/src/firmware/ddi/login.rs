@@ -57,7 +57,7 @@ fn check(context: &Context, request: &RestRequest, identity: &DeviceRow) -> Resu
     // SWUpdate can send a token beside its certificate.
     let peer = request.peer();
     let certificate = peer.certificate.as_deref().ok_or(reason)?;
-    let now_secs = context.fleet.now_ms() / 1000;
+    let now_secs = context.fleet.devices.credential_time_ms() / 1000;
     let login = device_login(&settings, now_secs, &identity.key, None, Some(certificate), |shown| {
         (peer.chained)(shown)
     });
