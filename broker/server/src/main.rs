@@ -69,7 +69,8 @@ enum Command {
     CaCertificate,
     #[command(flatten)]
     HubFile(Box<fleetline_cli::HubFileCommand>),
-    /// Recovers a cluster from its surviving nodes after a majority is permanently lost.
+    /// Recovers a cluster from its surviving nodes after a majority is permanently lost. Also continues a
+    /// one-node hub whose disk has lost recent writes.
     ///
     /// Example: two of three nodes are lost. Stop the third node, run `fleetline recover --data ./n3`, and start
     /// the node again. The command first shows which data may be lost. Lost nodes can rejoin only with an empty
@@ -130,7 +131,8 @@ fn failed(error: impl std::fmt::Display) -> CliError {
 
 fn main() -> ExitCode {
     let arguments: Arguments = command_line::parse();
-    if matches!(arguments.command, Command::Serve(_) | Command::Dev(_)) {
+    let is_node = matches!(arguments.command, Command::Serve(_) | Command::Dev(_));
+    if is_node {
         allocator::fit_to_memory_limit();
     }
     // Disable transparent huge pages, like `MIMALLOC_ALLOW_THP=0`. Each Raft group has large queues that are mostly
@@ -153,6 +155,9 @@ fn main() -> ExitCode {
         }
     };
     let done: Result<(), CliError> = runtime.block_on(async {
+        if is_node {
+            signals::survive_hangup().map_err(failed)?;
+        }
         match arguments.command {
             Command::Serve(args) => serve::run(*args).await,
             Command::Dev(args) => dev::run(*args).await,

@@ -1,4 +1,4 @@
-//! The signals that stop a node: SIGTERM and SIGINT.
+//! The signals of a node: SIGTERM and SIGINT stop it, and SIGHUP never does.
 //!
 //! `serve` installs the handlers before it waits for anything. The first process of a container has no default action
 //! for these signals, so without a handler it would ignore them.
@@ -6,6 +6,12 @@
 use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
+
+/// Replaces the default action of SIGHUP, which ends the process, for the rest of its life. A running node reloads its
+/// certificates at that signal, and a starting node is about to read them anyway.
+pub fn survive_hangup() -> io::Result<()> {
+    signal(SignalKind::hangup()).map(drop)
+}
 
 /// The installed handlers. A signal is remembered until it is asked for.
 pub struct StopSignals {
@@ -36,5 +42,21 @@ impl StopSignals {
             done = work => Some(done),
             () = self.received() => None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::process::{Signal, getpid, kill_process};
+
+    /// Without the handler, the signal ends the test's process.
+    #[tokio::test]
+    async fn a_hangup_does_not_end_the_process() {
+        super::survive_hangup().unwrap();
+        let mut seen = super::signal(super::SignalKind::window_change()).unwrap();
+        kill_process(getpid(), Signal::HUP).unwrap();
+        // Pending signals are delivered in the order of their numbers.
+        kill_process(getpid(), Signal::WINCH).unwrap();
+        seen.recv().await;
     }
 }

@@ -65,18 +65,50 @@ impl Certificate {
         if left >= notice_s {
             return None;
         }
-        let (state, what) = match left {
-            ..=0 => (State::Unavailable, format!("{subject} has ended")),
-            1..DAY_S => (State::Degraded, format!("{subject} expires within a day")),
-            _ => (State::Degraded, format!("{subject} expires in {} days", left / DAY_S)),
-        };
+        let state = if left <= 0 { State::Unavailable } else { State::Degraded };
+        let what = format!("{subject} {}", expiry_text(left));
         Some(Finding { node: (!is_of_hub).then_some(node.0), ..Finding::new(id, state, what, todo) })
+    }
+}
+
+/// The health issue of the device CA `name`, if its certificate with this `subject` expires soon or has expired. Times are
+/// seconds since 1970.
+pub fn device_authority(name: &str, subject: &str, until_s: i64, now_s: i64) -> Option<Finding> {
+    let left = until_s.saturating_sub(now_s);
+    if left >= NOTICE_S {
+        return None;
+    }
+    let what = format!("the certificate {subject} of the device CA {name} {}", expiry_text(left));
+    let todo = "replace or remove the certificate in the hub setting `authorities`; until then it admits devices, even \
+        after it has expired";
+    Some(Finding {
+        subject: name.to_owned(),
+        ..Finding::new("device-authority-ends", State::Degraded, what, todo)
+    })
+}
+
+fn expiry_text(left_s: i64) -> String {
+    match left_s {
+        ..=0 => "has ended".to_owned(),
+        1..DAY_S => "expires within a day".to_owned(),
+        _ => format!("expires in {} days", left_s / DAY_S),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Devices can still log in, so the hub is only degraded.
+    #[test]
+    fn an_expired_device_ca_is_reported() {
+        assert_eq!(device_authority("plant", "CN=line", 14 * DAY_S, 0), None);
+        for (until_s, text) in [(3 * DAY_S, "expires in 3 days"), (-1, "has ended")] {
+            let found = device_authority("plant", "CN=line", until_s, 0).unwrap();
+            assert_eq!((found.state, found.subject.as_str(), found.node), (State::Degraded, "plant", None));
+            assert_eq!(found.what, format!("the certificate CN=line of the device CA plant {text}"));
+        }
+    }
 
     #[test]
     fn expiry_is_reported_two_weeks_ahead() {

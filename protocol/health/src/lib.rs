@@ -25,7 +25,7 @@ mod retained;
 use serde::{Deserialize, Serialize};
 
 pub use backup::backup;
-pub use certificate::Certificate;
+pub use certificate::{Certificate, device_authority};
 pub use cluster::{Cluster, cluster, no_changes};
 pub use issue_timer::Watch;
 pub use majority::leader_without_majority;

@@ -130,6 +130,15 @@ impl TrustedCa {
     }
 }
 
+/// The subject and the expiry, in seconds since 1970, of the certificate in a CA's `pem` that expires first. Trust anchors
+/// have no dates, so it still admits devices afterwards.
+pub fn first_to_expire(pem: &str) -> Option<(String, i64)> {
+    let ders = certificates_in(pem);
+    let parsed = ders.iter().filter_map(|der| X509Certificate::from_der(der).ok());
+    let expiries = parsed.map(|(_, ca)| (ca.subject().to_string(), ca.validity().not_after.timestamp()));
+    expiries.min_by_key(|(_, until)| *until)
+}
+
 fn certificates_in(pem: &str) -> Vec<CertificateDer<'static>> {
     CertificateDer::pem_slice_iter(pem.as_bytes()).filter_map(Result::ok).collect()
 }

@@ -246,6 +246,7 @@ impl Certificates {
 
     /// Checks the files and the expiry once. `authorities` are the cluster's CAs, if they are known yet.
     pub(crate) fn refresh(&self, authorities: Option<&Authorities>, now: SystemTime) {
+        self.apps.forget_due(now);
         let mut warning = String::new();
         match self.reload(now) {
             Ok(true) => tracing::info!("the changed certificates are now in use"),

@@ -1,7 +1,8 @@
 //! Certificates for the host names of function apps, `APP.HOST`.
 //!
 //! The front ends call this at each TLS handshake. A client that asks for an app's host name gets a certificate for that name
-//! from the cluster's CA. It is issued at first use, stays in memory, and is replaced when the node's own certificate changes.
+//! from the cluster's CA. It is issued at first use, stays in memory, and is replaced when the node's own certificate changes
+//! or its own dates require it.
 //!
 //! The node's own certificate doesn't list the apps, because small devices would have to buffer all their names. A wildcard
 //! wouldn't do, because clients reject `*.localhost`. An operator's own certificate is always served unchanged.
@@ -9,8 +10,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::SystemTime;
 
-use fleetline_auth::{LiveKey, Role, certified_key};
+use fleetline_auth::{Lifetime, LiveKey, Role, certified_key};
 use fleetline_cluster::ControlState;
 use fleetline_functions::APP_SETTING_PREFIX;
 use fleetline_hub::log_limit::LogLimit;
@@ -22,6 +24,7 @@ use rustls::sign::CertifiedKey;
 use tokio::sync::watch;
 
 use super::Certificates;
+use super::expiry::needs_renewal;
 use crate::pki::ca_rotation::Authorities;
 
 /// Resolves a server name to an app's certificate, or else to the usual certificate of the front ends.
@@ -30,7 +33,7 @@ pub(super) struct AppCertificates {
     node: Weak<Certificates>,
     state: OnceLock<watch::Receiver<Arc<ControlState>>>,
     /// By host name. There is at most one entry for each pair of an app and a name of the hub.
-    issued: Mutex<BTreeMap<String, Arc<CertifiedKey>>>,
+    issued: Mutex<BTreeMap<String, (Arc<CertifiedKey>, Lifetime)>>,
 }
 
 impl AppCertificates {
@@ -41,6 +44,16 @@ impl AppCertificates {
     /// Starts to serve the apps of this control state.
     pub(super) fn follow(&self, state: watch::Receiver<Arc<ControlState>>) {
         self.state.get_or_init(|| state);
+    }
+
+    /// The current control state, once [`AppCertificates::follow`] was called.
+    pub(super) fn control_state(&self) -> Option<Arc<ControlState>> {
+        self.state.get().map(|state| state.borrow().clone())
+    }
+
+    /// Forgets the certificates that need renewal, so that the next handshake issues them again.
+    pub(super) fn forget_due(&self, now: SystemTime) {
+        self.issued.lock().retain(|_, (_, lifetime)| !needs_renewal(lifetime, now));
     }
 
     /// Forgets all certificates, because the node's certificate was due or its CA has changed.
@@ -58,14 +71,14 @@ impl AppCertificates {
             return None;
         }
         let mut issued = self.issued.lock();
-        if let Some(key) = issued.get(host) {
+        if let Some((key, _)) = issued.get(host) {
             return Some(key.clone());
         }
         // Read the CA under the lock, so that no certificate of a former CA is added after `clear`.
         let state = state.borrow().clone();
         issued.retain(|host, _| domain_of_app(&state, host).is_some());
         match issue(&state, &Role::Node(node.node), host) {
-            Ok(key) => Some(issued.entry(host.to_owned()).or_insert(key).clone()),
+            Ok(made) => Some(issued.entry(host.to_owned()).or_insert(made).0.clone()),
             Err(error) => {
                 if let Some(suppressed) = LOG.allow(host) {
                     tracing::warn!(host, error, suppressed, "a function app's certificate can't be issued");
@@ -106,11 +119,13 @@ fn domain_of_app<'a>(state: &ControlState, host: &'a str) -> Option<&'a str> {
     (!setting.value.is_empty()).then_some(domain)
 }
 
-fn issue(state: &ControlState, role: &Role, host: &str) -> Result<Arc<CertifiedKey>, String> {
+fn issue(state: &ControlState, role: &Role, host: &str) -> Result<(Arc<CertifiedKey>, Lifetime), String> {
     let authorities = Authorities::of(state).map_err(|error| error.to_string())?;
     let bundle = authorities.signer().and_then(|signer| signer.issue(role, &[host.to_owned()]));
-    let key = bundle.and_then(|bundle| certified_key(&bundle.certificate_pem, &bundle.key_pem));
-    key.map_err(|error| error.to_string())
+    let made = bundle.and_then(|bundle| {
+        Ok((certified_key(&bundle.certificate_pem, &bundle.key_pem)?, Lifetime::of(&bundle.certificate_pem)?))
+    });
+    made.map_err(|error| error.to_string())
 }
 
 impl ResolvesServerCert for AppCertificates {
@@ -131,5 +146,29 @@ impl ResolvesServerCert for AppCertificates {
 impl fmt::Debug for AppCertificates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("AppCertificates")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use fleetline_auth::Authority;
+    use fleetline_types::NodeId;
+
+    use super::*;
+
+    /// Seen from a corrected clock, the certificate was issued in the future.
+    #[test]
+    fn a_certificate_from_the_future_is_forgotten() {
+        let bundle = Authority::create("c0ffee").unwrap().issue(&Role::Node(NodeId(1)), &[]).unwrap();
+        let key = certified_key(&bundle.certificate_pem, &bundle.key_pem).unwrap();
+        let lifetime = Lifetime::of(&bundle.certificate_pem).unwrap();
+        let apps = AppCertificates::new(LiveKey::new(key.clone()), Weak::new());
+        apps.issued.lock().insert("app.hub".to_owned(), (key, lifetime));
+        for (days_back, kept) in [(0, 1), (1, 0)] {
+            apps.forget_due(SystemTime::now() - Duration::from_secs(days_back * 24 * 60 * 60));
+            assert_eq!(apps.issued.lock().len(), kept);
+        }
     }
 }

@@ -5,7 +5,10 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use fleetline_auth::Lifetime;
+use fleetline_cluster::ControlState;
 use fleetline_health::{Certificate, Finding};
+use fleetline_settings::definitions::authorities::AUTHORITIES;
+use fleetline_settings::trusted_ca;
 
 use super::Certificates;
 
@@ -24,10 +27,12 @@ impl Certificates {
         all.into_iter().filter_map(|(certificate, until)| Some((certificate, until?))).collect()
     }
 
-    /// The health issues of certificates that have expired or will expire soon.
+    /// The health issues of certificates that have expired or will expire soon, including device CAs.
     pub(crate) fn findings(&self, now_s: i64) -> Vec<Finding> {
         let expiries = self.expiries().into_iter();
-        expiries.filter_map(|(certificate, until)| certificate.finding(self.node, until, now_s)).collect()
+        let own = expiries.filter_map(|(certificate, until)| certificate.finding(self.node, until, now_s));
+        let state = self.apps.control_state().unwrap_or_default();
+        own.chain(device_authority_findings(&state, now_s)).collect()
     }
 
     /// Sets the metric of every certificate.
@@ -40,12 +45,12 @@ impl Certificates {
 
     /// Whether it is time to renew the administrator's certificate. The node can't renew a certificate of your own PKI.
     pub(crate) fn is_administrator_due(&self, now: SystemTime) -> bool {
-        self.files.own.is_none() && self.administrator().is_some_and(|lifetime| lifetime.is_due(now))
+        self.files.own.is_none() && self.administrator().is_some_and(|lifetime| needs_renewal(&lifetime, now))
     }
 
     /// The warning for the log, if a certificate that this node presents is in the last tenth of its life or has expired.
     pub(super) fn expiry_warning(&self, now: SystemTime) -> Option<String> {
-        let now_s = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() as i64);
+        let now_s = seconds(now);
         let texts = self.texts.lock();
         let front = texts.front.as_ref().map(|(chain, _)| ("front_certificate", chain));
         let mut presented =
@@ -60,6 +65,26 @@ impl Certificates {
     fn administrator(&self) -> Option<Lifetime> {
         first_to_expire(&std::fs::read_to_string(&self.files.administrator).ok()?)
     }
+}
+
+fn seconds(time: SystemTime) -> i64 {
+    time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() as i64)
+}
+
+/// Whether a certificate is due, or isn't valid yet because it was issued while the clock was ahead.
+pub(super) fn needs_renewal(lifetime: &Lifetime, now: SystemTime) -> bool {
+    lifetime.is_due(now) || seconds(now) < lifetime.from
+}
+
+/// One issue for each device CA that has a certificate which expires soon or has expired.
+pub(super) fn device_authority_findings(state: &ControlState, now_s: i64) -> Vec<Finding> {
+    let Some(setting) = state.hub.get(AUTHORITIES.name) else { return Vec::new() };
+    let authorities = AUTHORITIES.to_json(&setting.value);
+    let findings = authorities.as_object().into_iter().flatten().filter_map(|(name, authority)| {
+        let (subject, until) = trusted_ca::first_to_expire(authority["pem"].as_str()?)?;
+        fleetline_health::device_authority(name, &subject, until, now_s)
+    });
+    findings.collect()
 }
 
 /// The lifetime of the certificate in a PEM chain that expires first. Clients refuse the chain from then on.

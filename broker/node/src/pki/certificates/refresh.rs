@@ -55,7 +55,8 @@ pub(crate) async fn run(certificates: Arc<Certificates>, control: Control) {
         let state = control.view();
         seen = version(&state);
         certificates.add_host_names(HubName::of(&state).into_iter().flat_map(HubName::all));
-        let with_rsa = is_rsa_wanted || begun.elapsed() >= RSA_AFTER;
+        // A stored RSA certificate is served from the start, so its dates are checked from the start.
+        let with_rsa = is_rsa_wanted || certificates.front.has_beside() || begun.elapsed() >= RSA_AFTER;
         let authorities = Authorities::of(&state)
             .inspect_err(|error| tracing::error!(%error, "the cluster's CA setting can't be applied"))
             .ok();

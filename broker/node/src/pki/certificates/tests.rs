@@ -312,6 +312,35 @@ fn every_certificate_reports_its_expiry() {
     assert!(certs.warning.lock().starts_with("front_certificate has expired"));
 }
 
+/// Seen from a corrected clock, the certificate was issued in the future.
+#[test]
+fn an_administrator_certificate_from_the_future_is_due() {
+    let pki = Pki::new();
+    let certs = pki.open().unwrap();
+    std::fs::create_dir_all(pki.path("data/client")).unwrap();
+    pki.write("data/client/client.pem", &bundle("c0ffee", &Role::Admin).certificate_pem);
+    let now = SystemTime::now();
+    assert!(!certs.is_administrator_due(now));
+    assert!(certs.is_administrator_due(now - Duration::from_secs(24 * 60 * 60)));
+}
+
+/// An expired certificate is reported wherever it is in the `pem` of a device CA.
+#[test]
+fn expired_device_authorities_are_reported() {
+    let now = SystemTime::now();
+    let valid = Authority::create("root").unwrap().certificate_pem().to_owned();
+    let expired = Authority::create_at("line", now - 6 * fleetline_auth::LIFETIME_LEAF).unwrap();
+    let chain = format!("{valid}{}", expired.certificate_pem());
+    let value = serde_json::json!({ "good": { "pem": valid }, "plant": { "pem": chain } });
+    let setting = fleetline_cluster::HubSetting { version: 1, value: value.to_string().into_bytes().into() };
+    let hub = BTreeMap::from([("authorities".to_owned(), setting)]);
+    let state = fleetline_cluster::ControlState { hub, ..Default::default() };
+    let now_s = now.duration_since(std::time::UNIX_EPOCH).unwrap().as_secs() as i64;
+    let found = expiry::device_authority_findings(&state, now_s);
+    assert_eq!(found.len(), 1, "{found:?}");
+    assert!(found[0].what.ends_with("CN=line of the device CA plant has ended"), "{found:?}");
+}
+
 /// A chain expires with its first certificate to expire, which need not be the first in the file.
 #[test]
 fn a_chain_expires_with_any_of_its_certificates() {
