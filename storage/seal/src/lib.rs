@@ -14,9 +14,11 @@
 //! encryption at any time, independently of its peers.
 //!
 //! Invariants:
-//! 1. No pair of key and nonce is used twice, even after rewrites, truncations or renames. Each process derives its
-//!    key from a random salt and uses a counter as the nonce. A file block gets a random nonce each time it is
-//!    written.
+//! 1. No pair of key and nonce is used twice, even after rewrites, truncations or renames. A key is derived from a
+//!    random salt, and seals a limited number of values. Their nonces hold a counter, and random bits for the case that
+//!    a snapshot of a virtual machine is resumed with its memory. A file block gets a random nonce each time it is
+//!    written. Random bits come from the kernel each time, because a generator or a buffer in the process would be resumed
+//!    too. Linux reseeds at once if the hypervisor announces the resumption (VM generation ID), and otherwise later.
 //! 2. An encrypted value can be decrypted only at its original location, because the location is authenticated with
 //!    it.
 //! 3. Data that was stored before encryption was enabled remains readable.

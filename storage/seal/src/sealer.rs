@@ -1,7 +1,8 @@
 //! Encrypts and decrypts values with AES-256-GCM.
 //!
 //! ```text
-//!   0xff 'S' | form u8 = 1 | salt 16 | counter u64 BE | ciphertext | tag 16
+//!   0xff 'S' | form u8 = 1 | salt 16 | nonce 8 | ciphertext | tag 16
+//!   nonce: random 6 | counter u16 BE       (a counter of 8 bytes up to release 0.3.0; readers don't interpret it)
 //! ```
 //!
 //! No plaintext that a node stores starts with the first two bytes: rows start with a version or a protobuf tag, and
@@ -10,7 +11,6 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use fleetline_env::Entropy;
@@ -24,8 +24,8 @@ const MARK: [u8; 2] = [0xff, b'S'];
 const FORM: u8 = 1;
 /// Bytes before the ciphertext.
 const HEAD_BYTES: usize = 2 + 1 + 16 + 8;
-/// The maximum number of cached keys of earlier processes. Each start of the node has its own key.
-const KEYS_MAX: usize = 1000;
+/// The maximum number of cached keys. Each start of the node begins a new key, and so do 65,536 sealed values.
+const KEYS_MAX: usize = 4096;
 /// Key derivation labels, so that values and files never share a key.
 const VALUES: &[u8] = b"fleetline values 1";
 const FILES: &[u8] = b"fleetline files 1";
@@ -33,11 +33,25 @@ const FILES: &[u8] = b"fleetline files 1";
 /// Seals with a secret, and opens what any process has sealed with it.
 pub struct Sealer {
     secret: [u8; 32],
-    salt: [u8; 16],
-    key: Arc<LessSafeKey>,
-    counter: AtomicU64,
+    current: Mutex<SealingKey>,
     others: Mutex<BTreeMap<[u8; 16], Arc<LessSafeKey>>>,
     entropy: Arc<dyn Entropy>,
+}
+
+/// A key, and the counter of the next value that it seals.
+#[derive(Clone)]
+struct SealingKey {
+    salt: [u8; 16],
+    key: Arc<LessSafeKey>,
+    counter: u16,
+}
+
+impl SealingKey {
+    fn new(secret: &[u8; 32], entropy: &dyn Entropy) -> SealingKey {
+        let mut salt = [0; 16];
+        entropy.fill(&mut salt);
+        SealingKey { salt, key: Arc::new(derive(secret, &salt, VALUES)), counter: 0 }
+    }
 }
 
 impl fmt::Debug for Sealer {
@@ -50,10 +64,8 @@ impl fmt::Debug for Sealer {
 impl Sealer {
     /// One for this process.
     pub fn new(secret: [u8; 32], entropy: Arc<dyn Entropy>) -> Sealer {
-        let mut salt = [0; 16];
-        entropy.fill(&mut salt);
-        let key = Arc::new(derive(&secret, &salt, VALUES));
-        Sealer { secret, salt, key, counter: AtomicU64::new(0), others: Mutex::default(), entropy }
+        let current = Mutex::new(SealingKey::new(&secret, entropy.as_ref()));
+        Sealer { secret, current, others: Mutex::default(), entropy }
     }
 
     /// Whether this value is encrypted.
@@ -63,18 +75,19 @@ impl Sealer {
 
     /// Seals the bytes of all parts as one value; `place` has to be said again to open it.
     pub fn seal(&self, place: &[u8], parts: &[&[u8]]) -> Bytes {
-        let counter = self.counter.fetch_add(1, Ordering::Relaxed);
+        let SealingKey { salt, key, counter } = self.next_key();
+        let mut nonce = [0; 12];
+        self.entropy.fill(&mut nonce[4..10]);
+        nonce[10..].copy_from_slice(&counter.to_be_bytes());
         let len: usize = parts.iter().map(|part| part.len()).sum();
         let mut out = BytesMut::with_capacity(HEAD_BYTES + len + AES_256_GCM.tag_len());
         out.put_slice(&MARK);
         out.put_u8(FORM);
-        out.put_slice(&self.salt);
-        out.put_u64(counter);
+        out.put_slice(&salt);
+        out.put_slice(&nonce[4..]);
         parts.iter().for_each(|part| out.put_slice(part));
-        let mut nonce = [0; 12];
-        nonce[4..].copy_from_slice(&counter.to_be_bytes());
         let nonce = Nonce::assume_unique_for_key(nonce);
-        let sealed = self.key.seal_in_place_separate_tag(nonce, Aad::from(place), &mut out[HEAD_BYTES..]);
+        let sealed = key.seal_in_place_separate_tag(nonce, Aad::from(place), &mut out[HEAD_BYTES..]);
         let tag = sealed.expect("no entry, row or file of a node has 64 GiB, from which on it fails");
         out.put_slice(tag.as_ref());
         out.freeze()
@@ -96,10 +109,19 @@ impl Sealer {
         Some(value.freeze())
     }
 
-    fn key_of(&self, salt: [u8; 16]) -> Arc<LessSafeKey> {
-        if salt == self.salt {
-            return self.key.clone();
+    /// The key and the counter for one value. A run never repeats the pair. A resumed snapshot repeats at most 2^16 pairs,
+    /// so the 48 random bits leave a chance of 2^-32 that any nonce repeats.
+    fn next_key(&self) -> SealingKey {
+        let mut current = self.current.lock();
+        let next = current.clone();
+        match current.counter.checked_add(1) {
+            Some(counter) => current.counter = counter,
+            None => *current = SealingKey::new(&self.secret, self.entropy.as_ref()),
         }
+        next
+    }
+
+    fn key_of(&self, salt: [u8; 16]) -> Arc<LessSafeKey> {
         let mut others = self.others.lock();
         if others.len() >= KEYS_MAX {
             others.clear();
@@ -157,6 +179,28 @@ mod tests {
             assert_eq!(later.open(b"here", &broken), None, "byte {at}");
             assert_eq!(later.open(b"here", &sealed[..at]), None, "{at} bytes");
         }
+    }
+
+    /// A snapshot of a virtual machine is resumed twice. Both runs have the same memory, and the kernel reseeds.
+    #[test]
+    fn a_resumed_process_repeats_no_nonce() {
+        let [one, other] = [2, 3].map(|seed| {
+            let before = sealer(1, 1);
+            before.seal(b"here", &[b"before"]);
+            let resumed = Sealer { entropy: Arc::new(SeededEntropy::new(seed)), ..before };
+            resumed.seal(b"here", &[b"after"])
+        });
+        assert_eq!(one[..19], other[..19], "the key is the same");
+        assert_ne!(one[19..HEAD_BYTES], other[19..HEAD_BYTES]);
+    }
+
+    #[test]
+    fn the_key_changes_before_the_counter_repeats() {
+        let sealer = sealer(1, 1);
+        sealer.current.lock().counter = u16::MAX;
+        let [last, first] = [(); 2].map(|()| sealer.seal(b"here", &[b"value"]));
+        assert_ne!(last[3..19], first[3..19]);
+        assert!(sealer.open(b"here", &last).is_some() && sealer.open(b"here", &first).is_some());
     }
 
     /// The stored form, pinned: what is sealed today opens for ever.
