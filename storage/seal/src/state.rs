@@ -173,6 +173,10 @@ impl StateStore for SealedState {
         self.rows.damaged()
     }
 
+    fn recheck(&self, group: GroupId) -> bool {
+        self.rows.recheck(group)
+    }
+
     fn stats(&self) -> StateStats {
         self.rows.stats()
     }

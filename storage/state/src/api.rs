@@ -179,6 +179,12 @@ pub trait StateStore: Send + Sync + Debug + 'static {
         Vec::new()
     }
 
+    /// Reads all rows of a [damaged](StateStore::damaged) group again. Returns `true` if they are readable now, and the
+    /// group then no longer counts as damaged. Blocks.
+    fn recheck(&self, _group: GroupId) -> bool {
+        false
+    }
+
     /// Figures of the moment.
     fn stats(&self) -> StateStats;
 }

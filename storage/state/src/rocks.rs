@@ -43,7 +43,7 @@ mod damage;
 mod view;
 mod write_coalescing;
 
-use damage::Damage;
+use damage::{Damage, During};
 use write_coalescing::{Held, is_held};
 
 /// The layout that this program reads and writes.
@@ -104,8 +104,8 @@ impl RocksState {
     /// Opens the store, creating it when the folder is empty.
     ///
     /// # Errors
-    /// `InUse` when a process (this one too) has it open; `Damaged`; `Store` for a format that this program doesn't
-    /// know, and other failures.
+    /// `InUse` when a process (this one too) has it open; `Damaged` for corruption; `Store` for a format that this
+    /// program doesn't know, and for other failures, including all I/O errors.
     pub fn open(options: &RocksOptions) -> Result<RocksState, StateError> {
         let dir = &options.dir;
         std::fs::create_dir_all(dir).map_err(|error| {
@@ -146,7 +146,33 @@ impl RocksState {
         }
     }
 
-    /// Damage that an earlier process has met in the store of this folder, and that this one would meet again.
+    /// Reads every table, and checks its checksums. If all are intact, recorded damage is forgotten.
+    ///
+    /// # Errors
+    /// `Damaged` if a table is corrupt or can't be read; `Store` for other failures.
+    pub fn verify(&self) -> Result<(), StateError> {
+        for name in FAMILIES {
+            let mut options = ReadOptions::default();
+            // Readers skip deleted ranges, but a compaction would meet their damage.
+            #[allow(deprecated)]
+            options.set_ignore_range_deletions(true);
+            self.read_all(name, options)?;
+        }
+        self.damage.clear();
+        Ok(())
+    }
+
+    fn read_all(&self, name: &str, mut options: ReadOptions) -> Result<(), StateError> {
+        options.fill_cache(false);
+        let mut rows = self.db.raw_iterator_cf_opt(family(&self.db, name), options);
+        rows.seek_to_first();
+        while rows.valid() {
+            rows.next();
+        }
+        rows.status().map_err(|error| damage::sorted(error, During::Read))
+    }
+
+    /// Damage that was recorded for the store in this directory. [`RocksState::verify`] shows whether it is real.
     pub fn known_damage(dir: &Path) -> Option<String> {
         damage::noted(dir)
     }
@@ -352,6 +378,19 @@ impl StateStore for RocksState {
         self.damage.groups()
     }
 
+    fn recheck(&self, group: GroupId) -> bool {
+        let is_readable = [STATE, INDEX].into_iter().all(|name| {
+            let mut bounds = ReadOptions::default();
+            bounds.set_iterate_lower_bound(first_key(group));
+            bounds.set_iterate_upper_bound(end_key(group));
+            self.read_all(name, bounds).is_ok()
+        });
+        if is_readable {
+            self.damage.forget(group);
+        }
+        is_readable
+    }
+
     fn stats(&self) -> StateStats {
         let on_disk = self.property("rocksdb.total-sst-files-size");
         let in_memory = self.property("rocksdb.cur-size-all-mem-tables");
@@ -478,7 +517,7 @@ fn own_key(stored: &[u8]) -> Result<Bytes, StateError> {
 }
 
 fn store(error: Error) -> StateError {
-    damage::sorted(error)
+    damage::sorted(error, During::Open)
 }
 
 #[cfg(test)]

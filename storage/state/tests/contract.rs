@@ -457,6 +457,32 @@ mod rocks_only {
         assert!(RocksState::known_damage(rocks.dir.path()).is_some());
     }
 
+    /// Verification finds damage also below deleted rows, and forgets damage that is gone.
+    #[test]
+    fn damage_is_verified() {
+        let mut rocks = super::rocks::new();
+        let dir = rocks.dir.path().to_owned();
+        let names: Vec<String> = (0..2_000).map(|n| format!("{n:05}")).collect();
+        put(&*rocks.store(), INDEX, &names.iter().map(String::as_str).collect::<Vec<_>>());
+        rocks.store().flush().unwrap();
+        rocks.store = None;
+        std::fs::write(dir.join("DAMAGED"), "IO error: While fdatasync: Input/output error").unwrap();
+        let store = RocksState::open(&super::rocks::options(&dir)).unwrap();
+        assert_eq!((store.verify(), RocksState::known_damage(&dir)), (Ok(()), None));
+
+        damage_tables(&dir);
+        assert!(store.scan(G, INDEX, b"", usize::MAX).is_err() && !store.recheck(G));
+        // The same bits are flipped back, like a read that fails only for a while.
+        damage_tables(&dir);
+        assert!(store.recheck(G) && store.damaged().is_empty());
+        drop(store);
+
+        damage_tables(&dir);
+        let store = RocksState::open(&super::rocks::options(&dir)).unwrap();
+        store.write(batch(|b| b.delete_group(G))).unwrap();
+        assert!(matches!(store.verify(), Err(StateError::Damaged(_))));
+    }
+
     /// Flips a bit in each table with many rows, where these are; the format of the store lies in a small one.
     fn damage_tables(dir: &std::path::Path) {
         let mut tables = 0;

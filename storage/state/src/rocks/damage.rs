@@ -4,6 +4,10 @@
 //! replicas. Damage that RocksDB meets during compaction makes it refuse all writes, and would recur after each
 //! restart. That damage is therefore recorded in a file next to the tables, for the next start.
 //!
+//! Only corruption and failed reads are damage. After a failed write or sync, or a full disk, RocksDB also refuses
+//! writes, but its stored tables are intact and reopening cures it. A read may fail only once, so recorded damage is
+//! verified before anything is discarded.
+//!
 //! Not here: what a node does about it.
 
 use std::collections::BTreeSet;
@@ -20,6 +24,31 @@ use crate::StateError;
 const NOTE: &str = "DAMAGED";
 /// Forms of tables that a later release may write; a higher number is damage itself.
 const TABLE_FORMATS_MAX: u32 = 64;
+/// How the kernel reports a failed disk operation.
+const EIO: &str = "Input/output error";
+/// How RocksDB's `env/io_posix.cc` describes a failed read.
+const READS: [&str; 4] = ["While pread", "While reading", "While prefetching", "io_uring read"];
+/// Failures of the system that RocksDB sometimes reports as corruption.
+const SYSTEM_ERRORS: [&str; 6] = [
+    EIO,
+    "No space left on device",
+    "Disk quota exceeded",
+    "Too many open files",
+    "Permission denied",
+    "Cannot allocate memory",
+];
+/// Follows the description of damage that stops the node.
+const ADVICE: &str = "The next start rebuilds the state from the log or from other nodes. If neither has its data, restore a \
+     backup with `fleetline restore`";
+
+/// What the store was doing when it failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum During {
+    Open,
+    Read,
+    /// A write or a flush, which also report the failures of compactions.
+    Write,
+}
 
 /// The known damage of one store.
 #[derive(Debug)]
@@ -35,7 +64,7 @@ impl Damage {
 
     /// Records that a group's rows are unreadable. The node cannot continue without the control group's rows.
     pub(super) fn in_rows(&self, group: GroupId, error: Error) -> StateError {
-        match sorted(error) {
+        match sorted(error, During::Read) {
             StateError::Damaged(reason) if group != GroupId::CONTROL => {
                 if self.groups.lock().insert(group) {
                     tracing::error!(%group, reason, "rows of a group are damaged on this disk");
@@ -48,23 +77,32 @@ impl Damage {
 
     /// The store as a whole failed.
     pub(super) fn in_store(&self, error: Error) -> StateError {
-        self.note(sorted(error))
+        self.note(sorted(error, During::Write))
     }
 
     fn note(&self, error: StateError) -> StateError {
-        if let StateError::Damaged(reason) = &error
-            && let Err(failed) = fs::write(self.dir.join(NOTE), reason)
-        {
+        let StateError::Damaged(reason) = error else { return error };
+        if let Err(failed) = fs::write(self.dir.join(NOTE), &reason) {
             tracing::error!(%failed, reason, "could not record the damage of the state store");
         }
-        error
+        StateError::Damaged(format!("{reason}. {ADVICE}"))
+    }
+
+    /// All tables were read without an error.
+    pub(super) fn clear(&self) {
+        self.groups.lock().clear();
+        if let Err(error) = fs::remove_file(self.dir.join(NOTE))
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            tracing::warn!(%error, "could not delete the record of damage; the next start verifies the store again");
+        }
     }
 
     pub(super) fn groups(&self) -> Vec<GroupId> {
         self.groups.lock().iter().copied().collect()
     }
 
-    /// The rows of a group were deleted, and with them what was damaged.
+    /// The rows of a group were deleted, or are readable again.
     pub(super) fn forget(&self, group: GroupId) {
         self.groups.lock().remove(&group);
     }
@@ -76,16 +114,22 @@ pub(super) fn noted(dir: &Path) -> Option<String> {
 }
 
 /// Tells damage from other failures, and from what a later release has written.
-pub(super) fn sorted(error: Error) -> StateError {
+pub(super) fn sorted(error: Error, during: During) -> StateError {
     let kind = error.kind();
     let text = error.into_string();
-    let is_damaged = match kind {
-        ErrorKind::Corruption => !is_later(&text),
-        // The kernel's error for an unreadable disk block.
-        ErrorKind::IOError => text.contains("Input/output error"),
-        _ => false,
-    };
-    if is_damaged { StateError::Damaged(text) } else { StateError::Store(text) }
+    if is_damage(&kind, &text, during) { StateError::Damaged(text) } else { StateError::Store(text) }
+}
+
+fn is_damage(kind: &ErrorKind, text: &str, during: During) -> bool {
+    if !SYSTEM_ERRORS.iter().any(|error| text.contains(error)) {
+        return *kind == ErrorKind::Corruption && !is_later(text);
+    }
+    text.contains(EIO)
+        && match during {
+            During::Open => false,
+            During::Read => true,
+            During::Write => READS.iter().any(|read| text.contains(read)),
+        }
 }
 
 fn is_later(text: &str) -> bool {
@@ -96,6 +140,30 @@ fn is_later(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_corruption_and_failed_reads_are_damage() {
+        use ErrorKind::{Corruption, IOError};
+        let table = [
+            (Corruption, "block checksum mismatch", [true, true, true]),
+            (IOError, "While pread offset 0 len 9: 8.sst: Input/output error", [false, true, true]),
+            (
+                Corruption,
+                "IO error: While pread offset 0 len 9: 8.sst: Input/output error",
+                [false, true, true],
+            ),
+            (IOError, "While fdatasync: 8.sst: Input/output error", [false, true, false]),
+            (IOError, "While fsync: a directory: Input/output error", [false, true, false]),
+            (IOError, "While appending to file: 8.sst: Input/output error", [false, true, false]),
+            (IOError, "While appending to file: 8.sst: No space left on device", [false; 3]),
+            (Corruption, "Can't access 8.sst: Too many open files", [false; 3]),
+        ];
+        for (kind, text, expected) in table {
+            let found =
+                [During::Open, During::Read, During::Write].map(|during| is_damage(&kind, text, during));
+            assert_eq!(found, expected, "{text}");
+        }
+    }
 
     /// Tables of a later release are no damage; the same words with a number that can't be are.
     #[test]
