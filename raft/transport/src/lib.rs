@@ -15,7 +15,7 @@
 //! 3. A peer whose process dies is reported by [`PeerHandler::on_peer_down`] at once, because its
 //!    sockets close.
 //! 4. The receiver knows the sender. The peer's node id comes from its certificate, and the handshake refuses a wrong
-//!    cluster, node or disk incarnation.
+//!    cluster, node or disk incarnation, and an old copy of a data directory ([`starts`]).
 //!
 //! Not here: what messages mean, retries, elections.
 #![deny(missing_docs)]
@@ -26,6 +26,7 @@ pub mod memory;
 mod metric_definitions;
 mod open_requests;
 mod rng;
+pub mod starts;
 pub mod tcp;
 
 pub use api::{

@@ -18,6 +18,7 @@ mod handshake;
 mod incarnation;
 mod link;
 mod presence;
+mod start_exchange;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -41,6 +42,8 @@ pub use self::incarnation::Incarnation;
 use self::link::Peer;
 use self::presence::Presence;
 pub use self::presence::{Remember, Silence};
+pub use self::start_exchange::HistoryStore;
+use self::start_exchange::Starts;
 use crate::metric_definitions::TransportMetrics;
 use crate::rng::Rng;
 use crate::{
@@ -182,6 +185,8 @@ pub(crate) struct Shared {
     on_refused: Refused,
     handler: Arc<dyn PeerHandler>,
     presence: Arc<Presence>,
+    /// `None` if the node keeps no history of starts.
+    starts: Option<Starts>,
     metrics: TransportMetrics,
     peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
     addresses: AddressBook,
@@ -199,6 +204,27 @@ impl TcpTransport {
     /// # Errors
     /// When the address can't be bound, or a bound is zero or beyond what a frame can say.
     pub fn start(options: TcpOptions, handler: Arc<dyn PeerHandler>) -> io::Result<Arc<TcpTransport>> {
+        TcpTransport::listen(options, handler, None)
+    }
+
+    /// Like [`TcpTransport::start`], but finds copies of data directories by their [history](crate::starts), which replaces
+    /// [`TcpOptions::newest`] and [`TcpOptions::remember`]. The incarnation in `options` must be that of `history`.
+    ///
+    /// # Errors
+    /// As [`TcpTransport::start`].
+    pub fn start_with_history(
+        options: TcpOptions,
+        handler: Arc<dyn PeerHandler>,
+        history: Arc<dyn HistoryStore>,
+    ) -> io::Result<Arc<TcpTransport>> {
+        TcpTransport::listen(options, handler, Some(Starts::new(history)))
+    }
+
+    fn listen(
+        options: TcpOptions,
+        handler: Arc<dyn PeerHandler>,
+        starts: Option<Starts>,
+    ) -> io::Result<Arc<TcpTransport>> {
         check(&options)?;
         let listener = bind(options.listen)?;
         let local_addr = listener.local_addr()?;
@@ -208,8 +234,8 @@ impl TcpTransport {
             cluster: options.cluster,
             era: options.era,
             disk_incarnation: options.disk_incarnation,
-            server_tls: handshake::with_alpn_server(&options.server_tls),
-            client_tls: handshake::with_alpn_client(&options.client_tls),
+            server_tls: handshake::with_alpn_server(&options.server_tls, starts.is_some()),
+            client_tls: handshake::with_alpn_client(&options.client_tls, starts.is_some()),
             limits: Limits {
                 frame_bytes_max: options.frame_bytes_max,
                 queue_bytes_max: options.lane_queue_bytes_max,
@@ -229,6 +255,7 @@ impl TcpTransport {
                 &options.newest,
                 options.remember,
             )),
+            starts,
             handler,
             metrics: TransportMetrics::new(options.lane_queue_bytes_max, options.unauthenticated_max),
             peers: RwLock::new(BTreeMap::new()),

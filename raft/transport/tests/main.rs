@@ -3,6 +3,7 @@
 
 mod common;
 mod contract;
+mod copies;
 mod hostile;
 mod memory;
 mod moved_peers;

@@ -7,6 +7,8 @@
 //!     │ ◄── hello (version chosen) or refused ── │
 //! ```
 //!
+//! Nodes that keep a history of starts continue with `start_exchange`.
+//!
 //! Used by `link` and `accept`, which limit its duration. Invariant: the sender's identity in a hello is used only
 //! after it has been checked against the certificate.
 
@@ -23,13 +25,17 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use super::Shared;
 use super::presence::Joined;
+use super::start_exchange::{Starts, receive, send};
 use crate::Lane;
 use crate::frame::{
     Frame, HEADER_BYTES, HELLO_BYTES_MAX, Hello, RefusedReason, hello_frame, refused_frame, take_frame,
 };
+use crate::starts::{Claim, Sighting};
 
 /// The application protocol of peer connections.
 pub(crate) const ALPN: &[u8] = b"fleetline-peer/1";
+/// The same protocol, with the exchange of starts after the hellos.
+const ALPN_WITH_STARTS: &[u8] = b"fleetline-peer/2";
 /// TLS records that may wait for the socket; more of them a system call.
 const TLS_BUFFER_BYTES: usize = 320 * 1024;
 /// Bytes that are read from the socket at a time. rustls by itself asks for 4 KiB with each system call.
@@ -55,6 +61,8 @@ pub(crate) struct Met {
     pub joined: Joined,
     /// Bytes read beyond the hello.
     pub rest: BytesMut,
+    /// The answerer's claim, which [`welcome`] sends in place of the hello that was sent already.
+    claim: Option<Claim>,
 }
 
 /// The requester's side, up to the answerer's hello.
@@ -67,21 +75,49 @@ pub(crate) async fn ask(shared: &Shared, tcp: TcpStream, peer: NodeId, lane: Lan
     tls.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_BYTES));
     let mut stream = TlsStream::Client(tls);
     check_certificate(shared, &stream, peer)?;
-    let versions = (MessageVersion::OLDEST as u32, MessageVersion::NEWEST as u32);
-    write(&mut stream, &hello_frame(&own_hello(shared, versions, lane))).await?;
-    let (hello, rest) = read_hello(&mut stream).await.inspect_err(|refusal| {
-        if refusal.by_peer {
+    let mut rest = BytesMut::with_capacity(HELLO_BYTES_MAX);
+    match ask_over_tls(shared, &mut stream, &mut rest, peer, lane).await {
+        Ok(joined) => Ok(Met { stream, peer, lane, joined, rest, claim: None }),
+        Err(refusal) if refusal.by_peer => {
             (shared.on_refused)(peer, refusal.reason, &refusal.text);
+            Err(refusal)
         }
-    })?;
+        Err(refusal) => {
+            if exchange_of(shared, &stream).is_some() {
+                // Best effort: the peer waits for a claim, and logs why none comes.
+                let _ = write(&mut stream, &refused_frame(refusal.reason, &refusal.text)).await;
+            }
+            Err(refusal)
+        }
+    }
+}
+
+async fn ask_over_tls(
+    shared: &Shared,
+    stream: &mut Stream,
+    rest: &mut BytesMut,
+    peer: NodeId,
+    lane: Lane,
+) -> Result<Joined, Refusal> {
+    let exchange = exchange_of(shared, stream);
+    if let (Some(starts), None) = (&shared.starts, exchange) {
+        starts.announce(shared, peer).await?;
+    }
+    let versions = (MessageVersion::OLDEST as u32, MessageVersion::NEWEST as u32);
+    write(stream, &hello_frame(&own_hello(shared, versions, lane))).await?;
+    let hello = read_hello(stream, rest).await?;
     if MessageVersion::negotiate(hello.versions.0, hello.versions.1).is_none() {
         return Err(refusal(RefusedReason::Version, format!("peer chose version {}", hello.versions.0)));
     }
-    let joined = check_hello(shared, &hello, peer)?;
+    check_hello(shared, &hello, peer)?;
     if hello.lane != lane {
         return Err(refusal(RefusedReason::Malformed, "peer answers for another lane".into()));
     }
-    Ok(Met { stream, peer, lane, joined, rest })
+    let Some(starts) = exchange else { return join_by_number(shared, &hello).await };
+    let own = starts.claim(shared, peer, receive(stream, rest).await?).await?;
+    send(stream, &(starts.sightings_of(shared, peer).await?, own)).await?;
+    let claim = receive(stream, rest).await?;
+    join_by_claim(shared, starts, &hello, claim).await
 }
 
 /// The answerer's side, up to the requester's hello. [`welcome`] completes it.
@@ -90,8 +126,12 @@ pub(crate) async fn meet(shared: &Shared, tcp: TcpStream) -> Result<Met, Refusal
     let mut tls = acceptor.accept(buffered(tcp)).await.map_err(tls_failed)?;
     tls.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_BYTES));
     let mut stream = TlsStream::Server(tls);
-    match meet_over_tls(shared, &mut stream).await {
-        Ok((peer, lane, joined, rest)) => Ok(Met { stream, peer, lane, joined, rest }),
+    let mut rest = BytesMut::with_capacity(HELLO_BYTES_MAX);
+    match meet_over_tls(shared, &mut stream, &mut rest).await {
+        Ok((Hello { node: peer, lane, .. }, joined, claim)) => {
+            Ok(Met { stream, peer, lane, joined, rest, claim })
+        }
+        Err(refusal) if refusal.by_peer => Err(refusal),
         Err(refusal) => {
             // Best effort: a stranger that doesn't listen is no reason to log more than the refusal.
             let _ = write(&mut stream, &refused_frame(refusal.reason, &refusal.text)).await;
@@ -108,9 +148,10 @@ fn buffered(tcp: TcpStream) -> BufReader<TcpStream> {
 async fn meet_over_tls(
     shared: &Shared,
     stream: &mut Stream,
-) -> Result<(NodeId, Lane, Joined, BytesMut), Refusal> {
+    rest: &mut BytesMut,
+) -> Result<(Hello, Joined, Option<Claim>), Refusal> {
     let peer = certified_node(shared, stream)?;
-    let (hello, rest) = read_hello(stream).await?;
+    let hello = read_hello(stream, rest).await?;
     if MessageVersion::negotiate(hello.versions.0, hello.versions.1).is_none() {
         let (oldest, newest) = hello.versions;
         return Err(refusal(
@@ -122,14 +163,64 @@ async fn meet_over_tls(
             ),
         ));
     }
-    let joined = check_hello(shared, &hello, peer)?;
-    Ok((peer, hello.lane, joined, rest))
+    check_hello(shared, &hello, peer)?;
+    let Some(starts) = exchange_of(shared, stream) else {
+        if let Some(starts) = &shared.starts {
+            starts.announce(shared, peer).await?;
+        }
+        let joined = join_by_number(shared, &hello).await?;
+        return Ok((hello, joined, None));
+    };
+    answer_hello(shared, stream, hello.lane).await?;
+    send(stream, &starts.sightings_of(shared, peer).await?).await?;
+    let (sightings, claim): (Vec<Sighting>, Claim) = receive(stream, rest).await?;
+    let own = starts.claim(shared, peer, sightings).await?;
+    let joined = join_by_claim(shared, starts, &hello, claim).await?;
+    Ok((hello, joined, Some(own)))
 }
 
 /// Tells the requester that it may ask.
 pub(crate) async fn welcome(shared: &Shared, met: &mut Met) -> Result<(), Refusal> {
+    match met.claim.take() {
+        Some(claim) => send(&mut met.stream, &claim).await,
+        None => answer_hello(shared, &mut met.stream, met.lane).await,
+    }
+}
+
+async fn answer_hello(shared: &Shared, stream: &mut Stream, lane: Lane) -> Result<(), Refusal> {
     let version = MessageVersion::NEWEST as u32;
-    write(&mut met.stream, &hello_frame(&own_hello(shared, (version, version), met.lane))).await
+    write(stream, &hello_frame(&own_hello(shared, (version, version), lane))).await
+}
+
+/// This node's history, if both sides of the connection exchange their starts.
+fn exchange_of<'a>(shared: &'a Shared, stream: &Stream) -> Option<&'a Starts> {
+    shared.starts.as_ref().filter(|_| stream.get_ref().1.alpn_protocol() == Some(ALPN_WITH_STARTS))
+}
+
+/// The connection is counted first, so that the start of a second process is never remembered.
+async fn join_by_claim(
+    shared: &Shared,
+    starts: &Starts,
+    hello: &Hello,
+    claim: Claim,
+) -> Result<Joined, Refusal> {
+    let joined =
+        shared.presence.join_judged(hello.node, hello.lane, &hello.disk_incarnation).map_err(refused)?;
+    starts.admit(shared, hello.node, claim).await?;
+    Ok(joined)
+}
+
+async fn join_by_number(shared: &Shared, hello: &Hello) -> Result<Joined, Refusal> {
+    let Hello { node, lane, disk_incarnation, .. } = hello;
+    let Some(starts) = &shared.starts else {
+        return shared.presence.join(*node, *lane, disk_incarnation).map_err(refused);
+    };
+    starts.admit_by_number(shared, *node, disk_incarnation.clone()).await?;
+    shared.presence.join_judged(*node, *lane, disk_incarnation).map_err(refused)
+}
+
+fn refused((reason, text): (RefusedReason, String)) -> Refusal {
+    refusal(reason, text)
 }
 
 /// The DNS name in the certificate of a node.
@@ -154,7 +245,7 @@ fn own_hello(shared: &Shared, versions: (u32, u32), lane: Lane) -> Hello {
 /// The node that the peer's certificate names, after the checks that TLS leaves to us.
 fn certified_node(shared: &Shared, stream: &Stream) -> Result<NodeId, Refusal> {
     let tls = stream.get_ref().1;
-    if tls.alpn_protocol() != Some(ALPN) {
+    if !matches!(tls.alpn_protocol(), Some(ALPN | ALPN_WITH_STARTS)) {
         return Err(refusal(RefusedReason::Tls, "peer doesn't speak fleetline-peer/1".into()));
     }
     let certificate: &CertificateDer<'_> = tls
@@ -213,7 +304,7 @@ fn check_cluster(shared: &Shared, told: &str, peer: NodeId) -> Result<(), Refusa
     }
 }
 
-fn check_hello(shared: &Shared, hello: &Hello, peer: NodeId) -> Result<Joined, Refusal> {
+fn check_hello(shared: &Shared, hello: &Hello, peer: NodeId) -> Result<(), Refusal> {
     check_cluster(shared, &hello.cluster, peer)?;
     if hello.node != peer || peer == shared.node {
         let text =
@@ -229,33 +320,41 @@ fn check_hello(shared: &Shared, hello: &Hello, peer: NodeId) -> Result<Joined, R
         let text = format!("node {peer} is not known with disk {disk:?}; replace it before it returns");
         return Err(refusal(RefusedReason::DiskIncarnation, text));
     }
-    shared.presence.join(peer, hello.lane, disk).map_err(|(reason, text)| refusal(reason, text))
+    shared.presence.check_rival(peer, disk).map_err(refused)
 }
 
-async fn read_hello<S: AsyncRead + Unpin>(stream: &mut S) -> Result<(Hello, BytesMut), Refusal> {
-    let mut buf = BytesMut::with_capacity(HELLO_BYTES_MAX);
+async fn read_hello(stream: &mut Stream, buf: &mut BytesMut) -> Result<Hello, Refusal> {
+    match read_frame(stream, buf, HELLO_BYTES_MAX - HEADER_BYTES).await? {
+        Frame::Hello(hello) => Ok(hello),
+        _ => Err(refusal(RefusedReason::Malformed, "first frame is not a hello".into())),
+    }
+}
+
+/// The next frame of the handshake. The peer's refusal is an error.
+pub(crate) async fn read_frame<S: AsyncRead + Unpin>(
+    stream: &mut S,
+    buf: &mut BytesMut,
+    limit: usize,
+) -> Result<Frame, Refusal> {
     loop {
-        let frame = take_frame(&mut buf, HELLO_BYTES_MAX - HEADER_BYTES)
-            .map_err(|error| refusal(RefusedReason::Malformed, error.to_string()))?;
+        let frame =
+            take_frame(buf, limit).map_err(|error| refusal(RefusedReason::Malformed, error.to_string()))?;
         match frame {
-            Some(Frame::Hello(hello)) => return Ok((hello, buf)),
             Some(Frame::Refused { reason, text }) => {
                 let text = format!("peer refuses this node: {text}");
                 return Err(Refusal { reason, text, by_peer: true });
             }
-            Some(_) => {
-                return Err(refusal(RefusedReason::Malformed, "first frame is not a hello".into()));
-            }
+            Some(frame) => return Ok(frame),
             None => {}
         }
-        let count = stream.read_buf(&mut buf).await.map_err(tls_failed)?;
+        let count = stream.read_buf(buf).await.map_err(tls_failed)?;
         if count == 0 {
             return Err(refusal(RefusedReason::Malformed, "connection ended before the hello".into()));
         }
     }
 }
 
-async fn write<S: AsyncWrite + Unpin>(stream: &mut S, bytes: &[u8]) -> Result<(), Refusal> {
+pub(crate) async fn write<S: AsyncWrite + Unpin>(stream: &mut S, bytes: &[u8]) -> Result<(), Refusal> {
     stream.write_all(bytes).await.map_err(tls_failed)?;
     stream.flush().await.map_err(tls_failed)
 }
@@ -264,16 +363,27 @@ fn tls_failed(error: io::Error) -> Refusal {
     refusal(RefusedReason::Tls, error.to_string())
 }
 
+/// The application protocols that a node offers, best first.
+fn protocols(has_history: bool) -> Vec<Vec<u8>> {
+    has_history.then_some(ALPN_WITH_STARTS).into_iter().chain([ALPN]).map(<[u8]>::to_vec).collect()
+}
+
 /// `config` with the ALPN of peer connections, which is all it may be used for.
-pub(crate) fn with_alpn_server(config: &rustls::ServerConfig) -> Arc<rustls::ServerConfig> {
+pub(crate) fn with_alpn_server(
+    config: &rustls::ServerConfig,
+    has_history: bool,
+) -> Arc<rustls::ServerConfig> {
     let mut config = config.clone();
-    config.alpn_protocols = vec![ALPN.to_vec()];
+    config.alpn_protocols = protocols(has_history);
     Arc::new(config)
 }
 
 /// See [`with_alpn_server`].
-pub(crate) fn with_alpn_client(config: &rustls::ClientConfig) -> Arc<rustls::ClientConfig> {
+pub(crate) fn with_alpn_client(
+    config: &rustls::ClientConfig,
+    has_history: bool,
+) -> Arc<rustls::ClientConfig> {
     let mut config = config.clone();
-    config.alpn_protocols = vec![ALPN.to_vec()];
+    config.alpn_protocols = protocols(has_history);
     Arc::new(config)
 }

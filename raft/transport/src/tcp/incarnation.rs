@@ -5,9 +5,9 @@
 //!  <disk>/<start>/<nonce>     the start's number, and what only this start has
 //! ```
 //!
-//! `broker/node` creates it and `presence` compares it. An earlier release compares only the whole text, and only
-//! with open connections. The number increases with each start of a directory. Of two directories of one node, the
-//! smaller number marks an old copy. Equal numbers with different nonces mark two clones.
+//! [`crate::starts`] creates and judges it. Release 0.1.0 compares only the whole text, and only with open connections.
+//! Releases 0.2.0 and 0.3.0 compare the numbers: a smaller number marks an old copy, and equal numbers with different
+//! nonces mark two clones.
 
 use std::fmt;
 

@@ -8,8 +8,10 @@
 //!    the change until the call returns.
 //! 2. All live connections of a peer have the same disk: a second process with the same node id and another
 //!    disk is refused while the first is connected.
-//! 3. A second process with a clone of the same disk is also refused while the first process is responsive. So is a
-//!    process with an older copy than one seen before, because it would vote without the entries that it has lost.
+//! 3. A second process with a clone of the same disk is also refused while the first process is responsive.
+//!
+//! A transport without a [history of starts](crate::starts) also compares the numbers of starts here, and refuses a
+//! process whose number is behind.
 //!
 //! A frozen process keeps its connections open for a long time, so a peer counts as up only while it sends data. On
 //! [`Lane::Control`], an idle side sends a keep-alive every [`Silence::pulse`].
@@ -24,6 +26,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::incarnation::Incarnation;
+use super::start_exchange::old_copy_text;
 use crate::{Lane, PeerHandler, RefusedReason};
 
 /// The timing that distinguishes a silent peer from an idle peer.
@@ -114,6 +117,26 @@ impl Presence {
         lane: Lane,
         told: &str,
     ) -> Result<Joined, (RefusedReason, String)> {
+        self.check_rival(node, told)?;
+        self.check_newest(node, &Incarnation::parse(told))?;
+        self.join_judged(node, lane, told)
+    }
+
+    /// Refuses an incarnation while another process is connected as this node.
+    pub(crate) fn check_rival(&self, node: NodeId, told: &str) -> Result<(), (RefusedReason, String)> {
+        let peers = self.peers.lock();
+        peers
+            .get(&node)
+            .map_or(Ok(()), |present| self.check_present(node, present, &Incarnation::parse(told)))
+    }
+
+    /// Like [`Presence::join`], for a start that is judged by its history.
+    pub(crate) fn join_judged(
+        self: &Arc<Self>,
+        node: NodeId,
+        lane: Lane,
+        told: &str,
+    ) -> Result<Joined, (RefusedReason, String)> {
         let incarnation = Incarnation::parse(told);
         let telling = self.telling.lock();
         let (first, heard) = {
@@ -121,7 +144,6 @@ impl Presence {
             if let Some(present) = peers.get(&node) {
                 self.check_present(node, present, &incarnation)?;
             }
-            self.check_newest(node, &incarnation)?;
             let present = peers.entry(node).or_insert_with(|| Present {
                 connections: 0,
                 pulsing: 0,
@@ -169,10 +191,7 @@ impl Presence {
         let mut newest = self.newest.lock();
         let known = newest.get(&node);
         if known.is_some_and(|known| incarnation.is_behind(known)) {
-            let text = format!(
-                "node {node} connects with an old copy of its data directory, which lacks later data"
-            );
-            return Err((RefusedReason::OldCopy, text));
+            return Err((RefusedReason::OldCopy, old_copy_text(node)));
         }
         if incarnation.start.is_some() && known != Some(incarnation) {
             newest.insert(node, incarnation.clone());
