@@ -97,7 +97,8 @@ impl ReplicaComparison {
     /// compared next, one at a time.
     pub(crate) fn report(&self, round: u64) -> Value {
         if round > 0 {
-            self.wanted.send_if_modified(|wanted| std::mem::replace(wanted, round) != round);
+            // Each poll of a round wakes the loop, because this node may have become a leader since the last poll.
+            self.wanted.send_replace(round);
         }
         let led = self.hosting.all().into_iter().filter(|partition| partition.group().is_leader());
         let outcomes = self.outcomes.lock();
@@ -108,6 +109,7 @@ impl ReplicaComparison {
     pub(crate) async fn run(self: Arc<Self>) {
         let mut due: BTreeMap<PartitionId, Instant> = BTreeMap::new();
         let mut wanted = self.wanted.subscribe();
+        wanted.mark_changed();
         loop {
             drop(timeout(POLL_INTERVAL, wanted.changed()).await);
             let now = Instant::now();
@@ -332,6 +334,28 @@ mod tests {
         let rows =
             driver_of(&nodes[1]).store().get(GroupId::of_partition(partition), KeyKind::Document, b"wrong");
         assert_eq!(rows.unwrap(), None);
+    }
+
+    /// The node leads the partition only after the round has begun.
+    #[tokio::test(start_paused = true)]
+    async fn a_new_leader_compares_at_the_next_poll() {
+        let hosting = start(&MemNetwork::new(MemOptions::default()), 1).await.0;
+        let compare = Arc::new(ReplicaComparison::new(Arc::downgrade(&driver_of(&hosting)), hosting.clone()));
+        let running = tokio::spawn(compare.clone().run());
+        let poll = async || {
+            let rows = compare.report(77);
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            rows
+        };
+        let begun = Instant::now();
+        assert_eq!([poll().await, poll().await], [json!([]), json!([])]);
+        let placement = Placement { replicas: vec![NodeId(1)], leaving: Vec::new(), epoch: 1, reached: 0 };
+        let state =
+            ControlState { placements: [(PartitionId(0), placement)].into(), ..ControlState::default() };
+        hosting.follow(&state, &mut BTreeSet::new()).await.unwrap();
+        while poll().await[0]["round"] != 77 {}
+        assert!(begun.elapsed() < POLL_INTERVAL / 2, "on the paused clock");
+        running.abort();
     }
 
     /// A minimal version of `wiring/peer_calls.rs`.
