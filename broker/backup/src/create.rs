@@ -28,6 +28,8 @@ const CONCURRENT_GROUPS: usize = 4;
 /// How long a group is retried while no node can supply it, and the interval between the attempts.
 const RETRY_PERIOD: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest time for which a broken transfer is continued from the same node, before it starts over.
+const RESUME_PERIOD_MAX: Duration = Duration::from_secs(600);
 /// A group with more pieces is copied in full again, because a restore reads all pieces.
 const PIECES_MAX: usize = 100;
 
@@ -407,21 +409,45 @@ async fn copy(
 ) -> Result<(), ArchiveError> {
     let id = part.id.clone();
     let mut offset = 0;
+    let begun = Instant::now();
     loop {
         writer.write(&part.bytes).await?;
         if part.is_last {
             return Ok(());
         }
         offset += part.bytes.len() as u64;
-        part = next(nodes, node, ArchiveRequest { id: id.clone(), offset, ..request.clone() }).await?;
+        let request = ArchiveRequest { id: id.clone(), offset, ..request.clone() };
+        // Waiting is worth as much time as starting over would cost.
+        part = next(nodes, node, request, begun.elapsed().min(RESUME_PERIOD_MAX)).await?;
     }
 }
 
-/// Requests the next part. Retries once after a lost connection, because the node keeps the export open.
-async fn next(nodes: &impl Nodes, node: &NodeInfo, request: ArchiveRequest) -> Result<ArchivePiece, Refusal> {
-    match nodes.part(node, request.clone()).await {
-        Err(Refusal::Silent(_)) => nodes.part(node, request).await,
-        answered => answered,
+/// Requests the next part. The node keeps the export open, so a request without an answer is repeated: once in any case,
+/// and then for `patience`.
+async fn next(
+    nodes: &impl Nodes,
+    node: &NodeInfo,
+    request: ArchiveRequest,
+    patience: Duration,
+) -> Result<ArchivePiece, Refusal> {
+    let mut given_up = None;
+    loop {
+        match (nodes.part(node, request.clone()).await, given_up) {
+            (Err(Refusal::Silent(_)), None) => given_up = Some(Instant::now() + patience),
+            (Err(Refusal::Silent(_)), Some(end)) if Instant::now() + RETRY_INTERVAL <= end => {
+                sleep(RETRY_INTERVAL).await;
+            }
+            (Err(Refusal::Missing), _) => {
+                return Err(Refusal::Silent(format!(
+                    "{}: node {} ended the transfer after {} bytes, because it restarted, gave up the replica, or \
+                     deleted the entries by retention",
+                    name(request.group),
+                    node.node.0,
+                    request.offset
+                )));
+            }
+            (answer, _) => return answer,
+        }
     }
 }
 
@@ -485,6 +511,47 @@ mod tests {
         let made = create(&nodes, &store, None, 5, drop).await.unwrap();
         assert!(nodes.0.load(Ordering::Relaxed) > 0);
         assert!(made.backup.groups.keys().eq(&[0, 1]));
+    }
+
+    /// A node that needs a minute for each of three parts. Its third part fails `failures` times.
+    struct Slow {
+        failures: AtomicU32,
+        refusal: Refusal,
+        begun: AtomicU32,
+    }
+
+    impl Nodes for Slow {
+        async fn metadata(&self) -> Result<Metadata, Refusal> {
+            Ok(crate::model_tests::metadata("c", 1, 0))
+        }
+
+        async fn part(&self, node: &NodeInfo, request: ArchiveRequest) -> Result<ArchivePiece, Refusal> {
+            let is_last = request.offset == 8;
+            let fails = |left: u32| left.checked_sub(1);
+            if is_last && self.failures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fails).is_ok() {
+                return Err(self.refusal.clone());
+            }
+            self.begun.fetch_add(u32::from(request.offset == 0), Ordering::Relaxed);
+            sleep(Duration::from_secs(60)).await;
+            Ok(ArchivePiece { is_last, ..Young(AtomicU32::new(3)).part(node, request).await? })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_transfer_continues_after_an_outage() {
+        let store: Store = Arc::new(InMemory::new());
+        let nodes =
+            Slow { failures: 20.into(), refusal: Refusal::Silent("down".to_owned()), begun: 0.into() };
+        create(&nodes, &store, None, 5, drop).await.unwrap();
+        assert_eq!(nodes.begun.into_inner(), 2, "one transfer for each group");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_transfer_that_the_node_ends_is_reported_as_such() {
+        let store: Store = Arc::new(InMemory::new());
+        let nodes = Slow { failures: u32::MAX.into(), refusal: Refusal::Missing, begun: 0.into() };
+        let error = create(&nodes, &store, None, 5, drop).await.unwrap_err().to_string();
+        assert!(error.contains("ended the transfer after 8 bytes"), "{error}");
     }
 
     /// A backup waits for nodes that have just started.

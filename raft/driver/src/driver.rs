@@ -11,6 +11,7 @@ mod lost_log;
 mod network;
 mod peer_calls;
 mod quiesce;
+mod snapshot_receiver;
 mod snapshot_transfer;
 mod torn_write;
 
@@ -31,6 +32,7 @@ use fleetline_raft_group::{
     SnapshotStore,
 };
 use fleetline_raft_transport::{Lane, PeerHandler, PeerMessage, PeerTransport};
+use fleetline_snapshot::Shortage;
 use fleetline_state::{StateError, StateStore};
 use fleetline_types::{GroupId, LogIndex, NodeId, Term, mutant, situation};
 use parking_lot::RwLock;
@@ -43,7 +45,7 @@ use self::fetch_entries::PeerFetcher;
 use self::inbound::{Inbound, InboxItem};
 use self::network::NetworkFactory;
 use self::quiesce::Resting;
-use self::snapshot_transfer::Receiving;
+use self::snapshot_receiver::Receiving;
 use self::torn_write::VoteRestriction;
 use crate::heartbeats::Heartbeats;
 use crate::messages;
@@ -205,12 +207,21 @@ impl Driver {
         self.groups.write().insert(group, entry.clone());
         lost_log::watch(self, started.clone());
         torn_write::watch(self, &entry);
+        snapshot_receiver::watch_leftover(&entry).await;
         Ok(started)
     }
 
     /// Snapshots that this node sends now.
     pub fn transfers(&self) -> Vec<Transfer> {
         self.transfers.list()
+    }
+
+    /// The replicas of this node that can't catch up, because their snapshots don't fit on its disk.
+    pub fn space_shortages(&self) -> Vec<Shortage> {
+        // All groups share one snapshot directory.
+        let any = self.groups.read().values().next().cloned();
+        let now = tokio::time::Instant::now().into_std();
+        any.map(|entry| entry.group.snapshots().dir().shortages(now)).unwrap_or_default()
     }
 
     /// Limits how many snapshots this node sends to one peer at a time. Only the first call has an effect.
@@ -469,6 +480,7 @@ impl Driver {
             resting.peer_died(self, node);
         }
         fast_failover::peer_died(self, node);
+        self.groups.read().values().for_each(|entry| entry.group.snapshots().holds().peer_is_down(node));
     }
 }
 

@@ -9,22 +9,30 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_codec::{DecodeError, Reader};
-use fleetline_log::NodeLog;
+use fleetline_log::{LogError, NodeLog};
 use fleetline_snapshot::{SnapshotDir, SnapshotError, SnapshotSource, Staging};
 use fleetline_state::{KeyKind, StateBatch, StateError, StateSnapshot, StateStore};
-use fleetline_types::{GroupId, LogId, LogIndex, mutant, situation};
+use fleetline_types::{GroupId, LogId, LogIndex, NodeId, mutant, situation};
 use openraft::storage::RaftSnapshotBuilder;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::blocking::Blocking;
 use crate::convert::{log_id_to_raft, membership_from_bytes, membership_to_bytes};
 use crate::error::GroupError;
+use crate::log_holds::LogHolds;
 use crate::log_store::{completed, completion, io_error};
 use crate::state_machine::{decode_applied, read_applied, read_id, write_id};
 use crate::types::{NetworkSnapshot, SnapshotHandle, SnapshotMeta, StoredMembership, TypeConfig};
+
+/// How long a running replica waits for the space to continue an installation, before it stops.
+const INSTALL_SPACE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The interval between two looks at the free space meanwhile.
+const INSTALL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The snapshots of one group on this node.
 #[derive(Debug)]
@@ -36,10 +44,24 @@ pub struct SnapshotStore {
     blocking: Blocking,
     /// Held while the file is checked and written, because several replicas may need it at once.
     file: Arc<Mutex<()>>,
+    holds: Arc<LogHolds>,
 }
 
 fn failed(error: SnapshotError) -> GroupError {
-    GroupError::Snapshot(error.to_string())
+    match error {
+        SnapshotError::DiskFull { free_bytes, reserve_bytes } => {
+            LogError::DiskFull { free_bytes, reserve_bytes }.into()
+        }
+        error => GroupError::Snapshot(error.to_string()),
+    }
+}
+
+impl GroupError {
+    /// Whether the replica can't start only because the disk has no room to install its snapshot. It can be started
+    /// again when there is more space.
+    pub fn waits_for_space(&self) -> bool {
+        matches!(self, GroupError::Log(LogError::DiskFull { .. }))
+    }
 }
 
 impl SnapshotStore {
@@ -51,7 +73,52 @@ impl SnapshotStore {
         store: Arc<dyn StateStore>,
         blocking: Blocking,
     ) -> SnapshotStore {
-        SnapshotStore { group, dir, log, store, blocking, file: Arc::default() }
+        SnapshotStore { group, dir, log, store, blocking, file: Arc::default(), holds: Arc::default() }
+    }
+
+    /// The node's snapshot directory.
+    pub fn dir(&self) -> &SnapshotDir {
+        &self.dir
+    }
+
+    /// The holds on the group's log. Whoever reads a source must hold its entries.
+    pub fn holds(&self) -> &LogHolds {
+        &self.holds
+    }
+
+    /// Whether the disk stays clear of its reserve, even if the log grows by twice `growth` until retention runs again.
+    pub(crate) fn has_room_to_hold(&self, growth: u64) -> bool {
+        let reserve = self.dir.reserve_bytes();
+        let wanted = reserve.saturating_add(reserve.max(growth.saturating_mul(2)));
+        mutant("a hold on the log fills the disk") || self.dir.free_bytes().is_ok_and(|free| free >= wanted)
+    }
+
+    /// Notes that `node` has installed the snapshot that ends at `last`. The log stays held while it catches up from
+    /// there. The file is deleted unless another transfer needs it.
+    pub async fn transfer_ended(&self, node: NodeId, last: LogIndex) {
+        self.holds.transfer_ended(node, last.next());
+        self.discard_kept(self.holds.has_transfers()).await;
+    }
+
+    /// Deletes the existing file if retention has made it useless.
+    pub(crate) async fn discard_stale(&self) {
+        self.discard_kept(true).await;
+    }
+
+    async fn discard_kept(&self, only_if_stale: bool) {
+        let dir = self.dir.clone();
+        let group = self.group;
+        let file = self.file.clone();
+        let log = self.log.clone();
+        let discard = move || match file.try_lock() {
+            Some(_writing) if !only_if_stale || kept(&dir, group, log.as_ref()).is_none() => {
+                dir.discard_kept(group)
+            }
+            _ => Ok(()),
+        };
+        if let Err(error) = self.blocking.run(discard).await {
+            tracing::warn!(%group, %error, "could not delete a snapshot that is no longer needed");
+        }
     }
 
     /// How calls run that wait for the disk.
@@ -70,6 +137,7 @@ impl SnapshotStore {
         let file = self.file.clone();
         let log = self.log.clone();
         let store = self.store.clone();
+        let holds = self.holds.clone();
         let source = move || {
             let _writing = file.lock();
             if kept(&dir, group, log.as_ref()).is_some_and(|meta| Some(meta.last) >= covered) {
@@ -83,7 +151,8 @@ impl SnapshotStore {
                     }
                 }
             }
-            write(&dir, group, log.as_ref(), store.as_ref(), None)?;
+            let _held = holds.hold(LogIndex(0));
+            write(&dir, group, log.as_ref(), store.as_ref(), holds.wanted(), None)?;
             dir.source(group, log)
         };
         self.blocking.run(source).await
@@ -100,9 +169,10 @@ impl SnapshotStore {
         let file = self.file.clone();
         let log = self.log.clone();
         let store = self.store.clone();
+        let holds = self.holds.clone();
         let source = move || {
             let _writing = file.lock();
-            write(&dir, group, log.as_ref(), store.as_ref(), after)?;
+            write(&dir, group, log.as_ref(), store.as_ref(), holds.wanted(), after)?;
             let source = dir.source(group, log);
             // A transfer that has the file open can keep reading it.
             dir.remove_group(group)?;
@@ -132,21 +202,32 @@ impl SnapshotStore {
     ///
     /// Returns a description of the damage if the snapshot is damaged. The rows and the log may then be a mixture of
     /// old and new data.
+    ///
+    /// # Errors
+    /// One that [`GroupError::waits_for_space`] if the disk is too full; those of the disk, the log and the state store.
     pub(crate) async fn redo_install(&self) -> Result<Option<String>, GroupError> {
-        let meta = match self.dir.pending(self.group) {
-            Ok(None) => return Ok(None),
-            Ok(Some(meta)) => meta,
-            Err(damage @ SnapshotError::Damaged { .. }) => return Ok(Some(damage.to_string())),
-            Err(error) => return Err(failed(error)),
-        };
-        let (applied, _) = read_applied(self.store.as_ref(), self.group)?;
-        situation("a start finds a snapshot that is to be installed");
-        if applied.is_some_and(|applied| applied.index > meta.last.index) {
-            self.discard_pending()?
-        } else {
-            self.install().await?
+        let group = self.group;
+        if !self.dir.pending_installs().map_err(failed)?.contains(&group) {
+            return Ok(None);
         }
-        Ok(None)
+        situation("a start finds a snapshot that is to be installed");
+        let (applied, _) = read_applied(self.store.as_ref(), group)?;
+        let dir = self.dir.clone();
+        let log = self.log.clone();
+        let store = self.store.clone();
+        let redo = move || {
+            dir.check_install_room(group)?;
+            let Some(meta) = dir.pending(group)? else { return Ok(()) };
+            if applied.is_some_and(|applied| applied.index > meta.last.index) {
+                return dir.discard_pending(group);
+            }
+            install(&dir, group, log.as_ref(), store.as_ref())
+        };
+        match self.blocking.run(redo).await {
+            Ok(()) => Ok(None),
+            Err(damage @ SnapshotError::Damaged { .. }) => Ok(Some(damage.to_string())),
+            Err(error) => Err(failed(error)),
+        }
     }
 
     /// Forgets a received snapshot that consensus did not want. Does nothing when there is none.
@@ -196,19 +277,26 @@ impl SnapshotStore {
         Ok(self.blocking.run(move || store.flush()).await?)
     }
 
-    /// Replaces rows and log by the received snapshot.
+    /// Replaces rows and log by the received snapshot. Waits a while for space, which the log frees in the background.
     pub(crate) async fn install(&self) -> Result<(), GroupError> {
-        let dir = self.dir.clone();
-        let group = self.group;
-        let log = self.log.clone();
-        let store = self.store.clone();
-        let installed = self
-            .blocking
-            .run(move || dir.install(group, log.as_ref(), store.as_ref()))
-            .await
-            .map_err(failed)?;
-        tracing::info!(%group, last = %installed.last, "snapshot installed");
-        Ok(())
+        let mut given_up = None;
+        loop {
+            let dir = self.dir.clone();
+            let group = self.group;
+            let log = self.log.clone();
+            let store = self.store.clone();
+            let attempt = move || {
+                dir.check_install_room(group)?;
+                install(&dir, group, log.as_ref(), store.as_ref())
+            };
+            let result = self.blocking.run(attempt).await;
+            let now = Instant::now();
+            let is_full = matches!(result, Err(SnapshotError::DiskFull { .. }));
+            if !is_full || now >= *given_up.get_or_insert(now + INSTALL_SPACE_TIMEOUT) {
+                return result.map_err(failed);
+            }
+            tokio::time::sleep(INSTALL_RETRY_INTERVAL).await;
+        }
     }
 
     /// The snapshot that a replica would be sent now: the existing file if it is usable, and otherwise the applied
@@ -223,6 +311,21 @@ impl SnapshotStore {
         let file = file.filter(|meta| Some(meta.last) <= applied).and_then(|meta| raft_meta(&meta).ok());
         Some(file.map_or(state, |meta| NetworkSnapshot { meta, snapshot: SnapshotHandle::Own }))
     }
+}
+
+fn install(
+    dir: &SnapshotDir,
+    group: GroupId,
+    log: &dyn NodeLog,
+    store: &dyn StateStore,
+) -> Result<(), SnapshotError> {
+    let installed = dir.install(group, log, store).inspect_err(|error| {
+        if matches!(error, SnapshotError::DiskFull { .. }) {
+            tracing::error!(%group, %error, "the disk has no room to finish installing a snapshot; free some space");
+        }
+    })?;
+    tracing::info!(%group, last = %installed.last, "snapshot installed");
+    Ok(())
 }
 
 fn own(applied: LogId, membership: StoredMembership) -> NetworkSnapshot {
@@ -244,12 +347,13 @@ fn kept(dir: &SnapshotDir, group: GroupId, log: &dyn NodeLog) -> Option<fleetlin
 }
 
 /// Writes the file of a snapshot: the state as it is now, and how far that goes, from one view of the store. Entries up to
-/// `after` are left out, if the log has that one.
+/// `after` are left out, if the log has that one. So are those before `wanted`, which the log has only because they are held.
 fn write(
     dir: &SnapshotDir,
     group: GroupId,
     log: &dyn NodeLog,
     store: &dyn StateStore,
+    wanted: LogIndex,
     after: Option<LogId>,
 ) -> Result<(), SnapshotError> {
     let mut view = store.snapshot(group)?;
@@ -268,7 +372,7 @@ fn write(
     let last = log.log_id(group, LogIndex(last.index.0.saturating_sub(late))).unwrap_or(last);
     let known = after.filter(|after| log.log_id(group, after.index) == Some(*after));
     let first = known.map_or(LogIndex(0), |after| after.index.next());
-    let first_retained = log.state(group).first_retained.max(first).min(last.index.next());
+    let first_retained = log.state(group).first_retained.max(first).max(wanted).min(last.index.next());
     let meta = fleetline_snapshot::SnapshotMeta {
         group,
         id: format!("{group}-{}-{}-{first_retained}", last.term, last.index),

@@ -4,6 +4,7 @@
 //!   g7.state      rows of a snapshot made here, complete     write_state → source
 //!   g7.staging    a transfer that is under way               begin → write → finish
 //!   g7.install    a complete snapshot that must be installed install
+//!                 (with its progress in the name: `pending`)
 //!   *.tmp         being written; worthless after a crash
 //! ```
 //!
@@ -18,12 +19,15 @@ use fleetline_env::{Disk, DiskFile, OpenMode};
 use fleetline_log::NodeLog;
 use fleetline_state::{StateSnapshot, StateStore};
 use fleetline_types::GroupId;
+use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 
 use crate::format::{
     CHUNK_BYTES, FRAME_HEAD_BYTES, FrameKind, ROW_BYTES_MAX, SnapshotMeta, Trailer, frame_head, prelude,
     put_row,
 };
+use crate::pending::{Cut, PendingFile, parse_name};
+use crate::space::Ledger;
 use crate::verify::{Part, SnapshotReader};
 use crate::{SnapshotError, SnapshotSource, Staging};
 
@@ -49,16 +53,27 @@ impl SnapshotOptions {
 pub struct SnapshotDir {
     disk: Arc<dyn Disk>,
     options: SnapshotOptions,
+    pub(crate) ledger: Arc<Mutex<Ledger>>,
 }
 
 impl SnapshotDir {
-    /// Opens the folder, creating it when missing.
+    /// Opens the folder, creating it when missing, and deletes half-written files.
     ///
     /// # Errors
     /// `Io`.
     pub fn open(disk: Arc<dyn Disk>, options: SnapshotOptions) -> Result<SnapshotDir, SnapshotError> {
+        let dir = SnapshotDir::create(disk, options)?;
+        for name in dir.names()?.iter().filter(|name| name.ends_with(".tmp")) {
+            dir.remove_path(&dir.options.dir.join(name))?;
+        }
+        // The previous process may have been killed between a rename or a removal and its sync.
+        dir.sync()?;
+        Ok(dir)
+    }
+
+    fn create(disk: Arc<dyn Disk>, options: SnapshotOptions) -> Result<SnapshotDir, SnapshotError> {
         disk.create_dir_all(&options.dir).map_err(|error| SnapshotError::io(&options.dir, &error))?;
-        Ok(SnapshotDir { disk, options })
+        Ok(SnapshotDir { disk, options, ledger: Arc::default() })
     }
 
     /// Another folder in this one, with the same reserve: for snapshots that aren't a replica's.
@@ -67,7 +82,7 @@ impl SnapshotDir {
     /// `Io`.
     pub fn beside(&self, name: &str) -> Result<SnapshotDir, SnapshotError> {
         let options = SnapshotOptions { dir: self.options.dir.join(name), ..self.options.clone() };
-        SnapshotDir::open(self.disk.clone(), options)
+        SnapshotDir::create(self.disk.clone(), options)
     }
 
     /// Writes the state part of a new snapshot, replacing the group's older snapshot. `rows` must be a view as of
@@ -83,12 +98,53 @@ impl SnapshotDir {
     ) -> Result<(), SnapshotError> {
         let path = self.path(meta.group, "state");
         meta.check().map_err(|error| SnapshotError::decode(&path, 0, &error))?;
-        let mut writer = StateWriter::begin(self, self.path(meta.group, "state.tmp"))?;
-        writer.raw(&prelude())?;
-        writer.frame(FrameKind::Meta, &meta.encode())?;
-        writer.all_rows(rows)?;
-        writer.end()?;
-        self.give_name(&writer.path, &path)
+        self.remove(meta.group, "state.tmp")?;
+        let mut write = || {
+            let mut writer = StateWriter::begin(self, self.path(meta.group, "state.tmp"))?;
+            writer.raw(&prelude())?;
+            writer.frame(FrameKind::Meta, &meta.encode())?;
+            writer.all_rows(rows)?;
+            writer.end()?;
+            self.give_name(&writer.path, &path)
+        };
+        // The half-written file may be what fills the disk.
+        write().or_else(|error| self.remove(meta.group, "state.tmp").and(Err(error)))
+    }
+
+    /// Deletes the state part of `group`, if there is one. Running transfers of it continue.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn discard_kept(&self, group: GroupId) -> Result<(), SnapshotError> {
+        self.remove(group, "state")
+    }
+
+    /// The size of the group's staging file; 0 if there is none, or it can't be read.
+    pub fn staged_bytes(&self, group: GroupId) -> u64 {
+        let file = self.disk.open(&self.path(group, "staging"), OpenMode::Read);
+        file.and_then(|file| file.len()).unwrap_or(0)
+    }
+
+    /// Deletes what an abandoned transfer has left, if anything. Its [`Staging`] must have been dropped.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn discard_staged(&self, group: GroupId) -> Result<(), SnapshotError> {
+        self.remove(group, "staging")
+    }
+
+    /// The bytes that are free on the disk, including the reserve.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn free_bytes(&self) -> Result<u64, SnapshotError> {
+        let dir = &self.options.dir;
+        self.disk.free_bytes(dir).map_err(|error| SnapshotError::io(dir, &error))
+    }
+
+    /// The bytes that are kept free for the log.
+    pub fn reserve_bytes(&self) -> u64 {
+        self.options.reserve_bytes
     }
 
     /// The metadata of the state part of `group`, or `None` if there is none. [`SnapshotDir::source`] verifies its
@@ -137,11 +193,10 @@ impl SnapshotDir {
     /// # Errors
     /// `Io`.
     pub fn pending_installs(&self) -> Result<Vec<GroupId>, SnapshotError> {
-        let dir = &self.options.dir;
-        let names = self.disk.list(dir).map_err(|error| SnapshotError::io(dir, &error))?;
-        let group = |name: &String| name.strip_suffix(".install")?.strip_prefix('g')?.parse().ok();
-        let mut groups: Vec<GroupId> = names.iter().filter_map(group).map(GroupId).collect();
+        let names = self.names()?;
+        let mut groups: Vec<GroupId> = names.iter().filter_map(|name| Some(parse_name(name)?.0)).collect();
         groups.sort_unstable();
+        groups.dedup();
         Ok(groups)
     }
 
@@ -150,8 +205,16 @@ impl SnapshotDir {
     /// # Errors
     /// `Damaged`, `NewerFormat`, `Io`.
     pub fn pending(&self, group: GroupId) -> Result<Option<SnapshotMeta>, SnapshotError> {
-        let reader = optional(self.verified(group, "install", Part::Whole))?;
-        Ok(reader.map(|reader| reader.meta().clone()))
+        Ok(optional(PendingFile::open(self, group, OpenMode::Read))?.map(|pending| pending.meta))
+    }
+
+    /// Whether an installation in steps was interrupted. The group's rows are then incomplete, even if the log knows
+    /// the applied entry.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn is_partly_installed(&self, group: GroupId) -> Result<bool, SnapshotError> {
+        Ok(self.pending_files(group)?.iter().any(Option::is_some))
     }
 
     /// Forgets a complete snapshot whose installation has not begun, because the replica has more by
@@ -160,7 +223,10 @@ impl SnapshotDir {
     /// # Errors
     /// `Io`.
     pub fn discard_pending(&self, group: GroupId) -> Result<(), SnapshotError> {
-        self.remove(group, "install")?;
+        for cut in self.pending_files(group)? {
+            self.remove(group, &Cut::kind(cut))?;
+        }
+        self.ledger.lock().end_install(group);
         self.sync()
     }
 
@@ -171,24 +237,38 @@ impl SnapshotDir {
     /// done again. When the file itself is `Damaged`, begin a new transfer: its `finish` replaces it.
     ///
     /// # Errors
-    /// `Missing`, `Damaged`, `NewerFormat`, `State`, `Log`, `Io`.
+    /// `DiskFull`: call it again when there is more space. Also `Missing`, `Damaged`, `NewerFormat`, `State`, `Log`, `Io`.
     pub fn install(
         &self,
         group: GroupId,
         log: &dyn NodeLog,
         state: &dyn StateStore,
     ) -> Result<SnapshotMeta, SnapshotError> {
-        let reader = self.verified(group, "install", Part::Whole)?;
-        if reader.meta().group != group {
+        let pending = PendingFile::open(self, group, OpenMode::ReadWrite)?;
+        let meta = pending.meta.clone();
+        if meta.group != group {
             return Err(SnapshotError::Unexpected {
-                path: self.path(group, "install").display().to_string(),
+                path: pending.path.display().to_string(),
                 expected: format!("a snapshot of group {group}"),
-                found: format!("one of group {}", reader.meta().group),
+                found: format!("one of group {}", meta.group),
             });
         }
-        let meta = crate::install::install(reader, log, state)?;
-        self.remove(group, "install")?;
+        if pending.cut.is_none() {
+            for cut in self.pending_files(group)?.into_iter().filter(Option::is_some) {
+                self.remove(group, &Cut::kind(cut))?;
+            }
+        }
+        // The sync after the file was named may have failed.
         self.sync()?;
+        let cost = pending.sections.iter().map(|section| section.cost).sum();
+        let room = if pending.cut.is_none() { self.room_for_all(group, cost)? } else { None };
+        if room.is_some() {
+            let reader = SnapshotReader::begin(&pending.path, &pending.file, Part::Whole)?;
+            crate::install::install(reader, log, state)?;
+        } else {
+            crate::install_steps::install(self, pending, log, state)?;
+        }
+        self.discard_pending(group)?;
         Ok(meta)
     }
 
@@ -197,10 +277,22 @@ impl SnapshotDir {
     /// # Errors
     /// `Io`.
     pub fn remove_group(&self, group: GroupId) -> Result<(), SnapshotError> {
-        for kind in ["state", "state.tmp", "staging", "install"] {
+        for kind in ["state", "state.tmp", "staging"] {
             self.remove(group, kind)?;
         }
-        self.sync()
+        self.discard_pending(group)
+    }
+
+    pub(crate) fn names(&self) -> Result<Vec<String>, SnapshotError> {
+        let dir = &self.options.dir;
+        self.disk.list(dir).map_err(|error| SnapshotError::io(dir, &error))
+    }
+
+    /// The progress of each file of `group` that must be installed.
+    pub(crate) fn pending_files(&self, group: GroupId) -> Result<Vec<Option<Cut>>, SnapshotError> {
+        let names = self.names()?;
+        let files = names.iter().filter_map(|name| parse_name(name));
+        Ok(files.filter(|(of, _)| *of == group).map(|(_, cut)| cut).collect())
     }
 
     pub(crate) fn path(&self, group: GroupId, kind: &str) -> PathBuf {
@@ -208,7 +300,8 @@ impl SnapshotDir {
     }
 
     pub(crate) fn open_file(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>, SnapshotError> {
-        self.disk.open(path, mode).map_err(|error| SnapshotError::io(path, &error))
+        // Opening an encrypted file reads its first block.
+        self.disk.open(path, mode).map_err(|error| SnapshotError::read(path, 0, &error))
     }
 
     /// Renames a synced file to the name that says it is complete.
@@ -219,8 +312,7 @@ impl SnapshotDir {
 
     /// Whether `bytes` more leave the reserve alone.
     pub(crate) fn admit(&self, bytes: u64) -> Result<(), SnapshotError> {
-        let dir = &self.options.dir;
-        let free_bytes = self.disk.free_bytes(dir).map_err(|error| SnapshotError::io(dir, &error))?;
+        let free_bytes = self.free_bytes()?;
         let reserve_bytes = self.options.reserve_bytes;
         if free_bytes.saturating_sub(bytes) < reserve_bytes {
             return Err(SnapshotError::DiskFull { free_bytes, reserve_bytes });
@@ -235,8 +327,11 @@ impl SnapshotDir {
     }
 
     fn remove(&self, group: GroupId, kind: &str) -> Result<(), SnapshotError> {
-        let path = self.path(group, kind);
-        let removed = self.disk.remove(&path).map_err(|error| SnapshotError::io(&path, &error));
+        self.remove_path(&self.path(group, kind))
+    }
+
+    fn remove_path(&self, path: &Path) -> Result<(), SnapshotError> {
+        let removed = self.disk.remove(path).map_err(|error| SnapshotError::io(path, &error));
         optional(removed).map(|_| ())
     }
 
@@ -267,7 +362,6 @@ struct StateWriter<'a> {
 impl<'a> StateWriter<'a> {
     fn begin(dir: &'a SnapshotDir, path: PathBuf) -> Result<StateWriter<'a>, SnapshotError> {
         let file = dir.open_file(&path, OpenMode::OpenOrCreate)?;
-        file.set_len(0).map_err(|error| SnapshotError::io(&path, &error))?;
         Ok(StateWriter { dir, path, file, at: 0, hash: Context::new(&SHA256), rows: 0 })
     }
 

@@ -128,6 +128,15 @@ impl SnapshotError {
         SnapshotError::Io { path, reason: error.to_string() }
     }
 
+    /// The error of reading at `offset`. A block that the disk or the file system can't return is damage.
+    pub(crate) fn read(path: &Path, offset: u64, error: &io::Error) -> SnapshotError {
+        // EIO, and EBADMSG and EUCLEAN, with which Linux file systems report their own checksum errors.
+        if matches!(error.raw_os_error(), Some(5 | 74 | 117)) {
+            return SnapshotError::damaged(path, offset, format!("it can't be read: {error}"));
+        }
+        SnapshotError::io(path, error)
+    }
+
     pub(crate) fn damaged(path: &Path, offset: u64, reason: impl Into<String>) -> SnapshotError {
         SnapshotError::Damaged { path: path.display().to_string(), offset, reason: reason.into() }
     }

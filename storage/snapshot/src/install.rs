@@ -3,14 +3,16 @@
 //! The steps are: replace the rows, flush them, and replace the log. A crash between two steps leaves a mixture, so
 //! the `.install` file is kept until everything is durable. Repeating the installation deletes the partial data and
 //! gives the same result.
+//!
+//! This needs room for a second copy of the snapshot. `install_steps` does without.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 use fleetline_log::{Done, InstallPrefix, LogEntry, LogError, NodeLog};
 use fleetline_state::{KeyKind, StateBatch, StateStore};
-use fleetline_types::mutant;
+use fleetline_types::{GroupId, mutant};
 
-use crate::format::LOST;
+use crate::format::{LOST, SnapshotRow};
 use crate::verify::{Chunk, SnapshotReader};
 use crate::{SnapshotError, SnapshotMeta};
 
@@ -44,18 +46,24 @@ fn write_rows(
 ) -> Result<Chunk, SnapshotError> {
     loop {
         match reader.next_chunk()? {
-            Chunk::Rows(rows) => {
-                let mut batch = StateBatch::default();
-                for (kind, key, value) in rows {
-                    if kind != KeyKind::Producer || !mutant("a snapshot comes without the producers") {
-                        batch.put(meta.group, kind, key, value);
-                    }
-                }
-                state.write(batch)?;
-            }
+            Chunk::Rows(rows) => put_rows(meta.group, rows, state)?,
             other => return Ok(other),
         }
     }
+}
+
+pub(crate) fn put_rows(
+    group: GroupId,
+    rows: Vec<SnapshotRow>,
+    state: &dyn StateStore,
+) -> Result<(), SnapshotError> {
+    let mut batch = StateBatch::default();
+    for (kind, key, value) in rows {
+        if kind != KeyKind::Producer || !mutant("a snapshot comes without the producers") {
+            batch.put(group, kind, key, value);
+        }
+    }
+    Ok(state.write(batch)?)
 }
 
 fn write_entries(

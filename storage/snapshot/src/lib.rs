@@ -26,8 +26,11 @@
 //! 1. A file named `.state` or `.install` was complete and synced before it got the name, and a
 //!    `.install` file was read back and verified too.
 //! 2. While `g7.install` exists, group 7 on this node is what that file says and nothing else: it
-//!    must be installed (again) before the group runs. Doing it again gives the same result.
-//! 3. Every length is checked against a limit before it is used. Memory use is limited to one frame.
+//!    must be installed (again) before the group runs. Doing it again gives the same result. On a disk
+//!    without room for a second copy, the file shrinks while it is installed (`install_steps`).
+//! 3. Every length is checked against a limit before it is used. Memory use is limited to one frame, or to a few MiB
+//!    when a transfer resumes.
+//! 4. A block that can't be read is damage, like a wrong checksum.
 //!
 //! Not here: when to make a snapshot, the messages that carry the bytes, what rows and entries mean.
 #![deny(missing_docs)]
@@ -36,8 +39,12 @@ mod dir;
 mod error;
 mod format;
 mod install;
+mod install_steps;
+mod log_size;
+mod pending;
 mod restore;
 mod source;
+mod space;
 mod staging;
 mod verify;
 
@@ -49,6 +56,7 @@ pub use format::{
 };
 pub use restore::{Renew, Until, restore};
 pub use source::{Piece, SnapshotSource};
+pub use space::{Reservation, Shortage};
 pub use staging::Staging;
 pub use verify::{Chunk, Part, SnapshotReader};
 

@@ -19,6 +19,7 @@ use ring::digest::Context;
 use crate::format::{
     CHUNK_BYTES, ENTRY_BYTES_MAX, FRAME_HEAD_BYTES, FrameKind, LOST, Trailer, frame_head, put_entry,
 };
+use crate::log_size::bytes_from;
 use crate::verify::{Chunk, Part, SnapshotReader};
 use crate::{SnapshotError, SnapshotMeta};
 
@@ -127,6 +128,13 @@ impl SnapshotSource {
         &self.meta
     }
 
+    /// About how much disk space the snapshot takes at its receiver. Reads a part of the log.
+    pub fn estimate_bytes(&self) -> u64 {
+        let from = |first| bytes_from(self.log.as_ref(), self.meta.group, first);
+        let entries = from(self.meta.first_retained).saturating_sub(from(self.meta.last.index.next()));
+        self.state_bytes + entries
+    }
+
     /// Skips an entry that is damaged in all logs. Otherwise no snapshot could ever be sent again.
     pub fn pass_over(&mut self, lost: LogIndex) {
         self.lost.insert(lost);
@@ -165,8 +173,10 @@ impl SnapshotSource {
         // More would be memory at the caller's whim.
         let len = left.min(max_bytes as u64).min(READ_BYTES) as usize;
         let mut bytes = vec![0; len];
-        let found =
-            self.file.read_at(offset, &mut bytes).map_err(|error| SnapshotError::io(&self.path, &error))?;
+        let found = self
+            .file
+            .read_at(offset, &mut bytes)
+            .map_err(|error| SnapshotError::read(&self.path, offset, &error))?;
         if found < len {
             return Err(SnapshotError::damaged(&self.path, offset, "the file became shorter"));
         }
@@ -260,7 +270,10 @@ impl SnapshotSource {
     }
 
     /// Fails at once when the range is already gone, not after the rows were sent.
-    fn check_retained(&self) -> Result<(), SnapshotError> {
+    ///
+    /// # Errors
+    /// `Gone`.
+    pub fn check_retained(&self) -> Result<(), SnapshotError> {
         let first = self.log.state(self.meta.group).first_retained;
         let index = self.meta.first_retained;
         if self.meta.entry_count() > 0 && first > index {

@@ -253,6 +253,23 @@ impl Frame {
     }
 }
 
+/// The rows or entries of the frame at `at`, and where the next frame begins. For a file that was verified up to `end`.
+pub(crate) fn chunk_at(
+    path: &Path,
+    file: &dyn DiskFile,
+    at: u64,
+    end: u64,
+) -> Result<(Chunk, u64), SnapshotError> {
+    let frame = read_frame(path, file, end, at)?;
+    let next = at + frame.len();
+    let chunk = match frame.head.kind {
+        FrameKind::Rows => decode_rows(frame.payload).map(Chunk::Rows),
+        FrameKind::Entries => decode_entries(frame.payload).map(Chunk::Entries),
+        FrameKind::Meta | FrameKind::Trailer => Err(invalid("the file has changed")),
+    };
+    Ok((chunk.map_err(|error| SnapshotError::decode(path, at, &error))?, next))
+}
+
 /// Reads one frame of a file of `len` bytes. Its length is bounded before memory is taken.
 fn read_frame(path: &Path, file: &dyn DiskFile, len: u64, at: u64) -> Result<Frame, SnapshotError> {
     let mut head_bytes = [0; FRAME_HEAD_BYTES];
@@ -278,7 +295,7 @@ fn read_exact(
     if at > len || buf.len() as u64 > len - at {
         return Err(SnapshotError::damaged(path, at, "the file ends too early"));
     }
-    let found = file.read_at(at, buf).map_err(|error| SnapshotError::io(path, &error))?;
+    let found = file.read_at(at, buf).map_err(|error| SnapshotError::read(path, at, &error))?;
     if found < buf.len() {
         return Err(SnapshotError::damaged(path, at, "the file became shorter"));
     }

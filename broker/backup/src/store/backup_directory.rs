@@ -3,11 +3,13 @@
 //! Backups hold the keys of devices and of the hub's CA, so only their owner may read them. The listing of `object_store`
 //! fails on one odd name or unreadable subdirectory. It also hides half-written files, which `prune` has to remove.
 
-use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path as FilePath;
 
+use fleetline_env::Disk;
+use fleetline_env::real::RealDisk;
 use object_store::path::Path;
 use object_store::{ListResult, ObjectMeta};
 
@@ -15,13 +17,23 @@ use object_store::{ListResult, ObjectMeta};
 pub(crate) fn create_folder(folder: &FilePath) -> io::Result<()> {
     let missing = folder.ancestors().take_while(|folder| !folder.exists()).count();
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    for parent in folder.ancestors().skip(1).take(missing) {
-        // Some network file systems can't sync a directory. Their server makes the names durable.
-        if let Err(error) = File::open(parent).and_then(|parent| parent.sync_all()) {
-            tracing::debug!(%error, folder = %parent.display(), "a directory could not be synced");
-        }
-    }
+    folder.ancestors().skip(1).take(missing).for_each(sync_folder);
     Ok(())
+}
+
+/// Makes the names of manifests and directories durable. A process that was killed before its sync may have left names that
+/// a power failure would still undo, after a new backup has built on them or `prune` has removed the older backups.
+pub(crate) fn sync_names(root: &FilePath) {
+    for folder in [root.join("backups"), root.join("groups"), root.to_owned()] {
+        sync_folder(&folder);
+    }
+}
+
+fn sync_folder(folder: &FilePath) {
+    // Some network file systems can't sync a directory. Their server makes the names durable.
+    if let Err(error) = RealDisk.sync_dir(folder) {
+        tracing::debug!(%error, folder = %folder.display(), "a directory could not be synced");
+    }
 }
 
 /// Creates a file that must not exist yet, for its owner only.
@@ -94,6 +106,7 @@ pub(crate) fn remove(root: &FilePath, location: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use std::ffi::OsStr;
+    use std::fs::File;
     use std::os::unix::ffi::OsStrExt;
 
     use fleetline_config::ObjectPlace;

@@ -53,6 +53,7 @@ impl DirectoryStore {
 
     /// Opens an existing directory of backups.
     pub(crate) fn of_backups(folder: &FilePath) -> Result<DirectoryStore> {
+        backup_directory::sync_names(folder);
         Ok(DirectoryStore { backups: Some(folder.to_owned()), ..DirectoryStore::open(folder, 0)? })
     }
 

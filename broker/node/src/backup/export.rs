@@ -1,17 +1,18 @@
 //! Streams the replicas of this node to a backup client.
 //!
 //! The client requests a replica's data chunk by chunk, and the source stays open between requests. Each export starts after
-//! a read barrier, so it contains everything that was acknowledged before.
+//! a read barrier, so it contains everything that was acknowledged before. An open export holds its entries
+//! against retention.
 //!
 //! `storage/snapshot` defines the format, and `broker/backup` stores the data.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fleetline_hub::stream::HubError;
 use fleetline_native::model::{ArchivePiece, ArchiveRequest};
 use fleetline_raft_driver::Driver;
-use fleetline_raft_group::Group;
+use fleetline_raft_group::{Group, LogHold};
 use fleetline_snapshot::{SnapshotError, SnapshotSource};
 use fleetline_types::{GroupId, LogIndex};
 use parking_lot::Mutex;
@@ -21,8 +22,11 @@ use tokio::time::Instant;
 const CHUNK_BYTES: usize = 768 << 10;
 /// The maximum number of open exports. The least recently used export is closed to make room.
 const EXPORTS_MAX: usize = 64;
-/// An export is closed when its client has sent no request for this long.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// An export is closed when its client has sent no request for this long. A client may pause for minutes, to keep to its
+/// rate or to upload a part.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1800);
+/// The interval between two checks whether an export is idle.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How long the read barrier may take.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -35,17 +39,30 @@ struct Export {
     id: String,
     source: Arc<Mutex<SnapshotSource>>,
     asked: Instant,
+    _held: LogHold,
 }
 
 /// The open exports of this node.
 #[derive(Default)]
 pub(crate) struct Exports {
-    open: Mutex<Vec<Export>>,
+    open: Arc<Mutex<Vec<Export>>>,
+}
+
+/// Closes an export once its client has given up, so that it no longer holds the log and its file.
+async fn close_when_idle(open: Weak<Mutex<Vec<Export>>>, source: Weak<Mutex<SnapshotSource>>) {
+    while source.strong_count() > 0 {
+        tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
+        let Some(open) = open.upgrade() else { return };
+        open.lock().retain(|open| open.asked.elapsed() < IDLE_TIMEOUT);
+    }
 }
 
 fn failed(error: SnapshotError) -> HubError {
     match error {
-        SnapshotError::Gone { .. } => HubError::NotFound(format!("{error}: start the transfer again")),
+        SnapshotError::Gone { .. } => HubError::Unavailable(format!(
+            "{error}. Retention overtakes a backup only if the node's disk is nearly full: free some space there, or make \
+             the backup faster"
+        )),
         error if error.is_retryable() => HubError::Unavailable(error.to_string()),
         error => HubError::Internal(error.to_string()),
     }
@@ -129,12 +146,14 @@ impl Exports {
         reached
             .and_then(|reached| reached.map_err(|error| error.to_string()))
             .map_err(|reason| HubError::Unavailable(format!("group {}: {reason}", request.group)))?;
+        let holds = group.snapshots().holds();
+        let _all_held = holds.hold(LogIndex(0));
         let source = group.snapshots().archive(request.after).await.map_err(failed)?;
+        let held = holds.hold(source.meta().first_retained);
         let id = source.meta().id.clone();
         let source = Arc::new(Mutex::new(source));
         let asked = Instant::now();
         let mut open = self.open.lock();
-        open.retain(|open| asked - open.asked < IDLE_TIMEOUT);
         if open.len() >= EXPORTS_MAX
             && let Some(oldest) = open.iter().enumerate().min_by_key(|(_, open)| open.asked).map(|(at, _)| at)
         {
@@ -142,7 +161,8 @@ impl Exports {
         }
         // Concurrent backups that are at the same position get the same bytes.
         open.retain(|open| (open.group, &open.id) != (request.group, &id));
-        open.push(Export { group: request.group, id, source: source.clone(), asked });
+        open.push(Export { group: request.group, id, source: source.clone(), asked, _held: held });
+        tokio::spawn(close_when_idle(Arc::downgrade(&self.open), Arc::downgrade(&source)));
         Ok(source)
     }
 

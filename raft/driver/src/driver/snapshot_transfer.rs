@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   leader                      follower
-//!   BEGIN (meta)     ───────►   opens or resumes its staging file
+//!   BEGIN (meta)     ───────►   reserves space; opens or resumes its staging file
 //!                    ◄───────   resume at
 //!   CHUNK at offset  ───────►   appended             (some at a time, in order)
 //!                    ◄───────   received up to
@@ -12,6 +12,9 @@
 //!
 //! An interrupted transfer resumes where the follower's file ends, if the leader still has the same snapshot. An
 //! entry that is damaged on the leader's disk is fetched from another replica during the transfer.
+//!
+//! A follower without space refuses BEGIN, and the leader asks again. Once it has accepted, the leader holds its log
+//! against retention. No timeout limits a transfer as a whole. The follower's side is in `snapshot_receiver`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,18 +22,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_peer::MessageKind;
 use fleetline_peer::pb;
-use fleetline_raft_group::{NetworkSnapshot, SnapshotHandle, TypeConfig, Vote, log_id_from_raft, raft_meta};
+use fleetline_raft_group::{NetworkSnapshot, TypeConfig, Vote, log_id_from_raft};
 use fleetline_raft_transport::{Lane, PeerMessage, PeerTransport, Replier, ReplyFuture};
-use fleetline_snapshot::{SnapshotError, SnapshotMeta, Staging};
-use fleetline_types::{GroupId, LogIndex, NodeId, situation};
+use fleetline_snapshot::{SnapshotError, SnapshotMeta, SnapshotSource};
+use fleetline_types::{GroupId, NodeId, situation};
 use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
 use openraft::errors::{StreamingError, Unreachable};
 use prost::Message;
-use tokio::sync::Mutex;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
 
 use super::network::NetworkFactory;
+use super::snapshot_receiver::{self, Accepted, INSTALLING};
 use super::{Driver, GroupEntry};
 use crate::messages::{self, MessageError};
 
@@ -43,12 +48,10 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Installing reads and writes everything once: a slow disk with several replicas to fill does so many bytes of each in a
 /// second.
 const INSTALLED_PER_SECOND: u64 = 4 << 20;
-
-/// The state of a group's incoming transfer.
-#[derive(Default)]
-pub(crate) struct Receiving {
-    staging: Arc<Mutex<Option<Staging>>>,
-}
+/// The first and the longest pause before a refused snapshot is offered again.
+const OFFER_PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+/// How long one snapshot is offered. A later one may be smaller.
+const OFFER_PERIOD: Duration = Duration::from_secs(60);
 
 fn broken(reason: impl std::fmt::Display) -> StreamingError<TypeConfig> {
     StreamingError::Unreachable(Unreachable::new(&std::io::Error::other(reason.to_string())))
@@ -108,7 +111,8 @@ impl Open {
     /// `next` is how far the follower has the snapshot with this chunk.
     fn push(&mut self, reply: ReplyFuture, next: u64) {
         self.0.push_back(Box::pin(async move {
-            let answer: pb::SnapshotChunkResponse = answer_of(reply, STEP_TIMEOUT).await?;
+            let answer = reply.await.map_err(broken)?;
+            let answer: pb::SnapshotChunkResponse = messages::decode(&answer).map_err(broken)?;
             accepted(&answer.refused)?;
             if answer.received >= next {
                 Ok(())
@@ -118,12 +122,11 @@ impl Open {
         }));
     }
 
-    /// Waits until fewer than `count` are open.
+    /// Waits until fewer than `count` are open. The time that a chunk waits behind the others doesn't count against it.
     async fn fewer_than(&mut self, count: usize) -> Result<(), StreamingError<TypeConfig>> {
-        while self.0.len() >= count
-            && let Some(answered) = self.0.next().await
-        {
-            answered?;
+        while self.0.len() >= count {
+            let answered = tokio::time::timeout(STEP_TIMEOUT, self.0.next()).await;
+            answered.map_err(|_| broken("follower did not answer in time"))?.transpose()?;
         }
         Ok(())
     }
@@ -131,6 +134,62 @@ impl Open {
 
 fn accepted(refused: &str) -> Result<(), StreamingError<TypeConfig>> {
     if refused.is_empty() { Ok(()) } else { Err(broken(refused)) }
+}
+
+/// Offers a snapshot until the follower accepts it. Returns the source, the follower's answer and the transfer's slot.
+async fn offer(
+    factory: &NetworkFactory,
+    sender: &Sender<'_>,
+    vote: &Vote,
+    source: SnapshotSource,
+    mut slot: Option<OwnedSemaphorePermit>,
+) -> Result<
+    (SnapshotSource, pb::SnapshotBeginResponse, Option<OwnedSemaphorePermit>),
+    StreamingError<TypeConfig>,
+> {
+    let Sender { target, group, .. } = *sender;
+    let blocking = factory.snapshots.blocking();
+    let meta = source.meta().clone();
+    let (total_bytes, mut source) = blocking.run(move || (source.estimate_bytes(), source)).await;
+    let begin = pb::SnapshotBegin {
+        vote: Some(messages::vote_to_pb(vote)),
+        last: Some(pb::LogId { term: meta.last.term.0, index: meta.last.index.0 }),
+        snapshot_id: meta.id.clone(),
+        total_bytes,
+    };
+    let given_up = Instant::now() + OFFER_PERIOD;
+    let mut pause = OFFER_PAUSE.0;
+    let mut is_positioned = false;
+    loop {
+        let answer: pb::SnapshotBeginResponse =
+            sender.call(MessageKind::SnapshotBegin, &begin, meta.encode().into(), STEP_TIMEOUT).await?;
+        if answer.refused.is_empty() || answer.refused == INSTALLING {
+            factory.snapshots.holds().transfer_progressed(target, meta.first_retained);
+        }
+        if !answer.refused.is_empty() {
+            if Instant::now() >= given_up {
+                tracing::warn!(%target, %group, reason = answer.refused, "a replica doesn't accept its snapshot yet");
+                return Err(broken(answer.refused));
+            }
+            // The follower may be waiting for another group of this node.
+            drop(slot);
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(OFFER_PAUSE.1);
+            slot = factory.transfer_slots.take(group, target).await;
+        } else if answer.resume_at == 0 || is_positioned {
+            return Ok((source, answer, slot));
+        } else {
+            // Finding the offset reads the log up to it. The follower may close the transfer meanwhile, so it is asked again.
+            let _held = factory.snapshots.holds().hold(meta.first_retained);
+            let position = move || {
+                // An error recurs when the chunk is read, and is handled there.
+                let _found_or_not = source.stream_chunk(answer.resume_at, 1);
+                source
+            };
+            source = blocking.run(position).await;
+            is_positioned = true;
+        }
+    }
 }
 
 /// Sends `snapshot`, or a later one, to `target`, and gives the follower's vote.
@@ -145,26 +204,25 @@ pub(crate) async fn send(
     let sender = Sender { transport: factory.transport.as_ref(), target, group };
     let covered = snapshot.meta.last_log_id.as_ref().map(log_id_from_raft);
     let watched = factory.transfers.begin(group, target);
-    let _slot = factory.transfer_slots.take(group, target).await;
-    let mut source = snapshots.source(covered).await.map_err(broken)?;
+    let slot = factory.transfer_slots.take(group, target).await;
+    let source = snapshots.source(covered).await.map_err(broken)?;
     let meta = source.meta().clone();
-    tracing::info!(%target, %group, last = %meta.last, entries = meta.entry_count(), "sending a snapshot");
-    let begin = pb::SnapshotBegin {
-        vote: Some(messages::vote_to_pb(&vote)),
-        last: Some(pb::LogId { term: meta.last.term.0, index: meta.last.index.0 }),
-        snapshot_id: meta.id.clone(),
-        total_bytes: 0,
-    };
-    let answer: pb::SnapshotBeginResponse =
-        sender.call(MessageKind::SnapshotBegin, &begin, meta.encode().into(), STEP_TIMEOUT).await?;
-    accepted(&answer.refused)?;
+    let (mut source, answer, _slot) = offer(factory, &sender, &vote, source, slot).await?;
+    let holds = snapshots.holds();
+    let _held = holds.hold(meta.first_retained);
+    let is_needed = answer.vote.is_none();
+    if is_needed {
+        source.check_retained().map_err(broken)?;
+        tracing::info!(%target, %group, last = %meta.last, entries = meta.entry_count(), "sending a snapshot");
+    }
     let mut offset = answer.resume_at;
     let mut repaired = None;
     watched.send(offset);
     let window = answer.window.clamp(1, WINDOW) as usize;
     let chunk_bytes = factory.append_bytes_max.clamp(1, CHUNK_BYTES as u64) as usize;
     let mut open = Open(FuturesOrdered::new());
-    loop {
+    let mut has_more = is_needed;
+    while has_more {
         let (back, piece) = snapshots
             .blocking()
             .run(move || {
@@ -187,22 +245,23 @@ pub(crate) async fn send(
         };
         if !piece.bytes.is_empty() {
             open.fewer_than(window).await?;
+            holds.transfer_progressed(target, meta.first_retained);
             let bytes = piece.bytes.len() as u64;
             factory.pace.let_through(bytes, watched.sent(bytes)).await;
             let head = pb::SnapshotChunk { snapshot_id: meta.id.clone(), offset };
             offset += bytes;
             open.push(sender.send(MessageKind::SnapshotChunk, &head, piece.bytes).await?, offset);
         }
-        if piece.last {
-            break;
-        }
+        has_more = !piece.last;
     }
     open.fewer_than(1).await?;
     watched.install();
     let finish = pb::SnapshotFinish { vote: Some(messages::vote_to_pb(&vote)), snapshot_id: meta.id };
-    let answer: pb::SnapshotFinishResponse =
-        sender.call(MessageKind::SnapshotFinish, &finish, Bytes::new(), patience_for(offset)).await?;
+    let answer = sender.call(MessageKind::SnapshotFinish, &finish, Bytes::new(), patience_for(offset)).await;
+    holds.transfer_progressed(target, meta.first_retained);
+    let answer: pb::SnapshotFinishResponse = answer?;
     accepted(&answer.refused)?;
+    snapshots.transfer_ended(target, meta.last.index).await;
     watched.end();
     messages::vote_from_pb(answer.vote).map_err(broken)
 }
@@ -217,18 +276,25 @@ pub(crate) fn receive(
 ) -> Result<(), MessageError> {
     let group = message.group;
     let step = Step { entry: driver.entry(group), group, kind, replier };
+    let driver = driver.clone();
     match kind {
         MessageKind::SnapshotBegin => {
             let head: pb::SnapshotBegin = messages::decode(&message)?;
             let meta = SnapshotMeta::decode(messages::whole_body(message.body))?;
             let last = meta.last;
-            let begin = move |entry: Arc<GroupEntry>| async move { begin(&entry, &head, &meta).await };
+            let vote = head.vote;
+            let begin = move |entry: Arc<GroupEntry>| async move {
+                snapshot_receiver::begin(&driver, &entry, &head, meta).await
+            };
             step.take(begin, move |answer| {
-                tracing::info!(%from, %group, %last, ?answer, "a snapshot is offered");
+                let accepted = pb::SnapshotBeginResponse { window: WINDOW, ..Default::default() };
+                if answer.is_ok() {
+                    tracing::info!(%from, %group, %last, ?answer, "a snapshot is offered");
+                }
                 match answer {
-                    Ok(resume_at) => {
-                        pb::SnapshotBeginResponse { resume_at, window: WINDOW, ..Default::default() }
-                    }
+                    Ok(Accepted::From(resume_at)) => pb::SnapshotBeginResponse { resume_at, ..accepted },
+                    // The echoed vote lets the leader go straight to FINISH. Releases up to 0.3.0 ignore it.
+                    Ok(Accepted::Unneeded) => pb::SnapshotBeginResponse { vote, ..accepted },
                     Err(refused) => pb::SnapshotBeginResponse { refused, ..Default::default() },
                 }
             });
@@ -236,7 +302,9 @@ pub(crate) fn receive(
         MessageKind::SnapshotChunk => {
             let head: pb::SnapshotChunk = messages::decode(&message)?;
             let bytes = messages::whole_body(message.body);
-            let chunk = move |entry: Arc<GroupEntry>| async move { chunk(&entry, head, bytes).await };
+            let chunk = move |entry: Arc<GroupEntry>| async move {
+                snapshot_receiver::chunk(&driver, &entry, head, bytes).await
+            };
             step.take(chunk, |answer| match answer {
                 Ok(received) => pb::SnapshotChunkResponse { received, ..Default::default() },
                 Err(refused) => pb::SnapshotChunkResponse { refused, ..Default::default() },
@@ -245,8 +313,9 @@ pub(crate) fn receive(
         _ => {
             let head: pb::SnapshotFinish = messages::decode(&message)?;
             let vote = messages::vote_from_pb(head.vote)?;
-            let finish =
-                move |entry: Arc<GroupEntry>| async move { finish(&entry, &head.snapshot_id, vote).await };
+            let finish = move |entry: Arc<GroupEntry>| async move {
+                snapshot_receiver::finish(&driver, &entry, &head.snapshot_id, vote).await
+            };
             step.take(finish, |answer| match answer {
                 Ok(vote) => pb::SnapshotFinishResponse { vote: Some(vote), ..Default::default() },
                 Err(refused) => pb::SnapshotFinishResponse { refused, ..Default::default() },
@@ -289,82 +358,6 @@ impl Step {
             tokio::spawn(step);
         }
     }
-}
-
-async fn begin(entry: &GroupEntry, head: &pb::SnapshotBegin, meta: &SnapshotMeta) -> Result<u64, String> {
-    if head.snapshot_id != meta.id {
-        return Err(format!("snapshot {} is announced as {}", meta.id, head.snapshot_id));
-    }
-    let mut staging = entry.receiving.staging.lock().await;
-    // Close a file that an earlier transfer left open before the next one opens it.
-    *staging = None;
-    let begun = entry.group.snapshots().begin(meta).map_err(|error| error.to_string())?;
-    let resume_at = begun.offset();
-    if resume_at > 0 {
-        situation("a broken transfer of a snapshot goes on");
-    }
-    *staging = Some(begun);
-    Ok(resume_at)
-}
-
-/// Takes what is being received, when it is that.
-fn begun(receiving: &mut Option<Staging>, snapshot_id: &str) -> Result<Staging, String> {
-    let staging = receiving.take_if(|staging| staging.meta().id == snapshot_id);
-    staging.ok_or_else(|| format!("the transfer of snapshot {snapshot_id} was not started"))
-}
-
-async fn chunk(entry: &GroupEntry, head: pb::SnapshotChunk, bytes: Bytes) -> Result<u64, String> {
-    let mut receiving = entry.receiving.staging.lock().await;
-    let mut staging = begun(&mut receiving, &head.snapshot_id)?;
-    let blocking = entry.group.snapshots().blocking();
-    let (staging, written) = blocking
-        .run(move || {
-            // A chunk that was written but not answered comes again: it is there already.
-            let is_new = head.offset + bytes.len() as u64 > staging.offset();
-            let written = if is_new { staging.write(head.offset, &bytes) } else { Ok(()) };
-            (staging, written)
-        })
-        .await;
-    let received = staging.offset();
-    let first = staging.meta().first_retained;
-    *receiving = Some(staging);
-    match written {
-        Ok(()) => Ok(received),
-        Err(error) => Err(refusal(entry, first, error).await),
-    }
-}
-
-/// Builds the refusal for a leader that will retry. If the disk is full, this also frees space: entries that the
-/// leader no longer has were trimmed by the group, and this replica only keeps them because it has not received the
-/// trim.
-async fn refusal(entry: &GroupEntry, first_retained: LogIndex, error: SnapshotError) -> String {
-    if matches!(error, SnapshotError::DiskFull { .. }) {
-        situation("a full disk has no room for a snapshot");
-        if let Err(error) = entry.group.release(first_retained, STEP_TIMEOUT).await {
-            tracing::warn!(group = %entry.group.id(), %error, "could not free space for a snapshot");
-        }
-    }
-    error.to_string()
-}
-
-async fn finish(entry: &GroupEntry, snapshot_id: &str, vote: Vote) -> Result<pb::Vote, String> {
-    // Held to the end: another leader's transfer must not replace the file that is being installed.
-    let mut receiving = entry.receiving.staging.lock().await;
-    let staging = begun(&mut receiving, snapshot_id)?;
-    let first = staging.meta().first_retained;
-    let blocking = entry.group.snapshots().blocking();
-    let meta = match blocking.run(move || staging.finish()).await {
-        Ok(meta) => meta,
-        Err(error) => return Err(refusal(entry, first, error).await),
-    };
-    let meta = raft_meta(&meta).map_err(|error| error.to_string())?;
-    let snapshot = NetworkSnapshot { meta, snapshot: SnapshotHandle::Received };
-    let answer = entry.group.raft().install_full_snapshot(vote, snapshot).await;
-    let answer = answer.map_err(|error| error.to_string())?;
-    // Consensus doesn't install what it has anyway, nor what comes from a leader of the past. Left where
-    // it is, the file would be installed at the next start, over a state that is further by then.
-    entry.group.snapshots().discard_pending().map_err(|error| error.to_string())?;
-    Ok(messages::vote_to_pb(&answer.vote))
 }
 
 #[cfg(test)]

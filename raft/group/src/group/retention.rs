@@ -1,12 +1,14 @@
 //! Frees the beginning of a group's log. Called by retention in `broker/state/partition`.
 //!
 //! Invariant: only entries whose effects the state store has flushed are purged, because a start applies the others again.
+//!
+//! Entries that a transfer, a backup or a slow follower needs are kept while the disk has room (`log_holds`).
 
 use std::fmt;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fleetline_types::{LogIndex, mutant};
+use fleetline_types::{LogIndex, mutant, situation};
 
 use super::Group;
 use crate::error::GroupError;
@@ -43,7 +45,7 @@ impl Group {
     }
 
     /// Frees the entries before `first`, except those whose changes are not flushed, because a restart applies them
-    /// again. Needs no free space.
+    /// again, and those that are held. Needs no free space.
     ///
     /// # Errors
     /// If consensus has stopped, takes longer than `patience`, or the disk fails. The caller should retry.
@@ -56,7 +58,25 @@ impl Group {
         } else {
             first.min(flushed)
         };
+        let holds = self.snapshots.holds();
+        holds.observe(first, &self.status().replicas);
         let state = self.log.state(self.group);
+        let held = || holds.first_held(state.first_retained).filter(|held| *held < first);
+        let is_held = first > state.first_retained && held().is_some();
+        let growth = holds.growth(is_held.then(|| self.log.stats().bytes));
+        let may_hold =
+            || self.snapshots.has_room_to_hold(growth) && !mutant("retention ignores holds on the log");
+        let allowed = || held().filter(|_| may_hold()).unwrap_or(first);
+        let first = allowed();
+        if is_held && held().is_some_and(|held| held < first) {
+            situation("a nearly full disk ends a hold on the log");
+            tracing::warn!(
+                group = %self.group,
+                "the disk is nearly full, so retention deletes entries that a backup or a replica still needs; it has to start over"
+            );
+        } else if is_held {
+            situation("the log is held against retention");
+        }
         if first <= state.first_retained || first.0 == 0 {
             return Ok(());
         }
@@ -64,6 +84,9 @@ impl Group {
         if state.purged.is_none_or(|purged| purged.index < purge_to) {
             self.compact(purge_to, patience).await?;
         }
-        Ok(self.log.retain_from(self.group, first)?)
+        // A hold may have begun during the purge.
+        self.log.retain_from(self.group, first.min(allowed()))?;
+        self.snapshots.discard_stale().await;
+        Ok(())
     }
 }

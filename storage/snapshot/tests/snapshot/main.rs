@@ -2,6 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 mod crash;
+mod disk_faults;
 mod hostile;
 mod kit;
+mod space;
 mod transfer;

@@ -267,9 +267,9 @@ fn leaves_the_reserve_alone() {
     assert!(staging.offset() <= 499_000);
     receiver.disk.set_capacity(None);
     send(&mut source(&sender), &mut staging, 10_000).unwrap();
-    // The log needs as much again when it is installed, and can't refuse by then.
+    // The log needs room for one step of the installation, and can't refuse by then.
     let bytes = staging.offset();
-    receiver.disk.set_capacity(Some(bytes + bytes / 2));
+    receiver.disk.set_capacity(Some(bytes + bytes / 10));
     let full = staging.finish().unwrap_err();
     assert!(full.is_retryable(), "{full}");
     receiver.disk.set_capacity(None);
