@@ -6,11 +6,13 @@
 //!
 //! Called by `network`. A dropped append needs no response, because openraft treats each response as covering the
 //! earlier appends.
+//!
+//! Also removes a commit index that an append must not carry ([`without_later_commit`]).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use fleetline_raft_group::AppendRequest;
+use fleetline_raft_group::{AppendRequest, log_id_from_raft, vote_parts};
 use futures::{Stream, StreamExt};
 use tokio::time::{Instant, timeout};
 
@@ -20,6 +22,18 @@ const BUSY_WINDOW: Duration = Duration::from_millis(10);
 const COMMIT_DELAY: Duration = Duration::from_millis(2);
 /// Replaces both durations for a follower without consumers.
 const COMMIT_DELAY_WITHOUT_READERS: Duration = Duration::from_millis(50);
+
+/// Removes a commit index that is from a later term than the append.
+///
+/// openraft 0.10.0-alpha.37 checks that it still leads, and only then reads the commit index (its issue 2245). If the
+/// thread pauses in between while the node is deposed and elected again, old entries get the new term's commit index. A
+/// receiver that has missed both elections would apply them, although they have been overwritten. Senders and
+/// receivers both call this, because the other node may run an earlier release.
+pub(crate) fn without_later_commit(mut request: AppendRequest) -> AppendRequest {
+    let term = vote_parts(&request.vote).0;
+    request.leader_commit = request.leader_commit.filter(|commit| log_id_from_raft(commit).term <= term);
+    request
+}
 
 /// The same appends without those that the next one makes needless.
 pub(crate) fn with_entries<S>(input: S, is_unread: &AtomicBool) -> impl Stream<Item = AppendRequest>
@@ -43,7 +57,7 @@ where
         if !request.entries.is_empty() {
             last = Some(Instant::now());
         }
-        Some((request, (input, last)))
+        Some((without_later_commit(request), (input, last)))
     })
 }
 
@@ -67,6 +81,14 @@ mod tests {
             leader_commit: Some(id(commit)),
             entries: has_entry.then_some(entry).into_iter().collect(),
         }
+    }
+
+    #[tokio::test]
+    async fn a_commit_of_a_later_term_is_not_sent() {
+        let later = Some(log_id_to_raft(LogId::new(3, 13)));
+        let input = futures::stream::iter([AppendRequest { leader_commit: later, ..request(8, true) }]);
+        let sent: Vec<AppendRequest> = with_entries(input, &AtomicBool::new(false)).collect().await;
+        assert_eq!((sent[0].leader_commit, sent[0].entries.len()), (None, 1));
     }
 
     /// While entries come they take commits along; a commit that nothing follows goes by itself, and none is held for long.

@@ -177,6 +177,7 @@ impl Group {
             blocking,
             applied: applied.clone(),
             lost: Arc::new(lost),
+            reader_epoch: 0,
         };
         match damage {
             Some(damage) => forget_mixture(&log_store, &snapshots, &damage).await?,
@@ -383,6 +384,13 @@ impl Group {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         metrics.running_state.as_ref().err().map(ToString::to_string)
+    }
+
+    /// Whether the group has no other voter or learner, so that nothing can repair this replica.
+    pub fn is_only_replica(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.membership_config.nodes().map(|(node, _)| *node).eq([self.node.0])
     }
 
     /// Whether this node leads the group, as far as it knows.

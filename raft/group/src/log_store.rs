@@ -62,6 +62,8 @@ pub(crate) struct LogStore {
     pub(crate) applied: watch::Receiver<Option<LogId>>,
     /// An applied entry that a follower wanted, and that is in no log any more (`group/lost`).
     pub(crate) lost: Arc<watch::Sender<Option<LogIndex>>>,
+    /// In a reader: the epoch of `durable` when openraft created the reader.
+    pub(crate) reader_epoch: u64,
 }
 
 /// An entry is damaged here, and no peer could give it.
@@ -107,6 +109,10 @@ pub(crate) async fn completed(receiver: oneshot::Receiver<Result<(), LogError>>)
 
 fn lost(error: &io::Error) -> Option<&Lost> {
     error.get_ref()?.downcast_ref()
+}
+
+fn is_gone(error: &io::Error) -> bool {
+    matches!(error.get_ref().and_then(|error| error.downcast_ref()), Some(LogError::Gone { .. }))
 }
 
 impl LogStore {
@@ -255,9 +261,13 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 // openraft sends an append without entries, and asks again; an error would stop this replica.
                 return Ok(Vec::new());
             }
+            // When a follower's log goes back, openraft 0.10.0-alpha.37 purges without waiting for the stream that
+            // still reads for that follower. The driver ends the stream at the empty append.
+            Err(error) if is_gone(&error) => return Ok(Vec::new()),
             piece => piece?,
         };
-        if piece.is_empty() && start < end {
+        // A leader never truncates. After a truncation this reader belongs to an earlier term, and openraft drops it.
+        if piece.is_empty() && start < end && self.reader_epoch == self.durable.epoch() {
             return Err(io_error(format!("log of group {} has no entry {start}", self.group)));
         }
         Self::decode(piece)
@@ -304,7 +314,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn get_log_reader(&mut self) -> Self::LogReader {
-        self.clone()
+        LogStore { reader_epoch: self.durable.epoch(), ..self.clone() }
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {

@@ -114,8 +114,17 @@ impl StoreBuilder<TypeConfig, Padded, StateMachine> for Builder {
         let applied = tokio::sync::watch::channel(None).1;
         let lost = Arc::default();
         let append_bytes_max = 1 << 20;
-        let store =
-            LogStore { group: GROUP, log, durable, fetcher, append_bytes_max, blocking, applied, lost };
+        let store = LogStore {
+            group: GROUP,
+            log,
+            durable,
+            fetcher,
+            append_bytes_max,
+            blocking,
+            applied,
+            lost,
+            reader_epoch: 0,
+        };
         Ok(((), Padded(store), machine))
     }
 }
@@ -147,6 +156,29 @@ async fn entries_to_apply_are_read_in_pieces() {
     assert_eq!(indices.next().await, Some(1));
     log.truncate_after(GROUP, Some(LogIndex(4)), Box::new(drop)).unwrap();
     assert_eq!(indices.collect::<Vec<_>>().await, [2, 3, 4]);
+}
+
+/// An error would stop the replica, although only one replication stream is out of date.
+#[tokio::test]
+async fn a_replication_reader_survives_the_removal_of_its_entries() {
+    use openraft::storage::RaftLogReader;
+
+    for log in [in_memory, on_files] {
+        let ((), Padded(mut store), _) = Builder(log).build().await.unwrap();
+        let id = |index| log_id_to_raft(LogId::new(1, index));
+        let entries = (0..10).map(|index| Entry { log_id: id(index), payload: EntryPayload::Blank });
+        store.append(entries, IOFlushed::noop()).await.unwrap();
+        let mut reader = store.get_log_reader().await;
+
+        store.purge(id(4)).await.unwrap();
+        store.log.retain_from(GROUP, LogIndex(5)).unwrap();
+        assert!(reader.limited_get_log_entries(2, 8).await.unwrap().is_empty());
+
+        store.truncate_after(Some(id(6))).await.unwrap();
+        assert!(reader.limited_get_log_entries(7, 10).await.unwrap().is_empty());
+        let mut later = store.get_log_reader().await;
+        assert!(later.limited_get_log_entries(7, 10).await.is_err(), "nothing explains the missing entries");
+    }
 }
 
 type Ours = Suite<TypeConfig, Padded, StateMachine, Builder, ()>;

@@ -22,6 +22,7 @@ use tokio::sync::mpsc;
 
 use super::{Driver, GroupEntry};
 use super::{leader_confirmation, log_rollback, torn_write};
+use crate::commit_notices::without_later_commit;
 use crate::messages::{self, MessageError};
 
 /// The maximum number of appends in a group's inbox. A leader keeps fewer in flight.
@@ -180,7 +181,7 @@ fn on_append(driver: &Arc<Driver>, message: PeerMessage, replier: Replier) -> Re
     let head: pb::AppendRequest = messages::decode(&message)?;
     let body = messages::whole_body(message.body);
     let bytes = body.len() as u64;
-    let request = messages::append_from_parts(head, body)?;
+    let request = without_later_commit(messages::append_from_parts(head, body)?);
     let refused = |replier: Replier, reason: String| {
         replier.reply(messages::head_message(group, MessageKind::Append, &messages::append_refused(reason)));
     };

@@ -5,12 +5,15 @@
 //! peer has acknowledged the log in its term. A peer that rejects an acknowledged entry has lost it. The leader
 //! notifies the peer, which stops voting until it has recovered (`lost_log`).
 //!
+//! The leader also counts each peer's rollbacks, so that `network` can discard answers from before the last one.
+//!
 //! On the wire the notice is a FETCH_ENTRIES for an index that no log reaches, [`ROLLBACK_NOTICE_INDEX`]; a node that doesn't
 //! know this meaning refuses it as not applied yet.
 //!
 //! Not here: a peer that returns under a different leader, which cannot know what the peer had acknowledged.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -32,27 +35,49 @@ const NOTICE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// How far peers have acknowledged the log of the leader here, and in which term.
 #[derive(Debug, Default)]
-pub(crate) struct Acknowledged(Mutex<BTreeMap<NodeId, (Term, LogIndex)>>);
+pub(crate) struct Acknowledged {
+    peers: Mutex<BTreeMap<NodeId, (Term, LogIndex)>>,
+    rollbacks: Mutex<BTreeMap<NodeId, Rollbacks>>,
+}
+
+/// How often one peer's log was found to have gone back. All clients of a group to that peer share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Rollbacks(Arc<AtomicU64>);
+
+impl Rollbacks {
+    pub(crate) fn count(&self) -> u64 {
+        self.0.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn add(&self) {
+        self.0.fetch_add(1, Ordering::AcqRel);
+    }
+}
 
 impl Acknowledged {
+    /// The counter of `peer`.
+    pub(crate) fn rollbacks(&self, peer: NodeId) -> Rollbacks {
+        self.rollbacks.lock().entry(peer).or_default().clone()
+    }
+
     /// `peer` has the log up to `upto`.
     pub(crate) fn raise(&self, peer: NodeId, term: Term, upto: Option<LogIdOf>) {
         let Some(upto) = upto.as_ref().map(|id| log_id_from_raft(id).index) else { return };
-        let mut peers = self.0.lock();
+        let mut peers = self.peers.lock();
         let known = peers.entry(peer).or_insert((term, upto));
         *known = if known.0 == term { (term, known.1.max(upto)) } else { (term, upto) };
     }
 
     /// `peer` joins the group. If it was a member before, it has been free to delete its log since then.
     pub(crate) fn forget(&self, peer: NodeId) {
-        self.0.lock().remove(&peer);
+        self.peers.lock().remove(&peer);
     }
 
     /// `peer` doesn't have the entry `prev`: gives how far it had acknowledged the log, if that was farther. It is
     /// forgotten with this.
     pub(crate) fn denied(&self, peer: NodeId, term: Term, prev: Option<LogIdOf>) -> Option<LogIndex> {
         let prev = log_id_from_raft(prev.as_ref()?).index;
-        let mut peers = self.0.lock();
+        let mut peers = self.peers.lock();
         let upto = peers.get(&peer).filter(|known| known.0 == term && prev <= known.1)?.1;
         peers.remove(&peer);
         Some(upto)

@@ -21,7 +21,7 @@ use openraft::raft::{SnapshotResponse, StreamAppendResult, TransferLeaderRequest
 use prost::Message;
 use tokio::time::Instant;
 
-use super::log_rollback::{self, Acknowledged};
+use super::log_rollback::{self, Acknowledged, Rollbacks};
 use super::snapshot_transfer;
 use super::{Driver, GroupEntry};
 use crate::commit_notices;
@@ -33,6 +33,8 @@ use crate::transfer_rate::TransferRate;
 use crate::transfer_slots::TransferSlots;
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
+
+const STALE_ANSWER: &str = "the peer may have lost entries since it answered";
 
 /// Creates the peer clients of one group.
 #[derive(Clone)]
@@ -63,6 +65,7 @@ pub(crate) struct PeerClient {
     coalesce: bool,
     /// The peer last reported that its replica has no consumers.
     is_unread: AtomicBool,
+    rollbacks: Rollbacks,
 }
 
 impl NetworkFactory {
@@ -78,26 +81,18 @@ impl NetworkFactory {
         group.is_whole(index).await.map_err(|error| error.to_string())
     }
 
-    /// Whether an append is empty because its next entry is lost from every log. Failing the append makes openraft
-    /// restart replication to this peer, and find that the log now starts after that entry.
-    fn lacks_entry(&self, request: &AppendRequest) -> bool {
-        let next = request.prev_log_id.map_or(0, |prev| prev.index + 1);
-        let wanted = || self.driver.upgrade()?.group(self.group)?.wanted_in_vain();
-        request.entries.is_empty() && wanted() == Some(LogIndex(next))
-    }
-
-    /// Records how far a peer has acknowledged the log, and notifies the peer if it has lost acknowledged entries.
-    fn hear(&self, peer: NodeId, range: &AppendRange, response: &AppendResponse) {
-        match response {
-            AppendResponse::Success => self.acknowledged.raise(peer, range.term, range.last),
-            AppendResponse::PartialSuccess(matched) => self.acknowledged.raise(peer, range.term, *matched),
-            AppendResponse::Conflict => {
-                if let Some(upto) = self.acknowledged.denied(peer, range.term, range.prev) {
-                    log_rollback::tell(&self.driver, peer, self.group, upto);
-                }
-            }
-            AppendResponse::HigherVote(_) => {}
+    /// Whether an append is empty because its next entry is lost from every log, or was deleted while the stream ran.
+    /// Failing the append makes openraft restart replication to this peer, and find that the log now starts after that
+    /// entry. The first append of a stream may follow deleted entries: it tells the commit index to a peer that waits for a
+    /// snapshot.
+    fn lacks_entry(&self, request: &AppendRequest, is_first: bool) -> bool {
+        if !request.entries.is_empty() {
+            return false;
         }
+        let Some(driver) = self.driver.upgrade() else { return false };
+        let next = LogIndex(request.prev_log_id.map_or(0, |prev| prev.index + 1));
+        driver.entry(self.group).is_some_and(|entry| entry.group.wanted_in_vain() == Some(next))
+            || (!is_first && next < driver.log().state(self.group).first_retained)
     }
 }
 
@@ -140,6 +135,58 @@ impl PeerClient {
             target: NodeId(target),
             coalesce,
             is_unread: AtomicBool::new(false),
+            rollbacks: factory.acknowledged.rollbacks(NodeId(target)),
+        }
+    }
+
+    /// Records how far the peer has acknowledged the log, and notifies the peer if it has lost acknowledged entries.
+    /// `rollbacks` is their count from before the request was sent.
+    ///
+    /// # Errors
+    /// If the peer's log was found to have gone back since then. openraft 0.10.0-alpha.37 would count the answer, and with
+    /// it entries that the peer no longer has. The error also ends a stream that openraft has given up.
+    fn hear(&self, rollbacks: u64, range: &AppendRange, response: &AppendResponse) -> RpcResult<()> {
+        let NetworkFactory { acknowledged, driver, group, .. } = &self.factory;
+        let is_stale = self.rollbacks.count() != rollbacks;
+        match response {
+            AppendResponse::HigherVote(_) => {}
+            // This ends the stream too, and unlike an error it doesn't cancel a snapshot that has begun meanwhile.
+            AppendResponse::Conflict if is_stale && !self.coalesce => {}
+            _ if is_stale => return Err(refused(STALE_ANSWER.to_owned())),
+            AppendResponse::Success => acknowledged.raise(self.target, range.term, range.last),
+            AppendResponse::PartialSuccess(matched) => acknowledged.raise(self.target, range.term, *matched),
+            AppendResponse::Conflict => {
+                let denied = acknowledged.denied(self.target, range.term, range.prev);
+                // A heartbeat names only an entry that the peer has had, possibly from a snapshot.
+                if denied.is_some() || self.coalesce {
+                    self.rollbacks.add();
+                }
+                if let Some(upto) = denied {
+                    log_rollback::tell(driver, self.target, *group, upto);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a snapshot, and returns the peer's vote. If a rollback is found meanwhile, it may have happened before or
+    /// after the installation, so the peer is asked whether it has the snapshot's last entry.
+    async fn send_snapshot(
+        &self,
+        vote: Vote,
+        snapshot: fleetline_raft_group::NetworkSnapshot,
+    ) -> Result<Vote, StreamingError<TypeConfig>> {
+        let rollbacks = self.rollbacks.count();
+        let prev_log_id = snapshot.meta.last_log_id;
+        let answer = snapshot_transfer::send(&self.factory, self.target, vote, snapshot).await?;
+        if answer != vote || self.rollbacks.count() == rollbacks {
+            return Ok(answer);
+        }
+        let question = AppendRequest { vote, prev_log_id, leader_commit: None, entries: Vec::new() };
+        match self.append_one(question, self.factory.reply_timeout).await {
+            Ok(AppendResponse::Success) => Ok(answer),
+            Ok(AppendResponse::HigherVote(higher)) => Ok(higher),
+            _ => Err(StreamingError::Unreachable(Unreachable::new(&std::io::Error::other(STALE_ANSWER)))),
         }
     }
 
@@ -192,6 +239,7 @@ impl PeerClient {
 
     async fn append_one(&self, request: AppendRequest, limit: Duration) -> RpcResult<AppendResponse> {
         let range = append_range(&request);
+        let rollbacks = self.rollbacks.count();
         let answer = async {
             if self.coalesce && request.entries.is_empty() {
                 return self.heartbeat(&request).await;
@@ -202,7 +250,7 @@ impl PeerClient {
         let response = tokio::time::timeout(limit, answer)
             .await
             .unwrap_or_else(|_| Err(self.timed_out(RPCTypes::AppendEntries, limit)))?;
-        self.factory.hear(self.target, &range, &response);
+        self.hear(rollbacks, &range, &response)?;
         Ok(response)
     }
 
@@ -283,11 +331,13 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             return Box::pin(futures::future::ready(Ok(stream)));
         }
         let lane = Lane::append_of(this.factory.group);
+        let rollbacks = this.rollbacks.count();
         let answers = commit_notices::with_entries(input, &this.is_unread)
-            .then(move |request| async move {
+            .enumerate()
+            .then(move |(number, request)| async move {
                 let range = append_range(&request);
-                if this.factory.lacks_entry(&request) {
-                    return (range, Err(refused("the next entry is lost from every log".to_owned())));
+                if this.factory.lacks_entry(&request, number == 0) {
+                    return (range, Err(refused("the next entry is no longer in the log".to_owned())));
                 }
                 let message = messages::append_to_message(this.factory.group, request);
                 (range, this.send(lane, message).await)
@@ -296,11 +346,16 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 let answer = async { this.append_answer(sent?).await };
                 let response = tokio::time::timeout(limit, answer)
                     .await
-                    .unwrap_or_else(|_| Err(this.timed_out(RPCTypes::AppendEntries, limit)))?;
-                this.factory.hear(this.target, &range, &response);
-                range.stream_item(response)
+                    .unwrap_or_else(|_| Err(this.timed_out(RPCTypes::AppendEntries, limit)));
+                (range, response)
             })
-            .buffered(this.factory.append_window);
+            .buffered(this.factory.append_window)
+            // After the buffer, because an answer can become stale while it waits there.
+            .map(move |(range, response)| {
+                let response = response?;
+                this.hear(rollbacks, &range, &response)?;
+                range.stream_item(response)
+            });
         let until_broken = answers.scan(true, |open, answer| {
             let item = open.then(|| {
                 *open = matches!(answer, Ok((_, true)));
@@ -335,7 +390,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let transfer = snapshot_transfer::send(&self.factory, self.target, vote, snapshot);
+        let transfer = self.send_snapshot(vote, snapshot);
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),

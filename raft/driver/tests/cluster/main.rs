@@ -4,9 +4,11 @@
 
 mod batching;
 mod calls;
+mod catch_up;
 mod fast_failover;
 mod forced_recovery;
 mod lost_log;
+mod openraft_faults;
 mod quiesce;
 mod slow_links;
 mod torn_write;

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use fleetline_types::NodeId;
-use openraft::ChangeMembers;
 use openraft::errors::{ClientWriteError, RaftError};
+use openraft::{ChangeMembers, Precondition};
 
 use super::Group;
-use crate::convert::empty_node;
+use crate::convert::{empty_node, log_id_to_raft};
 use crate::error::ProposeError;
 use crate::types::TypeConfig;
 
@@ -22,11 +22,28 @@ impl Group {
 
     /// Makes exactly these nodes the voters. New ones must be learners that have caught up; those
     /// that leave are forgotten. Goes through a joint membership, never below the old majority.
+    /// A new leader first waits until an entry of its own term is committed.
     pub async fn change_voters(&self, voters: &BTreeSet<NodeId>) -> Result<(), ProposeError> {
         drop(self.turn().await);
         let voters: BTreeSet<u64> = voters.iter().map(|node| node.0).collect();
-        let change = self.raft.change_membership(voters, false).await;
+        let same_leader = self.commit_in_own_term().await?;
+        let change = self.raft.change_membership_if(voters, false, [same_leader]).await;
         change.map(drop).map_err(|error| self.change_error(error))
+    }
+
+    /// Waits until this leader has committed an entry of its term. Returns the condition that it still leads in that
+    /// term, because it may be deposed and elected again before openraft takes the change.
+    ///
+    /// openraft 0.10.0-alpha.37 doesn't wait. An earlier leader may have left a joint membership for one half, in an
+    /// entry that this leader lacks. If this leader chose the other half, each half could elect a leader and commit.
+    /// After a commit in this term, no replica with that entry can be elected.
+    async fn commit_in_own_term(&self) -> Result<Precondition<TypeConfig>, ProposeError> {
+        let applied = || self.applied.borrow().unwrap_or_default();
+        if applied().term != self.leader().1 {
+            self.read_barrier().await?;
+        }
+        let committed_leader_id = *log_id_to_raft(applied()).committed_leader_id();
+        Ok(Precondition::CommittedLeaderId { committed_leader_id })
     }
 
     /// Forgets learners.
