@@ -43,12 +43,12 @@ pub enum HubError {
     /// No such partition, group, member or node.
     #[error("{0} does not exist")]
     NotFound(String),
-    /// The offset was removed by retention.
-    #[error("offset {asked} is no longer retained, the stream now starts at {start}")]
+    /// The offset was removed by retention, or its record is lost to disk damage.
+    #[error("offset {asked} is no longer retained, the stream continues at {start}")]
     OffsetGone {
         /// The requested offset.
         asked: Offset,
-        /// Where the stream begins now.
+        /// The offset at which to continue.
         start: Offset,
     },
     /// The offset is beyond the end of the stream.

@@ -1,4 +1,5 @@
-//! Forced recovery: makes one replica the only member of its group after a majority is permanently lost.
+//! Forced recovery: makes one replica the only member of its group after a majority is permanently lost, or after the
+//! only replica has lost entries.
 //!
 //! `broker/node` calls it on the log and state of a stopped node, and only after an operator has given up the other
 //! nodes. The replica appends a membership entry that lists only itself:
@@ -9,18 +10,19 @@
 //!
 //! At its next start the newest membership applies, so the replica elects itself and commits all earlier entries.
 //!
-//! Invariant: no readable entry is lost, except for entries after a damaged entry. They cannot be interpreted without
-//! it.
+//! Invariant: no readable entry is lost, if the recovery starts from [`Remains::including_damage`]. The caller then applies
+//! the log with a [`Replay`](crate::Replay), which skips damaged entries, and purges it.
 //!
 //! If several replicas survive, one continues the group and the others stop voting until they have caught up with it.
 //!
 //! Not here: keeping the lost nodes from returning. They would win elections with their old majority.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use fleetline_log::{LogError, NodeLog};
 use fleetline_state::StateStore;
-use fleetline_types::{GroupId, LogId, LogIndex, NodeId, Term};
+use fleetline_types::{GroupId, LogId, LogIndex, NodeId, Term, mutant, situation};
 use openraft::EntryPayload;
 
 use crate::convert::{
@@ -29,6 +31,7 @@ use crate::convert::{
 };
 use crate::error::GroupError;
 use crate::log_store::{completed, completion};
+use crate::snapshots::SnapshotStore;
 use crate::state_machine::read_applied;
 use crate::types::{Entry, Membership};
 
@@ -54,43 +57,124 @@ pub struct Remains {
     pub forgotten: bool,
 }
 
+/// The state of a replica after [`finish_installation`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Installation {
+    /// No snapshot waits any more.
+    Finished,
+    /// The snapshot is damaged, but the rows and the log belong together. Discard the snapshot.
+    Damaged,
+    /// The snapshot is damaged, and has replaced only a part of the rows. The replica is unusable.
+    Mixed,
+}
+
+/// Installs a complete snapshot that the node had received, as its next start would. Call this before looking at a replica,
+/// because an interrupted installation leaves a mixture of old and new data.
+///
+/// # Errors
+/// When the disk fails.
+pub async fn finish_installation(
+    snapshots: &SnapshotStore,
+    log: &dyn NodeLog,
+    state: &dyn StateStore,
+    group: GroupId,
+) -> Result<Installation, GroupError> {
+    if mutant("a recovery ignores a snapshot that is being installed")
+        || snapshots.redo_install().await?.is_none()
+    {
+        return Ok(Installation::Finished);
+    }
+    situation("a recovery finds a damaged snapshot");
+    if snapshots.dir().is_partly_installed(group).map_err(|error| GroupError::Snapshot(error.to_string()))? {
+        return Ok(Installation::Mixed);
+    }
+    // The new rows start with the applied entry, and the log learns of that entry only after all rows are flushed.
+    let (applied, _) = read_applied(state, group)?;
+    let is_consistent = applied.is_none_or(|applied| log.log_id(group, applied.index) == Some(applied));
+    Ok(if is_consistent { Installation::Damaged } else { Installation::Mixed })
+}
+
+/// The number of entries that are known to be damaged, and whose changes the state doesn't have.
+///
+/// # Errors
+/// When the state can't be read.
+pub fn unapplied_damage(
+    log: &dyn NodeLog,
+    state: &dyn StateStore,
+    group: GroupId,
+) -> Result<u64, GroupError> {
+    let (applied, _) = read_applied(state, group)?;
+    Ok(damaged_after(log, group, applied.max(log.state(group).purged)).count() as u64)
+}
+
+fn damaged_after(log: &dyn NodeLog, group: GroupId, whole: Option<LogId>) -> impl Iterator<Item = LogIndex> {
+    let damaged = log.damaged(group, usize::MAX).into_iter().map(|id| id.index);
+    damaged.filter(move |index| whole.is_none_or(|whole| *index > whole.index))
+}
+
+/// Reads the entries of `range`, which also detects their damage. Returns the last voters that they set.
+fn last_voters(
+    log: &dyn NodeLog,
+    group: GroupId,
+    mut range: Range<LogIndex>,
+) -> Result<Option<BTreeSet<NodeId>>, GroupError> {
+    let mut voters = None;
+    while range.start < range.end {
+        let entries = match log.read(group, range.clone(), PIECE_BYTES) {
+            Err(LogError::EntryUnavailable { index, .. }) => {
+                range.start = index.next();
+                continue;
+            }
+            entries => entries?,
+        };
+        range.start = entries.last().map_or(range.end, |entry| entry.id.index.next());
+        for entry in entries {
+            let index = entry.id.index;
+            let entry =
+                entry_from_log(entry).map_err(|error| GroupError::Raft(format!("entry {index}: {error}")))?;
+            if let EntryPayload::Membership(members) = entry.payload {
+                voters = Some(members.voter_ids().map(NodeId).collect());
+            }
+        }
+    }
+    Ok(voters)
+}
+
 impl Remains {
-    /// Looks at a group. Changes nothing.
+    /// Looks at a group, up to its first damaged entry that isn't applied. Changes nothing.
     ///
     /// # Errors
     /// When log or state can't be read.
     pub fn of(log: &dyn NodeLog, state: &dyn StateStore, group: GroupId) -> Result<Remains, GroupError> {
+        let all = Remains::including_damage(log, state, group)?;
+        let (applied, membership) = read_applied(state, group)?;
+        let whole = applied.max(log.state(group).purged);
+        let Some(damaged) = damaged_after(log, group, whole).min() else { return Ok(all) };
+        let last = damaged.0.checked_sub(1).and_then(|at| log.log_id(group, LogIndex(at))).or(whole);
+        let voters = last_voters(log, group, end_of(whole)..end_of(last))?;
+        let voters = voters.unwrap_or_else(|| membership.membership().voter_ids().map(NodeId).collect());
+        Ok(Remains { last, unusable: end_of(all.last).0.saturating_sub(end_of(last).0), voters, ..all })
+    }
+
+    /// Looks at a group, including its damaged entries and the entries after them. Changes nothing.
+    ///
+    /// # Errors
+    /// When log or state can't be read.
+    pub fn including_damage(
+        log: &dyn NodeLog,
+        state: &dyn StateStore,
+        group: GroupId,
+    ) -> Result<Remains, GroupError> {
         let (applied, membership) = read_applied(state, group)?;
         let known = log.state(group);
-        let whole = applied.max(known.purged);
-        let damaged = log.damaged(group, usize::MAX).into_iter().map(|id| id.index);
-        let damaged = damaged.filter(|index| whole.is_none_or(|whole| *index > whole.index)).min();
-        let last = match damaged {
-            None => known.last,
-            Some(index) => index.0.checked_sub(1).and_then(|at| log.log_id(group, LogIndex(at))).or(whole),
-        };
-        let count = |end: Option<LogId>| end.map_or(0, |end| end.index.0 + 1);
-        let unusable = count(known.last).saturating_sub(count(last));
-        let mut voters: BTreeSet<NodeId> = membership.membership().voter_ids().map(NodeId).collect();
-        let mut next = whole.map_or(LogIndex(0), |whole| whole.index.next());
-        let end = last.map_or(LogIndex(0), |last| last.index.next());
-        while next < end {
-            let entries = log.read(group, next..end, PIECE_BYTES)?;
-            let Some(read) = entries.last().map(|entry| entry.id.index.next()) else { break };
-            next = read;
-            for entry in entries {
-                let index = entry.id.index;
-                let entry = entry_from_log(entry)
-                    .map_err(|error| GroupError::Raft(format!("entry {index}: {error}")))?;
-                if let EntryPayload::Membership(members) = entry.payload {
-                    voters = members.voter_ids().map(NodeId).collect();
-                }
-            }
-        }
+        // The state may have the changes of entries that the log has lost.
+        let last = if end_of(applied) > end_of(known.last) && !known.removed { applied } else { known.last };
+        let voters = last_voters(log, group, end_of(applied.max(known.purged))..end_of(known.last))?;
+        let voters = voters.unwrap_or_else(|| membership.membership().voter_ids().map(NodeId).collect());
         let vote = known.vote.as_ref().map(vote_from_record).transpose();
         let vote = vote.map_err(|error| GroupError::Raft(format!("vote: {error}")))?;
         let voted = vote.map_or(Term(0), |vote| vote_parts(&vote).0);
-        Ok(Remains { group, last, unusable, voters, voted, forgotten: known.amnesia })
+        Ok(Remains { group, last, unusable: 0, voters, voted, forgotten: known.amnesia })
     }
 
     /// Makes `node`, which owns this log, the only member of the group. If the node has no data of the group, the
@@ -103,10 +187,18 @@ impl Remains {
         if self.unusable > 0 {
             write(|done| log.truncate_after(group, self.last.map(|last| last.index), done)).await?;
         }
+        let stored = log.state(group).last;
+        if let Some(last) = self.last.filter(|_| end_of(self.last) > end_of(stored)) {
+            // The purge marks the lost entries as damaged. If it names a later term, the log assumes that a truncation is
+            // lost too, and gives up all its entries. The log of an only voter was never truncated.
+            let stored = stored.filter(|_| self.voters == BTreeSet::from([node]));
+            let upto = LogId { term: stored.map_or(last.term, |stored| stored.term), ..last };
+            write(|done| log.purge(group, upto, done)).await?;
+        }
         let term = Term(self.voted.max(self.last.map_or(Term(0), |last| last.term)).0 + 1);
         // As a leader leaves it whose last entry this is.
         write(|done| log.save_vote(group, vote_to_record(&vote_from_parts(term, node, true)), done)).await?;
-        let index = self.last.map_or(LogIndex(0), |last| last.index.next());
+        let index = end_of(self.last);
         let only = BTreeSet::from([node.0]);
         let payload = EntryPayload::Membership(Membership::new_with_defaults(vec![only.clone()], only));
         let entry = Entry { log_id: log_id_to_raft(LogId { term, index }), payload };
@@ -139,6 +231,11 @@ impl Remains {
             Some(_) => write(|done| log.distrust(self.group, done)).await,
         }
     }
+}
+
+/// The index after `id`.
+pub(crate) fn end_of(id: Option<LogId>) -> LogIndex {
+    id.map_or(LogIndex(0), |id| id.index.next())
 }
 
 async fn write(ask: impl FnOnce(fleetline_log::Done) -> Result<(), LogError>) -> Result<(), GroupError> {

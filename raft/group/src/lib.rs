@@ -29,6 +29,7 @@ mod forced_recovery;
 mod group;
 #[cfg(test)]
 mod kit;
+mod log_holds;
 mod log_repair;
 mod log_store;
 mod machine;
@@ -52,8 +53,9 @@ pub use convert::{
     EntryKind, entry_from_log, entry_to_log, log_id_from_raft, log_id_to_raft, vote_from_parts, vote_parts,
 };
 pub use error::{GroupError, ProposeError};
-pub use forced_recovery::Remains;
+pub use forced_recovery::{Installation, Remains, finish_installation, unapplied_damage};
 pub use group::{Confirmed, Group, GroupOptions, GroupStatus, ReplicaLag, Standing};
+pub use log_holds::{LogHold, LogHolds};
 pub use log_repair::{is_whole, stored_voters};
 pub use log_store::{EntryFetcher, Fetched};
 pub use machine::{Machine, MachineError};

@@ -40,6 +40,10 @@ pub trait Machine: Send + Sync + 'static {
         false
     }
 
+    /// Tells the machine that entries before the next command are lost. Only a forced recovery skips entries. The following
+    /// commands were acknowledged on top of the lost changes, so the machine should keep as many of them as it can.
+    fn entries_lost(&mut self) {}
+
     /// The round's last command was applied: adds rows that are written once per round.
     fn end_of_round(&mut self, out: &mut StateBatch) -> Result<(), MachineError>;
 

@@ -1,20 +1,24 @@
 //! Applies entries without consensus, to rebuild the state at a given entry.
 //!
 //! `broker/node` uses it for a point-in-time restore, which applies the later backup's entries to the earlier
-//! backup's rows. The rows must not belong to a running group.
+//! backup's rows, and for a forced recovery. The rows must not belong to a running group.
 
 use std::sync::Arc;
 
-use fleetline_log::LogEntry;
+use fleetline_log::{LogEntry, LogError, NodeLog};
 use fleetline_state::{KeyKind, StateBatch, StateStore};
-use fleetline_types::{GroupId, LogId};
+use fleetline_types::{GroupId, LogId, LogIndex, Term};
 use openraft::EntryPayload;
 
 use crate::convert::{entry_from_log, log_id_from_raft};
 use crate::error::GroupError;
+use crate::forced_recovery::end_of;
 use crate::machine::Machine;
 use crate::state_machine::{encode_applied, read_applied};
 use crate::types::StoredMembership;
+
+/// Bytes of entries that are read at a time.
+const READ_BYTES: u64 = 1 << 20;
 
 /// A replay of entries onto a group's rows.
 pub struct Replay {
@@ -43,6 +47,45 @@ impl Replay {
     /// The last entry that the rows know.
     pub fn applied(&self) -> Option<LogId> {
         self.applied
+    }
+
+    /// Whether `log` still has all entries after the rows. If not, the effects of the purged entries are lost.
+    pub fn is_continued_by(&self, log: &dyn NodeLog) -> bool {
+        self.next() >= end_of(log.state(self.group).purged)
+    }
+
+    /// Applies the entries of `log` up to `last`, but stops before a damaged entry. Returns whether it reached `last`.
+    ///
+    /// # Errors
+    /// When the log can't be read, or an entry is of a later release.
+    pub fn apply_intact(&mut self, log: &dyn NodeLog, last: Option<LogId>) -> Result<bool, GroupError> {
+        while self.next() < end_of(last) {
+            match log.read(self.group, self.next()..end_of(last), READ_BYTES) {
+                Err(LogError::EntryUnavailable { .. }) => return Ok(false),
+                Ok(entries) if entries.is_empty() => return Ok(false),
+                entries => self.apply(entries?)?,
+            }
+        }
+        Ok(true)
+    }
+
+    /// Applies the remaining entries of `log` up to `last`, and skips the damaged entries. Returns how many it skipped.
+    ///
+    /// # Errors
+    /// Those of [`Replay::apply_intact`].
+    pub fn apply_after_loss(&mut self, log: &dyn NodeLog, last: Option<LogId>) -> Result<u64, GroupError> {
+        self.machine.entries_lost();
+        let mut skipped = 0;
+        while !self.apply_intact(log, last)? {
+            self.applied =
+                Some(LogId { term: self.applied.map_or(Term(0), |id| id.term), index: self.next() });
+            skipped += 1;
+        }
+        Ok(skipped)
+    }
+
+    fn next(&self) -> LogIndex {
+        end_of(self.applied)
     }
 
     /// Applies the next entries.

@@ -219,7 +219,7 @@ pub trait NodeLog: Send + Sync + Debug + 'static {
     /// they come, the entries below the snapshot read as unavailable.
     fn install_begin(&self, group: GroupId, prefix: InstallPrefix, done: Done) -> Result<(), LogError>;
 
-    /// The next retained entries of the snapshot, in order from `prefix.first_retained` on.
+    /// Consecutive retained entries of the snapshot. The batches may come in any order.
     fn install_entries(&self, group: GroupId, entries: Vec<LogEntry>, done: Done) -> Result<(), LogError>;
 
     /// Forgets the entries of a group whose removal from this node the control group has committed; their

@@ -419,7 +419,10 @@ impl NodeLog for SegLog {
         let last = prefix.snapshot_last;
         let frame = note(FrameKind::InstallBegin, group, last.index.0, last.term.0);
         let payload = Bytes::copy_from_slice(&prefix.first_retained.0.to_le_bytes());
-        self.submit_note(frame, payload, Some(done), |state, _| state.index.meta.check_install(&prefix))
+        self.submit_note(frame, payload, Some(done), |state, _| state.index.meta.check_install(&prefix))?;
+        // The replaced entries may free the space that the installation needs.
+        self.core.chore(|chores| chores.look = true);
+        Ok(())
     }
 
     fn install_entries(&self, group: GroupId, entries: Vec<LogEntry>, done: Done) -> Result<(), LogError> {

@@ -23,6 +23,7 @@ mod devices;
 mod guarded_append;
 mod level;
 mod log_retention;
+mod lost_records;
 mod machine;
 mod member_liveness;
 mod partition;
@@ -36,6 +37,7 @@ mod replica_digest;
 mod retention;
 mod retention_policy;
 mod runs;
+mod salvage;
 mod time;
 mod topics;
 
@@ -51,6 +53,7 @@ pub use recent_batches::Recent;
 pub use replica_digest::{Marks, RowsDigest};
 pub use retention_policy::RetentionPolicy;
 pub use runs::{run_entry, run_result};
+pub use salvage::{Replayed, Salvage};
 pub use time::HubTime;
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use crate::published::{Effects, Published};
 use crate::quota::{self, Documents, Quota, Upkeep};
 use crate::recent_batches::Recent;
 use crate::replica_digest::Marks;
-use crate::{guarded_append, runs, topics};
+use crate::{guarded_append, runs, salvage, topics};
 
 /// Hands a group's commands to `broker/state/streams` and `broker/state/devices`, and publishes the ends of the
 /// stream that readers may see: those of a whole round.
@@ -45,6 +45,8 @@ pub struct PartitionMachine {
     marked: bool,
     marks: Arc<Marks>,
     recent: Arc<Recent>,
+    /// A recovery has skipped lost entries (`salvage.rs`).
+    follows_loss: bool,
 }
 
 impl PartitionMachine {
@@ -87,6 +89,7 @@ impl PartitionMachine {
             marked: false,
             marks,
             recent,
+            follows_loss: false,
         };
         (machine, published)
     }
@@ -231,6 +234,11 @@ impl PartitionMachine {
                 | StreamCommand::GroupRelease { .. }
                 | StreamCommand::GroupRemove { .. }
         );
+        if self.follows_loss
+            && let Some(reply) = salvage::apply(&mut self.state().0, id, &decoded, &command.body)
+        {
+            return Ok(reply);
+        }
         let (streams, devices) = self.state();
         let header = match decoded {
             StreamCommand::Append { .. } => BatchHeader::parse(&command.body).ok(),
@@ -302,6 +310,10 @@ impl Machine for PartitionMachine {
 
     fn ends_round(&self, command: &Command) -> bool {
         StreamCommand::is_mark(&command.head)
+    }
+
+    fn entries_lost(&mut self) {
+        self.follows_loss = true;
     }
 
     fn end_of_round(&mut self, out: &mut StateBatch) -> Result<(), MachineError> {

@@ -1,7 +1,7 @@
 //! Reads of committed records, on any replica.
 //!
 //! A damaged record is fetched from a peer while its readers wait. Readers get an error after a timeout, because the
-//! peers may not have the record either.
+//! peers may be down. If no replica has the record, readers are told where the stream continues (`lost_records.rs`).
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ impl Partition {
     /// batch if any exists. Otherwise waits up to `wait` for a batch.
     ///
     /// # Errors
-    /// `OffsetGone` with the new start; `OffsetBeyondEnd`; `Damaged` while neither this disk nor another replica
-    /// has the record's bytes.
+    /// `OffsetGone` with the next offset to read, if retention has deleted the record or no replica has it any more;
+    /// `OffsetBeyondEnd`; `Damaged` while the record is damaged here, and another replica may have it.
     pub async fn read(&self, from: Offset, max_bytes: u64, wait: Duration) -> Result<ReadReply, HubError> {
         self.parts.group.note_reader();
         let mut changed = self.parts.published.head.clone();
@@ -92,7 +92,14 @@ impl Partition {
         };
         let first = first.entry;
         let last = last.entry;
-        let entries = match self.read_entries(first, last, bytes).await {
+        let entries = self.read_entries(first, last, bytes).await;
+        if entries.is_err()
+            && self.head().start <= from
+            && let Some(start) = self.end_of_loss(from, end).await
+        {
+            return Err(HubError::OffsetGone { asked: from, start });
+        }
+        let entries = match entries {
             Ok(entries) => entries,
             Err(LogError::EntryUnavailable { index, .. }) => {
                 self.repairs.begin(&self.parts.group, index, places.iter().map(|place| place.entry));

@@ -12,8 +12,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_raft_group::Group;
+use fleetline_raft_group::{Group, GroupError};
 use fleetline_types::LogIndex;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// How long a reader waits before it checks again. Also the delay before retrying an entry that no peer could supply.
@@ -22,11 +23,15 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const REPAIRS_MAX: usize = 32;
 /// The maximum number of read-ahead repairs. They can be slow, because the peers may not have the entries.
 const AHEAD_MAX: usize = 16;
+/// The number of lost entries that are remembered. The peers are asked again for the others.
+const LOST_MAX: usize = 1024;
 
 /// The repairs in progress in one partition.
 #[derive(Debug, Default)]
 pub(crate) struct Repairs {
     under_way: watch::Sender<BTreeSet<LogIndex>>,
+    /// Entries that every other replica has denied having.
+    pub(crate) lost: Mutex<BTreeSet<LogIndex>>,
 }
 
 impl Repairs {
@@ -39,6 +44,27 @@ impl Repairs {
         }
         let ended = under_way.wait_for(|under_way| !under_way.contains(&damaged));
         drop(tokio::time::timeout(RETRY_INTERVAL, ended).await);
+    }
+
+    /// Ends the repair of an entry. If it has failed, the entry stays under way for a while, so that its readers pause.
+    async fn end(&self, index: LogIndex, is_whole: Result<bool, GroupError>) {
+        match &is_whole {
+            Ok(true) => {}
+            Ok(false) => self.note_lost(index),
+            Err(error) => tracing::error!(%error, "damaged entry could not be repaired"),
+        }
+        if !matches!(is_whole, Ok(true)) {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        self.under_way.send_if_modified(|all| all.remove(&index));
+    }
+
+    fn note_lost(&self, index: LogIndex) {
+        let mut lost = self.lost.lock();
+        if lost.len() >= LOST_MAX {
+            lost.pop_first();
+        }
+        lost.insert(index);
     }
 
     /// Has a damaged entry repaired, as replication would do it, and with it those that its reader wants next: they may be
@@ -57,13 +83,28 @@ impl Repairs {
             }
             let group = group.clone();
             let repairs = self.clone();
-            tokio::spawn(async move {
-                if let Err(error) = group.repair(index).await {
-                    tracing::error!(%error, "damaged entry could not be repaired");
-                    tokio::time::sleep(RETRY_INTERVAL).await;
-                }
-                repairs.under_way.send_if_modified(|all| all.remove(&index));
-            });
+            tokio::spawn(async move { repairs.end(index, group.is_whole(index).await).await });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Without peers the answer comes at once, and a reader that didn't pause would spin.
+    #[tokio::test(start_paused = true)]
+    async fn a_reader_pauses_at_an_entry_that_no_peer_has() {
+        let repairs = Repairs::default();
+        let index = LogIndex(7);
+        repairs.under_way.send_replace([index].into());
+        let begun = tokio::time::Instant::now();
+        let reader = async {
+            repairs.wait(index).await;
+            begun.elapsed()
+        };
+        let (paused, ()) = tokio::join!(reader, repairs.end(index, Ok(false)));
+        assert_eq!(paused, RETRY_INTERVAL);
+        assert!(repairs.lost.lock().contains(&index));
     }
 }

@@ -1,5 +1,5 @@
 //! Readers of a replica whose disk has lost entries: they get all that another replica has, and not much later.
-//! Workflow runs on a replica whose disk is full.
+//! Records that no replica has, and the recovery of a log with damaged entries. Workflow runs on a replica whose disk is full.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,17 +10,19 @@ use fleetline_env::memory::{ManualClock, MemDisk};
 use fleetline_log::NodeLog;
 use fleetline_log::memory::MemLog;
 use fleetline_native::HubError;
-use fleetline_partition::{HubTime, Partition, PartitionMachine, PartitionParts};
+use fleetline_partition::{HubTime, Partition, PartitionMachine, PartitionParts, Replayed, Salvage};
 use fleetline_raft_driver::{Driver, DriverOptions};
-use fleetline_raft_group::{Blocking, GroupConfig, SnapshotStore};
+use fleetline_raft_group::{Blocking, Command, GroupConfig, SnapshotStore};
 use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
 use fleetline_raft_transport::{PeerAddress, PeerTransport};
 use fleetline_runs::{Question, RunCommit, RunFilter, RunHead, RunId, RunRequest, RunStatus, Turn};
 use fleetline_snapshot::{SnapshotDir, SnapshotOptions};
 use fleetline_state::StateStore;
 use fleetline_state::memory::MemState;
-use fleetline_streams::StreamLimits;
-use fleetline_types::{GroupId, LogIndex, NodeId, Offset, PartitionId, Term, TimestampMs};
+use fleetline_streams::{StreamCommand, StreamLimits, StreamQuery};
+use fleetline_types::{
+    GroupId, LogIndex, MemberId, NodeId, Offset, PartitionId, ProducerId, Term, TimestampMs,
+};
 use tokio::time::Instant;
 
 const P: PartitionId = PartitionId(0);
@@ -122,4 +124,110 @@ async fn a_full_disk_refuses_turns_but_lets_history_be_deleted() {
     let drops = vec![partition.ask_runs(list.clone()).await.unwrap().heads[0].id];
     partition.commit_runs(&RunCommit { drops, ..first(2) }).await.unwrap();
     assert!(partition.ask_runs(list).await.unwrap().heads.is_empty());
+}
+
+fn batch_of(sequence: u64) -> bytes::Bytes {
+    let mut builder = BatchBuilder::default();
+    builder.push(&RecordRef { device: b"d", body: &[sequence as u8], ..RecordRef::default() }).unwrap();
+    builder
+        .finish(Producer { id: ProducerId(7), epoch: 1, first_sequence: sequence }, Compression::None)
+        .unwrap()
+}
+
+/// Appends the batches 0 to `count` of one producer on the leader. Returns the index of the first batch's entry.
+async fn fill(replicas: &[Replica], count: u64) -> u64 {
+    let voters = (1..=replicas.len() as u64).map(NodeId).collect();
+    replicas[0].partition.group().initialize(&voters).await.unwrap();
+    while replicas[0].partition.read_barrier().await.is_err() {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    let first = replicas[0].log.state(GroupId::of_partition(P)).last.unwrap().index.0 + 1;
+    for sequence in 0..count {
+        replicas[0].partition.append(batch_of(sequence)).await.unwrap();
+    }
+    while replicas.iter().any(|replica| replica.partition.head().next.0 < count) {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    first
+}
+
+/// Readers are told where the stream continues, but only after every replica has lost the records.
+#[tokio::test(start_paused = true)]
+async fn readers_continue_after_records_that_no_replica_has() {
+    for count in [1, 2] {
+        let network = MemNetwork::new(MemOptions::default());
+        let mut replicas = Vec::new();
+        for node in 1..=count {
+            replicas.push(replica(&network, NodeId(node)).await);
+        }
+        let first = fill(&replicas, 6).await;
+        let group = GroupId::of_partition(P);
+        for replica in &replicas {
+            [2, 3].into_iter().for_each(|offset| replica.log.damage(group, LogIndex(first + offset)));
+        }
+        replicas[0].log.damage(group, LogIndex(first + 4));
+        let partition = &replicas[0].partition;
+        let (mut next, mut read, mut lost) = (Offset(0), Vec::new(), Vec::new());
+        while next.0 < 6 {
+            match partition.read(next, 1 << 20, Duration::from_secs(60)).await {
+                Ok(reply) => read.extend(std::mem::replace(&mut next, reply.next).0..reply.next.0),
+                Err(HubError::OffsetGone { start, .. }) => {
+                    lost.extend(std::mem::replace(&mut next, start).0..start.0)
+                }
+                Err(error) => panic!("{error}"),
+            }
+        }
+        let expected =
+            if count == 1 { (vec![0, 1, 5], vec![2, 3, 4]) } else { (vec![0, 1, 4, 5], vec![2, 3]) };
+        assert_eq!(partition.lost_entries(), expected.1.len());
+        assert_eq!((read, lost), expected);
+    }
+}
+
+/// A replica that is down may still have the record.
+#[tokio::test(start_paused = true)]
+async fn a_record_is_not_given_up_while_a_replica_is_silent() {
+    let network = MemNetwork::new(MemOptions::default());
+    let replicas = [replica(&network, NodeId(1)).await, replica(&network, NodeId(2)).await];
+    let first = fill(&replicas, 2).await;
+    network.kill(NodeId(2));
+    replicas[0].log.damage(GroupId::of_partition(P), LogIndex(first));
+    let read = replicas[0].partition.read(Offset(0), 1 << 20, Duration::from_secs(600)).await;
+    assert!(matches!(read, Err(HubError::Damaged(_))), "{read:?}");
+}
+
+/// The batches after a lost batch are kept although their sequence has a gap, and a resent batch is still recognized. A
+/// checkpoint in the old numbering would skip a record, so it moves back.
+#[tokio::test(start_paused = true)]
+async fn a_recovery_keeps_the_batches_after_a_damaged_batch() {
+    let network = MemNetwork::new(MemOptions::default());
+    let replicas = [replica(&network, NodeId(1)).await];
+    let first = fill(&replicas, 5).await;
+    let Replica { log, partition, .. } = &replicas[0];
+    partition.append(batch_of(4)).await.unwrap();
+    let commands = [
+        StreamCommand::Claim { group: "g".into(), member: MemberId(1), epoch: 1 },
+        StreamCommand::Checkpoint { group: "g".into(), epoch: 1, next: Offset(3) },
+    ];
+    for command in commands {
+        partition
+            .group()
+            .propose(Command { head: command.encode(), body: bytes::Bytes::new() })
+            .await
+            .unwrap();
+    }
+    let group = GroupId::of_partition(P);
+    log.damage(group, LogIndex(first + 1));
+
+    let store = Arc::new(MemState::new());
+    let last = log.state(group).last;
+    let salvage = Salvage { log: log.as_ref(), store: store.clone(), partition: P, partitions: 1, last };
+    assert_eq!(salvage.apply_intact().unwrap(), Replayed::UpToDamage(Offset(1)));
+    for _ in 0..2 {
+        assert_eq!(salvage.apply_after_loss(Offset(1)).unwrap(), Offset(0)..Offset(4));
+        let query = StreamQuery::new(store.as_ref(), P);
+        let places = query.locate_up_to(Offset(0), u64::MAX).unwrap();
+        assert_eq!(places.iter().map(|place| place.entry.0 - first).collect::<Vec<_>>(), [0, 2, 3, 4]);
+        assert_eq!(query.checkpoint("g").unwrap().next, Some(Offset(1)));
+    }
 }

@@ -95,6 +95,29 @@ pub fn move_stream(
     store.write(out)
 }
 
+/// Moves all checkpoints beyond `to` back to it. Call it before [`move_stream`]; a stream that has moved is left alone.
+///
+/// # Errors
+/// When a row can't be read or written.
+pub fn rewind_checkpoints(
+    store: &dyn StateStore,
+    partition: PartitionId,
+    to: Offset,
+) -> Result<(), StateError> {
+    if StreamQuery::new(store, partition).head()?.start > to {
+        return Ok(());
+    }
+    let group = GroupId::of_partition(partition);
+    let mut out = StateBatch::default();
+    each_row(store, group, KeyKind::Checkpoint, |key, row| {
+        let checkpoint = decode_checkpoint(row)?;
+        let rewound = CheckpointRow { next: checkpoint.next.map(|next| next.min(to)), ..checkpoint };
+        out.put(group, KeyKind::Checkpoint, key.to_vec(), encode_checkpoint(&rewound));
+        Ok(())
+    })?;
+    store.write(out)
+}
+
 /// Returns the key and value of a row after the stream has moved up by [`STEP`], or `None` to delete the row. Rows of
 /// other kinds are unchanged.
 ///

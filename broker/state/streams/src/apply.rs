@@ -89,6 +89,28 @@ impl StreamState {
         self.append(id.index, *time, &header, bytes).unwrap_or_else(StreamReply::Refused)
     }
 
+    /// Stores a batch during a recovery that has skipped lost entries. They may have held earlier batches of its producer, so
+    /// a gap in the sequence is no reason to refuse it. A batch that is stored already is still recognized.
+    pub fn append_after_loss(
+        &mut self,
+        id: LogId,
+        time: TimestampMs,
+        header: &BatchHeader,
+        bytes: u32,
+    ) -> StreamReply {
+        match self.append(id.index, time, header, bytes) {
+            Err(StreamError::OutOfSequence { expected, given }) => {
+                // A batch that fills an earlier gap must not move the sequence back.
+                let mut header = *header;
+                if given < expected {
+                    header.producer = Producer::default();
+                }
+                self.store_batch(id.index, time, &header, bytes)
+            }
+            reply => reply.unwrap_or_else(StreamReply::Refused),
+        }
+    }
+
     /// Stores the checkpoint of a commit: for the records from `first` to before `next`. Unlike a plain
     /// checkpoint it is refused when `first` isn't the stored one, so that what is committed with it
     /// happens once for each record, and for all of them. Only what retention took may be left out: records
@@ -162,6 +184,16 @@ impl StreamState {
             let enqueued = stored.time;
             return Ok(StreamReply::Appended { base_offset, enqueued, duplicate: true });
         }
+        Ok(self.store_batch(entry, time, header, bytes))
+    }
+
+    fn store_batch(
+        &mut self,
+        entry: LogIndex,
+        time: TimestampMs,
+        header: &BatchHeader,
+        bytes: u32,
+    ) -> StreamReply {
         let last = if mutant("time may go back in the stream") { time } else { self.head.last_enqueued };
         if time < last {
             situation("a leader's clock is behind the stream");
@@ -181,7 +213,7 @@ impl StreamState {
         if header.producer.id.0 != 0 {
             self.round.producers.insert(header.producer.id);
         }
-        Ok(StreamReply::Appended { base_offset, enqueued, duplicate: false })
+        StreamReply::Appended { base_offset, enqueued, duplicate: false }
     }
 
     fn group_join(

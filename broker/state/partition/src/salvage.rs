@@ -1,0 +1,123 @@
+//! Applies the log of a stopped replica for a forced recovery, including the entries after a damaged entry.
+//!
+//! ```text
+//! log       … | 40 | 41 damaged | 42 | 43 |
+//! offsets   … 90   | unknown    | 91 …          the records of 42 and 43 had other offsets before
+//! ```
+//!
+//! Nobody knows how many records the damaged entry held, so the later records get other offsets than their producers were
+//! told. The caller therefore moves the whole stream up afterwards (`renew_numbers`). Positions of readers beyond the damage
+//! are in the old numbering, so they move back to the damage.
+//!
+//! Called by `fleetline recover` and the simulation.
+//!
+//! Invariant: every batch after the damage is kept. A change that needs a lost change is lost with it, such as an update of a
+//! device whose creation is lost.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use fleetline_batch::BatchHeader;
+use fleetline_devices::OUTBOX_PRODUCER;
+use fleetline_log::NodeLog;
+use fleetline_raft_group::{GroupError, Replay};
+use fleetline_state::StateStore;
+use fleetline_streams::after_restore::rewind_checkpoints;
+use fleetline_streams::{StreamCommand, StreamLimits, StreamQuery, StreamReply, StreamState};
+use fleetline_types::{GroupId, LogId, Offset, PartitionId, mutant, situation};
+
+use crate::machine::PartitionMachine;
+
+/// The stores of one partition on a stopped node.
+pub struct Salvage<'a> {
+    /// The node's log.
+    pub log: &'a dyn NodeLog,
+    /// The rows, which are changed.
+    pub store: Arc<dyn StateStore>,
+    /// Which partition.
+    pub partition: PartitionId,
+    /// The number of device partitions of the hub.
+    pub partitions: u32,
+    /// The last entry to apply.
+    pub last: Option<LogId>,
+}
+
+/// The result of [`Salvage::apply_intact`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Replayed {
+    /// All entries are applied. These are the offsets of the retained records.
+    Completely(Range<Offset>),
+    /// The next entry is damaged, and the stream ends at this offset. Store it durably, and then call
+    /// [`Salvage::apply_after_loss`]. After a crash, repeat only that call.
+    UpToDamage(Offset),
+    /// The state is lost, and the log no longer has the entries to rebuild it.
+    StateLost,
+}
+
+impl Salvage<'_> {
+    /// Applies the entries before the first damaged entry.
+    ///
+    /// # Errors
+    /// When the log or the rows can't be read or written.
+    pub fn apply_intact(&self) -> Result<Replayed, GroupError> {
+        let mut replay = self.begin()?;
+        if !replay.is_continued_by(self.log) {
+            return Ok(Replayed::StateLost);
+        }
+        let is_complete = replay.apply_intact(self.log, self.last)?;
+        let retained = self.retained()?;
+        Ok(if is_complete { Replayed::Completely(retained) } else { Replayed::UpToDamage(retained.end) })
+    }
+
+    /// Applies all remaining entries that are readable. The stream ended at `damaged_at` before the first damaged entry.
+    /// Returns the offsets of the retained records.
+    ///
+    /// # Errors
+    /// When the log or the rows can't be read or written.
+    pub fn apply_after_loss(&self, damaged_at: Offset) -> Result<Range<Offset>, GroupError> {
+        situation("a recovery skips a damaged entry");
+        let skipped = self.begin()?.apply_after_loss(self.log, self.last)?;
+        tracing::warn!(partition = %self.partition, skipped, "damaged entries were skipped");
+        rewind_checkpoints(self.store.as_ref(), self.partition, damaged_at)?;
+        self.retained()
+    }
+
+    fn begin(&self) -> Result<Replay, GroupError> {
+        let machine = PartitionMachine::new(
+            self.partition,
+            self.partitions,
+            StreamLimits::default(),
+            self.store.clone(),
+        );
+        Replay::begin(GroupId::of_partition(self.partition), Box::new(machine.0), self.store.clone())
+    }
+
+    fn retained(&self) -> Result<Range<Offset>, GroupError> {
+        let head = StreamQuery::new(self.store.as_ref(), self.partition).head()?;
+        Ok(head.start..head.next)
+    }
+}
+
+/// Applies a stream command that follows lost entries. `None` if the command is applied as usual.
+pub(crate) fn apply(
+    streams: &mut StreamState,
+    id: LogId,
+    command: &StreamCommand,
+    body: &Bytes,
+) -> Option<StreamReply> {
+    match command {
+        // It names offsets of the old numbering. Retention trims the stream again.
+        StreamCommand::Trim { .. } => Some(StreamReply::Done),
+        StreamCommand::Append { time } if !mutant("a recovery refuses the batches after a damaged batch") => {
+            let header = BatchHeader::parse(body).ok()?;
+            // The events may be numbered differently now. They stay in the outbox, and the leader appends them again.
+            if header.producer.id.0 == OUTBOX_PRODUCER {
+                return Some(StreamReply::Done);
+            }
+            // Fences are not checked, because their numbers may have changed too.
+            Some(streams.append_after_loss(id, *time, &header, body.len() as u32))
+        }
+        _ => None,
+    }
+}
