@@ -38,13 +38,15 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct ControlMachine {
     state: ControlState,
     view: watch::Sender<Arc<ControlState>>,
+    /// A recovery has skipped lost entries.
+    follows_loss: bool,
 }
 
 impl ControlMachine {
     /// Returns the state machine, and a receiver of the state that it publishes.
     pub(crate) fn new() -> (ControlMachine, watch::Receiver<Arc<ControlState>>) {
         let (view, receiver) = watch::channel(Arc::new(ControlState::default()));
-        (ControlMachine { state: ControlState::default(), view }, receiver)
+        (ControlMachine { state: ControlState::default(), view, follows_loss: false }, receiver)
     }
 }
 
@@ -55,9 +57,20 @@ impl Machine for ControlMachine {
     }
 
     fn apply(&mut self, id: LogId, command: &Command, out: &mut StateBatch) -> Result<Reply, MachineError> {
-        let command = ControlCommand::decode_entry(&command.head, &command.body)
+        let mut command = ControlCommand::decode_entry(&command.head, &command.body)
             .map_err(|error| MachineError::UnknownEntry { id, reason: error.to_string() })?;
+        if let (true, ControlCommand::PutHubSetting { name, expected_version, .. }) =
+            (self.follows_loss, &mut command)
+        {
+            // A lost entry may have raised the version. Later changes of the setting must still apply: they may revoke access.
+            let version = self.state.hub.get(name.as_str()).map_or(0, |setting| setting.version);
+            *expected_version = version.min(*expected_version);
+        }
         Ok(Reply(self.state.apply(&command, out).encode()))
+    }
+
+    fn entries_lost(&mut self) {
+        self.follows_loss = true;
     }
 
     fn end_of_round(&mut self, _out: &mut StateBatch) -> Result<(), MachineError> {
@@ -86,7 +99,7 @@ pub(crate) struct Control {
 
 impl Control {
     /// Starts the group. If its data is damaged and no peer can repair it, this waits, because the node can do nothing
-    /// without the control state.
+    /// without the control state. A node without peers fails instead.
     pub(crate) async fn start(
         driver: Arc<Driver>,
         hosting: &LocalReplicas,
@@ -95,8 +108,14 @@ impl Control {
             let (machine, view) = ControlMachine::new();
             match hosting.start_group(GroupId::CONTROL, Box::new(machine)).await {
                 Ok(group) => return Ok((Control { driver, view, streams: Arc::default() }, group)),
-                Err(NodeError::Group(error)) if error.waits_for_peers() => {
+                Err(NodeError::Group(error))
+                    if error.waits_for_peers() && !driver.transport().peers().is_empty() =>
+                {
                     tracing::error!(%error, "waiting for the peers to start");
+                    tokio::time::sleep(REPAIR_RETRY_INTERVAL).await;
+                }
+                Err(NodeError::Group(error)) if error.waits_for_space() => {
+                    tracing::error!(%error, "waiting for disk space to install the control group's snapshot");
                     tokio::time::sleep(REPAIR_RETRY_INTERVAL).await;
                 }
                 Err(error) => return Err(error),

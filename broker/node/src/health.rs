@@ -3,6 +3,8 @@
 pub(crate) mod catch_up;
 pub(crate) mod gauges;
 pub(crate) mod issues;
+pub(crate) mod lost_data;
 pub(crate) mod quorum;
 pub(crate) mod readiness;
+pub(crate) mod snapshot_space;
 pub(crate) mod status;

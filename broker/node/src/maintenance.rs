@@ -1,6 +1,7 @@
 //! Periodic background tasks of a node.
 
 pub(crate) mod log_cache;
+pub(crate) mod log_checkpoints;
 pub(crate) mod retained_messages;
 pub(crate) mod retention;
 pub(crate) mod supervisor;

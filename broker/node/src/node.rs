@@ -24,6 +24,7 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A running node.
 pub struct Node {
     pub(crate) driver: Arc<Driver>,
+    pub(crate) segments: Arc<fleetline_log::SegLog>,
     pub(crate) control: Control,
     pub(crate) readiness: Arc<Readiness>,
     pub(crate) tasks: tokio::task::JoinSet<()>,

@@ -1,4 +1,5 @@
-//! Recovers a cluster from the surviving nodes, after a majority was lost permanently.
+//! Recovers a cluster from the surviving nodes, after a majority was lost permanently. Also continues the groups whose only
+//! replica has lost entries, such as all groups of a one-node hub.
 //!
 //! ```text
 //! fleetline recover   plan ──► report ──► (the operator agrees) ──► run      on the data directory of a stopped node
@@ -9,7 +10,8 @@
 //! peers exchange when they connect. Lost nodes that come back could outvote this node, so they are rejected and stop.
 //!
 //! Invariants:
-//! 1. Nothing changes before `run`, and nothing changes while another member answers.
+//! 1. Before `run`, only interrupted snapshot installations are finished, as a start would do. While another member answers,
+//!    only groups without another replica change.
 //! 2. The era is written first. A crash after that leaves a node that leads nothing, and `run` can be repeated.
 //! 3. No record that is readable on this node is lost.
 //! 4. No offset or twin version that the lost nodes may have issued is issued again (`renumber`).
@@ -20,6 +22,7 @@
 pub(crate) mod finish;
 mod renumber;
 mod replay;
+mod replica;
 mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +40,7 @@ use fleetline_types::{GroupId, PartitionId, Term};
 
 use self::finish::Recovered;
 use self::renumber::Renumbering;
+use self::replica::Replica;
 use self::survey::{Plan, Survey};
 use crate::addresses::peer_address;
 use crate::backup::after_restore::now_ms;
@@ -56,7 +60,12 @@ pub struct Recovery {
     identity: Identity,
     life: History,
     storage: Storage,
-    groups: Vec<Remains>,
+    /// The groups to recover. The control group is first, unless `others_continue`.
+    groups: Vec<Replica>,
+    /// The partitions that are placed only on this node.
+    only_here: BTreeSet<PartitionId>,
+    /// The other nodes are running, and only partitions without another replica are recovered.
+    others_continue: bool,
     /// The lost members, with their addresses.
     others: BTreeMap<u64, String>,
     /// Which survivor takes over which group, if several nodes survived.
@@ -73,8 +82,8 @@ impl Recovery {
     /// Plans a recovery from the data directory of a stopped node.
     ///
     /// # Errors
-    /// If the directory can't be opened, for example while its node runs. Also if another node answers, or no node is
-    /// missing.
+    /// If the directory can't be opened, for example while its node runs. Also if another node answers or no node is
+    /// missing, unless a group without another replica has lost entries.
     pub fn plan(config: &NodeConfig) -> Result<Recovery, NodeError> {
         Recovery::look(config)?.checked()
     }
@@ -122,7 +131,9 @@ impl Recovery {
         let address = known.unwrap_or_else(|| peer_address(config));
         let mut survey = Survey::new(&self.identity, address, self.life.era, now_ms());
         for group in &self.groups {
-            survey.add(group, replay::preview_partition(&self.storage, self.identity.partitions, group)?);
+            let retained =
+                replay::preview_partition(&self.storage, self.identity.partitions, &group.remains)?;
+            survey.add(&group.intact, retained);
         }
         Ok(survey)
     }
@@ -141,41 +152,75 @@ impl Recovery {
         life.check_member(&identity)?;
         let written_ms = newest_file_ms(&data);
         let storage = open_storage(config, &data, Arc::new(RealClock::new()), life.past(Some(&identity)))?;
-        let state = replay::preview_control(&storage)?;
-        // Without its control state, a directory still knows the number of device partitions and the groups in its log.
-        let in_log = storage.log.groups().into_iter().filter_map(|group| group.partition());
+        let control = Replica::look(&storage, GroupId::CONTROL)?;
+        let state = replay::preview_control(&storage, &control.remains)?;
+        // Without its control state, a directory still knows the number of device partitions and the groups that it stores.
+        let pending = storage.snapshots.pending_installs();
+        let pending = pending.map_err(|error| NodeError::data(&data.path("snapshots"), error))?;
+        let stored = storage.log.groups().into_iter().chain(pending).filter_map(|group| group.partition());
         let partitions: BTreeSet<PartitionId> =
-            (0..identity.partitions).map(PartitionId).chain(state.partitions()).chain(in_log).collect();
-        let groups =
-            std::iter::once(GroupId::CONTROL).chain(partitions.into_iter().map(GroupId::of_partition));
-        let groups: Result<Vec<Remains>, _> =
-            groups.map(|group| Remains::of(storage.log.as_ref(), storage.store.as_ref(), group)).collect();
-        let groups = groups?;
+            (0..identity.partitions).map(PartitionId).chain(state.partitions()).chain(stored).collect();
+        let mut groups = vec![control];
+        for partition in partitions {
+            groups.push(Replica::look(&storage, GroupId::of_partition(partition))?);
+        }
         let others = others(&identity, &state, &groups);
-        Ok(Recovery { data, identity, life, storage, groups, others, plan: None, written_ms })
+        let only_here = state
+            .placements
+            .iter()
+            .filter(|(_, at)| at.replicas == [identity.node_id()] && at.leaving.is_empty());
+        let only_here = only_here.map(|(partition, _)| *partition).collect();
+        Ok(Recovery {
+            data,
+            identity,
+            life,
+            storage,
+            groups,
+            only_here,
+            others_continue: false,
+            others,
+            plan: None,
+            written_ms,
+        })
     }
 
     /// Rejects a recovery that would do more harm than good.
-    fn checked(self) -> Result<Recovery, NodeError> {
+    fn checked(mut self) -> Result<Recovery, NodeError> {
         let control = self.plan.as_ref().and_then(|plan| plan.heir(GroupId::CONTROL)?.last);
-        if control.or(self.groups[0].last).is_none() {
+        if control.or(self.groups[0].remains.last).is_none() {
             return Err(refused(
-                "this data directory has no usable control state: use that of another node".to_owned(),
+                "this data directory has no usable control state: use that of another node, or restore a backup with \
+                 `fleetline restore`"
+                    .to_owned(),
             ));
         }
+        let is_interrupted = renumber::is_interrupted(&self.data);
         if self.others.is_empty() {
+            if self.plan.is_none() && (is_interrupted || self.groups.iter().any(Replica::has_loss)) {
+                return Ok(self);
+            }
             let who =
                 if self.plan.is_some() { "no node is lost" } else { "this node is alone in its cluster" };
             return Err(refused(format!("{who}: start it, there is nothing to recover")));
         }
-        if let Some((node, address)) = self.others.iter().find(|(_, address)| answers(address)) {
+        let Some((node, address)) = self.others.iter().find(|(_, address)| answers(address)) else {
+            return Ok(self);
+        };
+        let this = self.identity.node_id();
+        self.groups.retain(|replica| {
+            replica.group().partition().is_some_and(|partition| self.only_here.contains(&partition))
+                && replica.remains.voters.iter().all(|voter| *voter == this)
+                && (is_interrupted || replica.has_loss())
+        });
+        // An interrupted recovery of the whole cluster has left its list of lost nodes.
+        if self.groups.is_empty() || self.plan.is_some() || self.data.path(finish::FILE).exists() {
             return Err(refused(format!(
                 "node {node} answers at {address}. Start this node again and check `fleetline cluster status`: with \
                  both nodes running, nothing may be lost. If they are not a majority, stop that node too, and recover \
                  from both (`fleetline recover --survey`)"
             )));
         }
-        Ok(self)
+        Ok(Recovery { others_continue: true, others: BTreeMap::new(), ..self })
     }
 
     /// The cluster's id, which the operator must type to confirm.
@@ -188,20 +233,21 @@ impl Recovery {
         let this = self.identity.node_id();
         let together =
             self.plan.as_ref().map(|plan| plan.survivors.keys().filter(move |node| **node != this.0));
+        let what = if self.others.is_empty() {
+            "without the data that its disk has lost".to_owned()
+        } else {
+            let with = together.map_or("alone".to_owned(), |others| format!("with {}", list(others)));
+            format!("{with}, and these nodes are removed permanently: {}", list(self.others.keys()))
+        };
         let mut text = format!(
-            "cluster {}: node {} continues {}, and these nodes are removed permanently: {}\nlast written here: {}\n\n",
+            "cluster {}: node {} continues {what}\nlast written here: {}\n\n",
             self.identity.cluster,
             this.0,
-            together.map_or("alone".to_owned(), |others| format!("with {}", list(others))),
-            list(self.others.keys()),
             format_time(self.written_ms),
         );
         for group in &self.groups {
-            let name = group
-                .group
-                .partition()
-                .map_or("control group".to_owned(), |id| format!("partition {}", id.0));
-            let heir = self.plan.as_ref().and_then(|plan| plan.heir(group.group));
+            let name = group.name();
+            let heir = self.plan.as_ref().and_then(|plan| plan.heir(group.group()));
             if let Some(heir) = heir.filter(|heir| heir.node != this.0) {
                 let last = heir.last.map_or("starts empty there".to_owned(), |last| {
                     format!("up to entry {} of term {}", last.index.0, last.term.0)
@@ -209,32 +255,18 @@ impl Recovery {
                 text += &format!("{name:<14} node {} has the best copy: {last}\n", heir.node);
                 continue;
             }
-            let told = match group.last {
-                None => "no copy here: starts empty, and all its devices and records are lost".to_owned(),
-                Some(last) => {
-                    let mut told = format!("up to entry {} of term {}", last.index.0, last.term.0);
-                    let is_alone = group.voters == BTreeSet::from([this]);
-                    if group.forgotten {
-                        told.push_str("; this disk has lost entries that it had acknowledged");
-                    } else if !is_alone {
-                        told.push_str("; may lack what the others acknowledged last");
-                    }
-                    if group.unusable > 0 {
-                        told += &format!(
-                            "; {} later entries are damaged or follow a damaged entry, and are discarded",
-                            group.unusable
-                        );
-                    }
-                    told
-                }
-            };
-            text += &format!("{name:<14} {told}\n");
+            text += &format!("{name:<14} {}\n", group.describe(this));
         }
         text.push_str(
             "\nOffsets and twin versions continue at higher numbers, so consumers with their own checkpoints read the \
-             retained records again. Changes that only the lost nodes had are undone: disable devices and replace keys \
-             again if you did so shortly before the loss.\n\nIf one of the lost nodes can be brought back, or has a newer copy, don't do this: start it instead.\n",
+             retained records again. Lost changes are undone: disable devices and replace keys again if you did so shortly \
+             before the loss.\n",
         );
+        if !self.others.is_empty() {
+            text.push_str(
+                "\nIf one of the lost nodes can be brought back, or has a newer copy, don't do this: start it instead.\n",
+            );
+        }
         text
     }
 
@@ -243,37 +275,47 @@ impl Recovery {
     /// # Errors
     /// If the data directory can't be written. The recovery can then be repeated.
     pub async fn run(self) -> Result<(), NodeError> {
-        let Recovery { data, identity, life, storage, groups, others, plan, .. } = self;
+        let Recovery { data, identity, life, storage, groups, others, others_continue, plan, .. } = self;
         let this = identity.node_id();
+        let log = storage.log.as_ref();
         let now_ms = now_ms();
-        let done = Recovered {
-            era: plan.as_ref().map_or(life.era + 1, |plan| plan.era),
-            at: format_time(now_ms),
-            survivor: identity.node,
-            lost: others.keys().copied().collect(),
-        };
-        if plan.as_ref().is_none_or(|plan| plan.leads(this)) {
-            data.write_json(finish::FILE, &done)?;
+        let mut era = life.era;
+        if !others_continue {
+            era = plan.as_ref().map_or(life.era + 1, |plan| plan.era);
+            let lost = others.keys().copied().collect();
+            let done = Recovered { era, at: format_time(now_ms), survivor: identity.node, lost };
+            if plan.as_ref().is_none_or(|plan| plan.leads(this)) {
+                data.write_json(finish::FILE, &done)?;
+            }
         }
-        History { era: done.era, forgotten: false, ..life }.write(&data)?;
-        let numbers =
-            Renumbering::begin(&data, &storage, plan.as_ref().map(Plan::shifts).unwrap_or_default())?;
+        // Opening the log has recorded what the directory has forgotten.
+        History { era, forgotten: false, ..life }.write(&data)?;
+        let agreed = plan.as_ref().map(Plan::shifts).unwrap_or_default();
+        let numbers = Renumbering::begin(&data, &storage, agreed, others_continue)?;
         let mut taken_over = Vec::new();
         let mut given_up = Vec::new();
-        for group in &groups {
+        for replica in &groups {
+            replica.remove_unusable(&storage).await?;
+            let group = &replica.remains;
             let heir = plan.as_ref().and_then(|plan| plan.heir(group.group));
             if heir.is_some_and(|heir| heir.node != this.0) {
-                group.give_way(storage.log.as_ref()).await?;
+                group.give_way(log).await?;
                 given_up.extend(group.last.and(group.group.partition()));
                 continue;
             }
             // Backups recognise a log by its entry ids, so two recoveries from copies of one directory must not use the same
             // term.
             let voted = heir.map_or(group.voted, |heir| heir.voted.max(group.voted)).max(Term(now_ms));
-            Remains { voted, ..group.clone() }.take_over(storage.log.as_ref(), this).await?;
+            Remains { voted, ..group.clone() }.take_over(log, this).await?;
             taken_over.extend(group.group.partition());
+            if group.group == GroupId::CONTROL && replica.damaged > 0 {
+                skip_damaged_control_entries(&storage).await?;
+            }
         }
         numbers.renew(identity.partitions, &taken_over, &given_up).await?;
+        if others_continue {
+            return Ok(());
+        }
         let peers = identity.peers.iter().filter(|(node, _)| **node == identity.node);
         let survivors = plan.into_iter().flat_map(|plan| plan.survivors);
         let peers = peers.map(|(node, address)| (*node, address.clone())).chain(survivors).collect();
@@ -281,14 +323,25 @@ impl Recovery {
     }
 }
 
+/// Applies the control group's log and purges it, so that Raft never reads its damaged entries.
+async fn skip_damaged_control_entries(storage: &Storage) -> Result<(), NodeError> {
+    let log = storage.log.as_ref();
+    let Some(last) = log.state(GroupId::CONTROL).last else { return Ok(()) };
+    if replay::apply_control(log, storage.store.clone(), Some(last))? {
+        storage.store.flush()?;
+        renumber::purge(log, GroupId::CONTROL, last).await?;
+    }
+    Ok(())
+}
+
 fn list<'a>(nodes: impl Iterator<Item = &'a u64>) -> String {
     nodes.map(|node| format!("node {node}")).collect::<Vec<_>>().join(", ")
 }
 
 /// All other members of the cluster, as far as this data directory knows.
-fn others(identity: &Identity, state: &ControlState, groups: &[Remains]) -> BTreeMap<u64, String> {
+fn others(identity: &Identity, state: &ControlState, groups: &[Replica]) -> BTreeMap<u64, String> {
     let members = state.nodes.iter().map(|(node, member)| (node.0, member.peer_address.clone()));
-    let voters = groups.iter().flat_map(|group| &group.voters).map(|node| (node.0, String::new()));
+    let voters = groups.iter().flat_map(|group| &group.remains.voters).map(|node| (node.0, String::new()));
     let mut others: BTreeMap<u64, String> = voters.chain(identity.peers.clone()).chain(members).collect();
     others.remove(&identity.node);
     others

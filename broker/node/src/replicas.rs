@@ -146,7 +146,9 @@ impl LocalReplicas {
             return Ok(None);
         }
         match self.host(partition).await {
-            Err(NodeError::Group(error)) if error.waits_for_peers() || error.is_damaged_state() => {
+            Err(NodeError::Group(error))
+                if error.waits_for_peers() || error.waits_for_space() || error.is_damaged_state() =>
+            {
                 tracing::error!(%partition, %error, "replica can't start yet");
                 if error.is_damaged_state() {
                     self.unreadable.write().insert(partition);

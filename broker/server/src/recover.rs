@@ -66,7 +66,7 @@ pub async fn run(args: RecoverArgs) -> Result<(), CliError> {
     }
     recovery.run().await.map_err(without_node)?;
     println!(
-        "Done. Start the node: `fleetline serve --data {data}`, then add others: `fleetline cluster token`."
+        "Done. Start the node: `fleetline serve --data {data}`. To add others, run `fleetline cluster token`."
     );
     Ok(())
 }

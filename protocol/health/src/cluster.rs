@@ -119,7 +119,7 @@ pub fn cluster(seen: &Cluster<'_>) -> Vec<Finding> {
     let damaged: u64 = seen.partitions.values().map(|info| info.damaged).sum();
     if damaged > 0 {
         let what = format!("{damaged} entries are damaged on a disk");
-        let todo = "they are repaired from peers automatically; replace the disk if the number keeps growing";
+        let todo = "they are repaired automatically if another node has them; replace the disk if the number keeps growing";
         findings.push(Finding::new("damaged", State::Degraded, what, todo));
     }
     findings

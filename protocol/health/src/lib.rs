@@ -77,7 +77,8 @@ pub struct Finding {
 }
 
 impl Finding {
-    fn new(id: &str, state: State, what: impl Into<String>, todo: impl Into<String>) -> Finding {
+    /// An issue of the hub as a whole.
+    pub fn new(id: &str, state: State, what: impl Into<String>, todo: impl Into<String>) -> Finding {
         Finding {
             id: id.to_owned(),
             state,

@@ -32,7 +32,7 @@ use parking_lot::Mutex;
 use crate::error::NodeError;
 use crate::storage::stores::Storage;
 
-pub(crate) use self::shifts::Shifts;
+pub(crate) use self::shifts::{RecoveredOffsets, Shifts};
 pub(crate) use self::streams::renew_streams;
 
 /// The era of a restore is the number of seconds since this Unix time.

@@ -7,15 +7,16 @@
 //! Error counters are not monitored here. Alerts on their rates belong in a monitoring system.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use fleetline_cluster::placement::replica_count;
-use fleetline_env::Clock;
 use fleetline_health::{Bound, Cluster, Finding, Node, Watch};
 use fleetline_hub::budgets;
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::stream::{Hub, Metadata};
+use fleetline_partition::HubTime;
 use fleetline_raft_driver::Driver;
 use fleetline_telemetry::definitions::DEFINITIONS;
 use parking_lot::Mutex;
@@ -23,6 +24,7 @@ use tokio::time::Instant;
 
 use crate::backup::{last_backup, resume};
 use crate::control_group::Control;
+use crate::health::lost_data;
 use crate::maintenance::retained_messages;
 use crate::memory::sizes::Sizes;
 use crate::pki::certificates::Certificates;
@@ -50,7 +52,7 @@ pub(crate) struct Health {
     pub(crate) driver: Arc<Driver>,
     pub(crate) control: Control,
     pub(crate) hosting: Arc<LocalReplicas>,
-    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) clock: Arc<HubTime>,
     pub(crate) certificates: Arc<Certificates>,
     pub(crate) connections: Arc<Connections>,
     pub(crate) gauges: Gauges,
@@ -58,6 +60,8 @@ pub(crate) struct Health {
     pub(crate) services: OnceLock<ServiceIssues>,
     pub(crate) sizes: Sizes,
     pub(crate) reserve_bytes: u64,
+    /// The data directory, for the commands in remedies.
+    pub(crate) data: PathBuf,
     pub(crate) begun: Instant,
     pub(crate) past: Mutex<Past>,
 }
@@ -136,7 +140,8 @@ impl Health {
         let infos = self.hosting.all().into_iter().map(|partition| partition.info());
         let partitions: BTreeMap<_, _> = infos.map(|info| (info.partition.0, info)).collect();
         let seen = Cluster { metadata, partitions: &partitions, silent: &[], is_whole: false };
-        let mut found = fleetline_health::cluster(&seen);
+        let mut found = lost_data::findings(&self.driver, &self.control.view(), &self.hosting, &self.data);
+        found.extend(fleetline_health::cluster(&seen));
         let wanted = replica_count(self.control.view().settings.replicas, metadata.nodes.len());
         found.extend(fleetline_health::too_few_replicas(metadata, wanted));
         found.extend(resume::outbound_finding(&self.control));
@@ -149,7 +154,7 @@ impl Health {
         let led = partitions.values().filter(|info| info.leader == Some(this));
         let terms: BTreeMap<u32, u64> = led.map(|info| (info.partition.0, info.term.0)).collect();
         let free_bytes = self.driver.log().stats().free_bytes;
-        let now_s = i64::try_from(self.clock.wall().0 / 1000).unwrap_or(i64::MAX);
+        let now_s = i64::try_from(self.clock.credential_time().0 / 1000).unwrap_or(i64::MAX);
         found.extend(self.certificates.findings(now_s));
         let mut past = self.past.lock();
         let node = Node {
@@ -159,7 +164,7 @@ impl Health {
             reserve_bytes: self.reserve_bytes,
             bytes_a_day: past.bytes_a_day(now, free_bytes),
             bounds: bounds(&gauges),
-            clock_ahead_s: gauge("fleetline_clock_ahead_seconds"),
+            clock_ahead_s: self.clock.suspect_ahead_s(),
             now_s,
             // All certificates are checked above.
             certificate_until_s: None,
@@ -171,6 +176,7 @@ impl Health {
         past.keep(Sample { at: now, free_bytes, terms });
         found.extend(fleetline_health::node(&node));
         found.extend(crate::health::quorum::finding(&self.driver));
+        found.extend(crate::health::snapshot_space::finding(&self.driver));
         found.extend(crate::memory::health_issue(self.sizes, this, partitions.len()));
         found.extend(budgets::is_under_pressure().then(|| fleetline_health::memory_pressure(this)));
         found.extend(retained_messages::findings(&self.hosting, this));

@@ -44,7 +44,7 @@ pub(crate) async fn run(driver: Arc<Driver>, control: Control, data: DataDir) {
         era = done.era,
         at = done.at,
         lost = ?done.lost,
-        "the cluster was recovered from this node's data directory; removing the lost nodes"
+        "the cluster was recovered from this node's data directory; lost nodes are removed now"
     );
     while let Err(reason) = settle(&driver, &control, &done).await {
         tracing::info!(reason, "lost nodes are not removed yet");
@@ -55,7 +55,7 @@ pub(crate) async fn run(driver: Arc<Driver>, control: Control, data: DataDir) {
         tracing::warn!(%error, "{FILE} can't be removed");
     }
     tracing::warn!(
-        "recovery is complete; add nodes so that partitions have replicas again: `fleetline cluster token`"
+        "recovery is complete; add nodes so that partitions have other replicas: `fleetline cluster token`"
     );
 }
 

@@ -9,23 +9,31 @@
 //!
 //! Invariant: the node doesn't start while the journal exists. Every step can be repeated after a crash.
 
-use fleetline_log::NodeLog;
-use fleetline_partition::renew_numbers;
-use fleetline_types::{GroupId, LogId, PartitionId};
+use std::ops::Range;
 
-use super::replay::apply_partition;
-use crate::backup::after_restore::{Shifts, now_ms};
+use fleetline_log::NodeLog;
+use fleetline_partition::{Replayed, Salvage, renew_numbers};
+use fleetline_types::{GroupId, LogId, Offset, PartitionId};
+
+use crate::backup::after_restore::{RecoveredOffsets, Shifts, now_ms};
 use crate::error::NodeError;
 use crate::storage::data_dir::DataDir;
 use crate::storage::stores::Storage;
 
 /// Holds the [`Shifts`] of a recovery that hasn't finished.
 const JOURNAL: &str = "recovering.json";
+/// Holds the offsets at which that recovery has met damaged entries.
+const DAMAGE_JOURNAL: &str = "recovering-damage.json";
+
+/// Whether a recovery was started here and has not finished.
+pub(super) fn is_interrupted(data: &DataDir) -> bool {
+    data.path(JOURNAL).exists()
+}
 
 /// Refuses a data directory whose recovery was interrupted.
 pub(crate) fn check_finished(data: &DataDir) -> Result<(), NodeError> {
     let journal = data.path(JOURNAL);
-    if journal.exists() {
+    if is_interrupted(data) {
         let advice = "`fleetline recover` was interrupted here: run it again with the same arguments";
         return Err(NodeError::data(&journal, advice));
     }
@@ -37,18 +45,44 @@ pub(super) struct Renumbering<'a> {
     data: &'a DataDir,
     storage: &'a Storage,
     shifts: Shifts,
+    offsets: RecoveredOffsets,
 }
 
 impl<'a> Renumbering<'a> {
-    /// Writes the journal with the shifts that the survivors `agreed` on, or continues an existing journal.
+    /// Writes the journal with the shifts that the survivors `agreed` on, or continues an existing journal. `others_continue`
+    /// says that the partitions which aren't renumbered keep running on other nodes.
     pub(super) fn begin(
         data: &'a DataDir,
         storage: &'a Storage,
         agreed: Shifts,
+        others_continue: bool,
     ) -> Result<Renumbering<'a>, NodeError> {
-        let shifts = data.read_json(JOURNAL)?.unwrap_or(agreed);
+        let (shifts, damaged_at) = match data.read_json(JOURNAL)? {
+            Some(shifts) => (shifts, data.read_json(DAMAGE_JOURNAL)?.unwrap_or_default()),
+            None => (agreed, Default::default()),
+        };
+        data.write_json(DAMAGE_JOURNAL, &damaged_at)?;
         data.write_json(JOURNAL, &shifts)?;
-        Ok(Renumbering { data, storage, shifts })
+        Ok(Renumbering { data, storage, shifts, offsets: RecoveredOffsets { damaged_at, others_continue } })
+    }
+
+    /// Applies all readable entries of a partition. Returns the offsets of its retained records; `None` if its state can't be
+    /// rebuilt.
+    fn apply(&mut self, salvage: &Salvage<'_>) -> Result<Option<Range<Offset>>, NodeError> {
+        let damaged_at = match self.offsets.damaged_at.get(&salvage.partition.0) {
+            Some(offset) => Offset(*offset),
+            None => match salvage.apply_intact()? {
+                Replayed::Completely(retained) => return Ok(Some(retained)),
+                Replayed::StateLost => return Ok(None),
+                Replayed::UpToDamage(offset) => {
+                    self.storage.store.flush()?;
+                    self.offsets.damaged_at.insert(salvage.partition.0, offset.0);
+                    self.data.write_json(DAMAGE_JOURNAL, &self.offsets.damaged_at)?;
+                    offset
+                }
+            },
+        };
+        Ok(Some(salvage.apply_after_loss(damaged_at)?))
     }
 
     /// Renumbers the partitions that this node has `taken_over`, and its copies of those that it has `given_up`.
@@ -62,7 +96,8 @@ impl<'a> Renumbering<'a> {
         let mut applied = Vec::new();
         for &partition in taken_over {
             let last = log.state(GroupId::of_partition(partition)).last;
-            match apply_partition(log.as_ref(), store.clone(), (partition, partitions), last)?.zip(last) {
+            let salvage = Salvage { log: log.as_ref(), store: store.clone(), partition, partitions, last };
+            match self.apply(&salvage)?.zip(last) {
                 Some((retained, last)) => {
                     self.shifts.choose(partition, retained, now_ms());
                     applied.push((partition, last));
@@ -76,7 +111,7 @@ impl<'a> Renumbering<'a> {
         for partition in applied.iter().map(|(partition, _)| partition).chain(given_up) {
             if let Some(shift) = self.shifts.get(*partition) {
                 renew_numbers(store.as_ref(), *partition, shift, now_ms())?;
-                self.shifts.renew_documents(store.as_ref(), *partition)?;
+                self.shifts.renew_recovered_documents(store.as_ref(), *partition, &self.offsets)?;
             }
         }
         store.flush()?;
@@ -89,13 +124,15 @@ impl<'a> Renumbering<'a> {
             purge(log.as_ref(), group, last).await?;
         }
         self.shifts.wait_for_clock().await;
-        let journal = self.data.path(JOURNAL);
-        std::fs::remove_file(&journal).map_err(|error| NodeError::data(&journal, error))
+        for journal in [JOURNAL, DAMAGE_JOURNAL].map(|name| self.data.path(name)) {
+            std::fs::remove_file(&journal).map_err(|error| NodeError::data(&journal, error))?;
+        }
+        Ok(())
     }
 }
 
 /// Hides the entries up to `last` from Raft. Readers of the stream still get them.
-async fn purge(log: &dyn NodeLog, group: GroupId, last: LogId) -> Result<(), NodeError> {
+pub(super) async fn purge(log: &dyn NodeLog, group: GroupId, last: LogId) -> Result<(), NodeError> {
     let (done, purged) = tokio::sync::oneshot::channel();
     log.purge(group, last, Box::new(move |result| drop(done.send(result))))?;
     Ok(purged.await.map_err(|_| NodeError::Stopped("the log has stopped".to_owned()))??)

@@ -1,66 +1,42 @@
 //! Applies the log of a stopped node.
 //!
-//! After a crash the stored state can be far behind the log. A recovery keeps every usable entry, so it must judge by the
-//! state that these entries lead to.
+//! After a crash the stored state can be far behind the log. A recovery keeps every readable entry, so it must judge by the
+//! state that these entries lead to. `fleetline_partition::Salvage` applies the entries of partitions.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use fleetline_cluster::ControlState;
 use fleetline_log::NodeLog;
-use fleetline_partition::PartitionMachine;
-use fleetline_raft_group::{Machine, Remains, Replay};
+use fleetline_partition::{Replayed, Salvage};
+use fleetline_raft_group::{Remains, Replay};
 use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, StateBatch, StateStore};
-use fleetline_streams::{StreamLimits, StreamQuery};
-use fleetline_types::{GroupId, LogId, LogIndex, Offset, PartitionId};
+use fleetline_types::{GroupId, LogId, Offset};
 
 use crate::backup::after_restore::copy_rows;
 use crate::control_group::ControlMachine;
 use crate::error::NodeError;
 use crate::storage::stores::Storage;
 
-/// Bytes of entries or rows that are read at a time.
+/// Bytes of rows that are read at a time.
 const READ_BYTES: usize = 1 << 20;
 
-/// Applies a group's entries up to `last` to `store`. `false` if the state is lost and the log no longer has the entries
-/// to rebuild it.
-fn apply(
+/// Applies the readable entries of the control group up to `last` to `store`. `false` if the state is lost and the log no
+/// longer has the entries to rebuild it.
+pub(super) fn apply_control(
     log: &dyn NodeLog,
     store: Arc<dyn StateStore>,
-    group: GroupId,
-    machine: Box<dyn Machine>,
     last: Option<LogId>,
 ) -> Result<bool, NodeError> {
-    let mut replay = Replay::begin(group, machine, store)?;
-    let after = |id: Option<LogId>| id.map_or(LogIndex(0), |id| id.index.next());
-    if after(replay.applied()) < after(log.state(group).purged) {
+    let mut replay = Replay::begin(GroupId::CONTROL, Box::new(ControlMachine::new().0), store)?;
+    if !replay.is_continued_by(log) {
         return Ok(false);
     }
-    while after(replay.applied()) < after(last) {
-        let entries = log.read(group, after(replay.applied())..after(last), READ_BYTES as u64)?;
-        if entries.is_empty() {
-            return Ok(false);
-        }
-        replay.apply(entries)?;
+    if !replay.apply_intact(log, last)? {
+        replay.apply_after_loss(log, last)?;
     }
     Ok(true)
-}
-
-/// Applies a partition's entries up to `last` to `store`. Returns the offsets of its retained records; `None` if its
-/// state can't be rebuilt.
-pub(super) fn apply_partition(
-    log: &dyn NodeLog,
-    store: Arc<dyn StateStore>,
-    (partition, partitions): (PartitionId, u32),
-    last: Option<LogId>,
-) -> Result<Option<Range<Offset>>, NodeError> {
-    let machine = PartitionMachine::new(partition, partitions, StreamLimits::default(), store.clone()).0;
-    if !apply(log, store.clone(), GroupId::of_partition(partition), Box::new(machine), last)? {
-        return Ok(None);
-    }
-    let head = StreamQuery::new(store.as_ref(), partition).head()?;
-    Ok(Some(head.start..head.next))
 }
 
 /// A copy in memory of the rows that applying entries needs.
@@ -86,17 +62,21 @@ pub(super) fn preview_partition(
     remains: &Remains,
 ) -> Result<Option<Range<Offset>>, NodeError> {
     let Some(partition) = remains.group.partition() else { return Ok(None) };
-    let copy = copy_of(storage.store.as_ref(), remains.group)?;
-    apply_partition(storage.log.as_ref(), copy, (partition, partitions), remains.last)
+    let store = copy_of(storage.store.as_ref(), remains.group)?;
+    let salvage = Salvage { log: storage.log.as_ref(), store, partition, partitions, last: remains.last };
+    Ok(match salvage.apply_intact()? {
+        Replayed::Completely(retained) => Some(retained),
+        Replayed::UpToDamage(offset) => Some(salvage.apply_after_loss(offset)?),
+        Replayed::StateLost => None,
+    })
 }
 
-/// The control state after all usable entries, as far as it can be rebuilt. Changes nothing.
-pub(super) fn preview_control(storage: &Storage) -> Result<ControlState, NodeError> {
-    let log = storage.log.as_ref();
-    let store = storage.store.as_ref();
-    let group = GroupId::CONTROL;
-    let copy = copy_of(store, group)?;
-    let last = Remains::of(log, store, group)?.last;
-    apply(log, copy.clone(), group, Box::new(ControlMachine::new().0), last)?;
+/// The control state after all readable entries, as far as it can be rebuilt. Changes nothing.
+pub(super) fn preview_control(storage: &Storage, control: &Remains) -> Result<ControlState, NodeError> {
+    if control.last.is_none() {
+        return Ok(ControlState::default());
+    }
+    let copy = copy_of(storage.store.as_ref(), GroupId::CONTROL)?;
+    apply_control(storage.log.as_ref(), copy.clone(), control.last)?;
     Ok(ControlState::load(copy.as_ref())?)
 }

@@ -4,8 +4,9 @@
 //! damaged directory is renamed, and an empty store is opened. A replica whose log is complete replays it. The other
 //! replicas wait until their peers can rebuild them (see `raft/group`).
 //!
-//! If neither the log nor a peer can rebuild the state, nothing is moved, and the error says what is lost and what to do. A
-//! damaged directory is never deleted, because it may hold the only copy of a partition's state.
+//! A store is moved only if its damage is found twice now, and every group can be rebuilt from the log or from a peer.
+//! Otherwise the node uses what is readable, or its error says what is lost and what to run. A damaged directory is never
+//! deleted.
 //!
 //! `replicas/damaged.rs` handles rows that become unreadable while the node runs.
 
@@ -15,53 +16,147 @@ use std::path::{Path, PathBuf};
 
 use fleetline_log::NodeLog;
 use fleetline_raft_group::stored_voters;
-use fleetline_state::StateError;
 use fleetline_state::rocks::{RocksOptions, RocksState};
+use fleetline_state::{StateBatch, StateError, StateStore};
+use fleetline_types::GroupId;
 
+use super::only_copies;
 use crate::error::NodeError;
+
+/// What an operator can do about state that nothing here can rebuild.
+pub(crate) const RESTORE_ADVICE: &str =
+    "Restore a backup into an empty directory with `fleetline restore PLACE --data DIR` (see docs/backup.md)";
+/// How much of the log or of the rows is read at a time to check it.
+const PIECE_BYTES: usize = 1 << 20;
 
 /// Opens the state store. `has_peers` says whether the cluster has other nodes.
 ///
 /// # Errors
-/// If the store can't be opened, and neither the log nor a peer could rebuild it.
+/// If the store can't be opened, unless it is corrupt and the log or peers can rebuild it.
 pub(crate) fn open_state(
     options: &RocksOptions,
     log: &dyn NodeLog,
     has_peers: bool,
 ) -> Result<RocksState, NodeError> {
-    // The effects of purged entries exist only in the state.
-    let is_replayable = log.groups().into_iter().all(|group| log.state(group).purged.is_none());
-    let known = RocksState::known_damage(&options.dir);
-    let damage = match (RocksState::open(options), known) {
-        (Ok(state), None) => return Ok(state),
-        (Ok(state), Some(damage)) => {
-            // Most of the store is readable, so it is given up only if other nodes have all its groups.
-            let elsewhere = |group| stored_voters(&state, group).map_or(true, |voters| voters.len() > 1);
-            let is_elsewhere = has_peers && log.groups().into_iter().all(elsewhere);
-            if !is_replayable && !is_elsewhere {
-                tracing::error!(
-                    damage,
-                    "the state store is damaged, and no other node has all of its data; add nodes, and restart this \
-                     node when every partition has replicas elsewhere"
-                );
-                return Ok(state);
-            }
-            damage
+    let dir = &options.dir;
+    let (state, damage) = match confirmed(|| RocksState::open(options)) {
+        Ok(state) => match damage_of(&state, dir)? {
+            None => return Ok(state),
+            Some(damage) => (Some(state), damage),
+        },
+        Err(StateError::Damaged(damage)) => (None, damage),
+        Err(StateError::Store(reason)) if reason.contains("Input/output error") => {
+            let reason = format!(
+                "can't be opened ({reason}). Nothing was changed. Check the disk, and start the node again. If the error \
+                 stays, replace the node, or run `fleetline restore` if no other node has its data"
+            );
+            return Err(NodeError::data(dir, reason));
         }
-        (Err(StateError::Damaged(damage)), _) => damage,
-        (Err(error), _) => return Err(error.into()),
+        Err(error) => return Err(error.into()),
     };
-    if !is_replayable && !has_peers {
-        let reason = format!(
-            "is damaged ({damage}), and no other node can rebuild it. Devices, twins, commands, settings and consumer \
-             positions are lost; the records are still in `log`. Nothing was deleted. Restore an older copy of the \
-             whole data directory, or start over with an empty one"
-        );
-        return Err(NodeError::data(&options.dir, reason));
+    let recorded = only_copies::read(dir);
+    let is_elsewhere = |group| match state.as_ref().map(|state| stored_voters(state, group)) {
+        Some(Ok(voters)) => voters.len() != 1,
+        _ => !recorded.contains(&group),
+    };
+    let can_rebuild =
+        |group| log.state(group).removed || (has_peers && is_elsewhere(group)) || is_replayable(log, group);
+    let only_here: Vec<GroupId> = log.groups().into_iter().filter(|group| !can_rebuild(*group)).collect();
+    let groups = only_here.iter().map(GroupId::to_string).collect::<Vec<_>>().join(", ");
+    match state {
+        _ if only_here.is_empty() => drop(state),
+        Some(state) => {
+            tracing::error!(
+                damage,
+                groups,
+                "the state store is damaged, and is kept because it has the only copy of some groups. Add nodes, and restart \
+                 this node when every partition has replicas elsewhere. Or: {RESTORE_ADVICE}"
+            );
+            // The node can't start without the control group.
+            if !only_here.contains(&GroupId::CONTROL) && is_damage(&confirmed(|| read_control_rows(&state))) {
+                delete_rows(&state, GroupId::CONTROL)?;
+            }
+            return Ok(state);
+        }
+        None => {
+            let otherwise = if has_peers {
+                "move this directory away to give up those groups, and to rebuild the others from their replicas"
+            } else {
+                "put back an older copy of the whole data directory, or start over with an empty one"
+            };
+            let reason = format!(
+                "is damaged ({damage}), and no other node can rebuild the groups {groups}. Their devices, twins, commands, \
+                 settings and consumer positions are lost; the records are still in `log`. Nothing was deleted. \
+                 {RESTORE_ADVICE}. Without a backup, {otherwise}"
+            );
+            return Err(NodeError::data(dir, reason));
+        }
     }
-    let kept = move_aside(&options.dir).map_err(|error| NodeError::data(&options.dir, error))?;
+    let kept = move_aside(dir).map_err(|error| NodeError::data(dir, error))?;
     tracing::error!(damage, kept = %kept.display(), "the state store is damaged and was moved aside; the replicas will be rebuilt");
     Ok(RocksState::open(options)?)
+}
+
+/// Whether the local log alone can rebuild the state of a group. Reads all of its entries, and blocks.
+pub(crate) fn is_replayable(log: &dyn NodeLog, group: GroupId) -> bool {
+    let known = log.state(group);
+    // The effects of purged or lost entries exist only in the state.
+    if known.purged.is_some() || known.amnesia {
+        return false;
+    }
+    let mut next = known.first_retained;
+    while let Some(last) = known.last.filter(|last| next <= last.index) {
+        let piece = log.read(group, next..last.index.next(), PIECE_BYTES as u64);
+        let Some(read) = piece.ok().and_then(|piece| piece.last().map(|entry| entry.id)) else {
+            return false;
+        };
+        next = read.index.next();
+    }
+    true
+}
+
+/// Deletes the rows of a group whose replica isn't running, and keeps its log. Blocks.
+///
+/// # Errors
+/// If the store can't be written.
+pub(crate) fn delete_rows(state: &dyn StateStore, group: GroupId) -> Result<(), StateError> {
+    let mut batch = StateBatch::default();
+    batch.delete_group(group);
+    state.write(batch)?;
+    state.flush()
+}
+
+/// The damage of an open store. Its tables are read only if there is a suspicion.
+fn damage_of(state: &RocksState, dir: &Path) -> Result<Option<String>, StateError> {
+    let Some(suspected) =
+        RocksState::known_damage(dir).or_else(|| Some(read_control_rows(state).err()?.to_string()))
+    else {
+        return Ok(None);
+    };
+    match confirmed(|| state.verify()) {
+        Ok(()) => {
+            tracing::warn!(suspected, "the state store has had an error, but it is intact and is kept");
+            Ok(None)
+        }
+        Err(StateError::Damaged(damage)) => Ok(Some(damage)),
+        Err(error) => Err(error),
+    }
+}
+
+fn read_control_rows(state: &RocksState) -> Result<(), StateError> {
+    let mut rows = state.snapshot(GroupId::CONTROL)?;
+    while !rows.next_rows(PIECE_BYTES)?.is_empty() {}
+    Ok(())
+}
+
+/// Repeats a step that finds damage, because a read may fail only once.
+fn confirmed<T>(step: impl Fn() -> Result<T, StateError>) -> Result<T, StateError> {
+    let first = step();
+    if is_damage(&first) { step() } else { first }
+}
+
+fn is_damage<T>(result: &Result<T, StateError>) -> bool {
+    matches!(result, Err(StateError::Damaged(_)))
 }
 
 /// Renames the directory, and creates an empty one in its place.
@@ -79,8 +174,8 @@ mod tests {
     use bytes::Bytes;
     use fleetline_log::memory::MemLog;
     use fleetline_log::{LogEntry, Payload};
-    use fleetline_state::{KeyKind, StateBatch, StateStore};
-    use fleetline_types::{GroupId, LogId};
+    use fleetline_state::KeyKind;
+    use fleetline_types::LogId;
 
     use super::*;
 
@@ -135,9 +230,57 @@ mod tests {
                         !opens && !kept.exists() && error.to_string().contains("consumer positions are lost"),
                         "{error}"
                     );
+                    assert!(error.to_string().contains("`fleetline restore "), "{error}");
                 }
             }
         }
+    }
+
+    /// Other nodes don't help a partition that has one replica.
+    #[test]
+    fn an_only_copy_is_not_moved_aside() {
+        let dir = tempfile::tempdir().unwrap();
+        let (options, log) = stored(dir.path());
+        log.purge(G, LogId::new(1, 0), Box::new(|_| ())).unwrap();
+        fs::write(options.dir.join(only_copies::FILE), "[1]").unwrap();
+        damage(&options);
+        let error = open_state(&options, &log, true).unwrap_err().to_string();
+        assert!(error.contains("`fleetline restore ") && options.dir.join("CURRENT").exists(), "{error}");
+    }
+
+    /// Release 0.3.0 records a failed sync as damage.
+    #[test]
+    fn an_intact_store_is_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let (options, log) = stored(dir.path());
+        fs::write(options.dir.join("DAMAGED"), "IO error: While fdatasync: Input/output error").unwrap();
+        assert!(row(&open_state(&options, &log, true).unwrap()).is_some());
+        assert_eq!(RocksState::known_damage(&options.dir), None);
+    }
+
+    /// The first start finds the damage and rebuilds the store.
+    #[test]
+    fn damaged_control_rows_need_no_second_start() {
+        let dir = tempfile::tempdir().unwrap();
+        let (options, log) = stored(dir.path());
+        add_damaged_table(&options, GroupId::CONTROL);
+        assert!(row(&open_state(&options, &log, false).unwrap()).is_none());
+    }
+
+    /// Writes a table with rows of `group`, and flips a bit in its first block.
+    fn add_damaged_table(options: &RocksOptions, group: GroupId) {
+        let store = RocksState::open(options).unwrap();
+        let mut batch = StateBatch::default();
+        (0..2_000).for_each(|number| batch.put(group, KeyKind::StreamIndex, format!("{number:05}"), "row"));
+        store.write(batch).unwrap();
+        store.flush().unwrap();
+        drop(store);
+        let files = fs::read_dir(&options.dir).unwrap().map(|entry| entry.unwrap().path());
+        let tables = files.filter(|path| path.extension().is_some_and(|extension| extension == "sst"));
+        let table = tables.max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap();
+        let mut bytes = fs::read(&table).unwrap();
+        bytes[100] ^= 1;
+        fs::write(&table, bytes).unwrap();
     }
 
     /// Damage that an earlier process found counts like damage that is found now. But a store that opens is kept while it is
@@ -147,6 +290,7 @@ mod tests {
         for (purged, found) in [(false, None), (true, Some(Bytes::from_static(b"1")))] {
             let dir = tempfile::tempdir().unwrap();
             let (options, log) = stored(dir.path());
+            add_damaged_table(&options, GroupId(2));
             fs::write(options.dir.join("DAMAGED"), "a table").unwrap();
             if purged {
                 log.purge(G, LogId::new(1, 0), Box::new(|_| ())).unwrap();

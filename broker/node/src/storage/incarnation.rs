@@ -1,26 +1,29 @@
 //! What a data directory records about its own history and that of its peers, independently of `log/` and `state/`.
 //!
 //! ```text
-//! life.json    this directory: the number of starts, whether its log was written, whether it was removed or given up
-//! lives.json   the newest known start of each peer
+//! life.json    this directory: its starts and those of its peers, whether its log was written, whether it was removed
+//! lives.json   the newest known start of each peer, as releases 0.2.0 and 0.3.0 store it
+//! duplicate    exists if another process has run as this node; the node doesn't start until an operator deletes it
 //! ```
 //!
 //! The node reads these files before it opens the log, and counts the start once it holds the log's lock. Release 0.1.0
-//! ignores the files, and its directories get them at their next start.
+//! ignores the files. Releases 0.2.0 and 0.3.0 drop the history of starts from `life.json`, so after an upgrade it begins
+//! anew from their last start.
 //!
-//! An old copy of a directory lacks entries that the node acknowledged later, and can't know that. But its start number is
-//! lower than the number that peers have seen, so they reject it (`raft/transport`). The node then restarts as one that has
-//! lost entries, and its replicas don't vote until they are rebuilt (`raft/driver`). Its start number is raised far above
-//! that of any copy.
+//! An old copy of a directory lacks entries that the node acknowledged later. It learns that from the starts that its peers
+//! have seen (`starts` in `raft/transport`). The node then restarts as one that has lost entries, and its replicas don't vote
+//! until they are rebuilt (`raft/driver`).
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 
 use fleetline_env::Entropy;
 use fleetline_log::Past;
-use fleetline_raft_transport::tcp::{Incarnation, Remember};
+use fleetline_raft_transport::starts::{Retired, StartHistory};
+use fleetline_raft_transport::tcp::HistoryStore;
+use fleetline_types::TimestampMs;
 use fleetline_types::utc::format_time;
-use fleetline_types::{NodeId, TimestampMs};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -29,17 +32,19 @@ use crate::storage::data_dir::{DataDir, Identity};
 
 const FILE: &str = "life.json";
 const PEERS_FILE: &str = "lives.json";
-/// How far the start number of an old copy is raised. No directory is started this often.
-const OLD_COPY_JUMP: u64 = 1 << 32;
+const DUPLICATE_FILE: &str = "duplicate";
 
 /// The content of `life.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct History {
-    /// The number of starts, plus [`OLD_COPY_JUMP`] for each time that the directory turned out to be an old copy.
+    /// Grows with each start, and is at least the number in `lineage`. An earlier release continues from it.
     pub(crate) starts: u64,
     /// A random value that identifies this start, in hex.
     pub(crate) nonce: String,
+    /// The starts of this directory and of its peers. `None` if an earlier release has written the file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) lineage: Option<StartHistory>,
     /// The log and its durable mark have been written.
     pub(crate) begun: bool,
     /// The directory has lost acknowledged entries. The next start passes this on to the log, which then records it.
@@ -78,12 +83,35 @@ impl History {
         data.read_json(FILE).map(Option::unwrap_or_default)
     }
 
-    /// Writes `life.json`. The node must not be running.
+    /// Writes `life.json`. The node must not be running. In a new era, nothing that was known about copies counts any more.
     ///
     /// # Errors
     /// When it can't be written.
     pub(crate) fn write(&self, data: &DataDir) -> Result<(), NodeError> {
-        data.write_json(FILE, self)
+        let mut life = self.clone();
+        if data.read_json::<History>(FILE)?.is_some_and(|stored| stored.era != self.era) {
+            life.lineage.iter_mut().for_each(StartHistory::forget_peers);
+            data.write_json(PEERS_FILE, &BTreeMap::<u64, String>::new())?;
+            let marker = data.path(DUPLICATE_FILE);
+            match std::fs::remove_file(&marker) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    return Err(NodeError::data(&marker, error));
+                }
+                _ => {}
+            }
+        }
+        data.write_json(FILE, &life)
+    }
+
+    fn lineage(&mut self) -> &mut StartHistory {
+        self.lineage.get_or_insert_default()
+    }
+
+    /// Copies the newest start to the fields that earlier releases read.
+    fn prepare_rollback(&mut self) {
+        let (number, nonce) = self.lineage().newest();
+        self.nonce = nonce.to_owned();
+        self.starts = self.starts.max(number);
     }
 
     /// What the log is expected to contain. Nothing for a node without an identity, which will create a cluster.
@@ -127,12 +155,35 @@ impl History {
     }
 }
 
+/// Refuses to start a directory that has run beside another process of its node. A service manager would otherwise restart it
+/// until it takes the place of that process.
+pub(crate) fn check_not_duplicate(data: &DataDir) -> Result<(), NodeError> {
+    if data.path(DUPLICATE_FILE).exists() { Err(NodeError::Stopped(duplicate_text(data))) } else { Ok(()) }
+}
+
+/// Why a duplicate stops.
+pub(crate) const DUPLICATE_TEXT: &str = "this node is already running elsewhere, with a copy of this data directory. A cloned machine \
+     needs an empty data directory, and joins with a token (`fleetline cluster token`)";
+
+fn duplicate_text(data: &DataDir) -> String {
+    format!(
+        "{DUPLICATE_TEXT}. If the other process is gone for good, delete the file {} and start again: the other nodes then \
+         rebuild this node's replicas before they vote",
+        data.path(DUPLICATE_FILE).display()
+    )
+}
+
 /// The history files of a running node.
 #[derive(Debug)]
 pub(crate) struct HistoryFiles {
     data: DataDir,
     life: Mutex<History>,
-    peers: Mutex<BTreeMap<u64, String>>,
+}
+
+impl HistoryStore for HistoryFiles {
+    fn update(&self, change: &mut dyn FnMut(&mut StartHistory)) -> io::Result<()> {
+        self.change(|life| change(life.lineage())).map_err(|error| io::Error::other(error.to_string()))
+    }
 }
 
 impl HistoryFiles {
@@ -145,11 +196,16 @@ impl HistoryFiles {
         life: History,
         entropy: &dyn Entropy,
     ) -> Result<Arc<HistoryFiles>, NodeError> {
-        let nonce = format!("{:016x}", entropy.next_u64());
-        let life = History { starts: life.starts + 1, nonce, forgotten: false, ..life };
+        let mut life = History { forgotten: false, ..life };
+        if life.lineage.is_none() {
+            let seen = data.read_json(PEERS_FILE)?.unwrap_or_default();
+            life.lineage = Some(StartHistory::inherited(life.starts, &life.nonce, seen));
+        }
+        life.lineage().begin(data.disk_id(), entropy.next_u64());
+        life.starts += 1;
+        life.prepare_rollback();
         data.write_json(FILE, &life)?;
-        let peers = data.read_json(PEERS_FILE)?.unwrap_or_default();
-        Ok(Arc::new(HistoryFiles { data: data.clone(), life: Mutex::new(life), peers: Mutex::new(peers) }))
+        Ok(Arc::new(HistoryFiles { data: data.clone(), life: Mutex::new(life) }))
     }
 
     /// The era of the cluster.
@@ -164,35 +220,7 @@ impl HistoryFiles {
 
     /// The identifier of this start that peers receive.
     pub(crate) fn incarnation(&self) -> String {
-        let life = self.life.lock();
-        let start = Some((life.starts, life.nonce.clone()));
-        Incarnation { disk: self.data.disk_id().to_owned(), start }.to_string()
-    }
-
-    /// The newest known start of each peer.
-    pub(crate) fn of_peers(&self) -> BTreeMap<NodeId, String> {
-        self.peers.lock().iter().map(|(node, told)| (NodeId(*node), told.clone())).collect()
-    }
-
-    /// Stores the starts of peers in the background.
-    pub(crate) fn remember(self: &Arc<Self>) -> Remember {
-        let memory = self.clone();
-        Arc::new(move |node, told| {
-            let memory = memory.clone();
-            let told = told.to_owned();
-            tokio::task::spawn_blocking(move || {
-                // The lock is held during the write, so that the last write contains everything.
-                let mut peers = memory.peers.lock();
-                let known = peers.get(&node.0).map(|known| Incarnation::parse(known));
-                if known.is_some_and(|known| Incarnation::parse(&told).is_behind(&known)) {
-                    return;
-                }
-                peers.insert(node.0, told);
-                if let Err(error) = memory.data.write_json(PEERS_FILE, &*peers) {
-                    tracing::warn!(%error, "the start number of a peer could not be saved");
-                }
-            });
-        })
+        self.life.lock().lineage().incarnation().to_string()
     }
 
     /// Changes `life.json`. Blocks.
@@ -204,6 +232,9 @@ impl HistoryFiles {
         let mut changed = life.clone();
         change(&mut changed);
         if changed != *life {
+            if changed.lineage().seen() != life.lineage().seen() {
+                self.data.write_json(PEERS_FILE, changed.lineage().seen())?;
+            }
             self.data.write_json(FILE, &changed)?;
             *life = changed;
         }
@@ -225,12 +256,41 @@ impl HistoryFiles {
         Ok(marked)
     }
 
-    /// Records that peers have seen a later start, so the next start treats the directory as an old copy. Blocks.
+    /// Records that another process is connected as this node. Blocks.
     ///
     /// # Errors
     /// When it can't be written.
-    pub(crate) fn note_old_copy(&self) -> Result<(), NodeError> {
-        self.change(|life| (life.starts, life.forgotten) = (life.starts + OLD_COPY_JUMP, true))
+    pub(crate) fn note_rival(&self) -> Result<(), NodeError> {
+        self.change(|life| life.lineage().note_rival())
+    }
+
+    /// Records that the directory is a copy, which lacks acknowledged entries. `has_rival`: the original has run beside it.
+    /// Returns the reason to stop. Blocks.
+    ///
+    /// # Errors
+    /// When it can't be written.
+    pub(crate) fn note_copy(&self, has_rival: bool) -> Result<String, NodeError> {
+        let mut life = self.life.lock();
+        let mut retired = History { forgotten: true, ..life.clone() };
+        if has_rival {
+            retired.lineage().note_rival();
+        }
+        let reason = match retired.lineage().retire() {
+            Retired::Rebuild => {
+                "this data directory is an old copy, and lacks the node's later writes. Start the node \
+                                 again: the other nodes rebuild its replicas before they vote"
+                    .to_owned()
+            }
+            Retired::Duplicate => {
+                // First, because peers admit the next start of a retired directory.
+                self.data.write_json(DUPLICATE_FILE, &DUPLICATE_TEXT)?;
+                duplicate_text(&self.data)
+            }
+        };
+        retired.prepare_rollback();
+        self.data.write_json(FILE, &retired)?;
+        *life = retired;
+        Ok(reason)
     }
 
     /// Records that the cluster was recovered without this node. Blocks.
@@ -266,6 +326,8 @@ impl HistoryFiles {
 #[cfg(test)]
 mod tests {
     use fleetline_env::memory::SeededEntropy;
+    use fleetline_raft_transport::tcp::Incarnation;
+    use fleetline_types::NodeId;
 
     use super::*;
 
@@ -277,21 +339,65 @@ mod tests {
         HistoryFiles::begin(data, History::read(data).unwrap(), &SeededEntropy::new(seed)).unwrap()
     }
 
-    /// Each start has a higher number and a new nonce. An old copy gets a number that no copy has, and reports its lost
-    /// entries to the log once.
+    /// Names the start to a peer, and admits a start of that peer.
+    fn connect(memory: &HistoryFiles) {
+        let mut connect = |history: &mut StartHistory| {
+            history.announce(NodeId(2)).unwrap();
+            history.admit_by_number(NodeId(2), "e/7/x").unwrap();
+        };
+        memory.update(&mut connect).unwrap();
+    }
+
+    /// Release 0.3.0 finds what it needs, and its own starts are continued.
+    #[test]
+    fn rollbacks_and_upgrades() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::open(dir.path(), &SeededEntropy::new(1)).unwrap();
+        let memory = begin(&data, 1);
+        connect(&memory);
+        let life = History::read(&data).unwrap();
+        assert_eq!(Incarnation::parse(&memory.incarnation()).start, Some((life.starts, life.nonce)));
+        data.write_json(FILE, &serde_json::json!({ "starts": 5, "nonce": "old" })).unwrap();
+        let upgraded = begin(&data, 2);
+        assert!(upgraded.incarnation().contains("/6/"));
+        assert_eq!(upgraded.life.lock().lineage().seen()[&2], "e/7/x");
+    }
+
+    /// A duplicate stays stopped. A recovery ends that, and forgets the peers, whose directories may be older copies.
+    #[test]
+    fn duplicates_and_recoveries() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::open(dir.path(), &SeededEntropy::new(1)).unwrap();
+        let memory = begin(&data, 1);
+        connect(&memory);
+        memory.note_rival().unwrap();
+        begin(&data, 2).note_copy(false).unwrap();
+        let error = check_not_duplicate(&data).unwrap_err().to_string();
+        assert!(error.contains("delete the file"), "{error}");
+        History { era: 1, ..History::read(&data).unwrap() }.write(&data).unwrap();
+        check_not_duplicate(&data).unwrap();
+        assert!(begin(&data, 3).life.lock().lineage().seen().is_empty());
+    }
+
+    /// Each start that a peer learns of has a higher number and a new nonce. An old copy gets a number that no copy has,
+    /// and reports its lost entries to the log once.
     #[test]
     fn starts() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::open(dir.path(), &SeededEntropy::new(1)).unwrap();
-        let [first, second] =
-            [1, 2].map(|seed| Incarnation::parse(&begin(&data, seed).incarnation()).start.unwrap());
+        let [first, second] = [1, 2].map(|seed| {
+            let memory = begin(&data, seed);
+            connect(&memory);
+            Incarnation::parse(&memory.incarnation()).start.unwrap()
+        });
         assert!((first.0, second.0) == (1, 2) && first.1 != second.1);
         let memory = begin(&data, 3);
-        memory.note_old_copy().unwrap();
+        memory.note_copy(false).unwrap();
+        check_not_duplicate(&data).unwrap();
         let past = || History::read(&data).unwrap().past(Some(&identity(3)));
         assert_eq!(past(), Past::Forgotten);
         let memory = begin(&data, 4);
-        assert!(memory.incarnation().contains(&format!("/{}/", OLD_COPY_JUMP + 4)));
+        assert!(memory.incarnation().contains(&format!("/{}/", (1u64 << 32) + 1)));
         assert_eq!(past(), Past::Unknown);
     }
 

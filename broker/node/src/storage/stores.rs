@@ -42,7 +42,10 @@ pub(crate) fn open_storage(
         files_open_max: shares.log,
         ..LogOptions::new(data.path("log"))
     };
-    let (log, report) = SegLog::open(disk.clone(), clock, options)?;
+    let identity = data.identity()?;
+    let has_peers = identity.as_ref().is_some_and(|this| this.peers.keys().any(|peer| *peer != this.node));
+    let open = if has_peers { SegLog::open } else { SegLog::open_without_peers };
+    let (log, report) = open(disk.clone(), clock, options)?;
     tracing::info!(segments = report.segments, frames = report.frames, bytes = report.bytes, "log is open");
     if report.torn_bytes > 0 {
         tracing::info!(bytes = report.torn_bytes, "an unfinished last write was cut off");
@@ -50,18 +53,17 @@ pub(crate) fn open_storage(
     if report.damaged_entries > 0 || !report.damaged_ranges.is_empty() {
         let entries = report.damaged_entries;
         let ranges = report.damaged_ranges.len();
-        tracing::error!(
-            entries,
-            ranges,
-            "the log is damaged here; entries are fetched from peers when needed"
-        );
+        let effect = if has_peers {
+            "entries are fetched from peers when needed"
+        } else {
+            "the damaged records are lost"
+        };
+        tracing::error!(entries, ranges, "the log is damaged here; {effect}");
     }
     let mut rocks = RocksOptions::new(data.path("state"));
     rocks.block_cache_bytes = config.state_cache.0 as usize;
     rocks.memtable_bytes = config.state_memtable.0 as usize;
     rocks.files_open_max = shares.state;
-    let identity = data.identity()?;
-    let has_peers = identity.as_ref().is_some_and(|this| this.peers.keys().any(|peer| *peer != this.node));
     let store = Arc::new(damaged_state::open_state(&rocks, log.as_ref(), has_peers)?);
     let partitions = identity.map_or(0, |this| this.partitions);
     let segments = log.clone();

@@ -92,7 +92,7 @@ impl Replication {
         JoinTokens {
             control: self.control.clone(),
             certificates: self.certs.clone(),
-            clock: self.clock.clone(),
+            clock: self.clock.for_credentials(),
             cluster: self.identity.cluster.clone(),
             partitions: self.identity.partitions,
             era: self.memory.era(),
@@ -113,6 +113,7 @@ impl Replication {
             services: Default::default(),
             sizes: Sizes::of(&self.config),
             reserve_bytes: self.config.disk_reserve.0,
+            data: self.config.data.clone(),
             begun: Instant::now(),
             past: Default::default(),
         }

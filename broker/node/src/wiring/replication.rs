@@ -20,15 +20,17 @@ use tokio::sync::watch;
 use crate::addresses::certificate_hosts;
 use crate::control_group::Control;
 use crate::error::NodeError;
+use crate::health::lost_data;
 use crate::membership::cloned_data_dir::{self, RejectingPeers};
 use crate::membership::greeting;
 use crate::memory::sizes::Sizes;
 use crate::pki::authentication::Authenticator;
 use crate::pki::certificates::Certificates;
 use crate::recovery;
+use crate::repair::only_copies;
 use crate::replicas::LocalReplicas;
 use crate::storage::data_dir::{DataDir, Identity};
-use crate::storage::incarnation::{History, HistoryFiles};
+use crate::storage::incarnation::{History, HistoryFiles, check_not_duplicate};
 use crate::storage::stores::{Storage, open_storage};
 use crate::storage::uploads;
 use crate::wiring::bootstrap;
@@ -66,6 +68,7 @@ impl Replication {
         let life = History::read(&data)?;
         let known = data.identity()?;
         known.iter().try_for_each(|identity| life.check_start(identity))?;
+        check_not_duplicate(&data)?;
         recovery::check_finished(&data)?;
         let storage = open_storage(&config, &data, clock.clone(), life.past(known.as_ref()))?;
         let objects = uploads::open(&config, &data).await?;
@@ -95,9 +98,12 @@ impl Replication {
         let clock = Arc::new(HubTime::of_node(clock, driver.store().as_ref(), identity.partitions));
         let hosting =
             LocalReplicas::new(driver.clone(), storage.snapshots, clock.clone(), identity.partitions);
-        let (control, group) = Control::start(driver.clone(), &hosting).await?;
+        let started = Control::start(driver.clone(), &hosting).await;
+        let (control, group) = started.map_err(|error| lost_data::with_remedy(error, &config.data))?;
         rights.use_control_state(&control, &hosting);
         hosting.start_stored().await?;
+        tokio::spawn(only_copies::record(Arc::downgrade(&driver), data.clone()));
+        lost_data::log_findings(&driver, &control.view(), &hosting, &config.data);
         // Only the node that created the cluster has the CA's key in its data directory. If its log has lost entries, the
         // cluster may exist already, and the other nodes restore the log.
         let has_lost_entries = driver.log().state(group.id()).amnesia;
@@ -168,12 +174,10 @@ async fn start_driver(
     // Use the followers' election timeout, because both detect the same silence.
     tcp.silence = Silence { pulse: beat, limit: election_min + election_max };
     tcp.era = memory.era();
-    tcp.newest = memory.of_peers();
-    tcp.remember = memory.remember();
-    tcp.on_refused = cloned_data_dir::listen(memory, refused_by, failed);
+    tcp.on_refused = cloned_data_dir::listen(memory.clone(), refused_by, failed, tcp.silence.limit);
     let listen = config.peer_listen;
     Driver::start(options, async move |handler| {
-        let transport = TcpTransport::start(tcp, handler);
+        let transport = TcpTransport::start_with_history(tcp, handler, memory);
         let transport = transport.map_err(|error| NodeError::Listen {
             address: format!("{listen} (peers)"),
             reason: error.to_string(),

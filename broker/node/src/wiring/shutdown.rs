@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::maintenance::log_checkpoints;
 use crate::node::Node;
 use crate::placement::leader_transfer::hand_over_all;
 
@@ -9,6 +10,8 @@ use crate::placement::leader_transfer::hand_over_all;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long flushing the state may take at shutdown. A stuck disk must not keep the process alive.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for the log's last checkpoint.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Node {
     /// Stops gracefully, so that a planned restart affects clients less than a crash:
@@ -16,7 +19,7 @@ impl Node {
     /// 1. `/readyz` fails, all ports are closed, and clients that are logging in are told to retry.
     /// 2. Leadership is transferred, so that other nodes answer the pending requests.
     /// 3. Connections are closed one by one, each with its protocol's close message.
-    /// 4. The state is flushed.
+    /// 4. The state is flushed, and the log gets a checkpoint.
     pub async fn shutdown(mut self) {
         self.frontends.close_ports().await;
         self.driver.leave();
@@ -25,7 +28,7 @@ impl Node {
         // Without other nodes, reconnecting clients can't overload anything.
         let has_others = transport.peers().into_iter().any(|peer| transport.is_up(peer));
         let spread = if has_others { self.stop_spread } else { Duration::ZERO };
-        let Node { driver, mut tasks, frontends, services, _kinds, front, ops, .. } = self;
+        let Node { driver, segments, mut tasks, frontends, services, _kinds, front, ops, .. } = self;
         tokio::join!(frontends.shutdown(spread), services.drain(), front.shutdown(DRAIN_TIMEOUT));
         services.stop();
         tasks.shutdown().await;
@@ -41,6 +44,7 @@ impl Node {
             tracing::warn!(error, "state was not flushed; the log is replayed at the next start");
         }
         driver.shutdown().await;
+        drop(tokio::time::timeout(CHECKPOINT_TIMEOUT, log_checkpoints::write_last(&segments)).await);
         tracing::info!("node has stopped");
     }
 }

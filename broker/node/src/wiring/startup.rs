@@ -142,9 +142,10 @@ impl Node {
         let stop_spread = config.stop_spread.duration();
         let failed = node.failed.subscribe();
         let readiness = hub.admin.readiness.clone();
-        let Replication { driver, control, .. } = node;
+        let Replication { driver, control, segments, .. } = node;
         Ok(Node {
             driver,
+            segments,
             control,
             readiness,
             tasks,

@@ -10,7 +10,7 @@ use crate::health::catch_up::CatchUp;
 use crate::health::readiness::{self, Readiness};
 use crate::hub::NodeHub;
 use crate::maintenance::supervisor::Supervisor;
-use crate::maintenance::{log_cache, retained_messages, retention};
+use crate::maintenance::{log_cache, log_checkpoints, retained_messages, retention};
 use crate::membership::{greeting, removed_node};
 use crate::memory::sizes::Sizes;
 use crate::pki::certificates;
@@ -46,6 +46,7 @@ pub(super) fn start(
     supervisor.start(config.flush_every.duration(), sizes.unflushed_log(), &mut tasks);
     tasks.spawn(retention::run(driver.clone(), control.clone(), hosting.clone(), cluster.clone()));
     tasks.spawn(log_cache::run(node.segments.clone(), hosting.clone()));
+    tasks.spawn(log_checkpoints::run(node.segments.clone(), config.flush_every.duration()));
     tasks.spawn(retained_messages::run(control.clone(), hosting.clone()));
 
     let reconciler = Arc::new(Reconciler::new(

@@ -43,6 +43,21 @@ impl Shifts {
         documents::renew(store, partition, &super::documents::kinds(), self)
     }
 
+    /// Like [`Shifts::renew_documents`], for a recovery.
+    pub(crate) fn renew_recovered_documents(
+        &self,
+        store: &dyn StateStore,
+        partition: PartitionId,
+        recovered: &RecoveredOffsets,
+    ) -> Result<(), StateError> {
+        documents::renew(
+            store,
+            partition,
+            &super::documents::kinds(),
+            &Conversion { shifts: self, recovered },
+        )
+    }
+
     /// Whether the clock decided all moves. If not, it is wrong now or was wrong at an earlier restore.
     pub(crate) fn follow_clock(&self) -> bool {
         self.0.values().all(|row| shift_of(row).follows_clock(now_ms()))
@@ -70,5 +85,66 @@ impl Offsets for Shifts {
 
     fn record(&self, partition: u32, offset: u64) -> Option<u64> {
         Some(self.get(PartitionId(partition))?.record(Offset(offset))?.0)
+    }
+}
+
+/// What a recovery knows about offsets besides their shifts.
+#[derive(Debug, Default)]
+pub(crate) struct RecoveredOffsets {
+    /// By partition: the end of the stream before its first lost entry. Later offsets now name other records.
+    pub(crate) damaged_at: BTreeMap<u32, u64>,
+    /// Partitions without a shift keep running on other nodes. Otherwise they are lost.
+    pub(crate) others_continue: bool,
+}
+
+struct Conversion<'a> {
+    shifts: &'a Shifts,
+    recovered: &'a RecoveredOffsets,
+}
+
+impl Conversion<'_> {
+    fn is_unchanged(&self, partition: u32) -> bool {
+        self.recovered.others_continue && self.shifts.get(PartitionId(partition)).is_none()
+    }
+
+    /// Where the damage is, if `offset` is after it and has not been converted yet.
+    fn damage_before(&self, partition: u32, offset: u64) -> Option<u64> {
+        let damaged_at = *self.recovered.damaged_at.get(&partition)?;
+        (damaged_at..self.shifts.get(PartitionId(partition))?.to.0).contains(&offset).then_some(damaged_at)
+    }
+}
+
+impl Offsets for Conversion<'_> {
+    fn position(&self, partition: u32, offset: u64) -> u64 {
+        if self.is_unchanged(partition) {
+            return offset;
+        }
+        self.shifts.position(partition, self.damage_before(partition, offset).unwrap_or(offset))
+    }
+
+    fn record(&self, partition: u32, offset: u64) -> Option<u64> {
+        if self.is_unchanged(partition) {
+            return Some(offset);
+        }
+        self.shifts.record(partition, offset).filter(|_| self.damage_before(partition, offset).is_none())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Positions after the damage move back to it, because the records there have other offsets now.
+    #[test]
+    fn offsets_after_damage_are_not_trusted() {
+        let shifts = Shifts([(0, [0, 10, 1000])].into());
+        let recovered = RecoveredOffsets { damaged_at: [(0, 4)].into(), others_continue: true };
+        let offsets = Conversion { shifts: &shifts, recovered: &recovered };
+        assert_eq!(
+            [3, 4, 9, 12, 1007].map(|offset| offsets.position(0, offset)),
+            [1003, 1004, 1004, 1004, 1007]
+        );
+        assert_eq!([3, 4, 1003].map(|offset| offsets.record(0, offset)), [Some(1003), None, Some(1003)]);
+        assert_eq!((offsets.position(1, 7), offsets.record(1, 7)), (7, Some(7)));
     }
 }
