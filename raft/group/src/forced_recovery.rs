@@ -30,6 +30,7 @@ use crate::convert::{
     vote_to_record,
 };
 use crate::error::GroupError;
+use crate::log_repair::keep_before_lost_tail;
 use crate::log_store::{completed, completion};
 use crate::snapshots::SnapshotStore;
 use crate::state_machine::read_applied;
@@ -189,11 +190,11 @@ impl Remains {
         }
         let stored = log.state(group).last;
         if let Some(last) = self.last.filter(|_| end_of(self.last) > end_of(stored)) {
-            // The purge marks the lost entries as damaged. If it names a later term, the log assumes that a truncation is
-            // lost too, and gives up all its entries. The log of an only voter was never truncated.
-            let stored = stored.filter(|_| self.voters == BTreeSet::from([node]));
-            let upto = LogId { term: stored.map_or(last.term, |stored| stored.term), ..last };
-            write(|done| log.purge(group, upto, done)).await?;
+            if self.voters == BTreeSet::from([node]) {
+                keep_before_lost_tail(log, group, Some(last)).await?;
+            }
+            // The purge marks the lost entries as damaged.
+            write(|done| log.purge(group, last, done)).await?;
         }
         let term = Term(self.voted.max(self.last.map_or(Term(0), |last| last.term)).0 + 1);
         // As a leader leaves it whose last entry this is.

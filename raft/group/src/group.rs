@@ -29,7 +29,7 @@ use crate::config::GroupConfig;
 use crate::convert::{log_id_to_raft, vote_parts};
 use crate::durable_index::DurableMark;
 use crate::error::{GroupError, ProposeError};
-use crate::log_repair::{forget_mixture, mend, unreadable};
+use crate::log_repair::{forget_mixture, keep_before_lost_tail, mend, unreadable};
 use crate::log_store::{EntryFetcher, LogStore};
 use crate::machine::Machine;
 use crate::proposals::Proposals;
@@ -181,7 +181,13 @@ impl Group {
         };
         match damage {
             Some(damage) => forget_mixture(&log_store, &snapshots, &damage).await?,
-            None => mend(&log_store, &snapshots, read_applied(store.as_ref(), group)?.0).await?,
+            None => {
+                let (applied, membership) = read_applied(store.as_ref(), group)?;
+                if membership.membership().voter_ids().eq([node.0]) {
+                    keep_before_lost_tail(log.as_ref(), group, applied).await?;
+                }
+                mend(&log_store, &snapshots, applied).await?;
+            }
         }
         log_store.durable = Arc::new(DurableMark::new(log.state(group).durable));
         let read = log_store.clone();

@@ -26,6 +26,7 @@ use fleetline_state::StateStore;
 use fleetline_types::{GroupId, LogId, LogIndex, NodeId, mutant, situation};
 
 use crate::error::GroupError;
+use crate::forced_recovery::end_of;
 use crate::log_store::{Fetched, LogStore, completed, completion};
 use crate::snapshots::SnapshotStore;
 use crate::state_machine::read_applied;
@@ -87,6 +88,27 @@ pub(crate) async fn mend(
         }
     }
     Ok(())
+}
+
+/// Keeps the entries of an only voter whose log ends before its state. Call it before anything purges the log up to `applied`.
+///
+/// If a purge beyond the end names a later term, the log assumes that the lost tail had a truncation, and gives up all entries
+/// that aren't purged. Nobody truncates the log of an only voter, so its entries are committed, and are purged first.
+pub(crate) async fn keep_before_lost_tail(
+    log: &dyn NodeLog,
+    group: GroupId,
+    applied: Option<LogId>,
+) -> Result<(), GroupError> {
+    let Some(last) = log.state(group).last.filter(|last| end_of(applied) > last.index.next()) else {
+        return Ok(());
+    };
+    if mutant("a lost tail costs an only voter its earlier entries") {
+        return Ok(());
+    }
+    situation("the log of an only voter ends before its state");
+    let (done, purged) = completion();
+    log.purge(group, last, done)?;
+    Ok(completed(purged).await?)
 }
 
 /// Has the replica forget everything, because the snapshot that was to replace rows and log is damaged: they may be half

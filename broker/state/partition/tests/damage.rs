@@ -34,8 +34,10 @@ struct Replica {
 }
 
 async fn replica(network: &MemNetwork, node: NodeId) -> Replica {
-    let log = Arc::new(MemLog::new());
-    let store = Arc::new(MemState::new());
+    replica_on(network, node, Arc::new(MemLog::new()), Arc::new(MemState::new())).await
+}
+
+async fn replica_on(network: &MemNetwork, node: NodeId, log: Arc<MemLog>, store: Arc<MemState>) -> Replica {
     let (own, store): (_, Arc<dyn StateStore>) = (log.clone(), store);
     let log: Arc<dyn NodeLog> = log;
     let config = GroupConfig::default();
@@ -230,4 +232,33 @@ async fn a_recovery_keeps_the_batches_after_a_damaged_batch() {
         assert_eq!(places.iter().map(|place| place.entry.0 - first).collect::<Vec<_>>(), [0, 2, 3, 4]);
         assert_eq!(query.checkpoint("g").unwrap().next, Some(Offset(1)));
     }
+}
+
+/// The lost tail includes an election, so the state's last entry has a later term than the log's.
+#[tokio::test(start_paused = true)]
+async fn an_only_voter_keeps_the_records_before_a_lost_tail() {
+    let (log, store) = (Arc::new(MemLog::new()), Arc::new(MemState::new()));
+    let start = async || {
+        replica_on(&MemNetwork::new(MemOptions::default()), NodeId(1), log.clone(), store.clone()).await
+    };
+    let group = GroupId::of_partition(P);
+    let mut ends = Vec::new();
+    for sequence in 0..2 {
+        let Replica { partition, _driver: driver, .. } = start().await;
+        if sequence == 0 {
+            partition.group().initialize(&BTreeSet::from([NodeId(1)])).await.unwrap();
+        }
+        while partition.read_barrier().await.is_err() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        partition.append(batch_of(sequence)).await.unwrap();
+        driver.shutdown().await;
+        ends.push(log.state(group).last.unwrap());
+    }
+    assert!(ends[0].term < ends[1].term);
+    log.truncate_after(group, Some(ends[0].index), Box::new(drop)).unwrap();
+
+    let replica = start().await;
+    let reply = replica.partition.read(Offset(0), 1, Duration::ZERO).await.unwrap();
+    assert_eq!(reply.batches[0].batch, batch_of(0));
 }
