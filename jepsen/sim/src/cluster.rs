@@ -12,12 +12,15 @@ use fleetline_cluster::ControlState;
 use fleetline_log::NodeLog;
 use fleetline_partition::Partition;
 use fleetline_raft_transport::memory::{CutMode, LinkFaults, MemNetwork, MemOptions};
+use fleetline_state::StateStore;
 use fleetline_types::{GroupId, NodeId, PartitionId, TimestampMs};
 use tokio::time::Instant;
 
-use crate::node::{DAY_MS, START_MS, SimClock, SimNode};
+use crate::clocks::{self, DAY_MS, START_MS, SimClock};
+use crate::node::{SimNode, text};
 use crate::options::Options;
 use crate::rng::Rng;
+use crate::upkeep;
 use crate::watch::Watch;
 
 /// A cut link breaks its connections after so long, in every other run.
@@ -55,7 +58,7 @@ impl Cluster {
         let first: BTreeSet<NodeId> = (1..=options.voters).map(NodeId).collect();
         Rc::new(Cluster {
             network,
-            nodes: (1..=options.nodes).map(NodeId).map(SimNode::new).collect(),
+            nodes: (1..=options.nodes).map(|id| SimNode::new(NodeId(id), options.nodes == 1)).collect(),
             watch,
             placement: RefCell::new(
                 partitions(&options).map(|partition| (partition, first.clone())).collect(),
@@ -68,6 +71,32 @@ impl Cluster {
             trace: RefCell::new(DefaultHasher::new()),
             options,
         })
+    }
+
+    /// Starts the nodes of a new hub, and the checks that run all the time.
+    pub(crate) async fn found(options: Options, watch: Arc<Watch>) -> Result<Rc<Cluster>, String> {
+        let cluster = Cluster::new(options, watch);
+        for place in 0..cluster.count() {
+            cluster.start(place).await?;
+        }
+        let voters: BTreeSet<NodeId> = (1..=cluster.options.voters).map(NodeId).collect();
+        for partition in cluster.partitions() {
+            let first = cluster.replica(0, partition).ok_or("first node doesn't run")?;
+            first.group().initialize(&voters).await.map_err(text)?;
+        }
+        tokio::task::spawn_local(upkeep::look(cluster.clone()));
+        if cluster.options.check_flushes {
+            tokio::task::spawn_local(upkeep::check_flushes(cluster.clone()));
+        }
+        if clocks::may_step(&cluster) {
+            tokio::task::spawn_local(clocks::keep_comparing(cluster.clone()));
+        }
+        Ok(cluster)
+    }
+
+    /// The bytes per second of transfers and backups; 0 for no limit. The limit ends with the faults, except in directed runs.
+    pub(crate) fn transfer_rate(&self) -> u64 {
+        if self.stop.get() && self.options.catch_up.is_none() { 0 } else { self.options.transfer_rate }
     }
 
     pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
@@ -163,17 +192,25 @@ impl Cluster {
         TimestampMs(if is_off { u64::MAX } else { real + MOVED_MAX_MS })
     }
 
+    /// The clock of a process that starts now on the machine at `place`.
+    pub(crate) fn clock(&self, place: u64) -> SimClock {
+        let wrong_ms = Rng::new(self.options.seed, 200 + place).below(self.options.clocks_ms) as i64;
+        SimClock {
+            begun: self.begun,
+            started: Instant::now(),
+            wrong_ms: wrong_ms + self.off_ms(place),
+            jumps: self.options.jumps.then(|| Rng::new(self.options.seed, 300 + place).next()),
+            step_ms: self.node(place).clock_step_ms.clone(),
+        }
+    }
+
     /// Starts the node at `place`, unless it is gone for good.
     pub(crate) async fn start(&self, place: u64) -> Result<(), String> {
         if self.scrapped.borrow().contains(&self.node(place).id) {
             return Ok(());
         }
-        let wrong_ms = Rng::new(self.options.seed, 200 + place).below(self.options.clocks_ms) as i64;
-        let wrong_ms = wrong_ms + self.off_ms(place);
         self.note(("start", place));
-        let jumps = self.options.jumps.then(|| Rng::new(self.options.seed, 300 + place).next());
-        let clock = SimClock { begun: self.begun, started: Instant::now(), wrong_ms, jumps };
-        let started = self.node(place).start(self, clock).await;
+        let started = self.node(place).start(self).await;
         started.map_err(|error| format!("P17: node {} can't start: {error}", place + 1))?;
         if self.scrapped.borrow().contains(&self.node(place).id) {
             // Meanwhile somebody has given it away.
@@ -186,6 +223,21 @@ impl Cluster {
         self.note(("die", place, power));
         crate::situations::dies(self, self.node(place));
         self.node(place).die(&self.network, power, seed);
+    }
+
+    /// Stops a node in order: it flushes its state, and writes a checkpoint.
+    pub(crate) fn shut_down(&self, place: u64) {
+        if let Some(running) = self.node(place).running() {
+            let _done_or_not = running.store.flush();
+            running.log.write_last_checkpoint();
+        }
+        self.die(place, false, 0);
+    }
+
+    /// Stops a node in order, and reboots its machine. The kernel writes all pages that it knows to be dirty.
+    pub(crate) fn reboot(&self, place: u64) {
+        self.shut_down(place);
+        self.node(place).disk.replace_with(|disk| disk.crash_all_kept());
     }
 }
 

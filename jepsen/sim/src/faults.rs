@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use fleetline_env::Disk;
-use fleetline_env::memory::{FaultKind, FaultRule, MemDisk};
+use fleetline_env::memory::MemDisk;
 use fleetline_log::NodeLog;
 use fleetline_raft_transport::memory::LinkFaults;
 use fleetline_streams::Head;
@@ -18,10 +18,10 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster::{Cluster, usual_links};
 use crate::fault_record::Done;
 use crate::node::{LOG, RESERVE_BYTES, SNAPSHOTS, SimNode};
-use crate::operator;
 use crate::options::Fault;
 use crate::rng::Rng;
 use crate::state::SimState;
+use crate::{clocks, copies, disk_faults, operator};
 
 /// The longest absence of a node.
 const AWAY_MS: u64 = 4000;
@@ -37,14 +37,23 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
 const SLOW_NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
 /// More than one batch has.
 const SMALL_BYTES: u64 = 1000;
-/// More than any disk of a run holds.
-const LARGE: u64 = 1 << 40;
 
 /// Does faults until the time is over; gives how many.
+pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
+    run_with(cluster, async |rng: &mut Rng, aim: (Fault, u64), away: Duration| {
+        one(cluster, rng, aim, away).await
+    })
+    .await
+}
+
+/// Like [`run`]. `strike` does each fault, and gets the place of a node and a time for its absence.
 ///
 /// Each has a number and draws of its own: without one of them the others stay what they are, as far as the
 /// cluster lets them.
-pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
+pub(crate) async fn run_with(
+    cluster: &Cluster,
+    strike: impl AsyncFn(&mut Rng, (Fault, u64), Duration) -> Result<(), String>,
+) -> Result<u64, String> {
     let options = &cluster.options;
     let end = Instant::now() + Duration::from_secs(options.seconds);
     let mut done = 0;
@@ -76,7 +85,7 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
             () = sleep(pause) => target(cluster, &mut rng),
         };
         cluster.watch.does(Done { number, fault, node: NodeId(place + 1), at: cluster.begun.elapsed() });
-        one(cluster, &mut rng, (fault, place), away).await?;
+        strike(&mut rng, (fault, place), away).await?;
         done += 1;
     }
     Ok(done)
@@ -90,7 +99,7 @@ fn target(cluster: &Cluster, rng: &mut Rng) -> u64 {
     cluster.leader(partition).filter(|_| !any).unwrap_or(place)
 }
 
-async fn one(
+pub(crate) async fn one(
     cluster: &Cluster,
     rng: &mut Rng,
     (fault, place): (Fault, u64),
@@ -137,7 +146,27 @@ async fn one(
         }
         Fault::Rot => rot(cluster, rng, away).await,
         Fault::Emptied => emptied(cluster, rng, away).await,
-        Fault::OldCopy => old_copy(cluster, rng, away).await,
+        Fault::OldCopy => {
+            let node = damaged_node(cluster, rng);
+            copies::put_back(cluster, rng, node, away).await
+        }
+        Fault::BadBlock => {
+            let node = damaged_node(cluster, rng);
+            disk_faults::bad_block(cluster, rng, node, away, |_| {}).await
+        }
+        Fault::FailedStart => {
+            cluster.die(place, rng.below(2) == 0, rng.next());
+            sleep(away).await;
+            disk_faults::failed_starts(cluster, rng, place).await
+        }
+        Fault::TransferCrash => disk_faults::transfer_crash(cluster, rng, place, away).await,
+        Fault::ClockStep => {
+            if clocks::may_step(cluster) {
+                // Always the same clock, so that most clocks are right.
+                clocks::step(cluster.node(cluster.options.seed), rng);
+            }
+            Ok(())
+        }
         Fault::Unreadable => {
             let node = damaged_node(cluster, rng);
             let partition = PartitionId(rng.below(u64::from(cluster.options.partitions)) as u32);
@@ -146,16 +175,7 @@ async fn one(
         }
         Fault::SlowNetwork => slow_network(cluster, rng, away).await,
         Fault::Freeze => freeze(cluster, rng, place).await,
-        Fault::SyncError => {
-            let node = cluster.node(place);
-            node.failing.set(true);
-            node.disk.borrow().inject(FaultRule::once(FaultKind::Sync, LOG));
-            sleep(Duration::from_millis(50) + away / 8).await;
-            cluster.die(place, false, rng.next());
-            cluster.start(place).await?;
-            node.failing.set(false);
-            Ok(())
-        }
+        Fault::SyncError => disk_faults::failed_sync(cluster, rng, place, away).await,
         Fault::DiskFull if cluster.options.retention_bytes > 0 && rng.below(2) == 0 => {
             all_disks_full(cluster, rng).await
         }
@@ -274,20 +294,6 @@ fn remove_files(disk: &MemDisk, folder: &str) -> Result<(), String> {
     removed.and_then(|()| disk.sync_dir(folder)).map_err(|error| error.to_string())
 }
 
-/// A node comes back with a copy of its disk that is some seconds old. Its peers have seen a later start of it, and
-/// say so.
-async fn old_copy(cluster: &Cluster, rng: &mut Rng, away: Duration) -> Result<(), String> {
-    let node = damaged_node(cluster, rng);
-    let place = node.id.0 - 1;
-    let copy = (node.disk.borrow().crash_all_kept(), node.state.borrow().crash(rng.next()));
-    sleep(Duration::from_millis(rng.below(3000))).await;
-    cluster.die(place, false, rng.next());
-    (*node.disk.borrow_mut(), *node.state.borrow_mut()) = copy;
-    node.forgotten.set(true);
-    sleep(away).await;
-    cluster.start(place).await
-}
-
 /// Files of one disk rot: under its running node, or while it is down.
 async fn rot(cluster: &Cluster, rng: &mut Rng, away: Duration) -> Result<(), String> {
     let node = damaged_node(cluster, rng);
@@ -295,7 +301,7 @@ async fn rot(cluster: &Cluster, rng: &mut Rng, away: Duration) -> Result<(), Str
     if rng.below(2) == 0 {
         let disk = node.disk.borrow().clone();
         for _ in 0..=rng.below(3) {
-            damage(&disk, rng, true);
+            disk_faults::damage(&disk, rng, true);
         }
         return Ok(());
     }
@@ -312,7 +318,7 @@ async fn rot(cluster: &Cluster, rng: &mut Rng, away: Duration) -> Result<(), Str
             situation("a disk loses writes that it had synced");
             disk.truncate(&path, len).map_err(|error| error.to_string())?;
         }
-        _ => damage(&disk, rng, false),
+        _ => drop(disk_faults::damage(&disk, rng, false)),
     }
     cluster.start(place).await?;
     // In some cases its leader dies now: it is asked for its vote before anybody has refilled it.
@@ -328,47 +334,14 @@ async fn rot(cluster: &Cluster, rng: &mut Rng, away: Duration) -> Result<(), Str
 /// The newest segment of a node's log, and how long it is.
 pub(crate) fn ends(node: &SimNode) -> Option<(PathBuf, u64)> {
     let disk = node.disk.borrow();
-    let names = disk.list(Path::new(LOG)).ok()?;
-    let path = Path::new(LOG).join(names.iter().rfind(|name| name.ends_with(".seg"))?);
+    let path = disk_faults::segments(&disk).pop()?;
     let len = disk.contents(&path)?.len() as u64;
     Some((path, len))
 }
 
-/// Damages one file of the log: some bits, a stretch, its end, or all of it. Often the newest segment, and
-/// there the last frames: what is lost there looks like a write that a power cut has torn.
-fn damage(disk: &MemDisk, rng: &mut Rng, runs: bool) {
-    let names = disk.list(Path::new(LOG)).unwrap_or_default();
-    let may_rot = |name: &&String| *name != "LOCK" && (!runs || name.ends_with(".seg"));
-    let files: Vec<PathBuf> = names.iter().filter(may_rot).map(|name| Path::new(LOG).join(name)).collect();
-    let newest = files.iter().rfind(|path| path.extension().is_some_and(|extension| extension == "seg"));
-    let any = files.get(rng.below(files.len() as u64) as usize);
-    let tail = !runs && rng.below(2) == 0;
-    let Some(path) = newest.filter(|_| tail).or(any) else { return };
-    let len = disk.contents(path).map_or(0, |bytes| bytes.len() as u64);
-    if len == 0 {
-        return;
-    }
-    let at = if tail { len - 1 - rng.below(len.min(600)) } else { rng.below(len) };
-    let end = if tail { len } else { (at + 1 + rng.below(3000)).min(len) };
-    let (what, done) = match rng.below(if runs { 4 } else { 6 }) {
-        0 | 1 => ("a bit flips", disk.corrupt(path, at, 1 << rng.below(8))),
-        2 | 3 => ("a stretch is zero", disk.zero(path, at..end)),
-        4 => ("a file is cut", disk.truncate(path, at)),
-        _ if tail => ("the end of a file is cut", disk.truncate(path, at)),
-        _ => ("a file is gone", disk.remove(path).and_then(|()| disk.sync_dir(Path::new(LOG)))),
-    };
-    let kind = path.extension().map(|extension| extension.to_string_lossy().into_owned());
-    situation(&format!("{what}: {}", kind.as_deref().unwrap_or("the mark")));
-    debug_assert!(done.is_ok(), "{done:?}");
-}
-
 /// From now on a disk has its reserve left and little more.
 fn fill(cluster: &Cluster, rng: &mut Rng, place: u64) -> Result<(), String> {
-    let disk = cluster.node(place).disk.borrow().clone();
-    disk.set_capacity(Some(LARGE));
-    let used = LARGE - disk.free_bytes(Path::new(LOG)).map_err(|error| error.to_string())?;
-    disk.set_capacity(Some(used + RESERVE_BYTES + rng.below(8000)));
-    Ok(())
+    cluster.node(place).leave_free(RESERVE_BYTES + rng.below(8000))
 }
 
 /// All disks are full, and somebody lowers what is kept: that has to make room, though it takes entries of the

@@ -1,8 +1,8 @@
 //! Deterministic simulation of a cluster from one seed.
 //!
 //! Real parts: openraft, `raft/driver`, `raft/group`, the segment log and snapshots on a disk in memory, the
-//! partitions' state machines and reads. Simulated: the network (delays, cuts, killed nodes), the disk (what a
-//! power cut leaves, rot, errors, no room), time (virtual), and when the log's writer runs. One thread;
+//! partitions' state machines and reads. Simulated: the network (delays, cuts, killed nodes), the disk (its page
+//! cache, what a power cut leaves, rot, bad blocks, errors, no room), time (virtual), and when the log's writer runs. One thread;
 //! everything random comes from the seed, so a run repeats exactly: [`run`] gives a hash of all that happened,
 //! and a test compares two. Exactly so only when built with `--cfg tokio_unstable` (`.cargo/config.toml`):
 //! tokio's own draws can't be seeded otherwise. Without it the same faults meet slightly other interleavings.
@@ -23,6 +23,9 @@
 //! So do the services of fleet management ([`Options::of_fleet_services`], `fleet.rs`), and routes ([`Options::of_routes`],
 //! `routes.rs`).
 //!
+//! A hub of one node has its own runs too ([`Options::of_one_node`], `one_node.rs`), and so have replicas and backups that
+//! retention overtakes ([`CatchUp`], `catch_up.rs`). Both may end in a recovery (`recovery.rs`), so `ledger.rs` judges them.
+//!
 //! Some runs go on from there: what no cluster survives is damaged, which has to end honestly (`loss.rs`), or all disks are
 //! gone, and the hub is restored from a backup that was made on the way (`restore.rs`). In others, only a workflow
 //! keeps writing, and the log must still be freed (`quiet.rs`).
@@ -33,22 +36,29 @@
 //! Not here: RocksDB, sockets and TLS (`jepsen/local-cluster` runs those).
 
 mod account;
+mod catch_up;
+mod clocks;
 mod cluster;
+mod copies;
 mod devices;
+mod disk_faults;
 mod fault_record;
 mod faults;
 mod fleet;
 mod functions;
 mod journal;
+mod ledger;
 mod loss;
 mod members;
 mod memory_faults;
 mod node;
+mod one_node;
 mod operator;
 mod options;
 mod owners;
 mod placement;
 mod quiet;
+mod recovery;
 mod report;
 mod restore;
 mod rng;
@@ -59,13 +69,14 @@ mod situations;
 mod state;
 mod stream;
 mod topics;
+mod transfer_traps;
 mod upkeep;
 mod watch;
 mod world;
 mod zoo;
 
 pub use fault_record::Done;
-pub use options::{Fault, Options, Scenario};
+pub use options::{CatchUp, Fault, Options, Scenario};
 pub use report::Report;
 pub use shrink::{Failure, in_one_word, shrink};
 pub use situations::SITUATIONS;

@@ -3,7 +3,7 @@
 //!
 //! By then everything has come together and was judged as in any run. From here on the partition may stop, or
 //! refuse what it can't give, if it says what is at stake. It may not go on with another history, readers may not
-//! be led past what is lost, and partitions that lost nothing go on.
+//! be led past what is lost without being told, and partitions that lost nothing go on.
 //!
 //! Not here: damage that a cluster owes us to repair (`faults.rs`).
 
@@ -15,6 +15,7 @@ use std::time::Duration;
 use fleetline_env::Disk;
 use fleetline_env::memory::MemDisk;
 use fleetline_log::NodeLog;
+use fleetline_native::HubError;
 use fleetline_types::{GroupId, NodeId, Offset, PartitionId, situation};
 use tokio::time::{Instant, sleep};
 
@@ -218,6 +219,15 @@ async fn readable(
                     return Err(format!("P18: at {next} {node} gives {records:?}, there was {expected:?}"));
                 }
                 next = behind;
+            }
+            Err(HubError::OffsetGone { start, .. }) => {
+                if !inside || start.0 != lost.end {
+                    return Err(format!(
+                        "P18: {lost:?} are lost, and {node} leads a reader from {next} to {start}"
+                    ));
+                }
+                situation("a reader is told that records are lost");
+                next = lost.end;
             }
             Err(error) => {
                 let text = error.to_string();

@@ -55,6 +55,12 @@ struct Arguments {
     /// Routes to named streams and a Kafka consumer group in place of everything else.
     #[arg(long)]
     routes: bool,
+    /// A hub of one node, with damage and recoveries, in place of everything else.
+    #[arg(long)]
+    one_node: bool,
+    /// Directed runs in which retention overtakes a replica or a backup, in place of everything else.
+    #[arg(long)]
+    catch_up: bool,
     /// Runs as the bug zoo does.
     #[arg(long)]
     hunting: bool,
@@ -161,6 +167,8 @@ fn options(arguments: &Arguments, seed: u64, mutant: Option<&'static str>) -> Re
         false if arguments.fleet_state => Options::of_fleet_state(seed, arguments.seconds),
         false if arguments.fleet_services => Options::of_fleet_services(seed, arguments.seconds),
         false if arguments.routes => Options::of_routes(seed, arguments.seconds),
+        false if arguments.one_node => Options::of_one_node(seed, arguments.seconds),
+        false if arguments.catch_up => Options::of_catch_up(seed),
         false => Options::from_seed(seed, arguments.seconds),
     };
     Options { history: arguments.history.clone(), mutant, ..options }.with(&arguments.with.join(" "))

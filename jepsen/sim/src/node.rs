@@ -5,33 +5,35 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use fleetline_config::NodeConfig;
 use fleetline_env::memory::MemDisk;
-use fleetline_env::{Clock, Disk, Monotonic, OpenMode};
-use fleetline_log::{LogOptions, NodeLog, Past, SegLog, WriterMode};
+use fleetline_env::{Disk, OpenMode};
+use fleetline_log::{LogOptions, NodeLog, Past, RecoveryReport, SegLog, WriterMode};
 use fleetline_partition::{HubTime, Partition, PartitionMachine, PartitionParts};
 use fleetline_raft_driver::{Driver, DriverOptions};
 use fleetline_raft_group::{Blocking, GroupConfig, GroupError, SnapshotStore, is_whole};
 use fleetline_raft_transport::memory::MemNetwork;
+use fleetline_raft_transport::starts::StartHistory;
 use fleetline_raft_transport::{PeerAddress, PeerTransport};
-use fleetline_snapshot::{SnapshotDir, SnapshotOptions};
+use fleetline_snapshot::{SnapshotDir, SnapshotError, SnapshotOptions};
 use fleetline_state::{StateError, StateStore};
 use fleetline_streams::StreamLimits;
-use fleetline_types::{GroupId, NodeId, PartitionId, TimestampMs, situation};
-use tokio::time::{Instant, sleep, timeout};
+use fleetline_types::{GroupId, NodeId, PartitionId, situation};
+use tokio::time::{sleep, timeout};
 
+use crate::clocks::{self, SimClock};
 use crate::cluster::Cluster;
+use crate::copies;
 use crate::rng::Rng;
 use crate::state::SimState;
+use crate::transfer_traps::TransferTraps;
 use crate::watch::log::{Promises, WatchedLog};
 use crate::watch::machine::WatchedMachine;
 use crate::watch::peers::WatchedPeers;
 
-/// What the wall clock shows when a run begins.
-pub(crate) const START_MS: u64 = 1_700_000_000_000;
 /// The folder of the log.
 pub(crate) const LOG: &str = "log";
 /// Where its snapshots are.
@@ -46,45 +48,18 @@ const START_RETRY_DELAY: Duration = Duration::from_secs(1);
 const QUIESCE_AFTER: Duration = Duration::from_millis(300);
 /// What stays free of a disk for votes and truncations.
 pub(crate) const RESERVE_BYTES: u64 = 64 << 10;
+/// The size of a snapshot's chunks in runs with slow transfers.
+const SLOW_CHUNK_BYTES: u64 = 1024;
+/// More than any disk of a run holds.
+const LARGE: u64 = 1 << 40;
 
-/// How long a clock that has jumped stays so, and what its jumps are counted in.
-const JUMP_SECONDS: u64 = 5;
-pub(crate) const DAY_MS: i64 = 24 * 60 * 60 * 1000;
-
-/// A node's clocks: tokio's virtual time; the wall clock may be wrong.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SimClock {
-    pub(crate) begun: Instant,
-    pub(crate) started: Instant,
-    pub(crate) wrong_ms: i64,
-    /// From what its jumps are drawn, if it jumps.
-    pub(crate) jumps: Option<u64>,
-}
-
-impl SimClock {
-    /// Now and then it is wrong by days or years for some seconds.
-    fn jump_ms(&self) -> i64 {
-        let part = self.started.elapsed().as_secs() / JUMP_SECONDS;
-        let Some(mut rng) = self.jumps.filter(|_| part > 0).map(|seed| Rng::new(seed, part)) else {
-            return 0;
-        };
-        match rng.below(12) {
-            0 => (1 + rng.below(3650) as i64) * DAY_MS,
-            1 => -(1 + rng.below(3650) as i64) * DAY_MS,
-            _ => 0,
-        }
-    }
-}
-
-impl Clock for SimClock {
-    fn monotonic(&self) -> Monotonic {
-        Monotonic(self.begun.elapsed())
-    }
-
-    fn wall(&self) -> TimestampMs {
-        let elapsed = self.begun.elapsed().as_millis() as u64;
-        TimestampMs((START_MS + elapsed).saturating_add_signed(self.wrong_ms + self.jump_ms()))
-    }
+/// The opened stores of a process.
+pub(crate) struct Stores {
+    pub(crate) log: Arc<WatchedLog>,
+    pub(crate) store: Arc<SimState>,
+    pub(crate) snapshots: SnapshotDir,
+    /// The task of the log's writer.
+    pub(crate) pump: tokio::task::AbortHandle,
 }
 
 /// A process.
@@ -93,7 +68,7 @@ pub(crate) struct Running {
     pub(crate) log: Arc<WatchedLog>,
     pub(crate) store: Arc<SimState>,
     snapshots: SnapshotDir,
-    clock: Arc<dyn Clock>,
+    pub(crate) clock: Arc<HubTime>,
     partitions: RefCell<BTreeMap<PartitionId, Arc<Partition>>>,
     /// Why a replica doesn't start.
     refused: RefCell<BTreeMap<PartitionId, String>>,
@@ -113,14 +88,23 @@ pub(crate) struct SimNode {
     pub(crate) failing: Cell<bool>,
     /// Its log was written to, and the log's mark too. A node writes this down outside of the log's folder.
     pub(crate) begun: Cell<bool>,
-    /// Its disk holds an old copy, as its peers tell it before anything else.
+    /// The starts that its directory knows of. Each change is durable at once.
+    pub(crate) history: RefCell<StartHistory>,
+    /// Its disk holds an old copy that no peer has detected yet. Only the judge knows this.
+    pub(crate) is_copy: Cell<bool>,
+    /// A peer has detected the copy, and the log has yet to record that.
     pub(crate) forgotten: Cell<bool>,
+    /// The hub has no other node.
+    pub(crate) is_alone: Cell<bool>,
+    pub(crate) traps: Arc<TransferTraps>,
+    /// The lasting step of its machine's clock.
+    pub(crate) clock_step_ms: Arc<AtomicI64>,
     /// Its process stands still.
     pub(crate) frozen: Arc<AtomicBool>,
     pub(crate) starts: Cell<u64>,
 }
 
-fn text(error: impl std::fmt::Display) -> String {
+pub(crate) fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
@@ -216,7 +200,11 @@ impl Running {
         }
         let why = if is_whole(this.log.as_ref(), this.store.as_ref(), GroupId::of_partition(partition)) {
             match this.host(partition, partitions).await {
-                Err(error) if error.waits_for_peers() || error.is_damaged_state() => text(error),
+                Err(error)
+                    if error.waits_for_peers() || error.waits_for_space() || error.is_damaged_state() =>
+                {
+                    text(error)
+                }
                 hosted => return hosted.map(drop).map_err(text),
             }
         } else {
@@ -228,7 +216,7 @@ impl Running {
     }
 
     async fn insist(this: Weak<Running>, partition: PartitionId, partitions: u32) {
-        while let Some(running) = this.upgrade() {
+        while let Some(running) = this.upgrade().filter(|running| running.log.is_alive()) {
             let Err(why) = running.host(partition, partitions).await else {
                 running.refused.borrow_mut().remove(&partition);
                 return;
@@ -246,7 +234,7 @@ impl Running {
 }
 
 impl SimNode {
-    pub(crate) fn new(id: NodeId) -> SimNode {
+    pub(crate) fn new(id: NodeId, is_alone: bool) -> SimNode {
         SimNode {
             id,
             disk: RefCell::default(),
@@ -256,7 +244,12 @@ impl SimNode {
             rotten: Cell::default(),
             failing: Cell::default(),
             begun: Cell::default(),
+            history: RefCell::default(),
+            is_copy: Cell::default(),
             forgotten: Cell::default(),
+            is_alone: Cell::new(is_alone),
+            traps: Arc::default(),
+            clock_step_ms: Arc::default(),
             frozen: Arc::default(),
             starts: Cell::default(),
         }
@@ -266,81 +259,163 @@ impl SimNode {
         self.running.borrow().clone()
     }
 
+    /// The machine stops after so many more changes of its disk and its state.
+    pub(crate) fn power_off_after(&self, changes: u64) {
+        self.state.borrow().power_off_after(&self.disk.borrow(), changes);
+    }
+
+    pub(crate) fn has_power(&self) -> bool {
+        self.disk.borrow().exists(Path::new(MARK)).is_ok()
+    }
+
+    /// Whether its disk fails or has lost its power.
+    pub(crate) fn is_failing(&self) -> bool {
+        self.failing.get() || !self.has_power()
+    }
+
+    /// Limits the disk to what it holds now, and this much more.
+    pub(crate) fn leave_free(&self, bytes: u64) -> Result<(), String> {
+        let disk = self.disk.borrow();
+        disk.set_capacity(Some(LARGE));
+        let used = LARGE - disk.free_bytes(Path::new(LOG)).map_err(text)?;
+        disk.set_capacity(Some(used + bytes));
+        Ok(())
+    }
+
     /// Writes down that the log was begun, once its mark is on disk.
     pub(crate) fn note_begun(&self) {
         let disk = self.disk.borrow();
         let mark = Path::new(MARK);
         let is_marked = || disk.open(mark, OpenMode::Read).and_then(|file| file.sync_data().and(file.len()));
-        if !self.begun.get() && is_marked().is_ok_and(|len| len > 0) && disk.sync_dir(Path::new(LOG)).is_ok()
+        if !self.begun.get()
+            && !self.is_failing()
+            && is_marked().is_ok_and(|len| len > 0)
+            && disk.sync_dir(Path::new(LOG)).is_ok()
         {
             self.begun.set(true);
         }
     }
 
-    /// Starts from what the disk holds: the replicas that the log knows, and those that are placed here.
-    pub(crate) async fn start(&self, cluster: &Cluster, clock: SimClock) -> Result<(), String> {
-        let clock: Arc<dyn Clock> = Arc::new(clock);
-        let disk = Arc::new(self.disk.borrow().clone());
-        let store = Arc::new(self.state.borrow().clone());
+    /// Opens the log, and begins a start in the directory's history.
+    pub(crate) fn open_log(&self, clock: SimClock) -> Result<(Arc<SegLog>, RecoveryReport), String> {
         let mut options = LogOptions::new(Path::new(LOG));
         // Small, so that segments roll, caches miss and everything wraps within a short run.
         options.segment_bytes = 8 << 10;
         options.cache_bytes = 16 << 10;
         options.reserve_bytes = RESERVE_BYTES;
         options.writer = WriterMode::Manual;
-        options.past = match (self.forgotten.take(), self.begun.get()) {
+        options.past = match (self.forgotten.get(), self.begun.get()) {
             (true, _) => Past::Forgotten,
             (false, true) => Past::Begun,
             (false, false) => Past::Unknown,
         };
-        let (inner, report) = SegLog::open(disk.clone(), clock.clone(), options).map_err(text)?;
+        let open = if self.is_alone.get() { SegLog::open_without_peers } else { SegLog::open };
+        let opened = open(Arc::new(self.disk.borrow().clone()), Arc::new(clock), options).map_err(text)?;
+        self.forgotten.set(false);
         self.starts.set(self.starts.get() + 1);
+        self.history.borrow_mut().begin(&format!("disk{}", self.id.0), self.starts.get());
+        Ok(opened)
+    }
+
+    /// Opens all stores for a new process, and checks them against what the node has promised.
+    pub(crate) fn open(&self, cluster: &Cluster) -> Result<Stores, String> {
+        let (inner, report) = loop {
+            let opened = self.open_log(cluster.clock(self.id.0 - 1))?;
+            if copies::is_admitted(cluster, self) {
+                break opened;
+            }
+        };
+        let options = SnapshotOptions { reserve_bytes: RESERVE_BYTES, ..SnapshotOptions::new(SNAPSHOTS) };
+        let snapshots = SnapshotDir::open(Arc::new(self.disk.borrow().clone()), options).map_err(text)?;
+        let installing = snapshots.pending_installs().map_err(text)?;
+        for &group in &installing {
+            if !self.rotten.get()
+                && !self.is_failing()
+                && let Err(error @ SnapshotError::Damaged { .. }) = snapshots.pending(group)
+            {
+                cluster
+                    .watch
+                    .fail(format!("P1: {} finds damage on a disk that nobody damaged: {error}", self.id));
+            }
+        }
         let rng = cluster.rng(10_000 * self.starts.get() + 100 + self.id.0);
         let pump = tokio::spawn(pump(inner.clone(), rng, cluster.options.disk_us, self.frozen.clone()))
             .abort_handle();
         let promises = self.promises.clone();
         let watch = cluster.watch.clone();
-        let log = WatchedLog::new(self.id, inner, &report, promises, watch, self.rotten.get());
+        let log = WatchedLog::new(self.id, inner, &report, promises, watch, self.rotten.get(), &installing);
+        Ok(Stores { log, store: Arc::new(self.state.borrow().clone()), snapshots, pump })
+    }
+
+    /// Starts from what the disk holds: the replicas that the log knows, and those that are placed here. If a replica
+    /// can't start, the process stays until it is ended with [`SimNode::die`].
+    pub(crate) async fn start(&self, cluster: &Cluster) -> Result<(), String> {
+        let clock = Arc::new(cluster.clock(self.id.0 - 1));
+        let Stores { log, store, snapshots, pump } = self.open(cluster)?;
         let shipped = NodeConfig::default();
         let election = (shipped.election_min.duration(), shipped.election_max.duration());
         let timings = GroupConfig::of_node(shipped.heartbeat.duration(), election);
-        let config = GroupConfig { append_entries_max: 8, append_window: 3, ..timings };
+        let transfer_rate = cluster.options.transfer_rate;
+        let append_bytes_max = if transfer_rate > 0 { SLOW_CHUNK_BYTES } else { timings.append_bytes_max };
+        let config = GroupConfig { append_entries_max: 8, append_window: 3, append_bytes_max, ..timings };
+        let disk = self.disk.borrow().clone();
         let options = DriverOptions { node: self.id, config, log: log.clone(), store: store.clone() };
         let driver = Driver::start(options, async |handler| {
-            let handler = Arc::new(WatchedPeers { inner: handler, log: log.clone() });
+            let handler = Arc::new(WatchedPeers {
+                inner: handler,
+                log: log.clone(),
+                traps: self.traps.clone(),
+                disk: disk.clone(),
+                state: store.clone(),
+            });
             Ok::<_, std::convert::Infallible>(
                 cluster.network.endpoint(self.id, handler) as Arc<dyn PeerTransport>
             )
         });
         let driver = driver.await.unwrap_or_else(|never| match never {});
         driver.let_groups_rest(QUIESCE_AFTER);
-        for peer in (1..=cluster.count()).map(NodeId).filter(|peer| *peer != self.id) {
+        driver.fill_replicas_at(cluster.transfer_rate());
+        for peer in (1..=cluster.count()).map(NodeId).filter(|peer| *peer != self.id && !self.is_alone.get())
+        {
             driver.transport().set_peer(peer, PeerAddress { address: peer.to_string() });
         }
-        let options = SnapshotOptions { reserve_bytes: RESERVE_BYTES, ..SnapshotOptions::new(SNAPSHOTS) };
-        let snapshots = SnapshotDir::open(disk, options).map_err(text)?;
         let partitions = RefCell::default();
         let refused = RefCell::default();
         let clock = Arc::new(HubTime::of_node(clock, store.as_ref(), cluster.options.partitions));
+        if clocks::may_step(cluster) {
+            clocks::compare(cluster, &clock);
+        }
         let running = Rc::new(Running { driver, log, store, snapshots, clock, partitions, refused, pump });
+        let started = self.start_replicas(cluster, &running).await;
+        *self.running.borrow_mut() = Some(running);
+        started
+    }
+
+    async fn start_replicas(&self, cluster: &Cluster, running: &Rc<Running>) -> Result<(), String> {
         let known = running.log.groups();
         for partition in cluster.partitions() {
             let group = GroupId::of_partition(partition);
             let placed = cluster.placement.borrow()[&partition].contains(&self.id);
             if known.contains(&group) || placed {
-                Running::start_replica(&running, partition, cluster.options.partitions).await?;
+                Running::start_replica(running, partition, cluster.options.partitions).await?;
             } else if running.log.state(group).removed {
                 // What a crash has left of a replica that was removed.
                 running.snapshots(group).forget().await.map_err(text)?;
             }
         }
-        *self.running.borrow_mut() = Some(running);
         Ok(())
     }
 
-    /// The process is gone at once. Its disk is as the kernel has it (`power` false: nothing is lost that
-    /// was written) or as a power cut leaves it, drawn from `seed`. The state store falls back to its last
-    /// flush or to any later batch, as RocksDB without its log does.
+    /// Leaves disk and state as the next process finds them. Without a loss of `power` the page cache stays, and what
+    /// wasn't synced still isn't. The state store falls back to its last flush or to any later batch, as RocksDB without
+    /// its log does.
+    pub(crate) fn reset(&self, power: bool, seed: u64) {
+        self.traps.clear();
+        self.disk.replace_with(|disk| if power { disk.crash(seed) } else { disk.restart() });
+        self.state.replace_with(|state| state.crash(seed));
+    }
+
+    /// The process is gone at once, see [`SimNode::reset`].
     pub(crate) fn die(&self, network: &MemNetwork, power: bool, seed: u64) {
         let Some(running) = self.running.borrow_mut().take() else {
             return;
@@ -349,10 +424,7 @@ impl SimNode {
         running.pump.abort();
         running.log.end();
         // From here on the old process can reach neither network nor disk.
-        let image = if power { self.disk.borrow().crash(seed) } else { self.disk.borrow().crash_all_kept() };
-        let state = self.state.borrow().crash(seed);
-        *self.disk.borrow_mut() = image;
-        *self.state.borrow_mut() = state;
+        self.reset(power, seed);
         // It may wait for what the log was to write, as a process that is gone would not.
         let driver = running.driver.clone();
         tokio::spawn(async move { drop(timeout(Duration::from_secs(1), driver.shutdown()).await) });

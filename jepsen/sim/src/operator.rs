@@ -281,6 +281,7 @@ async fn step(cluster: &Cluster, partition: PartitionId) {
         let Some(running) = cluster.node(node.0 - 1).running() else { continue };
         if let Err(error) = Running::start_replica(&running, partition, cluster.options.partitions).await
             && running.log.is_alive()
+            && !cluster.node(node.0 - 1).is_failing()
         {
             cluster.watch.fail(format!("P17: {node} can't start a replica of {partition}: {error}"));
         }

@@ -7,15 +7,17 @@ use std::path::PathBuf;
 use crate::rng::Rng;
 use crate::zoo::{OF_FLEET_SERVICES, OF_FLEET_STATE, OF_FULL_SHARE, OF_ONE_NODE, OF_ROUTES, OF_TOPICS};
 
+mod catch_up;
 mod scenario;
 mod text;
 
+pub use catch_up::CatchUp;
 pub use scenario::Scenario;
 
 /// What is done to nodes, disks and links.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// A process is killed; what it had written is there, synced or not.
+    /// A process is killed; what it had written stays in the page cache, synced or not.
     Kill,
     /// A node loses its power, and any part of what wasn't synced.
     PowerCut,
@@ -27,7 +29,7 @@ pub enum Fault {
     OneWay,
     /// Files of a disk rot, while its node runs or while it is down; never those of a majority.
     Rot,
-    /// A disk fails to sync once. The process ends, as it must.
+    /// A disk fails to sync once, or all do. The process is restarted, and later its machine is rebooted.
     SyncError,
     /// A disk has only its reserve left for a while; or all have, until retention makes room.
     DiskFull,
@@ -37,17 +39,25 @@ pub enum Fault {
     Freeze,
     /// A node comes back with its log, its state, or both emptied; never a majority.
     Emptied,
-    /// A node comes back with an old copy of its disk; never a majority.
+    /// A node comes back with an old copy of its disk, which may be started several times; never a majority.
     OldCopy,
     /// The rows of a replica can't be read any more; never those of a majority.
     Unreadable,
     /// All links are slow at once, with a round trip of up to 1.3 s. The cluster has to go on serving.
     SlowNetwork,
+    /// A block of a segment, an index file, the mark, the votes or a snapshot is unreadable; never on a majority.
+    BadBlock,
+    /// Several starts of a node fail half way, by a power cut or a disk error.
+    FailedStart,
+    /// A node stays away while retention runs, and crashes in some phase of its snapshot transfer.
+    TransferCrash,
+    /// One machine's clock steps by months, and stays so. Has no effect with [`Options::jumps`].
+    ClockStep,
 }
 
 impl Fault {
     /// All of them.
-    pub const ALL: [Fault; 14] = [
+    pub const ALL: [Fault; 18] = [
         Fault::Kill,
         Fault::PowerCut,
         Fault::AllPowerCut,
@@ -62,22 +72,30 @@ impl Fault {
         Fault::OldCopy,
         Fault::Unreadable,
         Fault::SlowNetwork,
+        Fault::BadBlock,
+        Fault::FailedStart,
+        Fault::TransferCrash,
+        Fault::ClockStep,
     ];
 
     /// Those that came later have a draw of their own, so that seeds go on to mean what they did: which, and in one of
     /// how many runs.
-    const LATER: [(Fault, u64, u64); 6] = [
+    const LATER: [(Fault, u64, u64); 10] = [
         (Fault::HandOver, 4, 3),
         (Fault::Freeze, 29, 6),
         (Fault::Emptied, 25, 6),
         (Fault::OldCopy, 31, 8),
         (Fault::Unreadable, 34, 6),
         (Fault::SlowNetwork, 37, 5),
+        (Fault::BadBlock, 81, 5),
+        (Fault::FailedStart, 83, 4),
+        (Fault::TransferCrash, 85, 4),
+        (Fault::ClockStep, 87, 6),
     ];
 
     /// Whether it takes something from a disk for good.
     fn takes_data(self) -> bool {
-        matches!(self, Fault::Rot | Fault::Emptied | Fault::OldCopy | Fault::Unreadable)
+        matches!(self, Fault::Rot | Fault::Emptied | Fault::OldCopy | Fault::Unreadable | Fault::BadBlock)
     }
 }
 
@@ -142,6 +160,12 @@ pub struct Options {
     pub fleet_services: bool,
     /// Routes to named streams and a Kafka consumer group, in place of everything else.
     pub routes: bool,
+    /// A hub of one node with a producer and a consumer, in place of everything else.
+    pub one_node: bool,
+    /// A directed run in which retention overtakes a replica or a backup, in place of everything else.
+    pub catch_up: Option<CatchUp>,
+    /// The bytes per second of snapshot transfers and backups; 0 for no limit.
+    pub transfer_rate: u64,
     /// Virtual seconds of the safety phase.
     pub seconds: u64,
     /// A bug to be found; none in a seed of its own accord. Needs the feature `zoo`.
@@ -198,6 +222,9 @@ impl Options {
             fleet_state: false,
             fleet_services: false,
             routes: false,
+            one_node: false,
+            catch_up: None,
+            transfer_rate: [0, 0, 0, 0, 4000, 20_000][Rng::new(seed, 89).below(6) as usize],
             seconds,
             mutant: None,
             history: None,
@@ -254,6 +281,34 @@ impl Options {
         Options { fleet_services: false, routes: true, ..Options::of_fleet_services(seed, seconds) }
     }
 
+    /// The options of a seed for a hub of one node.
+    pub fn of_one_node(seed: u64, seconds: u64) -> Options {
+        let mut rng = Rng::new(seed, 90);
+        let some =
+            [Fault::Kill, Fault::PowerCut, Fault::SyncError, Fault::FailedStart, Fault::Rot, Fault::BadBlock];
+        let mut faults: Vec<Fault> = some.into_iter().filter(|_| rng.below(3) > 0).collect();
+        faults.extend((rng.below(6) == 0).then_some(Fault::ClockStep));
+        Options {
+            one_node: true,
+            nodes: 1,
+            voters: 1,
+            partitions: 1 + rng.below(3) as u32,
+            faults,
+            fault_every_ms: 200 + rng.below(2000),
+            retention_bytes: if rng.below(2) == 0 { 0 } else { 5000 + rng.below(30_000) },
+            operator: false,
+            moves: false,
+            jumps: false,
+            clocks_ms: 0,
+            ..Options::from_seed(seed, seconds)
+        }
+    }
+
+    /// The options of a seed for one of the directed runs of [`CatchUp`]. Consecutive seeds take them in turn.
+    pub fn of_catch_up(seed: u64) -> Options {
+        CatchUp::ALL[(seed % CatchUp::ALL.len() as u64) as usize].options(seed)
+    }
+
     /// With somebody who takes nodes away, of whom there are two to spare. A machine that is gone and a disk that has
     /// lost something are more than a partition of three stands: disks keep what they have.
     fn with_operator(mut self) -> Options {
@@ -269,6 +324,18 @@ impl Options {
     pub fn hunting(seed: u64, seconds: u64, mutant: Option<&'static str>) -> Options {
         if let Some(scenario) = mutant.and_then(Scenario::for_bug) {
             return Options { mutant, scenario: Some(scenario), ..Options::of_topics(seed, seconds) };
+        }
+        if let Some(scenario) = mutant.and_then(CatchUp::for_bug) {
+            return Options { mutant, ..scenario.options(seed) };
+        }
+        if let Some(faults) = mutant.and_then(faults_of_one_node) {
+            return Options {
+                mutant,
+                faults,
+                fault_every_ms: 400,
+                retention_bytes: 0,
+                ..Options::of_one_node(seed, seconds)
+            };
         }
         if mutant.is_some_and(|name| OF_TOPICS.contains(&name)) {
             // The queue of a share takes about a minute to fill.
@@ -366,7 +433,7 @@ impl Options {
             "an emptied folder counts as never used" => {
                 Options { faults: vec![Fault::Emptied], fault_every_ms: often, ..self }
             }
-            "an old copy of a folder is trusted" => {
+            "an old copy of a folder is trusted" | "a copy is judged by its number of starts" => {
                 Options { faults: vec![Fault::OldCopy], fault_every_ms: often, ..self }
             }
             "a damaged state is opened as empty" => Options {
@@ -394,4 +461,18 @@ impl Options {
             _ => self,
         }
     }
+}
+
+/// The faults with which a hub of one node shows a planted bug; `None` for the bugs that other runs find.
+fn faults_of_one_node(bug: &str) -> Option<Vec<Fault>> {
+    Some(match bug {
+        "a start trusts frames that only the page cache has" => vec![Fault::SyncError],
+        "an unreadable block stops the start" => vec![Fault::BadBlock],
+        "a single node discards the entries before damage"
+        | "a lost tail costs an only voter its earlier entries"
+        | "readers wait forever for a lost record"
+        | "a recovery refuses the batches after a damaged batch" => vec![Fault::Rot, Fault::BadBlock],
+        "a corrected clock is followed only gradually" => vec![Fault::ClockStep],
+        _ => return None,
+    })
 }

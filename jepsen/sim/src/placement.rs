@@ -77,7 +77,10 @@ async fn step(cluster: &Cluster, partition: PartitionId) -> bool {
     }
     if let Some(comes) = wanted.difference(&members).next() {
         let Some(running) = cluster.node(comes.0 - 1).running() else { return false };
-        if let Err(error) = Running::start_replica(&running, partition, cluster.options.partitions).await {
+        if let Err(error) = Running::start_replica(&running, partition, cluster.options.partitions).await
+            && running.log.is_alive()
+            && !cluster.node(comes.0 - 1).is_failing()
+        {
             cluster.watch.fail(format!("P17: {comes} can't start a replica of {partition}: {error}"));
         }
         // Also when its outcome is unknown: the next step looks anew.
@@ -129,7 +132,7 @@ pub(crate) async fn retire(
     };
     if let Err(error) = removed
         && running.log.is_alive()
-        && !cluster.node(node.0 - 1).failing.get()
+        && !cluster.node(node.0 - 1).is_failing()
     {
         cluster.watch.fail(format!("P17: {node} can't delete its replica of {partition}: {error}"));
     }

@@ -46,7 +46,7 @@ use crate::world::plant;
 /// Between two tries to read a partition.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Bytes that are read at a time.
-const PIECE_BYTES: usize = 4000;
+const PIECE_BYTES: usize = 1000;
 /// In so long the restored hub has to take a record.
 const FIRST_APPEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Where a backup lies while it is put back.
@@ -80,17 +80,21 @@ pub(crate) async fn back_up(cluster: Rc<Cluster>, streams: Vec<StreamClients>, b
     }
 }
 
-/// Reads the leader's replica, behind a read barrier.
-async fn copy(cluster: &Cluster, rng: &mut Rng, partition: PartitionId) -> Result<Vec<u8>, String> {
+/// Reads the leader's replica behind a read barrier, at the run's transfer rate.
+pub(crate) async fn copy(
+    cluster: &Cluster,
+    rng: &mut Rng,
+    partition: PartitionId,
+) -> Result<Vec<u8>, String> {
     let place = cluster.leader(partition).unwrap_or_else(|| rng.below(cluster.count()));
-    let running = cluster.node(place).running().ok_or("a node doesn't run")?;
     let hosted = cluster.replica(place, partition).ok_or("a node has no replica")?;
     // Who asks a node that dies meanwhile is never answered.
     let barrier =
         timeout(REQUEST_TIMEOUT, hosted.read_barrier()).await.map_err(|_| "no answer".to_owned())?;
     barrier.map_err(|error| error.to_string())?;
-    let source = running.snapshots(GroupId::of_partition(partition)).archive(None).await;
-    let mut source = source.map_err(|error| error.to_string())?;
+    let snapshots = hosted.group().snapshots();
+    let mut source = snapshots.archive(None).await.map_err(|error| error.to_string())?;
+    let _held = snapshots.holds().hold(source.meta().first_retained);
     let mut bytes = Vec::new();
     loop {
         let piece = match source.stream_chunk(bytes.len() as u64, PIECE_BYTES) {
@@ -108,6 +112,9 @@ async fn copy(cluster: &Cluster, rng: &mut Rng, partition: PartitionId) -> Resul
         bytes.extend_from_slice(&piece.bytes);
         if piece.last {
             return Ok(bytes);
+        }
+        if let Some(pause_ms) = (1000 * piece.bytes.len() as u64).checked_div(cluster.transfer_rate()) {
+            sleep(Duration::from_millis(pause_ms)).await;
         }
     }
 }

@@ -171,7 +171,11 @@ impl<R: FnMut(&Options) -> Option<Run>, S: FnMut(&Failure)> Shrinking<R, S> {
 
     /// Clients, replicas and nodes, and what makes them differ from each other.
     fn drop_others(&mut self) -> bool {
-        let steps: [fn(&mut Options); 18] = [
+        // A directed run depends on its options.
+        if self.least.options.catch_up.is_some() {
+            return false;
+        }
+        let steps: [fn(&mut Options); 19] = [
             |options| options.restore = false,
             |options| options.devices = 0,
             |options| options.large_twin = false,
@@ -184,10 +188,14 @@ impl<R: FnMut(&Options) -> Option<Run>, S: FnMut(&Failure)> Shrinking<R, S> {
             |options| (options.partitions, options.members) = (1, 0),
             |options| options.producers = 1,
             |options| options.retention_bytes = 0,
-            |options| (options.voters, options.nodes) = (3, 3 + options.nodes - options.voters),
+            |options| {
+                let voters = options.voters.min(3);
+                (options.voters, options.nodes) = (voters, voters + options.nodes - options.voters);
+            },
             |options| options.nodes = options.voters,
             |options| options.clocks_ms = 0,
             |options| options.jumps = false,
+            |options| options.transfer_rate = 0,
             |options| options.disk_us = 3000,
             |options| options.delay_ms = 1,
         ];

@@ -4,9 +4,12 @@
 //! Not here: what a node does about it (`node.rs`, as `broker/node` does it).
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use fleetline_env::Disk;
+use fleetline_env::memory::MemDisk;
 use fleetline_state::memory::MemState;
 use fleetline_state::{
     KeyKind, Row, RowKey, StateBatch, StateError, StateOp, StateSnapshot, StateStats, StateStore,
@@ -19,6 +22,8 @@ use parking_lot::Mutex;
 pub(crate) struct SimState {
     rows: MemState,
     damaged: Arc<Mutex<BTreeSet<GroupId>>>,
+    /// The disk whose power is about to fail, and with it that of this store.
+    power: Arc<Mutex<Option<MemDisk>>>,
 }
 
 impl SimState {
@@ -30,7 +35,23 @@ impl SimState {
     /// The store as the next start finds it, see [`MemState::crash`]; what is damaged stays so.
     pub(crate) fn crash(&self, seed: u64) -> SimState {
         let damaged = self.damaged.lock().clone();
-        SimState { rows: self.rows.crash(seed), damaged: Arc::new(Mutex::new(damaged)) }
+        SimState {
+            rows: self.rows.crash(seed),
+            damaged: Arc::new(Mutex::new(damaged)),
+            power: Arc::default(),
+        }
+    }
+
+    /// This store and `disk` fail after so many more changes of either.
+    pub(crate) fn power_off_after(&self, disk: &MemDisk, changes: u64) {
+        disk.power_off_after(changes);
+        *self.power.lock() = Some(disk.clone());
+    }
+
+    /// Counts one change, and fails if the power is off.
+    pub(crate) fn use_power(&self) -> Result<(), StateError> {
+        let counted = self.power.lock().as_ref().map_or(Ok(()), |disk| disk.sync_dir(Path::new("/")));
+        counted.map_err(|error| StateError::Store(error.to_string()))
     }
 
     /// The store after a crash that loses everything since the last flush.
@@ -77,6 +98,7 @@ impl StateStore for SimState {
     }
 
     fn write(&self, batch: StateBatch) -> Result<(), StateError> {
+        self.use_power()?;
         for op in &batch.ops {
             if let StateOp::DeleteGroup(group) = op {
                 self.damaged.lock().remove(group);
@@ -86,6 +108,7 @@ impl StateStore for SimState {
     }
 
     fn flush(&self) -> Result<(), StateError> {
+        self.use_power()?;
         self.rows.flush()
     }
 

@@ -1,5 +1,5 @@
-//! What a node does by itself besides consensus: it flushes its state, expires silent members, trims streams
-//! and lets its log go. And who looks whether replicas still run.
+//! What a node does by itself besides consensus: it flushes its state, writes checkpoints, expires silent members, trims
+//! streams and lets its log go. And who looks whether replicas still run.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::node::Running;
 use crate::stream::StreamClients;
 
 /// Time doesn't end what is kept, bytes do: longer than any run, and shorter than what clocks are wrong by.
-const FOR_EVER: Duration = Duration::from_secs(12 * 60 * 60);
+pub(crate) const FOR_EVER: Duration = Duration::from_secs(12 * 60 * 60);
 /// How long letting go may take before the node looks anew.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -41,6 +41,7 @@ async fn keep(cluster: Rc<Cluster>, streams: Vec<StreamClients>, place: u64) {
         if rng.below(2) == 0 {
             // A disk that fails stops the node.
             let _done_or_not = running.driver.flush_state().await;
+            running.log.checkpoint_if_due();
         } else if cluster.options.retention_bytes > 0 {
             for clients in &streams {
                 retain(&cluster, clients, place, &running).await;
@@ -93,7 +94,8 @@ async fn retain(cluster: &Cluster, clients: &StreamClients, place: u64, running:
 /// Checks until the faults end that no log has dropped entries whose effects aren't flushed.
 pub(crate) async fn check_flushes(cluster: Rc<Cluster>) {
     while !cluster.stop.get() {
-        for node in &cluster.nodes {
+        // A log with damaged entries never counts as whole.
+        for node in cluster.nodes.iter().filter(|node| !node.is_failing() && !node.rotten.get()) {
             let Some(running) = node.running() else { continue };
             for replica in running.partitions() {
                 let partition = replica.id();
@@ -110,7 +112,7 @@ pub(crate) async fn check_flushes(cluster: Rc<Cluster>) {
 /// A replica may only stop when its disk has failed. One whose rows are damaged ends alone, and starts anew.
 pub(crate) async fn look(cluster: Rc<Cluster>) {
     loop {
-        for node in cluster.nodes.iter().filter(|node| !node.failing.get()) {
+        for node in cluster.nodes.iter().filter(|node| !node.is_failing()) {
             let Some(running) = node.running() else { continue };
             Running::end_unreadable(&running, cluster.options.partitions).await;
             for partition in running.partitions() {

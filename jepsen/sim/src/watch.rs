@@ -37,6 +37,8 @@ pub(crate) struct Watch {
 #[derive(Debug, Default)]
 struct Seen {
     violation: Option<String>,
+    /// Why a node has refused a snapshot after it had accepted its transfer.
+    refused_transfer: Option<String>,
     leaders: BTreeMap<(GroupId, u64), NodeId>,
     votes: BTreeMap<(GroupId, u64, NodeId), NodeId>,
     /// What the entry at an index was when it was applied first: its id, and a hash of content and answer.
@@ -73,6 +75,11 @@ impl Watch {
     /// The faults so far.
     pub(crate) fn faults(&self) -> Vec<Done> {
         self.faults.lock().clone()
+    }
+
+    /// Why a node has refused a snapshot after it had accepted its transfer, if that has happened.
+    pub(crate) fn refused_transfer(&self) -> Option<String> {
+        self.seen.lock().refused_transfer.clone()
     }
 
     /// From now on is a bad moment for a node to die.

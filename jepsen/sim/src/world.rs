@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use fleetline_log::NodeLog;
 use fleetline_state::KeyKind;
-use fleetline_types::{GroupId, NodeId, PartitionId, situation};
+use fleetline_types::{GroupId, PartitionId, situation};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;
@@ -18,7 +18,10 @@ use crate::report::Report;
 use crate::restore::Backups;
 use crate::stream::StreamClients;
 use crate::watch::Watch;
-use crate::{faults, fleet, loss, members, operator, placement, quiet, restore, routes, topics, upkeep};
+use crate::{
+    catch_up, clocks, faults, fleet, loss, members, one_node, operator, placement, quiet, restore, routes,
+    topics, upkeep,
+};
 
 /// In so long everything must have come together.
 const CONVERGENCE: Duration = Duration::from_secs(120);
@@ -71,10 +74,17 @@ pub fn run_noting(options: &Options) -> Run {
         if options.routes {
             return routes::run(options, &watch).await;
         }
+        let nodes = async {
+            match options.catch_up {
+                Some(scenario) => catch_up::run(options, &watch, scenario).await,
+                None if options.one_node => one_node::run(options, &watch).await,
+                None => World::run(options.clone(), watch.clone()).await,
+            }
+        };
         tokio::select! {
             biased;
             violation = watch.broken() => Err(violation),
-            report = World::run(options.clone(), watch.clone()) => watch.violation().map_or(report, Err),
+            report = Box::pin(nodes) => watch.violation().map_or(report, Err),
         }
     };
     let report = tokio::task::LocalSet::new().block_on(&runtime, world);
@@ -112,19 +122,7 @@ struct World {
 
 impl World {
     async fn run(options: Options, watch: Arc<Watch>) -> Result<Report, String> {
-        let cluster = Cluster::new(options, watch);
-        for place in 0..cluster.count() {
-            cluster.start(place).await?;
-        }
-        let voters: BTreeSet<NodeId> = (1..=cluster.options.voters).map(NodeId).collect();
-        for partition in cluster.partitions() {
-            let first = cluster.replica(0, partition).ok_or("first node doesn't run")?;
-            first.group().initialize(&voters).await.map_err(|error| error.to_string())?;
-        }
-        tokio::task::spawn_local(upkeep::look(cluster.clone()));
-        if cluster.options.check_flushes {
-            tokio::task::spawn_local(upkeep::check_flushes(cluster.clone()));
-        }
+        let cluster = Cluster::found(options, watch).await?;
         let streams: Vec<_> =
             cluster.partitions().map(|partition| StreamClients::new(&cluster, partition)).collect();
         let devices = cluster.partitions().map(|partition| Clients::new(&cluster, partition)).collect();
@@ -137,6 +135,9 @@ impl World {
         let running = world.start().await;
         let faults = faults::run(&world.cluster).await?;
         world.cluster.stop.set(true);
+        for running in world.cluster.nodes.iter().filter_map(|node| node.running()) {
+            running.driver.fill_replicas_at(world.cluster.transfer_rate());
+        }
         for task in running {
             task.await.map_err(|error| error.to_string())?;
         }
@@ -151,6 +152,9 @@ impl World {
             restore::run(&world.cluster, &world.streams, backups).await?;
         } else if world.cluster.options.quiet && !world.cluster.options.no_copy {
             quiet::run(&world.cluster, PartitionId(0), &world.members(PartitionId(0))).await?;
+        }
+        if clocks::may_step(&world.cluster) {
+            clocks::check_lasting_step(&world.cluster).await?;
         }
         Ok(report)
     }

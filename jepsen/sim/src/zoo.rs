@@ -27,10 +27,19 @@ const MUTANTS: &[&str] = &[
     "the name of a new segment isn't synced",
     "an emptied folder counts as never used",
     "an old copy of a folder is trusted",
+    "a start trusts frames that only the page cache has",
+    "an unreadable block stops the start",
+    "a single node discards the entries before damage",
     // Snapshots.
     "rows of before stay when a snapshot is installed",
     "an installed snapshot isn't flushed",
     "a snapshot comes without the producers",
+    "a staged snapshot is trusted after a failed sync",
+    "a snapshot is cut before its rows are flushed",
+    "snapshots count on the same free space",
+    "a snapshot is installed without room for it",
+    "retention ignores holds on the log",
+    "a hold on the log fills the disk",
     // Consensus on log and state.
     "a leader goes on in its term after a restart",
     "a read doesn't wait until what it must see is applied",
@@ -44,10 +53,12 @@ const MUTANTS: &[&str] = &[
     "the machine goes on as before when a snapshot is installed",
     "a damaged state is opened as empty",
     "a silent leader is never replaced",
+    "a lost tail costs an only voter its earlier entries",
     // Between nodes.
     "a replica votes again before it is refilled",
     "a replica that has forgotten votes",
     "a follower says yes to what it can't take",
+    "a copy is judged by its number of starts",
     // Streams and consumer groups.
     "records may be committed again",
     "time may go back in the stream",
@@ -70,6 +81,8 @@ const MUTANTS: &[&str] = &[
     "retention goes by the leader's wall clock",
     "a quiet partition keeps its log",
     "a clock that jumps is believed at once",
+    "a corrected clock is followed only gradually",
+    "readers wait forever for a lost record",
     // Devices.
     "changes of one entry share their number",
     "conditions aren't looked at",
@@ -91,6 +104,9 @@ const MUTANTS: &[&str] = &[
     // Backups.
     "a restored stream gives its offsets again",
     "who lost its rights after a backup has them again",
+    // Recoveries.
+    "a recovery ignores a snapshot that is being installed",
+    "a recovery refuses the batches after a damaged batch",
     // Operators.
     "a living node may be given up",
     "a node may be given up although a majority needs it",

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::str::FromStr;
 
-use super::{Fault, Options, Scenario};
+use super::{CatchUp, Fault, Options, Scenario};
 
 impl Options {
     /// These options with what `changes` says of them.
@@ -55,6 +55,9 @@ impl Options {
             ("fleet_state", self.fleet_state.to_string()),
             ("fleet_services", self.fleet_services.to_string()),
             ("routes", self.routes.to_string()),
+            ("one_node", self.one_node.to_string()),
+            ("catch_up", self.catch_up.map_or("none".to_owned(), |scenario| format!("{scenario:?}"))),
+            ("transfer_rate", self.transfer_rate.to_string()),
             ("seconds", self.seconds.to_string()),
         ]
     }
@@ -74,7 +77,10 @@ impl Options {
             "retention_bytes" => self.retention_bytes = parse(value)?,
             "given_back" => self.given_back = parse(value)?,
             "fault_every_ms" => self.fault_every_ms = parse(value)?,
-            "faults" => self.faults = parts(value).map(fault).collect::<Result<_, _>>()?,
+            "faults" => {
+                self.faults =
+                    parts(value).map(|name| named("fault", name, &Fault::ALL)).collect::<Result<_, _>>()?
+            }
             "only" if value == "all" => self.only = None,
             "only" => self.only = Some(parts(value).map(parse).collect::<Result<_, _>>()?),
             "no_copy" => self.no_copy = parse(value)?,
@@ -86,11 +92,17 @@ impl Options {
             "jumps" => self.jumps = parse(value)?,
             "topics" => self.topics = parse(value)?,
             "scenario" if value == "none" => self.scenario = None,
-            "scenario" => self.scenario = Some(scenario(value)?),
+            "scenario" => {
+                self.scenario = Some(named("scenario", value, &Scenario::ALL.map(|(scenario, _)| scenario))?)
+            }
             "check_flushes" => self.check_flushes = parse(value)?,
             "fleet_state" => self.fleet_state = parse(value)?,
             "fleet_services" => self.fleet_services = parse(value)?,
             "routes" => self.routes = parse(value)?,
+            "one_node" => self.one_node = parse(value)?,
+            "catch_up" if value == "none" => self.catch_up = None,
+            "catch_up" => self.catch_up = Some(named("scenario", value, &CatchUp::ALL)?),
+            "transfer_rate" => self.transfer_rate = parse(value)?,
             "seconds" => self.seconds = parse(value)?,
             _ => return Err("no option has this name".to_owned()),
         }
@@ -110,15 +122,10 @@ fn parse<T: FromStr<Err: ToString>>(value: &str) -> Result<T, String> {
     value.parse().map_err(|error: T::Err| error.to_string())
 }
 
-fn fault(name: &str) -> Result<Fault, String> {
-    let found = Fault::ALL.into_iter().find(|fault| format!("{fault:?}") == name);
-    found.ok_or_else(|| format!("no fault has this name; there are {}", list(Fault::ALL)))
-}
-
-fn scenario(name: &str) -> Result<Scenario, String> {
-    let all = Scenario::ALL.map(|(scenario, _)| scenario);
-    let found = all.into_iter().find(|scenario| format!("{scenario:?}") == name);
-    found.ok_or_else(|| format!("no scenario has this name; there are {}", list(all)))
+/// The value of `all` that has this name. `what` is their kind, for the error.
+fn named<T: Copy + Debug>(what: &str, name: &str, all: &[T]) -> Result<T, String> {
+    let found = all.iter().copied().find(|value| format!("{value:?}") == name);
+    found.ok_or_else(|| format!("no {what} has this name; there are {}", list(all)))
 }
 
 #[cfg(test)]

@@ -71,7 +71,8 @@ fn parse_vote(record: &VoteRecord) -> Option<Vote> {
 }
 
 impl WatchedLog {
-    /// The log that a start has opened. `rotten` when something was done to its disk.
+    /// The log that a start has opened. `rotten` when something was done to its disk. The groups that are `installing` a
+    /// snapshot lack the entries that it has yet to write.
     pub(crate) fn new(
         node: NodeId,
         inner: Arc<SegLog>,
@@ -79,9 +80,12 @@ impl WatchedLog {
         promises: Arc<Promises>,
         watch: Arc<Watch>,
         rotten: bool,
+        installing: &[GroupId],
     ) -> Arc<WatchedLog> {
         let short = report.mark.is_some_and(|mark| report.recovered_seq < mark);
-        if !rotten && (short || report.damaged_entries > 0 || !report.damaged_ranges.is_empty()) {
+        let awaited: usize = installing.iter().map(|group| inner.damaged(*group, usize::MAX).len()).sum();
+        if !rotten && (short || report.damaged_entries > awaited as u64 || !report.damaged_ranges.is_empty())
+        {
             watch.fail(format!("P1: {node} finds damage on a disk that nobody damaged: {report:?}"));
         }
         let groups: Vec<GroupId> = promises.0.lock().keys().copied().collect();
@@ -102,6 +106,9 @@ impl WatchedLog {
     /// What the log holds of a group against what was promised; `fresh` when the process has just started, and
     /// all that the log holds is on disk.
     pub(crate) fn compare(&self, group: GroupId, fresh: bool) {
+        if !self.is_alive() {
+            return;
+        }
         let state = self.inner.state(group);
         let vote = state.vote.as_ref().and_then(parse_vote);
         let holds = |id: LogId| {
@@ -171,6 +178,23 @@ impl WatchedLog {
     pub(crate) fn rest(&self) {
         self.settle();
         self.inner.pump();
+    }
+
+    /// The checkpoint that a node writes at the pace of its flushes.
+    pub(crate) fn checkpoint_if_due(&self) {
+        self.inner.checkpoint_if_due();
+    }
+
+    /// The checkpoint of an orderly stop.
+    pub(crate) fn write_last_checkpoint(&self) {
+        self.inner.checkpoint(Box::new(drop));
+        self.rest();
+    }
+
+    /// A recovery gives up what is lost. The indexes of lost entries are used again, and all answers have other offsets.
+    pub(crate) fn begin_era(&self) {
+        self.promises.0.lock().clear();
+        self.watch.seen.lock().applied.clear();
     }
 
     /// A completion that notes the promise first.

@@ -2,24 +2,38 @@
 
 use std::sync::Arc;
 
+use fleetline_env::memory::MemDisk;
 use fleetline_peer::{MessageKind, pb};
 use fleetline_raft_transport::{Lane, PeerHandler, PeerMessage, Replier};
 use fleetline_types::{GroupId, LogId, NodeId};
 use prost::Message;
 
 use super::log::WatchedLog;
+use crate::state::SimState;
+use crate::transfer_traps::TransferTraps;
 
 /// The driver's ear, overheard.
 pub(crate) struct WatchedPeers {
     pub(crate) inner: Arc<dyn PeerHandler>,
     pub(crate) log: Arc<WatchedLog>,
+    pub(crate) traps: Arc<TransferTraps>,
+    /// The stores of this process, which the traps strike.
+    pub(crate) disk: MemDisk,
+    pub(crate) state: Arc<SimState>,
 }
 
 impl PeerHandler for WatchedPeers {
     fn on_request(&self, from: NodeId, lane: Lane, message: PeerMessage, replier: Replier) {
-        let replier = match MessageKind::from_byte(message.kind) {
+        let kind = MessageKind::from_byte(message.kind);
+        if let Some(kind) = kind {
+            self.traps.spring(kind, &self.disk, &self.state);
+        }
+        let replier = match kind {
             Some(MessageKind::Vote) => self.vote(&message, replier),
             Some(MessageKind::Append) => self.append(&message, replier),
+            Some(kind @ (MessageKind::SnapshotChunk | MessageKind::SnapshotFinish)) => {
+                self.transfer(kind, replier)
+            }
             _ => replier,
         };
         self.inner.on_request(from, lane, message, replier);
@@ -44,6 +58,23 @@ impl WatchedPeers {
             let given = pb::VoteResponse::decode(answer.head.clone());
             if given.is_ok_and(|given| given.granted && given.refused.is_empty()) {
                 log.has_voted(group, asked.term, NodeId(asked.node));
+            }
+            replier.reply(answer);
+        })
+    }
+
+    fn transfer(&self, kind: MessageKind, replier: Replier) -> Replier {
+        let watch = self.log.watch.clone();
+        Replier::new(move |answer| {
+            let head = answer.head.clone();
+            let refused = match kind {
+                MessageKind::SnapshotChunk => {
+                    pb::SnapshotChunkResponse::decode(head).map(|given| given.refused)
+                }
+                _ => pb::SnapshotFinishResponse::decode(head).map(|given| given.refused),
+            };
+            if let Some(reason) = refused.ok().filter(|reason| !reason.is_empty()) {
+                watch.seen.lock().refused_transfer.get_or_insert(reason);
             }
             replier.reply(answer);
         })

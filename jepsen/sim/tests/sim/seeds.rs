@@ -1,7 +1,7 @@
 //! Fixed seeds, that a seed repeats exactly, and seeds that have found something.
 #![allow(clippy::unwrap_used)]
 
-use fleetline_sim::{Options, Report, run};
+use fleetline_sim::{CatchUp, Options, Report, run};
 
 /// Seeds up to this one run twice.
 const REPEATED: u64 = 4;
@@ -109,6 +109,33 @@ fn routes_hold() {
     );
     if cfg!(tokio_unstable) {
         assert_eq!(hold(1), reports[0], "seed 1 doesn't repeat");
+    }
+}
+
+/// A single node loses only its damaged records, and a seed repeats exactly.
+#[test]
+fn one_node_holds() {
+    let hold = |seed| {
+        let again = format!("again: make sim SEED={seed} ARGS='--one-node --seconds 10'");
+        run(&Options::of_one_node(seed, 10)).unwrap_or_else(|error| panic!("{error}; {again}"))
+    };
+    let reports: Vec<Report> = (2..=7).map(hold).collect();
+    let sum = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
+    assert!(
+        sum(|report| report.acknowledged) > 600 && sum(|report| report.faults) > 10,
+        "vacuous: {reports:?}"
+    );
+    if cfg!(tokio_unstable) {
+        assert_eq!(hold(2), reports[0], "seed 2 doesn't repeat");
+    }
+}
+
+/// One seed of each directed run in which retention overtakes a replica or a backup.
+#[test]
+fn replicas_and_backups_catch_up() {
+    for seed in 1..=CatchUp::ALL.len() as u64 {
+        let again = format!("again: make sim SEED={seed} ARGS=--catch-up");
+        run(&Options::of_catch_up(seed)).unwrap_or_else(|error| panic!("{error}; {again}"));
     }
 }
 

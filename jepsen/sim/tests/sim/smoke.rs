@@ -15,6 +15,11 @@ fn cluster() {
 }
 
 #[test]
+fn one_node() {
+    passes(&Options::of_one_node(1, 10));
+}
+
+#[test]
 fn topics() {
     passes(&Options::of_topics(1, 20));
 }
