@@ -24,7 +24,9 @@ const TOKEN_VALID: Duration = Duration::from_secs(86_400);
 pub struct Device {
     name: String,
     user: String,
-    token: String,
+    resource: String,
+    key: SasKey,
+    expiry: SystemTime,
 }
 
 fn wrong(error: impl std::fmt::Display) -> io::Error {
@@ -41,11 +43,15 @@ impl Device {
         let line = said.lines().find(|line| line.contains("HostName=")).unwrap_or_default();
         let parsed = ConnectionString::parse(line.trim()).map_err(wrong)?;
         let key = SasKey::from_base64(&parsed.shared_access_key.unwrap_or_default()).map_err(wrong)?;
-        let until = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default() + TOKEN_VALID;
         let hub = parsed.host_name.split(':').next().unwrap_or_default().to_owned();
-        let token = generate_token(&format!("{hub}/devices/{name}"), &key, until.as_secs(), None);
+        let resource = format!("{hub}/devices/{name}");
         let user = format!("{hub}/{name}/?api-version=2021-04-12");
-        Ok(Device { name: name.to_owned(), user, token })
+        Ok(Device { name: name.to_owned(), user, resource, key, expiry: SystemTime::now() + TOKEN_VALID })
+    }
+
+    /// The same device, with a token that expires at another time.
+    pub fn with_expiry(&self, expiry: SystemTime) -> Device {
+        Device { expiry, ..self.clone() }
     }
 
     /// Logs in at a node.
@@ -59,9 +65,11 @@ impl Device {
         stream.set_nodelay(true)?;
         let topic = format!("devices/{}/messages/events/", self.name);
         let mut link = DeviceLink { stream, input: Vec::new(), last_id: 0, topic };
+        let expiry = self.expiry.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let token = generate_token(&self.resource, &self.key, expiry.as_secs(), None);
         let mut connect = Connect::new(Version::V311, &self.name);
         connect.username = Some(&self.user);
-        connect.password = Some(self.token.as_bytes());
+        connect.password = Some(token.as_bytes());
         let mut out = Vec::new();
         encode::connect(&mut out, &connect).map_err(wrong)?;
         link.stream.write_all(&out)?;

@@ -1,5 +1,5 @@
 //! A campaign from beginning to end: cluster, clients, faults, then everything is healed, read back from
-//! every replica, and judged.
+//! every replica, and judged. The episodes follow (`episodes.rs`).
 
 use std::io;
 use std::path::PathBuf;
@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::account::{Findings, Reading};
 use crate::devices::{self, DEVICES, Doors};
+use crate::episodes::{Episode, Episodes, Played};
 use crate::leaders::watch_world;
 use crate::load::{Group, JOURNALLED, Progress, Shared, follow_bulk, send, send_journalled};
 use crate::nemesis::Nemesis;
@@ -36,8 +37,12 @@ const JOURNALLED_RATE: u64 = 200;
 /// What a campaign is to do.
 #[derive(Clone, Debug)]
 pub struct Campaign {
-    /// How long faults go on.
+    /// How long the rounds of faults go on.
     pub lasts: Duration,
+    /// How long the episodes go on afterwards.
+    pub episodes_last: Duration,
+    /// Which episodes may run.
+    pub episodes: Vec<Episode>,
     /// At most so many rounds of faults.
     pub rounds: u32,
     /// The mean time between two rounds of faults.
@@ -82,21 +87,27 @@ pub struct Shown {
     pub not_run: Vec<String>,
     /// Replicas that were read back completely.
     pub replicas_read: usize,
+    /// What the episodes have shown.
+    pub played: Played,
 }
 
 impl Campaign {
     /// What a report says of it.
     pub fn about(&self) -> About {
-        let names: Vec<&str> = self.nemeses.iter().map(|nemesis| nemesis.name()).collect();
+        let option = |name: &str, values: Vec<String>| {
+            if values.is_empty() { String::new() } else { format!(" --{name} {}", values.join(",")) }
+        };
+        let nemeses =
+            option("nemesis", self.nemeses.iter().map(|nemesis| nemesis.name().to_owned()).collect());
+        let episodes = option("episode", self.episodes.iter().map(|episode| episode.name()).collect());
         let functions = if self.functions { " --functions" } else { "" };
-        let minutes = self.lasts.as_secs_f64() / 60.0;
+        let minutes = (self.lasts + self.episodes_last).as_secs_f64() / 60.0;
         let calm = self.calm.as_secs_f64();
         let Campaign { seed, nodes, replicas, partitions, rate, bytes, .. } = self;
         About {
             command: format!(
                 "fleetline-jepsen run --minutes {minutes} --seed {seed} --nodes {nodes} --replicas {replicas} --partitions {partitions} \
-                 --rate {rate} --bytes {bytes} --calm {calm}{functions} --nemesis {}",
-                names.join(",")
+                 --rate {rate} --bytes {bytes} --calm {calm}{functions}{nemeses}{episodes}"
             ),
             conditions: format!(
                 "{nodes} nodes on one machine, {partitions} partitions with {replicas} replicas, acknowledged once a \
@@ -111,6 +122,50 @@ impl Campaign {
     /// # Errors
     /// When the cluster can't be started.
     pub async fn run(&self, stop: Arc<AtomicBool>) -> io::Result<Shown> {
+        let mut shown = if self.nemeses.is_empty() {
+            Shown {
+                summary: Timeline::new([]).summary(),
+                findings: Findings::default(),
+                reasons: Reasons::default(),
+                totals: (0, 0, 0),
+                judged: (0, String::new()),
+                not_run: Vec::new(),
+                replicas_read: 0,
+                played: Played::default(),
+            }
+        } else {
+            self.run_rounds(stop.clone()).await?
+        };
+        if !self.episodes.is_empty() {
+            self.run_episodes(&mut shown, stop).await?;
+        }
+        Ok(shown)
+    }
+
+    async fn run_episodes(&self, shown: &mut Shown, stop: Arc<AtomicBool>) -> io::Result<()> {
+        let episodes = Episodes {
+            wanted: self.episodes.clone(),
+            lasts: self.episodes_last,
+            seed: self.seed,
+            nodes: self.nodes.min(3),
+            binary: self.binary.clone().map_or_else(fleetline_binary, Ok)?,
+            report: self.report.clone(),
+            outside: self.outside.clone(),
+        };
+        let playing = tokio::task::spawn_blocking(move || episodes.run(&stop));
+        let played = timeout(self.episodes_last + ROUND_MAX, playing).await;
+        let played = played
+            .map_err(|_| io::Error::other("the last episode doesn't end: a node or a tool hangs"))??;
+        if self.nemeses.is_empty() && played.effects.is_empty() {
+            shown.reasons.vacuous.push("no episode took effect".to_owned());
+        }
+        shown.reasons.invalid.extend(played.invalid.iter().cloned());
+        shown.not_run.extend(played.not_run.iter().cloned());
+        shown.played = played;
+        Ok(())
+    }
+
+    async fn run_rounds(&self, stop: Arc<AtomicBool>) -> io::Result<Shown> {
         let ground = Ground::new(self.nodes, self.replicas, &self.nemeses, self.outside.clone())?;
         ground.not_run.iter().for_each(|line| eprintln!("not run: {line}"));
         let binary = self.binary.clone().map_or_else(fleetline_binary, Ok)?;
@@ -170,7 +225,8 @@ impl Campaign {
         over.send_replace(true);
         ground.copy_logs(&self.report)?;
         let faults = shown.summary.faults.len() as u64;
-        shown.reasons.need(shown.totals.0, faults, shown.summary.leader_changes());
+        let leader_changes = (self.nodes > 1).then(|| shown.summary.leader_changes());
+        shown.reasons.need(shown.totals.0, faults, leader_changes);
         Ok(shown)
     }
 
@@ -327,6 +383,15 @@ impl Load {
         // The timeline counts the journalled ones too.
         let (_, unknown, failed) = self.shared.account.lock().totals();
         let totals = (summary.seconds.iter().map(|second| second.acked).sum(), unknown, failed);
-        Ok(Shown { summary, findings: account, reasons, totals, judged, not_run: Vec::new(), replicas_read })
+        Ok(Shown {
+            summary,
+            findings: account,
+            reasons,
+            totals,
+            judged,
+            not_run: Vec::new(),
+            replicas_read,
+            played: Played::default(),
+        })
     }
 }

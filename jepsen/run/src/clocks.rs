@@ -4,6 +4,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use crate::random::Random;
 use crate::tools::run;
@@ -15,7 +16,7 @@ const LIBRARIES: [&str; 2] = [
 ];
 const RIGHT: &str = "+0";
 /// Seconds.
-const DAY: u64 = 24 * 60 * 60;
+pub const DAY: u64 = 24 * 60 * 60;
 
 /// The file that says how wrong the clock of the node in `folder` is.
 fn file(folder: &Path) -> PathBuf {
@@ -64,6 +65,14 @@ pub fn disturb(folder: &Path, random: &mut Random) -> io::Result<String> {
     let (text, how) = draw(random);
     std::fs::write(file(folder), text)?;
     Ok(how)
+}
+
+/// Sets the clock of the node in `folder` ahead of the real time.
+///
+/// # Errors
+/// When the file can't be written.
+pub fn set_ahead(folder: &Path, ahead: Duration) -> io::Result<()> {
+    std::fs::write(file(folder), format!("+{}", ahead.as_secs()))
 }
 
 /// What the library is told, and how people say it: a clock that goes wrong, or one that jumps by minutes, days or

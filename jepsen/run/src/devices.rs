@@ -11,6 +11,7 @@ mod commands;
 mod connected;
 pub mod fleet;
 pub mod functions;
+mod registry;
 pub mod relay;
 mod rights;
 mod tls;
@@ -35,6 +36,7 @@ use crate::load::{JOURNALLED, Shared, device_of};
 use crate::random::Random;
 
 pub use commands::drain;
+pub use registry::Registry;
 pub use topics::Topics;
 
 /// The partition whose devices these are.

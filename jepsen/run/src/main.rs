@@ -6,7 +6,8 @@
 //!         ├─ load: senders, followers, a consumer group      → account, timeline, journal
 //!         ├─ devices: twins, commands, rights, MQTT          → journal
 //!         ├─ schedule ── nemesis: what, whom ── world: how   → timeline
-//!         └─ read_back: every replica, judged                → verdict, report
+//!         ├─ read_back: every replica, judged                → verdict, report
+//!         └─ episodes: sequences of disk and clock faults    → verdict, report
 //! ```
 //! Standard output has one line of JSON, progress goes to standard error. Exit code 0 means *valid*; 1
 //! anything else. `succession` is a measurement of its own, and `endurance`, `once`, `fleet`, `routes` and `workflows` are campaigns.
@@ -20,6 +21,7 @@ mod damage;
 mod devices;
 mod disks;
 mod endurance;
+mod episodes;
 mod leaders;
 mod load;
 mod nemesis;
@@ -48,7 +50,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use campaign::{Campaign, Shown};
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Parser, Subcommand, ValueEnum};
+use episodes::Episode;
 use nemesis::Nemesis;
 use verdict::{Result as Outcome, Verdict};
 
@@ -120,7 +123,7 @@ struct SuccessionArgs {
 
 #[derive(Args)]
 struct RunArgs {
-    /// How long faults go on; fractions are fine.
+    /// How long faults go on; fractions are fine. If there are both nemeses and episodes, each get half.
     #[arg(long, default_value_t = 10.0, value_parser = positive)]
     minutes: f64,
     /// End after so many rounds of faults, when the time isn't over before.
@@ -129,11 +132,14 @@ struct RunArgs {
     /// Repeats the schedule of faults; drawn when missing.
     #[arg(long)]
     seed: Option<u64>,
-    /// What may happen, by comma. Everything when missing.
+    /// The faults of the rounds, by comma. Without this option and `--episode`, everything runs.
     #[arg(long, value_delimiter = ',', value_enum)]
     nemesis: Vec<Nemesis>,
-    /// Nodes of the cluster: 3 or more.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=50))]
+    /// The sequences of faults that follow the rounds, by comma. They have their own light load, on one node or three.
+    #[arg(long, value_delimiter = ',', value_enum)]
+    episode: Vec<Episode>,
+    /// Nodes of the cluster: 1, or 3 and more.
+    #[arg(long, default_value_t = 3, value_parser = nodes)]
     nodes: u8,
     /// Replicas of each partition: 3 or 5.
     #[arg(long, default_value_t = 3, value_parser = replicas)]
@@ -162,6 +168,13 @@ struct RunArgs {
     /// Where the nodes' disks are while it runs: some GB for each.
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
+}
+
+fn nodes(text: &str) -> Result<u8, String> {
+    match text.parse() {
+        Ok(number @ (1 | 3..=50)) => Ok(number),
+        _ => Err("use 1, or 3 to 50".to_owned()),
+    }
 }
 
 fn replicas(text: &str) -> Result<u8, String> {
@@ -307,16 +320,24 @@ async fn run(args: RunArgs) -> ExitCode {
 }
 
 fn campaign(args: &RunArgs, outside: Option<String>) -> Campaign {
-    let nemeses = if args.nemesis.is_empty() { setup::all() } else { args.nemesis.clone() };
+    let (nemeses, episodes) = if args.nemesis.is_empty() && args.episode.is_empty() {
+        (setup::all(), Episode::value_variants().to_vec())
+    } else {
+        (args.nemesis.clone(), args.episode.clone())
+    };
+    let parts = u32::from(!nemeses.is_empty()) + u32::from(!episodes.is_empty());
+    let part = Duration::from_secs_f64(args.minutes * 60.0) / parts;
     Campaign {
-        lasts: Duration::from_secs_f64(args.minutes * 60.0),
+        lasts: if nemeses.is_empty() { Duration::ZERO } else { part },
+        episodes_last: if episodes.is_empty() { Duration::ZERO } else { part },
+        episodes,
         rounds: args.rounds,
         calm: Duration::from_secs_f64(args.calm),
         seed: args.seed.unwrap_or_else(random::new_seed),
         nemeses,
         outside,
         // Fewer nodes than replicas would leave some without a place.
-        nodes: usize::from(args.nodes.max(args.replicas)),
+        nodes: if args.nodes == 1 { 1 } else { usize::from(args.nodes.max(args.replicas)) },
         replicas: usize::from(args.replicas),
         partitions: args.partitions,
         binary: args.binary.clone(),
@@ -331,13 +352,17 @@ fn campaign(args: &RunArgs, outside: Option<String>) -> Campaign {
 fn conclude(campaign: &Campaign, shown: &Shown) -> ExitCode {
     let faults = timeline::count_by_kind(&shown.summary.faults);
     let tenth = |ms: f64| (ms * 10.0).round() / 10.0;
+    let played = &shown.played;
     let outcome = Outcome {
         verdict: shown.reasons.verdict(),
-        acked: shown.totals.0,
-        lost: shown.findings.lost,
-        phantom: shown.findings.phantom + shown.findings.damaged_bodies,
-        duplicated_inside: shown.findings.duplicated,
+        acked: shown.totals.0 + played.acked,
+        lost: shown.findings.lost + played.findings.lost,
+        phantom: shown.findings.phantom + shown.findings.damaged_bodies + played.findings.phantom,
+        duplicated_inside: shown.findings.duplicated + played.findings.duplicated,
         faults,
+        episodes: played.episodes.clone(),
+        episode_faults: played.effects.clone(),
+        destroyed: played.destroyed,
         leader_changes: shown.summary.leader_changes(),
         gap_ms_p50: tenth(shown.summary.gap(0.5)),
         gap_ms_p99: tenth(shown.summary.gap(0.99)),

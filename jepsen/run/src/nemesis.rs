@@ -108,6 +108,21 @@ impl Nemesis {
         }
     }
 
+    /// Why it can't run on a single node, if it can't.
+    pub fn obstacle_on_one_node(self) -> Option<&'static str> {
+        use Nemesis::*;
+        match self {
+            Kill | Pause | Loss | Delay | Reorder | Garble | SlowLink | Mtu | Power | DiskFull | SlowDisk
+            | Clock | Restart => None,
+            KillAll | PowerAll | DelayAll | Partition | Snapshot | LostDisk | Operator | Transfer
+            | Replace => Some("it needs several nodes"),
+            // A file system that is shut down may report a last sync as done.
+            DiskError | Corrupt | State | Mark | Emptied | OldCopy => {
+                Some("it destroys data that only a peer could restore; the episodes damage a single node")
+            }
+        }
+    }
+
     /// Whether it goes together with a second one: those that end by themselves, or take everybody, don't.
     fn combines(self) -> bool {
         !self.is_done_at_once()

@@ -197,6 +197,11 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
+        // Another network may follow, with the same names. The kernel would remove a namespace's links only later.
+        drop(self.unswitch());
+        for link in (0..self.hosts.len()).map(|place| format!("n{place}")).chain(["fleet".to_owned()]) {
+            drop(sh(&format!("ip link del {link}")));
+        }
         for holder in &mut self.hosts {
             drop(holder.kill());
             drop(holder.wait());

@@ -104,6 +104,31 @@ pub async fn read_replicas(
     Ok(read)
 }
 
+/// Makes `node` the leader, and returns a new client, which knows only that leader. `None` if the node has no replica.
+///
+/// # Errors
+/// When the node doesn't become the leader.
+pub async fn make_leader(
+    context: &Path,
+    node: NodeId,
+    partition: PartitionId,
+) -> Result<Option<Client>, String> {
+    let begun = Instant::now();
+    loop {
+        let client = connect(context).await.map_err(|error| error.to_string())?;
+        match client.admin().partition(partition).await {
+            Ok(info) if info.leader == Some(node) => return Ok(Some(client)),
+            Ok(info) if !info.voters.contains(&node) => return Ok(None),
+            _ if begun.elapsed() > PROGRESS_TIMEOUT => return Err("it can't be made the leader".to_owned()),
+            _ => {}
+        }
+        let change = ClusterChange::TransferLeader { partition, to: node };
+        if client.admin().change(change).await.is_err() {
+            sleep(Duration::from_millis(200)).await;
+        }
+    }
+}
+
 /// Makes `node` the leader, and passes its batches between `from` and `end` to `take`. Returns whether it has a replica.
 ///
 /// # Errors
@@ -116,21 +141,7 @@ pub async fn read_replica(
     timeline: &Timeline,
     mut take: impl FnMut(&ReceivedBatch),
 ) -> Result<bool, String> {
-    let begun = Instant::now();
-    // A client of its own knows only the leader of this moment.
-    let client = loop {
-        let client = connect(context).await.map_err(|error| error.to_string())?;
-        match client.admin().partition(partition).await {
-            Ok(info) if info.leader == Some(node) => break client,
-            Ok(info) if !info.voters.contains(&node) => return Ok(false),
-            _ if begun.elapsed() > PROGRESS_TIMEOUT => return Err("it can't be made the leader".to_owned()),
-            _ => {}
-        }
-        let change = ClusterChange::TransferLeader { partition, to: node };
-        if client.admin().change(change).await.is_err() {
-            sleep(Duration::from_millis(200)).await;
-        }
-    };
+    let Some(client) = make_leader(context, node, partition).await? else { return Ok(false) };
     // After half of this time-out a consumer turns to another replica, which would hide a stall of this one.
     let options = ConsumerOptions { unreachable_timeout: 4 * PROGRESS_TIMEOUT, ..ConsumerOptions::default() };
     let mut consumer = client.consumer(partition, from, options);

@@ -31,7 +31,7 @@ pub fn write(folder: &Path, about: &About, outcome: &Outcome, shown: &Shown) -> 
         "result": outcome, "command": about.command, "conditions": about.conditions, "reasons": shown.reasons,
         "findings": shown.findings, "replicas_read": shown.replicas_read, "checker": shown.judged.1,
         "records": { "acknowledged": acknowledged, "unknown": unknown, "failed": failed },
-        "timeline": shown.summary,
+        "timeline": shown.summary, "episodes": shown.played,
     });
     std::fs::write(folder.join("summary.json"), serde_json::to_string_pretty(&all)?)
 }
@@ -78,7 +78,7 @@ fn tiles(outcome: &Outcome, shown: &Shown) -> String {
         (grouped(outcome.phantom), "phantoms"),
         (grouped(outcome.duplicated_inside), "stored twice"),
         (grouped(shown.totals.1), "with unknown outcome"),
-        (outcome.faults.values().sum::<u64>().to_string(), "faults"),
+        (outcome.faults.values().chain(outcome.episodes.values()).sum::<u64>().to_string(), "faults"),
         (outcome.leader_changes.to_string(), "changes of a leader"),
         (gap, "publish gap p50 / p99"),
         (
@@ -139,7 +139,12 @@ fn lists(outcome: &Outcome, shown: &Shown) -> String {
         let list: Vec<String> = gaps.iter().map(|ms| format!("{ms:.0}")).collect();
         let _ = write!(text, "<tr><td>partition {partition}<td>{} ms", list.join(", "));
     }
-    text.push_str("</table><h2>What clients were told</h2>");
+    text.push_str("</table><h2>Episodes that took effect</h2>");
+    text.push_str(&table(&outcome.episodes));
+    text.push_str("<h2>Faults of the episodes that took effect</h2>");
+    text.push_str(&table(&outcome.episode_faults));
+    let _ = write!(text, "<p>They destroyed the only copy of {} records.</p>", outcome.destroyed);
+    text.push_str("<h2>What clients were told</h2>");
     text.push_str(&table(&shown.summary.errors));
     text.push_str("<h2>Not run</h2>");
     let not_run = if outcome.not_run.is_empty() {

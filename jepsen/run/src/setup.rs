@@ -94,7 +94,10 @@ impl Ground {
             (Nemesis::SlowDisk, no_throttle),
         ]
         .into();
-        let missing = |nemesis: &Nemesis| missing.get(nemesis).cloned().flatten();
+        let missing = |nemesis: &Nemesis| {
+            let alone = nemesis.obstacle_on_one_node().filter(|_| nodes == 1);
+            alone.map(str::to_owned).or_else(|| missing.get(nemesis).cloned().flatten())
+        };
         let (nemeses, without) = wanted.iter().partition(|nemesis| missing(nemesis).is_none());
         let without: Vec<Nemesis> = without;
         let reason =

@@ -36,6 +36,12 @@ pub struct Result {
     pub duplicated_inside: u64,
     /// How often which nemesis struck.
     pub faults: BTreeMap<&'static str, u64>,
+    /// How often each episode took effect.
+    pub episodes: BTreeMap<String, u64>,
+    /// How often each fault of the episodes took effect.
+    pub episode_faults: BTreeMap<String, u64>,
+    /// Missing records whose only copy an episode had destroyed. They don't count as lost.
+    pub destroyed: u64,
     /// How often a partition got another leader.
     pub leader_changes: u64,
     /// Publish gap of a partition whose leader was killed: median.
@@ -60,8 +66,8 @@ pub struct Reasons {
 }
 
 impl Reasons {
-    /// Notes what has to have happened, or nothing was shown.
-    pub fn need(&mut self, acked: u64, faults: u64, leader_changes: u64) {
+    /// Notes what has to have happened, or nothing was shown. A single node has no `leader_changes`.
+    pub fn need(&mut self, acked: u64, faults: u64, leader_changes: Option<u64>) {
         let mut need = |holds: bool, text: String| {
             if !holds {
                 self.vacuous.push(text);
@@ -69,7 +75,7 @@ impl Reasons {
         };
         need(acked >= ACKED_MIN, format!("{acked} records were acknowledged, {ACKED_MIN} are needed"));
         need(faults > 0, "no fault struck".to_owned());
-        need(leader_changes > 0, "no partition got another leader".to_owned());
+        need(leader_changes != Some(0), "no partition got another leader".to_owned());
     }
 
     /// The verdict that they give: the gravest first.
@@ -97,7 +103,7 @@ mod tests {
             (ACKED_MIN, 1, 0, Verdict::Vacuous),
         ] {
             let mut reasons = Reasons::default();
-            reasons.need(acked, faults, changes);
+            reasons.need(acked, faults, Some(changes));
             assert_eq!(reasons.verdict(), expected);
         }
     }

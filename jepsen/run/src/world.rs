@@ -30,6 +30,8 @@ use crate::timeline::{DARK, DOWN, Timeline};
 mod lost;
 mod phases;
 
+pub use lost::empty_folder;
+
 /// How long a healed cluster may take until all nodes are ready.
 const READY_WITHIN: Duration = Duration::from_secs(180);
 /// Bytes that a full disk still has: less than the log's reserve.
@@ -384,7 +386,7 @@ impl World {
         let phases = self.phases().since(&before);
         self.cluster.fleetline(&["cluster", "remove", &id.to_string()])?;
         self.cluster.node(place).stop()?;
-        lost::empty_folder(self.cluster.node(place).folder())?;
+        empty_folder(self.cluster.node(place).folder())?;
         self.cluster.forget(place);
         Ok(format!("{new} joins, {old} goes; replicas: {phases}"))
     }

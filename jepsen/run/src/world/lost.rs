@@ -23,7 +23,7 @@ fn sync(folder: &Path) -> io::Result<()> {
 }
 
 /// Leaves a folder empty; it may be where a disk is mounted.
-pub(super) fn empty_folder(folder: &Path) -> io::Result<()> {
+pub fn empty_folder(folder: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(folder)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
