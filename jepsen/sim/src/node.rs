@@ -309,7 +309,9 @@ impl SimNode {
             (false, true) => Past::Begun,
             (false, false) => Past::Unknown,
         };
-        let open = if self.is_alone.get() { SegLog::open_without_peers } else { SegLog::open };
+        let all = self.is_alone.get();
+        let only_copies = fleetline_log::OnlyCopies { all, accepts_loss: true, ..Default::default() };
+        let open = |disk, clock, options| SegLog::open_with(disk, clock, options, &only_copies);
         let opened = open(Arc::new(self.disk.borrow().clone()), Arc::new(clock), options).map_err(text)?;
         self.forgotten.set(false);
         self.starts.set(self.starts.get() + 1);
