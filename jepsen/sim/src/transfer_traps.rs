@@ -35,7 +35,8 @@ impl TransferTraps {
             2 | 3 => (MessageKind::SnapshotFinish, rng.below(10)),
             _ => (MessageKind::SnapshotFinish, rng.below(30)),
         };
-        if rng.below(3) == 0 {
+        // After a failed sync the transfer resumes at its end, without another chunk.
+        if rng.below(3) == 0 && kind != MessageKind::SnapshotChunk {
             traps.push_back((MessageKind::SnapshotFinish, Effect::SyncFails));
         }
         traps.push_back((kind, Effect::PowerOffAfter(changes)));
