@@ -47,6 +47,8 @@ pub trait EntryFetcher: Send + Sync + Debug + 'static {
 /// Bytes of payload that one read for replication returns at the most is a setting; a read that
 /// must return everything is cut into pieces of this size.
 const READ_PIECE_BYTES: u64 = 8 << 20;
+/// The pause before an entry is read again after a read error.
+const READ_ERROR_PAUSE: std::time::Duration = std::time::Duration::from_millis(500);
 
 /// One group's part of the node's log.
 #[derive(Clone, Debug)]
@@ -179,7 +181,15 @@ impl LogStore {
         let lost = |everywhere, reason| io_error(Lost { group: self.group, index, everywhere, reason });
         match self.fetcher.fetch(self.group, index).await {
             Ok(Fetched::Entry(entry)) => self.write_again(entry).await.map_err(io_error),
-            Ok(_) => Err(lost(true, "no other log has it".to_owned())),
+            Ok(_) => {
+                let (log, group) = (self.log.clone(), self.group);
+                if self.blocking.run(move || log.confirm_damage(group, index)).await {
+                    return Err(lost(true, "no other log has it".to_owned()));
+                }
+                // The read error may pass, so the caller reads again.
+                tokio::time::sleep(READ_ERROR_PAUSE).await;
+                Ok(())
+            }
             Err(reason) => Err(lost(false, reason)),
         }
     }

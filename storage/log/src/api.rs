@@ -208,6 +208,13 @@ pub trait NodeLog: Send + Sync + Debug + 'static {
     /// bytes ([`NodeLog::log_id`] is `None`), it is that of the closest entry before.
     fn damaged(&self, group: GroupId, limit: usize) -> Vec<LogId>;
 
+    /// Whether the damage of an unavailable entry is permanent. A read error may pass, so such an entry is read again, and is
+    /// available afterwards if that succeeds. Ask before you give the entry up. Blocks.
+    fn confirm_damage(&self, group: GroupId, index: LogIndex) -> bool {
+        let _all_damage_is_permanent = (group, index);
+        true
+    }
+
     /// Restores the bytes of a damaged entry. The id must match the lost entry, if its term is still known. `done`
     /// works as for an append.
     fn repair(&self, group: GroupId, entry: LogEntry, done: Done) -> Result<(), LogError>;

@@ -1,7 +1,12 @@
 //! The errors of the log, grouped by who must act.
 
+use std::path::Path;
+
 use fleetline_types::{GroupId, LogIndex};
 use thiserror::Error;
+
+const UNREADABLE_END: &str =
+    "has unreadable blocks that concern the last writes, and no other node has a copy";
 
 /// An error of the log. Cheap to clone: one failure completes many requests.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -73,6 +78,15 @@ impl LogError {
     /// Whether the same call may succeed later without a repair.
     pub fn is_retryable(&self) -> bool {
         matches!(self, LogError::DiskFull { .. } | LogError::Busy { .. })
+    }
+
+    /// Whether the log wasn't opened because its end is unreadable; see [`crate::OnlyCopies::accepts_loss`].
+    pub fn is_unreadable_end(&self) -> bool {
+        matches!(self, LogError::Io(reason) if reason.ends_with(UNREADABLE_END))
+    }
+
+    pub(crate) fn unreadable_end(path: &Path) -> LogError {
+        LogError::Io(format!("{} {UNREADABLE_END}", path.display()))
     }
 }
 

@@ -23,6 +23,7 @@ mod api;
 mod durable_mark;
 mod entry_locations;
 mod error;
+mod failed_reads;
 mod frame;
 mod group_state;
 mod index;
@@ -53,5 +54,5 @@ pub use api::{
 };
 pub use durable_mark::MarkPolicy;
 pub use error::LogError;
-pub use options::{DamagedRange, LogOptions, Past, RecoveryReport, WriterMode};
+pub use options::{DamagedRange, LogOptions, OnlyCopies, Past, RecoveryReport, WriterMode};
 pub use seg_log::SegLog;

@@ -1,5 +1,6 @@
 //! The options for opening a log, and the report of its recovery.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use fleetline_types::GroupId;
@@ -66,6 +67,29 @@ pub enum Past {
     Begun,
     /// It has forgotten what it acknowledged, whatever it looks like.
     Forgotten,
+}
+
+/// The groups of a log that no other node can repair. The log gives up as few of their entries as possible.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OnlyCopies {
+    /// All groups, as on a one-node hub.
+    pub all: bool,
+    /// The groups whose only voter is this node. Damage can't hide a truncation of their entries.
+    pub groups: BTreeSet<GroupId>,
+    /// The operator accepts the loss if the end of the log is unreadable. Otherwise such a log isn't opened, because a read
+    /// error may pass, while opening the log makes the loss permanent.
+    pub accepts_loss: bool,
+}
+
+impl OnlyCopies {
+    pub(crate) fn contains(&self, group: GroupId) -> bool {
+        self.all || self.groups.contains(&group)
+    }
+
+    /// Whether unreadable blocks may be given up without asking.
+    pub(crate) fn may_give_up_unreadable(&self) -> bool {
+        self.accepts_loss || (!self.all && self.groups.is_empty())
+    }
 }
 
 /// Which thread runs the writer's rounds.

@@ -8,28 +8,23 @@
 //!
 //! Not here: read-ahead, and keeping what was read (readers that come again hit the page cache).
 
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::ops::Range;
-use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_env::descriptors::is_lacking;
-use fleetline_types::{LogId, LogIndex, situation};
+use fleetline_types::{GroupId, LogId, LogIndex, situation};
 
 use crate::entry_locations::{Filed, Loc};
 use crate::error::io_error;
 use crate::frame::{Frame, HEADER_BYTES, Place};
 use crate::group_state::{Cell, CellState};
-use crate::sealed_locations::{self, Block};
+use crate::sealed_locations::{self, Block, Fetched};
 use crate::shared::Core;
-use crate::{LogEntry, LogError, Payload, WriterMode};
+use crate::{LogEntry, LogError, Payload};
 
 /// Most bytes of frames that are read at once.
 const RUN_BYTES_MAX: u64 = 8 << 20;
-/// The pauses before the repetitions of a failed read, on a node without peers.
-const RETRY_PAUSES: [Duration; 3] =
-    [Duration::from_millis(100), Duration::from_millis(400), Duration::from_millis(1500)];
-
 /// An entry to be read from disk. Its id is unknown only if the log is inconsistent.
 #[derive(Clone, Copy)]
 struct Wanted {
@@ -88,7 +83,7 @@ fn read_planned(
                 run.push(next);
             }
         }
-        if let Some(bad) = read_run(core, &run, &mut entries)? {
+        if let Some(bad) = read_run(core, cell.id, &run, &mut entries)? {
             let is_there = damaged(core, cell, &bad);
             match (entries.is_empty(), is_there) {
                 (true, true) => {
@@ -110,7 +105,14 @@ fn plan(core: &Core, cell: &Cell, range: Range<LogIndex>, max_bytes: u64) -> Res
     let mut plan = Plan { steps: Vec::new(), bytes: 0, epoch: 0 };
     let mut block = None;
     while let Some((segment, at)) = plan.go_on(cell, &range, max_bytes, block.as_deref())? {
-        block = sealed_locations::fetch(core, cell, segment, at)?;
+        block = match sealed_locations::fetch(core, cell, segment, at)? {
+            Fetched::Block(block) => Some(block),
+            Fetched::Scanned => None,
+            Fetched::Unreadable if plan.steps.is_empty() => {
+                return Err(LogError::EntryUnavailable { group: cell.id, index: range.start });
+            }
+            Fetched::Unreadable => break,
+        };
     }
     Ok(plan.steps)
 }
@@ -193,23 +195,33 @@ fn step(state: &CellState, index: u64, block: Option<&Block>) -> Look {
 ///
 /// # Errors
 /// When the process has too many files open: that says nothing of the entries.
-fn read_run(core: &Core, run: &[Wanted], entries: &mut Vec<LogEntry>) -> Result<Option<Wanted>, LogError> {
+fn read_run(
+    core: &Core,
+    group: GroupId,
+    run: &[Wanted],
+    entries: &mut Vec<LogEntry>,
+) -> Result<Option<Wanted>, LogError> {
     let Some(first) = run.first() else { return Ok(None) };
     let bytes: u64 = run.iter().map(|wanted| wanted.loc.frame_bytes()).sum();
-    let read = || core.files.read(first.loc.segment, u64::from(first.loc.pos), bytes as usize);
-    let buf = match if run.len() == 1 { read_patiently(core, read) } else { read() } {
+    let buf = match core.files.read(first.loc.segment, u64::from(first.loc.pos), bytes as usize) {
         Ok(buf) => Bytes::from(buf),
         Err(error) if is_lacking(&error) => return Err(io_error(error)),
         // A block that can't be read spoils its own entries only; so try them one by one.
         Err(_) if run.len() > 1 => {
             for wanted in run {
-                if let Some(bad) = read_run(core, std::slice::from_ref(wanted), entries)? {
+                if let Some(bad) = read_run(core, group, std::slice::from_ref(wanted), entries)? {
                     return Ok(Some(bad));
                 }
             }
             return Ok(None);
         }
-        Err(_) => return Ok(Some(*first)),
+        Err(error) => {
+            if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) {
+                core.failed_reads.note_segment(first.loc.segment, core.clock.monotonic());
+                core.failed_reads.note_entry(group, first.id, first.loc);
+            }
+            return Ok(Some(*first));
+        }
     };
     let mut at = 0;
     for wanted in run {
@@ -223,23 +235,28 @@ fn read_run(core: &Core, run: &[Wanted], entries: &mut Vec<LogEntry>) -> Result<
     Ok(None)
 }
 
-/// Repeats a failed read if no peer has a copy. Readers skip an entry that is lost, so a disk that is away for a moment must
-/// not make the log give up one entry after the other.
-fn read_patiently(core: &Core, read: impl Fn() -> io::Result<Vec<u8>>) -> io::Result<Vec<u8>> {
-    let mut result = read();
-    for pause in if core.has_peers { &[] } else { &RETRY_PAUSES[..] } {
-        if !result
-            .as_ref()
-            .is_err_and(|error| error.raw_os_error().is_some() && error.kind() != ErrorKind::NotFound)
-        {
-            break;
-        }
-        if core.options.writer == WriterMode::Thread {
-            std::thread::sleep(*pause);
-        }
-        result = read();
+/// See [`crate::NodeLog::confirm_damage`].
+pub(crate) fn confirm_damage(core: &Core, cell: &Cell, index: LogIndex) -> bool {
+    if cell.state.lock().index.loc(index.0).is_some_and(|loc| loc != Loc::MISSING) {
+        return false;
     }
-    result
+    let Some((id, loc)) = core.failed_reads.find(cell.id, index) else { return true };
+    let wanted = Wanted { id, loc };
+    match core.files.read(loc.segment, u64::from(loc.pos), loc.frame_bytes() as usize) {
+        Ok(bytes) => {
+            core.failed_reads.forget(cell.id, index);
+            if decode(&wanted, &bytes.into()).is_none() {
+                return true;
+            }
+            situation("an unreadable entry is readable again");
+            let mut state = cell.state.lock();
+            if state.index.loc(index.0) == Some(Loc::MISSING) {
+                state.index.set_loc(id, loc);
+            }
+            false
+        }
+        Err(error) => !is_lacking(&error) && core.failed_reads.is_permanent(core, loc.segment),
+    }
 }
 
 fn decode(wanted: &Wanted, bytes: &Bytes) -> Option<LogEntry> {

@@ -44,24 +44,29 @@ use crate::shared::{Core, note};
 use crate::unreadable::read_around;
 use crate::votes::Votes;
 use crate::writer::Start;
-use crate::{DamagedRange, LogError, MarkPolicy, Past, RecoveryReport};
+use crate::{DamagedRange, LogError, MarkPolicy, OnlyCopies, Past, RecoveryReport};
 
 /// Recovers the log; fills the groups and segments of `core`.
 pub(crate) fn recover(
     core: &Core,
     mark: Option<u64>,
     votes: Votes,
+    only_copies: &OnlyCopies,
 ) -> Result<(Start, RecoveryReport), LogError> {
-    let mut recovery = Recovery::new(core, mark)?;
+    let mut recovery = Recovery::new(core, mark, only_copies)?;
     recovery.load_tail()?;
     recovery.replay_older()?;
     recovery.replay_tail();
+    if recovery.has_lost_end() {
+        recovery.may_give_up(recovery.unreadable.last().copied())?;
+    }
     recovery.remove_explained();
     Ok(recovery.finish(votes))
 }
 
 struct Recovery<'a> {
     core: &'a Core,
+    only_copies: &'a OnlyCopies,
     report: RecoveryReport,
     /// All segment files.
     files: BTreeMap<u32, Arc<Segment>>,
@@ -83,7 +88,7 @@ struct Recovery<'a> {
 }
 
 impl<'a> Recovery<'a> {
-    fn new(core: &'a Core, mark: Option<u64>) -> Result<Recovery<'a>, LogError> {
+    fn new(core: &'a Core, mark: Option<u64>, only_copies: &'a OnlyCopies) -> Result<Recovery<'a>, LogError> {
         let mut files = BTreeMap::new();
         let mut sidecars = BTreeSet::new();
         for name in core.disk.list(core.dir()).map_err(io_error)? {
@@ -116,6 +121,7 @@ impl<'a> Recovery<'a> {
         };
         Ok(Recovery {
             core,
+            only_copies,
             report,
             files,
             sidecars,
@@ -153,6 +159,7 @@ impl<'a> Recovery<'a> {
                 // Its first write never finished, or (the mark says) was lost: then it is kept aside.
                 situation("a start finds a segment that holds nothing");
                 let keep = !scan.gaps.is_empty();
+                self.may_give_up(self.unreadable.get(&id).copied().filter(|_| keep))?;
                 self.put_away(id, keep)?;
                 continue;
             }
@@ -197,6 +204,7 @@ impl<'a> Recovery<'a> {
             let path = segment_path(self.core.dir(), segment.id);
             tracing::error!(path = %path.display(), "some blocks of a log segment are unreadable; replace the disk soon");
             self.unreadable.insert(segment.id);
+            self.core.failed_reads.note_segment(segment.id, self.core.clock.monotonic());
         }
         let bytes = Bytes::from(content.bytes);
         let scan = scan(segment.id, &bytes);
@@ -420,11 +428,22 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    fn finish(mut self, votes: Votes) -> (Start, RecoveryReport) {
+    /// Whether frames after the last checkpoint are missing.
+    fn has_lost_end(&self) -> bool {
         let short = self.report.mark.is_some_and(|mark| self.report.recovered_seq < mark);
-        let amnesia_all = (short && !mutant("a log that is shorter than its mark is trusted"))
-            || self.replay.damaged
-            || self.emptied;
+        (short && !mutant("a log that is shorter than its mark is trusted")) || self.replay.damaged
+    }
+
+    /// Fails if the loss may be due to the `unreadable` segment, and the operator has to accept that first.
+    fn may_give_up(&self, unreadable: Option<u32>) -> Result<(), LogError> {
+        match unreadable.filter(|_| !self.only_copies.may_give_up_unreadable()) {
+            Some(id) => Err(LogError::unreadable_end(&segment_path(self.core.dir(), id))),
+            None => Ok(()),
+        }
+    }
+
+    fn finish(mut self, votes: Votes) -> (Start, RecoveryReport) {
+        let amnesia_all = self.has_lost_end() || self.emptied;
         self.replay.amnesia_unknown |= amnesia_all;
         if amnesia_all {
             self.replay.restore_votes(&votes);
@@ -433,7 +452,7 @@ impl<'a> Recovery<'a> {
         let mut groups = BTreeMap::new();
         for (id, mut group) in std::mem::take(&mut self.replay.groups) {
             // Only the leader on another node truncates a log.
-            if self.core.has_peers || mutant("a single node discards the entries before damage") {
+            if !self.only_copies.contains(id) || mutant("a single node discards the entries before damage") {
                 group.index.lose_doubtful();
             } else {
                 group.index.trust_doubtful();

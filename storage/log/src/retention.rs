@@ -187,6 +187,8 @@ fn look(core: &Arc<Core>) {
     for segment in sealed {
         match live.get(&segment.id).copied().unwrap_or(0) {
             0 if segment.dropping.load(Ordering::Acquire) => {}
+            // It may hold entries that are marked as damaged only for a read error.
+            0 if core.failed_reads.has_failed(segment.id) && core.damaged() > 0 => {}
             // The others go when the first have made room.
             0 if drops == DROPS_MAX => core.chores.lock().held = true,
             0 => {

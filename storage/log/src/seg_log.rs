@@ -22,16 +22,17 @@ use fleetline_env::{Clock, Disk, FileLock};
 use fleetline_types::{GroupId, LogId, LogIndex};
 use parking_lot::Mutex;
 
-use crate::durable_mark::DurableMark;
+use crate::durable_mark::{self, DurableMark};
 use crate::frame::{Frame, FrameKind, HEADER_BYTES, PAYLOAD_BYTES_MAX};
 use crate::group_state::CellState;
 use crate::segment::SEGMENT_BYTES_MAX;
 use crate::shared::{Core, Request, Work, note};
+use crate::unreadable::is_unreadable;
 use crate::votes::Votes;
 use crate::writer::{self, Writer, entries_bytes};
 use crate::{
-    Done, GroupLogState, InstallPrefix, LogEntry, LogError, LogOptions, LogStats, NodeLog, Purpose,
-    RecoveryReport, VoteRecord, WriterMode, reader, recovery, repair, retention,
+    Done, GroupLogState, InstallPrefix, LogEntry, LogError, LogOptions, LogStats, NodeLog, OnlyCopies,
+    Purpose, RecoveryReport, VoteRecord, WriterMode, reader, recovery, repair, retention,
 };
 
 /// Name of the lock file in the log's folder.
@@ -60,27 +61,18 @@ impl SegLog {
         clock: Arc<dyn Clock>,
         options: LogOptions,
     ) -> Result<(Arc<SegLog>, RecoveryReport), LogError> {
-        SegLog::open_as(disk, clock, options, true)
+        SegLog::open_with(disk, clock, options, &OnlyCopies::default())
     }
 
-    /// Like [`SegLog::open`], for the only node of a hub. No peer can repair its entries, so the log gives up as few as
-    /// possible: it assumes that damage hides no truncation, and it repeats failed reads for two seconds.
+    /// Like [`SegLog::open`], for a node that has the only copy of some groups.
     ///
     /// # Errors
-    /// Those of [`SegLog::open`].
-    pub fn open_without_peers(
+    /// Those of [`SegLog::open`], and an error that [`LogError::is_unreadable_end`].
+    pub fn open_with(
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
         options: LogOptions,
-    ) -> Result<(Arc<SegLog>, RecoveryReport), LogError> {
-        SegLog::open_as(disk, clock, options, false)
-    }
-
-    fn open_as(
-        disk: Arc<dyn Disk>,
-        clock: Arc<dyn Clock>,
-        options: LogOptions,
-        has_peers: bool,
+        only_copies: &OnlyCopies,
     ) -> Result<(Arc<SegLog>, RecoveryReport), LogError> {
         let dir = options.dir.clone();
         let io_error = |error: std::io::Error| LogError::Io(format!("{}: {error}", dir.display()));
@@ -98,11 +90,15 @@ impl SegLog {
             )),
             _ => io_error(error),
         })?;
+        let mark_path = options.dir.join(durable_mark::FILE_NAME);
+        if !only_copies.may_give_up_unreadable() && is_unreadable(&*disk, &mark_path) {
+            return Err(LogError::unreadable_end(&mark_path));
+        }
         let (mark, found) = DurableMark::open(&*disk, &options.dir, options.mark).map_err(io_error)?;
         let votes = Votes::open(&*disk, &options.dir).map_err(io_error)?;
         let mode = options.writer;
-        let core = Arc::new(Core::new(disk, clock, options, mark, has_peers));
-        let (start, report) = recovery::recover(&core, found, votes)?;
+        let core = Arc::new(Core::new(disk, clock, options, mark));
+        let (start, report) = recovery::recover(&core, found, votes, only_copies)?;
         let writer = Writer::start(core.clone(), start).map_err(io_error)?;
         core.measure_segments();
         core.chore(|chores| chores.look = true);
@@ -408,6 +404,10 @@ impl NodeLog for SegLog {
 
     fn damaged(&self, group: GroupId, limit: usize) -> Vec<LogId> {
         self.with_cell(group, |state| state.index.damaged(limit)).unwrap_or_default()
+    }
+
+    fn confirm_damage(&self, group: GroupId, index: LogIndex) -> bool {
+        self.core.find(group).is_none_or(|cell| reader::confirm_damage(&self.core, &cell, index))
     }
 
     fn repair(&self, group: GroupId, entry: LogEntry, done: Done) -> Result<(), LogError> {

@@ -97,6 +97,8 @@ pub(crate) struct Found {
 /// Writes a small file and makes its bytes durable. Its name is only a shortcut's name.
 pub(crate) fn write_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let file = disk.open(path, OpenMode::OpenOrCreate)?;
+    // An unreadable block of an older file can't be overwritten in part, but it can be cut off.
+    file.set_len(0)?;
     file.set_len(bytes.len() as u64)?;
     file.write_at(0, &[IoSlice::new(bytes)])?;
     file.sync_data()

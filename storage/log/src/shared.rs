@@ -17,6 +17,7 @@ use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::durable_mark::DurableMark;
+use crate::failed_reads::FailedReads;
 use crate::frame::{Frame, FrameKind};
 use crate::group_state::{Cell, CellState};
 use crate::open_files::OpenFiles;
@@ -105,8 +106,7 @@ pub(crate) struct Core {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) options: LogOptions,
-    /// Whether other nodes may have copies of the entries.
-    pub(crate) has_peers: bool,
+    pub(crate) failed_reads: FailedReads,
     pub(crate) groups: RwLock<BTreeMap<GroupId, Arc<Cell>>>,
     pub(crate) segments: Segments,
     pub(crate) files: OpenFiles,
@@ -156,7 +156,6 @@ impl Core {
         clock: Arc<dyn Clock>,
         options: LogOptions,
         mark: DurableMark,
-        has_peers: bool,
     ) -> Core {
         let blocking = options.writer == WriterMode::Thread;
         let meters = Meters::new();
@@ -167,7 +166,7 @@ impl Core {
             disk,
             clock,
             options,
-            has_peers,
+            failed_reads: FailedReads::default(),
             groups: RwLock::default(),
             segments: Segments::default(),
             blocks: Blocks::default(),

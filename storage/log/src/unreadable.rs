@@ -51,6 +51,13 @@ pub(crate) fn read_around(file: &dyn DiskFile) -> io::Result<Content> {
     Ok(Content { bytes, is_complete })
 }
 
+/// Whether a small file exists and has an unreadable block.
+pub(crate) fn is_unreadable(disk: &dyn Disk, path: &Path) -> bool {
+    disk.open(path, OpenMode::Read)
+        .and_then(|file| read_around(&*file))
+        .is_ok_and(|content| !content.is_complete)
+}
+
 /// Opens and reads a small file whose content the log can do without, and creates it if it is missing. An unreadable file is
 /// replaced by an empty file, because a part of an unreadable block can't be overwritten. The caller syncs the directory.
 pub(crate) fn open_or_replace(disk: &dyn Disk, path: &Path) -> io::Result<(Arc<dyn DiskFile>, Vec<u8>)> {

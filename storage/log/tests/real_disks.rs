@@ -3,24 +3,40 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_env::Disk;
 use fleetline_env::memory::{FaultKind, FaultRule, ManualClock, MemDisk};
-use fleetline_log::{LogEntry, LogOptions, NodeLog, Past, RecoveryReport, SegLog, VoteRecord};
+use fleetline_log::{
+    LogEntry, LogError, LogOptions, NodeLog, OnlyCopies, Past, RecoveryReport, SegLog, VoteRecord,
+};
 use fleetline_types::{GroupId, LogIndex, TimestampMs};
 
 use crate::common::{collect, entry_sized, nobody, options};
 
+type Opened = (Arc<SegLog>, RecoveryReport);
+
 const G: GroupId = GroupId(1);
 const OTHER: GroupId = GroupId(2);
 
-fn open_as(disk: &MemDisk, has_peers: bool) -> (Arc<SegLog>, RecoveryReport) {
-    let clock = Arc::new(ManualClock::new(TimestampMs(0)));
+fn try_open(disk: &MemDisk, clock: Arc<ManualClock>, only_copies: &OnlyCopies) -> Result<Opened, LogError> {
     let past = if disk.list(Path::new("/log")).is_ok() { Past::Begun } else { Past::Unknown };
-    let options = LogOptions { past, ..options("/log", 1 << 20) };
-    let open = if has_peers { SegLog::open } else { SegLog::open_without_peers };
-    open(Arc::new(disk.clone()), clock, options).unwrap()
+    SegLog::open_with(
+        Arc::new(disk.clone()),
+        clock,
+        LogOptions { past, ..options("/log", 1 << 20) },
+        only_copies,
+    )
+}
+
+fn clock() -> Arc<ManualClock> {
+    Arc::new(ManualClock::new(TimestampMs(0)))
+}
+
+fn open_as(disk: &MemDisk, has_peers: bool) -> Opened {
+    let groups = (!has_peers).then_some(G).into_iter().collect();
+    try_open(disk, clock(), &OnlyCopies { groups, ..OnlyCopies::default() }).unwrap()
 }
 
 fn open(disk: &MemDisk) -> (Arc<SegLog>, RecoveryReport) {
@@ -198,12 +214,69 @@ fn damage_before_a_new_term_keeps_the_earlier_entries() {
     }
 }
 
-/// A node without peers doesn't give up an entry for a read that fails only briefly.
+/// Read errors of the whole segment may pass, and the entry is available again afterwards. A bad block is confirmed soon.
 #[test]
-fn a_node_without_peers_repeats_a_failed_read() {
+fn read_errors_count_as_damage_only_when_they_last() {
+    let (disk, clock) = (MemDisk::new(), clock());
+    let (log, _) = try_open(&disk, clock.clone(), &OnlyCopies::default()).unwrap();
+    (0..5).for_each(|index| write(&log, G, entry_sized(1, index, 4000)));
+    let read = |index| log.read(G, LogIndex(index)..LogIndex(index + 1), 1);
+    disk.inject(FaultRule::for_ever(FaultKind::Read, ".seg"));
+    assert!(read(0).is_err());
+    clock.advance(Duration::from_secs(30));
+    assert!(!log.confirm_damage(G, LogIndex(0)));
+    disk.clear_faults();
+    assert!(!log.confirm_damage(G, LogIndex(0)));
+    assert_eq!(read(0).unwrap(), [entry_sized(1, 0, 4000)]);
+
+    clock.advance(Duration::from_secs(60));
+    disk.make_unreadable(&newest_segment(&disk), 6000..6001).unwrap();
+    assert!(read(1).is_err() && !log.confirm_damage(G, LogIndex(1)));
+    clock.advance(Duration::from_secs(2));
+    assert!(log.confirm_damage(G, LogIndex(1)));
+}
+
+/// A read error at a start may pass. The only copy of a log is therefore not shortened without the operator's consent.
+#[test]
+fn an_unreadable_end_of_the_only_copy_needs_consent() {
     let disk = MemDisk::new();
-    let (log, _) = open_as(&disk, false);
-    write(&log, G, entry_sized(1, 0, 100));
-    disk.inject(FaultRule { count: 3, ..FaultRule::once(FaultKind::Read, ".seg") });
-    assert_eq!(log.read(G, LogIndex(0)..LogIndex(1), 1).unwrap(), [entry_sized(1, 0, 100)]);
+    let (log, _) = open(&disk);
+    (0..5).for_each(|index| write(&log, G, entry_sized(1, index, 4000)));
+    let before = collect(&*log);
+    drop(log);
+    let alone = OnlyCopies { all: true, ..OnlyCopies::default() };
+    for file in [".seg", "high_water"] {
+        let disk = disk.restart();
+        disk.inject(FaultRule::for_ever(FaultKind::Read, file));
+        assert!(try_open(&disk, clock(), &alone).unwrap_err().is_unreadable_end());
+        disk.clear_faults();
+        assert_eq!(collect(&*try_open(&disk, clock(), &alone).unwrap().0), before);
+    }
+    disk.make_unreadable(&newest_segment(&disk), 19_000..19_001).unwrap();
+    assert!(try_open(&disk, clock(), &alone).unwrap_err().is_unreadable_end());
+    let (log, _) = try_open(&disk, clock(), &OnlyCopies { accepts_loss: true, ..alone }).unwrap();
+    assert!(log.state(G).amnesia && collect(&*log)[&G].1.iter().flatten().count() == 4);
+}
+
+/// While all reads fail, no entry is given up and no segment is deleted, whether or not its index file is readable.
+#[test]
+fn a_segment_survives_an_outage_of_reads() {
+    for failing in [".seg", "/log/0"] {
+        let disk = MemDisk::new();
+        let (log, _) = open(&disk);
+        (0..3).for_each(|index| write(&log, G, entry_sized(1, index, 4000)));
+        let before = collect(&*log).remove(&G);
+        drop(log);
+        settle(&open(&disk).0);
+        let (log, _) = open(&disk);
+        disk.inject(FaultRule::for_ever(FaultKind::Read, failing));
+        assert_eq!(unavailable(&log, G), [0, 1, 2]);
+        assert!((0..3).all(|index| !log.confirm_damage(G, LogIndex(index))));
+        // A removal makes the log look for segments to delete.
+        log.remove_group(OTHER, nobody()).unwrap();
+        (0..3).for_each(|_| settle(&log));
+        disk.clear_faults();
+        assert!((0..3).all(|index| !log.confirm_damage(G, LogIndex(index))));
+        assert_eq!(collect(&*log).remove(&G), before, "{failing}");
+    }
 }

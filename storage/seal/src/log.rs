@@ -162,6 +162,10 @@ impl NodeLog for SealedLog {
         self.log.damaged(group, limit)
     }
 
+    fn confirm_damage(&self, group: GroupId, index: LogIndex) -> bool {
+        self.log.confirm_damage(group, index)
+    }
+
     fn install_begin(&self, group: GroupId, prefix: InstallPrefix, done: Done) -> Result<(), LogError> {
         self.log.install_begin(group, prefix, done)
     }

@@ -126,9 +126,8 @@ fn is_damage(kind: &ErrorKind, text: &str, during: During) -> bool {
     }
     text.contains(EIO)
         && match during {
-            During::Open => false,
             During::Read => true,
-            During::Write => READS.iter().any(|read| text.contains(read)),
+            During::Open | During::Write => READS.iter().any(|read| text.contains(read)),
         }
 }
 
@@ -146,11 +145,11 @@ mod tests {
         use ErrorKind::{Corruption, IOError};
         let table = [
             (Corruption, "block checksum mismatch", [true, true, true]),
-            (IOError, "While pread offset 0 len 9: 8.sst: Input/output error", [false, true, true]),
+            (IOError, "While pread offset 0 len 9: 8.sst: Input/output error", [true, true, true]),
             (
                 Corruption,
                 "IO error: While pread offset 0 len 9: 8.sst: Input/output error",
-                [false, true, true],
+                [true, true, true],
             ),
             (IOError, "While fdatasync: 8.sst: Input/output error", [false, true, false]),
             (IOError, "While fsync: a directory: Input/output error", [false, true, false]),

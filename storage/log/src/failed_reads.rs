@@ -1,0 +1,80 @@
+//! Remembers the segments and entries whose reads have failed.
+//!
+//! Unlike a wrong checksum, a read error may pass, for example when a cable or a storage network comes back. Readers and
+//! backups skip entries that are lost on every replica, so `reader.rs` asks here before it confirms the damage. `retention.rs`
+//! asks before it deletes a segment that seems to hold nothing.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use fleetline_env::Monotonic;
+use fleetline_types::{GroupId, LogId, LogIndex};
+use parking_lot::Mutex;
+
+use crate::entry_locations::Loc;
+use crate::shared::Core;
+
+/// After this time a read error counts as a bad block, if the rest of the segment is readable.
+const BAD_BLOCK_AFTER: Duration = Duration::from_secs(1);
+/// After this time a segment that is completely unreadable counts as lost, if the disk itself answers.
+const BAD_SEGMENT_AFTER: Duration = Duration::from_secs(120);
+/// After so long without a failed read, the waiting times of a segment start over.
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
+/// The number of entries that are remembered. The damage of the others counts as permanent.
+const ENTRIES_MAX: usize = 1 << 16;
+
+/// The failed reads of this process.
+#[derive(Debug, Default)]
+pub(crate) struct FailedReads {
+    /// The entries that are marked as damaged for a read error, with their locations.
+    entries: Mutex<BTreeMap<(GroupId, LogIndex), (LogId, Loc)>>,
+    /// By segment: the first and the last failure of the current series.
+    segments: Mutex<BTreeMap<u32, (Monotonic, Monotonic)>>,
+}
+
+impl FailedReads {
+    pub(crate) fn note_entry(&self, group: GroupId, id: LogId, loc: Loc) {
+        let mut entries = self.entries.lock();
+        if entries.len() >= ENTRIES_MAX {
+            entries.pop_first();
+        }
+        entries.insert((group, id.index), (id, loc));
+    }
+
+    /// Notes a failed read of a segment. Returns how long its reads have been failing.
+    pub(crate) fn note_segment(&self, segment: u32, now: Monotonic) -> Duration {
+        let mut segments = self.segments.lock();
+        let (first, last) = segments.entry(segment).or_insert((now, now));
+        if now.since(std::mem::replace(last, now)) >= FORGOTTEN_AFTER {
+            *first = now;
+        }
+        now.since(*first)
+    }
+
+    pub(crate) fn find(&self, group: GroupId, index: LogIndex) -> Option<(LogId, Loc)> {
+        self.entries.lock().get(&(group, index)).copied()
+    }
+
+    pub(crate) fn forget(&self, group: GroupId, index: LogIndex) {
+        self.entries.lock().remove(&(group, index));
+    }
+
+    /// Whether a read of this segment has ever failed, so that it may hold entries that are marked as damaged.
+    pub(crate) fn has_failed(&self, segment: u32) -> bool {
+        self.segments.lock().contains_key(&segment)
+    }
+
+    /// Notes a failed read of a segment, and returns whether its errors have lasted so long that they won't pass. Blocks.
+    pub(crate) fn is_permanent(&self, core: &Core, segment: u32) -> bool {
+        let lasted = self.note_segment(segment, core.clock.monotonic());
+        let is_partly_readable = || {
+            let len = core.files.get(segment).and_then(|file| file.len()).unwrap_or_default();
+            [0, len / 2, len.saturating_sub(1)]
+                .into_iter()
+                .any(|pos| core.files.read(segment, pos, 1).is_ok())
+        };
+        // The page cache answers reads without the disk, but a sync needs the disk.
+        (lasted >= BAD_SEGMENT_AFTER || (lasted >= BAD_BLOCK_AFTER && is_partly_readable()))
+            && core.disk.sync_dir(core.dir()).is_ok()
+    }
+}
