@@ -1,6 +1,7 @@
 //! The control group on this node: its state machine, the applied state, and proposals to its leader.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use fleetline_raft_driver::{Driver, ForwardError};
 use fleetline_raft_group::{Command, Group, Machine, MachineError, Reply};
 use fleetline_state::{StateBatch, StateStore};
 use fleetline_types::streams::StreamCatalog;
-use fleetline_types::{GroupId, LogId, NodeId, PartitionId};
+use fleetline_types::{GroupId, LogId, LogIndex, NodeId, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -38,15 +39,15 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct ControlMachine {
     state: ControlState,
     view: watch::Sender<Arc<ControlState>>,
-    /// A recovery has skipped lost entries.
-    follows_loss: bool,
+    /// The number of lost entries that a recovery has skipped.
+    lost: u64,
 }
 
 impl ControlMachine {
     /// Returns the state machine, and a receiver of the state that it publishes.
     pub(crate) fn new() -> (ControlMachine, watch::Receiver<Arc<ControlState>>) {
         let (view, receiver) = watch::channel(Arc::new(ControlState::default()));
-        (ControlMachine { state: ControlState::default(), view, follows_loss: false }, receiver)
+        (ControlMachine { state: ControlState::default(), view, lost: 0 }, receiver)
     }
 }
 
@@ -57,20 +58,30 @@ impl Machine for ControlMachine {
     }
 
     fn apply(&mut self, id: LogId, command: &Command, out: &mut StateBatch) -> Result<Reply, MachineError> {
-        let mut command = ControlCommand::decode_entry(&command.head, &command.body)
+        let command = ControlCommand::decode_entry(&command.head, &command.body)
             .map_err(|error| MachineError::UnknownEntry { id, reason: error.to_string() })?;
-        if let (true, ControlCommand::PutHubSetting { name, expected_version, .. }) =
-            (self.follows_loss, &mut command)
-        {
-            // A lost entry may have raised the version. Later changes of the setting must still apply: they may revoke access.
-            let version = self.state.hub.get(name.as_str()).map_or(0, |setting| setting.version);
-            *expected_version = version.min(*expected_version);
+        if let ControlCommand::PutHubSetting { name, value, expected_version } = &command {
+            // A change that expects the version of a lost change must still apply, because it may revoke access. Its value
+            // stands in for the lost changes, so that later versions are judged exactly.
+            let current = self.state.hub.get(name.as_str()).map_or(0, |setting| setting.version);
+            if expected_version.saturating_sub(current) <= self.lost {
+                for expected_version in current..*expected_version {
+                    self.state.apply(
+                        &ControlCommand::PutHubSetting {
+                            name: name.clone(),
+                            value: value.clone(),
+                            expected_version,
+                        },
+                        out,
+                    );
+                }
+            }
         }
         Ok(Reply(self.state.apply(&command, out).encode()))
     }
 
-    fn entries_lost(&mut self) {
-        self.follows_loss = true;
+    fn entries_lost(&mut self, lost: Range<LogIndex>) {
+        self.lost += lost.end.0 - lost.start.0;
     }
 
     fn end_of_round(&mut self, _out: &mut StateBatch) -> Result<(), MachineError> {
@@ -111,7 +122,7 @@ impl Control {
                 Err(NodeError::Group(error))
                     if error.waits_for_peers() && !driver.transport().peers().is_empty() =>
                 {
-                    tracing::error!(%error, "waiting for the peers to start");
+                    tracing::error!(%error, "waiting for the peers to start; if none of them has the entry, stop this node and run `fleetline recover`");
                     tokio::time::sleep(REPAIR_RETRY_INTERVAL).await;
                 }
                 Err(NodeError::Group(error)) if error.waits_for_space() => {

@@ -71,6 +71,11 @@ impl From<ArchiveError> for NodeError {
 }
 
 impl NodeError {
+    /// Whether the log wasn't opened because its end is unreadable, and no other node has a copy.
+    pub fn is_unreadable_log_end(&self) -> bool {
+        matches!(self, NodeError::Log(error) if error.is_unreadable_end())
+    }
+
     /// A certificate that can't be created or used.
     pub(crate) fn certificates(reason: impl Display) -> NodeError {
         NodeError::Certificates(reason.to_string())

@@ -11,7 +11,7 @@
 //!
 //! Invariants:
 //! 1. Before `run`, only interrupted snapshot installations are finished, as a start would do. While another member answers,
-//!    only groups without another replica change.
+//!    only groups without another voter change.
 //! 2. The era is written first. A crash after that leaves a node that leads nothing, and `run` can be repeated.
 //! 3. No record that is readable on this node is lost.
 //! 4. No offset or twin version that the lost nodes may have issued is issued again (`renumber`).
@@ -47,12 +47,14 @@ use crate::backup::after_restore::now_ms;
 use crate::error::NodeError;
 use crate::storage::data_dir::{DataDir, Identity};
 use crate::storage::incarnation::History;
-use crate::storage::stores::{Storage, open_storage};
+use crate::storage::stores::{Storage, open_accepting_loss, open_storage};
 
 pub(crate) use renumber::check_finished;
 
 /// How long another node may take to answer a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// More entries than the control group writes between two flushes of its state.
+const LOST_CONTROL_ENTRIES_MAX: u64 = 100_000;
 
 /// A recovery that has passed its checks.
 pub struct Recovery {
@@ -64,7 +66,7 @@ pub struct Recovery {
     groups: Vec<Replica>,
     /// The partitions that are placed only on this node.
     only_here: BTreeSet<PartitionId>,
-    /// The other nodes are running, and only partitions without another replica are recovered.
+    /// The other nodes are running, and only groups without another voter are recovered.
     others_continue: bool,
     /// The lost members, with their addresses.
     others: BTreeMap<u64, String>,
@@ -124,6 +126,17 @@ impl Recovery {
     pub fn survey(config: &NodeConfig) -> Result<String, NodeError> {
         let survey = Recovery::look(config)?.own_survey(config)?;
         serde_json::to_string_pretty(&survey).map_err(|error| refused(error.to_string()))
+    }
+
+    /// Gives up the unreadable end of the log permanently. Needs the operator's consent after an error that
+    /// [`NodeError::is_unreadable_log_end`].
+    ///
+    /// # Errors
+    /// If the data directory can't be opened.
+    pub fn give_up_unreadable(config: &NodeConfig) -> Result<(), NodeError> {
+        let data = DataDir::open_with(config)?;
+        let past = History::read(&data)?.past(data.identity()?.as_ref());
+        open_accepting_loss(config, &data, Arc::new(RealClock::new()), past).map(drop)
     }
 
     fn own_survey(&self, config: &NodeConfig) -> Result<Survey, NodeError> {
@@ -208,12 +221,14 @@ impl Recovery {
         };
         let this = self.identity.node_id();
         self.groups.retain(|replica| {
-            replica.group().partition().is_some_and(|partition| self.only_here.contains(&partition))
-                && replica.remains.voters.iter().all(|voter| *voter == this)
-                && (is_interrupted || replica.has_loss())
+            let voters = &replica.remains.voters;
+            let is_placed = replica
+                .group()
+                .partition()
+                .map_or(!voters.is_empty(), |partition| self.only_here.contains(&partition));
+            is_placed && voters.iter().all(|voter| *voter == this) && (is_interrupted || replica.has_loss())
         });
-        // An interrupted recovery of the whole cluster has left its list of lost nodes.
-        if self.groups.is_empty() || self.plan.is_some() || self.data.path(finish::FILE).exists() {
+        if self.groups.is_empty() || self.plan.is_some() || finish::has_lost_nodes(&self.data)? {
             return Err(refused(format!(
                 "node {node} answers at {address}. Start this node again and check `fleetline cluster status`: with \
                  both nodes running, nothing may be lost. If they are not a majority, stop that node too, and recover \
@@ -279,14 +294,20 @@ impl Recovery {
         let this = identity.node_id();
         let log = storage.log.as_ref();
         let now_ms = now_ms();
-        let mut era = life.era;
-        if !others_continue {
-            era = plan.as_ref().map_or(life.era + 1, |plan| plan.era);
-            let lost = others.keys().copied().collect();
-            let done = Recovered { era, at: format_time(now_ms), survivor: identity.node, lost };
-            if plan.as_ref().is_none_or(|plan| plan.leads(this)) {
-                data.write_json(finish::FILE, &done)?;
-            }
+        let era = match &plan {
+            _ if others_continue => life.era,
+            Some(plan) => plan.era,
+            None => life.era + 1,
+        };
+        let done = Recovered {
+            era,
+            at: format_time(now_ms),
+            survivor: identity.node,
+            lost: others.keys().copied().collect(),
+        };
+        let leads = plan.as_ref().is_none_or(|plan| plan.leads(this));
+        if leads && groups.iter().any(|replica| replica.group() == GroupId::CONTROL) {
+            data.write_json(finish::FILE, &done)?;
         }
         // Opening the log has recorded what the directory has forgotten.
         History { era, forgotten: false, ..life }.write(&data)?;
@@ -296,7 +317,12 @@ impl Recovery {
         let mut given_up = Vec::new();
         for replica in &groups {
             replica.remove_unusable(&storage).await?;
-            let group = &replica.remains;
+            let is_control = replica.group() == GroupId::CONTROL;
+            let group = &if is_control && others_continue {
+                outrun_learners(&storage, &replica.remains)?
+            } else {
+                replica.remains.clone()
+            };
             let heir = plan.as_ref().and_then(|plan| plan.heir(group.group));
             if heir.is_some_and(|heir| heir.node != this.0) {
                 group.give_way(log).await?;
@@ -308,7 +334,7 @@ impl Recovery {
             let voted = heir.map_or(group.voted, |heir| heir.voted.max(group.voted)).max(Term(now_ms));
             Remains { voted, ..group.clone() }.take_over(log, this).await?;
             taken_over.extend(group.group.partition());
-            if group.group == GroupId::CONTROL && replica.damaged > 0 {
+            if is_control && (replica.damaged > 0 || others_continue) {
                 skip_damaged_control_entries(&storage).await?;
             }
         }
@@ -323,13 +349,25 @@ impl Recovery {
     }
 }
 
-/// Applies the control group's log and purges it, so that Raft never reads its damaged entries.
+/// Moves the control group past all indexes that it may have lost. Its learners may have applied the lost entries, and they
+/// accept a snapshot only if it is ahead of them.
+fn outrun_learners(storage: &Storage, control: &Remains) -> Result<Remains, NodeError> {
+    let Storage { log, store, .. } = storage;
+    if replay::apply_control(log.as_ref(), store.clone(), control.last)? {
+        replay::skip_control_indexes(store.clone(), LOST_CONTROL_ENTRIES_MAX)?;
+        store.flush()?;
+    }
+    Ok(Remains::including_damage(log.as_ref(), store.as_ref(), GroupId::CONTROL)?)
+}
+
+/// Applies the control group's log and deletes it, so that Raft never reads its damaged entries.
 async fn skip_damaged_control_entries(storage: &Storage) -> Result<(), NodeError> {
     let log = storage.log.as_ref();
     let Some(last) = log.state(GroupId::CONTROL).last else { return Ok(()) };
     if replay::apply_control(log, storage.store.clone(), Some(last))? {
         storage.store.flush()?;
         renumber::purge(log, GroupId::CONTROL, last).await?;
+        log.retain_from(GroupId::CONTROL, last.index.next())?;
     }
     Ok(())
 }

@@ -149,7 +149,7 @@ impl LocalReplicas {
             Err(NodeError::Group(error))
                 if error.waits_for_peers() || error.waits_for_space() || error.is_damaged_state() =>
             {
-                tracing::error!(%partition, %error, "replica can't start yet");
+                tracing::error!(%partition, %error, "replica can't start yet; if no other node has it, `fleetline cluster health` names the remedy");
                 if error.is_damaged_state() {
                     self.unreadable.write().insert(partition);
                 }

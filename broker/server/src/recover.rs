@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use fleetline_cli::CliError;
-use fleetline_node::{FolderOwner, Recovery};
+use fleetline_config::NodeConfig;
+use fleetline_node::{FolderOwner, NodeError, Recovery};
 
 use crate::backup::without_node;
 use crate::failed;
@@ -39,8 +40,8 @@ pub async fn run(args: RecoverArgs) -> Result<(), CliError> {
     let data = config.data.display().to_string();
     let _owner = FolderOwner::of(&config);
     if let Some(file) = args.survey {
-        let survey = tokio::task::spawn_blocking(move || Recovery::survey(&config)).await.map_err(failed)?;
-        std::fs::write(&file, survey.map_err(without_node)?)?;
+        let survey = look(&config, args.yes, Recovery::survey).await?;
+        std::fs::write(&file, survey)?;
         println!(
             "Nothing was changed. Copy {} and the surveys of the other survivors to every survivor, and run there: \
              `fleetline recover --data DIR --with FILE FILE ...`",
@@ -48,25 +49,48 @@ pub async fn run(args: RecoverArgs) -> Result<(), CliError> {
         );
         return Ok(());
     }
-    let plan = move || match args.with.as_slice() {
-        [] => Recovery::plan(&config),
-        surveys => Recovery::plan_with(&config, surveys),
+    let plan = move |config: &NodeConfig| match args.with.as_slice() {
+        [] => Recovery::plan(config),
+        surveys => Recovery::plan_with(config, surveys),
     };
-    let recovery = tokio::task::spawn_blocking(plan).await.map_err(failed)?;
-    let recovery = recovery.map_err(without_node)?;
+    let recovery = look(&config, args.yes, plan).await?;
     println!("{}", recovery.report());
-    if !args.yes {
-        print!("Type the cluster's id to continue ({}): ", recovery.cluster());
-        std::io::stdout().flush()?;
-        let mut typed = String::new();
-        std::io::stdin().lock().read_line(&mut typed)?;
-        if typed.trim() != recovery.cluster() {
-            return Err(CliError::Failed("that is not its id: nothing was changed".to_owned()));
-        }
+    if !args.yes
+        && ask(&format!("Type the cluster's id to continue ({})", recovery.cluster()))? != recovery.cluster()
+    {
+        return Err(CliError::Failed("that is not its id: nothing was changed".to_owned()));
     }
     recovery.run().await.map_err(without_node)?;
     println!(
         "Done. Start the node: `fleetline serve --data {data}`. To add others, run `fleetline cluster token`."
     );
     Ok(())
+}
+
+/// Runs a step that opens the data directory. If the end of its log is unreadable, asks whether to give that up.
+async fn look<T: Send + 'static>(
+    config: &NodeConfig,
+    is_confirmed: bool,
+    step: impl Fn(&NodeConfig) -> Result<T, NodeError> + Send + 'static,
+) -> Result<T, CliError> {
+    let config = config.clone();
+    let look = move || match step(&config) {
+        Err(error) if error.is_unreadable_log_end() => {
+            println!("{error}.\nIf the read error may pass, repair the disk and start the node instead.");
+            if !is_confirmed && ask("Type yes to give up the unreadable writes permanently")? != "yes" {
+                return Err(CliError::Failed("nothing was changed".to_owned()));
+            }
+            Recovery::give_up_unreadable(&config).and_then(|()| step(&config)).map_err(without_node)
+        }
+        result => result.map_err(without_node),
+    };
+    tokio::task::spawn_blocking(look).await.map_err(failed)?
+}
+
+fn ask(question: &str) -> Result<String, CliError> {
+    print!("{question}: ");
+    std::io::stdout().flush()?;
+    let mut typed = String::new();
+    std::io::stdin().lock().read_line(&mut typed)?;
+    Ok(typed.trim().to_owned())
 }

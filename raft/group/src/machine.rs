@@ -1,7 +1,9 @@
 //! The interface between a Raft group and its replicated state machine.
 
+use std::ops::Range;
+
 use fleetline_state::{StateBatch, StateError, StateStore};
-use fleetline_types::LogId;
+use fleetline_types::{LogId, LogIndex};
 use thiserror::Error;
 
 use crate::{Command, Reply};
@@ -40,9 +42,9 @@ pub trait Machine: Send + Sync + 'static {
         false
     }
 
-    /// Tells the machine that entries before the next command are lost. Only a forced recovery skips entries. The following
-    /// commands were acknowledged on top of the lost changes, so the machine should keep as many of them as it can.
-    fn entries_lost(&mut self) {}
+    /// Tells the machine that the entries of `lost` are skipped, which only a forced recovery does. The range is empty when a
+    /// recovery continues after earlier losses. The following commands were judged with the lost changes in place.
+    fn entries_lost(&mut self, _lost: Range<LogIndex>) {}
 
     /// The round's last command was applied: adds rows that are written once per round.
     fn end_of_round(&mut self, out: &mut StateBatch) -> Result<(), MachineError>;

@@ -74,14 +74,31 @@ impl Replay {
     /// # Errors
     /// Those of [`Replay::apply_intact`].
     pub fn apply_after_loss(&mut self, log: &dyn NodeLog, last: Option<LogId>) -> Result<u64, GroupError> {
-        self.machine.entries_lost();
+        self.machine.entries_lost(self.next()..self.next());
         let mut skipped = 0;
         while !self.apply_intact(log, last)? {
+            self.machine.entries_lost(self.next()..self.next().next());
             self.applied =
                 Some(LogId { term: self.applied.map_or(Term(0), |id| id.term), index: self.next() });
             skipped += 1;
         }
         Ok(skipped)
+    }
+
+    /// Stores the rows as if `count` more entries without any effect had been applied.
+    ///
+    /// # Errors
+    /// When the rows can't be written.
+    pub fn skip(&mut self, count: u64) -> Result<(), GroupError> {
+        self.applied = self.applied.map(|id| LogId { index: LogIndex(id.index.0 + count), ..id });
+        let mut batch = StateBatch::default();
+        batch.put(
+            self.group,
+            KeyKind::Applied,
+            bytes::Bytes::new(),
+            encode_applied(self.applied, &self.membership),
+        );
+        Ok(self.store.write(batch)?)
     }
 
     fn next(&self) -> LogIndex {

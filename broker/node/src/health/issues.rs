@@ -7,7 +7,6 @@
 //! Error counters are not monitored here. Alerts on their rates belong in a monitoring system.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -60,8 +59,8 @@ pub(crate) struct Health {
     pub(crate) services: OnceLock<ServiceIssues>,
     pub(crate) sizes: Sizes,
     pub(crate) reserve_bytes: u64,
-    /// The data directory, for the commands in remedies.
-    pub(crate) data: PathBuf,
+    /// The remedy for a group that has lost writes and has no other replica.
+    pub(crate) recovery_advice: String,
     pub(crate) begun: Instant,
     pub(crate) past: Mutex<Past>,
 }
@@ -140,7 +139,8 @@ impl Health {
         let infos = self.hosting.all().into_iter().map(|partition| partition.info());
         let partitions: BTreeMap<_, _> = infos.map(|info| (info.partition.0, info)).collect();
         let seen = Cluster { metadata, partitions: &partitions, silent: &[], is_whole: false };
-        let mut found = lost_data::findings(&self.driver, &self.control.view(), &self.hosting, &self.data);
+        let mut found =
+            lost_data::findings(&self.driver, &self.control.view(), &self.hosting, &self.recovery_advice);
         found.extend(fleetline_health::cluster(&seen));
         let wanted = replica_count(self.control.view().settings.replicas, metadata.nodes.len());
         found.extend(fleetline_health::too_few_replicas(metadata, wanted));

@@ -4,46 +4,53 @@
 //! a change, or doesn't know which offsets it has issued. It continues when the operator accepts that with `fleetline recover`.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use fleetline_cluster::ControlState;
+use fleetline_config::NodeConfig;
 use fleetline_health::{Finding, State};
 use fleetline_raft_driver::Driver;
 use fleetline_raft_group::{GroupError, unapplied_damage};
 use fleetline_types::GroupId;
 
 use crate::error::NodeError;
+use crate::repair::damaged_state::RESTORE_ADVICE;
 use crate::replicas::LocalReplicas;
 
 /// The number of groups that a message names.
 const NAMED_MAX: usize = 8;
 
 /// What the operator does about a group that waits for a recovery.
-fn recovery_advice(data: &Path) -> String {
+pub(crate) fn recovery_advice(config: &NodeConfig) -> String {
+    let options =
+        if config.data_key.is_empty() { "" } else { " with the node's `--config` or FLEETLINE_DATA_KEY" };
     format!(
-        "stop this node, run `fleetline recover --data {}`, and start the node again; the command shows what is lost, and \
-         keeps everything else",
-        data.display()
+        "stop this node, run `fleetline recover --data {}`{options}, and start the node again; the command shows what is lost, \
+         and keeps everything else",
+        config.data.display()
     )
 }
 
-/// Adds the remedy to the error of a control group that has no peers and can't start.
-pub(crate) fn with_remedy(error: NodeError, data: &Path) -> NodeError {
-    let remedy = match &error {
-        NodeError::Group(GroupError::Damaged { .. }) => recovery_advice(data),
-        NodeError::Group(GroupError::StateLost { .. }) => {
-            "restore a backup with `fleetline restore`".to_owned()
+/// Adds the remedy to an error that prevents the start of a node whose data no other node has.
+pub(crate) fn with_remedy(error: NodeError, config: &NodeConfig) -> NodeError {
+    const NO_COPY: &str = "the control group is damaged, and no other node has a copy";
+    NodeError::Stopped(match &error {
+        NodeError::Log(log) if log.is_unreadable_end() => {
+            format!(
+                "{log}. Check the disk, and start the node again. If the error stays, {}",
+                recovery_advice(config)
+            )
         }
+        NodeError::Group(GroupError::Damaged { .. }) => {
+            format!("{NO_COPY}: {} ({error})", recovery_advice(config))
+        }
+        NodeError::Group(GroupError::StateLost { .. }) => format!("{NO_COPY} ({error}). {RESTORE_ADVICE}"),
         _ => return error,
-    };
-    NodeError::Stopped(format!(
-        "the log or state of the control group is damaged, and no other node has a copy: {remedy} ({error})"
-    ))
+    })
 }
 
 /// Logs the issues that a starting node has.
-pub(crate) fn log_findings(driver: &Driver, state: &ControlState, hosting: &LocalReplicas, data: &Path) {
-    for finding in findings(driver, state, hosting, data) {
+pub(crate) fn log_findings(driver: &Driver, state: &ControlState, hosting: &LocalReplicas, advice: &str) {
+    for finding in findings(driver, state, hosting, advice) {
         tracing::error!("{}: {}", finding.what, finding.todo);
     }
 }
@@ -57,6 +64,11 @@ fn waiting_for_recovery(driver: &Driver, state: &ControlState) -> BTreeSet<Group
         only_here.map(|(partition, _)| GroupId::of_partition(*partition)).collect();
     // The placement of a partition that is created while the log is in doubt says nothing about a loss.
     groups.retain(|group| log.state(*group).last.is_some() || !log.doubts_unknown());
+    // With two nodes, the second node is only a learner.
+    if driver.group(GroupId::CONTROL).is_some_and(|control| control.status().voters == BTreeSet::from([this]))
+    {
+        groups.insert(GroupId::CONTROL);
+    }
     if driver.transport().peers().is_empty() {
         groups.extend(log.groups().into_iter().chain([GroupId::CONTROL]));
     }
@@ -73,7 +85,7 @@ pub(crate) fn findings(
     driver: &Driver,
     state: &ControlState,
     hosting: &LocalReplicas,
-    data: &Path,
+    advice: &str,
 ) -> Vec<Finding> {
     let node = driver.node();
     let mut found = Vec::new();
@@ -84,7 +96,7 @@ pub(crate) fn findings(
             node.0,
             names(waiting.into_iter())
         );
-        found.push(Finding::new("needs-recovery", State::Unavailable, what, recovery_advice(data)));
+        found.push(Finding::new("needs-recovery", State::Unavailable, what, advice));
     }
     let damaged: Vec<GroupId> = hosting
         .all()

@@ -12,6 +12,7 @@ use fleetline_types::{GroupId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::control_group::Control;
+use crate::error::NodeError;
 use crate::storage::data_dir::DataDir;
 
 /// The file that describes the work to do after the node has started.
@@ -122,4 +123,9 @@ async fn propose(control: &Control, command: ControlCommand) -> Result<(), Strin
         Ok(_) | Err(HubError::NotFound(_)) => Ok(()),
         Err(error) => Err(error.to_string()),
     }
+}
+
+/// Whether an earlier recovery has given up nodes, and the node hasn't removed them yet.
+pub(super) fn has_lost_nodes(data: &DataDir) -> Result<bool, NodeError> {
+    Ok(data.read_json::<Recovered>(FILE)?.is_some_and(|done| !done.lost.is_empty()))
 }

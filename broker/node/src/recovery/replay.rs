@@ -39,6 +39,11 @@ pub(super) fn apply_control(
     Ok(true)
 }
 
+/// Moves the applied control state `count` indexes ahead of its log.
+pub(super) fn skip_control_indexes(store: Arc<dyn StateStore>, count: u64) -> Result<(), NodeError> {
+    Ok(Replay::begin(GroupId::CONTROL, Box::new(ControlMachine::new().0), store)?.skip(count)?)
+}
+
 /// A copy in memory of the rows that applying entries needs.
 fn copy_of(store: &dyn StateStore, group: GroupId) -> Result<Arc<MemState>, NodeError> {
     let copy = Arc::new(MemState::new());

@@ -13,6 +13,7 @@
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use fleetline_log::NodeLog;
 use fleetline_raft_group::stored_voters;
@@ -28,6 +29,9 @@ pub(crate) const RESTORE_ADVICE: &str =
     "Restore a backup into an empty directory with `fleetline restore PLACE --data DIR` (see docs/backup.md)";
 /// How much of the log or of the rows is read at a time to check it.
 const PIECE_BYTES: usize = 1 << 20;
+const READ_ERROR: &str = "Input/output error";
+/// How long a read error may last without counting as damage.
+const READ_ERROR_PAUSE: Duration = Duration::from_secs(5);
 
 /// Opens the state store. `has_peers` says whether the cluster has other nodes.
 ///
@@ -45,7 +49,7 @@ pub(crate) fn open_state(
             Some(damage) => (Some(state), damage),
         },
         Err(StateError::Damaged(damage)) => (None, damage),
-        Err(StateError::Store(reason)) if reason.contains("Input/output error") => {
+        Err(StateError::Store(reason)) if reason.contains(READ_ERROR) => {
             let reason = format!(
                 "can't be opened ({reason}). Nothing was changed. Check the disk, and start the node again. If the error \
                  stays, replace the node, or run `fleetline restore` if no other node has its data"
@@ -59,8 +63,10 @@ pub(crate) fn open_state(
         Some(Ok(voters)) => voters.len() != 1,
         _ => !recorded.contains(&group),
     };
+    // If the store can't be opened at all, a damaged log is better than nothing. `fleetline recover` then skips the damage.
+    let has_log = |group| is_replayable(log, group) || (state.is_none() && log.state(group).purged.is_none());
     let can_rebuild =
-        |group| log.state(group).removed || (has_peers && is_elsewhere(group)) || is_replayable(log, group);
+        |group| log.state(group).removed || (has_peers && is_elsewhere(group)) || has_log(group);
     let only_here: Vec<GroupId> = log.groups().into_iter().filter(|group| !can_rebuild(*group)).collect();
     let groups = only_here.iter().map(GroupId::to_string).collect::<Vec<_>>().join(", ");
     match state {
@@ -152,6 +158,9 @@ fn read_control_rows(state: &RocksState) -> Result<(), StateError> {
 /// Repeats a step that finds damage, because a read may fail only once.
 fn confirmed<T>(step: impl Fn() -> Result<T, StateError>) -> Result<T, StateError> {
     let first = step();
+    if matches!(&first, Err(StateError::Damaged(reason)) if reason.contains(READ_ERROR)) {
+        std::thread::sleep(READ_ERROR_PAUSE);
+    }
     if is_damage(&first) { step() } else { first }
 }
 

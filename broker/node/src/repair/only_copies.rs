@@ -1,7 +1,7 @@
 //! Records which groups have no voter but this node, for the case that the state store can't be opened.
 //!
 //! The voters of a group are stored in its rows. Without this record, `damaged_state` couldn't tell whether a corrupt store
-//! holds the only copy of a partition. The file lies in the store's directory, where RocksDB leaves it alone, and it may be
+//! holds the only copy of a partition. The log needs it too, because it is opened first. The file lies in the store's directory, where RocksDB leaves it alone, and it may be
 //! a few seconds old.
 
 use std::collections::BTreeSet;
@@ -18,7 +18,7 @@ pub(super) const FILE: &str = "only-copies.json";
 const UPDATE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The groups that were recorded for the store in `dir`. None if an earlier release ran it, or the file is unreadable.
-pub(super) fn read(dir: &Path) -> BTreeSet<GroupId> {
+pub(crate) fn read(dir: &Path) -> BTreeSet<GroupId> {
     let numbers =
         std::fs::read(dir.join(FILE)).ok().and_then(|text| serde_json::from_slice::<Vec<u32>>(&text).ok());
     numbers.unwrap_or_default().into_iter().map(GroupId).collect()

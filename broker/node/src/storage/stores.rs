@@ -5,13 +5,13 @@ use std::sync::Arc;
 use fleetline_config::NodeConfig;
 use fleetline_env::Clock;
 use fleetline_env::real::RealDisk;
-use fleetline_log::{LogOptions, NodeLog, Past, SegLog};
+use fleetline_log::{LogOptions, NodeLog, OnlyCopies, Past, SegLog};
 use fleetline_snapshot::{SnapshotDir, SnapshotOptions};
 use fleetline_state::StateStore;
 use fleetline_state::rocks::RocksOptions;
 
 use crate::error::NodeError;
-use crate::repair::damaged_state;
+use crate::repair::{damaged_state, only_copies};
 use crate::storage::data_dir::DataDir;
 use crate::storage::encryption::encrypt_stores;
 use crate::storage::file_descriptors::DescriptorLimits;
@@ -31,6 +31,26 @@ pub(crate) fn open_storage(
     clock: Arc<dyn Clock>,
     past: Past,
 ) -> Result<Storage, NodeError> {
+    open(config, data, clock, past, false)
+}
+
+/// Like [`open_storage`], but gives up the end of the log if it is unreadable.
+pub(crate) fn open_accepting_loss(
+    config: &NodeConfig,
+    data: &DataDir,
+    clock: Arc<dyn Clock>,
+    past: Past,
+) -> Result<Storage, NodeError> {
+    open(config, data, clock, past, true)
+}
+
+fn open(
+    config: &NodeConfig,
+    data: &DataDir,
+    clock: Arc<dyn Clock>,
+    past: Past,
+    accepts_loss: bool,
+) -> Result<Storage, NodeError> {
     let shares = DescriptorLimits::claim();
     let disk = Arc::new(RealDisk);
     let options = LogOptions {
@@ -44,21 +64,12 @@ pub(crate) fn open_storage(
     };
     let identity = data.identity()?;
     let has_peers = identity.as_ref().is_some_and(|this| this.peers.keys().any(|peer| *peer != this.node));
-    let open = if has_peers { SegLog::open } else { SegLog::open_without_peers };
-    let (log, report) = open(disk.clone(), clock, options)?;
+    let only_copies =
+        OnlyCopies { all: !has_peers, groups: only_copies::read(&data.path("state")), accepts_loss };
+    let (log, report) = SegLog::open_with(disk.clone(), clock, options, &only_copies)?;
     tracing::info!(segments = report.segments, frames = report.frames, bytes = report.bytes, "log is open");
     if report.torn_bytes > 0 {
         tracing::info!(bytes = report.torn_bytes, "an unfinished last write was cut off");
-    }
-    if report.damaged_entries > 0 || !report.damaged_ranges.is_empty() {
-        let entries = report.damaged_entries;
-        let ranges = report.damaged_ranges.len();
-        let effect = if has_peers {
-            "entries are fetched from peers when needed"
-        } else {
-            "the damaged records are lost"
-        };
-        tracing::error!(entries, ranges, "the log is damaged here; {effect}");
     }
     let mut rocks = RocksOptions::new(data.path("state"));
     rocks.block_cache_bytes = config.state_cache.0 as usize;
@@ -72,5 +83,17 @@ pub(crate) fn open_storage(
     snapshots.reserve_bytes = config.disk_reserve.0;
     let snapshots = SnapshotDir::open(disk, snapshots)
         .map_err(|error| NodeError::data(&data.path("snapshots"), error))?;
+    // The entries of a snapshot count as damaged until its installation is complete.
+    let is_installing = snapshots.pending_installs().is_ok_and(|groups| !groups.is_empty());
+    if (report.damaged_entries > 0 && !is_installing) || !report.damaged_ranges.is_empty() {
+        let entries = report.damaged_entries;
+        let ranges = report.damaged_ranges.len();
+        let effect = if has_peers {
+            "entries are fetched from peers when needed"
+        } else {
+            "the damaged records are lost"
+        };
+        tracing::error!(entries, ranges, "the log is damaged here; {effect}");
+    }
     Ok(Storage { log, segments, store, snapshots })
 }

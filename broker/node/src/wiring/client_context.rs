@@ -12,6 +12,7 @@ use fleetline_auth::{Lifetime, Role, TlsBundle, serial_of_pem};
 use fleetline_cluster::ControlState;
 use fleetline_config::NodeConfig;
 use fleetline_env::Clock;
+use fleetline_partition::HubTime;
 use fleetline_raft_group::Blocking;
 use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_types::NodeId;
@@ -41,7 +42,7 @@ pub(super) struct ClientContext {
     pub(super) control: Control,
     pub(super) hosting: Arc<LocalReplicas>,
     pub(super) certificates: Arc<Certificates>,
-    pub(super) clock: Arc<dyn Clock>,
+    pub(super) clock: Arc<HubTime>,
     pub(super) ports: FrontPorts,
     pub(super) operations: SocketAddr,
 }
@@ -72,7 +73,9 @@ impl ClientContext {
     async fn renew_administrator(&self) {
         loop {
             tokio::time::sleep(RETRY_INTERVAL).await;
-            if !self.certificates.is_administrator_due(SystemTime::now()) {
+            // A brief jump of the clock must not replace a valid certificate.
+            let now = SystemTime::UNIX_EPOCH + Duration::from_millis(self.clock.credential_time().0);
+            if !self.certificates.is_administrator_due(now) {
                 continue;
             }
             let state = self.control.view();

@@ -113,7 +113,7 @@ impl Replication {
             services: Default::default(),
             sizes: Sizes::of(&self.config),
             reserve_bytes: self.config.disk_reserve.0,
-            data: self.config.data.clone(),
+            recovery_advice: crate::health::lost_data::recovery_advice(&self.config),
             begun: Instant::now(),
             past: Default::default(),
         }

@@ -70,7 +70,8 @@ impl Replication {
         known.iter().try_for_each(|identity| life.check_start(identity))?;
         check_not_duplicate(&data)?;
         recovery::check_finished(&data)?;
-        let storage = open_storage(&config, &data, clock.clone(), life.past(known.as_ref()))?;
+        let storage = open_storage(&config, &data, clock.clone(), life.past(known.as_ref()));
+        let storage = storage.map_err(|error| lost_data::with_remedy(error, &config))?;
         let objects = uploads::open(&config, &data).await?;
         let identity = match known {
             Some(identity) => identity,
@@ -99,11 +100,11 @@ impl Replication {
         let hosting =
             LocalReplicas::new(driver.clone(), storage.snapshots, clock.clone(), identity.partitions);
         let started = Control::start(driver.clone(), &hosting).await;
-        let (control, group) = started.map_err(|error| lost_data::with_remedy(error, &config.data))?;
+        let (control, group) = started.map_err(|error| lost_data::with_remedy(error, &config))?;
         rights.use_control_state(&control, &hosting);
         hosting.start_stored().await?;
         tokio::spawn(only_copies::record(Arc::downgrade(&driver), data.clone()));
-        lost_data::log_findings(&driver, &control.view(), &hosting, &config.data);
+        lost_data::log_findings(&driver, &control.view(), &hosting, &lost_data::recovery_advice(&config));
         // Only the node that created the cluster has the CA's key in its data directory. If its log has lost entries, the
         // cluster may exist already, and the other nodes restore the log.
         let has_lost_entries = driver.log().state(group.id()).amnesia;

@@ -131,14 +131,17 @@ impl DeviceState {
             }
         }
     }
-}
 
-/// Checks a condition on the etag of what exists.
-fn check_tag(what: &'static str, condition: &Condition, current: u64) -> Result<(), DeviceError> {
-    match condition.kind {
-        Condition::ANY | Condition::UPSERT => Ok(()),
-        Condition::TAG if condition.tag == current || mutant("conditions aren't looked at") => Ok(()),
-        Condition::TAG => Err(DeviceError::Precondition { what, current, expected: condition.tag }),
-        kind => Err(DeviceError::invalid(format!("condition {kind} on {what}"))),
+    /// Checks a condition on the etag of what exists. Returns the etag from which the change continues.
+    fn check_tag(&self, what: &'static str, condition: &Condition, current: u64) -> Result<u64, DeviceError> {
+        match condition.kind {
+            Condition::ANY | Condition::UPSERT => Ok(current),
+            Condition::TAG if condition.tag == current || mutant("conditions aren't looked at") => {
+                Ok(current)
+            }
+            Condition::TAG if self.lost.explain_counter(current, condition.tag) => Ok(condition.tag),
+            Condition::TAG => Err(DeviceError::Precondition { what, current, expected: condition.tag }),
+            kind => Err(DeviceError::invalid(format!("condition {kind} on {what}"))),
+        }
     }
 }

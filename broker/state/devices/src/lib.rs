@@ -31,6 +31,7 @@ mod guarded_append;
 mod index;
 pub mod json;
 pub mod limits;
+mod lost_entries;
 mod message_expiry;
 mod qos2_dedup;
 mod query;

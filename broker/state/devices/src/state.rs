@@ -17,6 +17,7 @@ use crate::effect::Effect;
 use crate::error::DeviceError;
 use crate::index::IndexesRow;
 use crate::limits::DeviceLimits;
+use crate::lost_entries::LostEntries;
 use crate::message_expiry::Expiries;
 use crate::rows::{DeviceHead, DeviceKey, DeviceRow, QueueRow, SessionRow, TwinRow};
 use crate::strict_decode;
@@ -66,6 +67,7 @@ pub struct DeviceState {
     pub(crate) expiries: Expiries,
     /// The keys of all feedback, by whose it is; for the entry that is being applied, once it asks.
     pub(crate) feedback: Option<BTreeMap<DeviceKey, Vec<Vec<u8>>>>,
+    pub(crate) lost: LostEntries,
 }
 
 impl DeviceState {
@@ -98,7 +100,13 @@ impl DeviceState {
             now: 0,
             expiries: Expiries::default(),
             feedback: None,
+            lost: LostEntries::default(),
         })
+    }
+
+    /// Notes that a recovery skips these entries, because they are lost.
+    pub fn entries_lost(&mut self, lost: std::ops::Range<fleetline_types::LogIndex>) {
+        self.lost.add(lost);
     }
 
     /// Commands from now on go by these bounds: those of the partition's feature level.
@@ -270,7 +278,11 @@ impl DeviceState {
         if disabled && !mutant("a disabled device may connect") {
             return Err(DeviceError::Disabled(key.text()).into());
         }
-        if current == auth_version { Ok(row) } else { Err(DeviceError::AuthChanged(key.text()).into()) }
+        if current == auth_version || self.lost.explain_change(current, auth_version) {
+            Ok(row)
+        } else {
+            Err(DeviceError::AuthChanged(key.text()).into())
+        }
     }
 
     pub(crate) fn twin(&self, key: &DeviceKey) -> Result<Option<TwinRow>, StateError> {

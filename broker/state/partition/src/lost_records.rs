@@ -3,7 +3,8 @@
 //! `read.rs` tells readers where the stream continues after such records, with the error that also reports records deleted
 //! by retention. Health reports them until retention has passed them.
 //!
-//! Invariant: a record counts as lost only if this is the only replica, or every other replica has denied having it.
+//! Invariant: a record counts as lost only if this is the only replica, or every other replica has denied having it. A read
+//! error must have lasted, too.
 
 use fleetline_log::LogError;
 use fleetline_streams::BatchPlace;
@@ -36,6 +37,7 @@ impl Partition {
                     log.read(group, place.entry..place.entry.next(), 1),
                     Err(LogError::EntryUnavailable { .. } | LogError::Gone { .. })
                 )
+                && log.confirm_damage(group, place.entry)
         };
         let last = self.parts.blocking.run(move || places.into_iter().take_while(is_lost).last()).await?;
         situation("a reader is led past records that are lost");

@@ -1,5 +1,6 @@
 //! The state machine of a partition's group: stored commands in, stored replies out.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,7 +14,7 @@ use fleetline_raft_group::{Command, Machine, MachineError, Reply};
 use fleetline_runs::{RunCommit, RunState};
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
 use fleetline_streams::{Head, StreamCommand, StreamError, StreamLimits, StreamReply, StreamState};
-use fleetline_types::{GroupId, LogId, Offset, PartitionId, mutant};
+use fleetline_types::{GroupId, LogId, LogIndex, Offset, PartitionId, mutant};
 use tokio::sync::watch;
 
 use crate::level::Levels;
@@ -312,8 +313,9 @@ impl Machine for PartitionMachine {
         StreamCommand::is_mark(&command.head)
     }
 
-    fn entries_lost(&mut self) {
+    fn entries_lost(&mut self, lost: Range<LogIndex>) {
         self.follows_loss = true;
+        self.state().1.entries_lost(lost);
     }
 
     fn end_of_round(&mut self, out: &mut StateBatch) -> Result<(), MachineError> {

@@ -11,8 +11,8 @@
 //!
 //! Called by `fleetline recover` and the simulation.
 //!
-//! Invariant: every batch after the damage is kept. A change that needs a lost change is lost with it, such as an update of a
-//! device whose creation is lost.
+//! Invariant: every batch after the damage is kept, and so is a change that expects the version of a lost change. A change of
+//! a device whose creation is lost is lost too.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -38,6 +38,13 @@ pub(super) async fn run(admin: &Admin, as_json: bool) -> Result<(), CliError> {
             }
         }
     }
+    // A node that can't apply its log may know no members at all.
+    if status.metadata.nodes.is_empty()
+        && let Ok(text) = admin.report(Report::Findings).await
+    {
+        merge(&mut told, status.metadata.node, serde_json::from_str(&text).unwrap_or_default());
+    }
+    explain_missing_leaders(&mut told);
     told.sort_by_key(|told| told.finding.state);
     let findings: Vec<Finding> = told.iter().map(|told| told.finding.clone()).collect();
     let state = Watch::worst(&findings).map_or("available", State::name);
@@ -53,6 +60,15 @@ pub(super) async fn run(admin: &Admin, as_json: bool) -> Result<(), CliError> {
         told.iter().for_each(|told| say!("{}", show(told, answered, &status.metadata)));
     }
     if findings.is_empty() { Ok(()) } else { Err(CliError::Failed(format!("the hub is {state}"))) }
+}
+
+/// Puts a needed recovery first, and replaces the advice to wait for an election that will never happen.
+fn explain_missing_leaders(told: &mut [ReportedIssue]) {
+    let Some(at) = told.iter().position(|told| told.finding.id == "needs-recovery") else { return };
+    told[..=at].rotate_right(1);
+    for other in told.iter_mut().filter(|told| told.finding.todo == status_summary::WAIT_FOR_ELECTION) {
+        "run the recovery that is named above".clone_into(&mut other.finding.todo);
+    }
 }
 
 /// Names the nodes that are running but gave no report, as a node of release 0.1.0 does.

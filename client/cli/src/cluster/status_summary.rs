@@ -5,8 +5,8 @@ use fleetline_health::{Cluster, Finding};
 use super::Status;
 
 /// The remedy for a missing leader while all nodes are up, such as just after nodes have joined.
-const WAIT_FOR_ELECTION: &str = "all nodes are up, so wait a few seconds for the election. If this lasts, check the \
-                                 nodes' logs and the network between them";
+pub(super) const WAIT_FOR_ELECTION: &str = "all nodes are up, so wait a few seconds for the election. If this lasts, check \
+                                            `fleetline cluster health`, the nodes' logs and the network between them";
 
 fn seen(status: &Status) -> Cluster<'_> {
     let Status { metadata, partitions, silent, .. } = status;

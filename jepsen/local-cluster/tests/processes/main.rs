@@ -5,6 +5,7 @@ mod account;
 mod after_restore;
 mod backup;
 mod backup_model;
+mod damage;
 mod examples;
 mod folder;
 mod hub_file;

@@ -43,7 +43,11 @@ impl DeviceState {
         match (put.condition.kind, &before) {
             (Condition::ABSENT, Some(_)) => return wrong(0),
             (Condition::ANY, None) => return wrong(1),
-            (Condition::TAG, _) if current != put.condition.tag => return wrong(put.condition.tag),
+            (Condition::TAG, _)
+                if current != put.condition.tag && !self.lost.explain_change(current, put.condition.tag) =>
+            {
+                return wrong(put.condition.tag);
+            }
             _ => {}
         }
         if put.delete {

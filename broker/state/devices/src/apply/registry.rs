@@ -8,9 +8,9 @@ use fleetline_twins::Section;
 use fleetline_types::mutant;
 use serde_json::json;
 
+use super::Applied;
 use super::events::EventKind;
 use super::twins::twin_body;
-use super::{Applied, check_tag};
 use crate::command::{Condition, DeleteDevice, DeviceReply, PutDevice};
 use crate::error::DeviceError;
 use crate::rows::{AuthKind, AuthRow, CommandRow, DeviceKey, DeviceRow, DeviceSpec, TwinRow, UploadRow};
@@ -18,6 +18,9 @@ use crate::state::{DeviceState, Fail, missing};
 
 /// Modules that every edge device has from the start.
 const EDGE_MODULES: [&str; 2] = ["$edgeAgent", "$edgeHub"];
+
+const DISABLED_BY_RECOVERY: &str =
+    "disabled by fleetline recover: check the credentials, because a change was lost";
 
 impl DeviceState {
     pub(super) fn put_device(&mut self, put: &PutDevice, out: &mut StateBatch) -> Applied {
@@ -34,6 +37,7 @@ impl DeviceState {
         let key = &put.key;
         check_ids(key)?;
         let old = self.device(key)?;
+        let mut etag = 0;
         match (&old, put.condition.kind) {
             (None, _) if is_hub_module(key) => return Err(DeviceError::HubModule(key.text()).into()),
             (None, Condition::ABSENT | Condition::UPSERT) => {}
@@ -46,12 +50,19 @@ impl DeviceState {
                 }
                 .into());
             }
-            (Some(row), _) => check_tag("etag of the identity", &put.condition, row.etag)?,
+            (Some(row), _) => etag = self.check_tag("etag of the identity", &put.condition, row.etag)?,
         }
         let mut spec = put.spec.clone();
         fill_keys(&mut spec.auth, old.as_ref().map(|row| &row.spec.auth), put)?;
         let row = match old {
-            Some(old) => self.change_device(old, spec, out)?,
+            Some(old) => {
+                // After lost entries, nobody knows whether this change was accepted. So it must not grant access.
+                if etag != old.etag && (spec.auth != old.spec.auth || old.spec.disabled) && !spec.disabled {
+                    spec.disabled = true;
+                    DISABLED_BY_RECOVERY.clone_into(&mut spec.status_reason);
+                }
+                self.change_device(DeviceRow { etag, ..old }, spec, out)?
+            }
             None => self.make_device(put, spec, twin, out)?,
         };
         let created = row.etag == 1;
@@ -189,7 +200,7 @@ impl DeviceState {
         if is_hub_module(key) {
             return Err(DeviceError::HubModule(key.text()).into());
         }
-        check_tag("etag of the identity", &delete.condition, row.etag)?;
+        self.check_tag("etag of the identity", &delete.condition, row.etag)?;
         let body = twin_body(key, &self.twin(key)?.ok_or_else(|| missing(key))?)?;
         // Before the rows go: it ends the sessions that it finds.
         self.fence(key, true, out)?;

@@ -7,8 +7,8 @@ use fleetline_twins::{Section, TwinError, merge_tags, parse_patch, replace_tags}
 use fleetline_types::mutant;
 use serde_json::{Map, Value, json};
 
+use super::Applied;
 use super::events::EventKind;
-use super::{Applied, check_tag};
 use crate::command::{DeviceReply, PatchReported, PatchTwin, Report};
 use crate::effect::{Effect, Wake};
 use crate::error::DeviceError;
@@ -20,8 +20,8 @@ impl DeviceState {
         let key = &patch.key;
         self.existing(key)?;
         let old = self.twin(key)?.ok_or_else(|| missing(key))?;
-        check_tag("etag of the twin", &patch.condition, old.version)?;
-        let twin = self.write_patch(patch, &old, old.clone(), out)?;
+        let version = self.check_tag("etag of the twin", &patch.condition, old.version)?;
+        let twin = self.write_patch(patch, &old, TwinRow { version, ..old.clone() }, out)?;
         Ok(DeviceReply { twin: Some(twin), ..DeviceReply::default() })
     }
 
@@ -69,7 +69,13 @@ impl DeviceState {
     }
 
     pub(super) fn patch_reported(&mut self, patch: &PatchReported, out: &mut StateBatch) -> Applied {
-        self.live_session(&patch.key, patch.epoch)?;
+        if let Err(fenced) = self.live_session(&patch.key, patch.epoch) {
+            // The entry that opened the session may be lost.
+            let stored = self.session(&patch.key)?.map_or(0, |session| session.epoch);
+            if !self.lost.explain_change(stored, patch.epoch) {
+                return Err(fenced);
+            }
+        }
         self.write_reported(&patch.key, &patch.patch, patch.if_version, out)
     }
 
@@ -89,6 +95,9 @@ impl DeviceState {
     ) -> Applied {
         let old = self.twin(key)?.ok_or_else(|| missing(key))?;
         let mut section = section(&old.reported)?;
+        if self.lost.explain_counter(section.version, if_version) {
+            section.version = if_version;
+        }
         if if_version != 0 && if_version != section.version {
             let current = section.version;
             let expected = if_version;

@@ -1,0 +1,228 @@
+//! Damage to a log that has no other replica. It costs only the damaged entries, and no offset is issued twice.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use fleetline_local_cluster::{ClusterOptions, Layout, LocalCluster, Place};
+use serde_json::Value;
+
+use crate::after_restore::{assert_offsets_rose, offsets};
+
+/// A hub whose partitions have one replica, and whose state is flushed only when a node starts or stops.
+fn start(nodes: usize, root: &Path) -> LocalCluster {
+    let enter = vec!["env".to_owned(), "FLEETLINE_FLUSH_EVERY=1h".to_owned()];
+    let place = |number| Place { enter: enter.clone(), ..Place::plain(root.join(format!("n{number}"))) };
+    let binary = fleetline_local_cluster::fleetline_binary().unwrap();
+    let layout = Layout { binary, places: (0..nodes).map(place).collect(), replicas: 1 };
+    let cluster = LocalCluster::start_at(&ClusterOptions { nodes, partitions: 1 }, layout).unwrap();
+    cluster.write_endpoints().unwrap();
+    cluster
+}
+
+/// Sends each body in a batch of its own.
+fn produce(cluster: &LocalCluster, bodies: &[&str]) {
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let client = crate::account::connect(&cluster.context()).await;
+        let producer = client.producer(Default::default()).unwrap();
+        for body in bodies {
+            producer.send_wait(fleetline_client::Record::new("d", body)).await.unwrap();
+        }
+    });
+}
+
+/// Asserts that the stream begins with exactly these bodies.
+fn assert_stream(cluster: &LocalCluster, bodies: &[&str]) {
+    let read = cluster.fleetline(&["stream", "consume", "--max", &bodies.len().to_string()]).unwrap();
+    assert_eq!(read.lines().count(), bodies.len(), "{read}");
+    assert!(read.lines().zip(bodies).all(|(line, body)| line.ends_with(body)), "{read}");
+}
+
+fn newest_segment(cluster: &mut LocalCluster, place: usize) -> PathBuf {
+    let files =
+        std::fs::read_dir(cluster.node(place).folder().join("log")).unwrap().map(|file| file.unwrap().path());
+    files.filter(|path| path.extension().is_some_and(|extension| extension == "seg")).max().unwrap()
+}
+
+/// Changes the newest segment, given the position of the first copy of `text` in it.
+fn damage(cluster: &mut LocalCluster, place: usize, text: &str, change: impl FnOnce(&mut Vec<u8>, usize)) {
+    let segment = newest_segment(cluster, place);
+    let mut bytes = std::fs::read(&segment).unwrap();
+    let at = bytes.windows(text.len()).position(|window| window == text.as_bytes()).unwrap();
+    change(&mut bytes, at);
+    std::fs::write(segment, bytes).unwrap();
+}
+
+fn restart(cluster: &mut LocalCluster, place: usize) {
+    cluster.node(place).start(&[]).unwrap();
+    cluster.node(place).wait_ready().unwrap();
+}
+
+/// Waits until `cluster health` reports an issue, and returns all its output.
+fn wait_for_issue(cluster: &mut LocalCluster, place: usize, id: &str) -> String {
+    loop {
+        cluster.node(place).check_alive().unwrap();
+        let said =
+            cluster.fleetline(&["cluster", "health", "--json"]).unwrap_or_else(|error| error.to_string());
+        if said.contains(id) {
+            return said;
+        }
+        std::thread::sleep(Duration::from_millis(200));
+    }
+}
+
+/// Runs `recover` on a stopped node, starts the node, and returns the report.
+fn recover(cluster: &mut LocalCluster, place: usize) -> String {
+    let data = cluster.node(place).folder().to_str().unwrap().to_owned();
+    let report = cluster.fleetline(&["recover", "--yes", "--data", &data]).unwrap();
+    restart(cluster, place);
+    report
+}
+
+/// Starts a node that needs a recovery, and does what its log and its health issue say.
+fn follow_advice(cluster: &mut LocalCluster, place: usize) -> String {
+    cluster.node(place).start(&[]).unwrap();
+    let command = format!("fleetline recover --data {}", cluster.node(place).folder().display());
+    let health = wait_for_issue(cluster, place, "needs-recovery");
+    assert!(health.contains(&command), "{health}");
+    assert!(cluster.node(place).log().contains(&command));
+    cluster.node(place).stop().unwrap();
+    recover(cluster, place)
+}
+
+#[test]
+fn a_flipped_bit_after_an_orderly_stop_needs_no_operator() {
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = start(1, root.path());
+    produce(&cluster, &["first", "the-unlucky-record", "third"]);
+    let before = offsets(&cluster);
+    cluster.node(0).stop().unwrap();
+    damage(&mut cluster, 0, "the-unlucky-record", |bytes, at| bytes[at] ^= 1);
+
+    restart(&mut cluster, 0);
+    assert_eq!(offsets(&cluster), before);
+    produce(&cluster, &["fourth"]);
+    assert_stream(&cluster, &["first", "third", "fourth"]);
+    wait_for_issue(&mut cluster, 0, "records-lost");
+    cluster.node(0).stop().unwrap();
+    let data = cluster.node(0).folder().to_str().unwrap().to_owned();
+    let refused = cluster.fleetline(&["recover", "--yes", "--data", &data]).unwrap_err().to_string();
+    assert!(refused.contains("nothing to recover"), "{refused}");
+}
+
+/// The later batches of the same producer and a later device are kept.
+#[test]
+fn a_flipped_bit_in_an_unflushed_entry_costs_only_that_entry() {
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = start(1, root.path());
+    produce(&cluster, &["first", "the-unlucky-record", "third", "fourth"]);
+    let before = offsets(&cluster);
+    cluster.fleetline(&["device", "create", "pump"]).unwrap();
+    cluster.node(0).kill().unwrap();
+    damage(&mut cluster, 0, "the-unlucky-record", |bytes, at| bytes[at] ^= 1);
+
+    let report = follow_advice(&mut cluster, 0);
+    assert!(report.contains("whose records or changes are lost: 1"), "{report}");
+    assert_offsets_rose(&before, &offsets(&cluster));
+    assert_stream(&cluster, &["first", "third", "fourth"]);
+    cluster.fleetline(&["device", "show", "pump"]).unwrap();
+}
+
+/// The state has the changes of entries that the log has lost.
+#[test]
+fn a_lost_tail_keeps_the_flushed_state() {
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = start(1, root.path());
+    produce(&cluster, &["first"]);
+    cluster.node(0).stop().unwrap();
+    restart(&mut cluster, 0);
+    produce(&cluster, &["the-unlucky-record"]);
+    cluster.fleetline(&["device", "create", "pump"]).unwrap();
+    let before = offsets(&cluster);
+    cluster.node(0).stop().unwrap();
+    std::fs::remove_file(newest_segment(&mut cluster, 0)).unwrap();
+
+    follow_advice(&mut cluster, 0);
+    assert_offsets_rose(&before, &offsets(&cluster));
+    produce(&cluster, &["third"]);
+    assert_stream(&cluster, &["first", "third"]);
+    cluster.fleetline(&["device", "show", "pump"]).unwrap();
+}
+
+/// A node can't start without its control state, so its last words name the command. A later change of the damaged setting is kept.
+#[test]
+fn a_damaged_setting_keeps_later_changes() {
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = start(1, root.path());
+    for name in ["the-unlucky-stream", "later"] {
+        cluster.fleetline(&["stream", "create", name]).unwrap();
+    }
+    cluster.node(0).kill().unwrap();
+    damage(&mut cluster, 0, "the-unlucky-stream", |bytes, at| bytes[at] ^= 1);
+
+    cluster.node(0).start(&[]).unwrap();
+    let said = cluster.node(0).wait_end().unwrap();
+    assert!(said.contains("fleetline recover --data"), "{said}");
+    recover(&mut cluster, 0);
+    assert!(cluster.fleetline(&["stream", "list"]).unwrap().contains("later"));
+}
+
+/// A later change that expects the ETag of the lost change is kept, because it may revoke access.
+#[test]
+fn a_conditional_change_after_a_damaged_change_is_kept() {
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = start(1, root.path());
+    cluster.fleetline(&["device", "create", "pump"]).unwrap();
+    cluster.fleetline(&["device", "update", "pump", "--disable", "--reason", "the-unlucky-change"]).unwrap();
+    cluster.fleetline(&["device", "update", "pump", "--disable", "--reason", "stolen"]).unwrap();
+    cluster.node(0).kill().unwrap();
+    damage(&mut cluster, 0, "the-unlucky-change", |bytes, at| bytes[at] ^= 1);
+
+    follow_advice(&mut cluster, 0);
+    let device = cluster.fleetline(&["device", "show", "pump"]).unwrap();
+    assert!(device.contains("disabled") && device.contains("stolen"), "{device}");
+}
+
+/// With two nodes, the first node is the only voter of the control group. The second has applied entries that are lost.
+#[test]
+fn the_only_voter_of_the_control_group_is_recovered_beside_its_learner() {
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = start(2, root.path());
+    for name in ["the-unlucky-stream", "later"] {
+        cluster.fleetline(&["stream", "create", name]).unwrap();
+    }
+    let place = cluster.place_of(1).unwrap();
+    cluster.node(place).kill().unwrap();
+    damage(&mut cluster, place, "the-unlucky-stream", |bytes, at| bytes.truncate(at));
+
+    follow_advice(&mut cluster, place);
+    cluster.fleetline(&["stream", "create", "afterwards", "--partitions", "2"]).unwrap();
+    // The second node starts a partition of the new stream only if it follows the control group again.
+    cluster
+        .fleetline(&["stream", "produce", "--stream", "afterwards", "--count", "100", "--keys", "50"])
+        .unwrap();
+    cluster.node(1 - place).stop().unwrap();
+    restart(&mut cluster, 1 - place);
+}
+
+/// The other nodes keep running, and stay members.
+#[test]
+fn the_only_replica_in_a_cluster_is_recovered_alone() {
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = start(3, root.path());
+    cluster.wait_replicated(1).unwrap();
+    produce(&cluster, &["first", "the-unlucky-record", "third"]);
+    let before = offsets(&cluster);
+    let status = |cluster: &LocalCluster| -> Value {
+        serde_json::from_str(&cluster.fleetline(&["cluster", "status", "--json"]).unwrap()).unwrap()
+    };
+    let place = cluster.place_of(status(&cluster)["partitions"][0]["leader"].as_u64().unwrap()).unwrap();
+    cluster.node(place).kill().unwrap();
+    damage(&mut cluster, place, "the-unlucky-record", |bytes, at| bytes[at] ^= 1);
+
+    let report = follow_advice(&mut cluster, place);
+    assert!(!report.contains("removed permanently") && !report.contains("control group"), "{report}");
+    produce(&cluster, &["fourth"]);
+    assert_offsets_rose(&before, &offsets(&cluster));
+    assert_stream(&cluster, &["first", "third", "fourth"]);
+    assert_eq!(status(&cluster)["nodes"].as_array().unwrap().len(), 3);
+}
