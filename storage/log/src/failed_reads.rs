@@ -4,7 +4,7 @@
 //! backups skip entries that are lost on every replica, so `reader.rs` asks here before it confirms the damage. `retention.rs`
 //! asks before it deletes a segment that seems to hold nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use fleetline_env::Monotonic;
@@ -12,7 +12,9 @@ use fleetline_types::{GroupId, LogId, LogIndex};
 use parking_lot::Mutex;
 
 use crate::entry_locations::Loc;
+use crate::scan::scan;
 use crate::shared::Core;
+use crate::unreadable::read_around;
 
 /// After this time a read error counts as a bad block, if the rest of the segment is readable.
 const BAD_BLOCK_AFTER: Duration = Duration::from_secs(1);
@@ -30,6 +32,8 @@ pub(crate) struct FailedReads {
     entries: Mutex<BTreeMap<(GroupId, LogIndex), (LogId, Loc)>>,
     /// By segment: the first and the last failure of the current series.
     segments: Mutex<BTreeMap<u32, (Monotonic, Monotonic)>>,
+    /// The segments whose scan has met read errors, so that nobody knows which entries they hold.
+    scans: Mutex<BTreeSet<u32>>,
 }
 
 impl FailedReads {
@@ -49,6 +53,45 @@ impl FailedReads {
             *first = now;
         }
         now.since(*first)
+    }
+
+    /// Notes that a failed read has succeeded now, so that a later error waits again.
+    pub(crate) fn note_success(&self, segment: u32, now: Monotonic) {
+        self.segments.lock().insert(segment, (now, now));
+    }
+
+    /// Notes that a scan has missed a part of a segment.
+    pub(crate) fn note_scan(&self, segment: u32, now: Monotonic) {
+        self.note_segment(segment, now);
+        self.scans.lock().insert(segment);
+    }
+
+    /// Scans those segments again, and makes the entries available that are readable now. Returns whether the result of every
+    /// scan is final. Blocks.
+    pub(crate) fn repeat_scans(&self, core: &Core) -> bool {
+        let segments = self.scans.lock().clone();
+        for segment in segments {
+            let read = core.files.get(segment).and_then(|file| read_around(&*file));
+            let is_final = match &read {
+                Ok(content) if content.is_complete => true,
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => true,
+                _ => self.is_permanent(core, segment),
+            };
+            let bytes = read.map(|content| content.bytes).unwrap_or_default();
+            for found in
+                scan(segment, &bytes.into()).frames.iter().filter(|found| found.frame.kind.is_entry())
+            {
+                let Some(cell) = core.find(found.frame.group) else { continue };
+                let index = &mut cell.state.lock().index;
+                if index.loc(found.frame.index) == Some(Loc::MISSING) {
+                    index.set_loc(found.frame.id(), Loc { segment, pos: found.pos, len: found.frame.len });
+                }
+            }
+            if is_final {
+                self.scans.lock().remove(&segment);
+            }
+        }
+        self.scans.lock().is_empty()
     }
 
     pub(crate) fn find(&self, group: GroupId, index: LogIndex) -> Option<(LogId, Loc)> {

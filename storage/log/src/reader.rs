@@ -19,7 +19,7 @@ use crate::entry_locations::{Filed, Loc};
 use crate::error::io_error;
 use crate::frame::{Frame, HEADER_BYTES, Place};
 use crate::group_state::{Cell, CellState};
-use crate::sealed_locations::{self, Block, Fetched};
+use crate::sealed_locations::{self, Block};
 use crate::shared::Core;
 use crate::{LogEntry, LogError, Payload};
 
@@ -105,14 +105,7 @@ fn plan(core: &Core, cell: &Cell, range: Range<LogIndex>, max_bytes: u64) -> Res
     let mut plan = Plan { steps: Vec::new(), bytes: 0, epoch: 0 };
     let mut block = None;
     while let Some((segment, at)) = plan.go_on(cell, &range, max_bytes, block.as_deref())? {
-        block = match sealed_locations::fetch(core, cell, segment, at)? {
-            Fetched::Block(block) => Some(block),
-            Fetched::Scanned => None,
-            Fetched::Unreadable if plan.steps.is_empty() => {
-                return Err(LogError::EntryUnavailable { group: cell.id, index: range.start });
-            }
-            Fetched::Unreadable => break,
-        };
+        block = sealed_locations::fetch(core, cell, segment, at)?;
     }
     Ok(plan.steps)
 }
@@ -237,10 +230,13 @@ fn read_run(
 
 /// See [`crate::NodeLog::confirm_damage`].
 pub(crate) fn confirm_damage(core: &Core, cell: &Cell, index: LogIndex) -> bool {
-    if cell.state.lock().index.loc(index.0).is_some_and(|loc| loc != Loc::MISSING) {
+    let is_missing = || cell.state.lock().index.loc(index.0).is_none_or(|loc| loc == Loc::MISSING);
+    if !is_missing() {
         return false;
     }
-    let Some((id, loc)) = core.failed_reads.find(cell.id, index) else { return true };
+    let Some((id, loc)) = core.failed_reads.find(cell.id, index) else {
+        return core.failed_reads.repeat_scans(core) && is_missing();
+    };
     let wanted = Wanted { id, loc };
     match core.files.read(loc.segment, u64::from(loc.pos), loc.frame_bytes() as usize) {
         Ok(bytes) => {
@@ -248,7 +244,7 @@ pub(crate) fn confirm_damage(core: &Core, cell: &Cell, index: LogIndex) -> bool 
             if decode(&wanted, &bytes.into()).is_none() {
                 return true;
             }
-            situation("an unreadable entry is readable again");
+            core.failed_reads.note_success(loc.segment, core.clock.monotonic());
             let mut state = cell.state.lock();
             if state.index.loc(index.0) == Some(Loc::MISSING) {
                 state.index.set_loc(id, loc);

@@ -204,7 +204,7 @@ impl<'a> Recovery<'a> {
             let path = segment_path(self.core.dir(), segment.id);
             tracing::error!(path = %path.display(), "some blocks of a log segment are unreadable; replace the disk soon");
             self.unreadable.insert(segment.id);
-            self.core.failed_reads.note_segment(segment.id, self.core.clock.monotonic());
+            self.core.failed_reads.note_scan(segment.id, self.core.clock.monotonic());
         }
         let bytes = Bytes::from(content.bytes);
         let scan = scan(segment.id, &bytes);

@@ -71,23 +71,20 @@ impl Blocks {
     }
 }
 
-/// The result of [`fetch`].
-pub(crate) enum Fetched {
-    Block(Arc<Block>),
-    /// The index file is unusable, and the group has learned the places from the segment itself.
-    Scanned,
-    /// Reads of the segment fail too. That may pass, so nothing was changed.
-    Unreadable,
-}
-
-/// Reads the block of a segment's index file that has the place `at`.
+/// The block that holds the place of an entry. `None` when the index can't be read: then the places of `cell` in that
+/// segment are known by now, and must be asked for again.
 ///
 /// # Errors
 /// When the process has too many files open.
-pub(crate) fn fetch(core: &Core, cell: &Cell, segment: u32, at: Filed) -> Result<Fetched, LogError> {
+pub(crate) fn fetch(
+    core: &Core,
+    cell: &Cell,
+    segment: u32,
+    at: Filed,
+) -> Result<Option<Arc<Block>>, LogError> {
     let (at, number) = at.block();
     if let Some(found) = core.blocks.find(segment, at) {
-        return Ok(Fetched::Block(found));
+        return Ok(Some(found));
     }
     let path = sidecar_path(core.dir(), segment);
     let read = core.files.with_room(|| read_block(&*core.disk.open(&path, OpenMode::Read)?, segment, at));
@@ -95,22 +92,24 @@ pub(crate) fn fetch(core: &Core, cell: &Cell, segment: u32, at: Filed) -> Result
         Ok(Some(spots)) if number < spots.len() => {
             let block = Arc::new(Block { segment, at, spots });
             core.blocks.keep(block.clone());
-            Ok(Fetched::Block(block))
+            Ok(Some(block))
         }
         Err(error) if is_lacking(&error) => Err(io_error(error)),
-        _ => search(core, cell, segment),
+        _ => search(core, cell, segment).map(|()| None),
     }
 }
 
 /// Finds the places of a group's entries in the segment itself. Those that aren't there are damaged.
-fn search(core: &Core, cell: &Cell, segment: u32) -> Result<Fetched, LogError> {
+fn search(core: &Core, cell: &Cell, segment: u32) -> Result<(), LogError> {
     let bytes = match core.files.get(segment).and_then(|file| read_around(&*file)) {
+        Ok(content) if content.is_complete => content.bytes,
         Err(error) if is_lacking(&error) => return Err(io_error(error)),
-        Ok(content) if !content.is_complete && !core.failed_reads.is_permanent(core, segment) => {
-            return Ok(Fetched::Unreadable);
+        // No entry needs a deleted segment.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        read => {
+            core.failed_reads.note_scan(segment, core.clock.monotonic());
+            read.map(|content| content.bytes).unwrap_or_default()
         }
-        // No entry needs a deleted segment. All entries of a segment that can't be opened are damaged.
-        read => read.map(|content| content.bytes).unwrap_or_default(),
     };
     let len = bytes.len() as u64;
     let found = scan(segment, &Bytes::from(bytes));
@@ -126,7 +125,7 @@ fn search(core: &Core, cell: &Cell, segment: u32) -> Result<Fetched, LogError> {
         let sidecar = SidecarBuilder::of(&found.frames).finish(segment, len);
         core.chore(|chores| chores.sealed.push((segment, sidecar)));
     }
-    Ok(Fetched::Scanned)
+    Ok(())
 }
 
 #[cfg(test)]

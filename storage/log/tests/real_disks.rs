@@ -280,3 +280,19 @@ fn a_segment_survives_an_outage_of_reads() {
         assert_eq!(collect(&*log).remove(&G), before, "{failing}");
     }
 }
+
+/// An older segment and its index file are unreadable only while the log is opened.
+#[test]
+fn entries_that_a_start_could_not_read_are_found_later() {
+    let disk = MemDisk::new();
+    let (log, _) = open(&disk);
+    (0..3).for_each(|index| write(&log, G, entry_sized(1, index, 4000)));
+    drop(log);
+    settle(&open(&disk).0);
+    disk.inject(FaultRule::for_ever(FaultKind::Read, "0000000001."));
+    let (log, _) = open_as(&disk, false);
+    assert!(unavailable(&log, G) == [0, 1, 2] && !log.confirm_damage(G, LogIndex(0)));
+    disk.clear_faults();
+    assert!(!log.confirm_damage(G, LogIndex(0)));
+    assert_eq!(unavailable(&log, G), [0_u64; 0]);
+}
