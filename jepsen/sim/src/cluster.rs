@@ -1,5 +1,7 @@
 //! What everything in a run shares: the nodes, the network, the seed's options, and whether it is over.
 
+mod replica_checks;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -16,11 +18,10 @@ use fleetline_state::StateStore;
 use fleetline_types::{GroupId, NodeId, PartitionId, TimestampMs};
 use tokio::time::Instant;
 
-use crate::clocks::{self, DAY_MS, START_MS, SimClock};
+use crate::node::clocks::{self, DAY_MS, START_MS, SimClock};
 use crate::node::{SimNode, text};
 use crate::options::Options;
 use crate::rng::Rng;
-use crate::upkeep;
 use crate::watch::Watch;
 
 /// A cut link breaks its connections after so long, in every other run.
@@ -84,9 +85,9 @@ impl Cluster {
             let first = cluster.replica(0, partition).ok_or("first node doesn't run")?;
             first.group().initialize(&voters).await.map_err(text)?;
         }
-        tokio::task::spawn_local(upkeep::look(cluster.clone()));
+        tokio::task::spawn_local(replica_checks::look(cluster.clone()));
         if cluster.options.check_flushes {
-            tokio::task::spawn_local(upkeep::check_flushes(cluster.clone()));
+            tokio::task::spawn_local(replica_checks::check_flushes(cluster.clone()));
         }
         if clocks::may_step(&cluster) {
             tokio::task::spawn_local(clocks::keep_comparing(cluster.clone()));

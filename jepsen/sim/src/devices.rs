@@ -37,9 +37,9 @@ use check::Replica;
 pub(crate) use history::History;
 
 use crate::account::{Stored, THING, is_thing};
-use crate::clocks::START_MS;
 use crate::cluster::Cluster;
 use crate::functions;
+use crate::node::clocks::START_MS;
 use crate::options::Options;
 use crate::rng::Rng;
 use crate::state::SimState;

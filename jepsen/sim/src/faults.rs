@@ -18,10 +18,11 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster::{Cluster, usual_links};
 use crate::fault_record::Done;
 use crate::node::{LOG, RESERVE_BYTES, SNAPSHOTS, SimNode};
+use crate::node::{clocks, copies};
 use crate::options::Fault;
 use crate::rng::Rng;
 use crate::state::SimState;
-use crate::{clocks, copies, disk_faults, operator};
+use crate::{disk_faults, operator};
 
 /// The longest absence of a node.
 const AWAY_MS: u64 = 4000;

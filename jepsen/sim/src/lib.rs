@@ -37,9 +37,7 @@
 
 mod account;
 mod catch_up;
-mod clocks;
 mod cluster;
-mod copies;
 mod devices;
 mod disk_faults;
 mod fault_record;

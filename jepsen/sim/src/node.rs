@@ -1,5 +1,8 @@
 //! A node of the simulation: its disk survives, everything else is made anew at each start.
 
+pub(crate) mod clocks;
+pub(crate) mod copies;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,9 +27,8 @@ use fleetline_streams::StreamLimits;
 use fleetline_types::{GroupId, NodeId, PartitionId, situation};
 use tokio::time::{sleep, timeout};
 
-use crate::clocks::{self, SimClock};
+use self::clocks::SimClock;
 use crate::cluster::Cluster;
-use crate::copies;
 use crate::rng::Rng;
 use crate::state::SimState;
 use crate::transfer_traps::TransferTraps;

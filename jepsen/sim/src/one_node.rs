@@ -14,12 +14,13 @@ use tokio::time::sleep;
 use crate::cluster::Cluster;
 use crate::disk_faults::{self, Damage};
 use crate::ledger::{self, LedgerClients};
+use crate::node::clocks;
 use crate::options::{Fault, Options};
 use crate::report::Report;
 use crate::rng::Rng;
 use crate::stream::REQUEST_TIMEOUT;
 use crate::watch::Watch;
-use crate::{clocks, faults, recovery};
+use crate::{faults, recovery};
 
 /// The first bytes of each frame of the log, the length of its header, and the position of its payload's length.
 const FRAME_MAGIC: &[u8] = b"FLG1";

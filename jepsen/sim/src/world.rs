@@ -13,14 +13,15 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::Cluster;
 use crate::devices::Clients;
 use crate::fault_record::Done;
+use crate::node::clocks;
 use crate::options::Options;
 use crate::report::Report;
 use crate::restore::Backups;
 use crate::stream::StreamClients;
 use crate::watch::Watch;
 use crate::{
-    catch_up, clocks, faults, fleet, loss, members, one_node, operator, placement, quiet, restore, routes,
-    topics, upkeep,
+    catch_up, faults, fleet, loss, members, one_node, operator, placement, quiet, restore, routes, topics,
+    upkeep,
 };
 
 /// In so long everything must have come together.

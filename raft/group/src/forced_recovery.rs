@@ -20,7 +20,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use fleetline_log::{LogError, NodeLog};
+use fleetline_log::{LogEntry, LogError, NodeLog};
 use fleetline_state::StateStore;
 use fleetline_types::{GroupId, LogId, LogIndex, NodeId, Term, mutant, situation};
 use openraft::EntryPayload;
@@ -31,7 +31,7 @@ use crate::convert::{
 };
 use crate::error::GroupError;
 use crate::log_repair::keep_before_lost_tail;
-use crate::log_store::{completed, completion};
+use crate::log_store::{READ_ERROR_PAUSE, completed, completion};
 use crate::snapshots::SnapshotStore;
 use crate::state_machine::read_applied;
 use crate::types::{Entry, Membership};
@@ -113,6 +113,23 @@ fn damaged_after(log: &dyn NodeLog, group: GroupId, whole: Option<LogId>) -> imp
     damaged.filter(move |index| whole.is_none_or(|whole| *index > whole.index))
 }
 
+/// Like [`NodeLog::read`], but an entry is unavailable only if its damage is permanent. Blocks until that is known.
+pub(crate) fn read_patiently(
+    log: &dyn NodeLog,
+    group: GroupId,
+    range: Range<LogIndex>,
+    max_bytes: u64,
+) -> Result<Vec<LogEntry>, LogError> {
+    loop {
+        match log.read(group, range.clone(), max_bytes) {
+            Err(LogError::EntryUnavailable { index, .. }) if !log.confirm_damage(group, index) => {
+                std::thread::sleep(READ_ERROR_PAUSE)
+            }
+            read => return read,
+        }
+    }
+}
+
 /// Reads the entries of `range`, which also detects their damage. Returns the last voters that they set.
 fn last_voters(
     log: &dyn NodeLog,
@@ -121,7 +138,7 @@ fn last_voters(
 ) -> Result<Option<BTreeSet<NodeId>>, GroupError> {
     let mut voters = None;
     while range.start < range.end {
-        let entries = match log.read(group, range.clone(), PIECE_BYTES) {
+        let entries = match read_patiently(log, group, range.clone(), PIECE_BYTES) {
             Err(LogError::EntryUnavailable { index, .. }) => {
                 range.start = index.next();
                 continue;

@@ -18,7 +18,7 @@ use fleetline_types::{LogIndex, NodeId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::group::ReplicaLag;
+use crate::clock::real_now;
 
 /// Long enough for the receiver's machine to restart.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
@@ -64,19 +64,19 @@ impl LogHolds {
 
     /// Notes progress of a transfer to `node`, whose snapshot has the entries from `first` on.
     pub fn transfer_progressed(&self, node: NodeId, first: LogIndex) {
-        self.0.lock().transfers.insert(node, Lease { first, until: Instant::now() + TRANSFER_TIMEOUT });
+        self.0.lock().transfers.insert(node, Lease { first, until: real_now() + TRANSFER_TIMEOUT });
     }
 
     /// Notes that `node` has installed a snapshot, and needs the entries from `next` on.
     pub(crate) fn transfer_ended(&self, node: NodeId, next: LogIndex) {
         let mut holders = self.0.lock();
         holders.transfers.remove(&node);
-        holders.followers.insert(node, Lease { first: next, until: Instant::now() + FOLLOWER_TIMEOUT });
+        holders.followers.insert(node, Lease { first: next, until: real_now() + FOLLOWER_TIMEOUT });
     }
 
     /// Whether a transfer is running or may resume.
     pub(crate) fn has_transfers(&self) -> bool {
-        self.0.lock().transfers.values().any(|lease| lease.until > Instant::now())
+        self.0.lock().transfers.values().any(|lease| lease.until > real_now())
     }
 
     /// Notes that the connection to `node` has ended. The log isn't held for it, unless it was already catching up.
@@ -88,15 +88,15 @@ impl LogHolds {
     }
 
     /// Notes where retention wants the log to begin, and how far the followers are.
-    pub(crate) fn observe(&self, wanted: LogIndex, followers: &[ReplicaLag]) {
-        let now = Instant::now();
+    pub(crate) fn observe(&self, wanted: LogIndex, followers: &[(NodeId, Option<LogIndex>)]) {
+        let now = real_now();
         let mut holders = self.0.lock();
         holders.wanted = wanted;
-        holders.followers.retain(|node, _| followers.iter().any(|follower| follower.node == *node));
+        holders.followers.retain(|node, _| followers.iter().any(|follower| follower.0 == *node));
         for follower in followers {
-            let Some(first) = follower.matched.map(LogIndex::next) else { continue };
+            let Some(first) = follower.1.map(LogIndex::next) else { continue };
             // The first sight of a follower shows no progress.
-            let lease = holders.followers.entry(follower.node).or_insert(Lease { first, until: now });
+            let lease = holders.followers.entry(follower.0).or_insert(Lease { first, until: now });
             if first > lease.first {
                 *lease = Lease { first, until: now + FOLLOWER_TIMEOUT };
             }
@@ -110,7 +110,7 @@ impl LogHolds {
 
     /// The first entry that is held. A follower that lacks entries before `retained` can't use the log, and holds none.
     pub(crate) fn first_held(&self, retained: LogIndex) -> Option<LogIndex> {
-        let now = Instant::now();
+        let now = real_now();
         let mut holders = self.0.lock();
         holders.transfers.retain(|_, lease| lease.until > now);
         let running = holders.running.iter().filter_map(Weak::upgrade).map(|first| *first);
@@ -133,7 +133,7 @@ mod tests {
     const NODE: NodeId = NodeId(2);
 
     fn see(holds: &LogHolds, wanted: u64, matched: u64) -> Option<u64> {
-        holds.observe(LogIndex(wanted), &[ReplicaLag { node: NODE, matched: Some(LogIndex(matched)) }]);
+        holds.observe(LogIndex(wanted), &[(NODE, Some(LogIndex(matched)))]);
         holds.first_held(LogIndex(0)).map(|first| first.0)
     }
 

@@ -48,7 +48,7 @@ pub trait EntryFetcher: Send + Sync + Debug + 'static {
 /// must return everything is cut into pieces of this size.
 const READ_PIECE_BYTES: u64 = 8 << 20;
 /// The pause before an entry is read again after a read error.
-const READ_ERROR_PAUSE: std::time::Duration = std::time::Duration::from_millis(500);
+pub(crate) const READ_ERROR_PAUSE: std::time::Duration = std::time::Duration::from_millis(500);
 
 /// One group's part of the node's log.
 #[derive(Clone, Debug)]

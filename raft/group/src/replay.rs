@@ -12,7 +12,7 @@ use openraft::EntryPayload;
 
 use crate::convert::{entry_from_log, log_id_from_raft};
 use crate::error::GroupError;
-use crate::forced_recovery::end_of;
+use crate::forced_recovery::{end_of, read_patiently};
 use crate::machine::Machine;
 use crate::state_machine::{encode_applied, read_applied};
 use crate::types::StoredMembership;
@@ -60,7 +60,7 @@ impl Replay {
     /// When the log can't be read, or an entry is of a later release.
     pub fn apply_intact(&mut self, log: &dyn NodeLog, last: Option<LogId>) -> Result<bool, GroupError> {
         while self.next() < end_of(last) {
-            match log.read(self.group, self.next()..end_of(last), READ_BYTES) {
+            match read_patiently(log, self.group, self.next()..end_of(last), READ_BYTES) {
                 Err(LogError::EntryUnavailable { .. }) => return Ok(false),
                 Ok(entries) if entries.is_empty() => return Ok(false),
                 entries => self.apply(entries?)?,

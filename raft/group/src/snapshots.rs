@@ -19,9 +19,9 @@ use fleetline_state::{KeyKind, StateBatch, StateError, StateSnapshot, StateStore
 use fleetline_types::{GroupId, LogId, LogIndex, NodeId, mutant, situation};
 use openraft::storage::RaftSnapshotBuilder;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use crate::blocking::Blocking;
+use crate::clock::real_now;
 use crate::convert::{log_id_to_raft, membership_from_bytes, membership_to_bytes};
 use crate::error::GroupError;
 use crate::log_holds::LogHolds;
@@ -290,7 +290,7 @@ impl SnapshotStore {
                 install(&dir, group, log.as_ref(), store.as_ref())
             };
             let result = self.blocking.run(attempt).await;
-            let now = Instant::now();
+            let now = real_now();
             let is_full = matches!(result, Err(SnapshotError::DiskFull { .. }));
             if !is_full || now >= *given_up.get_or_insert(now + INSTALL_SPACE_TIMEOUT) {
                 return result.map_err(failed);

@@ -10,6 +10,10 @@
 //!
 //! One caller at a time per group and kind of file; different groups don't touch each other.
 
+pub(crate) mod install_steps;
+pub(crate) mod pending;
+pub(crate) mod space;
+
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,12 +26,12 @@ use fleetline_types::GroupId;
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 
+use crate::dir::pending::{Cut, PendingFile, parse_name};
+use crate::dir::space::Ledger;
 use crate::format::{
     CHUNK_BYTES, FRAME_HEAD_BYTES, FrameKind, ROW_BYTES_MAX, SnapshotMeta, Trailer, frame_head, prelude,
     put_row,
 };
-use crate::pending::{Cut, PendingFile, parse_name};
-use crate::space::Ledger;
 use crate::verify::{Part, SnapshotReader};
 use crate::{SnapshotError, SnapshotSource, Staging};
 
@@ -266,7 +270,7 @@ impl SnapshotDir {
             let reader = SnapshotReader::begin(&pending.path, &pending.file, Part::Whole)?;
             crate::install::install(reader, log, state)?;
         } else {
-            crate::install_steps::install(self, pending, log, state)?;
+            crate::dir::install_steps::install(self, pending, log, state)?;
         }
         self.discard_pending(group)?;
         Ok(meta)

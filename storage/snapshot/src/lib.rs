@@ -39,15 +39,13 @@ mod dir;
 mod error;
 mod format;
 mod install;
-mod install_steps;
 mod log_size;
-mod pending;
 mod restore;
 mod source;
-mod space;
 mod staging;
 mod verify;
 
+pub use dir::space::{Reservation, Shortage};
 pub use dir::{SnapshotDir, SnapshotOptions};
 pub use error::SnapshotError;
 pub use format::{
@@ -56,7 +54,6 @@ pub use format::{
 };
 pub use restore::{Renew, Until, restore};
 pub use source::{Piece, SnapshotSource};
-pub use space::{Reservation, Shortage};
 pub use staging::Staging;
 pub use verify::{Chunk, Part, SnapshotReader};
 

@@ -18,7 +18,7 @@ use fleetline_env::incremental_sync::sync_some;
 use fleetline_env::{DiskFile, OpenMode};
 use fleetline_types::mutant;
 
-use crate::install_steps::{CUT_ALIGNMENT, step_room};
+use crate::dir::install_steps::{CUT_ALIGNMENT, step_room};
 use crate::verify::{Chunk, Part, SnapshotReader};
 use crate::{SnapshotDir, SnapshotError, SnapshotMeta};
 

@@ -14,12 +14,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{Ledger, label, labels};
 use crate::cluster::Cluster;
+use crate::node::clocks;
 use crate::node::{SimNode, text};
 use crate::options::Options;
 use crate::report::Report;
 use crate::stream::{REQUEST_TIMEOUT, records};
+use crate::upkeep;
 use crate::watch::Watch;
-use crate::{clocks, upkeep};
 
 const GROUP: &str = "consumer";
 /// The length of a record's body.

@@ -59,7 +59,9 @@ impl Group {
             first.min(flushed)
         };
         let holds = self.snapshots.holds();
-        holds.observe(first, &self.status().replicas);
+        let followers: Vec<_> =
+            self.status().replicas.iter().map(|replica| (replica.node, replica.matched)).collect();
+        holds.observe(first, &followers);
         let state = self.log.state(self.group);
         let held = || holds.first_held(state.first_retained).filter(|held| *held < first);
         let is_held = first > state.first_retained && held().is_some();

@@ -13,9 +13,9 @@ use fleetline_log::{InstallPrefix, NodeLog};
 use fleetline_state::{StateBatch, StateStore};
 use fleetline_types::{mutant, situation};
 
+use crate::dir::pending::{Cut, PendingFile, Section};
 use crate::format::CHUNK_BYTES;
 use crate::install::{Pending, put_rows};
-use crate::pending::{Cut, PendingFile, Section};
 use crate::verify::{Chunk, chunk_at};
 use crate::{SnapshotDir, SnapshotError};
 

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use fleetline_log::Purpose;
 use fleetline_types::{GroupId, mutant, situation};
 
-use crate::install_steps::step_room;
+use crate::dir::install_steps::step_room;
 use crate::{SnapshotDir, SnapshotError};
 
 /// A waiting transfer loses its place when its sender hasn't asked for this long.

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use fleetline_env::{DiskFile, OpenMode};
 use fleetline_types::GroupId;
 
-use crate::install_steps::step_bytes;
+use crate::dir::install_steps::step_bytes;
 use crate::verify::{Chunk, Part, SnapshotReader};
 use crate::{SnapshotDir, SnapshotError, SnapshotMeta};
 
