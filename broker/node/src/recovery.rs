@@ -64,6 +64,8 @@ pub struct Recovery {
     storage: Storage,
     /// The groups to recover. The control group is first, unless `others_continue`.
     groups: Vec<Replica>,
+    /// All groups that this directory knows.
+    known: BTreeSet<GroupId>,
     /// The partitions that are placed only on this node.
     only_here: BTreeSet<PartitionId>,
     /// The other nodes are running, and only groups without another voter are recovered.
@@ -177,6 +179,7 @@ impl Recovery {
         for partition in partitions {
             groups.push(Replica::look(&storage, GroupId::of_partition(partition))?);
         }
+        let known = groups.iter().map(Replica::group).collect();
         let others = others(&identity, &state, &groups);
         let only_here = state
             .placements
@@ -189,6 +192,7 @@ impl Recovery {
             life,
             storage,
             groups,
+            known,
             only_here,
             others_continue: false,
             others,
@@ -290,7 +294,8 @@ impl Recovery {
     /// # Errors
     /// If the data directory can't be written. The recovery can then be repeated.
     pub async fn run(self) -> Result<(), NodeError> {
-        let Recovery { data, identity, life, storage, groups, others, others_continue, plan, .. } = self;
+        let Recovery { data, identity, life, storage, groups, known, others, others_continue, plan, .. } =
+            self;
         let this = identity.node_id();
         let log = storage.log.as_ref();
         let now_ms = now_ms();
@@ -315,6 +320,7 @@ impl Recovery {
         let numbers = Renumbering::begin(&data, &storage, agreed, others_continue)?;
         let mut taken_over = Vec::new();
         let mut given_up = Vec::new();
+        let mut decided = BTreeSet::new();
         for replica in &groups {
             replica.remove_unusable(&storage).await?;
             let is_control = replica.group() == GroupId::CONTROL;
@@ -334,9 +340,17 @@ impl Recovery {
             let voted = heir.map_or(group.voted, |heir| heir.voted.max(group.voted)).max(Term(now_ms));
             Remains { voted, ..group.clone() }.take_over(log, this).await?;
             taken_over.extend(group.group.partition());
+            decided.insert(group.group);
             if is_control && (replica.damaged > 0 || others_continue) {
                 skip_damaged_control_entries(&storage).await?;
             }
+        }
+        if decided.contains(&GroupId::CONTROL) && log.doubts_unknown() {
+            // The control state here is now the whole truth, so partitions that are created later were never in this log.
+            let doubtful: Vec<GroupId> = known.difference(&decided).copied().collect();
+            let (done, trusted) = tokio::sync::oneshot::channel();
+            log.trust_unknown_groups(&doubtful, Box::new(move |result| drop(done.send(result))))?;
+            trusted.await.map_err(|_| refused("the log has stopped".to_owned()))??;
         }
         numbers.renew(identity.partitions, &taken_over, &given_up).await?;
         if others_continue {

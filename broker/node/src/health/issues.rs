@@ -71,6 +71,8 @@ pub(crate) struct Past {
     samples: VecDeque<Sample>,
     /// The label values that the metric currently has: id and state.
     shown: BTreeSet<(String, &'static str)>,
+    /// The issues about lost data that are already logged.
+    lost_data: Vec<Finding>,
 }
 
 struct Sample {
@@ -141,6 +143,7 @@ impl Health {
         let seen = Cluster { metadata, partitions: &partitions, silent: &[], is_whole: false };
         let mut found =
             lost_data::findings(&self.driver, &self.control.view(), &self.hosting, &self.recovery_advice);
+        lost_data::log_new(&found, &mut self.past.lock().lost_data);
         found.extend(fleetline_health::cluster(&seen));
         let wanted = replica_count(self.control.view().settings.replicas, metadata.nodes.len());
         found.extend(fleetline_health::too_few_replicas(metadata, wanted));
@@ -186,6 +189,9 @@ impl Health {
 
     /// Updates the metric and the history until the node stops.
     pub(crate) async fn watch(self: Arc<Self>, hub: Arc<dyn Hub>) {
+        let lost =
+            lost_data::findings(&self.driver, &self.control.view(), &self.hosting, &self.recovery_advice);
+        lost_data::log_new(&lost, &mut self.past.lock().lost_data);
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let findings = self.findings(&hub.metadata());

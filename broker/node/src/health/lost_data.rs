@@ -13,8 +13,8 @@ use fleetline_raft_group::{GroupError, unapplied_damage};
 use fleetline_types::GroupId;
 
 use crate::error::NodeError;
-use crate::repair::damaged_state::RESTORE_ADVICE;
 use crate::replicas::LocalReplicas;
+use crate::storage::damaged_state::RESTORE_ADVICE;
 
 /// The number of groups that a message names.
 const NAMED_MAX: usize = 8;
@@ -48,11 +48,12 @@ pub(crate) fn with_remedy(error: NodeError, config: &NodeConfig) -> NodeError {
     })
 }
 
-/// Logs the issues that a starting node has.
-pub(crate) fn log_findings(driver: &Driver, state: &ControlState, hosting: &LocalReplicas, advice: &str) {
-    for finding in findings(driver, state, hosting, advice) {
+/// Logs the issues that aren't `logged` yet.
+pub(crate) fn log_new(found: &[Finding], logged: &mut Vec<Finding>) {
+    for finding in found.iter().filter(|finding| !logged.contains(finding)) {
         tracing::error!("{}: {}", finding.what, finding.todo);
     }
+    found.clone_into(logged);
 }
 
 /// The groups whose only replica is here, and has lost entries that the state doesn't cover.

@@ -8,7 +8,7 @@ use fleetline_cluster::ControlCommand;
 use fleetline_hub::stream::HubError;
 use fleetline_raft_driver::Driver;
 use fleetline_types::streams::CATALOG_SETTING;
-use fleetline_types::{GroupId, NodeId};
+use fleetline_types::{GroupId, NodeId, Term};
 use serde::{Deserialize, Serialize};
 
 use crate::control_group::Control;
@@ -21,6 +21,9 @@ pub(super) const FILE: &str = "recovered.json";
 const SETTING: &str = "recoveries";
 /// The interval between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a recovered node waits for its own election before it starts to serve.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// A completed recovery.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Recovered {
@@ -58,6 +61,21 @@ pub(crate) async fn run(driver: Arc<Driver>, control: Control, data: DataDir) {
     tracing::warn!(
         "recovery is complete; add nodes so that partitions have other replicas: `fleetline cluster token`"
     );
+}
+
+/// Retires the numbers of lost streams before the node serves clients, who could create a stream with such a number. After a
+/// recovery this node is the control group's only voter, so it leads at once. Otherwise [`run`] does it later.
+pub(crate) async fn before_serving(driver: &Driver, control: &Control, data: &DataDir) {
+    let Some(group) = driver.group(GroupId::CONTROL).filter(|_| data.path(FILE).exists()) else { return };
+    if group.led_after(Term(0), LEADER_TIMEOUT).await
+        && let Err(reason) = async {
+            group.read_barrier().await.map_err(|error| error.to_string())?;
+            retire_unknown_streams(driver, control).await
+        }
+        .await
+    {
+        tracing::info!(reason, "the numbers of lost streams are not retired yet");
+    }
 }
 
 async fn settle(driver: &Driver, control: &Control, done: &Recovered) -> Result<(), String> {

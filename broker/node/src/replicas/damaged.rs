@@ -6,7 +6,7 @@
 //! A replica is erased if the group has a leader that doesn't need it. Without one, as on a single node, it continues with its
 //! rows if they are readable again, or replays its log if that is complete. Otherwise nothing is deleted.
 //!
-//! `repair/damaged_state.rs` handles a store that can't be opened or written.
+//! `storage/damaged_state.rs` handles a store that can't be opened or written.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use fleetline_types::{GroupId, PartitionId};
 
 use super::LocalReplicas;
 use crate::error::NodeError;
-use crate::repair::damaged_state::{RESTORE_ADVICE, delete_rows, is_replayable};
+use crate::storage::damaged_state::{RESTORE_ADVICE, delete_rows, is_replayable};
 
 /// How long a group's leader may take to answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

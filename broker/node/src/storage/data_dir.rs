@@ -11,7 +11,7 @@
 //!   data-key*        with a data key: the directory's secret, encrypted with that key (`data_key.rs`)
 //!   log/             the segment log, its lock and its durable mark
 //!   state/           RocksDB
-//!   state.damaged-N/ a damaged state store that was moved aside (`repair/damaged_state.rs`)
+//!   state.damaged-N/ a damaged state store that was moved aside (`storage/damaged_state.rs`)
 //!   snapshots/       <group>.snap, and incoming snapshots
 //!   certs/           the CA, and this node's certificate and key
 //!   client/          files for local clients: endpoints, authority.pem, client.pem, client.key, hub-authority.pem and

@@ -11,10 +11,10 @@ use fleetline_state::StateStore;
 use fleetline_state::rocks::RocksOptions;
 
 use crate::error::NodeError;
-use crate::repair::{damaged_state, only_copies};
 use crate::storage::data_dir::DataDir;
 use crate::storage::encryption::encrypt_stores;
 use crate::storage::file_descriptors::DescriptorLimits;
+use crate::storage::{damaged_state, only_copies};
 
 /// The stores of a node.
 pub(crate) struct Storage {

@@ -27,10 +27,10 @@ use crate::memory::sizes::Sizes;
 use crate::pki::authentication::Authenticator;
 use crate::pki::certificates::Certificates;
 use crate::recovery;
-use crate::repair::only_copies;
 use crate::replicas::LocalReplicas;
 use crate::storage::data_dir::{DataDir, Identity};
 use crate::storage::incarnation::{History, HistoryFiles, check_not_duplicate};
+use crate::storage::only_copies;
 use crate::storage::stores::{Storage, open_storage};
 use crate::storage::uploads;
 use crate::wiring::bootstrap;
@@ -103,8 +103,8 @@ impl Replication {
         let (control, group) = started.map_err(|error| lost_data::with_remedy(error, &config))?;
         rights.use_control_state(&control, &hosting);
         hosting.start_stored().await?;
+        recovery::finish::before_serving(&driver, &control, &data).await;
         tokio::spawn(only_copies::record(Arc::downgrade(&driver), data.clone()));
-        lost_data::log_findings(&driver, &control.view(), &hosting, &lost_data::recovery_advice(&config));
         // Only the node that created the cluster has the CA's key in its data directory. If its log has lost entries, the
         // cluster may exist already, and the other nodes restore the log.
         let has_lost_entries = driver.log().state(group.id()).amnesia;

@@ -20,7 +20,7 @@ use crate::state::{DeviceState, Fail, missing};
 const EDGE_MODULES: [&str; 2] = ["$edgeAgent", "$edgeHub"];
 
 const DISABLED_BY_RECOVERY: &str =
-    "disabled by fleetline recover: check the credentials, because a change was lost";
+    "disabled by fleetline recover: check this device, because a change was lost";
 
 impl DeviceState {
     pub(super) fn put_device(&mut self, put: &PutDevice, out: &mut StateBatch) -> Applied {
@@ -200,7 +200,17 @@ impl DeviceState {
         if is_hub_module(key) {
             return Err(DeviceError::HubModule(key.text()).into());
         }
-        self.check_tag("etag of the identity", &delete.condition, row.etag)?;
+        let etag = self.check_tag("etag of the identity", &delete.condition, row.etag)?;
+        if etag != row.etag {
+            // After lost entries, nobody knows whether this deletion was accepted. Disabling is safe in both cases.
+            let spec = DeviceSpec {
+                disabled: true,
+                status_reason: DISABLED_BY_RECOVERY.to_owned(),
+                ..row.spec.clone()
+            };
+            self.change_device(row, spec, out)?;
+            return Ok(DeviceReply::default());
+        }
         let body = twin_body(key, &self.twin(key)?.ok_or_else(|| missing(key))?)?;
         // Before the rows go: it ends the sessions that it finds.
         self.fence(key, true, out)?;
