@@ -20,6 +20,10 @@ impl LostEntries {
         }
     }
 
+    pub(crate) fn any(&self) -> bool {
+        !self.0.is_empty()
+    }
+
     /// Whether lost entries may have raised a counter, such as an ETag, from `current` to `expected`.
     pub(crate) fn explain_counter(&self, current: u64, expected: u64) -> bool {
         expected > current && expected - current <= self.0.iter().map(|lost| lost.end - lost.start).sum()

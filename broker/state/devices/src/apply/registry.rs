@@ -56,8 +56,9 @@ impl DeviceState {
         fill_keys(&mut spec.auth, old.as_ref().map(|row| &row.spec.auth), put)?;
         let row = match old {
             Some(old) => {
-                // After lost entries, nobody knows whether this change was accepted. So it must not grant access.
-                if etag != old.etag && (spec.auth != old.spec.auth || old.spec.disabled) && !spec.disabled {
+                // After lost entries, nobody knows whether a conditional change was accepted. So it must not grant access.
+                let enables = old.spec.disabled && put.condition.kind == Condition::TAG && self.lost.any();
+                if !spec.disabled && (enables || (etag != old.etag && spec.auth != old.spec.auth)) {
                     spec.disabled = true;
                     DISABLED_BY_RECOVERY.clone_into(&mut spec.status_reason);
                 }

@@ -333,3 +333,29 @@ fn pages() {
     }
     assert_eq!(found, ["a", "b", "d", "d/m"]);
 }
+
+/// A recovery can't tell whether a conditional change after a lost entry was accepted. It keeps the changes that revoke
+/// access, and lets none of them grant access or delete a device.
+#[test]
+fn conditional_changes_after_a_lost_entry_never_grant_access() {
+    let mut hub = Hub::with(&["revoked", "enabled", "rekeyed", "deleted"]);
+    let [revoked, enabled, rekeyed, deleted] =
+        ["revoked", "enabled", "rekeyed", "deleted"].map(DeviceKey::device);
+    hub.ok(disable(enabled.clone(), true));
+    hub.state.entries_lost(fleetline_types::LogIndex(100)..fleetline_types::LogIndex(101));
+
+    let disabled = DeviceSpec { disabled: true, ..DeviceSpec::default() };
+    hub.refused(
+        put_spec(revoked.clone(), disabled.clone(), Condition::tag(3)),
+        ErrorCode::PreconditionFailed,
+    );
+    assert_eq!(hub.ok(put_spec(revoked.clone(), disabled, Condition::tag(2))).device.unwrap().etag, 3);
+    hub.refused(put(revoked.clone(), Condition::tag(2)), ErrorCode::PreconditionFailed);
+    hub.ok(put(enabled.clone(), Condition::tag(2)));
+    let keys = DeviceSpec { auth: auth("b2xk", "b2xkMg=="), ..DeviceSpec::default() };
+    hub.ok(put_spec(rekeyed.clone(), keys, Condition::tag(2)));
+    hub.ok(delete(deleted.clone(), Condition::tag(2)));
+    for key in [revoked, enabled, rekeyed, deleted] {
+        assert!(hub.device(&key).spec.disabled, "{key:?}");
+    }
+}
