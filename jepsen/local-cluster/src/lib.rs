@@ -305,7 +305,15 @@ impl LocalCluster {
                         && !partition["leader"].is_null()
                 })
         })?;
-        while !self.nodes.iter().any(|node| controls(node, replicas)) {
+        self.wait_control_voters(replicas)
+    }
+
+    /// Waits until the control group has this many voters.
+    ///
+    /// # Errors
+    /// When a process has ended.
+    pub fn wait_control_voters(&mut self, voters: usize) -> io::Result<()> {
+        while !self.nodes.iter().any(|node| controls(node, voters)) {
             self.nodes.iter_mut().try_for_each(NodeProcess::check_alive)?;
             std::thread::sleep(Duration::from_millis(100));
         }

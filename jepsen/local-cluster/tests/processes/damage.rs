@@ -210,6 +210,7 @@ fn the_only_replica_in_a_cluster_is_recovered_alone() {
     let root = tempfile::tempdir().unwrap();
     let mut cluster = start(3, root.path());
     cluster.wait_replicated(1).unwrap();
+    cluster.wait_control_voters(3).unwrap();
     produce(&cluster, &["first", "the-unlucky-record", "third"]);
     let before = offsets(&cluster);
     let status = |cluster: &LocalCluster| -> Value {
