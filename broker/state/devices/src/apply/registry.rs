@@ -58,7 +58,10 @@ impl DeviceState {
             Some(old) => {
                 // After lost entries, nobody knows whether a conditional change was accepted. So it must not grant access.
                 let enables = old.spec.disabled && put.condition.kind == Condition::TAG && self.lost.any();
-                if !spec.disabled && (enables || (etag != old.etag && spec.auth != old.spec.auth)) {
+                let grants = !spec.disabled && (enables || (etag != old.etag && spec.auth != old.spec.auth));
+                // Only the operator enables such a device again, because the log's later changes assumed another history.
+                let is_held = self.lost.any() && old.spec.status_reason == DISABLED_BY_RECOVERY;
+                if grants || is_held {
                     spec.disabled = true;
                     DISABLED_BY_RECOVERY.clone_into(&mut spec.status_reason);
                 }

@@ -355,6 +355,8 @@ fn conditional_changes_after_a_lost_entry_never_grant_access() {
     let keys = DeviceSpec { auth: auth("b2xk", "b2xkMg=="), ..DeviceSpec::default() };
     hub.ok(put_spec(rekeyed.clone(), keys, Condition::tag(2)));
     hub.ok(delete(deleted.clone(), Condition::tag(2)));
+    hub.ok(disable(deleted.clone(), true));
+    hub.ok(put(deleted.clone(), Condition::any()));
     for key in [revoked, enabled, rekeyed, deleted] {
         assert!(hub.device(&key).spec.disabled, "{key:?}");
     }
