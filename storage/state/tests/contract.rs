@@ -37,6 +37,8 @@ impl Subject for Memory {
 mod rocks {
     use super::*;
     use fleetline_state::rocks::{RocksOptions, RocksState};
+    use std::collections::BTreeMap;
+    use std::ffi::OsString;
     use std::path::Path;
 
     pub struct Rocks {
@@ -54,6 +56,25 @@ mod rocks {
         Rocks { dir, store }
     }
 
+    /// An open store compacts and deletes files in the background. Its files only grow, and their names are never reused,
+    /// so two equal readings show the directory as it was between them.
+    fn files_at_one_moment(dir: &Path) -> BTreeMap<OsString, Vec<u8>> {
+        let read = || -> Option<BTreeMap<OsString, Vec<u8>>> {
+            let entries = std::fs::read_dir(dir).unwrap().map(Result::unwrap);
+            entries
+                .map(|entry| match std::fs::read(entry.path()) {
+                    Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+                    content => Some((entry.file_name(), content.unwrap())),
+                })
+                .collect()
+        };
+        loop {
+            if let Some(files) = read().filter(|files| read().as_ref() == Some(files)) {
+                return files;
+            }
+        }
+    }
+
     impl Subject for Rocks {
         fn store(&self) -> Arc<dyn StateStore> {
             self.store.clone().unwrap()
@@ -63,9 +84,8 @@ mod rocks {
         /// are copied first.
         fn restart(&mut self) {
             let copy = tempfile::tempdir().unwrap();
-            for entry in std::fs::read_dir(self.dir.path()).unwrap() {
-                let entry = entry.unwrap();
-                std::fs::copy(entry.path(), copy.path().join(entry.file_name())).unwrap();
+            for (name, content) in files_at_one_moment(self.dir.path()) {
+                std::fs::write(copy.path().join(name), content).unwrap();
             }
             self.store = None;
             self.store = Some(Arc::new(RocksState::open(&options(copy.path())).unwrap()));
@@ -484,14 +504,17 @@ mod rocks_only {
     }
 
     /// Flips a bit in each table with many rows, where these are; the format of the store lies in a small one.
+    /// Touches no other file, because an open store deletes its earlier manifest and logs in the background.
     fn damage_tables(dir: &std::path::Path) {
+        use std::os::unix::fs::FileExt;
         let mut tables = 0;
-        for entry in std::fs::read_dir(dir).unwrap() {
-            let path = entry.unwrap().path();
-            let mut content = std::fs::read(&path).unwrap();
-            if path.extension().is_some_and(|ext| ext == "sst") && content.len() > 4096 {
-                content[4] ^= 0x40;
-                std::fs::write(&path, content).unwrap();
+        let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+        for path in files.filter(|path| path.extension().is_some_and(|ext| ext == "sst")) {
+            let table = std::fs::File::options().read(true).write(true).open(path).unwrap();
+            if table.metadata().unwrap().len() > 4096 {
+                let mut byte = [0];
+                table.read_exact_at(&mut byte, 4).unwrap();
+                table.write_all_at(&[byte[0] ^ 0x40], 4).unwrap();
                 tables += 1;
             }
         }
