@@ -17,6 +17,7 @@
 //!
 //! The binary `fleetline-checker` does the same for a file; `docs/history-format.md` describes it.
 //! For runs whose history is too long to keep, [`streaming`] checks a partition while it is written.
+//! [`operations`] checks availability, health, revocations and copies on what a campaign's probes have observed.
 //!
 //! Invariants:
 //! 1. A checker never answers [`Verdict::Valid`] for a history in which it could not look at what it
@@ -40,6 +41,7 @@ mod function;
 mod history;
 mod json_lines;
 mod method;
+pub mod operations;
 mod ownership;
 mod recorder;
 mod register;

@@ -18,7 +18,9 @@ use crate::devices::{self, DEVICES, Doors};
 use crate::episodes::{Episode, Episodes, Played};
 use crate::leaders::watch_world;
 use crate::load::{Group, JOURNALLED, Progress, Shared, follow_bulk, send, send_journalled};
+use crate::mixed::Mixed;
 use crate::nemesis::Nemesis;
+use crate::observer::{Demands, Observer};
 use crate::read_back::{PROGRESS_TIMEOUT, connect, ends, judge, read_replicas, wait_read};
 use crate::report::About;
 use crate::schedule::Schedule;
@@ -29,6 +31,8 @@ use crate::world::World;
 
 /// The longest that one round of faults can take, with healing and recovery.
 pub const ROUND_MAX: Duration = Duration::from_secs(15 * 60);
+/// How long the observer may take to see everything once, and the hub to recover after the last round.
+const OBSERVED_WITHIN: Duration = Duration::from_secs(300);
 /// Journalled sends of a campaign, at the most: a history of some million operations fits into memory.
 const JOURNALLED_MAX: u64 = 300_000;
 /// Journalled sends a second, at the most.
@@ -61,6 +65,10 @@ pub struct Campaign {
     pub partitions: u32,
     /// The binary under test.
     pub binary: Option<PathBuf>,
+    /// The release that a minority of the nodes runs, if any.
+    pub old_binary: Option<PathBuf>,
+    /// Whether the checks that depend on the machine's speed apply.
+    pub has_time_limits: bool,
     /// Records a second over all partitions.
     pub rate: u64,
     /// Whether a function counts the records.
@@ -101,13 +109,16 @@ impl Campaign {
             option("nemesis", self.nemeses.iter().map(|nemesis| nemesis.name().to_owned()).collect());
         let episodes = option("episode", self.episodes.iter().map(|episode| episode.name()).collect());
         let functions = if self.functions { " --functions" } else { "" };
+        let old =
+            option("old-binary", self.old_binary.iter().map(|path| path.display().to_string()).collect());
+        let limits = if self.has_time_limits { "" } else { " --no-time-limits" };
         let minutes = (self.lasts + self.episodes_last).as_secs_f64() / 60.0;
         let calm = self.calm.as_secs_f64();
         let Campaign { seed, nodes, replicas, partitions, rate, bytes, .. } = self;
         About {
             command: format!(
                 "fleetline-jepsen run --minutes {minutes} --seed {seed} --nodes {nodes} --replicas {replicas} --partitions {partitions} \
-                 --rate {rate} --bytes {bytes} --calm {calm}{functions}{nemeses}{episodes}"
+                 --rate {rate} --bytes {bytes} --calm {calm}{functions}{old}{limits}{nemeses}{episodes}"
             ),
             conditions: format!(
                 "{nodes} nodes on one machine, {partitions} partitions with {replicas} replicas, acknowledged once a \
@@ -142,13 +153,23 @@ impl Campaign {
         Ok(shown)
     }
 
+    fn demands(&self) -> io::Result<Demands> {
+        Ok(Demands {
+            binary: self.binary.clone().map_or_else(fleetline_binary, Ok)?,
+            replicas: self.replicas.min(self.nodes),
+            is_mixed: self.old_binary.is_some(),
+            has_time_limits: self.has_time_limits,
+        })
+    }
+
     async fn run_episodes(&self, shown: &mut Shown, stop: Arc<AtomicBool>) -> io::Result<()> {
         let episodes = Episodes {
             wanted: self.episodes.clone(),
             lasts: self.episodes_last,
             seed: self.seed,
-            nodes: self.nodes.min(3),
-            binary: self.binary.clone().map_or_else(fleetline_binary, Ok)?,
+            nodes: self.nodes,
+            demands: self.demands()?,
+            old_binary: self.old_binary.clone(),
             report: self.report.clone(),
             outside: self.outside.clone(),
         };
@@ -168,7 +189,7 @@ impl Campaign {
     async fn run_rounds(&self, stop: Arc<AtomicBool>) -> io::Result<Shown> {
         let ground = Ground::new(self.nodes, self.replicas, &self.nemeses, self.outside.clone())?;
         ground.not_run.iter().for_each(|line| eprintln!("not run: {line}"));
-        let binary = self.binary.clone().map_or_else(fleetline_binary, Ok)?;
+        let binary = self.old_binary.clone().unwrap_or(self.demands()?.binary);
         let options = ClusterOptions { nodes: self.nodes, partitions: self.partitions };
         eprintln!("starting {} nodes of {}", self.nodes, binary.display());
         let cluster = tokio::task::block_in_place(|| ground.start(binary, &options))?;
@@ -187,6 +208,11 @@ impl Campaign {
         mut cluster: LocalCluster,
         stop: Arc<AtomicBool>,
     ) -> io::Result<Shown> {
+        let demands = self.demands()?;
+        let mut mixed = demands.is_mixed.then(|| Mixed::new(&demands.binary));
+        if let Some(mixed) = &mut mixed {
+            tokio::task::block_in_place(|| mixed.upgrade_majority(&mut cluster))?;
+        }
         cluster.write_endpoints()?;
         let context = cluster.context();
         let timeline =
@@ -196,9 +222,14 @@ impl Campaign {
         if self.functions {
             devices::functions::start(&load.shared.client, &doors).await.map_err(io::Error::other)?;
         }
+        // Only this partition may have records that no sender has counted.
+        let observer = Observer::start(&mut cluster, &demands, vec![DEVICES], self.partitions)?;
+        wait_until(|| observer.missing().is_none()).await;
         let mut world =
             World::new(&mut ground, cluster, load.shared.client.clone(), timeline.clone(), self.replicas);
         world.journal = load.shared.journal.clone();
+        world.observer = Some(observer);
+        world.mixed = mixed;
         let over = watch_world(&mut world);
         let schedule = Schedule {
             nemeses: ground.nemeses.clone(),
@@ -215,8 +246,13 @@ impl Campaign {
         if timeout(patience, self.show_progress(&load, &rounds)).await.is_err() {
             return Err(io::Error::other("the last round of faults doesn't end: a node or a tool hangs"));
         }
-        let (world, ended) = rounds.await.map_err(io::Error::other)?;
+        let (mut world, ended) = rounds.await.map_err(io::Error::other)?;
         let mut reasons = Reasons::default();
+        if let Some(observer) = world.observer.take() {
+            let is_settled = ended.is_err() || wait_until(|| observer.is_settled()).await;
+            reasons = observer.finish(&self.report.join("observations.json"));
+            reasons.unknown.extend((!is_settled).then(|| "the hub isn't seen to recover".to_owned()));
+        }
         reasons.invalid.extend(ended.err());
         eprintln!("faults are over, reading everything back");
         let mut shown = load.finish(self, &doors, &timeline, reasons).await?;
@@ -244,6 +280,18 @@ impl Campaign {
             }
         }
     }
+}
+
+/// Waits for the observer. Returns whether `done` came in time.
+async fn wait_until(done: impl Fn() -> bool) -> bool {
+    let begun = Instant::now();
+    while !done() {
+        if begun.elapsed() > OBSERVED_WITHIN {
+            return false;
+        }
+        sleep(Duration::from_millis(500)).await;
+    }
+    true
 }
 
 /// All clients at work.

@@ -1,8 +1,10 @@
-//! Episodes: sequences of disk and clock faults on real ext4, with a second fault during the repair of the first.
+//! Episodes: sequences of disk and clock faults on real ext4, nodes that half work, and changes of the cluster's shape.
 //!
 //! ```text
-//!   episodes ── scripts: the steps ── segments, intercept: aimed damage, failed syncs
-//!      └─ testbed: nodes, disks, operator ── clients ── ledger: the verdict
+//!   episodes ─┬─ scripts: disk and clock faults, a second fault during the repair ── segments, intercept
+//!             ├─ operations: nodes that half work, membership and zones
+//!             └─ testbed: nodes, disks, operator ─┬─ clients ── ledger: is anything lost?
+//!                                                 └─ observer: are devices served, is health truthful?
 //! ```
 //! They run after the rounds of a campaign, on clusters of their own, because they may renumber offsets and destroy records,
 //! which a history can't express. After each episode, everything is read back from every node. A cluster serves several
@@ -11,28 +13,36 @@
 mod clients;
 mod intercept;
 mod ledger;
+mod operations;
 mod scripts;
 mod segments;
 mod testbed;
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
+use fleetline_checker::operations::Fault;
+use fleetline_client::PartitionId;
 use serde::Serialize;
 
-use self::testbed::Testbed;
+use self::ledger::PARTITIONS;
+use self::testbed::{PATIENCE, Shape, Testbed, failure};
 use crate::account::Findings;
 use crate::clocks;
 use crate::disks::Disk;
 use crate::network::Network;
+use crate::observer::{Demands, Observer};
 use crate::random::Random;
 
 /// A cluster is replaced after so many episodes, which keeps the read after each of them short.
 const EPISODES_OF_A_CLUSTER: u32 = 6;
+/// So many episodes of operations alternate with as many others, so that a short campaign has both.
+const EPISODES_OF_A_KIND: usize = 3;
 
 /// A sequence of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -63,6 +73,28 @@ pub enum Episode {
     Survivor,
     /// All clocks step ahead by months and back. Tokens must be judged by the new time within two minutes.
     ClockStep,
+    /// The syncs of a leader don't return.
+    StalledDisk,
+    /// Each sync of a leader takes 0.5 or 6 seconds.
+    SlowSyncs,
+    /// A leader's disk has less free space than its reserve.
+    FullDisk,
+    /// A leader is frozen for almost a minute.
+    FrozenNode,
+    /// The control group's leader and one other node can't reach each other.
+    CutLink,
+    /// Each sync of every node takes 0.3 or 1 second. Leaders must not keep moving.
+    SlowSyncsAll,
+    /// A round trip between any two nodes takes 300 or 600 ms. Leaders must not keep moving.
+    DistantNodes,
+    /// A dead node is decommissioned with `--force`, and a new node joins a minute later.
+    RemovedNode,
+    /// A node joins in a third zone. The replicas must spread, and then the largest zone is lost.
+    NewZone,
+    /// The replication factor changes, and changes back.
+    ReplicationFactor,
+    /// A leader is put into maintenance, and restarted.
+    Maintenance,
 }
 
 impl Episode {
@@ -71,14 +103,31 @@ impl Episode {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
+    /// Whether its script is in `operations.rs`. Those run on all of the campaign's nodes, and the others on at most three.
+    fn is_about_operations(self) -> bool {
+        self >= Episode::StalledDisk
+    }
+
     fn needs_peers(self) -> bool {
         use Episode::*;
-        matches!(self, FailedSyncAll | OldImage | Refill | SlowSnapshot | Survivor)
+        self.is_about_operations()
+            || matches!(self, FailedSyncAll | OldImage | Refill | SlowSnapshot | Survivor)
+    }
+
+    fn is_survived_by_old_release(self) -> bool {
+        matches!(self, Episode::FrozenNode | Episode::SlowSyncsAll | Episode::DistantNodes)
+    }
+
+    /// Whether the observer can run. The others need a log without small writes, lose acknowledged changes or expire tokens.
+    fn can_be_observed(self) -> bool {
+        use Episode::*;
+        !matches!(self, FailedSync | FailedSyncAll | UnsyncedKill | SlowSnapshot | Survivor | ClockStep)
     }
 
     /// Whether it changes the hub's retention, members or time for good.
     fn uses_up_cluster(self) -> bool {
-        matches!(self, Episode::SlowSnapshot | Episode::Survivor | Episode::ClockStep)
+        use Episode::*;
+        matches!(self, SlowSnapshot | Survivor | ClockStep | RemovedNode | NewZone)
     }
 
     /// How often it runs in one pass through all episodes. Damage is cheap and has many variants.
@@ -100,11 +149,13 @@ pub struct Episodes {
     pub lasts: Duration,
     /// Repeats their order and choices.
     pub seed: u64,
-    /// The nodes of a cluster: 1 or 3.
+    /// The nodes of a cluster.
     pub nodes: usize,
-    /// The binary under test.
-    pub binary: PathBuf,
-    /// Where the logs of failed episodes go.
+    /// The binary under test, and what it must achieve.
+    pub demands: Demands,
+    /// The release that a minority of the nodes runs, if any.
+    pub old_binary: Option<PathBuf>,
+    /// Where the observations and the logs of failed episodes go.
     pub report: PathBuf,
     /// Why the campaign has no namespaces of its own, if it has none.
     pub outside: Option<String>,
@@ -131,9 +182,9 @@ pub struct Played {
 
 /// What all clusters of the episodes share.
 struct Machine {
-    nodes: usize,
-    binary: PathBuf,
-    network: Network,
+    demands: Demands,
+    old_binary: Option<PathBuf>,
+    network: RefCell<Network>,
     /// See `intercept.rs`.
     library: PathBuf,
     has_clocks: bool,
@@ -160,11 +211,11 @@ impl Episodes {
         let pass: Vec<Episode> =
             possible.iter().flat_map(|episode| vec![*episode; episode.weight()]).collect();
         let mut queue = Vec::new();
-        let mut kept = None;
+        let mut kept: Option<(Testbed<'_>, u32)> = None;
         let begun = Instant::now();
         for number in 1.. {
             if queue.is_empty() {
-                queue = random.shuffled(&pass);
+                queue = order(&pass, &mut random);
             }
             let is_over = begun.elapsed() >= self.lasts || stop.load(Ordering::Relaxed);
             let Some(episode) = queue.pop().filter(|_| !is_over) else { break };
@@ -172,8 +223,11 @@ impl Episodes {
             *turn += 1;
             let title = format!("episode {number}, {}", episode.name());
             eprintln!("{:8.1} s  {title}", begun.elapsed().as_secs_f64());
+            let nodes = if episode.is_about_operations() { self.nodes } else { self.nodes.min(3) };
+            let shape = Shape { nodes, has_zones: episode == Episode::NewZone };
+            drop(kept.take_if(|(bed, _)| bed.shape != shape));
             let (mut bed, served) =
-                match kept.take().map_or_else(|| Ok((Testbed::start_new(&machine)?, 0)), Ok) {
+                match kept.take().map_or_else(|| Ok((Testbed::start_new(&machine, shape)?, 0)), Ok) {
                     Ok(found) => found,
                     Err::<_, io::Error>(error) => {
                         played.invalid.push(format!("{title}: no cluster starts: {error}"));
@@ -181,7 +235,10 @@ impl Episodes {
                     }
                 };
             bed.random = Random::new(random.below(u64::MAX));
-            let violations = played.play(&mut bed, episode, *turn);
+            let observations = self.report.join(format!("episode-{number}.json"));
+            let mut violations = played.play(&mut bed, episode, *turn, &observations);
+            // A script that fails leaves its fault in place.
+            violations.extend(machine.network.borrow_mut().heal().err().map(|error| error.to_string()));
             if !violations.is_empty() {
                 let logs = self.report.join(format!("episode-{number}"));
                 let copied = bed
@@ -206,37 +263,87 @@ impl Episodes {
         Disk::probe(folder.path())?;
         let library = intercept::compile(folder.path())?;
         let no_clocks = clocks::probe(folder.path()).err().map(|error| error.to_string());
-        let network = Network::new(self.nodes)?;
+        let network = Network::new(self.nodes + 1)?;
         not_run.extend(network.no_filter.iter().map(|why| format!("a cut link as the second fault: {why}")));
         let mut possible = Vec::new();
         for episode in &self.wanted {
             let obstacle = match episode {
+                _ if self.nodes == 1 && episode.needs_peers() => Some("it needs several nodes"),
+                _ if self.old_binary.is_some() && !episode.is_survived_by_old_release() => {
+                    Some("release 0.3.0 doesn't survive it")
+                }
                 Episode::ClockStep => no_clocks.as_deref(),
-                _ => (self.nodes == 1 && episode.needs_peers()).then_some("it needs several nodes"),
+                Episode::CutLink => network.no_filter.as_deref(),
+                Episode::DistantNodes => network.no_switch.as_deref(),
+                _ => None,
             };
             match obstacle {
                 Some(why) => not_run.push(format!("{}: {why}", episode.name())),
                 None => possible.push(*episode),
             }
         }
-        let binary = self.binary.clone();
-        let has_clocks = possible.contains(&Episode::ClockStep);
-        Ok((Machine { nodes: self.nodes, binary, network, library, has_clocks, _folder: folder }, possible))
+        let machine = Machine {
+            demands: self.demands.clone(),
+            old_binary: self.old_binary.clone(),
+            network: RefCell::new(network),
+            library,
+            has_clocks: possible.contains(&Episode::ClockStep),
+            _folder: folder,
+        };
+        Ok((machine, possible))
     }
 }
 
+/// Shuffles one pass through the episodes. The last one runs first.
+fn order(pass: &[Episode], random: &mut Random) -> Vec<Episode> {
+    let (operations, others): (Vec<Episode>, Vec<Episode>) =
+        random.shuffled(pass).into_iter().partition(|episode| episode.is_about_operations());
+    let numbered = [operations, others].into_iter().flat_map(|kind| kind.into_iter().enumerate());
+    let mut numbered: Vec<(usize, Episode)> = numbered.collect();
+    numbered.sort_by_key(|(number, _)| number / EPISODES_OF_A_KIND);
+    numbered.into_iter().rev().map(|(_, episode)| episode).collect()
+}
+
+/// Causes an episode's faults while an observer watches, and waits until the hub has recovered.
+fn play_observed(bed: &mut Testbed<'_>, episode: Episode, turn: u64) -> io::Result<()> {
+    let probed = (0..PARTITIONS).map(PartitionId).collect();
+    bed.observer = Some(Observer::start(&mut bed.cluster, &bed.demands, probed, PARTITIONS)?);
+    let missing = |bed: &Testbed<'_>| bed.observer.as_ref().and_then(Observer::missing);
+    if !bed.wait(PATIENCE, |bed| missing(bed).is_none())? {
+        return failure(format!("before any fault: {}", missing(bed).unwrap_or_default()));
+    }
+    if let Some(observer) = bed.observer.as_ref().filter(|_| !episode.is_about_operations()) {
+        // Its second fault may strike all nodes.
+        observer.begin(Fault { name: episode.name(), impaired: Fault::ALL, ..Fault::default() });
+    }
+    bed.play(episode, turn)?;
+    bed.require_service()?;
+    bed.observer.iter().for_each(Observer::end_faults);
+    bed.require("devices are served and health is clear", |bed| bed.observer.iter().all(Observer::is_settled))
+}
+
 impl Played {
-    /// Runs one episode and adds its results. Returns its violations.
-    fn play(&mut self, bed: &mut Testbed<'_>, episode: Episode, turn: u64) -> Vec<String> {
+    /// Runs one episode, adds its results, and writes what was observed to a file. Returns its violations.
+    fn play(
+        &mut self,
+        bed: &mut Testbed<'_>,
+        episode: Episode,
+        turn: u64,
+        observations: &Path,
+    ) -> Vec<String> {
         let ledger = bed.clients.ledger.clone();
         let destroyed = ledger.lock().lost_with_excuse.len();
         bed.episode_start = ledger.lock().next();
-        let result = (|| {
-            bed.require_writes()?;
-            bed.pass(3_000..5_000)?;
-            bed.play(episode, turn)?;
-            bed.check()
-        })();
+        let result = bed.require_writes().and_then(|()| {
+            // Damage to a single node can destroy the observer's devices and revocations.
+            if episode.can_be_observed() && bed.cluster.len() > 1 {
+                play_observed(bed, episode, turn)
+            } else {
+                bed.pass(3_000..5_000).and_then(|()| bed.play(episode, turn))
+            }
+        });
+        let observed = bed.observer.take().map(|observer| observer.finish(observations)).unwrap_or_default();
+        let result = result.and_then(|()| bed.check());
         *self.episodes.entry(episode.name()).or_default() += u64::from(!bed.effects.is_empty());
         for effect in bed.effects.drain(..) {
             *self.effects.entry(effect).or_default() += 1;
@@ -250,6 +357,22 @@ impl Played {
         self.findings.duplicated += found.duplicated;
         self.findings.reordered += found.reordered;
         self.findings.missing_offsets += found.missing_offsets;
-        result.err().map(|error| error.to_string()).into_iter().chain(found.texts).collect()
+        let error = result.err().map(|error| error.to_string());
+        observed.invalid.into_iter().chain(observed.unknown).chain(error).chain(found.texts).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pass_has_every_episode_and_alternates_between_the_kinds() {
+        let mut queue = order(Episode::value_variants(), &mut Random::new(1));
+        let first: Vec<bool> =
+            queue.iter().rev().take(7).map(|episode| episode.is_about_operations()).collect();
+        assert_eq!(first, [true, true, true, false, false, false, true]);
+        queue.sort();
+        assert_eq!(queue, Episode::value_variants());
     }
 }

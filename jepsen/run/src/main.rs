@@ -6,8 +6,9 @@
 //!         ├─ load: senders, followers, a consumer group      → account, timeline, journal
 //!         ├─ devices: twins, commands, rights, MQTT          → journal
 //!         ├─ schedule ── nemesis: what, whom ── world: how   → timeline
+//!         ├─ observer: devices, health, revocations, copies  → verdict
 //!         ├─ read_back: every replica, judged                → verdict, report
-//!         └─ episodes: sequences of disk and clock faults    → verdict, report
+//!         └─ episodes: longer sequences of faults            → verdict, report
 //! ```
 //! Standard output has one line of JSON, progress goes to standard error. Exit code 0 means *valid*; 1
 //! anything else. `succession` is a measurement of its own, and `endurance`, `once`, `fleet`, `routes` and `workflows` are campaigns.
@@ -24,8 +25,10 @@ mod endurance;
 mod episodes;
 mod leaders;
 mod load;
+mod mixed;
 mod nemesis;
 mod network;
+mod observer;
 mod once;
 mod random;
 mod read_back;
@@ -123,7 +126,7 @@ struct SuccessionArgs {
 
 #[derive(Args)]
 struct RunArgs {
-    /// How long faults go on; fractions are fine. If there are both nemeses and episodes, each get half.
+    /// How long faults go on; fractions are fine. If there are both nemeses and episodes, the episodes get two thirds.
     #[arg(long, default_value_t = 10.0, value_parser = positive)]
     minutes: f64,
     /// End after so many rounds of faults, when the time isn't over before.
@@ -135,7 +138,8 @@ struct RunArgs {
     /// The faults of the rounds, by comma. Without this option and `--episode`, everything runs.
     #[arg(long, value_delimiter = ',', value_enum)]
     nemesis: Vec<Nemesis>,
-    /// The sequences of faults that follow the rounds, by comma. They have their own light load, on one node or three.
+    /// The sequences of faults that follow the rounds, by comma. They have their own light load. Those up to `clock-step`
+    /// run on at most three nodes.
     #[arg(long, value_delimiter = ',', value_enum)]
     episode: Vec<Episode>,
     /// Nodes of the cluster: 1, or 3 and more.
@@ -162,6 +166,12 @@ struct RunArgs {
     /// The binary under test; the `fleetline` beside this program when missing.
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
+    /// The binary of release 0.3.0. A minority of the nodes runs it, and only the faults that it survives are injected.
+    #[arg(long, value_name = "PATH")]
+    old_binary: Option<PathBuf>,
+    /// Skips the checks of availability, health and steady leaders, whose time limits an overloaded machine can't meet.
+    #[arg(long)]
+    no_time_limits: bool,
     /// Where report.html, summary.json, the history and the nodes' logs go.
     #[arg(long, value_name = "DIR", default_value = "target/jepsen")]
     report: PathBuf,
@@ -325,11 +335,15 @@ fn campaign(args: &RunArgs, outside: Option<String>) -> Campaign {
     } else {
         (args.nemesis.clone(), args.episode.clone())
     };
-    let parts = u32::from(!nemeses.is_empty()) + u32::from(!episodes.is_empty());
-    let part = Duration::from_secs_f64(args.minutes * 60.0) / parts;
+    let all = Duration::from_secs_f64(args.minutes * 60.0);
+    let lasts = match (nemeses.is_empty(), episodes.is_empty()) {
+        (true, _) => Duration::ZERO,
+        (false, true) => all,
+        (false, false) => all / 3,
+    };
     Campaign {
-        lasts: if nemeses.is_empty() { Duration::ZERO } else { part },
-        episodes_last: if episodes.is_empty() { Duration::ZERO } else { part },
+        lasts,
+        episodes_last: all - lasts,
         episodes,
         rounds: args.rounds,
         calm: Duration::from_secs_f64(args.calm),
@@ -341,6 +355,8 @@ fn campaign(args: &RunArgs, outside: Option<String>) -> Campaign {
         replicas: usize::from(args.replicas),
         partitions: args.partitions,
         binary: args.binary.clone(),
+        old_binary: args.old_binary.clone(),
+        has_time_limits: !args.no_time_limits,
         rate: args.rate,
         functions: args.functions,
         bytes: args.bytes,

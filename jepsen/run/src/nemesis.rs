@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
+use fleetline_checker::operations::Fault;
 
 use crate::random::Random;
 
@@ -120,6 +121,19 @@ impl Nemesis {
             DiskError | Corrupt | State | Mark | Emptied | OldCopy => {
                 Some("it destroys data that only a peer could restore; the episodes damage a single node")
             }
+        }
+    }
+
+    /// How many replicas of a partition it can impair, for the check of availability.
+    pub fn impaired(self) -> usize {
+        use Nemesis::*;
+        match self {
+            Transfer | Replace => 0,
+            Kill | Power | DiskError | Corrupt | State | Snapshot | Mark | Emptied | OldCopy | LostDisk
+            | Operator | DiskFull | SlowDisk | Clock | Restart => 1,
+            // These can hit a majority, or the links of the devices.
+            KillAll | PowerAll | Pause | Partition | Loss | Delay | DelayAll | Reorder | Garble
+            | SlowLink | Mtu => Fault::ALL,
         }
     }
 

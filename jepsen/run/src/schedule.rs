@@ -3,9 +3,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use fleetline_checker::{Kind, Record};
+use fleetline_checker::{Kind, Record, operations};
 
 use crate::nemesis::{Nemesis, Plan};
+use crate::observer::Observer;
 use crate::random::Random;
 use crate::timeline::Fault;
 use crate::world::World;
@@ -71,6 +72,7 @@ fn round(world: &mut World, plan: &Plan) -> Result<(), String> {
     }
     let healing = timeline.now();
     let healed = world.heal();
+    world.observer.iter().for_each(Observer::end_faults);
     let to_s = timeline.now().as_secs_f64();
     let recovered = healed.is_ok().then(|| wait_acked(world, healing)).flatten();
     for Begun { nemesis, detail, from, invoke } in begun {
@@ -104,6 +106,10 @@ fn disturb(world: &mut World, plan: &Plan, begun: &mut Vec<Begun>) -> Result<(),
         let nemesis = fault.nemesis.name();
         let from = world.timeline.now();
         let invoke = world.journal.lock().now();
+        if let Some(observer) = &world.observer {
+            let (name, impaired) = (nemesis.to_owned(), fault.nemesis.impaired());
+            observer.begin(operations::Fault { name, impaired, ..operations::Fault::default() });
+        }
         let detail =
             world.begin(fault, plan.faults.len() == 1).map_err(|error| format!("{nemesis}: {error}"))?;
         eprintln!("{:8.1} s  {nemesis}: {detail}", from.as_secs_f64());

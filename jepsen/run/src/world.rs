@@ -20,8 +20,10 @@ use tokio::runtime::Handle;
 use crate::clocks;
 use crate::damage::Part;
 use crate::disks::{self, Disk};
+use crate::mixed::Mixed;
 use crate::nemesis::{Nemesis, Planned};
 use crate::network::{CLIENTS, Network, address};
+use crate::observer::Observer;
 use crate::random::Random;
 use crate::setup::Ground;
 use crate::throttle::Throttle;
@@ -63,6 +65,10 @@ pub struct World {
     pub replicas: usize,
     /// Called with each node that was added.
     pub on_added: Box<dyn Fn(std::net::SocketAddr) + Send>,
+    /// The probes, if the campaign has any.
+    pub observer: Option<Observer>,
+    /// Which nodes are upgraded, if some run an old release.
+    pub mixed: Option<Mixed>,
     /// What nodes did that they never should.
     pub complaints: Vec<String>,
     /// Hosts whose power is cut.
@@ -106,6 +112,8 @@ impl World {
             journal: SharedJournal::default(),
             replicas,
             on_added: Box::new(drop),
+            observer: None,
+            mixed: None,
             complaints: Vec::new(),
             dark: BTreeSet::new(),
             throttle: None,
@@ -370,6 +378,7 @@ impl World {
             }
         };
         (self.on_added)(self.cluster.node(added).addresses().ops);
+        self.observer.iter_mut().for_each(|observer| observer.watch(self.cluster.node(added)));
         Ok(added)
     }
 
@@ -384,6 +393,7 @@ impl World {
         self.cluster.fleetline(&["cluster", "drain", &id.to_string()])?;
         self.wait_without(id, self.cluster.len() - 1)?;
         let phases = self.phases().since(&before);
+        self.observer.iter().for_each(|observer| observer.forget(self.cluster.node(place)));
         self.cluster.fleetline(&["cluster", "remove", &id.to_string()])?;
         self.cluster.node(place).stop()?;
         empty_folder(self.cluster.node(place).folder())?;
@@ -484,7 +494,7 @@ impl World {
         self.start_ended()?;
         self.wait_ready()?;
         self.may_end = false;
-        Ok(())
+        self.mixed.as_mut().map_or(Ok(()), |mixed| mixed.upgrade_majority(&mut self.cluster))
     }
 
     /// A node has ended by itself: that is no fault of its own when its disk gave errors, or it has just found out

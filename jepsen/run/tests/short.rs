@@ -9,7 +9,7 @@ fn a_short_campaign_is_valid() {
     let report = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_fleetline-jepsen"))
         .args(["run", "--rounds", "4", "--seed", "5", "--rate", "20000", "--calm", "1"])
-        .args(["--nemesis", "kill,pause,partition,power-all"])
+        .args(["--nemesis", "kill,pause,partition,power-all", "--no-time-limits"])
         .arg("--report")
         .arg(report.path())
         .stderr(Stdio::inherit())

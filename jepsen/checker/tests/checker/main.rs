@@ -9,6 +9,7 @@ mod connections;
 mod format;
 mod functions;
 mod methods;
+mod operations;
 mod planted;
 mod random;
 mod registers;

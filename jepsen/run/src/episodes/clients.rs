@@ -157,7 +157,8 @@ impl Reading {
     }
 }
 
-/// Reads a whole partition from one node, and has the ledger judge it. Returns whether the reader was told of a gap.
+/// Reads a whole partition from one node, and has the ledger judge it. Returns whether the reader was told of a gap, or
+/// `None` if the node has no replica.
 ///
 /// # Errors
 /// When the node doesn't become the leader, or doesn't deliver its records.
@@ -166,9 +167,9 @@ pub async fn check_records(
     node: NodeId,
     partition: PartitionId,
     ledger: &Mutex<Ledger>,
-) -> Result<bool, String> {
+) -> Result<Option<bool>, String> {
     let due = ledger.lock().due_records(partition.0);
-    let client = make_leader(context, node, partition).await?.ok_or("it has no replica")?;
+    let Some(client) = make_leader(context, node, partition).await? else { return Ok(None) };
     // A new leader may not know yet how much is committed, so the read ends at a record that is sent after this moment.
     let since = ledger.lock().next();
     let options = ConsumerOptions { unreachable_timeout: 4 * PROGRESS_TIMEOUT, ..ConsumerOptions::default() };
@@ -189,7 +190,7 @@ pub async fn check_records(
         }
     }
     ledger.lock().judge(partition.0, &due, &reading.records, &reading.others);
-    Ok(reading.has_gap)
+    Ok(Some(reading.has_gap))
 }
 
 /// Looks up all devices that must exist.

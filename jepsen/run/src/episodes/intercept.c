@@ -12,8 +12,9 @@
 #define PATH_BYTES 1024
 #define BLOCK_BYTES 4096
 #define BAD_BLOCKS_MAX 64
+#define DELAY_STEP_MS 50
 
-static char rule_file[PATH_BYTES], fired_file[PATH_BYTES], refused_file[PATH_BYTES];
+static char rule_file[PATH_BYTES], fired_file[PATH_BYTES], refused_file[PATH_BYTES], delay_file[PATH_BYTES];
 static struct { char path[PATH_BYTES]; long long at; } bad[BAD_BLOCKS_MAX];
 static int bad_blocks;
 static int syncs;
@@ -25,6 +26,7 @@ __attribute__((constructor)) static void load(void) {
     snprintf(rule_file, PATH_BYTES, "%s.rule", base);
     snprintf(fired_file, PATH_BYTES, "%s.fired", base);
     snprintf(refused_file, PATH_BYTES, "%s.refused", base);
+    snprintf(delay_file, PATH_BYTES, "%s.delay", base);
     snprintf(list_file, PATH_BYTES, "%s.bad", base);
     FILE *list = fopen(list_file, "re");
     if (!list) return;
@@ -41,7 +43,21 @@ static void path_of(int fd, char *path) {
     path[length > 0 ? length : 0] = 0;
 }
 
+/* The file is read at each step, so that a repair also ends the syncs that are waiting. */
+static void delay_sync(void) {
+    for (long waited = 0;; waited += DELAY_STEP_MS) {
+        long delay = 0;
+        FILE *file = fopen(delay_file, "re");
+        if (!file) return;
+        int fields = fscanf(file, "%ld", &delay);
+        fclose(file);
+        if (fields != 1 || waited >= delay) return;
+        usleep(DELAY_STEP_MS * 1000);
+    }
+}
+
 static int intercept_sync(long call, int fd) {
+    delay_sync();
     char action, part[PATH_BYTES], needed[PATH_BYTES], path[PATH_BYTES];
     int nth;
     FILE *rule = fopen(rule_file, "re");

@@ -1,4 +1,4 @@
-//! Makes one sync of a node fatal or fail, and blocks of its files unreadable, with a preloaded library (`intercept.c`).
+//! Makes a node's syncs fatal, fail or slow, and blocks of its files unreadable, with a preloaded library (`intercept.c`).
 //!
 //! A loop device can't fail chosen requests, and a signal from outside can't aim at the moment before a sync. Files beside
 //! the node's data directory control the library:
@@ -6,12 +6,14 @@
 //! | File | Meaning |
 //! |---|---|
 //! | `.rule` | Which sync is struck, and how. The library renames it to `.fired` when it strikes. |
+//! | `.delay` | The milliseconds that each sync waits before it begins. |
 //! | `.bad` | The unreadable blocks. It is read when a process starts. |
 //! | `.refused` | A read has failed at such a block. |
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use crate::tools::run;
 
@@ -71,6 +73,11 @@ impl Intercept {
     pub fn disarm(&self) -> bool {
         self.remove("rule");
         self.remove("fired")
+    }
+
+    /// Delays each sync by this time, including the syncs that are already waiting.
+    pub fn delay_syncs(&self, delay: Duration) -> io::Result<()> {
+        std::fs::write(self.0.with_extension("delay"), delay.as_millis().to_string())
     }
 
     /// Makes the block of `file` that starts at `at` unreadable, from the next start on.

@@ -1,4 +1,4 @@
-//! The steps of each episode, and the second fault that strikes during its repair.
+//! The steps of the episodes with disk and clock faults, and the second fault that strikes during their repair.
 //!
 //! A script only causes faults and says what they permit. `Testbed::check` judges the result.
 //!
@@ -61,12 +61,23 @@ impl Testbed<'_> {
             Episode::SlowSnapshot => self.send_snapshot_slowly(turn),
             Episode::Survivor => self.recover_survivor(),
             Episode::ClockStep => self.step_clocks(turn),
+            Episode::StalledDisk => self.stall_disk(),
+            Episode::SlowSyncs => self.slow_one_disk(turn),
+            Episode::FullDisk => self.fill_disk(),
+            Episode::FrozenNode => self.freeze_node(),
+            Episode::CutLink => self.cut_one_link(),
+            Episode::SlowSyncsAll => self.slow_all_disks(turn),
+            Episode::DistantNodes => self.distance_nodes(turn),
+            Episode::RemovedNode => self.remove_dead_node(),
+            Episode::NewZone => self.add_zone(),
+            Episode::ReplicationFactor => self.change_replicas(),
+            Episode::Maintenance => self.maintain_node(),
         }
     }
 
     /// Starts all nodes. Three times out of four, a second fault strikes before the node at `place` is ready.
     fn repair(&mut self, place: usize, phase: &str) -> io::Result<()> {
-        let can_cut = self.cluster.len() > 1 && self.machine.network.no_filter.is_none();
+        let can_cut = self.cluster.len() > 1 && self.machine.network.borrow().no_filter.is_none();
         let kind = self.random.below(4);
         let intercept = self.intercept(place);
         intercept.disarm();
@@ -112,9 +123,9 @@ impl Testbed<'_> {
 
     /// Cuts a node off from the other nodes for some seconds.
     fn cut_link(&mut self, place: usize) -> io::Result<()> {
-        let network = &self.machine.network;
+        let network = self.machine.network.borrow();
         let host = self.cluster.node(place).host();
-        let others: Vec<_> = (0..self.machine.nodes).filter(|other| *other != host).map(address).collect();
+        let others: Vec<_> = (0..self.cluster.len()).filter(|other| *other != host).map(address).collect();
         network.deafen(host, &others)?;
         let passed = self.pass(1_000..5_000);
         network.undeafen(host).and(passed)

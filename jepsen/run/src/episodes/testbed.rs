@@ -20,6 +20,8 @@ use super::ledger::PARTITIONS;
 use crate::clocks;
 use crate::devices::Doors;
 use crate::disks::{self, Disk};
+use crate::mixed::Mixed;
+use crate::observer::{Demands, Observer};
 use crate::random::Random;
 use crate::tools::run;
 
@@ -40,8 +42,28 @@ pub struct Allowed {
     pub recovery: bool,
 }
 
+/// What kind of cluster an episode needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Shape {
+    /// The number of nodes at its start.
+    pub nodes: usize,
+    /// Whether they have the zones of [`zone_of`].
+    pub has_zones: bool,
+}
+
+/// The zone of a host. The first nodes have their majority in zone a and the rest in zone b. A node that joins is in zone c.
+pub fn zone_of(host: usize, nodes: usize) -> &'static str {
+    match host {
+        _ if host <= nodes / 2 => "a",
+        _ if host < nodes => "b",
+        _ => "c",
+    }
+}
+
 /// See the module's header. The fields are dropped in order: processes end before their disks are unmounted.
 pub struct Testbed<'a> {
+    /// The probes of the current episode, if it has any.
+    pub observer: Option<Observer>,
     /// The load and its ledger.
     pub clients: Clients,
     /// The processes.
@@ -51,6 +73,10 @@ pub struct Testbed<'a> {
     _folder: tempfile::TempDir,
     /// The network and the tools.
     pub machine: &'a Machine,
+    /// What the cluster was like at its start.
+    pub shape: Shape,
+    /// What the observer demands of this cluster.
+    pub demands: Demands,
     /// The choices of the current episode.
     pub random: Random,
     /// What the current episode permits.
@@ -74,41 +100,53 @@ pub fn failure<T>(text: impl Into<String>) -> io::Result<T> {
 
 impl<'a> Testbed<'a> {
     /// Starts a new cluster on new disks, and its clients.
-    pub fn start_new(machine: &'a Machine) -> io::Result<Testbed<'a>> {
+    pub fn start_new(machine: &'a Machine, shape: Shape) -> io::Result<Testbed<'a>> {
+        let network = machine.network.borrow();
         let folder = tempfile::tempdir()?;
         let mut disks = Vec::new();
         let mut places = Vec::new();
-        for host in 0..machine.nodes {
+        // The last host is for a node that joins.
+        for host in 0..=shape.nodes {
             let data = folder.path().join(format!("n{}", host + 1));
             disks.push(Disk::thin(&data)?);
             let mut enter = OPTIONS.map(str::to_owned).to_vec();
             enter.push(Intercept(data.clone()).variable());
+            enter.extend(shape.has_zones.then(|| format!("FLEETLINE_ZONE={}", zone_of(host, shape.nodes))));
             let clock = if machine.has_clocks { clocks::words(&data)? } else { Vec::new() };
             let other = clock.iter().find_map(|word| word.strip_prefix("LD_PRELOAD=")).unwrap_or_default();
             let preload = format!("LD_PRELOAD={} {other}", machine.library.display());
             enter.extend(clock.into_iter().chain([preload]));
-            enter.extend(machine.network.enter(host));
+            enter.extend(network.enter(host));
             enter.push("setsid".to_owned());
-            places.push(Place { folder: data, addresses: Some(machine.network.addresses(host)), enter });
+            places.push(Place { folder: data, addresses: Some(network.addresses(host)), enter });
         }
         let prefixes = places.iter().map(|place| place.enter.clone()).collect();
-        let options = ClusterOptions { nodes: machine.nodes, partitions: PARTITIONS };
+        let options = ClusterOptions { nodes: shape.nodes, partitions: PARTITIONS };
+        let demands =
+            Demands { replicas: machine.demands.replicas.min(shape.nodes), ..machine.demands.clone() };
+        let binary = machine.old_binary.as_ref().unwrap_or(&demands.binary).clone();
         let mut cluster =
-            LocalCluster::start_at(&options, Layout { places, ..Layout::plain(machine.binary.clone()) })?;
+            LocalCluster::start_at(&options, Layout { binary, places, replicas: demands.replicas.max(3) })?;
+        if machine.old_binary.is_some() {
+            Mixed::new(&demands.binary).upgrade_majority(&mut cluster)?;
+        }
         cluster.write_endpoints()?;
         Ok(Testbed {
+            observer: None,
             clients: Handle::current().block_on(Clients::start(&Doors::of(&mut cluster)))?,
             cluster,
             disks,
             _folder: folder,
             machine,
+            shape,
+            demands,
             random: Random::new(0),
             allowed: Allowed::default(),
             effects: Vec::new(),
             episode_start: 0,
             damaged: Vec::new(),
             prefixes,
-            running: (0..machine.nodes).map(|host| (host, 0)).collect(),
+            running: (0..shape.nodes).map(|host| (host, 0)).collect(),
         })
     }
 
@@ -153,6 +191,18 @@ impl<'a> Testbed<'a> {
         }
         self.running.entry(node.host()).or_default();
         Ok(())
+    }
+
+    /// Starts a new node, which joins the cluster, and keeps it running.
+    pub fn join(&mut self) -> io::Result<()> {
+        let place = self.cluster.add_node()?;
+        self.observer.iter_mut().for_each(|observer| observer.watch(self.cluster.node(place)));
+        self.start(place)
+    }
+
+    /// The ID that the cluster has given to a running node.
+    pub fn id(&mut self, place: usize) -> u64 {
+        self.page(place, "/status")["node"].as_u64().unwrap_or_default()
     }
 
     /// Doesn't restart a node any more when it exits.
@@ -296,7 +346,7 @@ impl<'a> Testbed<'a> {
     pub fn recover(&mut self, place: usize) -> io::Result<()> {
         let mut words = self.prefixes[self.cluster.node(place).host()].clone();
         let text = |path: &Path| path.display().to_string();
-        words.extend([text(&self.machine.binary), "recover".into(), "--yes".into(), "--data".into()]);
+        words.extend([text(&self.demands.binary), "recover".into(), "--yes".into(), "--data".into()]);
         words.push(text(&self.data(place)));
         let intercept = self.intercept(place);
         intercept.disarm();
@@ -330,18 +380,26 @@ impl<'a> Testbed<'a> {
         let runtime = Handle::current();
         let ledger = self.clients.ledger.clone();
         let mut has_gap = false;
+        let mut copies = [0; PARTITIONS as usize];
         for place in self.all() {
-            let node = NodeId(self.page(place, "/status")["node"].as_u64().unwrap_or_default());
+            let node = NodeId(self.id(place));
             for partition in (0..PARTITIONS).map(PartitionId) {
                 let context = self.cluster.context();
                 let ledger = ledger.clone();
                 let read =
                     runtime.spawn(async move { check_records(&context, node, partition, &ledger).await });
                 while !self.wait(PATIENCE, |_| read.is_finished())? {}
-                has_gap |= runtime
+                let read = runtime
                     .block_on(read)?
                     .or_else(|why| failure(format!("{partition} on {node}: {why}")))?;
+                has_gap |= read == Some(true);
+                copies[partition.0 as usize] += usize::from(read.is_some());
             }
+        }
+        // A replica that moves meanwhile can be missed, which is impossible if every node needs one.
+        let expected = if self.cluster.len() <= self.demands.replicas { self.cluster.len() } else { 1 };
+        if copies.iter().any(|count| *count < expected) {
+            return failure(format!("the partitions have only {copies:?} replicas"));
         }
         runtime.block_on(check_devices(&Doors::of(&mut self.cluster), &ledger)).or_else(failure)?;
         if has_gap {

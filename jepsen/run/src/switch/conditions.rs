@@ -30,6 +30,13 @@ pub struct Conditions {
 }
 
 impl Conditions {
+    /// Delays frames so that a round trip between two nodes with such links takes at least so many milliseconds.
+    pub fn distance(&mut self, round_trip: u64) -> String {
+        // A round trip passes the link of each node twice.
+        self.delay_us = round_trip * 250..round_trip * 250 * 7 / 6;
+        format!("round trip of {round_trip} to {} ms", round_trip * 7 / 6)
+    }
+
     /// Adds what `nemesis` does to a link; gives how much of it. A seed draws the same.
     pub fn worsen(&mut self, nemesis: Nemesis, random: &mut Random) -> String {
         let mut pick = |choices: [u64; 3]| choices[random.below(3) as usize];
@@ -39,12 +46,7 @@ impl Conditions {
                 self.delay_us = least * 1000..least * 2000;
                 format!("{least} to {} ms each way", least * 2)
             }
-            Nemesis::DelayAll => {
-                // A round trip between two nodes passes the link of each node twice.
-                let round_trip = pick([130, 300, 600]);
-                self.delay_us = round_trip * 250..round_trip * 250 * 7 / 6;
-                format!("round trip of {round_trip} to {} ms", round_trip * 7 / 6)
-            }
+            Nemesis::DelayAll => self.distance(pick([130, 300, 600])),
             Nemesis::Reorder => {
                 let most = pick([2, 10, 50]);
                 let twice = pick([10, 50, 200]);

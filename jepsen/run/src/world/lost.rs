@@ -105,6 +105,7 @@ impl World {
         if self.spoil()?.is_none() {
             return Ok(DARK.to_owned());
         }
+        self.observer.iter().for_each(|observer| observer.forget(self.cluster.node(0)));
         // The new one has another machine, and so another address.
         let added = self.join()?;
         let new = self.id(added)?;

@@ -1,0 +1,243 @@
+//! Issues credentials of each kind, revokes them, and tries them at every node before and after.
+//!
+//! Two credentials of a kind are valid at a time, and the older one is revoked next. So a node that a fault cuts off
+//! always knows a credential that is revoked during the fault.
+//!
+//! Invariant: a request that arrives late can't make a revoked credential valid again. A credential is issued by a single
+//! attempt, and abandoned if that fails. Settings are changed only conditionally.
+
+use std::collections::VecDeque;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
+use fleetline_checker::operations::{Credential, Login, Revocation};
+use fleetline_cli::Call;
+use fleetline_client::{Client, ClientOptions};
+use fleetline_local_cluster::NodeAddresses;
+use futures::future::join_all;
+use http::header::AUTHORIZATION;
+use http::{Method, StatusCode};
+use ring::hmac;
+use ring::rand::{SystemRandom, generate};
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use super::Shared;
+use super::requests::{ANSWER_WITHIN, Mqtt, expiry, other, sas_token};
+
+const INTERVAL: Duration = Duration::from_secs(2);
+/// So many revoked credentials of a kind are tried again in each turn.
+const RETRIED: usize = 2;
+/// The hub's list of revoked certificates is limited, so the pause between two of them grows by this much each time.
+const CERTIFICATE_BACKOFF: Duration = Duration::from_millis(500);
+const POLICY: &str = "observer";
+
+/// A kind of credential.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    DeviceKey,
+    MqttPassword,
+    PolicyKey,
+    SignalRKey,
+    ClientCertificate,
+}
+
+impl Kind {
+    /// The kinds whose revocation is immediate. A node of release 0.3.0 learns of changed settings only later.
+    pub(super) fn promised(is_mixed: bool) -> &'static [Kind] {
+        use Kind::*;
+        if is_mixed {
+            &[DeviceKey, MqttPassword]
+        } else {
+            &[DeviceKey, MqttPassword, PolicyKey, SignalRKey, ClientCertificate]
+        }
+    }
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Kind::DeviceKey => "device key",
+            Kind::MqttPassword => "password of an MQTT client",
+            Kind::PolicyKey => "policy key",
+            Kind::SignalRKey => "SignalR access key",
+            Kind::ClientCertificate => "client certificate",
+        }
+    }
+}
+
+/// Issues, revokes and tries credentials of one kind, again and again.
+pub(super) async fn rotate(shared: Arc<Shared>, kind: Kind) {
+    let mut valid: VecDeque<Secret> = VecDeque::new();
+    let mut revoked: VecDeque<Secret> = VecDeque::new();
+    let mut issued = 0;
+    for turn in 0.. {
+        let node = shared.ready_member(turn).await;
+        if let (Ok(node), 2) = (&node, valid.len())
+            && valid[0].revoke(&shared, *node).await.is_ok()
+        {
+            let revocation = Revocation { credential: valid[0].credential(), returned: shared.now() };
+            shared.observed.lock().revocations.push(revocation);
+            revoked.truncate(RETRIED - 1);
+            valid.pop_front().into_iter().for_each(|secret| revoked.push_front(secret));
+        }
+        try_everywhere(&shared, revoked.iter()).await;
+        if let (Ok(node), 0 | 1) = (node, valid.len())
+            && let Ok(secret) = Secret::issue(&shared, node, kind, issued).await
+        {
+            valid.push_back(secret);
+            issued += 1;
+        }
+        try_everywhere(&shared, valid.iter().take(1)).await;
+        let backoff = if kind == Kind::ClientCertificate { CERTIFICATE_BACKOFF } else { Duration::ZERO };
+        sleep(INTERVAL + backoff * issued as u32).await;
+    }
+}
+
+async fn try_everywhere(shared: &Shared, secrets: impl Iterator<Item = &Secret>) {
+    let mut attempts = Vec::new();
+    for secret in secrets {
+        for (number, node) in shared.members() {
+            attempts.push(async move {
+                let from = shared.now();
+                let was_accepted =
+                    matches!(timeout(ANSWER_WITHIN, secret.present(shared, node)).await, Ok(Ok(())));
+                let login = Login { credential: secret.credential(), node: number, from, was_accepted };
+                shared.observed.lock().logins.push(login);
+            });
+        }
+    }
+    join_all(attempts).await;
+}
+
+/// A credential that was issued.
+struct Secret {
+    kind: Kind,
+    number: u64,
+    /// The name of its device or client, which is never used again.
+    name: String,
+    /// The key or password.
+    key: String,
+}
+
+fn random_bytes() -> io::Result<[u8; 32]> {
+    Ok(generate(&SystemRandom::new()).map_err(other)?.expose())
+}
+
+fn new_key() -> io::Result<String> {
+    Ok(BASE64_STANDARD.encode(random_bytes()?))
+}
+
+impl Secret {
+    fn credential(&self) -> Credential {
+        Credential { kind: self.kind.name(), number: self.number }
+    }
+
+    fn folder(&self, shared: &Shared) -> PathBuf {
+        shared.folder.path().join(&self.name)
+    }
+
+    async fn issue(shared: &Shared, node: NodeAddresses, kind: Kind, number: u64) -> io::Result<Secret> {
+        let suffix: String = random_bytes()?[..6].iter().map(|byte| format!("{byte:02x}")).collect();
+        let name = shared.device_id(shared.partitions.0[0], &format!("observer-{suffix}"));
+        let secret = Secret { kind, number, name, key: new_key()? };
+        let Secret { name, key, .. } = &secret;
+        match kind {
+            Kind::DeviceKey => shared.create_device(node, name, key).await?,
+            Kind::MqttPassword => {
+                let client = json!({ "password": key, "publish": ["observer"] });
+                shared
+                    .call(node, Call::new(Method::PUT, &["hub", "mqtt", "clients", name]).json(&client))
+                    .await?;
+            }
+            Kind::PolicyKey | Kind::SignalRKey => secret.store_key(shared, node, key).await?,
+            Kind::ClientCertificate => {
+                let folder = secret.folder(shared).display().to_string();
+                command(shared, &["client", "create", name, "--read", "--folder", &folder]).await?;
+            }
+        }
+        Ok(secret)
+    }
+
+    async fn revoke(&self, shared: &Shared, node: NodeAddresses) -> io::Result<()> {
+        match self.kind {
+            Kind::DeviceKey => delete(shared, node, &["devices", &self.name]).await,
+            Kind::MqttPassword => delete(shared, node, &["hub", "mqtt", "clients", &self.name]).await,
+            Kind::PolicyKey | Kind::SignalRKey => self.store_key(shared, node, &new_key()?).await,
+            Kind::ClientCertificate => {
+                let file = self.folder(shared).join("client.pem").display().to_string();
+                command(shared, &["client", "revoke", &file]).await
+            }
+        }
+    }
+
+    /// Writes `key` into this credential's field of its setting. Successive credentials take turns as primary and secondary key.
+    async fn store_key(&self, shared: &Shared, node: NodeAddresses, key: &str) -> io::Result<()> {
+        let field = if self.number.is_multiple_of(2) { "primary" } else { "secondary" };
+        let path = ["hub", "settings", if self.kind == Kind::PolicyKey { "policies" } else { "realtime" }];
+        let reply = shared.call(node, Call::new(Method::GET, &path)).await?;
+        let mut setting: Value = reply.json().map_err(other)?;
+        if self.kind == Kind::SignalRKey {
+            setting["accessKeys"][field] = key.into();
+        } else {
+            if setting[POLICY].is_null() {
+                let rights = ["registryWrite", "serviceConnect"];
+                setting[POLICY] =
+                    json!({ "rights": rights, "primaryKey": new_key()?, "secondaryKey": new_key()? });
+            }
+            setting[POLICY][format!("{field}Key")] = key.into();
+        }
+        let version = reply.header("etag").ok_or_else(|| other("the setting has no version"))?;
+        let call = Call::new(Method::PUT, &path).json(&setting).if_match(version).map_err(other)?;
+        shared.call(node, call).await.map(drop)
+    }
+
+    /// Succeeds if the node accepts the credential. Where possible, the request needs no other node.
+    async fn present(&self, shared: &Shared, node: NodeAddresses) -> io::Result<()> {
+        let (call, authorization) = match self.kind {
+            Kind::DeviceKey => return shared.log_in_device(node, &self.name, &self.key).await.map(drop),
+            Kind::MqttPassword => {
+                let id = format!("{}-{}", self.name, node.mqtt);
+                return Mqtt::log_in(node, &id, &self.name, &self.key).await.map(drop);
+            }
+            Kind::ClientCertificate => {
+                let options = ClientOptions::from_context(self.folder(shared)).map_err(other)?;
+                let options = ClientOptions { endpoints: vec![node.client.to_string()], ..options };
+                let client = Client::connect(options).await.map_err(other)?;
+                return client.admin().metadata().await.map(drop).map_err(other);
+            }
+            Kind::PolicyKey => (
+                Call::new(Method::GET, &["hub", "streams"]),
+                sas_token(&shared.hub.name, &self.key, Some(POLICY))?,
+            ),
+            Kind::SignalRKey => {
+                let call = Call::new(Method::POST, &["client", "negotiate"]).query("hub", "observer");
+                let audience = format!("https://{}/client/?hub=observer", shared.hub.name);
+                (call.query("negotiateVersion", "1"), format!("Bearer {}", jwt(&audience, &self.key)))
+            }
+        };
+        shared.call(node, call.header(AUTHORIZATION, &authorization).map_err(other)?).await.map(drop)
+    }
+}
+
+/// Deletes something. An earlier attempt whose answer was lost may have done so already.
+async fn delete(shared: &Shared, node: NodeAddresses, path: &[&str]) -> io::Result<()> {
+    let (status, _) =
+        shared.https(node, Call::new(Method::DELETE, path).if_match("*").map_err(other)?).await?;
+    if status.is_success() || status == StatusCode::NOT_FOUND { Ok(()) } else { Err(other(status)) }
+}
+
+async fn command(shared: &Shared, arguments: &[&str]) -> io::Result<()> {
+    let output = shared.fleetline(arguments).await?;
+    if output.status.success() { Ok(()) } else { Err(other(String::from_utf8_lossy(&output.stderr))) }
+}
+
+/// A token of a SignalR client.
+fn jwt(audience: &str, key: &str) -> String {
+    let parts = [json!({ "alg": "HS256", "typ": "JWT" }), json!({ "aud": audience, "exp": expiry() })];
+    let text = parts.map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()), text.as_bytes());
+    format!("{text}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature))
+}

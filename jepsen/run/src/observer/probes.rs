@@ -1,0 +1,92 @@
+//! The observer's tasks that only look: a device for each node and partition, `cluster health`, and a census of the replicas.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use fleetline_checker::operations::{Census, HealthReport, Probe, Replica};
+use fleetline_client::PartitionId;
+use fleetline_local_cluster::NodeAddresses;
+use futures::future::join_all;
+use serde_json::Value;
+use tokio::time::sleep;
+
+use super::Shared;
+use super::requests::{is_ready, page};
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const HEALTH_INTERVAL: Duration = Duration::from_secs(3);
+const CENSUS_INTERVAL: Duration = Duration::from_secs(1);
+const DEVICE_KEY: &str = "dGhlIGtleSBvZiB0aGUgb2JzZXJ2ZXIncyBkZXZpY2Vz";
+
+/// Has a device log in at one node and send a message, again and again while the node is a member.
+pub(super) async fn send_telemetry(shared: Arc<Shared>, number: usize, partition: PartitionId) {
+    let id = shared.device_id(partition, &format!("probe{number}"));
+    for turn in number.. {
+        let create = async { shared.create_device(shared.ready_member(turn).await?, &id, DEVICE_KEY).await };
+        if create.await.is_ok() {
+            break;
+        }
+        sleep(PROBE_INTERVAL).await;
+    }
+    let topic = format!("devices/{id}/messages/events/");
+    while let Some(node) = shared.members().remove(&number) {
+        let was_ready = is_ready(node).await;
+        let from = shared.now();
+        let send = async { shared.log_in_device(node, &id, DEVICE_KEY).await?.publish(&topic).await };
+        let error = send.await.err().map(|error| error.to_string());
+        let was_ready = was_ready && (error.is_none() || is_ready(node).await);
+        let probe = Probe { node: number, partition: partition.0, from, to: shared.now(), was_ready, error };
+        shared.observed.lock().probes.push(probe);
+        sleep(PROBE_INTERVAL).await;
+    }
+}
+
+/// Runs `cluster health` again and again.
+pub(super) async fn read_health(shared: Arc<Shared>) {
+    loop {
+        let from = shared.now();
+        let output = shared.fleetline(&["cluster", "health", "--json"]).await;
+        let issues = output.ok().and_then(|output| health_issues(&output.stdout, shared.demands.is_mixed));
+        shared.observed.lock().health.push(HealthReport { from, to: shared.now(), issues });
+        sleep(HEALTH_INTERVAL).await;
+    }
+}
+
+/// The issues in the output of `cluster health --json`, except those that no repair can end.
+fn health_issues(output: &[u8], is_mixed: bool) -> Option<Vec<(String, String)>> {
+    let report: Value = serde_json::from_slice(output).ok()?;
+    let issues = report["findings"].as_array()?.iter().map(|entry| {
+        let text = |field: &str| entry["finding"][field].as_str().unwrap_or_default().to_owned();
+        (text("id"), text("what"))
+    });
+    // The first describes the machine. Release 0.3.0 reports the second for ten minutes after the last election.
+    let is_permanent = |id: &str| id == "memory-tight" || (is_mixed && id == "leaders-lost");
+    Some(issues.filter(|(id, _)| !is_permanent(id)).collect())
+}
+
+/// Asks all nodes for their replicas, again and again.
+pub(super) async fn count_replicas(shared: Arc<Shared>) {
+    loop {
+        let at = shared.now();
+        let nodes = join_all(shared.members().into_values().map(replicas_of)).await.into_iter().flatten();
+        let census =
+            Census { at, wanted: shared.wanted_copies.load(Ordering::Relaxed), nodes: nodes.collect() };
+        shared.observed.lock().censuses.push(census);
+        sleep(CENSUS_INTERVAL).await;
+    }
+}
+
+/// A ready node's ID and its replicas.
+async fn replicas_of(node: NodeAddresses) -> Option<(u64, BTreeMap<u32, Replica>)> {
+    page(node, "/readyz").await?;
+    let status: Value = serde_json::from_str(&page(node, "/status").await?).ok()?;
+    let replica = |info: &Value| {
+        let lists = ["voters", "learners"].into_iter().filter_map(|field| info[field].as_array());
+        let members = lists.flatten().filter_map(Value::as_u64).collect();
+        let led_term = info["leader"].as_u64().and(info["term"].as_u64());
+        Some((info["partition"].as_u64()? as u32, Replica { members, led_term }))
+    };
+    Some((status["node"].as_u64()?, status["partitions"].as_array()?.iter().filter_map(replica).collect()))
+}
