@@ -16,11 +16,14 @@ use bytes::Bytes;
 pub use fleetline_hub::cluster::ServiceId;
 use fleetline_hub::cluster::{Cluster, ServiceCallHandler};
 use fleetline_hub::stream::HubError;
-use fleetline_types::{NodeId, PartitionId};
+use fleetline_types::{NodeId, PartitionId, Term};
 use futures::future::{BoxFuture, join_all};
 
 use crate::codec::Codec;
-use crate::leader::leader_of;
+use crate::leader::{leader_of, wait_for};
+
+/// How long a replaced leader may take to answer a pending call. After a planned transfer, it still answers.
+const FORMER_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A call with requests of type `Q` and responses of type `R`.
 pub struct Method<Q, R> {
@@ -71,7 +74,8 @@ impl<Q, R> Method<Q, R> {
     /// Calls the node that leads a partition, as far as this node knows. The handler must check that it still does.
     ///
     /// # Errors
-    /// As [`Method::call`]; [`HubError::Unavailable`] if no leader is known.
+    /// As [`Method::call`]; [`HubError::Unavailable`] if no leader is known. [`HubError::Unknown`] soon after another
+    /// node has become the leader, because a frozen leader would never answer.
     pub async fn call_leader(
         &self,
         cluster: &dyn Cluster,
@@ -80,8 +84,19 @@ impl<Q, R> Method<Q, R> {
         timeout: Duration,
     ) -> Result<R, HubError> {
         let leader = leader_of(&*cluster.devices(), partition);
-        let (node, _) = leader.ok_or_else(|| HubError::Unavailable(format!("partition {partition}")))?;
-        self.call(cluster, node, request, timeout).await
+        let (node, term) = leader.ok_or_else(|| HubError::Unavailable(format!("partition {partition}")))?;
+        let replaced = async {
+            let is_successor = |now: &(NodeId, Term)| now.0 != node && now.1 > term;
+            wait_for(cluster, || leader_of(&*cluster.devices(), partition).filter(is_successor)).await;
+            tokio::time::sleep(FORMER_LEADER_TIMEOUT).await;
+        };
+        tokio::select! {
+            biased;
+            response = self.call(cluster, node, request, timeout) => response,
+            () = replaced => {
+                Err(HubError::Unknown(format!("node {} was replaced as the leader before it responded", node.0)))
+            }
+        }
     }
 
     /// Calls this node and all nodes that it is connected to, concurrently. A disconnected node is left out, so don't

@@ -1,8 +1,9 @@
 //! Finds the leader of a partition by asking nodes and following their hints.
 //!
-//! A hint is followed immediately, but each node is asked only once between two waits. So two nodes that name each other as
-//! the leader don't cause a busy loop. The caller chooses the first node and sends the request.
+//! A hint is followed immediately, even after the time limit, but each node is asked only once between two waits. So two nodes
+//! that name each other as the leader don't cause a busy loop. The caller chooses the first node and sends the request.
 
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use fleetline_cluster::Placement;
@@ -16,6 +17,8 @@ const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 const SLOW_SEARCH_TIMEOUT: Duration = Duration::from_secs(25);
 /// The shortest and the longest wait between attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
+/// How often a waiting search looks at the clock. A gap of more than twice this time is a pause of this process.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The node with which a repeated search begins, if `this` node can't rely on its own replica. A replica that has left its
 /// group, or hasn't joined it yet, hears of no new leader. So the reachable nodes of the placement take turns.
@@ -33,6 +36,19 @@ pub(super) fn other_replica(
     round.checked_rem(reachable.len()).map(|position| reachable[position])
 }
 
+/// Waits for `future`, and adds the time to `spent`. Time in which this process was paused doesn't count, because the search
+/// made no attempts in it.
+async fn timed<F: Future>(mut future: Pin<&mut F>, spent: &mut Duration) -> F::Output {
+    loop {
+        let begun = Instant::now();
+        let result = tokio::time::timeout(CLOCK_INTERVAL, future.as_mut()).await;
+        *spent += begun.elapsed().min(CLOCK_INTERVAL * 2);
+        if let Ok(output) = result {
+            return output;
+        }
+    }
+}
+
 /// Tries nodes until the leader of `what` answers. `known` gets the number of waits so far, and returns the node to ask
 /// first. With `once`, a request whose outcome is unknown is not repeated. `stretch` returns the real time that a
 /// timer of the partition takes now.
@@ -46,7 +62,7 @@ pub(crate) async fn find_leader<T, F>(
 where
     F: Future<Output = Result<T, HubError>>,
 {
-    let started = Instant::now();
+    let mut spent = Duration::ZERO;
     let mut limit = LEADER_SEARCH_TIMEOUT;
     let mut round = 0;
     let mut next = known(round);
@@ -58,7 +74,7 @@ where
             None => HubError::Unavailable(what.to_owned()),
             Some(node) => {
                 asked.push(node);
-                match ask(node).await {
+                match timed(pin!(ask(node)), &mut spent).await {
                     Ok(answer) => return Ok(answer),
                     Err(HubError::NotLeader { leader, what }) => {
                         next = leader.filter(|leader| !asked.contains(leader));
@@ -72,11 +88,11 @@ where
         };
         // The limit never shrinks, because a replica's timers return to full speed before its new leader serves.
         limit = stretch(LEADER_SEARCH_TIMEOUT).clamp(limit, SLOW_SEARCH_TIMEOUT);
-        if started.elapsed() + wait >= limit {
-            return Err(last);
-        }
         if next.is_none() {
-            tokio::time::sleep(wait).await;
+            if spent + wait >= limit {
+                return Err(last);
+            }
+            timed(pin!(tokio::time::sleep(wait)), &mut spent).await;
             wait = (wait * 2).min(BACKOFF.1);
             asked.clear();
             round += 1;
@@ -177,6 +193,30 @@ mod tests {
             );
             assert_eq!(found.await.is_ok(), is_found, "slowdown {slowdown}, {serves_after} s");
         }
+    }
+
+    /// The process is paused during the first request, and its replica then needs a moment to learn who leads.
+    #[tokio::test(start_paused = true)]
+    async fn a_pause_of_this_process_does_not_end_the_search() {
+        let known = |round: usize| Some(NodeId(if round < 5 { 1 } else { 2 }));
+        let is_first = Cell::new(true);
+        let found = find_leader("it", true, known, identity, async |node: NodeId| {
+            if is_first.replace(false) {
+                tokio::time::advance(LEADER_SEARCH_TIMEOUT * 3).await;
+            }
+            if node.0 == 2 { Ok(()) } else { Err(HubError::Unavailable("it".to_owned())) }
+        });
+        assert_eq!(found.await, Ok(()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_hint_is_followed() {
+        let first = |_| Some(NodeId(1));
+        let found = find_leader("it", true, first, identity, async |node: NodeId| {
+            tokio::time::sleep(LEADER_SEARCH_TIMEOUT).await;
+            if node.0 == 2 { Ok(()) } else { Err(hint(2)) }
+        });
+        assert_eq!(found.await, Ok(()));
     }
 
     /// A write with an unknown outcome is not repeated, but a read is.

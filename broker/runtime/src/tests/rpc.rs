@@ -79,3 +79,20 @@ async fn a_call_to_the_leader_follows_elections() {
     hub.lead(PARTITION, Some(3));
     assert_eq!(greet().await.unwrap(), "hi from n2 to 3");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_call_abandons_a_frozen_leader_once_it_is_replaced() {
+    let hub = hub();
+    let _state = serve(&hub, 1);
+    let node = hub.node(2);
+    let text = "hi".to_owned();
+    hub.stall(1);
+    let begun = tokio::time::Instant::now();
+    let elect = async {
+        tokio::time::sleep(TIMEOUT * 5).await;
+        hub.lead(PARTITION, Some(3));
+    };
+    let (response, ()) = tokio::join!(GREET.call_leader(&*node, PARTITION, &text, TIMEOUT * 60), elect);
+    assert!(matches!(response, Err(HubError::Unknown(_))), "{response:?}");
+    assert_eq!(begun.elapsed().as_secs(), 6);
+}
