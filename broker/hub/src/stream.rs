@@ -195,6 +195,8 @@ pub fn leading(request: &Request, partitions: u32) -> Option<PartitionId> {
         Request::Metadata
         | Request::LocalPartitions
         | Request::Change(_)
+        | Request::ChangeLeaders(_)
+        | Request::ReplicationFactor { .. }
         | Request::CreateJoinToken { .. }
         | Request::Join(_)
         | Request::Report(_)

@@ -3,8 +3,11 @@
 pub(crate) mod catch_up;
 pub(crate) mod gauges;
 pub(crate) mod issues;
+pub(crate) mod leadership;
 pub(crate) mod lost_data;
 pub(crate) mod quorum;
 pub(crate) mod readiness;
+pub(crate) mod redundancy;
+pub(crate) mod short_keys;
 pub(crate) mod snapshot_space;
 pub(crate) mod status;

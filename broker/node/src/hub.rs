@@ -1,6 +1,7 @@
 //! The broker on this node, as the front ends see it.
 
 pub(crate) mod admin;
+mod audit_report;
 pub(crate) mod forwarding;
 pub(crate) mod partition_end;
 pub(crate) mod read_counter;
@@ -189,6 +190,14 @@ impl Hub for NodeHub {
             }
             Request::Change(change) => {
                 self.admin.change(change).await?;
+                Reply::Done
+            }
+            Request::ReplicationFactor { set, fewer_replicas } => {
+                let factor = self.admin.decommissioner.replication_factor(set, fewer_replicas).await?;
+                Reply::Report(factor.to_string())
+            }
+            Request::ChangeLeaders(change) => {
+                crate::placement::leader_commands::change(&self.control, change).await?;
                 Reply::Done
             }
             Request::CreateJoinToken { valid_for, uses } => {

@@ -30,3 +30,9 @@ pub(crate) const RUNS: u32 = 12;
 pub(crate) const LEADERS: u32 = 13;
 /// A batch of requests of device sessions. From feature level 3 on.
 pub(crate) const ASK_BATCH: u32 = 14;
+/// Asks for the condition of a node's disk and links. Nodes that support feature level 4 answer it.
+pub(crate) const CONDITION: u32 = 15;
+/// Asks for a lease on the credential settings. Sent once all nodes know feature level 4.
+pub(crate) const RENEW_LEASE: u32 = 20;
+/// Announces a revocation. Sent once all nodes know feature level 4.
+pub(crate) const REVOKE: u32 = 21;

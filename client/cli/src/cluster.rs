@@ -5,8 +5,10 @@ mod ca_and_tokens;
 mod compare;
 mod decommission;
 mod health;
+mod maintenance_mode;
 mod moves;
 mod node_names;
+mod replicas;
 mod rolling_restart;
 mod shrink;
 mod status_summary;
@@ -22,8 +24,11 @@ use serde_json::{Value, json};
 
 pub use ca_and_tokens::AuthorityStep;
 pub use node_names::NamedClusterCommand;
+pub use replicas::ReplicasArgs;
 pub use shrink::ShrinkArgs;
 
+use self::maintenance_mode::LeaderChoices;
+use self::status_summary::Verdict;
 use crate::time::{bytes, duration, show_bytes, show_duration};
 use crate::{CliError, ContextArgs};
 
@@ -42,7 +47,7 @@ pub enum ClusterCommand {
         /// Print JSON instead of tables.
         #[arg(long)]
         json: bool,
-        /// Exit with 1 unless the cluster is healthy.
+        /// Exit with 1 if there is a health issue, as `cluster health` does.
         #[arg(long)]
         check: bool,
     },
@@ -163,10 +168,29 @@ pub enum ClusterCommand {
         /// The name or ID of the node that takes its place.
         new: u64,
     },
-    /// Makes a node the preferred leader of a partition.
+    /// Moves all leaders off a node and keeps them off, or with --end lets the node lead again.
+    ///
+    /// Example: `fleetline cluster maintenance 2`, and after the work `fleetline cluster maintenance 2 --end`. The
+    /// node keeps its replicas and its clients, and stays in maintenance when it restarts. It still leads if no
+    /// other node can.
+    Maintenance {
+        /// The node's name or ID.
+        node: u64,
+        /// End the maintenance.
+        #[arg(long)]
+        end: bool,
+        /// How long to wait for other nodes to take over.
+        #[arg(long, default_value = "2m", value_parser = duration, value_name = "TIME")]
+        wait: Duration,
+    },
+    /// Lets the cluster balance the leaders that `transfer-leader` has pinned.
+    ///
+    /// Example: `fleetline cluster unpin-leaders`. `fleetline cluster status` lists the pinned leaders.
+    UnpinLeaders,
+    /// Pins the leadership of a partition to a node.
     ///
     /// Example: `fleetline cluster transfer-leader 0 3`. The node becomes the leader once its replica has caught
-    /// up.
+    /// up. Balancing then moves other partitions instead, until you run `fleetline cluster unpin-leaders`.
     TransferLeader {
         /// The partition.
         partition: u32,
@@ -293,13 +317,11 @@ async fn execute(admin: &Admin, command: ClusterCommand) -> Result<(), CliError>
     let node = NodeId;
     match command {
         ClusterCommand::Status { json, check } => {
-            let status = gather(admin).await?;
-            show(&status, json);
-            return if check && !status_summary::is_healthy(&status) {
-                Err(CliError::Failed("the cluster is degraded".to_owned()))
-            } else {
-                Ok(())
-            };
+            let mut status = gather(admin).await?;
+            status.choices = LeaderChoices::fetch(admin, &status.metadata).await;
+            let verdict = Verdict::ask(admin, &status, check).await;
+            show(&status, &verdict, json);
+            return if check { verdict.check() } else { Ok(()) };
         }
         ClusterCommand::Token { valid_for, uses } => {
             say!("{}", admin.create_join_token_for(valid_for, uses).await?);
@@ -357,7 +379,8 @@ async fn execute(admin: &Admin, command: ClusterCommand) -> Result<(), CliError>
             say!("node {} is removed; its id is never used again", metadata.label(node(id)));
             if is_missed {
                 eprintln!(
-                    "partitions have fewer replicas without it: add a node (`fleetline cluster token`)"
+                    "partitions keep their remaining copies, but survive fewer failures until you add a node \
+                     (`fleetline cluster token`)"
                 );
             }
         }
@@ -366,6 +389,10 @@ async fn execute(admin: &Admin, command: ClusterCommand) -> Result<(), CliError>
             decommission::ask(admin, change, node(old), REPLACE_TIMEOUT).await?;
             say!("node {new} replaces node {old}; `fleetline cluster status` shows the progress");
         }
+        ClusterCommand::Maintenance { node: id, end, wait } => {
+            return maintenance_mode::run(admin, node(id), end, wait).await;
+        }
+        ClusterCommand::UnpinLeaders => return maintenance_mode::unpin(admin).await,
         ClusterCommand::TransferLeader { partition, to } => {
             let partition = PartitionId(partition);
             admin.change(ClusterChange::TransferLeader { partition, to: node(to) }).await?;
@@ -408,6 +435,8 @@ struct Status {
     replicas: BTreeMap<NodeId, usize>,
     leads: BTreeMap<NodeId, usize>,
     silent: Vec<NodeId>,
+    /// Fetched only for display.
+    choices: LeaderChoices,
 }
 
 impl Status {
@@ -445,8 +474,14 @@ fn summarize(metadata: Metadata, told: impl Iterator<Item = (NodeId, Option<Vec<
     }
     let partitions: BTreeMap<u32, PartitionInfo> =
         partitions.into_iter().map(|(id, (_, info))| (id, info)).collect();
-    let mut status =
-        Status { metadata, partitions, replicas: BTreeMap::new(), leads: BTreeMap::new(), silent };
+    let mut status = Status {
+        metadata,
+        partitions,
+        replicas: BTreeMap::new(),
+        leads: BTreeMap::new(),
+        choices: LeaderChoices::default(),
+        silent,
+    };
     for info in status.partitions.values() {
         for node in info.voters.iter().chain(&info.learners) {
             *status.replicas.entry(*node).or_default() += 1;
@@ -462,11 +497,12 @@ fn ids(nodes: &[NodeId]) -> Vec<u64> {
     nodes.iter().map(|node| node.0).collect()
 }
 
-fn to_json(status: &Status) -> Value {
+fn to_json(status: &Status, verdict: &Verdict) -> Value {
     let node = |info: &NodeInfo| {
         json!({
             "node": info.node.0, "client_address": info.client_address, "peer_address": info.peer_address,
             "zone": info.zone, "draining": info.draining,
+            "maintenance": status.choices.maintenance.contains(&info.node.0),
             "alive": info.alive && !status.silent.contains(&info.node),
             "replicas": status.replicas.get(&info.node).copied().unwrap_or(0),
             "leads": status.leads.get(&info.node).copied().unwrap_or(0),
@@ -477,7 +513,7 @@ fn to_json(status: &Status) -> Value {
             "partition": info.partition.0, "leader": info.leader.map(|node| node.0), "term": info.term.0,
             "voters": ids(&info.voters), "learners": ids(&info.learners), "start": info.start.0,
             "end": info.high_watermark.0, "bytes": info.bytes, "lag": info.replication_lag,
-            "damaged": info.damaged,
+            "damaged": info.damaged, "pinned_leader": status.choices.pinned_leaders.get(&info.partition.0),
         })
     };
     json!({
@@ -485,18 +521,19 @@ fn to_json(status: &Status) -> Value {
         "control_leader": status.metadata.control_leader.map(|node| node.0),
         "durability": "quorum-fsync",
         "retention": status.metadata.retention.map(|(time_ms, bytes)| json!({ "time_ms": time_ms, "bytes": bytes })),
-        "verdict": status_summary::of(status),
+        "state": verdict.state(),
+        "verdict": verdict.lines(&status.metadata),
         "nodes": status.metadata.nodes.iter().map(node).collect::<Vec<_>>(),
         "partitions": status.partitions.values().map(partition).collect::<Vec<_>>(),
     })
 }
 
-fn show(status: &Status, json: bool) {
+fn show(status: &Status, verdict: &Verdict, json: bool) {
     if json {
-        say!("{:#}", to_json(status));
+        say!("{:#}", to_json(status, verdict));
         return;
     }
-    for line in status_summary::of(status) {
+    for line in verdict.lines(&status.metadata) {
         say!("{line}");
     }
     let leader = status.metadata.control_leader.map_or("none".to_owned(), |node| node.0.to_string());
@@ -508,7 +545,7 @@ fn show(status: &Status, json: bool) {
     );
     let address = status.metadata.nodes.iter().map(|info| info.client_address.len()).fold(22, usize::max);
     say!(
-        "{:>5}  {:<address$} {:<10} {:<9} {:>5} {:>8}",
+        "{:>5}  {:<address$} {:<10} {:<11} {:>5} {:>8}",
         "node",
         "address",
         "zone",
@@ -520,6 +557,7 @@ fn show(status: &Status, json: bool) {
         let state = match (info.alive && !status.silent.contains(&info.node), info.draining) {
             (false, _) => "away",
             (true, true) => "draining",
+            (true, false) if status.choices.maintenance.contains(&info.node.0) => "maintenance",
             (true, false) => "alive",
         };
         let zone = if info.zone.is_empty() { "-" } else { &info.zone };
@@ -527,13 +565,16 @@ fn show(status: &Status, json: bool) {
         let leads = count(&status.leads);
         let replicas = count(&status.replicas);
         say!(
-            "{:>5}  {:<address$} {zone:<10} {state:<9} {leads:>5} {replicas:>8}",
+            "{:>5}  {:<address$} {zone:<10} {state:<11} {leads:>5} {replicas:>8}",
             info.node.0,
             info.client_address
         );
     }
     if !status.all_up() {
         say!("(away: the node is down or can't be reached)");
+    }
+    for (partition, node) in &status.choices.pinned_leaders {
+        say!("(the leadership of partition {partition} is pinned to node {node})");
     }
     // Terms and offsets are long after a restore or a recovery.
     let width = |least: usize, number: fn(&PartitionInfo) -> u64| {
@@ -649,7 +690,7 @@ mod tests {
         assert_eq!(status.replicas.get(&NodeId(1)), None);
         assert_eq!(status.leads, BTreeMap::from([(NodeId(2), 1)]));
         assert_eq!(status.silent, [NodeId(3)]);
-        let json = to_json(&status);
+        let json = to_json(&status, &Verdict::default());
         assert_eq!((&json["nodes"][0]["replicas"], &json["nodes"][2]["alive"]), (&0.into(), &false.into()));
     }
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use fleetline_native::model::{
     ArchivePiece, ArchiveRequest, CertifyReply, CertifyRequest, CheckpointInfo, ClusterChange,
-    GroupDescription, JoinReply, JoinRequest, Metadata, NodeInfo, PartitionInfo, ReadFrom, Release, Report,
+    GroupDescription, JoinReply, JoinRequest, LeaderChange, Metadata, NodeInfo, PartitionInfo, ReadFrom,
+    Release, Report,
 };
 use fleetline_native::{HubError, Reply, Request, stream_catalog};
 use fleetline_types::streams::{NamedStream, STREAMS_LEVEL};
@@ -20,6 +21,9 @@ use crate::scope::Scope;
 
 /// How long a node may take to write down the rows of a partition.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The first feature level whose nodes know the request for the replication factor.
+const REPLICATION_FACTOR_LEVEL: u32 = 4;
 
 /// One node's report of its partitions.
 #[derive(Debug)]
@@ -270,6 +274,58 @@ impl Admin {
         }
     }
 
+    /// The hub's replication factor. Needs admin access, and nodes that know feature level 4.
+    ///
+    /// # Errors
+    /// [`ClientError`] when no node answers, or a node is too old.
+    pub async fn replication_factor(&self) -> Result<u32, ClientError> {
+        self.call_replication_factor(None, false).await
+    }
+
+    /// Sets the replication factor to 1, 3 or 5. Returns once the change is committed, and replicas then move in the
+    /// background. A lower factor deletes copies, so it needs `fewer_replicas`. Needs admin access and feature level 4.
+    ///
+    /// # Errors
+    /// [`ClientError`], also if too few nodes answer or replicas are still moving.
+    pub async fn set_replication_factor(
+        &self,
+        replicas: u32,
+        fewer_replicas: bool,
+    ) -> Result<(), ClientError> {
+        self.call_replication_factor(Some(replicas), fewer_replicas).await.map(drop)
+    }
+
+    async fn call_replication_factor(
+        &self,
+        set: Option<u32>,
+        fewer_replicas: bool,
+    ) -> Result<u32, ClientError> {
+        // A node of an earlier release would close the connection.
+        let known = self.metadata().await?.release.known;
+        if known.iter().map(|(_, level)| *level).min().unwrap_or(0) < REPLICATION_FACTOR_LEVEL {
+            let text =
+                "showing or changing the replication factor needs feature level 4: upgrade all nodes first";
+            return Err(HubError::Invalid(text.to_owned()).into());
+        }
+        let request = Request::ReplicationFactor { set, fewer_replicas };
+        match self.call(Target::Control, Repeat::Safe, request).await? {
+            Reply::Report(factor) => factor.parse().map_err(|_| wrong_reply().into()),
+            _ => Err(wrong_reply().into()),
+        }
+    }
+
+    /// Changes which nodes may lead. Returns once the change is committed, and the leaders then move in the background.
+    /// Needs admin access.
+    ///
+    /// # Errors
+    /// [`ClientError`]. The call can be repeated safely.
+    pub async fn change_leaders(&self, change: LeaderChange) -> Result<(), ClientError> {
+        match self.call(Target::Control, Repeat::Safe, Request::ChangeLeaders(change)).await? {
+            Reply::Done => Ok(()),
+            _ => Err(wrong_reply().into()),
+        }
+    }
+
     /// Creates a token with which two nodes may join, valid for at most a day. Needs admin access.
     ///
     /// # Errors
@@ -324,7 +380,11 @@ impl Admin {
         report: Report,
         what: &'static str,
     ) -> (NodeInfo, Result<String, ClientError>) {
-        let answer = match self.ask(&node, Request::Report(report), what).await {
+        let options = &self.cluster.options;
+        // For the audit log, a node also waits for other nodes.
+        let is_slow = matches!(report, Report::Audit { .. });
+        let limit = if is_slow { options.request_timeout } else { options.connect_timeout };
+        let answer = match self.ask_for(&node, Request::Report(report), what, limit).await {
             Ok(Reply::Report(text)) => Ok(text),
             Ok(_) => Err(wrong_reply().into()),
             Err(error) => Err(error),
@@ -333,7 +393,8 @@ impl Admin {
     }
 
     /// The newest audit log lines of all nodes since a given time, as JSON objects with a `time` field. Needs admin
-    /// access. A node that does not respond is listed with its error.
+    /// access. A node that does not respond is listed with its error. One node adds the replicated lines of lost and
+    /// former nodes, with their origin in the field `node`. If it can't read them, it adds a line with the field `incomplete`.
     ///
     /// # Errors
     /// [`ClientError`] if the list of nodes cannot be fetched.

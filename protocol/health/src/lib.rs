@@ -16,9 +16,11 @@ mod backup;
 mod certificate;
 mod cluster;
 mod issue_timer;
+mod leadership;
 mod majority;
 mod memory;
 mod node;
+mod redundancy;
 mod restored;
 mod retained;
 
@@ -28,10 +30,12 @@ pub use backup::backup;
 pub use certificate::{Certificate, device_authority};
 pub use cluster::{Cluster, cluster, no_changes};
 pub use issue_timer::Watch;
+pub use leadership::{blame_cut_links, cut_link, in_maintenance, is_caused_by_cut_link};
 pub use majority::leader_without_majority;
 pub use memory::{memory_pressure, memory_tight};
 pub use node::{Bound, Node, node};
-pub use restored::{outbound_paused, too_few_replicas};
+pub use redundancy::{too_few_replicas, waiting_for_seeds, zone_majority};
+pub use restored::outbound_paused;
 pub use retained::retained_limit;
 
 /// How bad it is.

@@ -11,7 +11,8 @@ use fleetline_types::{MemberId, Offset, PartitionId};
 use crate::error::ProtocolError;
 use crate::model::{
     ArchivePiece, ArchiveRequest, CertifyReply, CertifyRequest, CheckpointInfo, ClusterChange,
-    GroupAssignment, GroupDescription, JoinReply, JoinRequest, Metadata, PartitionInfo, ReadFrom, Report,
+    GroupAssignment, GroupDescription, JoinReply, JoinRequest, LeaderChange, Metadata, PartitionInfo,
+    ReadFrom, Report,
 };
 use crate::proto;
 use crate::proto::answer::Reply as WireReply;
@@ -20,7 +21,7 @@ use crate::proto::call::Request as WireRequest;
 mod parts;
 
 pub(crate) use parts::read_from;
-use parts::{archive, change, join, millis, name, report};
+use parts::{archive, change, join, leader_change, millis, name, report};
 
 /// One call: a request of the broker that is answered once.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,6 +106,16 @@ pub enum Request {
     },
     /// Asks for a change of the cluster.
     Change(ClusterChange),
+    /// Asks for a change of which nodes may lead.
+    ChangeLeaders(LeaderChange),
+    /// Shows or changes the replication factor. The answer is a [`Reply::Report`] with the factor as a decimal number. Nodes
+    /// answer it if they know feature level 4.
+    ReplicationFactor {
+        /// The new factor; `None` changes nothing.
+        set: Option<u32>,
+        /// The operator accepts that copies are deleted.
+        fewer_replicas: bool,
+    },
     /// Makes a join token.
     CreateJoinToken {
         /// Until it expires.
@@ -172,6 +183,8 @@ impl Request {
             Request::Checkpoint { .. } => "checkpoint",
             Request::CheckpointRead { .. } => "checkpoint_read",
             Request::Change(_) => "change",
+            Request::ChangeLeaders(_) => "change leaders",
+            Request::ReplicationFactor { .. } => "replication_factor",
             Request::CreateJoinToken { .. } => "create_join_token",
             Request::Join(_) => "join",
             Request::Report(_) => "report",
@@ -226,6 +239,10 @@ impl Request {
                 WireRequest::CheckpointRead(proto::CheckpointRef { partition: partition.0, group })
             }
             Request::Change(change) => WireRequest::Change(change.into()),
+            Request::ChangeLeaders(change) => WireRequest::ChangeLeaders(change.into()),
+            Request::ReplicationFactor { set, fewer_replicas } => {
+                WireRequest::ReplicationFactor(proto::ReplicationFactor { set, fewer_replicas })
+            }
             Request::CreateJoinToken { valid_for, uses } => {
                 WireRequest::CreateJoinToken(proto::CreateJoinToken { valid_for_ms: millis(valid_for), uses })
             }
@@ -283,6 +300,10 @@ impl Request {
                 group: name(w.group, "group name")?,
             },
             WireRequest::Change(w) => Request::Change(change(w)?),
+            WireRequest::ChangeLeaders(w) => Request::ChangeLeaders(leader_change(w)?),
+            WireRequest::ReplicationFactor(w) => {
+                Request::ReplicationFactor { set: w.set, fewer_replicas: w.fewer_replicas }
+            }
             WireRequest::CreateJoinToken(w) => {
                 Request::CreateJoinToken { valid_for: Duration::from_millis(w.valid_for_ms), uses: w.uses }
             }
@@ -418,6 +439,9 @@ mod tests {
             Request::Change(ClusterChange::MoveRate(1 << 33)),
             Request::Change(ClusterChange::FinishUpgrade),
             Request::Change(ClusterChange::Resume),
+            Request::ChangeLeaders(LeaderChange::Maintenance { node: NodeId(2), is_on: true }),
+            Request::ChangeLeaders(LeaderChange::Maintenance { node: NodeId(2), is_on: false }),
+            Request::ChangeLeaders(LeaderChange::Unpin),
             Request::Change(ClusterChange::Expel(NodeId(1))),
             Request::Change(ClusterChange::RevokeCertificate("4a0b".into())),
             Request::Change(ClusterChange::BackupMade { took: Duration::from_secs(3), warn_after: None }),
@@ -434,6 +458,8 @@ mod tests {
             }),
             Request::Change(ClusterChange::RenewAuthority(RenewalStep::Begin)),
             Request::Change(ClusterChange::RenewAuthority(RenewalStep::Finish)),
+            Request::ReplicationFactor { set: Some(1), fewer_replicas: true },
+            Request::ReplicationFactor { set: None, fewer_replicas: false },
             Request::CreateJoinToken { valid_for: Duration::from_secs(60), uses: 3 },
             Request::Report(Report::Certificates),
             Request::Report(Report::JoinTokens),

@@ -276,6 +276,21 @@ pub enum ClusterChange {
     },
 }
 
+/// A change of which nodes may lead. Nodes that support feature level 4 know it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum LeaderChange {
+    /// Begins or ends a node's maintenance. In maintenance, it keeps its replicas but leads only if no other node can.
+    Maintenance {
+        /// The node.
+        node: NodeId,
+        /// Whether the maintenance begins.
+        is_on: bool,
+    },
+    /// Lets balancing move the leaders that [`ClusterChange::TransferLeader`] has pinned.
+    Unpin,
+}
+
 /// A step of the cluster CA's rotation. Clients learn the new CA between the steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RenewalStep {

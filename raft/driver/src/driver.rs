@@ -111,6 +111,8 @@ pub struct Driver {
     calls: Arc<tokio::sync::Semaphore>,
     /// This node is about to stop.
     leaves: AtomicBool,
+    /// The peers that are told that this node can't lead.
+    declined: RwLock<BTreeSet<NodeId>>,
     /// The bytes of admitted entries that have not been acknowledged yet.
     arriving_bytes: Arc<AtomicU64>,
     /// Snapshots that this node sends.
@@ -153,6 +155,7 @@ impl Driver {
             service: std::sync::OnceLock::new(),
             calls: peer_calls::permits(),
             leaves: AtomicBool::new(false),
+            declined: RwLock::default(),
             arriving_bytes: Arc::default(),
             transfers: Arc::default(),
             pace,
@@ -312,6 +315,12 @@ impl Driver {
     /// Nothing else changes.
     pub fn leave(&self) {
         self.leaves.store(true, Ordering::Relaxed);
+    }
+
+    /// Makes [`Driver::votes`] false for this node when one of `peers` asks, so that they transfer no leadership to it.
+    /// Elections are not affected. Each call replaces the previous set.
+    pub fn decline_leadership_from(&self, peers: BTreeSet<NodeId>) {
+        *self.declined.write() = peers;
     }
 
     /// Whether `peer` answers within `limit`, and isn't about to stop.

@@ -138,6 +138,12 @@ impl SegLog {
         self.submit_whole(Work::Checkpoint { forced: false }, Box::new(drop));
     }
 
+    /// Identifies the round that is being written and synced now, if there is one. The same value in two calls means that the
+    /// disk hasn't finished in between. It never blocks.
+    pub fn pending_round(&self) -> Option<u64> {
+        Some(self.core.round_edges.load(Ordering::Relaxed)).filter(|edges| edges % 2 == 1)
+    }
+
     /// Whether requests wait for the writer.
     pub fn has_pending(&self) -> bool {
         self.core.queue.waiting().0 > 0
@@ -294,6 +300,23 @@ fn check_sizes(entries: &[LogEntry]) -> Result<u64, LogError> {
     Ok(bytes)
 }
 
+impl SegLog {
+    /// Whether `bytes` fit into the queue, and leave `reserve_bytes` of the disk free.
+    fn admit_above(&self, reserve_bytes: u64, bytes: u64) -> Result<(), LogError> {
+        self.core.poisoned()?;
+        let (_, queued) = self.core.queue.waiting();
+        let bytes_max = self.core.queue.bytes_max();
+        if queued + bytes > bytes_max && queued > 0 {
+            return Err(LogError::Busy { queued_bytes: queued, bytes_max });
+        }
+        let free_bytes = self.core.room()?.saturating_sub(bytes);
+        if free_bytes < reserve_bytes {
+            return Err(LogError::DiskFull { free_bytes, reserve_bytes });
+        }
+        Ok(())
+    }
+}
+
 impl NodeLog for SegLog {
     fn groups(&self) -> Vec<GroupId> {
         let cells = self.core.cells();
@@ -326,18 +349,11 @@ impl NodeLog for SegLog {
     }
 
     fn admit_for(&self, purpose: Purpose, bytes: u64) -> Result<(), LogError> {
-        self.core.poisoned()?;
-        let (_, queued) = self.core.queue.waiting();
-        let bytes_max = self.core.queue.bytes_max();
-        if queued + bytes > bytes_max && queued > 0 {
-            return Err(LogError::Busy { queued_bytes: queued, bytes_max });
-        }
-        let free_bytes = self.core.room()?.saturating_sub(bytes);
-        let reserve_bytes = purpose.part_of(self.core.options.reserve_bytes);
-        if free_bytes < reserve_bytes {
-            return Err(LogError::DiskFull { free_bytes, reserve_bytes });
-        }
-        Ok(())
+        self.admit_above(purpose.part_of(self.core.options.reserve_bytes), bytes)
+    }
+
+    fn admit_revocation(&self, bytes: u64) -> Result<(), LogError> {
+        self.admit_above(self.core.options.reserve_bytes / 4, bytes)
     }
 
     fn save_vote(&self, group: GroupId, vote: VoteRecord, done: Done) -> Result<(), LogError> {

@@ -124,6 +124,8 @@ pub(crate) struct Core {
     pub(crate) chores_changed: Condvar,
     pub(crate) waker: RwLock<Option<Waker>>,
     pub(crate) syncs: AtomicU64,
+    /// Incremented at the start and at the end of each round of the writer, so it is odd during a round.
+    pub(crate) round_edges: AtomicU64,
     /// How long one takes lately; only the writer changes it.
     pub(crate) sync_nanos: AtomicU64,
     pub(crate) frames: AtomicU64,
@@ -179,6 +181,7 @@ impl Core {
             chores_changed: Condvar::new(),
             waker: RwLock::default(),
             syncs: AtomicU64::new(0),
+            round_edges: AtomicU64::new(0),
             sync_nanos: AtomicU64::new(0),
             frames: AtomicU64::new(0),
             meters,

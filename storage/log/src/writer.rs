@@ -162,10 +162,12 @@ impl Writer {
         if count == 0 {
             return 0;
         }
+        self.core.round_edges.fetch_add(1, Ordering::Relaxed);
         let result = self.core.poisoned().and_then(|()| {
             let written = self.write(&requests).and_then(|locs| self.checkpoint(&requests).map(|()| locs));
             written.map_err(|error| self.core.poison("write or sync of the log", &error))
         });
+        self.core.round_edges.fetch_add(1, Ordering::Relaxed);
         match result {
             Ok(locs) => {
                 self.publish(&requests, &locs);

@@ -9,9 +9,11 @@
 use std::net::IpAddr;
 
 use fleetline_access::{Action, Principal, Resource};
+use fleetline_hub::devices::hub::LeaseState;
 use fleetline_native::model::Report;
 use fleetline_native::{HubError, Request};
 use fleetline_types::streams::split_group;
+use futures::future::BoxFuture;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
 
@@ -100,6 +102,16 @@ pub trait Authorizer: Send + Sync + 'static {
     fn changes(&self) -> Option<watch::Receiver<u64>> {
         None
     }
+
+    /// Whether [`Authorizer::caller`] knows of every completed revocation.
+    fn settings_lease(&self) -> LeaseState {
+        LeaseState::Held
+    }
+
+    /// Waits until [`Authorizer::caller`] knows of every revocation that was completed before this call.
+    fn renew_settings_lease(&self) -> BoxFuture<'_, Result<(), HubError>> {
+        Box::pin(async { Ok(()) })
+    }
 }
 
 /// The action of a call, and its resource.
@@ -132,6 +144,8 @@ pub(crate) fn operation(request: &Request) -> (Action, Resource<'_>) {
         Request::GroupList(_) => (Action::UseConsumerGroups, Resource::Hub),
         Request::LocalPartitions
         | Request::Change(_)
+        | Request::ChangeLeaders(_)
+        | Request::ReplicationFactor { .. }
         | Request::CreateJoinToken { .. }
         | Request::Report(_)
         | Request::Certify(_)

@@ -2,7 +2,7 @@
 //! groups have none.
 
 use fleetline_native::Request;
-use fleetline_native::model::{ClusterChange, Report};
+use fleetline_native::model::{ClusterChange, LeaderChange, Report};
 
 /// The action and the object of a call, or `None` if it is not audited. The object never contains a secret.
 pub(crate) fn entry(request: &Request) -> Option<(&'static str, String)> {
@@ -30,6 +30,11 @@ pub(crate) fn entry(request: &Request) -> Option<(&'static str, String)> {
             ClusterChange::Turn { .. } => return None,
             ClusterChange::RenewAuthority(step) => ("renew authority", format!("{step:?}")),
         },
+        Request::ReplicationFactor { set, .. } => ("change replication factor", set.as_ref()?.to_string()),
+        Request::ChangeLeaders(LeaderChange::Maintenance { node: id, is_on }) => {
+            (if *is_on { "begin maintenance" } else { "end maintenance" }, node(id))
+        }
+        Request::ChangeLeaders(change) => ("change leaders", format!("{change:?}")),
         Request::CreateJoinToken { .. } => ("make join token", String::new()),
         Request::Join(join) => ("join", join.client_address.clone()),
         Request::Certify(certify) if certify.admin => ("certify administrator", certify.name.clone()),

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use fleetline_cluster::placement::replica_count;
 use fleetline_health::{Bound, Cluster, Finding, Node, Watch};
 use fleetline_hub::budgets;
 use fleetline_hub::devices::connections::Connections;
@@ -23,11 +22,14 @@ use tokio::time::Instant;
 
 use crate::backup::{last_backup, resume};
 use crate::control_group::Control;
+use crate::devices::login_limit::DEFERRED_LOGINS;
 use crate::health::lost_data;
 use crate::maintenance::retained_messages;
 use crate::memory::sizes::Sizes;
 use crate::pki::certificates::Certificates;
+use crate::placement::conditions::NodeConditions;
 use crate::replicas::LocalReplicas;
+use crate::settings_lease::SettingsLease;
 
 /// How often the node checks its health without being asked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -50,10 +52,12 @@ pub(crate) type ServiceIssues = Box<dyn Fn() -> Vec<Finding> + Send + Sync>;
 pub(crate) struct Health {
     pub(crate) driver: Arc<Driver>,
     pub(crate) control: Control,
+    pub(crate) lease: Arc<SettingsLease>,
     pub(crate) hosting: Arc<LocalReplicas>,
     pub(crate) clock: Arc<HubTime>,
     pub(crate) certificates: Arc<Certificates>,
     pub(crate) connections: Arc<Connections>,
+    pub(crate) conditions: Arc<NodeConditions>,
     pub(crate) gauges: Gauges,
     /// Set when the services have been constructed.
     pub(crate) services: OnceLock<ServiceIssues>,
@@ -61,6 +65,7 @@ pub(crate) struct Health {
     pub(crate) reserve_bytes: u64,
     /// The remedy for a group that has lost writes and has no other replica.
     pub(crate) recovery_advice: String,
+    pub(crate) short_keys: Arc<crate::health::short_keys::ShortKeys>,
     pub(crate) begun: Instant,
     pub(crate) past: Mutex<Past>,
 }
@@ -145,8 +150,8 @@ impl Health {
             lost_data::findings(&self.driver, &self.control.view(), &self.hosting, &self.recovery_advice);
         lost_data::log_new(&found, &mut self.past.lock().lost_data);
         found.extend(fleetline_health::cluster(&seen));
-        let wanted = replica_count(self.control.view().settings.replicas, metadata.nodes.len());
-        found.extend(fleetline_health::too_few_replicas(metadata, wanted));
+        found.extend(crate::health::redundancy::findings(&self.control.view(), metadata, &partitions));
+        found.extend(self.lease.finding());
         found.extend(resume::outbound_finding(&self.control));
         found.extend(self.services.get().into_iter().flat_map(|issues| issues()));
 
@@ -182,8 +187,12 @@ impl Health {
         found.extend(crate::health::snapshot_space::finding(&self.driver));
         found.extend(crate::memory::health_issue(self.sizes, this, partitions.len()));
         found.extend(budgets::is_under_pressure().then(|| fleetline_health::memory_pressure(this)));
+        found.extend(fleetline_runtime::health::logins_deferred(&DEFERRED_LOGINS, this));
         found.extend(retained_messages::findings(&self.hosting, this));
+        found.extend(self.short_keys.findings(&self.control, this));
         found.extend(last_backup::finding(&self.control, self.clock.as_ref()));
+        let nodes = &self.conditions;
+        crate::health::leadership::add_findings(&mut found, &nodes.current(), this, &nodes.members());
         past.watch.look(found, now)
     }
 

@@ -6,8 +6,10 @@
 //!  start ──► catching up (`catch_up`) ──► ready ──► no group has a reachable leader ──► catching up
 //! ```
 //!
-//! Invariant: a ready node stays ready while any of its groups works. A partition without a leader is a problem on all of
-//! its nodes at once, and taking them out of the load balancer would cut off the other partitions too.
+//! A node is also not ready while its disk is stalled or full and other nodes can take over (`leadership`).
+//!
+//! Invariant: a ready node with a working disk stays ready while any of its groups works. A partition without a leader is a
+//! problem on all of its nodes at once, and taking them out of the load balancer would cut off the other partitions too.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,7 +23,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::control_group::Control;
 use crate::health::catch_up::{CatchUp, is_reachable, reaches_majority};
+use crate::health::leadership;
 use crate::membership::membership_check::MembershipCheck;
+use crate::placement::conditions::NodeConditions;
 
 /// The shortest and the longest pause between two attempts to catch up.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
@@ -40,6 +44,7 @@ pub(crate) struct Readiness {
     control: Control,
     connections: Arc<Connections>,
     pub(crate) membership: Arc<MembershipCheck>,
+    pub(crate) conditions: Arc<NodeConditions>,
     /// The cluster knows this node's addresses, and the files for local clients are written.
     registered: AtomicBool,
     /// What the node waits for; `None` when it has caught up.
@@ -54,6 +59,7 @@ impl Readiness {
         control: Control,
         connections: Arc<Connections>,
         membership: Arc<MembershipCheck>,
+        conditions: Arc<NodeConditions>,
     ) -> Readiness {
         let waiting_for = Mutex::new(Some("the node is contacting its peers".to_owned()));
         Readiness {
@@ -61,6 +67,7 @@ impl Readiness {
             control,
             connections,
             membership,
+            conditions,
             registered: AtomicBool::new(false),
             waiting_for,
             held: Mutex::new(None),
@@ -81,10 +88,12 @@ impl Readiness {
     /// The reason why the node isn't ready.
     pub(crate) fn check_ready(&self) -> Result<(), String> {
         self.check_working()?;
+        let nodes = &self.conditions;
+        leadership::not_ready(&nodes.current(), nodes.node(), &nodes.members()).map_or(Ok(()), Err)?;
         self.held.lock().clone().map_or(Ok(()), Err)
     }
 
-    /// Like [`Readiness::check_ready`], but ignores the hub file.
+    /// Like [`Readiness::check_ready`], but ignores the hub file and the disk.
     pub(crate) fn check_working(&self) -> Result<(), String> {
         if self.connections.closing().is_shut() {
             return Err("the node is stopping".to_owned());
@@ -107,7 +116,14 @@ impl Readiness {
 
     /// The answer to `Report::Readiness`.
     pub(crate) fn report(&self) -> Value {
-        json!({ "starts": self.starts, "notReady": self.check_ready().err() })
+        let state = self.control.view();
+        let maintenance: Vec<u64> = state.nodes_in_maintenance().iter().map(|node| node.0).collect();
+        let pins = state.pinned_leaders().into_iter();
+        let pins: Value = pins.map(|(partition, node)| (partition.0.to_string(), node.0)).collect();
+        json!({
+            "starts": self.starts, "notReady": self.check_ready().err(),
+            "maintenance": maintenance, "pinnedLeaders": pins,
+        })
     }
 }
 

@@ -2,15 +2,15 @@
 //!
 //! This file only dispatches each request to the part of the node that handles it.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use fleetline_access::audit::Audit;
 use fleetline_cluster::ControlCommand;
 use fleetline_cluster::removal_check::Departure;
 use fleetline_env::Clock;
+use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::{ClusterChange, Hub, HubError};
 use fleetline_native::model::{CertifyReply, CertifyRequest, Report};
-use fleetline_types::{NodeId, PartitionId};
 use serde_json::Value;
 
 use crate::backup::{last_backup, resume};
@@ -21,18 +21,20 @@ use crate::membership::decommission::Decommissioner;
 use crate::membership::join_tokens::JoinTokens;
 use crate::membership::{restart_lock, seeds};
 use crate::pki::{ca_rotation, client_certificates};
+use crate::placement::leader_commands;
 use crate::placement::moves::Moves;
 use crate::repair::replica_comparison::ReplicaComparison;
-
-/// The most audit log lines in one report, so that the report fits into a frame.
-const AUDIT_LINES_MAX: usize = 5000;
+use crate::settings_lease::SettingsLease;
 
 /// The parts of the node that handle administration requests.
 pub(crate) struct Admin {
     pub(crate) control: Control,
+    pub(crate) lease: Arc<SettingsLease>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) cluster: String,
     pub(crate) audit: Arc<Audit>,
+    /// The cluster as services see it. It is built on top of this value, so it is set later.
+    pub(crate) services: OnceLock<Weak<dyn Cluster>>,
     pub(crate) decommissioner: Decommissioner,
     pub(crate) join_tokens: JoinTokens,
     pub(crate) readiness: Arc<Readiness>,
@@ -55,7 +57,9 @@ impl Admin {
             ClusterChange::Replace { old, new } => {
                 self.decommissioner.depart(Departure::Replace { old, new }).await
             }
-            ClusterChange::TransferLeader { partition, to } => self.prefer_leader(partition, to).await,
+            ClusterChange::TransferLeader { partition, to } => {
+                leader_commands::transfer(&self.control, partition, to).await
+            }
             ClusterChange::Retention { time_ms, bytes } => {
                 self.apply(ControlCommand::SetRetention { time_ms, bytes }).await
             }
@@ -68,9 +72,13 @@ impl Admin {
                 self.apply(ControlCommand::RaiseFeatureLevel { to }).await
             }
             ClusterChange::Resume => resume::resume_outbound(&self.control).await,
-            ClusterChange::Expel(node) => self.decommissioner.expel(node, self.clock.as_ref()).await,
+            ClusterChange::Expel(node) => {
+                self.decommissioner.expel(node, self.clock.as_ref()).await?;
+                self.lease.complete_revocation().await
+            }
             ClusterChange::RevokeCertificate(serial) => {
-                client_certificates::revoke(&self.control, self.clock.wall(), &serial).await
+                client_certificates::revoke(&self.control, self.clock.wall(), &serial).await?;
+                self.lease.complete_revocation().await
             }
             ClusterChange::BackupMade { took, warn_after } => {
                 last_backup::record(&self.control, self.clock.as_ref(), took, warn_after).await
@@ -81,26 +89,10 @@ impl Admin {
                 restart_lock::update(&self.control, self.clock.wall().0, &holder, valid_ms).await
             }
             ClusterChange::RenewAuthority(step) => {
-                ca_rotation::step(&self.control, &self.cluster, step).await
+                ca_rotation::step(&self.control, &self.cluster, step).await?;
+                self.lease.complete_revocation().await
             }
         }
-    }
-
-    /// Makes `to` the preferred leader of a partition. The current leader then transfers its leadership.
-    async fn prefer_leader(&self, partition: PartitionId, to: NodeId) -> Result<(), HubError> {
-        let state = self.control.view();
-        let placement = state
-            .placements
-            .get(&partition)
-            .ok_or_else(|| HubError::NotFound(format!("partition {}", partition.0)))?;
-        let Some(at) = placement.replicas.iter().position(|node| *node == to) else {
-            let text = format!("node {} holds no replica of partition {}", to.0, partition.0);
-            return Err(HubError::Invalid(text));
-        };
-        let mut replicas = placement.replicas.clone();
-        replicas.swap(0, at);
-        let expected_epoch = placement.epoch;
-        self.apply(ControlCommand::SetPlacement { partition, replicas, expected_epoch }).await
     }
 
     async fn apply(&self, command: ControlCommand) -> Result<(), HubError> {
@@ -133,9 +125,9 @@ impl Admin {
                 serde_json::to_value(self.health.findings(&hub.metadata())).map_err(internal)?
             }
             Report::Audit { since, lines_max } => {
-                let limit = usize::try_from(lines_max).unwrap_or(usize::MAX).min(AUDIT_LINES_MAX);
-                let lines = self.audit.read(since.0, limit).await.map_err(internal)?;
-                lines.iter().filter_map(|line| serde_json::from_str::<Value>(line).ok()).collect()
+                let cluster = self.services.get().and_then(Weak::upgrade);
+                let cluster = cluster.ok_or_else(|| HubError::Unavailable("the audit log".to_owned()))?;
+                super::audit_report::report(&*cluster, since.0, lines_max).await?
             }
         };
         Ok(value.to_string())

@@ -1,4 +1,5 @@
-//! Transfers the leadership of Raft groups: for leader balancing, before a replica leaves, and at shutdown.
+//! Transfers the leadership of Raft groups: for leader balancing, before a replica leaves, off an impaired node, and at
+//! shutdown.
 //!
 //! A transfer can't be cancelled. From its start until a new leader is elected, the old leader accepts no writes. If the
 //! target doesn't campaign, the group stays unavailable until an election timer expires, which takes many seconds on
@@ -13,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_cluster::leadership::{Conditions, Handicap};
 use fleetline_raft_driver::Driver;
 use fleetline_raft_group::{Group, GroupStatus};
 use fleetline_types::NodeId;
@@ -22,7 +24,9 @@ use tokio::time::Instant;
 
 /// How long a node may take to answer a probe before it is asked to lead.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the target of a balancing transfer may take to acknowledge the leader's log.
+/// The same for the successor of an impaired leader, which must also be found over slow links.
+const VOTES_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the target of a transfer may take to acknowledge the leader's log.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node may take to become the leader once it has been asked.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -68,14 +72,24 @@ impl LeaderTransfers {
     pub(super) async fn is_ready(&self, group: &Group, target: NodeId) -> bool {
         // A quiescent group measures no round trips, so its slowdown may be outdated.
         let is_slow = !group.rests() && group.stretch(TAKEOVER_TIMEOUT) > TAKEOVER_TIMEOUT * SLOWDOWN_MAX;
-        if is_slow || self.failed.lock().is_paused(target, Instant::now()) {
-            return false;
+        let is_paused = self.failed.lock().is_paused(target, Instant::now());
+        !is_slow && !is_paused && has_whole_log(group, target).await
+    }
+
+    /// Whether `target` could take over from a leader that can't wait for a better moment.
+    pub(super) async fn can_lead(&self, group: &Group, target: NodeId) -> bool {
+        self.driver.votes(target, group.id(), VOTES_TIMEOUT).await && has_whole_log(group, target).await
+    }
+
+    /// Transfers the leadership of an impaired leader.
+    pub(super) async fn give_up(&self, group: &Group, target: NodeId, handicap: Handicap) {
+        if handicap == Handicap::SlowDisk {
+            // This replica can't store a new term, so it wouldn't see the result. It stops sending heartbeats in any case, and
+            // the other voters then hold an election if the target fails.
+            let _is_asked = tokio::time::timeout(TAKEOVER_TIMEOUT, ask_to_lead(group, target)).await;
+        } else {
+            self.transfer(group, target).await;
         }
-        let last = group.status().last;
-        let has_log = || {
-            group.status().replicas.iter().any(|replica| replica.node == target && replica.matched >= last)
-        };
-        wait_until(CATCH_UP_TIMEOUT, has_log).await
     }
 
     /// Transfers the leadership to `target`, or to another voter if `target` doesn't take it.
@@ -104,19 +118,29 @@ impl LeaderTransfers {
     }
 }
 
+/// Waits briefly for `target` to acknowledge all entries that the leader has now.
+async fn has_whole_log(group: &Group, target: NodeId) -> bool {
+    let last = group.status().last;
+    let has_log =
+        || group.status().replicas.iter().any(|replica| replica.node == target && replica.matched >= last);
+    wait_until(CATCH_UP_TIMEOUT, has_log).await
+}
+
 /// Asks another voter to take over each group that this node leads, and waits briefly for the result. For the shutdown.
-pub(crate) async fn hand_over_all(driver: &Arc<Driver>) {
+pub(crate) async fn hand_over_all(driver: &Arc<Driver>, conditions: &Conditions) {
     let led: Vec<Group> = driver.groups().into_iter().filter(Group::is_leader).collect();
     let voters: BTreeSet<NodeId> = led.iter().flat_map(voters_by_progress).collect();
     // A node that is frozen or is shutting down too must not be chosen.
     let probes =
         voters.into_iter().map(|node| async move { driver.probe(node, PROBE_TIMEOUT).await.then_some(node) });
     let alive: BTreeSet<NodeId> = join_all(probes).await.into_iter().flatten().collect();
-    join_all(led.iter().map(|group| hand_over(driver, group, &alive))).await;
+    join_all(led.iter().map(|group| hand_over(driver, group, &alive, conditions))).await;
 }
 
-async fn hand_over(driver: &Arc<Driver>, group: &Group, alive: &BTreeSet<NodeId>) {
-    for successor in voters_by_progress(group) {
+async fn hand_over(driver: &Arc<Driver>, group: &Group, alive: &BTreeSet<NodeId>, conditions: &Conditions) {
+    let mut successors = voters_by_progress(group);
+    successors.sort_by_key(|node| !conditions.is_unimpaired(*node));
+    for successor in successors {
         // A replica that has lost entries doesn't vote, and can't lead.
         if alive.contains(&successor) && driver.votes(successor, group.id(), PROBE_TIMEOUT).await {
             if ask_to_lead(group, successor).await

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_cluster::leadership::Comparison;
 use fleetline_cluster::placement::control_voters;
 use fleetline_cluster::reconcile::{Observed, ReconcileStep, next_step};
 use fleetline_cluster::{ControlCommand, ControlState, Placement};
@@ -18,6 +19,7 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use crate::control_group::Control;
+use crate::placement::conditions::NodeConditions;
 use crate::placement::leader_transfer::LeaderTransfers;
 use crate::placement::learners::Learners;
 use crate::placement::pace::{Pace, ticks};
@@ -34,6 +36,7 @@ pub(crate) struct Reconciler {
     lasts: Mutex<PreviousLogEnds>,
     newcomers: Arc<Mutex<Learners>>,
     transfers: LeaderTransfers,
+    conditions: Arc<NodeConditions>,
 }
 
 /// The last log index of each group that this node leads, at the previous check.
@@ -58,9 +61,10 @@ impl Reconciler {
         control: Control,
         hosting: Arc<LocalReplicas>,
         newcomers: Arc<Mutex<Learners>>,
+        conditions: Arc<NodeConditions>,
     ) -> Reconciler {
         let transfers = LeaderTransfers::new(driver.clone());
-        Reconciler { driver, control, hosting, lasts: Mutex::default(), newcomers, transfers }
+        Reconciler { driver, control, hosting, lasts: Mutex::default(), newcomers, transfers, conditions }
     }
 
     pub(super) async fn reconcile_control(&self, state: &ControlState, lost: &BTreeSet<NodeId>) {
@@ -115,10 +119,17 @@ impl Reconciler {
         learners: &BTreeSet<NodeId>,
         live_nodes: &OnceCell<BTreeSet<NodeId>>,
     ) {
+        // An impaired preferred leader must wait. If this node is impaired instead, `step_down` chooses its successor.
+        let this = self.driver.node();
+        let keeps_leading = desired.first().is_some_and(|preferred| {
+            *preferred == this
+                || (desired.contains(&this)
+                    && self.conditions.current().compare(this, *preferred, desired) != Comparison::Same)
+        });
         let settled = !status.joint
             && status.voters.iter().eq(desired.iter().collect::<BTreeSet<_>>())
             && status.learners == *learners
-            && desired.first() == Some(&self.driver.node());
+            && keeps_leading;
         if settled {
             self.note_learners(group.id(), status, BTreeMap::new());
             return;
@@ -157,9 +168,10 @@ impl Reconciler {
             ReconcileStep::AddLearner(node) => group.add_learner(*node).await,
             ReconcileStep::ChangeVoters(voters) => group.change_voters(voters).await,
             ReconcileStep::RemoveLearners(nodes) => group.remove_learners(nodes).await,
+            ReconcileStep::TransferLeader(_) if keeps_leading => return,
             ReconcileStep::TransferLeader(node) => {
                 // A leader that stays a voter hands over only to balance the load, and that can wait.
-                let is_optional = desired.contains(&self.driver.node());
+                let is_optional = desired.contains(&this);
                 if !is_optional || self.transfers.is_ready(group, *node).await {
                     self.transfers.transfer(group, *node).await;
                 }
@@ -248,9 +260,16 @@ mod tests {
         leader.add_learner(NodeId(2)).await.unwrap();
         leader.change_voters(&both).await.unwrap();
         let control = Control::start(driver_of(&one), &one).await.unwrap().0;
-        let reconciler = Reconciler::new(driver_of(&one), control, one, Arc::default());
+        let conditions = NodeConditions::new(driver_of(&one), control.clone());
+        let reconciler = Reconciler::new(driver_of(&one), control, one, Arc::default(), conditions.clone());
         let none = BTreeSet::new();
         let desired = [NodeId(2), NodeId(1)];
+        // The preferred leader has not reported a working disk.
+        for _ in 0..3 {
+            reconciler.do_step(&leader, &leader.status(), &desired, &none, &OnceCell::new()).await;
+            leader.read_barrier().await.unwrap();
+        }
+        conditions.assume_healthy(&desired);
         log.set_amnesia(leader.id());
         for _ in 0..3 {
             reconciler.do_step(&leader, &leader.status(), &desired, &none, &OnceCell::new()).await;

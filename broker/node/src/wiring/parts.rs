@@ -22,6 +22,7 @@ use crate::membership::join_tokens::JoinTokens;
 use crate::membership::membership_check::MembershipCheck;
 use crate::memory::sizes::Sizes;
 use crate::memory::throttle::{AppendWindow, ReadThrottle};
+use crate::placement::conditions::NodeConditions;
 use crate::placement::moves::Moves;
 use crate::repair::replica_comparison::ReplicaComparison;
 use crate::storage::data_dir::DataDir;
@@ -41,6 +42,7 @@ impl Replication {
             hosting: self.hosting.clone(),
             clock: self.clock.clone(),
             connections,
+            lease: self.lease.clone(),
             partitions: self.identity.partitions,
             config: config.clone(),
             host_names: certificate_hosts(config),
@@ -57,20 +59,28 @@ impl Replication {
         let Replication { config, identity, driver, control, hosting, .. } = self;
         let membership =
             Arc::new(MembershipCheck::new(driver.clone(), control.clone(), self.refused_by.clone()));
-        let readiness =
-            Readiness::new(self.memory.starts(), control.clone(), connections.clone(), membership);
+        let conditions = NodeConditions::new(driver.clone(), control.clone());
+        let readiness = Readiness::new(
+            self.memory.starts(),
+            control.clone(),
+            connections.clone(),
+            membership,
+            conditions.clone(),
+        );
         if !config.apply.as_os_str().is_empty() {
             *readiness.held.lock() = Some("the hub file is not applied yet; see the node's log".to_owned());
         }
         let admin = Admin {
+            lease: self.lease.clone(),
             control: control.clone(),
             clock: self.clock.clone(),
             cluster: identity.cluster.clone(),
             audit: open_audit(config, &self.data)?,
+            services: Default::default(),
             decommissioner: Decommissioner::new(driver.clone(), control.clone()),
             join_tokens: self.join_tokens(),
             readiness: Arc::new(readiness),
-            health: Arc::new(self.health(connections, metrics)),
+            health: Arc::new(self.health(connections, conditions, metrics)),
             compare: Arc::new(ReplicaComparison::new(Arc::downgrade(driver), hosting.clone())),
             moves: Moves { driver: driver.clone(), hosting: hosting.clone(), newcomers: Arc::default() },
         };
@@ -101,19 +111,27 @@ impl Replication {
         }
     }
 
-    fn health(&self, connections: Arc<Connections>, metrics: Metrics) -> Health {
+    fn health(
+        &self,
+        connections: Arc<Connections>,
+        conditions: Arc<NodeConditions>,
+        metrics: Metrics,
+    ) -> Health {
         Health {
+            lease: self.lease.clone(),
             driver: self.driver.clone(),
             control: self.control.clone(),
             hosting: self.hosting.clone(),
             clock: self.clock.clone(),
             certificates: self.certs.clone(),
             connections,
+            conditions,
             gauges: Arc::new(move || metrics.gauges()),
             services: Default::default(),
             sizes: Sizes::of(&self.config),
             reserve_bytes: self.config.disk_reserve.0,
             recovery_advice: crate::health::lost_data::recovery_advice(&self.config),
+            short_keys: Arc::default(),
             begun: Instant::now(),
             past: Default::default(),
         }

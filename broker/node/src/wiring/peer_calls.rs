@@ -17,6 +17,7 @@ use crate::hub::forwarding::ForwardingHub;
 use crate::membership::greeting;
 use crate::membership::membership_check::MembershipCheck;
 use crate::peer_operation;
+use crate::placement::conditions::NodeConditions;
 use crate::repair::replica_comparison::ReplicaComparison;
 use crate::replicas::LocalReplicas;
 
@@ -29,6 +30,7 @@ pub(crate) struct PeerCalls {
     driver: Weak<Driver>,
     compare: Arc<ReplicaComparison>,
     membership: Arc<MembershipCheck>,
+    conditions: Arc<NodeConditions>,
 }
 
 impl PeerCalls {
@@ -46,6 +48,7 @@ impl PeerCalls {
             driver: Arc::downgrade(driver),
             compare: admin.compare.clone(),
             membership: admin.readiness.membership.clone(),
+            conditions: admin.readiness.conditions.clone(),
         }
     }
 }
@@ -78,6 +81,9 @@ impl PeerService for PeerCalls {
             peer_operation::CALL => forwarding_hub()?.on_call(body).await,
             peer_operation::READ => forwarding_hub()?.on_read(partition()?, body).await,
             peer_operation::TIER => forwarding_hub()?.on_tier(from, body).await,
+            peer_operation::CONDITION => self.conditions.on_poll(),
+            peer_operation::RENEW_LEASE => self.devices.lease.on_renew(from, body),
+            peer_operation::REVOKE => self.devices.lease.on_revoke(from, body).await,
             peer_operation::MEMBER => self.membership.on_call(from).await,
             peer_operation::GREET => {
                 let driver = self.driver.upgrade().ok_or("the node is stopping")?;

@@ -23,17 +23,20 @@ impl Node {
     pub async fn shutdown(mut self) {
         self.frontends.close_ports().await;
         self.driver.leave();
-        hand_over_all(&self.driver).await;
+        let conditions = self.readiness.conditions.current();
+        hand_over_all(&self.driver, &conditions).await;
         let transport = self.driver.transport();
         // Without other nodes, reconnecting clients can't overload anything.
         let has_others = transport.peers().into_iter().any(|peer| transport.is_up(peer));
         let spread = if has_others { self.stop_spread } else { Duration::ZERO };
-        let Node { driver, segments, mut tasks, frontends, services, _kinds, front, ops, .. } = self;
+        let Node {
+            driver, segments, spare_keeper, mut tasks, frontends, services, _kinds, front, ops, ..
+        } = self;
         tokio::join!(frontends.shutdown(spread), services.drain(), front.shutdown(DRAIN_TIMEOUT));
         services.stop();
         tasks.shutdown().await;
         // An election may have made this node a leader again.
-        hand_over_all(&driver).await;
+        hand_over_all(&driver, &conditions).await;
         ops.shutdown(Duration::from_secs(1)).await;
         let flushed = tokio::time::timeout(FLUSH_TIMEOUT, driver.flush_state()).await;
         let why = match flushed {
@@ -45,6 +48,7 @@ impl Node {
         }
         driver.shutdown().await;
         drop(tokio::time::timeout(CHECKPOINT_TIMEOUT, log_checkpoints::write_last(&segments)).await);
+        drop(tokio::time::timeout(FLUSH_TIMEOUT, spare_keeper.finish()).await);
         tracing::info!("node has stopped");
     }
 }

@@ -16,6 +16,7 @@ use crate::memory::sizes::Sizes;
 use crate::pki::certificates;
 use crate::placement::planner::Planner;
 use crate::placement::reconcile::Reconciler;
+use crate::placement::step_down;
 use crate::recovery;
 use crate::repair::scrub::Scrubber;
 use crate::storage::data_dir::FrontPorts;
@@ -49,11 +50,17 @@ pub(super) fn start(
     tasks.spawn(log_checkpoints::run(node.segments.clone(), config.flush_every.duration()));
     tasks.spawn(retained_messages::run(control.clone(), hosting.clone()));
 
+    let conditions = &admin.readiness.conditions;
+    let test_file = data.path("disk-test");
+    tasks.spawn(conditions.disk.clone().run(node.segments.clone(), config.disk_reserve.0, test_file));
+    tasks.spawn(conditions.clone().run());
+    tasks.spawn(step_down::run(driver.clone(), control.clone(), conditions.clone()));
     let reconciler = Arc::new(Reconciler::new(
         driver.clone(),
         control.clone(),
         hosting.clone(),
         admin.moves.newcomers.clone(),
+        conditions.clone(),
     ));
     let planner = Planner {
         driver: driver.clone(),
@@ -66,10 +73,12 @@ pub(super) fn start(
     tasks.spawn(reconciler.run());
     tasks.spawn(hosting.clone().follow_remote_leaders(control.clone()));
 
+    tasks.spawn(node.lease.clone().run());
     tasks.spawn(node.rights.clone().enforce(driver.clone()));
     tasks.spawn(certificates::refresh::run(node.certs.clone(), control.clone()));
 
     tasks.spawn(recovery::finish::run(driver.clone(), control.clone(), data.clone()));
+    tasks.spawn(node.spare_keeper.clone().run(driver.clone()));
     tasks.spawn(Scrubber::new(driver.clone()).run());
     tasks.spawn(admin.compare.clone().run());
 
@@ -88,6 +97,7 @@ pub(super) fn start(
 
     let catch_up = CatchUp::new(driver.clone(), control.clone(), hosting.clone(), config);
     tasks.spawn(readiness::track(admin.readiness.clone(), driver.clone(), catch_up));
+    tasks.spawn(admin.health.short_keys.clone().watch(hosting.clone()));
     tasks.spawn(admin.health.clone().watch(hub.clone()));
     tasks
 }

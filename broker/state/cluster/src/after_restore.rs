@@ -15,7 +15,7 @@ use crate::state::{
     encode_member, encode_placement, encode_settings, key_u64,
 };
 
-/// Settings that say who gets in.
+/// The settings that only control access.
 const OF_RIGHTS: [&str; 12] = [
     "access",
     "authorities",
@@ -31,13 +31,18 @@ const OF_RIGHTS: [&str; 12] = [
     "sign-in",
 ];
 
-/// Takes over from a later state who gets in, so that keys, certificates and authorities stay out that were taken away
-/// since. Gives rows of settings, to be written in the place of those that are there.
+/// Whether [`take_rights`] takes all of this setting from the later state.
+pub fn controls_access(setting: &str) -> bool {
+    OF_RIGHTS.contains(&setting)
+}
+
+/// Takes the access settings and the CA from a later state, so that revoked keys and certificates stay revoked. Returns the
+/// rows that replace the stored rows.
 pub fn take_rights(state: &mut ControlState, later: &ControlState) -> Vec<(Vec<u8>, Bytes)> {
     state.settings.authority_pem.clone_from(&later.settings.authority_pem);
     state.settings.authority_key_pem.clone_from(&later.settings.authority_key_pem);
     let mut rows = vec![(b"settings".to_vec(), encode_settings(&state.settings))];
-    for (name, setting) in later.hub.iter().filter(|(name, _)| OF_RIGHTS.contains(&name.as_str())) {
+    for (name, setting) in later.hub.iter().filter(|(name, _)| controls_access(name)) {
         rows.push(([HUB_PREFIX, name.as_bytes()].concat(), encode_hub_setting(setting)));
         state.hub.insert(name.clone(), setting.clone());
     }
@@ -56,6 +61,13 @@ pub fn replace_setting(state: &mut ControlState, name: &str, value: Bytes) -> (V
 pub fn placed_partition(kind: KeyKind, key: &[u8]) -> Option<PartitionId> {
     let id = key_u64(key).ok().filter(|_| kind == KeyKind::Placement)?;
     u32::try_from(id).ok().map(PartitionId)
+}
+
+/// Whether a hub setting names nodes that may or must lead. A restored hub has other nodes.
+fn is_leader_choice(name: &[u8]) -> bool {
+    [ControlState::MAINTENANCE_SETTING, ControlState::PINNED_LEADERS_SETTING]
+        .map(str::as_bytes)
+        .contains(&name)
 }
 
 /// Returns the row to keep after a restore, or `None` to delete it. Rows of other kinds are unchanged.
@@ -79,6 +91,7 @@ pub fn renew(kind: KeyKind, key: &[u8], row: &Bytes, node: NodeId) -> Result<Opt
             }))
         }
         KeyKind::JoinToken => None,
+        KeyKind::Setting if key.strip_prefix(HUB_PREFIX).is_some_and(is_leader_choice) => None,
         _ => Some(row.clone()),
     })
 }

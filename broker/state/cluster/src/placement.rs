@@ -8,21 +8,28 @@
 //! preferred leader counts. As few replicas as possible move.
 //!
 //! A partition has the largest odd number of replicas that the target and the non-draining nodes allow. Two replicas
-//! would both be needed for every write, so they are no more available than a single replica.
+//! would both be needed for every write, so they are no more available than a single replica. They are more durable,
+//! though, so a partition that is left with an even number of copies keeps them.
 //!
 //! Invariants:
 //! 1. Losing a node never lowers the replication factor. A replica of a lost or draining node is assigned to another
 //!    node, or stays assigned where it is if there is no other node. With one of three nodes lost, a partition keeps
-//!    two copies and a slot for the third.
+//!    two copies and a slot for the third. Removing the lost node removes only that slot.
 //! 2. At most `limit` partitions are moving (placed, but not yet reported as complete), not counting repairs of lost
 //!    replicas. Partitions that are stuck without a majority count too, so a degraded cluster is repaired but not
 //!    rebalanced.
+//! 3. Plans don't undo each other. A zone repair lowers the number of replica pairs that share a zone, and balancing never
+//!    raises it. Balancing waits until no repair is left.
+
+mod zones;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use fleetline_types::{NodeId, PartitionId};
 
 use crate::state::ControlState;
+
+pub use zones::avoidable_zone_majority;
 
 /// A placement that should be proposed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,18 +51,27 @@ pub fn replica_count(target: u32, usable: usize) -> usize {
     }
 }
 
+/// How many replicas a group gets that has `present` now. It loses copies only if it has more than the target, or more than
+/// the nodes that stay. Both take the operator's consent.
+fn kept_count(target: u32, staying: usize, present: usize) -> usize {
+    let odd = replica_count(target, staying);
+    if present <= staying.min(target as usize) { odd.max(present) } else { odd }
+}
+
 /// Returns up to `limit` changes that bring the placement closer to the rules. Returns none when the rules hold or
 /// enough partitions are moving. `lost` lists the nodes that have been down so long that their replicas should be
 /// rebuilt.
 pub fn plan(state: &ControlState, lost: &BTreeSet<NodeId>, limit: usize) -> Vec<PlacementChange> {
     let usable = usable(state, lost);
-    let count = replica_count(state.settings.replicas, staying(state));
-    if count == 0 || usable.is_empty() {
+    let lacks_seeds = state.is_forming() && !state.is_expected_majority(usable.len());
+    if state.settings.replicas == 0 || usable.is_empty() || lacks_seeds {
         return Vec::new();
     }
-    let mut layout = Layout::new(state, lost, usable, count);
+    let mut layout = Layout::new(state, lost, usable);
     layout.fill();
-    layout.balance_replicas();
+    if !layout.spread_over_zones() {
+        layout.balance_replicas();
+    }
     layout.balance_leaders();
     let changes = state.partitions().filter_map(|partition| {
         let current = state.placements.get(&partition);
@@ -86,13 +102,13 @@ fn usable(state: &ControlState, lost: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
 }
 
 /// How many nodes don't drain. Lost ones count: they may come back.
-fn staying(state: &ControlState) -> usize {
+pub(crate) fn staying(state: &ControlState) -> usize {
     state.nodes.values().filter(|member| !member.draining).count()
 }
 
-/// The nodes that should vote in the control group: up to three, or five in a cluster of seven or more, in different
-/// zones where possible. Current voters stay. A lost voter stays until another node can replace it, so a loss never
-/// shrinks the group.
+/// The nodes that should vote in the control group: up to three, or five with a replication factor of five or in a
+/// cluster of seven or more, in different zones where possible. Current voters stay. A lost voter stays until another
+/// node can replace it, so a loss never shrinks the group.
 pub fn control_voters(
     state: &ControlState,
     current: &BTreeSet<NodeId>,
@@ -100,7 +116,14 @@ pub fn control_voters(
 ) -> BTreeSet<NodeId> {
     let usable = usable(state, lost);
     let staying = staying(state);
-    let count = replica_count(if staying >= 7 { 5 } else { 3 }, staying);
+    let target = if staying >= 7 || state.settings.replicas == 5 { 5 } else { 3 };
+    let present = if state.is_forming() {
+        state.expected_replicas().min(staying)
+    } else {
+        current.iter().filter(|id| state.nodes.contains_key(id)).count()
+    };
+    // A hub that keeps one copy of its partitions doesn't trade availability for a second copy of its settings.
+    let count = kept_count(target, staying, if state.settings.replicas == 1 { 0 } else { present });
     let mut chosen: BTreeSet<NodeId> = BTreeSet::new();
     let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
     while chosen.len() < count {
@@ -116,17 +139,16 @@ pub fn control_voters(
     }
     let away = current.iter().filter(|id| !usable.contains(id) && state.nodes.contains_key(id));
     chosen.extend(away.take(count - chosen.len()).copied().collect::<Vec<_>>());
-    if chosen.len().is_multiple_of(2) {
+    if chosen.len().is_multiple_of(2) && chosen.len() > present {
         // An even number of voters adds no fault tolerance, so the newest candidate waits for another node.
         if let Some(newest) = chosen.iter().rev().find(|id| !current.contains(id)).copied() {
             chosen.remove(&newest);
         }
     }
-    // While enough current voters are usable, a better spread over zones is no reason to change them.
+    // The current voters stay unless others are spread better over the zones.
     let keeps: BTreeSet<NodeId> = current.intersection(&usable).copied().collect();
-    let spread =
-        |set: &BTreeSet<NodeId>| set.iter().map(|id| zone_of(state, *id)).collect::<BTreeSet<_>>().len();
-    if keeps.len() == count && spread(&keeps) >= spread(&chosen) { keeps } else { chosen }
+    let is_spread = zones::shared_pairs(state, &keeps) <= zones::shared_pairs(state, &chosen);
+    if keeps.len() == count && is_spread { keeps } else { chosen }
 }
 
 /// The zone of a node; a node without one is a zone of its own only together with all such.
@@ -138,23 +160,17 @@ struct Layout<'a> {
     state: &'a ControlState,
     lost: &'a BTreeSet<NodeId>,
     usable: BTreeSet<NodeId>,
-    count: usize,
     partitions: BTreeMap<PartitionId, Vec<NodeId>>,
 }
 
 impl<'a> Layout<'a> {
-    fn new(
-        state: &'a ControlState,
-        lost: &'a BTreeSet<NodeId>,
-        usable: BTreeSet<NodeId>,
-        count: usize,
-    ) -> Layout<'a> {
+    fn new(state: &'a ControlState, lost: &'a BTreeSet<NodeId>, usable: BTreeSet<NodeId>) -> Layout<'a> {
         let replicas = |partition| state.placements.get(&partition).map(|p| p.replicas.clone());
         let partitions = state
             .partitions()
             .map(|partition| (partition, replicas(partition).unwrap_or_default()))
             .collect();
-        Layout { state, lost, usable, count, partitions }
+        Layout { state, lost, usable, partitions }
     }
 
     /// Replicas of each usable node.
@@ -176,14 +192,20 @@ impl<'a> Layout<'a> {
     fn fill(&mut self) {
         let mut loads = self.loads();
         let ids: Vec<PartitionId> = self.partitions.keys().copied().collect();
+        let staying = staying(self.state);
+        let for_new = self.state.expected_replicas().min(staying);
         for id in ids {
             let mut replicas = self.partitions.remove(&id).unwrap_or_default();
-            let is_new_on_demand = replicas.is_empty() && !id.is_of_devices();
-            self.shrink(&mut replicas, &mut loads);
+            let is_new = replicas.is_empty();
+            let present = if is_new { for_new } else { replicas.len() };
+            let count = kept_count(self.state.settings.replicas, staying, present);
+            self.shrink(&mut replicas, count, &mut loads);
             self.substitute(&mut replicas, &mut loads);
-            self.grow(&mut replicas, &mut loads);
-            if is_new_on_demand {
-                self.complete(&mut replicas, &mut loads);
+            self.grow(&mut replicas, count, &mut loads);
+            if is_new {
+                self.complete(&mut replicas, count, &mut loads);
+            }
+            if is_new && !id.is_of_devices() {
                 // Otherwise one node would lead all new partitions, and balancing would move the leaders of other partitions.
                 let led = self.led();
                 replicas.sort_by_key(|node| led.get(node).copied().unwrap_or(usize::MAX));
@@ -193,8 +215,8 @@ impl<'a> Layout<'a> {
     }
 
     /// Drops what is too much: lost ones first, then draining ones, then those that share a zone.
-    fn shrink(&self, replicas: &mut Vec<NodeId>, loads: &mut BTreeMap<NodeId, usize>) {
-        while replicas.len() > self.count {
+    fn shrink(&self, replicas: &mut Vec<NodeId>, count: usize, loads: &mut BTreeMap<NodeId, usize>) {
+        while replicas.len() > count {
             let keeps = replicas.iter().position(|node| self.usable.contains(node));
             let surplus = replicas.iter().enumerate().filter(|(at, _)| Some(*at) != keeps);
             let goes = surplus.map(|(_, node)| *node).max_by_key(|node| {
@@ -232,9 +254,9 @@ impl<'a> Layout<'a> {
     }
 
     /// Adds replicas up to the number, in pairs so that it stays odd.
-    fn grow(&self, replicas: &mut Vec<NodeId>, loads: &mut BTreeMap<NodeId, usize>) {
+    fn grow(&self, replicas: &mut Vec<NodeId>, count: usize, loads: &mut BTreeMap<NodeId, usize>) {
         let before = replicas.len();
-        while replicas.len() < self.count
+        while replicas.len() < count
             && let Some(comes) = self.emptiest(replicas, loads)
         {
             replicas.push(comes);
@@ -251,11 +273,11 @@ impl<'a> Layout<'a> {
     /// Gives a new partition its full number of replicas, with lost nodes if there are too few usable nodes.
     /// Otherwise a stream or the MQTT topics would acknowledge writes with one copy, if they are created while one of
     /// three nodes is lost.
-    fn complete(&self, replicas: &mut Vec<NodeId>, loads: &mut BTreeMap<NodeId, usize>) {
+    fn complete(&self, replicas: &mut Vec<NodeId>, count: usize, loads: &mut BTreeMap<NodeId, usize>) {
         let staying = self.state.nodes.iter().filter(|(_, member)| !member.draining);
         let mut spare: Vec<NodeId> = staying.map(|(id, _)| *id).filter(|id| !replicas.contains(id)).collect();
-        spare.sort_by_key(|node| self.lost.contains(node));
-        for node in spare.into_iter().take(self.count.saturating_sub(replicas.len())) {
+        spare.sort_by_key(|node| (self.lost.contains(node), self.zone_mates(replicas, *node)));
+        for node in spare.into_iter().take(count.saturating_sub(replicas.len())) {
             replicas.push(node);
             loads.entry(node).and_modify(|load| *load += 1);
         }
@@ -303,10 +325,20 @@ impl<'a> Layout<'a> {
     }
 
     /// Makes the numbers of partitions that nodes lead as equal as replicas allow: no node leads two more
-    /// than another that could take one from it, directly or over others.
+    /// than another that could take one from it, directly or over others. Pinned leaders don't move.
     fn balance_leaders(&mut self) {
+        let mut pinned = self.state.pinned_leaders();
+        pinned.retain(|_, node| self.usable.contains(node));
+        for (partition, node) in &pinned {
+            self.make_leader(*partition, *node);
+        }
         self.replace_unusable_leaders();
-        while let Some(chain) = self.leader_chain() {
+        loop {
+            // The node that leads the most partitions may have only pinned partitions.
+            let counts: BTreeSet<usize> = self.led().into_values().collect();
+            let Some(chain) = counts.iter().rev().find_map(|most| self.leader_chain(*most, &pinned)) else {
+                return;
+            };
             for (partition, heir) in chain {
                 self.make_leader(partition, heir);
             }
@@ -345,11 +377,14 @@ impl<'a> Layout<'a> {
         }
     }
 
-    /// The shortest chain of leadership transfers from a node that leads the most partitions to a node that leads at
+    /// The shortest chain of leadership transfers from a node that leads `most` partitions to a node that leads at
     /// least two fewer. Each node in the chain passes one partition to the next.
-    fn leader_chain(&self) -> Option<Vec<(PartitionId, NodeId)>> {
+    fn leader_chain(
+        &self,
+        most: usize,
+        pinned: &BTreeMap<PartitionId, NodeId>,
+    ) -> Option<Vec<(PartitionId, NodeId)>> {
         let led = self.led();
-        let most = *led.values().max()?;
         // By whom, and with which partition, a node was reached.
         let mut reached: BTreeMap<NodeId, Option<(NodeId, PartitionId)>> = BTreeMap::new();
         let mut queue: VecDeque<NodeId> =
@@ -366,7 +401,7 @@ impl<'a> Layout<'a> {
                 return Some(chain);
             }
             let leads = self.partitions.iter().filter(|(_, replicas)| replicas.first() == Some(&node));
-            for (partition, replicas) in leads {
+            for (partition, replicas) in leads.filter(|(partition, _)| !pinned.contains_key(partition)) {
                 for heir in replicas.iter().filter(|heir| led.contains_key(heir)) {
                     if !reached.contains_key(heir) {
                         reached.insert(*heir, Some((node, *partition)));
@@ -385,6 +420,9 @@ fn moved(replicas: &[NodeId], from: NodeId, to: NodeId) -> Vec<NodeId> {
 
 #[cfg(test)]
 mod tests {
+    mod copies;
+    mod zone_repair;
+
     use fleetline_state::StateBatch;
     use proptest::prelude::*;
 

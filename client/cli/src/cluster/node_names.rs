@@ -50,6 +50,7 @@ fn node_fields(command: &mut ClusterCommand) -> Vec<(&'static str, &mut u64)> {
         ClusterCommand::Drain { node, .. }
         | ClusterCommand::Undrain { node }
         | ClusterCommand::Remove { node, .. }
+        | ClusterCommand::Maintenance { node, .. }
         | ClusterCommand::Expel { node }
         | ClusterCommand::Turn { node, .. } => vec![("node", node)],
         ClusterCommand::Replace { old, new } => vec![("old", old), ("new", new)],

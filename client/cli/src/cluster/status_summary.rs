@@ -1,11 +1,19 @@
-//! The first lines of `fleetline cluster status`: whether the cluster is healthy, or its issues and their remedies.
+//! The verdict on a cluster's health: the issues that the CLI sees in the status, and those that each node reports.
+//!
+//! `fleetline cluster status` and `fleetline cluster health` both show this verdict and take their exit code from it.
 
+use std::collections::BTreeSet;
+
+use fleetline_client::model::{Metadata, Report};
+use fleetline_client::{Admin, NodeId};
 use fleetline_health::{Cluster, Finding};
+use futures::future::join_all;
 
 use super::Status;
+use crate::CliError;
 
 /// The remedy for a missing leader while all nodes are up, such as just after nodes have joined.
-pub(super) const WAIT_FOR_ELECTION: &str = "all nodes are up, so wait a few seconds for the election. If this lasts, check \
+const WAIT_FOR_ELECTION: &str = "all nodes are up, so wait a few seconds for the election. If this lasts, check \
                                             `fleetline cluster health`, the nodes' logs and the network between them";
 
 fn seen(status: &Status) -> Cluster<'_> {
@@ -14,7 +22,7 @@ fn seen(status: &Status) -> Cluster<'_> {
 }
 
 /// The cluster-wide health issues, the worst first.
-pub(super) fn findings(status: &Status) -> Vec<Finding> {
+fn findings(status: &Status) -> Vec<Finding> {
     let findings = fleetline_health::cluster(&seen(status));
     findings.into_iter().map(|finding| with_fitting_remedy(status, finding)).collect()
 }
@@ -33,19 +41,123 @@ pub(super) fn no_changes(status: &Status) -> Option<String> {
     fleetline_health::no_changes(&seen(status)).map(|finding| line(&with_fitting_remedy(status, finding)))
 }
 
-/// Whether the cluster has no health issues.
-pub(super) fn is_healthy(status: &Status) -> bool {
-    findings(status).is_empty()
+/// A health issue, and the nodes that report it.
+#[derive(Debug)]
+pub(super) struct ReportedIssue {
+    pub(super) finding: Finding,
+    /// The nodes that report it. Empty if the CLI itself detected it.
+    pub(super) by: BTreeSet<u64>,
 }
 
-/// One line for a healthy cluster. Otherwise one line per issue, the worst first.
-pub(super) fn of(status: &Status) -> Vec<String> {
-    let findings = findings(status);
-    if findings.is_empty() {
-        let nodes = status.metadata.nodes.len();
-        vec![format!("healthy: all {nodes} nodes answer, all partitions have a leader")]
-    } else {
-        findings.iter().map(|finding| format!("degraded: {}", line(finding))).collect()
+/// All health issues of a cluster.
+#[derive(Debug, Default)]
+pub(super) struct Verdict {
+    /// The worst first.
+    pub(super) issues: Vec<ReportedIssue>,
+    /// How many nodes have reported.
+    pub(super) answered: usize,
+    /// The nodes that are running but gave no report.
+    pub(super) unchecked: Vec<u64>,
+}
+
+impl Verdict {
+    /// Asks the nodes for their issues. A node that was silent about its partitions is an issue already, and asking it again
+    /// can take until a timeout, so that needs `asks_silent_nodes`.
+    pub(super) async fn ask(admin: &Admin, status: &Status, asks_silent_nodes: bool) -> Verdict {
+        let nodes = status.metadata.nodes.iter();
+        let nodes = nodes.filter(|info| asks_silent_nodes || !status.silent.contains(&info.node));
+        let answers =
+            join_all(nodes.map(|info| admin.report_of(info.clone(), Report::Findings, "findings"))).await;
+        let mut answers: Vec<_> = answers.into_iter().map(|(info, answer)| (info.node, answer)).collect();
+        // A node that can't apply its log may know no members at all.
+        if status.metadata.nodes.is_empty() {
+            answers.push((status.metadata.node, admin.report(Report::Findings).await));
+        }
+        let mut reports = Vec::new();
+        let mut unchecked = Vec::new();
+        for (node, answer) in answers {
+            let text = answer.map_err(|error| error.to_string());
+            match text.and_then(|text| serde_json::from_str(&text).map_err(|error| error.to_string())) {
+                Ok(findings) => reports.push((node, findings)),
+                Err(_) if status.silent.contains(&node) => {}
+                Err(error) => {
+                    eprintln!("node {} gave no health report: {error}", node.0);
+                    unchecked.push(node.0);
+                }
+            }
+        }
+        Verdict { unchecked, ..Verdict::of(status, reports) }
+    }
+
+    fn of(status: &Status, reports: Vec<(NodeId, Vec<Finding>)>) -> Verdict {
+        let answered = reports.len();
+        let mut issues: Vec<ReportedIssue> = findings(status).into_iter().map(from_here).collect();
+        reports.into_iter().for_each(|(node, findings)| merge(&mut issues, node, findings));
+        let all: Vec<Finding> = issues.iter().map(|issue| issue.finding.clone()).collect();
+        issues.retain(|issue| !fleetline_health::is_caused_by_cut_link(&issue.finding, &all));
+        explain_missing_leaders(&mut issues);
+        issues.sort_by_key(|issue| issue.finding.state);
+        Verdict { issues, answered, unchecked: Vec::new() }
+    }
+
+    /// `available`, `degraded` or `unavailable`.
+    pub(super) fn state(&self) -> &'static str {
+        self.issues.first().map_or("available", |worst| worst.finding.state.name())
+    }
+
+    /// Fails if there is any issue.
+    pub(super) fn check(&self) -> Result<(), CliError> {
+        if self.issues.is_empty() {
+            Ok(())
+        } else {
+            Err(CliError::Failed(format!("the hub is {}", self.state())))
+        }
+    }
+
+    /// The first lines of the status: one line for a healthy cluster, and otherwise one line per issue.
+    pub(super) fn lines(&self, metadata: &Metadata) -> Vec<String> {
+        if self.issues.is_empty() {
+            let nodes = metadata.nodes.len();
+            return vec![format!("healthy: all {nodes} nodes answer, all partitions have a leader")];
+        }
+        let show = |ReportedIssue { finding, .. }: &ReportedIssue| {
+            let node =
+                finding.node.map_or(String::new(), |node| format!("node {}: ", metadata.label(NodeId(node))));
+            format!("{}: {node}{}", finding.state.name(), line(finding))
+        };
+        self.issues.iter().map(show).collect()
+    }
+}
+
+/// Puts a needed recovery first, and replaces the advice to wait for an election that will never happen.
+fn explain_missing_leaders(told: &mut [ReportedIssue]) {
+    let Some(at) = told.iter().position(|told| told.finding.id == "needs-recovery") else { return };
+    told[..=at].rotate_right(1);
+    for other in told.iter_mut().filter(|told| told.finding.todo == WAIT_FOR_ELECTION) {
+        "run the recovery that is named above".clone_into(&mut other.finding.todo);
+    }
+}
+
+pub(super) fn from_here(finding: Finding) -> ReportedIssue {
+    ReportedIssue { finding, by: BTreeSet::new() }
+}
+
+/// Adds a node's health issues. A known issue is listed once, with the longest duration that any node reports.
+pub(super) fn merge(told: &mut Vec<ReportedIssue>, node: NodeId, findings: Vec<Finding>) {
+    for finding in findings {
+        let is_same = |other: &&mut ReportedIssue| {
+            let other = &other.finding;
+            (&other.id, &other.subject, other.node) == (&finding.id, &finding.subject, finding.node)
+        };
+        match told.iter_mut().find(is_same) {
+            Some(same) => {
+                same.finding.lasts_s = same.finding.lasts_s.max(finding.lasts_s);
+                if !same.by.is_empty() {
+                    same.by.insert(node.0);
+                }
+            }
+            None => told.push(ReportedIssue { finding, by: BTreeSet::from([node.0]) }),
+        }
     }
 }
 
@@ -55,11 +167,29 @@ fn line(finding: &Finding) -> String {
 
 #[cfg(test)]
 mod tests {
-    use fleetline_client::NodeId;
+    use fleetline_health::State;
 
     use super::super::summarize;
     use super::super::tests::{info, metadata};
     use super::*;
+
+    fn of(status: &Status) -> Vec<String> {
+        Verdict::of(status, Vec::new()).lines(&status.metadata)
+    }
+
+    #[test]
+    fn an_issue_of_one_node_fails_the_check() {
+        let told = (1..=4).map(|id| (NodeId(id), Some(vec![info(Some(1), 3, &[1, 2, 3])])));
+        let status = summarize(metadata(&[], &[1, 2, 3]), told);
+        assert!(Verdict::of(&status, Vec::new()).check().is_ok());
+        let full = Finding::new("disk-full", State::Unavailable, "its disk is full", "free space");
+        let verdict = Verdict::of(&status, vec![(NodeId(2), vec![Finding { node: Some(2), ..full }])]);
+        assert_eq!(
+            verdict.lines(&status.metadata),
+            ["unavailable: node 2 (n2): its disk is full: free space"]
+        );
+        assert!(verdict.check().is_err());
+    }
 
     #[test]
     fn starting_nodes_is_advised_only_if_a_node_is_down() {
@@ -101,11 +231,11 @@ mod tests {
         );
         assert!(away.ends_with("rebuilt on other nodes"), "{away}");
         let orphan = told(&[2, 3], None, &[1, 2, 3]);
-        assert!(orphan.starts_with("degraded: partition 0 has no leader"), "{orphan}");
+        assert!(orphan.starts_with("unavailable: partition 0 has no leader"), "{orphan}");
         assert_eq!((orphan.lines().count(), orphan.contains("rebuilt on")), (3, false));
         // Who is left may still hold itself for the leader.
         let lonely = told(&[2, 3], Some(1), &[1, 2, 3]);
-        assert!(lonely.starts_with("degraded: partition 0 has no leader"), "{lonely}");
+        assert!(lonely.starts_with("unavailable: partition 0 has no leader"), "{lonely}");
         assert!(told(&[], Some(1), &[1, 2]).contains("missing replicas"));
 
         let mut three = metadata(&[], &[1, 2, 3]);

@@ -10,11 +10,12 @@ use crate::error::ProtocolError;
 use crate::limits::NAME_BYTES_MAX;
 use crate::model::{
     Appended, ArchivePiece, ArchiveRequest, CertifyRequest, CheckpointInfo, ClusterChange, GroupAssignment,
-    GroupDescription, JoinReply, JoinRequest, Metadata, NodeInfo, PartitionInfo, ReadFrom, Release,
-    RenewalStep, Report,
+    GroupDescription, JoinReply, JoinRequest, LeaderChange, Metadata, NodeInfo, PartitionInfo, ReadFrom,
+    Release, RenewalStep, Report,
 };
 use crate::proto;
 use crate::proto::change::Change as WireChange;
+use crate::proto::leader_change::Change as WireLeaderChange;
 use crate::proto::read_from::Place;
 use crate::proto::report::Of as WireReport;
 
@@ -118,6 +119,26 @@ pub(super) fn change(wire: proto::Change) -> Result<ClusterChange, ProtocolError
             ClusterChange::RenewAuthority(*step.ok_or(ProtocolError::Missing { what: "step of a renewal" })?)
         }
     })
+}
+
+pub(super) fn leader_change(wire: proto::LeaderChange) -> Result<LeaderChange, ProtocolError> {
+    let maintenance = |node, is_on| LeaderChange::Maintenance { node: NodeId(node), is_on };
+    Ok(match wire.change.ok_or(ProtocolError::Missing { what: "change" })? {
+        WireLeaderChange::BeginMaintenance(node) => maintenance(node, true),
+        WireLeaderChange::EndMaintenance(node) => maintenance(node, false),
+        WireLeaderChange::Unpin(_) => LeaderChange::Unpin,
+    })
+}
+
+impl From<LeaderChange> for proto::LeaderChange {
+    fn from(change: LeaderChange) -> proto::LeaderChange {
+        let change = match change {
+            LeaderChange::Maintenance { node, is_on: true } => WireLeaderChange::BeginMaintenance(node.0),
+            LeaderChange::Maintenance { node, is_on: false } => WireLeaderChange::EndMaintenance(node.0),
+            LeaderChange::Unpin => WireLeaderChange::Unpin(proto::leader_change::Unpin {}),
+        };
+        proto::LeaderChange { change: Some(change) }
+    }
 }
 
 pub(super) fn report(wire: proto::Report) -> Result<Report, ProtocolError> {

@@ -11,9 +11,9 @@ use std::sync::{Arc, Weak};
 use fleetline_log::{LogError, Purpose};
 use fleetline_peer::MessageKind;
 use fleetline_peer::pb;
-use fleetline_raft_group::{AppendRequest, AppendResponse, Group, log_id_from_raft};
+use fleetline_raft_group::{AppendRequest, AppendResponse, Group, log_id_from_raft, vote_parts};
 use fleetline_raft_transport::{Lane, PeerHandler, PeerMessage, Replier};
-use fleetline_types::{GroupId, LogIndex, NodeId, situation};
+use fleetline_types::{GroupId, LogIndex, NodeId, Term, situation};
 use futures::StreamExt;
 use futures::stream::{FuturesOrdered, FuturesUnordered};
 use openraft::raft::TransferLeaderRequest;
@@ -161,7 +161,7 @@ fn dispatch(
     match kind {
         MessageKind::Append => on_append(driver, message, replier),
         MessageKind::Heartbeats => on_heartbeats(driver, from, &message, replier),
-        MessageKind::Vote | MessageKind::PreVote => on_vote(driver, kind, &message, replier),
+        MessageKind::Vote | MessageKind::PreVote => on_vote(driver, from, kind, &message, replier),
         MessageKind::Transfer => on_transfer(driver, &message, replier),
         MessageKind::FetchEntries => on_fetch(driver, from, &message, replier),
         MessageKind::Forward => on_forward(driver, message, replier),
@@ -265,13 +265,19 @@ async fn answer_heartbeats(
 
 fn on_vote(
     driver: &Arc<Driver>,
+    from: NodeId,
     kind: MessageKind,
     message: &PeerMessage,
     replier: Replier,
 ) -> Result<(), MessageError> {
     let group = message.group;
     let request = messages::vote_request_from_pb(messages::decode(message)?)?;
-    let entry = driver.voting_entry(group);
+    // No election has term 0. Such a request comes from `Driver::votes`.
+    let entry = if vote_parts(&request.vote).0 == Term(0) && driver.declined.read().contains(&from) {
+        Err("this node declines leadership".to_owned())
+    } else {
+        driver.voting_entry(group)
+    };
     let has_leader = driver.resting.get().is_some_and(|resting| resting.has_leader(group));
     tokio::spawn(async move {
         let answer = match entry {

@@ -1,0 +1,101 @@
+//! Reports why nodes don't lead: a stalled or full disk, a cut link, or maintenance.
+//!
+//! `issues` and `readiness` call this module. `placement/conditions` does the measuring.
+//!
+//! Invariant: a disk makes a node unready only if most nodes have better disks. Otherwise load balancers would have no node left.
+
+use std::time::Duration;
+
+use fleetline_cluster::leadership::{Comparison, Conditions, Handicap};
+use fleetline_health::{Finding, State};
+use fleetline_types::NodeId;
+
+/// A sync that takes this long counts as a stall.
+const STALL: Duration = Duration::from_secs(5);
+
+/// Why the node's disk makes it unready.
+pub(crate) fn not_ready(conditions: &Conditions, this: NodeId, members: &[NodeId]) -> Option<String> {
+    let disk = conditions.disks.get(&this)?;
+    match conditions.successors(this, members).first()?.1 {
+        Handicap::SlowDisk if disk.current_sync >= STALL => Some("the node's disk is stalled".to_owned()),
+        Handicap::FullDisk => Some("the node's disk is full".to_owned()),
+        _ => None,
+    }
+}
+
+/// Adds this module's issues to `found`, and corrects the issues whose cause it knows better.
+pub(crate) fn add_findings(
+    found: &mut Vec<Finding>,
+    conditions: &Conditions,
+    this: NodeId,
+    members: &[NodeId],
+) {
+    let own = |id: &str, state: State, what: String, todo: &str| Finding {
+        node: Some(this.0),
+        ..Finding::new(id, state, what, todo)
+    };
+    let disk = conditions.disks.get(&this).copied().unwrap_or_default();
+    let handicap = conditions.successors(this, members).first().map(|(_, handicap)| *handicap);
+    let is_slower = |peer: &NodeId| {
+        conditions.disks.contains_key(peer)
+            && conditions.compare(*peer, this, members) == Comparison::Worse(Handicap::SlowDisk)
+    };
+    if disk.current_sync >= STALL || members.iter().any(is_slower) {
+        let is_stuck = disk.current_sync >= STALL && handicap != Some(Handicap::SlowDisk);
+        let (state, effect) = if is_stuck {
+            (State::Unavailable, "writes wait for it")
+        } else {
+            (State::Degraded, "other nodes take over its leaderships")
+        };
+        let what = format!(
+            "its disk is stalled or slow: a sync took {} s, and {effect}",
+            disk.slowest_sync.as_secs()
+        );
+        let todo = "check the disk and its load, or replace the node; it leads again 20 seconds after the last slow sync";
+        found.push(own("disk-stalled", state, what, todo));
+    }
+    if handicap == Some(Handicap::FullDisk) {
+        found.retain(|finding| finding.id != "disk-full");
+        let what =
+            "its disk is full except for the reserve, so other nodes take over its leaderships".to_owned();
+        let todo = "free space on this disk or enlarge it; otherwise lower the retention (`fleetline cluster retention`)";
+        found.push(own("disk-full", State::Degraded, what, todo));
+    }
+    found.extend(conditions.maintenance.iter().copied().map(fleetline_health::in_maintenance));
+    found.extend(conditions.cut_links.iter().map(|(one, other)| fleetline_health::cut_link(*one, *other)));
+    fleetline_health::blame_cut_links(found);
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetline_cluster::leadership::DiskCondition;
+
+    use super::*;
+
+    /// Whether node 1 is ready, and its issues.
+    fn report(disks: &[DiskCondition]) -> (bool, Vec<(String, State)>) {
+        let members: Vec<NodeId> = (1..=disks.len() as u64).map(NodeId).collect();
+        let disks = members.iter().copied().zip(disks.iter().copied()).collect();
+        let conditions = Conditions { disks, ..Conditions::default() };
+        let mut found = Vec::new();
+        add_findings(&mut found, &conditions, NodeId(1), &members);
+        let issues = found.into_iter().map(|finding| (finding.id, finding.state)).collect();
+        (not_ready(&conditions, NodeId(1), &members).is_none(), issues)
+    }
+
+    #[test]
+    fn a_bad_disk_is_reported_and_some_node_stays_ready() {
+        let fine = DiskCondition::default();
+        let stalled = DiskCondition { current_sync: STALL, slowest_sync: STALL, ..fine };
+        let recovering = DiskCondition { slowest_sync: STALL, ..fine };
+        let full = DiskCondition { is_full: true, ..fine };
+        let issue = |id: &str, state| vec![(id.to_owned(), state)];
+        assert_eq!(report(&[fine, stalled, full]), (true, Vec::new()));
+        assert_eq!(report(&[stalled, fine, fine]), (false, issue("disk-stalled", State::Degraded)));
+        assert_eq!(report(&[recovering, fine, fine]), (true, issue("disk-stalled", State::Degraded)));
+        assert_eq!(report(&[stalled; 3]), (true, issue("disk-stalled", State::Unavailable)));
+        assert_eq!(report(&[stalled]), (true, issue("disk-stalled", State::Unavailable)));
+        assert_eq!(report(&[full, fine, fine]), (false, issue("disk-full", State::Degraded)));
+        assert!(report(&[full; 3]).0);
+    }
+}

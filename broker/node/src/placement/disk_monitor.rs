@@ -1,0 +1,190 @@
+//! Measures the condition of this node's disk: how long syncs take, and whether it is full. `conditions` shares the result.
+//!
+//! Invariants:
+//! 1. The measurement of syncs takes no lock that a writer holds, and needs no answer from the disk.
+//! 2. Time is counted in ticks. A process that was paused or starved therefore doesn't blame its disk.
+//! 3. A healthy disk gets no extra writes. A slow disk gets test writes, so that it doesn't seem to recover by being idle.
+
+use std::collections::VecDeque;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use fleetline_cluster::leadership::{DiskCondition, SYNC_OVERDUE};
+use fleetline_log::{LogError, NodeLog, SegLog};
+use parking_lot::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+const TICK: Duration = Duration::from_millis(250);
+/// A sync counts as current for this many ticks, so that a poll doesn't miss it.
+const CURRENT_TICKS: usize = 8;
+/// A disk has recovered after this many ticks without an overdue sync.
+const RECOVERY_TICKS: usize = 80;
+const SPACE_INTERVAL: Duration = Duration::from_secs(1);
+const TEST_WRITE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The age of the pending write at each recent tick.
+#[derive(Debug, Default)]
+struct SyncAges {
+    /// The log's pending round, and its age.
+    round: Option<(u64, Duration)>,
+    test_write: Option<Duration>,
+    /// The newest age comes first.
+    history: VecDeque<Duration>,
+}
+
+impl SyncAges {
+    fn tick(&mut self, round: Option<u64>, is_testing: bool) {
+        let same = self.round.filter(|(before, _)| Some(*before) == round);
+        self.round = round.map(|round| (round, same.map_or(Duration::ZERO, |(_, age)| age + TICK)));
+        self.test_write = is_testing.then(|| self.test_write.map_or(Duration::ZERO, |age| age + TICK));
+        self.history.truncate(RECOVERY_TICKS - 1);
+        self.history.push_front(self.round.map(|(_, age)| age).max(self.test_write).unwrap_or_default());
+    }
+
+    fn longest(&self, ticks: usize) -> Duration {
+        self.history.iter().take(ticks).max().copied().unwrap_or_default()
+    }
+}
+
+/// Whether a disk counts as full. Large writes are refused slightly above the reserve. A full disk must gain more room than
+/// that, so that leaders don't move with each deleted segment.
+fn is_full(was_full: bool, free_bytes: u64, reserve_bytes: u64) -> bool {
+    free_bytes < reserve_bytes.saturating_add(reserve_bytes / if was_full { 8 } else { 64 })
+}
+
+/// The latest measurements of the disk.
+#[derive(Debug, Default)]
+pub(crate) struct DiskMonitor {
+    syncs: Mutex<SyncAges>,
+    /// `None` before the first measurement.
+    is_full: Mutex<Option<bool>>,
+}
+
+impl DiskMonitor {
+    /// `None` until the free space has been measured.
+    pub(super) fn condition(&self) -> Option<DiskCondition> {
+        let is_full = (*self.is_full.lock())?;
+        let syncs = self.syncs.lock();
+        let (current_sync, slowest_sync) = (syncs.longest(CURRENT_TICKS), syncs.longest(RECOVERY_TICKS));
+        Some(DiskCondition { current_sync, slowest_sync, is_full })
+    }
+
+    /// Measures until the node stops. `test_file` is on the log's disk, and exists only during a test write.
+    pub(crate) async fn run(self: Arc<Self>, log: Arc<SegLog>, reserve_bytes: u64, test_file: PathBuf) {
+        let is_testing = AtomicBool::new(false);
+        tokio::join!(
+            self.watch_syncs(&log, &is_testing),
+            self.watch_space(&log, reserve_bytes),
+            self.test_while_slow(&test_file, &is_testing),
+        );
+    }
+
+    fn is_slow(&self) -> bool {
+        self.syncs.lock().longest(RECOVERY_TICKS) >= SYNC_OVERDUE
+    }
+
+    async fn watch_syncs(&self, log: &SegLog, is_testing: &AtomicBool) {
+        loop {
+            sleep(TICK).await;
+            let was_slow = self.is_slow();
+            self.syncs.lock().tick(log.pending_round(), is_testing.load(Ordering::Relaxed));
+            match (was_slow, self.is_slow()) {
+                (false, true) => tracing::warn!(
+                    seconds = SYNC_OVERDUE.as_secs(),
+                    "a sync of this node's disk is overdue; nodes with faster disks take over its leaderships"
+                ),
+                (true, false) => tracing::info!("this node's disk syncs in time again"),
+                _ => {}
+            }
+        }
+    }
+
+    async fn watch_space(&self, log: &Arc<SegLog>, reserve_bytes: u64) {
+        loop {
+            let log = log.clone();
+            // Asking for room makes the log measure the free space, unless its queue is full.
+            let measure = move || {
+                matches!(log.admit(0), Ok(()) | Err(LogError::DiskFull { .. }))
+                    .then(|| log.stats().free_bytes)
+            };
+            if let Ok(Some(free_bytes)) = spawn_blocking(measure).await {
+                self.record_space(free_bytes, reserve_bytes);
+            }
+            sleep(SPACE_INTERVAL).await;
+        }
+    }
+
+    fn record_space(&self, free_bytes: u64, reserve_bytes: u64) {
+        let was_full = self.is_full.lock().unwrap_or_default();
+        let is_full = is_full(was_full, free_bytes, reserve_bytes);
+        *self.is_full.lock() = Some(is_full);
+        match (was_full, is_full) {
+            (false, true) => tracing::warn!(
+                free_bytes,
+                "this node's disk is full; nodes with free space take over its leaderships"
+            ),
+            (true, false) => tracing::info!(free_bytes, "this node's disk has free space again"),
+            _ => {}
+        }
+    }
+
+    async fn test_while_slow(&self, file: &Path, is_testing: &AtomicBool) {
+        loop {
+            sleep(TEST_WRITE_INTERVAL).await;
+            if !self.is_slow() {
+                continue;
+            }
+            let file = file.to_owned();
+            is_testing.store(true, Ordering::Relaxed);
+            let (done, written) = tokio::sync::oneshot::channel();
+            // The runtime waits for its blocking tasks when the node stops, and this write may never end.
+            let thread = std::thread::Builder::new().spawn(move || drop(done.send(test_write(&file))));
+            if thread.is_ok()
+                && let Ok(Err(error)) = written.await
+            {
+                tracing::debug!(%error, "a test write failed");
+            }
+            is_testing.store(false, Ordering::Relaxed);
+        }
+    }
+}
+
+fn test_write(path: &Path) -> std::io::Result<()> {
+    let mut file = std::fs::File::create(path)?;
+    let synced = file.write_all(&[0; 512]).and_then(|()| file.sync_data());
+    std::fs::remove_file(path).and(synced)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_write_that_stays_pending_ages() {
+        let mut ages = SyncAges::default();
+        (0..100).for_each(|round| ages.tick(Some(round), false));
+        assert_eq!(ages.longest(RECOVERY_TICKS), Duration::ZERO);
+        (0..9).for_each(|_| ages.tick(Some(100), false));
+        assert_eq!(ages.longest(CURRENT_TICKS), SYNC_OVERDUE);
+        (1..RECOVERY_TICKS).for_each(|_| ages.tick(None, false));
+        assert_eq!(
+            (ages.longest(CURRENT_TICKS), ages.longest(RECOVERY_TICKS)),
+            (Duration::ZERO, SYNC_OVERDUE)
+        );
+        ages.tick(None, false);
+        assert_eq!(ages.longest(RECOVERY_TICKS), Duration::ZERO);
+        (0..9).for_each(|_| ages.tick(None, true));
+        assert_eq!(ages.longest(CURRENT_TICKS), SYNC_OVERDUE);
+    }
+
+    #[test]
+    fn a_full_disk_must_gain_some_room() {
+        assert!(is_full(false, 640, 640) && !is_full(false, 650, 640));
+        assert!(is_full(true, 719, 640) && !is_full(true, 720, 640));
+        assert!(!is_full(false, 0, 0));
+    }
+}

@@ -1,0 +1,117 @@
+//! `fleetline cluster maintenance`: moves all leaders off a node and waits for that, or lets the node lead again. It also
+//! fetches the operator's choices of leaders for `cluster status`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use fleetline_client::model::{LeaderChange, Metadata, Report};
+use fleetline_client::{Admin, NodeId};
+use serde::Deserialize;
+use tokio::time::{Instant, sleep};
+
+use super::{Status, gather};
+use crate::CliError;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Nodes that know this feature level have maintenance mode and pinned leaders.
+const LEADER_CHOICES_LEVEL: u32 = 4;
+
+/// The operator's choices of leaders. They are part of a node's answer to [`Report::Readiness`].
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct LeaderChoices {
+    pub(super) maintenance: Vec<u64>,
+    /// The pinned leader of each partition that has one.
+    pub(super) pinned_leaders: BTreeMap<u32, u64>,
+}
+
+impl LeaderChoices {
+    /// Asks the node that gave `metadata`. The result is empty if that node is too old or doesn't answer.
+    pub(super) async fn fetch(admin: &Admin, metadata: &Metadata) -> LeaderChoices {
+        let knows = |(node, level): &(NodeId, u32)| *node == metadata.node && *level >= LEADER_CHOICES_LEVEL;
+        let info = metadata.nodes.iter().find(|info| info.node == metadata.node);
+        let Some(info) = info.filter(|_| metadata.release.known.iter().any(knows)) else {
+            return LeaderChoices::default();
+        };
+        let (_, report) = admin.report_of(info.clone(), Report::Readiness, "readiness").await;
+        report.ok().and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
+    }
+}
+
+/// Fails in a cluster with an older node, which would close the connection without an explanation.
+async fn change(admin: &Admin, change: LeaderChange) -> Result<Metadata, CliError> {
+    let metadata = admin.metadata().await?;
+    if metadata.release.known.iter().any(|(_, level)| *level < LEADER_CHOICES_LEVEL) {
+        let text = "some nodes have a release without this command\nhint: see `fleetline cluster upgrade`";
+        return Err(CliError::Failed(text.to_owned()));
+    }
+    admin.change_leaders(change).await?;
+    Ok(metadata)
+}
+
+pub(super) async fn unpin(admin: &Admin) -> Result<(), CliError> {
+    change(admin, LeaderChange::Unpin).await?;
+    say!("no leader is pinned; the cluster balances all leaders");
+    Ok(())
+}
+
+pub(super) async fn run(admin: &Admin, node: NodeId, end: bool, wait: Duration) -> Result<(), CliError> {
+    let label = change(admin, LeaderChange::Maintenance { node, is_on: !end }).await?.label(node);
+    if end {
+        say!("node {label} is not in maintenance, and gets its leaderships back");
+        return Ok(());
+    }
+    let begun = Instant::now();
+    loop {
+        let status = gather(admin).await?;
+        let pending = pending(&status, node);
+        if pending.is_empty() {
+            let kept = status.leads.get(&node).copied().unwrap_or(0);
+            if kept > 0 || status.metadata.control_leader == Some(node) {
+                say!("node {label} is in maintenance, but still leads the groups that have no other replica");
+            } else {
+                say!("node {label} is in maintenance and leads nothing");
+            }
+            return Ok(());
+        }
+        if begun.elapsed() >= wait {
+            return Err(CliError::Failed(format!(
+                "node {label} is in maintenance, but no other node leads {} yet\nhint: `fleetline cluster health` \
+                 shows why other nodes can't take over",
+                pending.join(", ")
+            )));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The groups that another node should lead, but doesn't yet.
+fn pending(status: &Status, node: NodeId) -> Vec<String> {
+    let has_moved = |leader: Option<NodeId>| leader.is_some_and(|leader| leader != node);
+    let shared =
+        status.partitions.values().filter(|info| info.voters.len() > 1 && info.voters.contains(&node));
+    let partitions =
+        shared.filter(|info| !has_moved(info.leader)).map(|info| format!("partition {}", info.partition.0));
+    // With fewer than three nodes, the control group usually has one voter.
+    let control = status.metadata.nodes.len() >= 3 && !has_moved(status.metadata.control_leader);
+    control.then(|| "the control group".to_owned()).into_iter().chain(partitions).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::summarize;
+    use super::super::tests::{info, metadata};
+    use super::*;
+
+    #[test]
+    fn the_command_waits_for_other_leaders_where_there_can_be_any() {
+        let pending_for = |node: u64, leader: Option<u64>, voters: &[u64]| {
+            let told = [(NodeId(2), Some(vec![info(leader, 3, voters)]))];
+            pending(&summarize(metadata(&[], voters), told.into_iter()), NodeId(node))
+        };
+        assert_eq!(pending_for(1, Some(1), &[1, 2, 3]), ["the control group", "partition 0"]);
+        assert_eq!(pending_for(2, None, &[1, 2, 3]), ["partition 0"]);
+        assert!(pending_for(2, Some(3), &[1, 2, 3]).is_empty());
+        assert!(pending_for(2, Some(2), &[2]).is_empty());
+    }
+}
