@@ -177,6 +177,10 @@ impl StateStore for SealedState {
         self.rows.recheck(group)
     }
 
+    fn fall_back_to_spare(&self, group: GroupId) -> Result<(), StateError> {
+        self.rows.fall_back_to_spare(group)
+    }
+
     fn stats(&self) -> StateStats {
         self.rows.stats()
     }

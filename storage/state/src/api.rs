@@ -185,6 +185,15 @@ pub trait StateStore: Send + Sync + Debug + 'static {
         false
     }
 
+    /// Asks the next start to continue from the store's spare copy, because a [damaged](StateStore::damaged) group can't be
+    /// repaired otherwise. Does nothing if the group is intact or there is no spare copy.
+    ///
+    /// # Errors
+    /// `Damaged` if the node must stop for this.
+    fn fall_back_to_spare(&self, _group: GroupId) -> Result<(), StateError> {
+        Ok(())
+    }
+
     /// Figures of the moment.
     fn stats(&self) -> StateStats;
 }

@@ -18,6 +18,7 @@
 //! 1. No write goes to a WAL; no two families are ever flushed apart.
 //! 2. Memory stays near `block_cache_bytes + memtable_bytes`: writers wait when memtables can't be
 //!    flushed as fast as they fill.
+//! 3. While there is a spare copy, a flush also updates it (`spare`).
 //!
 //! Not here: what rows mean, when to flush (`raft/group`), backup.
 
@@ -40,10 +41,15 @@ use crate::{
 };
 
 mod damage;
+mod spare;
+mod spare_files;
+#[cfg(test)]
+mod spare_tests;
 mod view;
 mod write_coalescing;
 
 use damage::{Damage, During};
+pub use spare::SpareCopy;
 use write_coalescing::{Held, is_held};
 
 /// The layout that this program reads and writes.
@@ -92,6 +98,7 @@ pub struct RocksState {
     /// Views that are open, for their bound.
     views: Arc<AtomicUsize>,
     damage: Arc<Damage>,
+    spare: Option<SpareCopy>,
 }
 
 impl fmt::Debug for RocksState {
@@ -113,7 +120,8 @@ impl RocksState {
         })?;
         let family = family_options(options).map_err(store)?;
         let families = FAMILIES.map(|name| ColumnFamilyDescriptor::new(name, family.clone()));
-        let db = DB::open_cf_descriptors(&database_options(options), dir, families).map_err(|error| {
+        let database = database_options(options).map_err(store)?;
+        let db = DB::open_cf_descriptors(&database, dir, families).map_err(|error| {
             if is_lock_error(&error) { StateError::InUse(dir.display().to_string()) } else { store(error) }
         })?;
         let state = RocksState {
@@ -122,9 +130,57 @@ impl RocksState {
             unflushed_bytes: AtomicU64::new(0),
             views: Arc::new(AtomicUsize::new(0)),
             damage: Arc::new(Damage::new(dir)),
+            spare: None,
         };
         state.check_format()?;
         Ok(state)
+    }
+
+    /// Makes each flush update `spare`, while that exists.
+    pub fn with_spare(mut self, spare: SpareCopy) -> RocksState {
+        self.spare = Some(spare);
+        self
+    }
+
+    /// The spare copy that was given to [`RocksState::with_spare`].
+    pub fn spare(&self) -> Option<&SpareCopy> {
+        self.spare.as_ref()
+    }
+
+    /// Writes the spare copy unless it exists. Flushes don't wait for most of this work. Don't call it concurrently with itself
+    /// or with [`SpareCopy::remove`]. Blocks.
+    ///
+    /// # Errors
+    /// If the store is damaged, or the copy doesn't fit or can't be written. There is no spare copy then.
+    pub fn create_spare(&self, owner: &str) -> Result<(), StateError> {
+        // The tables of earlier releases have no checksum that could be verified while copying.
+        self.spare.iter().try_for_each(|spare| spare.create(&self.db, owner, || self.read_tables()))
+    }
+
+    /// Checks one file of the spare copy, and the store's copy of that file. Consecutive numbers reach all files. A damaged table
+    /// is rewritten from its other copy. After other damage the spare copy is removed. Blocks.
+    pub fn check_spare(&self, number: usize) {
+        if let Some(spare) = &self.spare {
+            spare.check(&self.db, number);
+        }
+    }
+
+    /// The groups that have rows.
+    ///
+    /// # Errors
+    /// If the rows can't be read.
+    pub fn groups(&self) -> Result<Vec<GroupId>, StateError> {
+        self.release(&mut self.held.lock())?;
+        let mut groups = Vec::new();
+        let mut rows = self.db.raw_iterator_cf(family(&self.db, STATE));
+        rows.seek_to_first();
+        while let Some(number) = rows.key().and_then(<[u8]>::first_chunk).copied() {
+            let group = GroupId(u32::from_be_bytes(number));
+            groups.push(group);
+            rows.seek(end_key(group));
+        }
+        rows.status().map_err(|error| damage::sorted(error, During::Read))?;
+        Ok(groups)
     }
 
     /// Rewrites all tables except the stream index, so that no replaced or deleted row remains in them. Reads and
@@ -151,6 +207,12 @@ impl RocksState {
     /// # Errors
     /// `Damaged` if a table is corrupt or can't be read; `Store` for other failures.
     pub fn verify(&self) -> Result<(), StateError> {
+        self.read_tables()?;
+        self.damage.clear();
+        Ok(())
+    }
+
+    fn read_tables(&self) -> Result<(), StateError> {
         for name in FAMILIES {
             let mut options = ReadOptions::default();
             // Readers skip deleted ranges, but a compaction would meet their damage.
@@ -158,8 +220,16 @@ impl RocksState {
             options.set_ignore_range_deletions(true);
             self.read_all(name, options)?;
         }
-        self.damage.clear();
         Ok(())
+    }
+
+    fn is_readable(&self, group: GroupId) -> bool {
+        [STATE, INDEX].into_iter().all(|name| {
+            let mut bounds = ReadOptions::default();
+            bounds.set_iterate_lower_bound(first_key(group));
+            bounds.set_iterate_upper_bound(end_key(group));
+            self.read_all(name, bounds).is_ok()
+        })
     }
 
     fn read_all(&self, name: &str, mut options: ReadOptions) -> Result<(), StateError> {
@@ -366,7 +436,10 @@ impl StateStore for RocksState {
         // Two flushes at once may both have seen the same bytes.
         let less = |now: u64| Some(now.saturating_sub(written));
         let _ = self.unflushed_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
-        Ok(())
+        self.spare
+            .iter()
+            .try_for_each(|spare| spare.update(&self.db))
+            .map_err(|error| self.damage.note(error))
     }
 
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn StateSnapshot>, StateError> {
@@ -379,16 +452,21 @@ impl StateStore for RocksState {
     }
 
     fn recheck(&self, group: GroupId) -> bool {
-        let is_readable = [STATE, INDEX].into_iter().all(|name| {
-            let mut bounds = ReadOptions::default();
-            bounds.set_iterate_lower_bound(first_key(group));
-            bounds.set_iterate_upper_bound(end_key(group));
-            self.read_all(name, bounds).is_ok()
-        });
+        let repair = |spare: &SpareCopy| spare.repair_store(&self.db) && self.is_readable(group);
+        let is_readable = self.is_readable(group) || self.spare.as_ref().is_some_and(repair);
         if is_readable {
             self.damage.forget(group);
         }
         is_readable
+    }
+
+    fn fall_back_to_spare(&self, group: GroupId) -> Result<(), StateError> {
+        if self.spare.as_ref().is_some_and(SpareCopy::exists) && self.damaged().contains(&group) {
+            return Err(self
+                .damage
+                .note(StateError::Damaged(format!("the rows of group {group} can't be read"))));
+        }
+        Ok(())
     }
 
     fn stats(&self) -> StateStats {
@@ -401,8 +479,12 @@ impl StateStore for RocksState {
     }
 }
 
-fn database_options(options: &RocksOptions) -> Options {
-    let mut database = Options::default();
+fn database_options(options: &RocksOptions) -> Result<Options, Error> {
+    // The manifest gets a checksum of each table, which is verified when the table is copied to the spare.
+    let mut database = Options::default()
+        .get_options_from_string("file_checksum_gen_factory=FileChecksumGenCrc32cFactory")?;
+    // Each update of the spare copies the whole manifest. RocksDB raises this limit for a store with many tables.
+    database.set_max_manifest_file_size(256 << 10);
     database.create_if_missing(true);
     database.create_missing_column_families(true);
     database.set_atomic_flush(true);
@@ -415,7 +497,7 @@ fn database_options(options: &RocksOptions) -> Options {
     database.set_bytes_per_sync(1 << 20);
     database.set_keep_log_file_num(4);
     database.set_max_log_file_size(8 << 20);
-    database
+    Ok(database)
 }
 
 fn family_options(options: &RocksOptions) -> Result<Options, Error> {

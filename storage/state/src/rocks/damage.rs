@@ -26,6 +26,7 @@ const NOTE: &str = "DAMAGED";
 const TABLE_FORMATS_MAX: u32 = 64;
 /// How the kernel reports a failed disk operation.
 const EIO: &str = "Input/output error";
+const NOT_FOUND: &str = "No such file or directory";
 /// How RocksDB's `env/io_posix.cc` describes a failed read.
 const READS: [&str; 4] = ["While pread", "While reading", "While prefetching", "io_uring read"];
 /// Failures of the system that RocksDB sometimes reports as corruption.
@@ -38,8 +39,8 @@ const SYSTEM_ERRORS: [&str; 6] = [
     "Cannot allocate memory",
 ];
 /// Follows the description of damage that stops the node.
-const ADVICE: &str = "The next start rebuilds the state from the log or from other nodes. If neither has its data, restore a \
-     backup with `fleetline restore`";
+const ADVICE: &str = "The next start rebuilds the state from its spare copy, the log or other nodes. If none has its data, \
+     restore a backup with `fleetline restore`";
 
 /// What the store was doing when it failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +81,8 @@ impl Damage {
         self.note(sorted(error, During::Write))
     }
 
-    fn note(&self, error: StateError) -> StateError {
+    /// Records damage for the next start. Other errors pass unchanged.
+    pub(super) fn note(&self, error: StateError) -> StateError {
         let StateError::Damaged(reason) = error else { return error };
         if let Err(failed) = fs::write(self.dir.join(NOTE), &reason) {
             tracing::error!(%failed, reason, "could not record the damage of the state store");
@@ -122,7 +124,9 @@ pub(super) fn sorted(error: Error, during: During) -> StateError {
 
 fn is_damage(kind: &ErrorKind, text: &str, during: During) -> bool {
     if !SYSTEM_ERRORS.iter().any(|error| text.contains(error)) {
-        return *kind == ErrorKind::Corruption && !is_later(text);
+        // A damaged `CURRENT` names a manifest that doesn't exist.
+        let lacks_manifest = during == During::Open && text.contains("MANIFEST-") && text.contains(NOT_FOUND);
+        return lacks_manifest || (*kind == ErrorKind::Corruption && !is_later(text));
     }
     text.contains(EIO)
         && match during {
@@ -155,6 +159,11 @@ mod tests {
             (IOError, "While fsync: a directory: Input/output error", [false, true, false]),
             (IOError, "While appending to file: 8.sst: Input/output error", [false, true, false]),
             (IOError, "While appending to file: 8.sst: No space left on device", [false; 3]),
+            (
+                IOError,
+                "While opening a file: MANIFEST-000004: No such file or directory",
+                [true, false, false],
+            ),
             (Corruption, "Can't access 8.sst: Too many open files", [false; 3]),
         ];
         for (kind, text, expected) in table {
