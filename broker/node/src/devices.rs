@@ -7,7 +7,7 @@
 mod batch_queue;
 mod expiry;
 mod leader_search;
-mod login_limit;
+pub(crate) mod login_limit;
 mod missed_wakes;
 mod notifications;
 mod peer_status;
@@ -35,7 +35,7 @@ use fleetline_config::NodeConfig;
 use fleetline_devices::{ConnectionPlace, DeviceAnswer, Request};
 use fleetline_env::Clock as _;
 use fleetline_hub::devices::connections::Connections;
-use fleetline_hub::devices::hub::{DeviceHub, GatewayAnswer, GatewayCall, Leaders};
+use fleetline_hub::devices::hub::{DeviceHub, GatewayAnswer, GatewayCall, Leaders, LeaseState};
 use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::{Appended, HubError};
 use fleetline_hub::{budgets, traces};
@@ -52,8 +52,10 @@ use tokio::sync::watch;
 use tracing::{Instrument, Span};
 
 use crate::control_group::Control;
+use crate::control_view::holds_credentials;
 use crate::memory::throttle::AppendWindow;
 use crate::replicas::LocalReplicas;
+use crate::settings_lease::SettingsLease;
 use crate::{hub_name, peer_operation};
 
 pub(crate) use leader_search::find_leader;
@@ -82,6 +84,7 @@ pub(crate) struct NodeDevices {
     settings: RwLock<Arc<HubSettings>>,
     /// The control state from which `settings` were read. The lock keeps older settings from replacing newer settings.
     settings_source: Mutex<Weak<ControlState>>,
+    pub(crate) lease: Arc<SettingsLease>,
     /// Lets concurrent callers share a refresh, because each refresh sends a message to every node.
     refreshes: Arc<shared_barrier::Round>,
     leaders: watch::Sender<Leaders>,
@@ -105,6 +108,7 @@ pub(crate) struct NodeDevices {
 pub(crate) struct DevicesParts {
     pub(crate) driver: Arc<Driver>,
     pub(crate) control: Control,
+    pub(crate) lease: Arc<SettingsLease>,
     pub(crate) hosting: Arc<LocalReplicas>,
     pub(crate) clock: Arc<HubTime>,
     pub(crate) connections: Arc<Connections>,
@@ -120,6 +124,7 @@ impl NodeDevices {
         let DevicesParts {
             driver,
             control,
+            lease,
             hosting,
             clock,
             connections,
@@ -136,6 +141,7 @@ impl NodeDevices {
                 ..HubSettings::default()
             })),
             settings_source: Mutex::default(),
+            lease,
             refreshes: Arc::default(),
             leaders: watch::channel(Leaders::default()).0,
             stream_leaders: RwLock::default(),
@@ -456,13 +462,32 @@ impl DeviceHub for NodeDevices {
         Ok(())
     }
 
+    fn settings_lease(&self) -> LeaseState {
+        let state = self.lease.state();
+        // The task that follows the settings may not have run since the renewal.
+        self.read_settings();
+        state
+    }
+
+    async fn renew_settings_lease(&self) -> Result<(), HubError> {
+        self.lease.renew().await?;
+        self.read_settings();
+        Ok(())
+    }
+
     fn feature_level(&self) -> u32 {
         self.control.view().settings.feature_level
     }
 
     async fn put_setting(&self, name: &str, value: Bytes, expected_version: u64) -> Result<(), HubError> {
+        if self.control.view().is_forming() {
+            return Err(HubError::Unavailable("the hub, which waits for a majority of its seeds".to_owned()));
+        }
         let command = ControlCommand::PutHubSetting { name: name.to_owned(), value, expected_version };
         self.control.propose_and_refresh(&command).await?;
+        if holds_credentials(name) {
+            self.lease.complete_revocation().await?;
+        }
         self.read_settings();
         Ok(())
     }

@@ -25,6 +25,7 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub struct Node {
     pub(crate) driver: Arc<Driver>,
     pub(crate) segments: Arc<fleetline_log::SegLog>,
+    pub(crate) spare_keeper: crate::storage::spare_keeper::SpareKeeper,
     pub(crate) control: Control,
     pub(crate) readiness: Arc<Readiness>,
     pub(crate) tasks: tokio::task::JoinSet<()>,
@@ -75,6 +76,34 @@ impl Node {
                 tokio::time::sleep(READY_POLL_INTERVAL).await;
             }
             catch_up::predecessors(&control.view(), node)
+        }
+    }
+
+    /// Waits until the node has caught up. Then logs a warning if the operator gave the options `partitions` or `replicas` a
+    /// value that the hub doesn't have, because only a new hub reads them.
+    pub fn warn_of_ignored_options(
+        &self,
+        partitions: Option<u32>,
+        replicas: Option<u32>,
+    ) -> impl Future<Output = ()> + use<> {
+        let ready = self.ready();
+        let control = self.control.clone();
+        async move {
+            ready.await;
+            let state = control.view();
+            if let Some(given) = partitions.filter(|given| *given != state.settings.partitions) {
+                tracing::warn!(
+                    "partitions = {given} changes nothing: the hub has {} partitions, and that number is fixed",
+                    state.settings.partitions
+                );
+            }
+            if let Some(given) = replicas.filter(|given| *given != state.settings.replicas) {
+                tracing::warn!(
+                    "replicas = {given} changes nothing: the hub's replication factor is {}, and `fleetline cluster \
+                     replicas {given}` changes it",
+                    state.settings.replicas
+                );
+            }
         }
     }
 

@@ -8,11 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use fleetline_cluster::{ControlState, Placement};
+use fleetline_cluster::ControlState;
 use fleetline_env::Clock;
 use fleetline_partition::{Partition, PartitionMachine, PartitionParts};
 use fleetline_raft_driver::Driver;
-use fleetline_raft_group::{Blocking, Machine, SnapshotStore, is_whole};
+use fleetline_raft_group::{Blocking, Machine, SnapshotStore, SpareEntries, is_whole};
 use fleetline_raft_transport::PeerAddress;
 use fleetline_snapshot::SnapshotDir;
 use fleetline_streams::StreamLimits;
@@ -42,22 +42,11 @@ async fn started(starting: &mut JoinSet<Result<(), NodeError>>) -> Result<(), No
     }
 }
 
-/// The voters with which a partition's group is created.
-///
-/// The partitions of named streams and MQTT topics are created on demand, and take writes at once. So all their replicas
-/// vote from the start, and every write needs a majority. Device partitions are created with the cluster's first node, and
-/// the reconciler adds the other replicas.
-///
-/// This needs no feature level. Only one node creates a group, and nodes of any release learn the voters from its log.
-fn first_voters(partition: PartitionId, placement: &Placement) -> BTreeSet<NodeId> {
-    let count = if partition.is_of_devices() { 1 } else { placement.replicas.len() };
-    placement.replicas.iter().copied().take(count).collect()
-}
-
 /// Starts and finds the partitions of this node.
 pub(crate) struct LocalReplicas {
     driver: Arc<Driver>,
     snapshots: SnapshotDir,
+    spares: Arc<SpareEntries>,
     clock: Arc<dyn Clock>,
     partitions: u32,
     hosted: RwLock<BTreeMap<PartitionId, Arc<Partition>>>,
@@ -72,6 +61,7 @@ impl LocalReplicas {
     pub(crate) fn new(
         driver: Arc<Driver>,
         snapshots: SnapshotDir,
+        spares: Arc<SpareEntries>,
         clock: Arc<dyn Clock>,
         partitions: u32,
     ) -> Arc<LocalReplicas> {
@@ -79,6 +69,7 @@ impl LocalReplicas {
         Arc::new(LocalReplicas {
             driver,
             snapshots,
+            spares,
             clock,
             partitions,
             hosted,
@@ -107,7 +98,23 @@ impl LocalReplicas {
     pub(crate) fn snapshots(&self, group: GroupId) -> Arc<SnapshotStore> {
         let log = self.driver.log().clone();
         let store = self.driver.store().clone();
-        Arc::new(SnapshotStore::new(group, self.snapshots.clone(), log, store, Blocking::Pool))
+        let snapshots = SnapshotStore::new(group, self.snapshots.clone(), log, store, Blocking::Pool);
+        Arc::new(snapshots.with_spares(self.spares.clone()))
+    }
+
+    /// Deletes the spare copies of flushed changes. A replica that waits for a recovery keeps its spares.
+    pub(crate) async fn discard_spares(&self) {
+        let (spares, driver) = (self.spares.clone(), self.driver.clone());
+        let is_flushed = move |group, index| match driver.group(group) {
+            Some(running) => running.flushed() >= Some(index),
+            None => driver.log().state(group).last.is_none(),
+        };
+        Blocking::Pool.run(move || spares.discard(is_flushed)).await;
+    }
+
+    /// The clock that gives log entries their time.
+    pub(crate) fn clock(&self) -> Arc<dyn Clock> {
+        self.clock.clone()
     }
 
     /// Starts a group with this state machine.
@@ -236,7 +243,9 @@ impl LocalReplicas {
             }
             let Some(hosted) = self.start_if_intact(*partition).await? else { continue };
             if makes {
-                hosted.group().initialize(&first_voters(*partition, placement)).await?;
+                // All replicas vote from the start, so that even the first write needs a majority. This needs no feature
+                // level: nodes of any release learn the voters from the group's log.
+                hosted.group().initialize(&placement.replicas.iter().copied().collect()).await?;
             }
         }
         Ok(())
@@ -245,6 +254,7 @@ impl LocalReplicas {
 
 #[cfg(test)]
 mod tests {
+    use fleetline_cluster::Placement;
     use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
 
     use super::*;

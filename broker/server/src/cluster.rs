@@ -5,7 +5,7 @@ mod key_files;
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use fleetline_cli::{CliError, ContextArgs, NamedClusterCommand, ShrinkArgs};
+use fleetline_cli::{CliError, ContextArgs, NamedClusterCommand, ReplicasArgs, ShrinkArgs};
 use fleetline_client::model::Report;
 
 use crate::failed;
@@ -40,6 +40,11 @@ pub enum ClusterCommands {
     Context(key_files::NewContextArgs),
     #[command(flatten)]
     Running(NamedClusterCommand),
+    /// Shows or changes the replication factor.
+    ///
+    /// Example: `fleetline cluster replicas 5`, in a cluster of at least five nodes. The hub keeps serving, and
+    /// `fleetline cluster moves` shows the progress.
+    Replicas(ReplicasArgs),
     /// Drains and decommissions all nodes except the named nodes, and waits until they have left.
     ///
     /// Example: `fleetline cluster shrink --keep hub-0,hub-1,hub-2`. It changes nothing if a node is down or too few nodes
@@ -57,6 +62,7 @@ pub async fn run(context: &ContextArgs, command: ClusterCommands) -> Result<(), 
     match command {
         ClusterCommands::Prepare { out } => key_files::prepare(out.as_deref()),
         ClusterCommands::Context(args) => key_files::write_context(args),
+        ClusterCommands::Replicas(args) => args.run(context).await,
         ClusterCommands::Shrink(args) => args.run(context).await,
         ClusterCommands::Key { out } => {
             let report = context.admin().await?.report(Report::ClusterKey).await?;

@@ -134,6 +134,17 @@ impl ServeArgs {
         config.map_err(|errors| CliError::Usage(format!("configuration:\n{errors}")))
     }
 
+    /// The options `partitions` and `replicas`, each only if the operator has set it.
+    fn given_shape(&self) -> (Option<u32>, Option<u32>) {
+        let mut shape = (None, None);
+        // This only reads the values. Whether they are valid depends on the defaults of the command.
+        let _ = self.to_config_with(|config, given| {
+            let value = |name, value| given.has(name).then_some(value);
+            shape = (value("partitions", config.partitions), value("replicas", config.replicas));
+        });
+        shape
+    }
+
     fn apply_flags(&self, config: &mut NodeConfig, given: &mut Given) {
         macro_rules! set {
             ($($option:ident),*) => {$(
@@ -206,6 +217,8 @@ pub async fn run_node(args: ServeArgs, mut config: NodeConfig) -> Result<(), Cli
     };
     let mut node = started?;
     drop(reserved_ports);
+    let (partitions, replicas) = args.given_shape();
+    tokio::spawn(node.warn_of_ignored_options(partitions, replicas));
     let applying = apply::run(hub_file, &node);
     tokio::spawn(end_start(starting, node.ready(), config.clone()));
     if std::io::stderr().is_terminal() && !config.development {

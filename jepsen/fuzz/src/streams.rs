@@ -260,6 +260,7 @@ fn control_command(input: &mut Input<'_>) -> ControlCommand {
             now: TimestampMs(input.number()),
         },
         17 => ControlCommand::RaiseFeatureLevel { to: input.number() as u32 },
+        18 if input.flag() => ControlCommand::SetReplicas { replicas: input.number() as u32 % 9 },
         18 => ControlCommand::SetRetention { time_ms: input.number(), bytes: input.number() },
         _ => ControlCommand::PutHubSetting {
             name: text(input),

@@ -44,7 +44,7 @@ names!(OPS, op_name, Op, PutDevice DeleteDevice PatchTwin PatchReported OpenSess
 names!(STREAM, stream_name, StreamCommand, Append GroupJoin GroupRelease GroupRemove Claim Checkpoint Trim
     RaiseLevel Mark);
 names!(CONTROL, control_name, ControlCommand, Bootstrap AddNode SetDraining RemoveNode ReplaceNode SetPlacement
-    PlacementReached CreateToken RaiseFeatureLevel SetRetention PutHubSetting);
+    PlacementReached CreateToken RaiseFeatureLevel SetRetention SetReplicas PutHubSetting);
 
 /// Both forms of a commit, which is a struct.
 const COMMITS: [&str; 2] = ["Commit", "Commit that forgets"];

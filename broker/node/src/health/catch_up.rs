@@ -137,6 +137,9 @@ impl CatchUp {
         let this = self.driver.node();
         let state = self.control.view();
         greet_all(&self.driver, &state, self.peer_listen).await?;
+        if state.is_forming() {
+            return Err("the new cluster waits for a majority of its seeds".to_owned());
+        }
         let is_placed =
             (0..state.settings.partitions).all(|id| state.placements.contains_key(&PartitionId(id)));
         if !is_placed || !state.nodes.contains_key(&this) {

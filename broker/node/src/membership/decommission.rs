@@ -1,4 +1,5 @@
-//! Checks that the cluster can do without a node, and then proposes its departure.
+//! Checks that the cluster can do without a node, and then proposes its departure. Changes of the replication factor
+//! are checked here too, because they rely on the same nodes.
 //!
 //! [`fleetline_cluster::removal_check`] decides what is safe. This module finds out which nodes answer and which replicas vote. Each
 //! node handles one departure at a time, so that two departures don't each rely on the node that the other removes.
@@ -73,12 +74,38 @@ impl Decommissioner {
         seen.alive.retain(|node| Some(*node) != silent);
         removal_check::check(&state, &seen, departure).map_err(HubError::Invalid)?;
         fresh.map_err(not_fresh)?;
+        if let Departure::Remove { node: removed, .. } = departure {
+            for node in removal_check::drains_to_cancel(&state, removed) {
+                self.control.propose(&ControlCommand::SetDraining { node, draining: false }).await?;
+                tracing::warn!(%node, %removed, "a drain is cancelled, because too few nodes would be left for its replicas");
+            }
+        }
         let command = match departure {
             Departure::Drain(node) => ControlCommand::SetDraining { node, draining: true },
             Departure::Remove { node, force } => ControlCommand::RemoveNode { node, force },
             Departure::Replace { old, new } => ControlCommand::ReplaceNode { old, new },
         };
         self.control.propose_and_refresh(&command).await.map(drop)
+    }
+
+    /// Changes the replication factor if `set` is given, and returns the factor.
+    ///
+    /// # Errors
+    /// `Invalid` with advice if the change isn't safe, and the errors of a proposal.
+    pub(crate) async fn replication_factor(
+        &self,
+        set: Option<u32>,
+        fewer_replicas: bool,
+    ) -> Result<u32, HubError> {
+        let _one_at_a_time = self.in_progress.lock().await;
+        self.control.refresh().await.map_err(not_fresh)?;
+        let state = self.control.view();
+        let current = state.settings.replicas;
+        let Some(replicas) = set.filter(|replicas| *replicas != current) else { return Ok(current) };
+        let alive = self.answering(&state).await;
+        state.check_replication_factor(replicas, fewer_replicas, &alive).map_err(HubError::Invalid)?;
+        self.control.propose_and_refresh(&ControlCommand::SetReplicas { replicas }).await?;
+        Ok(replicas)
     }
 
     async fn see(&self, state: &ControlState, departure: Departure) -> Seen {

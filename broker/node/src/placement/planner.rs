@@ -10,7 +10,7 @@ use std::time::Duration;
 use fleetline_cluster::placement::{PlacementChange, plan};
 use fleetline_cluster::{ControlCommand, ControlState, Rising};
 use fleetline_raft_driver::Driver;
-use fleetline_types::NodeId;
+use fleetline_types::{GroupId, NodeId};
 use tokio::time::Instant;
 
 use crate::control_group::Control;
@@ -22,6 +22,11 @@ use crate::placement::reconcile::{Reconciler, alive};
 const MOVES_MAX: (usize, usize) = (4, 64);
 /// The number of bytes that concurrent changes may move.
 const MOVED_BYTES: u64 = 256 << 20;
+/// How long a new seeded hub waits for all of its seeds, before it starts with a majority of them.
+const SEEDS_WAIT: Duration = Duration::from_secs(10);
+/// The pause between two steps while a seeded hub forms.
+const FORMING_STEP: Duration = Duration::from_millis(100);
+
 /// How many partitions may move at once, given the size of the local log and its number of groups.
 fn moves_max(log_bytes: u64, groups: usize) -> usize {
     let each = (log_bytes / groups.max(1) as u64).max(1);
@@ -45,19 +50,52 @@ impl Planner {
         let begun = Instant::now();
         let mut rising = Rising::default();
         loop {
-            pace.next().await;
+            if self.control.view().is_forming() {
+                tokio::time::sleep(FORMING_STEP).await;
+            } else {
+                pace.next().await;
+            }
             if !self.control.is_leader() {
                 seen.clear();
                 rising = Rising::default();
                 continue;
             }
             let state = self.control.view();
+            if state.is_forming() {
+                self.form(&state, begun.elapsed() >= SEEDS_WAIT).await;
+                continue;
+            }
+            self.record_expected_replicas(&state).await;
             let lost = self.lost_nodes(&state, &mut seen).await;
             self.propose_placement(&state, &lost).await;
             self.reconciler.reconcile_control(&state, &lost).await;
             if let Some(to) = rising.due(&state, begun.elapsed(), self.upgrade_after) {
                 self.raise_level(to).await;
             }
+        }
+    }
+
+    /// Takes one step towards the start of a seeded hub. First a majority of the seeds must vote in the control group, and
+    /// then the partitions are created on them. So nothing is ever acknowledged with one copy.
+    async fn form(&self, state: &ControlState, has_waited: bool) {
+        let present = alive(&self.driver, state.nodes.keys().copied()).await;
+        let is_complete = present.len() >= state.expected_replicas();
+        if !(is_complete || (has_waited && state.is_expected_majority(present.len()))) {
+            return;
+        }
+        let absent = state.nodes.keys().copied().filter(|node| !present.contains(node)).collect();
+        self.reconciler.reconcile_control(state, &absent).await;
+        let status = self.driver.group(GroupId::CONTROL).map(|group| group.status());
+        if status.is_some_and(|status| !status.joint && state.is_expected_majority(status.voters.len())) {
+            self.propose_placement(state, &absent).await;
+        }
+    }
+
+    async fn record_expected_replicas(&self, state: &ControlState) {
+        if let Some(command) = state.to_update_expected_replicas()
+            && let Err(error) = self.control.propose(&command).await
+        {
+            tracing::debug!(%error, "recording the expected number of replicas failed and will be retried");
         }
     }
 
@@ -109,7 +147,7 @@ impl Planner {
     /// Returns whether the control group has accepted the change.
     async fn propose_change(&self, change: PlacementChange) -> bool {
         let PlacementChange { partition, mut replicas, expected_epoch } = change;
-        if expected_epoch == 0 && !partition.is_of_devices() {
+        if expected_epoch == 0 {
             // The first node creates the partition's group, so a node that is down would keep it unusable.
             replicas.sort_by_key(|node| *node != self.driver.node() && !self.driver.transport().is_up(*node));
         }

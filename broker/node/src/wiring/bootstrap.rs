@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use fleetline_auth::{Authority, DataCerts, Role};
 use fleetline_cluster::ControlCommand;
+use fleetline_cluster::placement::replica_count;
 use fleetline_config::NodeConfig;
 use fleetline_env::Entropy;
 use fleetline_env::real::RealEntropy;
@@ -57,6 +58,15 @@ pub(super) async fn create_cluster(
         |error: &dyn std::fmt::Display| NodeError::Stopped(format!("the cluster can't be created: {error}"));
     if !control.view().settings.cluster.is_empty() {
         return Ok(());
+    }
+    // This comes first, so that a seeded hub can't exist without it, even after a crash.
+    let seeded = replica_count(config.replicas, config.seeds().len()).max(1);
+    if let Some(command) = control.view().to_expect_replicas(seeded) {
+        match control.propose(&command).await {
+            // An earlier start of this node has recorded it.
+            Ok(_) | Err(fleetline_native::HubError::Invalid(_)) => {}
+            Err(error) => return Err(failed(&error)),
+        }
     }
     let command = ControlCommand::Bootstrap {
         cluster: identity.cluster.clone(),

@@ -158,8 +158,11 @@ impl Registration {
         }
     }
 
-    /// The node that creates the cluster initially holds all partitions.
+    /// The node that creates the cluster initially holds all partitions. Those of a seeded hub are left to the planner.
     async fn place_partitions(&self) {
+        if self.control.view().expected_replicas() > 1 {
+            return;
+        }
         let this = self.identity.node_id();
         for partition in (0..self.identity.partitions).map(PartitionId) {
             if this == NodeId(1) && !self.control.view().placements.contains_key(&partition) {

@@ -4,7 +4,8 @@
 //! version u8 = 1 | kind u8 | fields in order (integers as varints, text length-prefixed)
 //! ```
 //!
-//! Kinds are never reused. A version or kind that this release doesn't know stops the replica.
+//! Kinds are never reused. A version or kind that this release doesn't know stops the replica. In the log, a time
+//! may precede the command (`entry_time`).
 
 use bytes::Bytes;
 use fleetline_codec::{DecodeError, Reader, Writer};
@@ -117,6 +118,11 @@ pub enum ControlCommand {
         /// Bytes per partition.
         bytes: u64,
     },
+    /// Sets the replication factor. From feature level 4 on.
+    SetReplicas {
+        /// 1, 3 or 5.
+        replicas: u32,
+    },
     /// Stores a named hub setting, such as policies or IP rules. The control group does not interpret the value.
     PutHubSetting {
         /// Which.
@@ -170,6 +176,9 @@ impl ControlCommand {
             ControlCommand::SetRetention { time_ms, bytes } => {
                 w.u8(9).varint(*time_ms).varint(*bytes);
             }
+            ControlCommand::SetReplicas { replicas } => {
+                w.u8(13).varint(u64::from(*replicas));
+            }
             ControlCommand::PutHubSetting { name, value, expected_version } => {
                 w.u8(11).text(name).prefixed(value).varint(*expected_version);
             }
@@ -199,6 +208,13 @@ impl ControlCommand {
                 Writer::new(&mut out).text(name).varint(*expected_version);
                 Ok((out.into(), value.clone()))
             }
+            ControlCommand::SetReplicas { .. } if feature_level < crate::OPERATIONS_LEVEL => {
+                Err(ControlError::Refused(
+                    "changing the replication factor needs feature level 4: upgrade all nodes, and then run \
+                     `fleetline cluster upgrade finish`"
+                        .to_owned(),
+                ))
+            }
             other => Ok((other.encode(), Bytes::new())),
         }
     }
@@ -208,6 +224,7 @@ impl ControlCommand {
     /// # Errors
     /// As [`ControlCommand::decode`].
     pub fn decode_entry(head: &[u8], body: &Bytes) -> Result<ControlCommand, DecodeError> {
+        let (_, head) = crate::entry_time::split(head)?;
         let [1, LARGE_SETTING, rest @ ..] = head else { return ControlCommand::decode(head) };
         let mut r = Reader::new(rest);
         let name = text(&mut r)?;
@@ -269,6 +286,7 @@ impl ControlCommand {
                 value: Bytes::copy_from_slice(r.prefixed("hub setting", HUB_SETTING_BYTES_MAX)?),
                 expected_version: r.varint("expected version")?,
             },
+            13 => ControlCommand::SetReplicas { replicas: r.varint_u32("replicas")? },
             kind => return Err(DecodeError::UnknownKind { what: "control command", found: u32::from(kind) }),
         };
         r.finish("control command")?;
@@ -351,6 +369,7 @@ pub(crate) mod tests {
             },
             ControlCommand::PlacementReached { partition: PartitionId(3), epoch: 10 },
             ControlCommand::RaiseFeatureLevel { to: 2 },
+            ControlCommand::SetReplicas { replicas: 5 },
             ControlCommand::SetRetention { time_ms: 1000, bytes: 1 << 40 },
             ControlCommand::PutHubSetting {
                 name: "policies".into(),

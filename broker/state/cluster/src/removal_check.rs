@@ -111,6 +111,16 @@ pub fn check(state: &ControlState, seen: &Seen, departure: Departure) -> Result<
     }
 }
 
+/// The draining nodes that must stay if `removed` leaves, because too few other nodes would be left to take their replicas.
+/// The operator started those drains when they cost no copies.
+pub fn drains_to_cancel(state: &ControlState, removed: NodeId) -> Vec<NodeId> {
+    let was_staying = state.nodes.get(&removed).is_some_and(|member| !member.draining);
+    if !was_staying || crate::placement::staying(state) > state.most_replicas() {
+        return Vec::new();
+    }
+    state.nodes.iter().filter(|(_, member)| member.draining).map(|(id, _)| *id).collect()
+}
+
 fn check_drain(state: &ControlState, seen: &Seen, node: NodeId) -> Result<(), String> {
     if takers(state, seen, node).is_empty() && state.nodes.contains_key(&node) {
         Err(format!(

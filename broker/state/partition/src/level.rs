@@ -13,8 +13,9 @@ use fleetline_streams::{StreamCommand, StreamLimits};
 
 use crate::partition::{Partition, state_error};
 
-/// The highest feature level that this release knows. Level 1 is that of release 0.1.0, level 2 that of 0.2.0.
-pub const FEATURE_LEVEL: u32 = 3;
+/// The highest feature level that this release knows. Level 1 is that of release 0.1.0, level 2 that of 0.2.0, and
+/// level 3 that of 0.3.0.
+pub const FEATURE_LEVEL: u32 = 4;
 
 /// The levels that a machine knows.
 #[derive(Clone, Copy, Debug)]

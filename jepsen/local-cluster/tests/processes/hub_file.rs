@@ -222,7 +222,7 @@ mod upgrade {
         let mut cluster = LocalCluster::start_at(&options, Layout::plain(old.into())).unwrap();
         // Release 0.1.0 lacks the command, and 0.2.0 has level 2.
         let shown = cluster.fleetline(&["cluster", "upgrade"]).unwrap_or_default();
-        let has_hub_files = shown.contains("cluster at level 3");
+        let has_hub_files = (3..=4).any(|level| shown.contains(&format!("cluster at level {level}")));
         let file = write(cluster.root(), "hub.yaml", manual_example(cluster.root()));
         for place in 0..3 {
             let node = cluster.node(place);

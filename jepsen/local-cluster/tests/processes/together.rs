@@ -78,6 +78,36 @@ fn nodes_that_start_the_same_way() {
     cluster.fleetline(&["device", "show", "pump-7"]).unwrap();
 }
 
+/// The third seed dies while the first creates the cluster. The other two start without it, and both vote.
+#[test]
+fn the_first_seed_is_never_ready_alone() {
+    let (mut cluster, arguments) =
+        LocalCluster::start_together(&ClusterOptions { nodes: 3, partitions: 2 }).unwrap();
+    let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    for place in 0..3 {
+        cluster.node(place).kill().unwrap();
+        std::fs::remove_dir_all(cluster.node(place).folder()).unwrap();
+    }
+    (0..3).for_each(|place| cluster.node(place).start(&words).unwrap());
+    while !cluster.node(0).folder().join("node.json").exists() {
+        cluster.node(0).check_alive().unwrap();
+        std::thread::sleep(POLL_INTERVAL / 10);
+    }
+    cluster.node(2).kill().unwrap();
+
+    let first = cluster.node(0);
+    first.wait_ready().unwrap();
+    let page = |path| http_get(first.addresses().ops, path).unwrap().1;
+    let status: Value = serde_json::from_str(&page("/status")).unwrap();
+    let partitions = status["partitions"].as_array().unwrap();
+    let voters = partitions.iter().map(|partition| &partition["voters"]).chain([&status["control_voters"]]);
+    let are_several: Vec<bool> = voters.map(|voters| voters.as_array().unwrap().len() > 1).collect();
+    assert_eq!(are_several, [true; 3], "{status}");
+    while !["too-few-replicas", "node-away"].iter().any(|id| page("/health").contains(id)) {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
 /// In a new installation, nodes dial each other before all of them listen. Only the loss of a peer is a warning.
 #[test]
 fn a_peer_that_has_not_started_yet_causes_no_warning() {

@@ -42,8 +42,8 @@ fn rights_are_taken_back() {
     std::fs::copy(cluster.context().join("endpoints"), stolen.join("endpoints")).unwrap();
     let refused = with(&cluster, &stolen, &["cluster", "status"]).unwrap_err();
     assert!(refused.contains("access"), "{refused}");
-    // Of two nodes each keeps what it leads: a second copy would need both to be there.
-    cluster.wait_replicated(1).unwrap();
+    // Both remaining nodes keep their copies.
+    cluster.wait_replicated(2).unwrap();
     cluster.fleetline(&["stream", "produce", "--count", "100"]).unwrap();
 
     let folder = |path: &Path| path.to_str().unwrap().to_owned();

@@ -17,7 +17,7 @@ const WINDOW: usize = 400;
 /// What is measured between two restarts.
 const TIME_BETWEEN_RESTARTS: Duration = Duration::from_secs(3);
 /// The feature level of the current code.
-const LEVEL: u32 = 3;
+const LEVEL: u32 = 4;
 
 /// One node after the other becomes new, one goes back and comes again, the feature level rises, and from then on the old
 /// release is refused. An old release with the current level is still accepted. Nothing acknowledged is lost or doubled.

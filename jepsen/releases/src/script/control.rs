@@ -1,7 +1,7 @@
 //! The control group: members, placements, tokens, settings.
 
 use bytes::Bytes;
-use fleetline_cluster::ControlCommand;
+use fleetline_cluster::{ControlCommand, OPERATIONS_LEVEL};
 use fleetline_devices::FLEET_LEVEL;
 use fleetline_types::streams::{CATALOG_SETTING, StreamCatalog, StreamRetention};
 use fleetline_types::{NodeId, PartitionId, TimestampMs};
@@ -51,6 +51,16 @@ pub(super) async fn of_level_3(script: &mut Script<'_>) {
         script.control(setting(name, value.as_bytes(), 0), true).await;
     }
     named_streams(script).await;
+}
+
+/// Upgrades all nodes again, raises the feature level, and uses the commands of level 4.
+pub(super) async fn of_level_4(script: &mut Script<'_>) {
+    for disk in ["a", "c", "e", "f"] {
+        script.control(add(disk, OPERATIONS_LEVEL), true).await;
+    }
+    script.control(ControlCommand::RaiseFeatureLevel { to: OPERATIONS_LEVEL }, true).await;
+    script.control(ControlCommand::SetReplicas { replicas: 5 }, true).await;
+    script.control(ControlCommand::SetReplicas { replicas: 2 }, false).await;
 }
 
 /// Creates and places two streams, and deletes the first.
