@@ -163,6 +163,14 @@ impl Action {
         )
     }
 
+    /// Whether a response can contain the keys that the hub settings hold.
+    pub const fn can_reveal_settings(self) -> bool {
+        matches!(
+            self,
+            Action::ReadSettings | Action::ExportHub | Action::WriteFunctions | Action::WriteWorkflows
+        )
+    }
+
     /// Whether the signed URL of a file upload allows this.
     pub const fn is_allowed_for_signed_url(self) -> bool {
         matches!(self, Action::WriteFiles | Action::ReadFiles)

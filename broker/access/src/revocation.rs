@@ -75,6 +75,11 @@ impl Grant {
         Grant { address: peer.address.ip(), basis, certificate }
     }
 
+    /// Whether the credential is one that the settings hold.
+    pub fn uses_settings(&self) -> bool {
+        self.basis != Credential::Own
+    }
+
     /// Whether the settings still admit the device `key`.
     ///
     /// # Errors

@@ -33,6 +33,7 @@ pub mod record_origin;
 pub mod refusals;
 pub mod revocation;
 pub mod runs;
+pub mod settings_lease;
 
 use std::sync::Arc;
 

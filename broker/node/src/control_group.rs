@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use fleetline_types::{GroupId, LogId, LogIndex, NodeId, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::control_view::ControlView;
 use crate::error::NodeError;
 use crate::replicas::LocalReplicas;
 
@@ -38,7 +39,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// The state machine of the control group.
 pub(crate) struct ControlMachine {
     state: ControlState,
-    view: watch::Sender<Arc<ControlState>>,
+    view: Arc<ControlView>,
     /// The number of lost entries that a recovery has skipped.
     lost: u64,
 }
@@ -46,7 +47,7 @@ pub(crate) struct ControlMachine {
 impl ControlMachine {
     /// Returns the state machine, and a receiver of the state that it publishes.
     pub(crate) fn new() -> (ControlMachine, watch::Receiver<Arc<ControlState>>) {
-        let (view, receiver) = watch::channel(Arc::new(ControlState::default()));
+        let (view, receiver) = ControlView::new();
         (ControlMachine { state: ControlState::default(), view, lost: 0 }, receiver)
     }
 }
@@ -88,14 +89,8 @@ impl Machine for ControlMachine {
         Ok(())
     }
 
-    fn published(&mut self, _id: LogId) {
-        self.view.send_if_modified(|seen| {
-            let changed = **seen != self.state;
-            if changed {
-                *seen = Arc::new(self.state.clone());
-            }
-            changed
-        });
+    fn published(&mut self, id: LogId) {
+        self.view.publish(id.index.0, &self.state);
     }
 }
 
@@ -104,6 +99,10 @@ impl Machine for ControlMachine {
 pub(crate) struct Control {
     driver: Arc<Driver>,
     view: watch::Receiver<Arc<ControlState>>,
+    /// Gives proposals their time.
+    clock: Arc<dyn fleetline_env::Clock>,
+    /// Weak, so that the receivers of the view notice when the state machine has stopped.
+    publisher: Weak<ControlView>,
     /// The decoded catalog of named streams, and its version.
     streams: Arc<Mutex<(u64, Arc<StreamCatalog>)>>,
 }
@@ -117,8 +116,14 @@ impl Control {
     ) -> Result<(Control, Group), NodeError> {
         loop {
             let (machine, view) = ControlMachine::new();
+            let publisher = Arc::downgrade(&machine.view);
             match hosting.start_group(GroupId::CONTROL, Box::new(machine)).await {
-                Ok(group) => return Ok((Control { driver, view, streams: Arc::default() }, group)),
+                Ok(group) => {
+                    return Ok((
+                        Control { driver, view, publisher, clock: hosting.clock(), streams: Arc::default() },
+                        group,
+                    ));
+                }
                 Err(NodeError::Group(error))
                     if error.waits_for_peers() && !driver.transport().peers().is_empty() =>
                 {
@@ -134,7 +139,12 @@ impl Control {
         }
     }
 
-    /// The control state as this node has applied it.
+    /// The source of [`Control::view`].
+    pub(crate) fn publisher(&self) -> Result<Arc<ControlView>, String> {
+        self.publisher.upgrade().ok_or_else(|| "the control group has stopped".to_owned())
+    }
+
+    /// The control state as this node has applied it. Its credential settings can be newer.
     pub(crate) fn view(&self) -> Arc<ControlState> {
         self.view.borrow().clone()
     }
@@ -278,7 +288,8 @@ impl Control {
         let level = self.view().settings.feature_level;
         let (head, body) =
             command.encode_entry(level).map_err(|error| HubError::Invalid(error.to_string()))?;
-        let command = Command { head, body };
+        let command =
+            Command { head: fleetline_cluster::entry_time::add(head, self.clock.wall(), level), body };
         let answer = self.driver.propose_anywhere(GroupId::CONTROL, command, &nodes, PROPOSAL_TIMEOUT).await;
         let reply = answer.map_err(|error| match error {
             ForwardError::NoLeader { reason, .. } => {

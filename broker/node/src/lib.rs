@@ -29,6 +29,7 @@ mod addresses;
 mod backup;
 mod compat;
 mod control_group;
+mod control_view;
 pub mod development;
 mod devices;
 mod error;
@@ -47,6 +48,7 @@ mod recovery;
 mod repair;
 mod replicas;
 mod services;
+mod settings_lease;
 mod storage;
 mod wiring;
 

@@ -13,9 +13,10 @@ use fleetline_amqp::Writer;
 use fleetline_amqp::message::{Body, Message};
 use fleetline_amqp::value::Value;
 use fleetline_devices::{DeviceKey, Request, Verify};
-use fleetline_hub::devices::DeviceGateway;
 use fleetline_hub::devices::hub::{AskError, answered};
+use fleetline_hub::devices::{DeviceGateway, settings_lease};
 use fleetline_iothub::errors::ErrorCode;
+use fleetline_iothub::sas::SasToken;
 use fleetline_types::partition_of_key;
 
 use crate::management::answer_head;
@@ -118,6 +119,11 @@ pub(crate) async fn verify(
         }
     };
     let refused = |error: &LoginError| refused_because(error, error);
+    let is_own_key = || SasToken::parse(&token).is_ok_and(|token| token.policy.is_none());
+    if let Err(error) = settings_lease::confirm_if(&**hub, || !is_own_key()).await {
+        refusal_log::refused(client, "token", &error);
+        return Err(Refusal::Later);
+    }
     let settings = hub.settings();
     let now_secs = hub.credential_time_ms() / 1000;
     if oidc::jwt(&token).is_some() {

@@ -23,6 +23,7 @@ use fleetline_amqp::sasl::{self, SaslCode, SaslInit};
 use fleetline_amqp::{Engine, EngineOptions, Error, Event, LinkId, Outcome, Receipt, SentId, condition};
 use fleetline_devices::{DeviceKey, SessionOpened};
 use fleetline_dps::names::Address;
+use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::session::End;
 use fleetline_types::{Offset, TimestampMs};
@@ -531,6 +532,13 @@ impl Front {
             Err(error) => return self.engine.settle(receipt, &Outcome::Rejected(error.into())),
         };
         let ask = management::Ask::of(&message);
+        if !self.has_lease() {
+            // Event Hubs clients retry after this condition.
+            let busy = Error::new(condition::SERVER_BUSY, errors::unconfirmed().description);
+            let answer = management::refused(&ask, &busy);
+            self.engine.settle(receipt, &Outcome::Accepted);
+            return self.reply(receipt.link, ReplyKind::Management, ask.reply_to.as_deref(), answer);
+        }
         if let Err(error) = self.may_ask(&ask) {
             refusal_log::refused(self.peer.address, "management request", &error);
             let answer = management::refused(&ask, &errors::of_login(&error));
@@ -547,6 +555,12 @@ impl Front {
             let message = management::answer(context, client, ask).await;
             Done::Managed { link: receipt.link, receipt, reply_to, message }
         }));
+    }
+
+    /// Whether the settings that are read after this call contain every completed revocation. A put-token request waits for
+    /// the lease, but the frames that follow it can't.
+    fn has_lease(&self) -> bool {
+        self.context.gateway.hub.settings_lease() == LeaseState::Held
     }
 
     /// Authorizes a request by its own token or a token of the connection. A send-only token may query the partitions
@@ -650,6 +664,9 @@ impl Front {
     /// allowed, and closes the connection if its address is blocked. The hub rechecks devices itself, for all front
     /// ends.
     pub(crate) fn review(&mut self) {
+        if self.context.gateway.hub.settings_lease() == LeaseState::Lost && !self.grants.is_empty() {
+            return self.close(errors::unconfirmed());
+        }
         let settings = self.context.gateway.hub.settings();
         let now_secs = self.now_secs();
         if !settings.admits(self.peer.address.ip()) {

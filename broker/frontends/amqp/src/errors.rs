@@ -47,6 +47,11 @@ pub(crate) fn of_code(code: ErrorCode, text: impl Into<String>) -> Error {
     Error::new(condition_of(code), text).with("com.microsoft:error-code", Info::Number(code.number()))
 }
 
+/// This node has no lease on its settings, so the client must try again.
+pub(crate) fn unconfirmed() -> Error {
+    of_code(ErrorCode::ServiceUnavailable, "this node can't confirm that the credential is still valid")
+}
+
 /// There is no such node. To .NET and Java these words mean that there is none; with any others they take
 /// `amqp:not-found` for a trouble that passes, and try again.
 pub(crate) fn no_entity(address: &str) -> Error {

@@ -7,8 +7,10 @@ use fleetline_access::route::Route;
 use fleetline_access::{Action, LoginError, Principal, Resource};
 use fleetline_devices::{DeviceAnswer, DeviceKey, Request, Verified, Verify};
 use fleetline_hub::devices::hub::answered;
+use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::settings::HubSettings;
+use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::sas::SasToken;
 
@@ -33,6 +35,31 @@ pub(crate) fn refused(call: &Call, error: &LoginError) -> HttpError {
         LoginError::Away => HttpError::busy(ErrorCode::ServiceUnavailable, error.to_string(), 30),
         _ => HttpError::unauthorized(),
     }
+}
+
+/// Logs that a credential can't be checked now, and returns the error that the caller sees.
+pub(crate) fn unconfirmed(peer: &PeerInfo, path: &str, error: HubError) -> HttpError {
+    refusal_log::log(peer.address, path, &error);
+    error.into()
+}
+
+/// Gives the call settings that contain every completed revocation, unless a device presents its own credential.
+/// `takes_devices` says whether [`authorize`] checks the caller.
+pub(crate) async fn confirm_settings(
+    call: &mut Call,
+    action: Action,
+    takes_devices: bool,
+) -> Result<(), HttpError> {
+    let hub = &*call.context.gateway.hub;
+    let (text, peer) = (token(&call.headers), &call.peer);
+    let confirmed = if takes_devices && is_device_call(call, action) {
+        settings_lease::confirm_if(hub, || settings_lease::uses_settings(text, peer)).await
+    } else {
+        settings_lease::confirm_for(hub, action).await
+    };
+    confirmed.map_err(|error| unconfirmed(peer, &call.path, error))?;
+    call.settings = hub.settings();
+    Ok(())
 }
 
 /// Checks the IP rules. As in Azure IoT Hub, a denied address gets 401, not 403.
@@ -73,15 +100,18 @@ pub(crate) async fn authorize(call: &mut Call, route: &Route, action: Action) ->
 
 /// The identity whose credential the request must present, or `None` if it must come from a service.
 fn calling_device(call: &Call, action: Action) -> Option<DeviceKey> {
-    if action == Action::ConnectDevice {
-        return Some(call.identity());
-    }
+    is_device_call(call, action).then(|| match action {
+        Action::ConnectDevice => call.identity(),
+        _ => DeviceKey::device(call.params.get("device")),
+    })
+}
+
+fn is_device_call(call: &Call, action: Action) -> bool {
     let has_device_credential = || match token(&call.headers) {
         Some(text) => SasToken::parse(text).is_ok_and(|token| token.policy.is_none()),
         None => call.peer.certificate.is_some(),
     };
-    (action.is_allowed_for_device() && has_device_credential())
-        .then(|| DeviceKey::device(call.params.get("device")))
+    action == Action::ConnectDevice || (action.is_allowed_for_device() && has_device_credential())
 }
 
 /// The policy that signed a device's token, or `None` if the device used its own credential. The token must cover the whole

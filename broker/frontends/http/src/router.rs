@@ -120,6 +120,9 @@ pub(crate) async fn answer(mut call: Call, request_id: &str) -> (&'static str, A
 }
 
 async fn perform(call: &mut Call, api: Api, route: &Route, handler: Handler) -> Answer {
+    if let Auth::Action(action) = route.auth {
+        authentication::confirm_settings(call, action, !matches!(api, Api::Storage | Api::Events)).await?;
+    }
     authentication::check_address(&call.settings, &call.peer)?;
     if matches!(api, Api::Device | Api::Service) {
         check_version(&call.query)?;

@@ -109,7 +109,7 @@ impl<'a, IO: AsyncRead + AsyncWrite + Unpin> Connection<'a, IO> {
     async fn run(mut self) -> End {
         let Err(end) = self.answer_requests().await;
         // A producer with `acks=0` closes its connection right after its last batch, which must still be stored.
-        let mut is_heard = matches!(end, End::Stopping | End::Revoked);
+        let mut is_heard = matches!(end, End::Stopping | End::Revoked | End::Unconfirmed);
         while let Some(produced) = self.in_flight.next().await {
             is_heard = is_heard && self.acknowledge(produced).await.is_ok();
         }
@@ -119,6 +119,7 @@ impl<'a, IO: AsyncRead + AsyncWrite + Unpin> Connection<'a, IO> {
     async fn answer_requests(&mut self) -> Result<Infallible, End> {
         loop {
             let Frame { bytes, memory: _memory } = self.next_frame().await?;
+            login::confirm_settings(self.client.front).await?;
             self.watch.check(self.client)?;
             match Incoming::decode(bytes)? {
                 Incoming::Request(header, request) => {

@@ -35,6 +35,8 @@ pub(crate) enum End {
     Login(String),
     #[error("the client's key, permissions or address rule have changed")]
     Revoked,
+    #[error("this node can't confirm that the client's key is still valid")]
+    Unconfirmed,
     #[error("a batch with acks=0 was not stored")]
     Unacknowledged,
 }
@@ -50,7 +52,7 @@ impl End {
             End::NotReading => ("not_reading", false),
             End::Stalled => ("stalled", false),
             End::Frame(_) | End::Request(_) => ("malformed", false),
-            End::Login(_) => ("login", false),
+            End::Login(_) | End::Unconfirmed => ("login", false),
             End::Revoked => ("revoked", false),
             End::Unacknowledged => ("unacknowledged", false),
         };

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use fleetline_access::login::verify_key;
 use fleetline_access::{Action, Principal, Resource};
+use fleetline_hub::devices::settings_lease;
 use fleetline_hub::named_streams::{STREAMS_LEVEL, is_hub_name};
 use fleetline_hub::settings::HubSettings;
 use fleetline_kafka::{
@@ -200,12 +201,14 @@ async fn exchange<IO: AsyncRead + AsyncWrite + Unpin>(
                 if has_mechanism && header.version == 0 {
                     // After version 0, the token and its empty answer have no header.
                     let token = socket.read_frame(FRAME_BYTES_MAX).await?.bytes;
+                    confirm_settings(front).await?;
                     let login = authenticate(front, address, &token).await.map_err(End::Login)?;
                     socket.write(&[0; 4]).await?;
                     return Ok(login);
                 }
             }
             Request::SaslAuthenticate(request) if has_mechanism => {
+                confirm_settings(front).await?;
                 let login = authenticate(front, address, &request.auth_bytes).await;
                 let response = SaslAuthenticateResponse {
                     error_code: if login.is_ok() {
@@ -227,6 +230,11 @@ async fn exchange<IO: AsyncRead + AsyncWrite + Unpin>(
             }
         }
     }
+}
+
+/// Waits for the lease on the settings. Without it the connection just closes, because clients treat a refusal as fatal.
+pub(crate) async fn confirm_settings(front: &KafkaFront) -> Result<(), End> {
+    settings_lease::confirm(&*front.devices).await.map_err(|_| End::Unconfirmed)
 }
 
 async fn authenticate(front: &KafkaFront, address: SocketAddr, token: &[u8]) -> Result<Login, String> {

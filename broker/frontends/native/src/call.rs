@@ -24,6 +24,9 @@ pub(super) async fn run(
     mut send: SendStream,
 ) -> Result<(), StreamEnd> {
     let request = Request::from_wire(first.decode_head::<proto::Call>()?)?;
+    if let Err(error) = context.confirm_call(&request).await {
+        return finish_with(&mut send, error_frame(&error)).await;
+    }
     let name = request.name();
     let mut trail = audit_trail(context, &request, send.id());
     let (action, resource) = operation(&request);

@@ -9,11 +9,10 @@ use fleetline_native::frame::{FrameKind, frame_bytes};
 use fleetline_native::limits::ANONYMOUS_FRAME_BYTES_MAX;
 use fleetline_native::{ProtocolError, proto};
 use quinn::{Connection, Incoming, RecvStream, SendStream, VarInt};
-use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::context::StreamContext;
+use super::context::{StreamContext, identify};
 use super::stream::{FrameReader, StreamEnd, error_frame, finish_with};
 use super::{FEATURES, Handshaking, Shared, append, call, read};
 use crate::access::{Access, Caller, check_produce, check_read};
@@ -67,7 +66,8 @@ pub(super) async fn serve(incoming: Incoming, shared: Arc<Shared>, handshaking: 
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(shared.limits.streams_per_connection));
     }
     let peer = (connection.remote_address().ip(), connection.stable_id());
-    serve_streams(&connection, Arc::new(StreamContext { shared, caller, peer, upstream }), changes).await;
+    let context = StreamContext { shared, connection: connection.clone(), caller, peer, upstream };
+    serve_streams(&connection, Arc::new(context), changes).await;
 }
 
 /// Returns when the caller's identity or permissions have changed.
@@ -79,12 +79,6 @@ async fn changed(connection: &Connection, context: &StreamContext, changes: Opti
         }
     }
     std::future::pending().await
-}
-
-fn identify(connection: &Connection, shared: &Shared) -> Caller {
-    let identity = connection.peer_identity();
-    let certs = identity.as_ref().and_then(|any| any.downcast_ref::<Vec<CertificateDer<'static>>>());
-    shared.authorizer.caller(certs.map(Vec::as_slice), connection.remote_address().ip())
 }
 
 /// Why a connection is closed at hello.
@@ -280,6 +274,11 @@ async fn serve_stream(
     };
     if let Err(error) = allowed {
         context.shared.meters.forbidden.increment(1);
+        return finish_with(&mut send, error_frame(&error)).await;
+    }
+    if kind != FrameKind::Call
+        && let Err(error) = context.confirm().await
+    {
         return finish_with(&mut send, error_frame(&error)).await;
     }
     if let (Some(upstream), FrameKind::AppendOpen | FrameKind::ReadOpen) = (&context.upstream, kind) {

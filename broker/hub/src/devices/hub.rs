@@ -47,12 +47,26 @@ pub trait DeviceHub: Send + Sync + 'static {
         Ok(())
     }
 
+    /// The state of this node's lease. While it is held, [`DeviceHub::settings`] returns every revocation that has returned.
+    fn settings_lease(&self) -> LeaseState {
+        LeaseState::Held
+    }
+
+    /// Waits until [`DeviceHub::settings`] returns every revocation that returned before this call. It needs no leader.
+    ///
+    /// # Errors
+    /// `Unavailable` if no majority of the control group answers in time.
+    async fn renew_settings_lease(&self) -> Result<(), HubError> {
+        Ok(())
+    }
+
     /// The cluster's feature level as this node knows it.
     fn feature_level(&self) -> u32 {
         1
     }
 
-    /// Changes a hub setting if it still has the expected version.
+    /// Changes a hub setting if it still has the expected version. If the setting holds credentials, this returns only when no
+    /// node accepts the former credentials.
     async fn put_setting(&self, name: &str, value: Bytes, expected_version: u64) -> Result<(), HubError>;
 
     /// Wall time, in milliseconds since 1970.
@@ -111,6 +125,17 @@ pub trait DeviceHub: Send + Sync + 'static {
             None => Ok(reply),
         }
     }
+}
+
+/// Whether a node may accept the credentials that its settings hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseState {
+    /// It may.
+    Held,
+    /// Requests must wait for a renewal. Open connections continue.
+    Expired,
+    /// A renewal has failed. Connections that rest on such credentials must close too.
+    Lost,
 }
 
 /// Why a request to a leader failed.

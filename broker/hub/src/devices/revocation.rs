@@ -1,12 +1,14 @@
 //! Closes connections whose policy, CA, OIDC provider or IP rule was revoked.
 //!
-//! Each connection keeps the [`Grant`](fleetline_access::revocation::Grant) that admitted it. [`follow`] checks all grants
+//! Each connection keeps the [`Grant`] that admitted it. [`follow`] checks all grants
 //! again when the settings have a new version.
 //!
 //! ```text
 //! settings ──new version──► follow ─┬► Link::LAPSED, for devices whose grant is revoked   (every front end)
 //!                                   └► Reviews::turn, for connections of services         (AMQP)
 //! ```
+//!
+//! A node that has lost its lease may miss revocations. It asks all clients whose credential is in the settings to reconnect.
 //!
 //! A step of the time for credentials starts the same checks, and sets [`Link::CLOCK_STEPPED`], because the timers of tokens
 //! run on the monotonic clock.
@@ -21,14 +23,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use fleetline_access::revocation::Changed;
+use fleetline_access::revocation::{Changed, Grant};
 use fleetline_access::settings::AccessSettings;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::connections::{Connections, Link};
 use super::drain::spread;
-use super::hub::DeviceHub;
+use super::hub::{DeviceHub, LeaseState};
 use crate::settings::HubSettings;
 
 /// How often the versions of the settings are compared.
@@ -79,8 +81,29 @@ pub async fn follow(hub: Arc<dyn DeviceHub>, connections: Arc<Connections>) {
     tokio::join!(
         follow_settings(&*hub, &connections),
         check_certificates(&*hub, &connections),
-        follow_clock(&*hub, &connections)
+        follow_clock(&*hub, &connections),
+        follow_lease(&*hub, &connections)
     );
+}
+
+async fn follow_lease(hub: &dyn DeviceHub, connections: &Connections) {
+    let mut was_lost = false;
+    loop {
+        sleep(SETTINGS_POLL_INTERVAL).await;
+        let is_lost = hub.settings_lease() == LeaseState::Lost;
+        if is_lost && !was_lost {
+            connections.reviews().rounds.send_modify(|round| *round += 1);
+            for links in connections.matching(|_| true).chunks(CHECKS_PER_YIELD) {
+                for link in links {
+                    if link.ground().as_ref().is_some_and(Grant::uses_settings) {
+                        link.set(Link::SHUTDOWN);
+                    }
+                }
+                tokio::task::yield_now().await;
+            }
+        }
+        was_lost = is_lost;
+    }
 }
 
 async fn follow_clock(hub: &dyn DeviceHub, connections: &Connections) {

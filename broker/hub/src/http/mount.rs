@@ -44,6 +44,13 @@ pub trait HttpMount: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Whether devices call this mount with their own credentials, which must work without a lease on the settings. Such a
+    /// mount calls [`confirm`](crate::devices::settings_lease::confirm) for other credentials. For all other mounts, the front
+    /// end does that.
+    fn serves_devices(&self) -> bool {
+        false
+    }
+
     /// Answers a request.
     fn answer(
         self: Arc<Self>,

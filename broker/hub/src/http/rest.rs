@@ -24,7 +24,8 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::{Body as _, Incoming};
 use serde_json::{Value, json};
 
-use crate::devices::hub::{AskError, DeviceHub};
+use crate::devices::hub::{AskError, DeviceHub, LeaseState};
+use crate::devices::settings_lease;
 use crate::http::mount::{Body, HttpMount, PeerInfo};
 use crate::http::reply::{self, JSON};
 use crate::log_limit::LogLimit;
@@ -54,6 +55,8 @@ pub trait RestApi: Send + Sync + Sized + 'static {
     const ERROR_FIELD: &'static str = "Message";
     /// Whether errors have Azure IoT Hub's form, with an error code that its SDKs parse.
     const IOT_HUB_ERRORS: bool = false;
+    /// See [`HttpMount::serves_devices`]. It concerns only the routes whose handlers check the credential.
+    const SERVES_DEVICES: bool = false;
 
     /// The source of the settings, the clock and the audit log.
     fn device_hub(&self) -> Arc<dyn DeviceHub>;
@@ -267,13 +270,34 @@ impl RestRequest {
             let resource = route.resource(&params);
             let principal =
                 verify_service(&settings, hub.credential_time_ms() / 1000, token.as_deref(), resource);
-            settings.admits(address) && principal.is_ok_and(|principal| principal.may(action, resource))
+            hub.settings_lease() != LeaseState::Lost
+                && settings.admits(address)
+                && principal.is_ok_and(|principal| principal.may(action, resource))
         }
+    }
+
+    /// For a request that reads secrets, a function that authorizes the caller again. The handler may have read newer
+    /// settings, and a key must never read its own replacement.
+    fn recheck(&self) -> Option<impl FnOnce() -> Result<(), RestError> + Send + use<>> {
+        let Auth::Action(action) = self.route.auth else { return None };
+        if self.method != Method::GET || !action.can_reveal_settings() {
+            return None;
+        }
+        let (hub, route, params, peer) =
+            (self.hub.clone(), self.route, self.params.clone(), self.peer.clone());
+        let token = token(&self.headers).map(str::to_owned);
+        Some(move || {
+            let resource = route.resource(&params);
+            verify_service(&hub.settings(), hub.credential_time_ms() / 1000, token.as_deref(), resource)
+                .and_then(|principal| fleetline_access::authorize(&principal, action, resource))
+                .map_err(|error| refused(&peer, route, &error))
+        })
     }
 
     async fn authorize(&mut self, trail: &mut AuditTrail) -> Result<(), RestError> {
         let Auth::Action(action) = self.route.auth else { return Ok(trail.begin().await?) };
         let resource = self.route.resource(&self.params);
+        settings_lease::confirm_for(&*self.hub, action).await?;
         let settings = self.hub.settings();
         let principal =
             authenticate_service(&settings, self.hub.credential_time_ms(), token(&self.headers), resource)
@@ -336,7 +360,9 @@ async fn respond<S: RestApi>(
         body: Some(body),
     };
     request.authorize(&mut trail).await?;
+    let recheck = request.recheck();
     let result = (found.handler)(service, request).await;
+    let result = result.and_then(|response| recheck.map_or(Ok(()), |recheck| recheck()).map(|()| response));
     let status = result.as_ref().map_or_else(|error| error.status, Response::status);
     trail.finish(hub.now_ms(), http_request::outcome(status)).await;
     result
@@ -355,6 +381,10 @@ impl<S: RestApi> HttpMount for S {
 
     fn routes(&self) -> Vec<&'static Route> {
         S::ROUTES.iter().map(|Endpoint(route, _)| route).collect()
+    }
+
+    fn serves_devices(&self) -> bool {
+        S::SERVES_DEVICES
     }
 
     fn answer(

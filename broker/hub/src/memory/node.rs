@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use super::MemoryHub;
 use super::partition::Partition;
 use crate::cluster::{Cluster, RawSetting, ServiceCallHandler, ServiceId, Tier};
-use crate::devices::hub::{DeviceHub, GatewayAnswer, GatewayCall, Leaders, MethodAnswer};
+use crate::devices::hub::{DeviceHub, GatewayAnswer, GatewayCall, Leaders, LeaseState, MethodAnswer};
 use crate::settings::HubSettings;
 use crate::stream::{
     Appended, GroupAssignment, Hub, HubError, Metadata, NodeInfo, PartitionInfo, ReadFrom, ReadReply, Reply,
@@ -39,6 +39,7 @@ pub struct MemoryNode {
     stale_settings: Mutex<Option<Vec<RawSetting>>>,
     /// The same settings in their parsed form.
     stale_parsed: Mutex<Option<Arc<HubSettings>>>,
+    lease: Mutex<LeaseState>,
     this: Weak<MemoryNode>,
 }
 
@@ -56,6 +57,7 @@ impl MemoryNode {
             deaths,
             stale_settings: Mutex::default(),
             stale_parsed: Mutex::default(),
+            lease: Mutex::new(LeaseState::Held),
             this: this.clone(),
         })
     }
@@ -66,6 +68,11 @@ impl MemoryNode {
         let settings = self.settings_with("");
         *self.stale_settings.lock() = Some(settings);
         *self.stale_parsed.lock() = Some(self.hub.settings());
+    }
+
+    /// Sets the state of the lease. An expired lease is renewed on request, with the current settings. A lost lease is not.
+    pub fn set_lease(&self, state: LeaseState) {
+        *self.lease.lock() = state;
     }
 
     fn this(&self) -> Arc<MemoryNode> {
@@ -274,6 +281,21 @@ impl DeviceHub for MemoryNode {
         *self.stale_settings.lock() = None;
         *self.stale_parsed.lock() = None;
         Ok(())
+    }
+
+    fn settings_lease(&self) -> LeaseState {
+        *self.lease.lock()
+    }
+
+    async fn renew_settings_lease(&self) -> Result<(), HubError> {
+        match self.settings_lease() {
+            LeaseState::Held => Ok(()),
+            LeaseState::Expired => {
+                self.set_lease(LeaseState::Held);
+                self.sync_settings().await
+            }
+            LeaseState::Lost => Err(HubError::Unavailable("the control group".to_owned())),
+        }
     }
 
     fn feature_level(&self) -> u32 {

@@ -19,6 +19,7 @@ async fn devices_on(hosting: &Arc<LocalReplicas>) -> Arc<NodeDevices> {
     let driver = driver_of(hosting);
     let control = Control::start(driver.clone(), hosting).await.unwrap().0;
     NodeDevices::new(DevicesParts {
+        lease: crate::settings_lease::SettingsLease::new(driver.clone(), control.clone()),
         driver,
         control,
         hosting: hosting.clone(),

@@ -19,12 +19,15 @@ use std::time::{Duration, SystemTime};
 
 use fleetline_auth::{Limits, Role, identity_of, is_trusted, limits_of, serial_of};
 use fleetline_cluster::ControlState;
+use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::outbound::PAUSED_SETTING;
 use fleetline_hub::settings::HubSettings;
+use fleetline_native::HubError;
 use fleetline_native_front::access::{Access, Authorizer, Caller, Rights as StreamRights};
 use fleetline_raft_driver::Driver;
 use fleetline_settings::definitions::access::ACCESS;
 use fleetline_types::NodeId;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
@@ -33,6 +36,7 @@ use crate::control_group::Control;
 use crate::pki::ca_rotation::{self, Authorities};
 use crate::pki::credentials::{self, Credentials};
 use crate::replicas::LocalReplicas;
+use crate::settings_lease::SettingsLease;
 
 /// How often connections to removed nodes are checked without a change of the control state. Groups remove such nodes one by
 /// one.
@@ -42,6 +46,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct Authenticator {
     cluster: String,
     state: OnceLock<(watch::Receiver<Arc<ControlState>>, Weak<LocalReplicas>)>,
+    /// Weak, because the lease owns the driver, whose transport owns this value.
+    lease: OnceLock<Weak<SettingsLease>>,
     read: Mutex<Read>,
     changes: watch::Sender<u64>,
 }
@@ -64,14 +70,25 @@ fn version(state: &ControlState, name: &str) -> u64 {
 
 impl Authenticator {
     pub(crate) fn new(cluster: &str) -> Arc<Authenticator> {
-        let (state, read) = Default::default();
-        Arc::new(Authenticator { cluster: cluster.to_owned(), state, read, changes: watch::channel(0).0 })
+        let (state, lease, read) = Default::default();
+        let changes = watch::channel(0).0;
+        Arc::new(Authenticator { cluster: cluster.to_owned(), state, lease, read, changes })
     }
 
     /// From now on, uses this control state and the memberships of the local groups.
-    pub(crate) fn use_control_state(&self, control: &Control, hosting: &Arc<LocalReplicas>) {
+    pub(crate) fn use_control_state(
+        &self,
+        control: &Control,
+        hosting: &Arc<LocalReplicas>,
+        lease: &Arc<SettingsLease>,
+    ) {
         // Called once, at the start.
         drop(self.state.set((control.watch(), Arc::downgrade(hosting))));
+        drop(self.lease.set(Arc::downgrade(lease)));
+    }
+
+    fn lease(&self) -> Option<Arc<SettingsLease>> {
+        self.lease.get()?.upgrade()
     }
 
     fn state(&self) -> Option<Arc<ControlState>> {
@@ -211,6 +228,17 @@ impl Authorizer for Authenticator {
 
     fn changes(&self) -> Option<watch::Receiver<u64>> {
         Some(self.changes.subscribe())
+    }
+
+    fn settings_lease(&self) -> LeaseState {
+        self.lease().map_or(LeaseState::Lost, |lease| lease.state())
+    }
+
+    fn renew_settings_lease(&self) -> BoxFuture<'_, Result<(), HubError>> {
+        Box::pin(async {
+            let lease = self.lease().ok_or_else(|| HubError::Unavailable("the control group".to_owned()))?;
+            lease.renew().await
+        })
     }
 }
 

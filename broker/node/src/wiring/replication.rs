@@ -28,9 +28,11 @@ use crate::pki::authentication::Authenticator;
 use crate::pki::certificates::Certificates;
 use crate::recovery;
 use crate::replicas::LocalReplicas;
+use crate::settings_lease::SettingsLease;
 use crate::storage::data_dir::{DataDir, Identity};
 use crate::storage::incarnation::{History, HistoryFiles, check_not_duplicate};
 use crate::storage::only_copies;
+use crate::storage::spare_keeper::SpareKeeper;
 use crate::storage::stores::{Storage, open_storage};
 use crate::storage::uploads;
 use crate::wiring::bootstrap;
@@ -49,8 +51,10 @@ pub(super) struct Replication {
     pub(super) rights: Arc<Authenticator>,
     pub(super) refused_by: Arc<RejectingPeers>,
     pub(super) segments: Arc<SegLog>,
+    pub(super) spare_keeper: SpareKeeper,
     pub(super) driver: Arc<Driver>,
     pub(super) control: Control,
+    pub(super) lease: Arc<SettingsLease>,
     pub(super) hosting: Arc<LocalReplicas>,
     pub(super) clock: Arc<HubTime>,
     /// Receives the reason why the node must stop.
@@ -97,11 +101,17 @@ impl Replication {
         }
         greeting::load_addresses(&driver, &data);
         let clock = Arc::new(HubTime::of_node(clock, driver.store().as_ref(), identity.partitions));
-        let hosting =
-            LocalReplicas::new(driver.clone(), storage.snapshots, clock.clone(), identity.partitions);
+        let hosting = LocalReplicas::new(
+            driver.clone(),
+            storage.snapshots,
+            storage.spares,
+            clock.clone(),
+            identity.partitions,
+        );
         let started = Control::start(driver.clone(), &hosting).await;
         let (control, group) = started.map_err(|error| lost_data::with_remedy(error, &config))?;
-        rights.use_control_state(&control, &hosting);
+        let lease = SettingsLease::new(driver.clone(), control.clone());
+        rights.use_control_state(&control, &hosting, &lease);
         hosting.start_stored().await?;
         recovery::finish::before_serving(&driver, &control, &data).await;
         tokio::spawn(only_copies::record(Arc::downgrade(&driver), data.clone()));
@@ -115,6 +125,7 @@ impl Replication {
             group.initialize(&BTreeSet::from([node])).await?;
             bootstrap::create_cluster(&config, &identity, &control, authority).await?;
         }
+        let spare_keeper = SpareKeeper::new(storage.tables, &data, &identity);
         Ok(Replication {
             config,
             data,
@@ -125,8 +136,10 @@ impl Replication {
             rights,
             refused_by,
             segments: storage.segments,
+            spare_keeper,
             driver,
             control,
+            lease,
             hosting,
             clock,
             failed,

@@ -145,6 +145,8 @@ pub(crate) struct App {
     /// See [`crate::storage::manifest::Manifest::private_groups`].
     pub(crate) private_groups: BTreeSet<String>,
     pub(crate) keys: RwLock<Keys>,
+    /// The version of the app's setting from which `keys` were last refreshed.
+    pub(crate) keys_version: parking_lot::Mutex<u64>,
     source: Source,
     pub(crate) settings: BTreeMap<String, String>,
     host_json: Json,
@@ -240,6 +242,7 @@ impl App {
             settings,
             host_json: stored.host,
             keys: RwLock::new(keys),
+            keys_version: Default::default(),
             main: WorkerSlot::new(&core, concurrency),
             apart: WorkerSlot::new(&core, 1),
             appenders: Mutex::default(),

@@ -256,6 +256,9 @@ impl Functions {
         };
         match place {
             Place::Nobody => Err(Refusal::not_found("no function app is here")),
+            Place::App { app, .. } if !is_local(&app) && !self.refresh_keys(&app) => {
+                Err(Refusal::not_found("no function app is here"))
+            }
             Place::App { app, path } => {
                 let settings = self.core.devices.settings();
                 tokens::withhold(&mut request.headers, &settings);

@@ -188,7 +188,7 @@ impl Service for Functions {
     }
 
     fn health_issues(&self) -> Vec<Finding> {
-        self.core.outages.issues(self.core.now_ms())
+        self.core.outages.issues()
     }
 
     async fn drain(&self) {
@@ -270,6 +270,19 @@ impl Functions {
         self.hosted.read().get(name).map(|hosted| hosted.app.clone())
     }
 
+    /// Gives a deployed app the keys of its current setting, even while its next revision is still loading. Returns `false`
+    /// if the app was deleted.
+    pub(crate) fn refresh_keys(&self, app: &App) -> bool {
+        let mut version = app.keys_version.lock();
+        let setting = self.core.cluster.setting(&format!("{}{}", manifest::PREFIX, app.name));
+        if setting.version != *version {
+            let Ok(Some(manifest)) = manifest::read(&setting) else { return false };
+            *app.keys.write() = manifest.keys;
+            *version = setting.version;
+        }
+        true
+    }
+
     /// The versions of all apps. Nothing is reloaded while they stay the same.
     fn versions(&self) -> (Vec<(String, u64)>, String) {
         let settings = self.core.cluster.settings_with(manifest::PREFIX);
@@ -301,7 +314,11 @@ impl Functions {
                 _ => manifest.revision(),
             };
             if let Some(app) = here.filter(|app| app.revision == revision) {
-                *app.keys.write() = manifest.keys.clone();
+                if local.as_ref().is_some_and(|local| local.name == *name) {
+                    *app.keys.write() = manifest.keys.clone();
+                } else {
+                    self.refresh_keys(&app);
+                }
                 continue;
             }
             match self.parts(name, manifest, &revision, &local).await {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use fleetline_access::route::Route;
 use fleetline_access::{Action, Principal, Resource, audit};
-use fleetline_dps::enrollment::{BulkMode, BulkOperation, Enrollment};
+use fleetline_dps::enrollment::{AllocationPolicy, BulkMode, BulkOperation, Enrollment, InitialTwin};
 use fleetline_dps::names::{check_id, is_generated_scope};
 use fleetline_dps::{DpsCode, DpsError};
 use fleetline_hub::devices::hub::DeviceHub;
@@ -134,6 +134,11 @@ impl HttpMount for Mount {
         self.0.routes()
     }
 
+    /// An individual enrollment is no setting, and the attestation by a group refreshes the settings.
+    fn serves_devices(&self) -> bool {
+        true
+    }
+
     fn answer(
         self: Arc<Self>,
         request: Request<Incoming>,
@@ -206,13 +211,16 @@ async fn attestation(service: &Provisioning, request: &mut RestRequest, kind: Ki
     Ok(json_response(StatusCode::OK, &json!(enrollment.attestation)))
 }
 
-/// An enrollment that resets twins changes the twins of existing devices, so its writer must be allowed to do that.
-pub(crate) fn check_may_reset(principal: &Principal, given: &Enrollment) -> Result<(), DpsError> {
-    let resets = given.is_enabled() && given.reprovision_policy.resets_twin();
-    if resets && !principal.may(Action::ResetTwins, Resource::Hub) {
+/// The writer of an enrollment needs the action `twins/write` if its registrations fill or reset twins.
+pub(crate) fn check_may_write_twins(principal: &Principal, given: &Enrollment) -> Result<(), DpsError> {
+    let writes_twins = given.reprovision_policy.resets_twin()
+        || given.initial_twin.as_ref().is_some_and(|twin| *twin != InitialTwin::default())
+        // The webhook's answer can have a twin.
+        || given.allocation_policy == Some(AllocationPolicy::Custom);
+    if given.is_enabled() && writes_twins && !principal.may(Action::ResetTwins, Resource::Hub) {
         return Err(DpsError::new(
             DpsCode::UNAUTHORIZED,
-            "an enrollment that resets twins needs the action twins/write",
+            "an enrollment that resets twins, or has an initial twin or a webhook, needs the action twins/write",
         ));
     }
     Ok(())
@@ -221,7 +229,7 @@ pub(crate) fn check_may_reset(principal: &Principal, given: &Enrollment) -> Resu
 async fn put(service: &Provisioning, request: &mut RestRequest, kind: Kind) -> Answer {
     service.require_level()?;
     let given: Enrollment = read_json(request, "enrollment").await?;
-    check_may_reset(&request.principal, &given)?;
+    check_may_write_twins(&request.principal, &given)?;
     let precondition = match if_match(request) {
         Some(wanted) => Precondition::Present(wanted),
         None if request.headers.contains_key(header::IF_NONE_MATCH) => Precondition::Absent,
@@ -246,7 +254,10 @@ async fn bulk(service: &Provisioning, request: &mut RestRequest, kind: Kind) -> 
     service.require_level()?;
     let operation: BulkOperation = read_json(request, "bulk operation").await?;
     if operation.mode != BulkMode::Delete {
-        operation.enrollments.iter().try_for_each(|given| check_may_reset(&request.principal, given))?;
+        operation
+            .enrollments
+            .iter()
+            .try_for_each(|given| check_may_write_twins(&request.principal, given))?;
     }
     Ok(json_response(StatusCode::OK, &service.bulk(kind, &operation).await?))
 }

@@ -424,12 +424,12 @@ impl Realtime {
         if let Err(error) = self.cluster.refresh_settings().await {
             tracing::debug!(%error, "the settings may be out of date");
         }
-        self.settings.refresh();
-        self.settings.now()
+        self.settings()
     }
 
-    /// The current settings.
+    /// The settings for checking a token. The task that follows them may not have seen a change of the keys yet.
     pub(crate) fn settings(&self) -> Arc<Settings> {
+        self.settings.refresh();
         self.settings.now()
     }
 }
@@ -445,7 +445,7 @@ impl Service for Realtime {
     }
 
     fn health_issues(&self) -> Vec<Finding> {
-        self.parts.app_servers.health_issues()
+        [self.parts.app_servers.health_issues(), self.events.health_issues()].concat()
     }
 
     async fn drain(&self) {

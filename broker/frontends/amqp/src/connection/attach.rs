@@ -161,6 +161,9 @@ impl Front {
         needed: Permission<'static>,
         stream: Option<&str>,
     ) -> Result<(), Error> {
+        if !self.has_lease() {
+            return Err(errors::unconfirmed());
+        }
         let settings = self.context.gateway.hub.settings();
         let granted = self.tokens.service(&settings, self.now_secs(), &path, needed.on_stream(stream));
         let (_, auth) = granted.map_err(|error| errors::of_login(&error))?;
@@ -216,6 +219,7 @@ impl Front {
             (DeviceNode::Events, true) | (DeviceNode::Commands, false) => return Err(wrong_direction()),
             _ => {}
         }
+        let has_lease = self.has_lease();
         // Every link is authorized with the current tokens and settings, even an additional link of a known device.
         let (presented, auth) = self.device_login(&key).map_err(|error| {
             let gateway = &self.context.gateway;
@@ -223,6 +227,9 @@ impl Front {
             gateway.connections.refusals().note(&key.device, &reason, gateway.hub.now_ms());
             errors::of_login(&error)
         })?;
+        if !has_lease && presented.basis != revocation::Credential::Own {
+            return Err(errors::unconfirmed());
+        }
         let waiting = DeviceLink { id: link, node, to_device };
         let known = self.by_key.get(&key).copied().and_then(|id| self.devices.get_mut(&id));
         if let Some(device) = known {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::http::mount::{Body, HttpMount, PeerInfo};
 use fleetline_hub::http::reply::text;
 use futures::FutureExt;
@@ -64,4 +65,16 @@ async fn an_early_response_announces_the_close() {
     let complete = "POST /a HTTP/1.1\r\nhost: h\r\ncontent-length: 2\r\n\r\n{}";
     let replies = world.connect().raw(complete.repeat(2).as_bytes()).await;
     assert_eq!(replies.matches("HTTP/1.1 200").count(), 2, "{replies}");
+}
+
+/// A service may check keys that the settings hold, and need not know about their lease.
+#[tokio::test]
+async fn no_service_is_called_without_a_lease() {
+    let mut world = World::new();
+    let mount = Arc::new(Mount { kind: "keys", owns: &[], claims: &["/a"] });
+    Arc::get_mut(&mut world.context).unwrap().mounts.push(mount);
+    for (lease, status) in [(LeaseState::Lost, 503), (LeaseState::Expired, 200)] {
+        world.node.set_lease(lease);
+        assert_eq!(world.connect().call("GET", "/a", &[], b"").await.status, status);
+    }
 }

@@ -3,11 +3,14 @@
 //!
 //! Invariant: wrong credentials never fall back to anonymous access.
 
+use fleetline_access::oidc;
 use fleetline_devices::CertificateProof;
+use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_iothub::mqtt_login;
 use fleetline_mqtt::Connect;
 use fleetline_settings::definitions::mqtt_anonymous::MQTT_ANONYMOUS;
+use fleetline_settings::definitions::mqtt_groups::MQTT_GROUPS;
 use fleetline_topics_tier::clients::{Proof, Rights};
 use fleetline_topics_tier::{Topics, TopicsError};
 
@@ -36,6 +39,32 @@ pub(crate) fn accepts_strangers(context: &MqttContext, topics: &Topics) -> bool 
     topics.options().open || !context.gateway.hub.settings().get(&MQTT_ANONYMOUS).is_empty()
 }
 
+/// Waits for the lease on the settings if they can grant this login anything: by a CA, an OIDC provider, a group or a rule for
+/// anonymous clients.
+pub(super) async fn confirm_settings(
+    context: &MqttContext,
+    peer: &PeerInfo,
+    connect: &Connect<'_>,
+) -> Result<(), Refused> {
+    let hub = &*context.gateway.hub;
+    let uses_settings = || {
+        let settings = hub.settings();
+        let password = std::str::from_utf8(connect.password.unwrap_or_default()).unwrap_or_default();
+        settings_lease::uses_settings(None, peer)
+            || connect.properties.authentication_method.is_some()
+            || oidc::jwt(password).is_some()
+            || !settings.get(&MQTT_GROUPS).is_empty()
+            || (!has_credentials(connect) && !settings.get(&MQTT_ANONYMOUS).is_empty())
+    };
+    let confirmed = settings_lease::confirm_if(hub, uses_settings).await;
+    confirmed.map_err(|error| unavailable("the settings can't be confirmed", &error))
+}
+
+fn has_credentials(connect: &Connect<'_>) -> bool {
+    connect.username.is_some_and(|name| !name.is_empty())
+        || connect.password.is_some_and(|password| !password.is_empty())
+}
+
 /// The permissions of this login. `client_id` is the ID that the server assigned, if the client sent none.
 pub(super) async fn rights(
     context: &MqttContext,
@@ -45,13 +74,11 @@ pub(super) async fn rights(
     client_id: &str,
 ) -> Result<Rights, Refused> {
     let address = peer.address.ip().to_canonical();
-    let has_credentials = connect.username.is_some_and(|name| !name.is_empty())
-        || connect.password.is_some_and(|password| !password.is_empty());
     let is_local = address.is_loopback()
         || context.open_networks.get().is_some_and(|networks| networks.contains(address));
     let as_stranger = if topics.options().open && is_local {
         Some(Rights::all())
-    } else if has_credentials {
+    } else if has_credentials(connect) {
         None
     } else {
         Rights::anonymous(&context.gateway.hub.settings(), address, client_id)

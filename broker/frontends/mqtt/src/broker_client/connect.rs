@@ -74,6 +74,10 @@ pub(crate) async fn open<IO: AsyncRead + AsyncWrite + Unpin>(
         }
         Err(Refused { refusal: (v311, v5, why), cause }) => {
             refused(why);
+            // Only the cluster's failures have a cause. A node that shuts down sends its clients to other nodes.
+            if why == BUSY.2 || (why == UNAVAILABLE.2 && cause.is_some()) {
+                topics.report_deferred_login(explain(why));
+            }
             let client = connect.client_id;
             let login = connect.username.unwrap_or_default();
             let will = connect.will.as_ref().filter(|_| why.starts_with("will"));
@@ -120,6 +124,7 @@ async fn begin(
         return Err(BAD_CLIENT_ID.into());
     }
     let _waiting = context.logins.enter().ok_or(BUSY)?;
+    authentication::confirm_settings(context, peer, connect).await?;
     let sign_in = gateway.hub.settings().sign_in_version;
     let assigned = connect.client_id.is_empty().then(|| {
         let mut drawn = [0; 8];

@@ -12,6 +12,7 @@ use fleetline_access::revocation::Grant;
 use fleetline_devices::{ConnectionPlace, DeviceKey, OpenSession, Proof, SessionOpened, WillRow};
 use fleetline_hub::devices::connections::{Link, Registered};
 use fleetline_hub::devices::record_origin::Stamps;
+use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::session;
 use fleetline_hub::session::{Ending, OpenError};
@@ -170,7 +171,10 @@ where
 {
     let version = connect.version;
     let mut rest = std::mem::take(&mut connect.rest);
-    let opened = match request(context, peer, connect) {
+    let uses_settings = || settings_lease::uses_settings(connect.password.as_deref(), peer);
+    let confirmed = settings_lease::confirm_if(&*context.gateway.hub, uses_settings).await;
+    let confirmed = confirmed.inspect_err(|error| note(context, &connect.client_id, error));
+    let opened = match confirmed.map_err(|_| UNAVAILABLE).and_then(|()| request(context, peer, connect)) {
         Ok(asked) => {
             let withdrawal = asked.withdrawal(context);
             tokio::select! {

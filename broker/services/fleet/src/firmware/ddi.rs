@@ -66,6 +66,7 @@ impl RestApi for Ddi {
     const KIND: &'static str = "hawkbit";
     const PREFIX: &'static str = "/";
     const ERROR_FIELD: &'static str = "message";
+    const SERVES_DEVICES: bool = true;
     const ROUTES: &'static [Endpoint<Self>] = &[
         Endpoint(
             route("GET /{tenant}/controller/v1/{device}", "hawkBit: poll for actions"),

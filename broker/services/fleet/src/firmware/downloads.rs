@@ -31,6 +31,7 @@ pub(super) struct Downloads(pub(super) Arc<Context>);
 impl RestApi for Downloads {
     const KIND: &'static str = "firmware";
     const PREFIX: &'static str = "/updates/";
+    const SERVES_DEVICES: bool = true;
     const ROUTES: &'static [Endpoint<Self>] = &[
         Endpoint(
             Route::checked_by_handler("GET /updates/{id}/{device}", CREDENTIAL, "Download an update file"),

@@ -7,6 +7,7 @@ use fleetline_access::login::device_login;
 use fleetline_access::policy::Policy;
 use fleetline_access::{Action, Principal, Resource};
 use fleetline_devices::{AuthKind, DeviceRow, DeviceView, check_proof};
+use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_updates::token;
 
@@ -19,6 +20,11 @@ pub(super) async fn authenticate(context: &Context, request: &RestRequest) -> Re
     if http_request::token(&request.headers).is_none() && request.peer().certificate.is_none() {
         return Err(refused(context, request, "neither a token nor a certificate was shown"));
     }
+    let is_gateway =
+        http_request::token(&request.headers).is_some_and(|text| text.starts_with("GatewayToken"));
+    let peer = request.peer();
+    let uses_settings = || is_gateway || settings_lease::uses_settings(None, peer);
+    settings_lease::confirm_if(&*context.fleet.devices, uses_settings).await?;
     let view = context.device(device).await?;
     let view = view.ok_or_else(|| refused(context, request, "the device doesn't exist"))?;
     check(context, request, &view.device).map_err(|reason| refused(context, request, &reason))?;

@@ -1,0 +1,146 @@
+//! The control state that the rest of the node reads.
+//!
+//! The control group's state machine publishes each state that it has applied. A node that the log doesn't reach can also get
+//! newer credential settings from a peer (`settings_lease`). They replace its own until the log has caught up, and are never
+//! stored.
+//!
+//! Invariant: the credential settings of the view are those of one committed log index, and that index never decreases.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use fleetline_cluster::{ControlState, HubSetting};
+use fleetline_settings::definitions::{
+    access, authorities, fleet, mqtt_anonymous, mqtt_groups, oidc, policies, signalr,
+};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+/// The settings that decide who has access. Enrollment groups are missing, because each registration refreshes them.
+const CREDENTIAL_SETTINGS: [&str; 10] = [
+    access::ACCESS.name,
+    authorities::AUTHORITIES.name,
+    fleet::FLEET.name,
+    mqtt_anonymous::MQTT_ANONYMOUS.name,
+    mqtt_groups::MQTT_GROUPS.name,
+    oidc::OIDC.name,
+    policies::POLICIES.name,
+    signalr::SIGNALR.name,
+    // The CA of the cluster, and its revoked certificates.
+    "authority",
+    "credentials",
+];
+/// Each app has a setting with its keys.
+const CREDENTIAL_PREFIXES: [&str; 2] =
+    [fleetline_functions::APP_SETTING_PREFIX, fleetline_workflows::APP_SETTING_PREFIX];
+
+/// Whether a change of this setting can revoke access.
+pub(crate) fn holds_credentials(name: &str) -> bool {
+    CREDENTIAL_SETTINGS.contains(&name) || CREDENTIAL_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// All settings that hold credentials, as of one index of the control group's log.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct CredentialSettings {
+    pub(crate) index: u64,
+    pub(crate) settings: BTreeMap<String, HubSetting>,
+}
+
+/// Publishes the control state.
+pub(crate) struct ControlView {
+    state: watch::Sender<Arc<ControlState>>,
+    /// The log index of the published credential settings. The lock orders all changes of `state`.
+    index: Mutex<u64>,
+}
+
+impl ControlView {
+    pub(crate) fn new() -> (Arc<ControlView>, watch::Receiver<Arc<ControlState>>) {
+        let (state, receiver) = watch::channel(Arc::default());
+        (Arc::new(ControlView { state, index: Mutex::new(0) }), receiver)
+    }
+
+    /// Publishes the state that this node has applied up to `index`.
+    pub(crate) fn publish(&self, index: u64, applied: &ControlState) {
+        let mut known = self.index.lock();
+        if index >= *known {
+            *known = index;
+            self.replace(applied);
+        } else {
+            self.replace(&with_credentials(applied, self.credential_settings()));
+        }
+    }
+
+    /// Publishes the credential settings of a peer, if they are newer.
+    pub(crate) fn learn(&self, newer: CredentialSettings) {
+        let mut known = self.index.lock();
+        if newer.index > *known {
+            *known = newer.index;
+            let state = self.state.borrow().clone();
+            self.replace(&with_credentials(&state, newer.settings));
+        }
+    }
+
+    pub(crate) fn credentials(&self) -> CredentialSettings {
+        let index = self.index.lock();
+        CredentialSettings { index: *index, settings: self.credential_settings() }
+    }
+
+    fn credential_settings(&self) -> BTreeMap<String, HubSetting> {
+        let state = self.state.borrow();
+        let held = state.hub.iter().filter(|(name, _)| holds_credentials(name));
+        held.map(|(name, setting)| (name.clone(), setting.clone())).collect()
+    }
+
+    fn replace(&self, next: &ControlState) {
+        self.state.send_if_modified(|seen| {
+            let changed = **seen != *next;
+            if changed {
+                *seen = Arc::new(next.clone());
+            }
+            changed
+        });
+    }
+}
+
+fn with_credentials(state: &ControlState, credentials: BTreeMap<String, HubSetting>) -> ControlState {
+    let mut state = state.clone();
+    state.hub.retain(|name, _| !holds_credentials(name));
+    state.hub.extend(credentials);
+    state
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pki::{ca_rotation, credentials};
+
+    fn state(versions: &[(&str, u64)]) -> ControlState {
+        let setting = |version| HubSetting { version, value: "{}".into() };
+        let mut state = ControlState::default();
+        state.hub.extend(versions.iter().map(|(name, version)| ((*name).to_owned(), setting(*version))));
+        state
+    }
+
+    #[test]
+    fn the_log_never_brings_back_older_credentials() {
+        let (view, seen) = ControlView::new();
+        view.publish(5, &state(&[("policies", 1), ("limits", 1), ("function-app/old", 1)]));
+        view.learn(CredentialSettings { index: 9, settings: state(&[("policies", 3)]).hub });
+        assert_eq!(**seen.borrow(), state(&[("policies", 3), ("limits", 1)]));
+
+        view.publish(7, &state(&[("policies", 2), ("limits", 2), ("function-app/old", 1)]));
+        view.learn(CredentialSettings { index: 8, settings: state(&[("policies", 2)]).hub });
+        assert_eq!(**seen.borrow(), state(&[("policies", 3), ("limits", 2)]));
+        assert_eq!(view.credentials().index, 9);
+
+        view.publish(10, &state(&[("policies", 4), ("limits", 2)]));
+        let latest = CredentialSettings { index: 10, settings: state(&[("policies", 4)]).hub };
+        assert_eq!(view.credentials(), latest);
+    }
+
+    #[test]
+    fn the_certificates_of_the_cluster_are_credentials() {
+        assert!([ca_rotation::SETTING, credentials::SETTING].into_iter().all(holds_credentials));
+        assert!(!holds_credentials("routing"));
+    }
+}

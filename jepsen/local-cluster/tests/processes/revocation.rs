@@ -1,0 +1,49 @@
+//! A node accepts the keys of policies only while a majority confirms its settings.
+
+use std::thread;
+use std::time::Duration;
+
+use fleetline_local_cluster::{ClusterOptions, LocalCluster, http_get};
+
+/// Node 3 misses a revocation, and no peer runs when it wakes up.
+#[test]
+fn a_node_that_missed_a_revocation_refuses_the_key() {
+    let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 3, partitions: 1 }).unwrap();
+    cluster.wait_control_voters(3).unwrap();
+    let nodes = [0, 1, 2].map(|place| cluster.node(place).addresses());
+    let connection_string = |cluster: &LocalCluster, policy: &str| {
+        cluster.fleetline(&["connection-string", "--policy", policy]).unwrap().trim().to_owned()
+    };
+    let owner = connection_string(&cluster, "iothubowner");
+    let revoked = connection_string(&cluster, "service");
+    let run = |cluster: &LocalCluster, place: usize, caller: &str, words: &[&str]| {
+        let https = nodes[place].https.to_string();
+        let words = [words, &["--connection-string", caller, "--https", &https]].concat();
+        cluster.fleetline(&words).map_err(|error| error.to_string())
+    };
+    let list = ["device", "list"];
+    run(&cluster, 2, &revoked, &list).unwrap();
+
+    cluster.node(2).pause().unwrap();
+    cluster
+        .wait_status(|status| status["control_leader"].as_u64().is_some_and(|leader| leader != 3))
+        .unwrap();
+    run(&cluster, 0, &owner, &["hub", "settings", "set", "policies", "--remove", "service"]).unwrap();
+    (0..2).for_each(|place| cluster.node(place).pause().unwrap());
+    cluster.node(2).resume().unwrap();
+    let refusal = run(&cluster, 2, &revoked, &list).unwrap_err();
+    assert!(refusal.contains("must confirm this node's credentials"), "{refusal}");
+
+    let wait_for_issue = |is_reported: bool| {
+        while http_get(nodes[2].ops, "/health").unwrap().1.contains("settings-unconfirmed") != is_reported {
+            thread::sleep(Duration::from_millis(100));
+        }
+    };
+    wait_for_issue(true);
+    // One peer is enough to get the new settings.
+    cluster.node(1).resume().unwrap();
+    wait_for_issue(false);
+    run(&cluster, 2, &owner, &["hub", "settings", "show", "limits"]).unwrap();
+    let refusal = run(&cluster, 2, &revoked, &list).unwrap_err();
+    assert!(!refusal.contains("must confirm this node's credentials"), "{refusal}");
+}
