@@ -20,6 +20,7 @@
 //! | [`search`] | queries across partitions |
 //! | [`settings`] | a node's snapshot of the hub settings |
 //! | [`session`], [`socket_io`] | a device's session and socket, for MQTT and AMQP |
+//! | [`twin_secrets`] | hides registry passwords and signed URLs from callers who may only look |
 //! | [`budgets`] | how much memory front ends and services may use |
 //! | `memory` | an in-memory hub for tests (feature `testkit`) |
 //!
@@ -50,6 +51,7 @@ pub mod settings;
 pub mod socket_io;
 pub mod stream;
 pub mod traces;
+pub mod twin_secrets;
 pub mod visible;
 
 #[doc(hidden)]

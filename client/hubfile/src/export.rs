@@ -58,7 +58,9 @@ fn search(value: &Value, path: &str, found: &mut Vec<String>) {
             let name = path.trim_end_matches(".value").to_ascii_lowercase();
             let text = text.to_ascii_lowercase();
             if NAMES.iter().any(|end| name.ends_with(end))
-                || MARKERS.iter().any(|marker| text.contains(marker))
+                || MARKERS
+                    .iter()
+                    .any(|marker| text.split(marker).skip(1).any(|rest| !rest.starts_with("redacted")))
             {
                 found.push(entry_path(&[path]));
             }
@@ -88,6 +90,7 @@ mod tests {
         let sections = json!({
             "a": { "DB_PASSWORD": { "value": "x" }, "password": "" },
             "b": ["https://app.test/?zipcode=1", "https://app.test/?code=x", "Endpoint=e;SharedAccessKey=x"],
+            "c": "https://app.test/?code=REDACTED",
         });
         assert_eq!(likely_secrets(sections.as_object().unwrap()), ["a.DB_PASSWORD.value", "b[1]", "b[2]"]);
     }

@@ -22,6 +22,7 @@ pub struct Statement {
     pub(crate) group_by: Vec<Expr>,
     /// The bytes that the functions can process for one row.
     function_bytes: usize,
+    paths: Vec<Path>,
 }
 
 /// A member of the result's rows.
@@ -52,7 +53,13 @@ impl Statement {
             condition: select.condition,
             group_by: select.group_by,
             function_bytes: cost::total(text, &parser.costs)?,
+            paths: parser.paths.iter().map(|(path, _)| path.clone()).collect(),
         })
+    }
+
+    /// The paths that the query names in any of its clauses, each up to its first array index.
+    pub fn paths(&self) -> &[Path] {
+        &self.paths
     }
 
     /// Narrows the condition to the devices with these IDs, or with prefixes that end in `*`. An empty list changes nothing.

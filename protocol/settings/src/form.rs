@@ -78,6 +78,11 @@ impl Field {
     pub(crate) fn value_in<'v>(&self, object: &'v Map<String, Value>) -> Option<&'v Value> {
         object.get(self.name).or_else(|| object.get(self.also).filter(|_| !self.also.is_empty()))
     }
+
+    pub(crate) fn value_in_mut<'v>(&self, object: &'v mut Map<String, Value>) -> Option<&'v mut Value> {
+        let is_other_spelling = !self.also.is_empty() && !object.contains_key(self.name);
+        object.get_mut(if is_other_spelling { self.also } else { self.name })
+    }
 }
 
 impl Form {

@@ -29,7 +29,9 @@ mod problem;
 mod schema;
 mod secrets;
 mod setting;
+mod short_keys;
 pub mod trusted_ca;
+pub mod url_credentials;
 mod validate;
 
 pub use definitions::{SETTINGS, find};

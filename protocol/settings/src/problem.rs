@@ -9,8 +9,8 @@ pub struct Problem {
     pub place: String,
     /// What is wrong, and what is expected.
     pub text: String,
-    /// Whether the field is unknown. A node ignores unknown fields, because a later release may define them. The CLI rejects them,
-    /// because they are usually typing errors.
+    /// Whether the field is unknown. A node ignores such fields in stored values, because a later release may define them. In a
+    /// new value, they are usually typing errors.
     pub is_unknown_field: bool,
 }
 
@@ -22,7 +22,9 @@ impl Problem {
 
     /// Whether both are the same error, apart from positions in lists.
     pub(crate) fn is_like(&self, other: &Problem) -> bool {
-        let without_indexes = |place: &str| place.chars().filter(|c| !c.is_ascii_digit()).collect::<String>();
+        let without_indexes = |place: &str| -> String {
+            place.split('[').map(|part| part.split_once(']').map_or(part, |(_, rest)| rest)).collect()
+        };
         self.text == other.text && without_indexes(&self.place) == without_indexes(&other.place)
     }
 }

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 use serde_json::{Map, Value};
 
-use crate::form::{Field, Form};
+use crate::form::{Field, Form, join};
 
 /// Validates a string. The error says what is expected, and doesn't repeat the field's name.
 pub type Check = fn(&str) -> Result<(), String>;
@@ -21,6 +21,9 @@ pub struct Schema {
     pub(crate) is_read_only: bool,
     pub(crate) is_pem: bool,
     pub(crate) is_concealed: bool,
+    pub(crate) is_url: bool,
+    /// For a key that signs tokens: whether a value is too short.
+    pub(crate) is_short_key: Option<fn(&str) -> bool>,
     pub(crate) key: Option<&'static str>,
 }
 
@@ -89,6 +92,8 @@ impl Schema {
             is_read_only: false,
             is_pem: false,
             is_concealed: false,
+            is_url: false,
+            is_short_key: None,
             key: None,
         }
     }
@@ -162,6 +167,43 @@ impl Schema {
     pub(crate) const fn concealed(mut self) -> Schema {
         self.is_concealed = true;
         self
+    }
+
+    /// The string is a URL, whose credentials are secrets.
+    pub(crate) const fn url(mut self) -> Schema {
+        self.is_url = true;
+        self
+    }
+
+    /// The secret signs tokens. A value for which `is_short` holds is refused, unless it is stored already.
+    pub(crate) const fn signing_key(mut self, is_short: fn(&str) -> bool) -> Schema {
+        self.is_short_key = Some(is_short);
+        self
+    }
+
+    /// Calls `visit` with the schema, the path and the text of each string in a value.
+    pub(crate) fn visit_texts(&self, value: &Value, path: &str, visit: &mut dyn FnMut(&Schema, &str, &str)) {
+        match (self.kind, value) {
+            (_, Value::String(text)) => visit(self, path, text),
+            (Kind::List { item, .. }, Value::Array(items)) => {
+                for (index, value) in items.iter().enumerate() {
+                    item.visit_texts(value, &format!("{path}[{index}]"), visit);
+                }
+            }
+            (Kind::Map { item, .. }, Value::Object(entries)) => {
+                for (name, value) in entries {
+                    item.visit_texts(value, &join(path, name), visit);
+                }
+            }
+            (Kind::Object { properties, .. }, Value::Object(given)) => {
+                for Property { field, schema } in properties {
+                    if let Some(value) = field.value_in(given) {
+                        schema.visit_texts(value, &join(path, field.name), visit);
+                    }
+                }
+            }
+            _ => {}
+        }
     }
 
     /// A hub file treats the list's items as entries, which this field names. A string is its own name.

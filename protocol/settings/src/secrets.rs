@@ -4,6 +4,7 @@ use serde_json::{Map, Value};
 
 use crate::form::join;
 use crate::schema::{Kind, Property, Schema};
+use crate::url_credentials;
 
 impl Schema {
     pub(crate) fn is_secret(&self) -> bool {
@@ -18,12 +19,26 @@ impl Schema {
         required.any(|schema| schema.is_secret() || schema.requires_secret())
     }
 
+    fn has_url(&self) -> bool {
+        matches!(self.kind, Kind::Object { properties, .. } if properties.iter().any(|property| property.schema.is_url))
+    }
+
     pub(crate) fn remove_secrets(&self, value: &mut Value) {
-        let Value::Object(given) = value else { return };
+        let given = match (self.kind, value) {
+            (_, Value::Object(given)) => given,
+            (_, Value::String(url)) if self.is_url => {
+                *url = url_credentials::hidden(url);
+                return;
+            }
+            (Kind::List { item, .. }, Value::Array(items)) => {
+                return items.iter_mut().for_each(|value| item.remove_secrets(value));
+            }
+            _ => return,
+        };
         match self.kind {
             Kind::Object { properties, .. } => {
                 for Property { field, schema } in properties {
-                    let Some(value) = given.get_mut(field.name) else { continue };
+                    let Some(value) = field.value_in_mut(given) else { continue };
                     schema.remove_secrets(value);
                     let had_only_secrets =
                         schema.requires_secret() && value.as_object().is_some_and(Map::is_empty);
@@ -45,12 +60,34 @@ impl Schema {
         path: &str,
         generate: &mut dyn FnMut(String) -> String,
     ) {
-        let Value::Object(given) = value else { return };
+        let given = match (self.kind, value) {
+            (_, Value::Object(given)) => given,
+            (_, Value::String(url)) if self.is_url => {
+                if let Some(stored) =
+                    stored.as_str().filter(|stored| url_credentials::stands_for(url, stored))
+                {
+                    stored.clone_into(url);
+                }
+                return;
+            }
+            // Only URLs can hold secrets in a list. An item may have moved, so its old position merely comes first.
+            (Kind::List { item, .. }, Value::Array(items)) if item.has_url() => {
+                for (index, value) in items.iter_mut().enumerate() {
+                    for stored in stored.get(index).into_iter().chain(stored.as_array().into_iter().flatten())
+                    {
+                        item.restore_secrets(value, stored, path, generate);
+                    }
+                }
+                return;
+            }
+            _ => return,
+        };
         match self.kind {
             Kind::Object { properties, .. } => {
                 for Property { field, schema } in properties {
                     let path = join(path, field.name);
-                    let stored = &stored[field.name];
+                    let stored =
+                        stored.as_object().and_then(|stored| field.value_in(stored)).unwrap_or(&Value::Null);
                     let missing = match (given.contains_key(field.name), schema.kind) {
                         (false, Kind::Secret { .. }) if stored.is_string() => Some(stored.clone()),
                         (false, Kind::Secret { .. }) if schema.is_required => {
@@ -62,7 +99,7 @@ impl Schema {
                         _ => None,
                     };
                     given.extend(missing.map(|value| (field.name.to_owned(), value)));
-                    if let Some(value) = given.get_mut(field.name) {
+                    if let Some(value) = field.value_in_mut(given) {
                         schema.restore_secrets(value, stored, &path, generate);
                     }
                 }

@@ -10,6 +10,7 @@ use crate::form::{Form, Line};
 use crate::help::FieldHelp;
 use crate::problem::Problem;
 use crate::schema::Schema;
+use crate::{short_keys, url_credentials};
 
 /// The declaration of a hub setting whose value deserializes into `T`.
 pub struct Setting<T = Value> {
@@ -210,14 +211,24 @@ impl<T> Setting<T> {
     }
 
     /// The validation errors that the stored value doesn't have already. A field that an earlier release accepted therefore doesn't
-    /// block changes to other fields.
+    /// block changes to other fields. New signing keys must also be long enough, and new URLs must have their credentials.
     pub fn new_problems(&self, value: &Value, stored: &Value) -> Vec<Problem> {
         let known = self.problems(stored);
         let is_new = |problem: &Problem| !known.iter().any(|known| known.is_like(problem));
-        self.problems(value).into_iter().filter(is_new).collect()
+        let mut problems: Vec<Problem> = self.problems(value).into_iter().filter(is_new).collect();
+        problems.extend(short_keys::problems(&self.rules.schema, value, stored));
+        let known = url_credentials::problems(&self.rules.schema, stored);
+        let hidden = url_credentials::problems(&self.rules.schema, value);
+        problems.extend(hidden.into_iter().filter(|problem| !known.contains(problem)));
+        problems
     }
 
-    /// The value without its secrets.
+    /// The paths of the signing keys that are shorter than the minimum for new keys.
+    pub fn short_keys(&self, value: &Value) -> Vec<String> {
+        short_keys::find(&self.rules.schema, value).into_iter().map(|(path, _)| path).collect()
+    }
+
+    /// The value without its secrets. A credential inside a URL is replaced by [`url_credentials::REDACTED`].
     pub fn without_keys(&self, value: &Value) -> Value {
         let mut value = value.clone();
         self.rules.schema.remove_secrets(&mut value);

@@ -160,6 +160,12 @@ pub trait NodeLog: Send + Sync + Debug + 'static {
     /// As [`NodeLog::admit`], for something that may use a part of the reserve.
     fn admit_for(&self, purpose: Purpose, bytes: u64) -> Result<(), LogError>;
 
+    /// As [`NodeLog::admit`], for an entry that revokes access or stops work. A quarter of the reserve must stay free, so
+    /// [`Purpose::Readers`] can't use up its space, and followers still accept the entry.
+    fn admit_revocation(&self, bytes: u64) -> Result<(), LogError> {
+        self.admit_for(Purpose::Replication, bytes)
+    }
+
     /// Stores a vote.
     fn save_vote(&self, group: GroupId, vote: VoteRecord, done: Done) -> Result<(), LogError>;
 

@@ -111,6 +111,8 @@ fn disk_full_is_refused_before_it_happens() {
     // What was taken elsewhere may still come, and readers go on; the last eighth is for votes.
     assert_eq!(log.admit_for(Purpose::Readers, 5_000), Ok(()));
     assert!(log.admit_for(Purpose::Readers, 25_000).is_err());
+    assert_eq!(log.admit_revocation(25_000), Ok(()));
+    assert!(log.admit_revocation(35_000).is_err());
     assert_eq!(log.admit_for(Purpose::Replication, 25_000), Ok(()));
     assert!(log.admit_for(Purpose::Replication, 45_000).is_err());
     time.advance(Duration::from_millis(100));

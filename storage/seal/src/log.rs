@@ -126,6 +126,10 @@ impl NodeLog for SealedLog {
         self.log.admit_for(purpose, bytes)
     }
 
+    fn admit_revocation(&self, bytes: u64) -> Result<(), LogError> {
+        self.log.admit_revocation(bytes)
+    }
+
     fn save_vote(&self, group: GroupId, vote: VoteRecord, done: Done) -> Result<(), LogError> {
         self.log.save_vote(group, vote, done)
     }

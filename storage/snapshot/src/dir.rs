@@ -89,6 +89,17 @@ impl SnapshotDir {
         SnapshotDir::create(self.disk.clone(), options)
     }
 
+    /// The folder for the temporary files of backups. They may use most of the reserve, so that a full node can still be backed
+    /// up. A third stays free, which is more than the log needs for revocations.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn for_backups(&self) -> Result<SnapshotDir, SnapshotError> {
+        let mut dir = self.beside("backup")?;
+        dir.options.reserve_bytes /= 3;
+        Ok(dir)
+    }
+
     /// Writes the state part of a new snapshot, replacing the group's older snapshot. `rows` must be a view as of
     /// `meta.last`. `meta.first_retained` fixes the log range that is sent with it. Running transfers of the older
     /// snapshot continue.

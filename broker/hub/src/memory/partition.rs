@@ -133,8 +133,12 @@ impl Partition {
         if let Err(error) = command.check_for(self.id) {
             return Ok(error.reply());
         }
+        let short_keys = fleetline_devices::ShortKeys::find(&command, self.devices()).map_err(broken)?;
+        if let Err(error) = short_keys.remove_from(&mut command) {
+            return Ok(error.reply());
+        }
         let (head, body) = command.encode_entry();
-        DeviceReply::decode(self.apply(head, body)?).map_err(broken)
+        Ok(short_keys.add_refusals(DeviceReply::decode(self.apply(head, body)?).map_err(broken)?))
     }
 
     /// Publishes the messages that weren't already published under their names.

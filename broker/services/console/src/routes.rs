@@ -120,7 +120,7 @@ const ROUTES: &[Endpoint] = &[
     ),
     Endpoint(
         Route::new("GET /console/api/records", Action::ReadEvents, "Search a partition's records"),
-        |r| Box::pin(async move { json(api::records::search(r.console, r.call).await?) }),
+        |r| Box::pin(async move { shown(r.session, api::records::search(r.console, r.call).await?) }),
     ),
     Endpoint(
         Route::new(
@@ -128,7 +128,7 @@ const ROUTES: &[Endpoint] = &[
             Action::ReadEvents,
             "Get the newest records of all partitions",
         ),
-        |r| Box::pin(async move { json(api::newest_records::get(r.console, r.call).await?) }),
+        |r| Box::pin(async move { shown(r.session, api::newest_records::get(r.console, r.call).await?) }),
     ),
     Endpoint(
         Route::new("GET /console/api/devices", Action::ViewDevices, "List the devices that the user may see")
@@ -143,7 +143,8 @@ const ROUTES: &[Endpoint] = &[
         ),
         |r| {
             Box::pin(async move {
-                json(
+                shown(
+                    r.session,
                     api::devices::get(r.console, &r.session.principal, r.call, r.params.get("device"))
                         .await?,
                 )
@@ -197,6 +198,11 @@ const PAGE: Route = Route::public("GET /console/*", "Load the page");
 
 fn json(value: Value) -> Answer {
     Ok(Reply::json(&value))
+}
+
+/// For a response that can contain a twin, or an event about a twin.
+fn shown(session: &ConsoleSession, value: Value) -> Answer {
+    json(fleetline_hub::twin_secrets::shown_to(&session.principal, value))
 }
 
 async fn sign_in(request: Authorized<'_>, step: &str) -> Answer {

@@ -15,7 +15,7 @@ use fleetline_settings::hub_file::enrollments as sections;
 use fleetline_types::PartitionId;
 use serde_json::{Value, json};
 
-use crate::api::check_may_reset;
+use crate::api::check_may_write_twins;
 use crate::documents::ENROLLMENTS;
 use crate::enrollments::{Kind, Precondition, check_fits};
 use crate::secrets::hide_tpm_keys;
@@ -92,7 +92,7 @@ impl Declared {
         if self.kind == Kind::Group && given.device_id.is_some() {
             return Err(ResourceError::invalid("deviceId", "only an individual enrollment has this field"));
         }
-        check_may_reset(&plan.principal, &given).map_err(failed)?;
+        check_may_write_twins(&plan.principal, &given).map_err(failed)?;
         self.service.prepare(&plan.settings, self.kind, id, given, stored).map_err(failed)
     }
 }

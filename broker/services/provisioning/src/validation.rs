@@ -20,7 +20,7 @@ use crate::secrets::restore_query;
 use crate::{Provisioning, allocation, issuance};
 
 /// The length of a key in bytes, as Azure allows it.
-const KEY_BYTES: std::ops::RangeInclusive<usize> = 16..=64;
+const KEY_BYTES: std::ops::RangeInclusive<usize> = fleetline_iothub::sas::KEY_BYTES_MIN..=64;
 
 impl Provisioning {
     /// The enrollment to store under `id` in place of `stored`.

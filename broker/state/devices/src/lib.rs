@@ -39,8 +39,10 @@ mod request;
 mod responses;
 mod rows;
 pub mod search;
+mod short_keys;
 mod state;
 pub mod strict_decode;
+mod urgency;
 
 pub use command::*;
 pub use credential_check::{ProofError, check_proof};
@@ -53,12 +55,15 @@ pub use function_commit::{COMMIT_HEAD_KIND, Commit, CommitReply};
 pub use guarded_append::GuardedAppend;
 pub use index::{DeclaredIndex, IndexesRow, assignment_prefix, check_derived_rows};
 pub use limits::DeviceLimits;
+pub use lost_entries::is_conditional;
 pub use qos2_dedup::{ONCE_HEAD_KIND, Once};
 pub use query::{Assigned, DeviceQuery, Page};
 pub use request::*;
 pub use responses::Answers;
 pub use rows::*;
+pub use short_keys::ShortKeys;
 pub use state::DeviceState;
+pub use urgency::Urgency;
 
 // Module names of earlier releases.
 #[doc(hidden)]

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use fleetline_devices::{Commit, CommitReply, DeviceCommand, DeviceHead, DeviceQuery, DeviceReply};
+use fleetline_devices::{
+    Commit, CommitReply, DeviceCommand, DeviceHead, DeviceQuery, DeviceReply, ShortKeys, Urgency,
+};
+use fleetline_log::{LogError, Purpose};
 use fleetline_native::HubError;
 use fleetline_raft_group::Command;
 use fleetline_streams::StreamReply;
@@ -16,7 +19,7 @@ impl Partition {
     ///
     /// # Errors
     /// `Invalid` before anything is proposed; `NotLeader`, `DiskFull`, `Busy`; `Unknown` once it was
-    /// proposed. A refusal by the state is in the reply.
+    /// proposed. A refusal by the state, or of a new key that is too short, is in the reply.
     pub async fn change_devices(&self, command: DeviceCommand) -> Result<DeviceReply, HubError> {
         let mut command = DeviceCommand { now_ms: self.parts.clock.wall().0, ..command };
         if command.level() > 1
@@ -27,10 +30,42 @@ impl Partition {
         if let Err(error) = command.check_for(self.id()) {
             return Ok(error.reply());
         }
+        let short_keys = self.new_short_keys(&command).await?;
+        if let Err(error) = short_keys.remove_from(&mut command) {
+            return Ok(error.reply());
+        }
         let (head, body) = command.encode_entry();
-        self.parts.log.admit(body.len() as u64).map_err(log_error)?;
+        self.admit_change(&command, body.len() as u64)?;
         let reply = self.propose_entry(Command { head, body }).await?;
-        DeviceReply::decode(reply.as_ref()).map_err(|error| HubError::Internal(error.to_string()))
+        let reply =
+            DeviceReply::decode(reply.as_ref()).map_err(|error| HubError::Internal(error.to_string()))?;
+        Ok(short_keys.add_refusals(reply))
+    }
+
+    async fn new_short_keys(&self, command: &DeviceCommand) -> Result<ShortKeys, HubError> {
+        let found = ShortKeys::find(command, self.devices()).map_err(state_error)?;
+        if found.is_empty() {
+            return Ok(found);
+        }
+        // A refusal is final, so it must not come from rows that are out of date.
+        self.barrier().await?;
+        ShortKeys::find(command, self.devices()).map_err(state_error)
+    }
+
+    /// On a full disk, revocations and stops may use a part of the reserve.
+    fn admit_change(&self, command: &DeviceCommand, bytes: u64) -> Result<(), HubError> {
+        let log = &self.parts.log;
+        let admitted = match log.admit(bytes) {
+            Err(full @ LogError::DiskFull { .. }) => {
+                match command.urgency(self.devices()).map_err(state_error)? {
+                    Urgency::Data => Err(full),
+                    Urgency::FollowUp => log.admit_for(Purpose::Readers, bytes),
+                    Urgency::Revocation => log.admit_revocation(bytes),
+                }
+            }
+            other => other,
+        };
+        admitted.map_err(log_error)
     }
 
     /// Proposes a commit, stamped with this node's time, and answers with what each of its changes

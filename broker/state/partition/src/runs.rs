@@ -5,12 +5,12 @@
 use std::ops::ControlFlow;
 
 use fleetline_devices::DeviceReply;
-use fleetline_log::Purpose;
+use fleetline_log::{LogError, NodeLog, Purpose};
 use fleetline_native::HubError;
 use fleetline_raft_group::{Command, MachineError};
 use fleetline_runs::{
     Committed, CursorMove, LEVEL, Question, Refusal, RunAnswer, RunCommit, RunQuery, RunReply, RunRequest,
-    RunState,
+    RunState, Turn,
 };
 use fleetline_streams::{StreamReply, StreamState};
 use fleetline_types::Offset;
@@ -91,14 +91,16 @@ pub fn run_result(commit: &RunCommit, reply: &[u8]) -> Result<Committed, HubErro
     })
 }
 
-/// How much of the disk's reserve a commit may use. Deleting history frees space, and needs a claim first.
-fn purpose(commit: &RunCommit) -> Purpose {
-    if !commit.turns.is_empty() || !commit.plans.is_empty() {
-        Purpose::Data
+/// Lets a commit use as much of the disk's reserve as it deserves. Deleting history frees space, and needs a claim first.
+fn admit(log: &dyn NodeLog, commit: &RunCommit, bytes: u64) -> Result<(), LogError> {
+    if !commit.plans.is_empty() || !commit.turns.iter().all(Turn::is_cancellation) {
+        log.admit(bytes)
+    } else if !commit.turns.is_empty() {
+        log.admit_revocation(bytes)
     } else if commit.drops.is_empty() && commit.claim_term.is_none() {
-        Purpose::Readers
+        log.admit_for(Purpose::Readers, bytes)
     } else {
-        Purpose::Replication
+        log.admit_for(Purpose::Replication, bytes)
     }
 }
 
@@ -110,7 +112,7 @@ impl Partition {
     pub async fn commit_runs(&self, commit: &RunCommit) -> Result<Committed, HubError> {
         let level = self.query().level().map_err(state_error)?;
         let entry = run_entry(commit, level, self.parts.clock.wall().0)?;
-        self.parts.log.admit_for(purpose(commit), entry.body.len() as u64).map_err(log_error)?;
+        admit(self.parts.log.as_ref(), commit, entry.body.len() as u64).map_err(log_error)?;
         run_result(commit, &self.propose_entry(entry).await?)
     }
 

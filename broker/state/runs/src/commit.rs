@@ -29,6 +29,8 @@ pub const CHANGES_MAX: usize = 256;
 pub const DROPS_MAX: usize = 4096;
 /// The maximum bytes of a workflow's name, a key, a device id and a plan's hash, which become parts of row keys.
 pub const NAME_BYTES_MAX: usize = 2048;
+/// The most bytes of events in a turn that counts as a cancellation. A larger turn also holds the results of calls.
+const CANCELLATION_BYTES_MAX: usize = 64 << 10;
 
 /// Changes runs, checkpoints and devices atomically.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -108,6 +110,16 @@ pub struct Turn {
     /// Deletes the earlier turns from the journal. The numbering continues.
     #[prost(bool, tag = "5")]
     pub restart: bool,
+}
+
+impl Turn {
+    /// Whether the turn does nothing but cancel a stored run. A full disk still accepts such a turn.
+    pub fn is_cancellation(&self) -> bool {
+        self.head.status() == RunStatus::Cancelled
+            && self.number > 0
+            && self.changes.is_empty()
+            && self.events.len() <= CANCELLATION_BYTES_MAX
+    }
 }
 
 /// The new state of a workflow's triggers.

@@ -8,6 +8,17 @@ use ring::hmac;
 
 use super::SasError;
 
+/// The shortest key that a hub accepts as a new key, in bytes. Azure IoT Hub has the same minimum.
+pub const KEY_BYTES_MIN: usize = 16;
+
+/// Whether a text is a key in Base64 with fewer than [`KEY_BYTES_MIN`] bytes. An empty text is no key.
+pub fn is_short_key(text: &str) -> bool {
+    // Longer texts, such as all generated keys, need no decoding.
+    let text = text.trim();
+    text.len() <= KEY_BYTES_MIN.div_ceil(3) * 4
+        && STANDARD.decode(text).is_ok_and(|key| (1..KEY_BYTES_MIN).contains(&key.len()))
+}
+
 /// A secret for HMAC-SHA256, prepared once so that a check costs only the hash of the token.
 #[derive(Clone)]
 pub struct SasKey(hmac::Key);

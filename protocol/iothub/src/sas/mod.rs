@@ -27,7 +27,7 @@ use base64::engine::general_purpose::STANDARD;
 use fleetline_types::percent;
 use thiserror::Error;
 
-pub use self::key::SasKey;
+pub use self::key::{KEY_BYTES_MIN, SasKey, is_short_key};
 pub use self::resource::ResourcePath;
 pub(crate) use self::resource::strip_port;
 use crate::limits;

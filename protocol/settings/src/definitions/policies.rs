@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use crate::short_keys::is_short_policy_key;
 use crate::{LevelRequirement, Problem, Property, Schema, Setting, checks, object, one_of};
 
 /// Shared access policies by name.
@@ -38,17 +39,19 @@ const RIGHT: Schema = one_of![
     "deviceConnect" => "Act as a device.",
 ];
 
+const KEY: Schema = Schema::secret(checks::policy_key).signing_key(is_short_policy_key).required();
+
 const POLICY: Schema = object![
     Property::new("rights", "The policy's permissions.", Schema::list(&RIGHT, Schema::UNLIMITED).required()),
     Property::new(
         "primaryKey",
         "A key in Base64, or a plain text that only Event Hubs clients can sign with.",
-        Schema::secret(checks::policy_key).required(),
+        KEY,
     ),
     Property::new(
         "secondaryKey",
         "A second key, for rotation without downtime.",
-        Schema::secret(checks::policy_key).required(),
+        KEY,
     ),
     Property::new(
         "devices",

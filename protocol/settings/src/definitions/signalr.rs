@@ -5,6 +5,7 @@
 use fleetline_signalr::limits::{MESSAGE_BYTES_MAX, MESSAGE_BYTES_MIN};
 use serde_json::Value;
 
+use crate::short_keys::is_short_text;
 use crate::{Choice, LevelRequirement, Problem, Property, Schema, Setting, checks, object, one_of};
 
 /// The maximum number of conditions and fields in a bridge. Each is evaluated for every record.
@@ -33,7 +34,7 @@ const SCHEMA: Schema = object![
     Property::new(
         "connectionSecret",
         "The secret that signs connection IDs and console tokens. It is independent of the access keys.",
-        Schema::secret(checks::non_empty).required(),
+        Schema::secret(checks::non_empty).signing_key(is_short_text).required(),
     ),
     Property::new(
         "endpoints",
@@ -73,9 +74,13 @@ const ACCESS_KEYS: Schema = object![
     Property::new(
         "primary",
         "The key in the connection string.",
-        Schema::secret(checks::non_empty).required()
+        Schema::secret(checks::non_empty).signing_key(is_short_text).required()
     ),
-    Property::new("secondary", "A second key, for rotation without downtime.", Schema::secret(checks::any)),
+    Property::new(
+        "secondary",
+        "A second key, for rotation without downtime.",
+        Schema::secret(checks::any).signing_key(is_short_text)
+    ),
 ];
 
 /// The check ignores case, so this doesn't use `one_of!`.
@@ -111,7 +116,7 @@ const UPSTREAM: Schema = object![
     Property::new(
         "UrlTemplate",
         "The URL to post to. Its path and query can contain `{hub}`, `{category}` and `{event}`.",
-        Schema::text(checks::url_template).required(),
+        Schema::text(checks::url_template).url().required(),
     )
     .alias("urlTemplate"),
     Property::new("HubPattern", "Comma-separated hub names, or `*`.", TEXT).alias("hubPattern"),

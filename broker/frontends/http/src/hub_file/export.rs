@@ -1,12 +1,12 @@
 //! Describes a hub as a hub file, page by page. An export is no snapshot.
 
 use fleetline_hub::http::rest::RestError;
+use fleetline_hub::twin_secrets;
 use fleetline_runtime::resources::Listing;
 use fleetline_settings::Setting;
 use fleetline_settings::hub_file::{self, ExportPage};
 use serde_json::{Map, Value};
 
-use super::registry_passwords;
 use super::request::Context;
 
 /// A page ends as soon as it has this many bytes.
@@ -39,8 +39,12 @@ pub(super) async fn page(context: &Context, from: &str, with_secrets: bool) -> R
                     return Ok(page);
                 }
                 let Listing { mut entries, next } = resources.list(&from).await?;
-                if !with_secrets {
-                    entries.iter_mut().for_each(|(_, entry)| registry_passwords::remove(entry));
+                for (_, entry) in &mut entries {
+                    // An offer belongs to its rollout, and a file must not bring it back.
+                    entry.get_mut("desired").into_iter().for_each(twin_secrets::remove_offer);
+                    if !with_secrets {
+                        twin_secrets::remove_passwords(entry);
+                    }
                 }
                 bytes += add(&mut page, section, &Value::from_iter(entries), with_secrets);
                 position = next;

@@ -204,6 +204,9 @@ impl Identities {
         let place = given(THUMBPRINTS).or(given(KEYS)).unwrap_or("authentication");
         let row = auth_row(&parse(place, &request)?, || new_key(&*self.hub))
             .map_err(|error| ResourceError::invalid(place, error))?;
+        let [primary_key, secondary_key] = KEYS.map(|field| text(&entry.before()[field]).to_owned());
+        row.check_new_keys(&AuthRow { primary_key, secondary_key, ..AuthRow::default() })
+            .map_err(|error| ResourceError::invalid(place, error))?;
         for (fields, kind) in [(KEYS, AuthKind::Sas), (THUMBPRINTS, AuthKind::SelfSigned)] {
             if let Some(field) = given(fields).filter(|_| row.kind != kind as i32) {
                 return Err(ResourceError::invalid(

@@ -1,22 +1,13 @@
 //! Treats the container registry passwords of IoT Edge manifests as secrets.
 //!
-//! A manifest is free-form JSON in a configuration or a twin, so no declaration can mark them. A password is a member `password`
-//! anywhere below `registryCredentials`. In a layered deployment, one member name can hold several parts of that path.
+//! `fleetline_hub::twin_secrets` recognizes them, and removes them from an export.
 
+use fleetline_hub::twin_secrets::is_registry_field;
 use fleetline_settings::Problem;
 use fleetline_settings::hub_file::Change;
 use serde_json::{Map, Value, json};
 
 const PASSWORD: &str = "password";
-
-/// Removes the passwords from an entry.
-pub(super) fn remove(entry: &mut Value) {
-    for (path, _) in find(entry, PASSWORD) {
-        if let Some((members, name)) = parent(entry, &path) {
-            members.remove(name);
-        }
-    }
-}
 
 /// Copies the stored passwords to the registries that an entry lists without a password.
 pub(super) fn keep(entry: &mut Value, stored: &Value) {
@@ -72,12 +63,7 @@ fn collect<'a>(
         }
         return;
     }
-    // The IoT Edge agent ignores the case of these names.
-    let mut parts = path.iter().flat_map(|name| name.split('.'));
-    if !value.is_null()
-        && parts.next_back().is_some_and(|part| part.eq_ignore_ascii_case(field))
-        && parts.any(|part| part.eq_ignore_ascii_case("registryCredentials"))
-    {
+    if !value.is_null() && is_registry_field(path, field) {
         found.push((path.iter().copied().map(str::to_owned).collect(), value.clone()));
     }
 }

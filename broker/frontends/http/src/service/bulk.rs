@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use fleetline_access::{Action, LoginError, Resource};
 use fleetline_devices::{Bulk, BulkItem, Condition, DeviceKey, DeviceReply, Op, PutDevice};
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::devices::identities::{key_of, operation};
@@ -28,6 +29,18 @@ struct Item {
     op: Result<Op, HttpError>,
 }
 
+impl Item {
+    fn writes_twin(&self) -> bool {
+        // Some SDKs send an empty twin with every new identity.
+        let has_members = |part: &[u8]| part.iter().any(|byte| !b"{} \t\r\n".contains(byte));
+        match &self.op {
+            Ok(Op::PatchTwin(_)) => true,
+            Ok(Op::PutDevice(put)) => has_members(&put.tags) || has_members(&put.desired),
+            _ => false,
+        }
+    }
+}
+
 /// POST `/devices`.
 pub(super) async fn run(call: &mut Call) -> Answer {
     let body = call.service_body().await?;
@@ -39,6 +52,11 @@ pub(super) async fn run(call: &mut Call) -> Answer {
     }
     let items: Vec<Item> = given.into_iter().map(|device| item(call, device)).collect();
     call.audit.set_object(items.iter().map(|item| item.key.text()).collect::<Vec<_>>().join(" "));
+    if items.iter().any(Item::writes_twin) && !call.principal.may(Action::ImportFiles, Resource::Hub) {
+        call.audit.refuse(&LoginError::Forbidden);
+        let text = "a bulk request with tags or desired properties needs the action twins/write";
+        return Err(HttpError::new(ErrorCode::IotHubUnauthorized, text));
+    }
     let mut seen = BTreeSet::new();
     if let Some(twice) = items.iter().find(|item| !seen.insert(item.key.clone())) {
         let text = format!("{} is listed twice", twice.key.text());

@@ -11,6 +11,7 @@ mod json_patch;
 use bytes::Bytes;
 use fleetline_devices::{Condition, DeviceKey, Op, PatchTwin, TwinRow};
 use fleetline_hub::devices::methods::Invocation;
+use fleetline_hub::twin_secrets;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::limits::METHOD_RESPONSE_SECS_DEFAULT;
 use fleetline_iothub::model::{CloudToDeviceMethod, parse_twin_etag, twin_etag};
@@ -46,7 +47,8 @@ pub(super) async fn get(call: &Call) -> Answer {
     let key = call.identity();
     let twin = super::view(call, &key).await?.twin;
     let (desired, reported) = sections(&twin)?;
-    let mut response = reply::json(&document::build(&key.device, &twin.model_id, &desired, &reported))?;
+    let document = document::build(&key.device, &twin.model_id, &desired, &reported);
+    let mut response = reply::json(&twin_secrets::shown_to(&call.principal, document))?;
     reply::put_etag(&mut response, &twin_etag(twin.version));
     Ok(response)
 }

@@ -9,6 +9,8 @@ use base64::engine::general_purpose::STANDARD;
 use fleetline_access::{Action, Principal, Resource};
 use fleetline_devices::FLEET_LEVEL;
 use fleetline_hub::search::{self, PAGE_ROWS_DEFAULT, PAGE_ROWS_MAX, PageOptions, Position, QueryPage};
+use fleetline_hub::twin_secrets;
+use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::from_object;
 use fleetline_twins::query::{Statement, Table};
 use http::StatusCode;
@@ -52,7 +54,15 @@ pub(super) async fn run(call: &mut Call) -> Answer {
     let hash = hash(&body.query);
     let options = options(call, &hash)?;
     let started = Instant::now();
-    let (page, item_type) = if call.hub().feature_level() < FLEET_LEVEL {
+    let hides_secrets = !twin_secrets::may_see(&call.principal);
+    let reads_secret =
+        |statement: Statement| statement.paths().iter().any(|path| twin_secrets::is_secret_path(&path.0));
+    if hides_secrets && Statement::parse(&body.query).is_ok_and(reads_secret) {
+        let text =
+            "a query of registry credentials or firmware URLs needs the action devices/read or twins/write";
+        return Err(HttpError::new(ErrorCode::IotHubUnauthorized, text));
+    }
+    let (mut page, item_type) = if call.hub().feature_level() < FLEET_LEVEL {
         (before_upgrade::page(call, &body.query, &options).await?, "Twin")
     } else {
         let statement =
@@ -62,6 +72,9 @@ pub(super) async fn run(call: &mut Call) -> Answer {
         }
         (search::page(call.hub().as_ref(), &statement, &options).await?, item_type(&statement))
     };
+    if hides_secrets {
+        page.rows.iter_mut().for_each(twin_secrets::hide_in_json);
+    }
     let plan = if page.plans.contains("scan") { "scan" } else { "index" };
     metrics::histogram!("fleetline_query_seconds", "plan" => plan).record(started.elapsed());
 

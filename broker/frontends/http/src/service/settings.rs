@@ -9,6 +9,8 @@ use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{IfMatch, from_object, parse_if_match};
 use fleetline_runtime::ownership;
+use fleetline_settings::definitions::event_hubs::EVENT_HUBS;
+use fleetline_settings::definitions::limits::LIMITS;
 use fleetline_settings::{SETTINGS, Setting, hub_file};
 use futures::future::join_all;
 use http::{StatusCode, header};
@@ -22,6 +24,9 @@ use crate::setting_change;
 
 /// The maximum number of validation errors in one response.
 const PROBLEMS_MAX: usize = 10;
+/// The settings that accept unknown fields, which a later release may define. In every other setting, a misspelled field could
+/// drop a restriction.
+const WITHOUT_ACCESS_RULES: [&str; 2] = [LIMITS.name, EVENT_HUBS.name];
 
 /// `GET /hub/settings-schema`: the JSON Schema of each setting, by its documented name.
 pub(crate) fn schemas() -> Answer {
@@ -70,10 +75,12 @@ fn find(name: &str) -> Result<&'static Setting, HttpError> {
     fleetline_settings::find(name).ok_or_else(unknown)
 }
 
-/// Unknown fields are accepted, because a later release may define them.
 fn validate(setting: &Setting, value: &Value, current: &Value) -> Result<(), HttpError> {
-    let problems =
-        setting.new_problems(value, current).into_iter().filter(|problem| !problem.is_unknown_field);
+    let is_lenient = WITHOUT_ACCESS_RULES.contains(&setting.name);
+    let problems = setting
+        .new_problems(value, current)
+        .into_iter()
+        .filter(|problem| !(is_lenient && problem.is_unknown_field));
     let lines: Vec<String> = problems.take(PROBLEMS_MAX).map(|problem| problem.to_string()).collect();
     if lines.is_empty() { Ok(()) } else { Err(HttpError::invalid(lines.join("\n"))) }
 }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use fleetline_devices::{Condition, DeviceView, Op, PatchTwin, json};
+use fleetline_hub::twin_secrets;
 use fleetline_iothub::model::{from_object, parse_twin_etag, twin_etag};
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -29,12 +30,12 @@ struct Properties {
 /// Reads a twin.
 pub(super) async fn get(call: &Call) -> Answer {
     let key = &call.identity();
-    answer(&super::view(call, key).await?)
+    answer(call, &super::view(call, key).await?)
 }
 
-fn answer(found: &DeviceView) -> Answer {
-    let mut response =
-        reply::json(&json::twin(found).map_err(|error| HttpError::internal(error.to_string()))?)?;
+fn answer(call: &Call, found: &DeviceView) -> Answer {
+    let twin = json::twin(found).map_err(|error| HttpError::internal(error.to_string()))?;
+    let mut response = reply::json(&twin_secrets::shown_to(&call.principal, twin))?;
     reply::put_etag(&mut response, &twin_etag(found.twin.version));
     Ok(response)
 }
@@ -63,5 +64,5 @@ pub(super) async fn change(call: &mut Call, replace: bool) -> Answer {
         text: format!("the change is stored, and the twin can't be read: {}", error.text),
         ..error
     })?;
-    answer(&DeviceView { twin, ..found })
+    answer(call, &DeviceView { twin, ..found })
 }

@@ -271,3 +271,32 @@ async fn taking_rights_from_the_owner_policy_gets_a_warning() {
     let report = world().owner("POST", "/hub/plan", &[], &body).await.json();
     assert!(report["warnings"].to_string().contains("iothubowner loses rights"), "{report}");
 }
+
+#[tokio::test]
+async fn a_new_short_key_is_a_problem_of_the_file() {
+    let sections = json!({
+        "policies": { "app": { "rights": ["serviceConnect"], "primaryKey": "AA==" } },
+        "devices": { "d": { "primaryKey": "AA==" } },
+    });
+    let report = post(&world(), "/hub/plan", json!({ "sections": sections })).await;
+    assert_eq!(format!("{:?}", report.problems).matches("at least 16 bytes").count(), 2, "{report:?}");
+}
+
+#[tokio::test]
+async fn an_export_has_no_firmware_offers_and_no_credentials_in_urls() {
+    let world = world();
+    let offer = json!({ "id": 7, "url": "https://hub.example/updates/7/d?sig=1.hunter2" });
+    let sections = json!({
+        "routing": { "endpoints": { "db": { "kind": "influxdb", "url": "http://db.test/write?db=a&p=hunter2" } } },
+        "devices": { "d": { "desired": { "update": offer, "interval": 5 } } },
+    });
+    apply(&world, sections, false).await;
+    let page = world.owner("GET", "/hub/export", &[], "").await.json();
+    assert!(!page.to_string().contains("hunter2"), "{page}");
+    assert_eq!(page["sections"]["devices"]["d"]["desired"], json!({ "interval": 5 }));
+    assert_eq!(apply(&world, page["sections"].clone(), false).await, [""; 0]);
+    assert_eq!(
+        export(&world).await["routing"]["endpoints"]["db"]["url"],
+        "http://db.test/write?db=a&p=hunter2"
+    );
+}

@@ -56,8 +56,12 @@ async fn settings_are_as_taught() {
     assert_eq!(answer.error(), "ArgumentInvalid");
     assert!(answer.error_text().contains("ipRules[0].allow: "), "{answer:?}");
     assert_eq!(world.hub.settings().access, before);
-    let later = json!({"tls13Only": true, "ofALaterRelease": 1}).to_string();
-    assert_eq!(world.owner("PUT", "/hub/settings/access", &["If-Match: *"], &later).await.status, 204);
+    let misspelled = json!({"tls13Only": true, "ipRule": []}).to_string();
+    let answer = world.owner("PUT", "/hub/settings/access", &["If-Match: *"], &misspelled).await;
+    assert!(answer.error_text().contains("ipRule: there is no such field"), "{answer:?}");
+    assert_eq!(world.hub.settings().access, before);
+    let later = json!({"ofALaterRelease": 1}).to_string();
+    assert_eq!(world.owner("PUT", "/hub/settings/limits", &["If-Match: *"], &later).await.status, 204);
 }
 
 /// The console builds its forms from the schemas, and then uses their names in paths.

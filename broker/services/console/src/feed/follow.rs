@@ -146,6 +146,9 @@ fn sample(partition: PartitionId, offset: u64, record: &RecordView) -> Value {
         }
         Err(_) => format!("{} bytes", record.body.len()),
     };
+    // All users get the same samples.
+    let mut text = Value::from(text);
+    fleetline_hub::twin_secrets::hide(&mut text);
     json!({
         "device": sender(record).map(|device| String::from_utf8_lossy(&device).into_owned()),
         "key": String::from_utf8_lossy(&record.device),

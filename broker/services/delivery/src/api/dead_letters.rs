@@ -6,6 +6,7 @@ use std::sync::Arc;
 use fleetline_devices::{Bulk, BulkItem, Condition, Op};
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
+use fleetline_hub::twin_secrets;
 use fleetline_routes::Output;
 use fleetline_runtime::documents::Entry;
 use fleetline_types::PartitionId;
@@ -58,7 +59,8 @@ pub(super) async fn list(delivery: Arc<Delivery>, request: RestRequest) -> RestR
     }
     let next = found.get(top).map(|(id, _)| id.to_string());
     let items: Vec<Value> = found.iter().take(top).map(|(id, entry)| describe(*id, &entry.value)).collect();
-    Ok(json_response(StatusCode::OK, &json!({ "items": items, "next": next })))
+    let page = json!({ "items": items, "next": next });
+    Ok(json_response(StatusCode::OK, &twin_secrets::shown_to(&request.principal, page)))
 }
 
 fn with_ids(partition: PartitionId, page: Vec<Entry<Parked>>) -> Vec<(ParkedId, Entry<Parked>)> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
 use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::{HubError, ReadFrom};
+use fleetline_hub::twin_secrets;
 use fleetline_routes::setting::{self, BuiltIn, ROUTING, Routing};
 use fleetline_routes::{FALLBACK_ROUTE, Origin, Rules, testing};
 use fleetline_runtime::page::Page;
@@ -194,6 +195,13 @@ pub(super) async fn on_stored_messages(delivery: Arc<Delivery>, mut request: Res
         Some(value) => proposed(value, &settings, now_ms)?,
         None => settings.get(&ROUTING).clone(),
     };
+    if !twin_secrets::may_see(&request.principal)
+        && twin_secrets::mentions_registries(&json!(routing).to_string())
+    {
+        let text =
+            "a test of routes that read registry credentials needs the action devices/read or twins/write";
+        return Err(RestError::new(StatusCode::UNAUTHORIZED, text));
+    }
     let tally = |name: &String| Tally::new(&routing, name, hub_name(&settings.host_name));
     let tallies = routing.endpoints.keys().map(tally).collect::<Result<Vec<Tally>, RestError>>()?;
     let mut sources = partitions::all(&*delivery.cluster);
@@ -220,5 +228,5 @@ pub(super) async fn on_stored_messages(delivery: Arc<Delivery>, mut request: Res
             question.max_records.saturating_sub(trial.records).div_ceil((sources.len() - done) as u64);
         trial.read(*partition, origin, quota).await?;
     }
-    Ok(json_response(StatusCode::OK, &trial.result(&routing)))
+    Ok(json_response(StatusCode::OK, &twin_secrets::shown_to(&request.principal, trial.result(&routing))))
 }

@@ -13,6 +13,7 @@ use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::Body;
 use fleetline_hub::http::reply;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult, json_response};
+use fleetline_hub::twin_secrets;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{IfMatch, Timestamp, format_etag, from_object, json_text, parse_if_match};
 use fleetline_query::Table as Source;
@@ -152,11 +153,12 @@ fn view(service: &Configurations, id: &str, stored: &Configuration, assigned: Op
 
 fn respond(
     service: &Configurations,
-    id: &str,
+    request: &RestRequest,
     stored: &Configuration,
     assigned: Option<Assigned>,
 ) -> Response<Body> {
-    let mut response = json_response(StatusCode::OK, &view(service, id, stored, assigned));
+    let view = view(service, request.params.get("id"), stored, assigned);
+    let mut response = json_response(StatusCode::OK, &twin_secrets::shown_to(&request.principal, view));
     reply::put(&mut response, "etag", &format!("\"{}\"", format_etag(stored.version)));
     response
 }
@@ -174,7 +176,7 @@ async fn list(service: Arc<Configurations>, request: RestRequest) -> RestResult 
         let assigned = assigned.as_ref().map(|all| all.get(&stored.number).copied().unwrap_or_default());
         view(&service, id, stored, assigned)
     });
-    Ok(json_response(StatusCode::OK, &views.collect()))
+    Ok(json_response(StatusCode::OK, &twin_secrets::shown_to(&request.principal, views.collect())))
 }
 
 async fn get(service: Arc<Configurations>, request: RestRequest) -> RestResult {
@@ -188,7 +190,7 @@ async fn get(service: Arc<Configurations>, request: RestRequest) -> RestResult {
     let assigned = counts::assigned(&service.fleet, &[stored.number]).await.ok();
     Ok(respond(
         &service,
-        id,
+        &request,
         stored,
         assigned.map(|all| all.get(&stored.number).copied().unwrap_or_default()),
     ))
@@ -204,7 +206,7 @@ async fn put(service: Arc<Configurations>, mut request: RestRequest) -> RestResu
         return Err(RestError::invalid("the id in the body differs from the id in the path"));
     }
     let stored = store(&service, id, &given, if_match(&request)).await?;
-    Ok(respond(&service, id, existing(id, stored.as_ref(), None)?, None))
+    Ok(respond(&service, &request, existing(id, stored.as_ref(), None)?, None))
 }
 
 /// Creates a configuration, or updates it if there is a condition.

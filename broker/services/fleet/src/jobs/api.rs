@@ -9,6 +9,7 @@ use fleetline_access::{Action, Resource};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::reply;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult, json_response};
+use fleetline_hub::twin_secrets;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::time::format_time;
 use http::StatusCode;
@@ -105,7 +106,8 @@ async fn get(jobs: Arc<Jobs>, request: RestRequest) -> RestResult {
     let id = request.params.get("job");
     let snapshot = jobs.catalog.read().await?;
     let job = snapshot.items.get(id).ok_or_else(|| not_found(id))?;
-    Ok(json_response(StatusCode::OK, &show_all(&jobs, &[(id, job)]).await[0]))
+    let shown = show_all(&jobs, &[(id, job)]).await.remove(0);
+    Ok(json_response(StatusCode::OK, &twin_secrets::shown_to(&request.principal, shown)))
 }
 
 /// Answers `cancelled` only after every partition has stopped. Otherwise the catalog's leader keeps trying.
@@ -151,7 +153,8 @@ async fn list(jobs: Arc<Jobs>, request: RestRequest) -> RestResult {
     let next = found.get(size).map(|(_, job)| order(job));
     found.truncate(size);
 
-    let mut response = json_response(StatusCode::OK, &show_all(&jobs, &found).await.into());
+    let shown = show_all(&jobs, &found).await.into();
+    let mut response = json_response(StatusCode::OK, &twin_secrets::shown_to(&request.principal, shown));
     reply::put(&mut response, "x-ms-item-type", "JobResponse");
     if let Some((created_ms, number)) = next {
         reply::put(&mut response, CONTINUATION, &format!("{created_ms}-{number}"));

@@ -243,6 +243,11 @@ impl LineParser<'_> {
         } else if auth.kind == AuthKind::CertificateAuthority as i32 {
             self.note("a device with a CA-signed certificate needs its CA in the hub setting authorities");
         }
+        if auth.short_keys().next().is_some() {
+            self.note(
+                "a symmetric key is too short: the line fails, unless the identity has that key already",
+            );
+        }
         put.spec.managed_by = managed_by;
         if SYSTEM_MODULES.contains(&put.key.module.as_str()) {
             put.spec.managed_by = "iotEdge".to_owned();

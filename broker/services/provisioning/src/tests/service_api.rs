@@ -78,6 +78,8 @@ async fn resetting_twins_needs_the_action_for_twins() {
         world.hub.set(|settings| settings.policies.get_mut("registryReadWrite").unwrap().actions = actions);
         assert_eq!(world.send(&token, "PUT /enrollments/pump", "", &resets).await.status, status);
         assert_eq!(world.send(&token, "POST /enrollments", "", &bulk).await.status, status);
+        let fills = with(with_keys(KEY), &json!({ "initialTwin": { "tags": { "site": "b" } } }));
+        assert_eq!(world.send(&token, "PUT /enrollments/pump", "", &fills).await.status, status);
         assert_eq!(world.send(&token, "PUT /enrollments/pump", "", &with_keys(KEY)).await.status, 200);
     }
 }

@@ -3,6 +3,9 @@
 //! Invariants: submissions are applied in order, each completely and once. A commit that may have been proposed is only
 //! ever resent unchanged. A refusal ends the epoch, so a submitter never sees an error. Submitters wait for their
 //! receipts or use a [`Background`], which limits the queue.
+//!
+//! A full disk is the exception to the order. Cancellations and deletions of history then overtake the commits that wait for
+//! space, and the waiting turn of a run that is being cancelled is withdrawn.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,6 +23,7 @@ use fleetline_runtime::retry::is_transient;
 use fleetline_types::Backoff;
 use futures::StreamExt;
 use futures::stream::FuturesOrdered;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
@@ -32,10 +36,20 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The replies to a turn's changes. `None` if the answer was lost, so that only the journal has them.
 pub(super) type Replies = Option<Vec<DeviceReply>>;
 
+/// What has become of a turn.
+pub(super) enum TurnReceipt {
+    Stored(Replies),
+    /// The turn was not stored and never will be, because it waited for space while its run was to be cancelled.
+    Withdrawn,
+}
+
+/// The runs with an open request for their cancellation, once for each request.
+pub(super) type Cancelling = Arc<Mutex<Vec<RunId>>>;
+
 /// Changes that must be in one log entry.
 #[derive(Default)]
 pub(super) struct Submission {
-    pub(super) turns: Vec<(Turn, oneshot::Sender<Replies>)>,
+    pub(super) turns: Vec<(Turn, oneshot::Sender<TurnReceipt>)>,
     /// The plan of the new runs among `turns`, which all belong to one workflow.
     pub(super) plan: Option<Plan>,
     pub(super) cursor: Option<CursorMove>,
@@ -65,7 +79,7 @@ impl Background {
 #[derive(Default)]
 struct Batch {
     commit: RunCommit,
-    turn_receipts: Vec<oneshot::Sender<Replies>>,
+    turn_receipts: Vec<oneshot::Sender<TurnReceipt>>,
     receipts: Vec<oneshot::Sender<()>>,
     /// An attempt had an unknown outcome.
     may_be_applied: bool,
@@ -102,7 +116,7 @@ impl Batch {
         metrics::counter!("fleetline_workflow_turns_total").increment(self.turn_receipts.len() as u64);
         let mut turns = committed.turns.into_iter();
         for receipt in self.turn_receipts {
-            let _ = receipt.send(turns.next().map(|turn| turn.replies));
+            let _ = receipt.send(TurnReceipt::Stored(turns.next().map(|turn| turn.replies)));
         }
         for receipt in self.receipts {
             let _ = receipt.send(());
@@ -120,6 +134,7 @@ pub(super) struct Committer {
     pub(super) incoming: mpsc::UnboundedReceiver<Queued>,
     pub(super) queue: VecDeque<Queued>,
     pub(super) is_disk_full: Arc<AtomicBool>,
+    pub(super) cancelling: Cancelling,
 }
 
 impl Committer {
@@ -210,7 +225,7 @@ impl Committer {
             open.push_front(batch);
             if matches!(error, HubError::DiskFull(_)) {
                 self.is_disk_full.store(true, Ordering::Relaxed);
-                self.put_drops_first(&mut open);
+                self.put_urgent_first(&mut open);
             } else if !is_transient(&error) {
                 return Err(error);
             }
@@ -220,26 +235,64 @@ impl Committer {
         Ok(())
     }
 
-    /// A full disk still accepts the deletion of history, so that overtakes the commits that wait for space.
-    fn put_drops_first(&mut self, open: &mut VecDeque<Batch>) {
+    /// A full disk still accepts cancellations and the deletion of history, so these overtake the commits that wait for space.
+    fn put_urgent_first(&mut self, open: &mut VecDeque<Batch>) {
         if open.iter().any(|batch| batch.may_be_applied) {
             return;
         }
         self.receive();
-        let only_drops =
-            |(submission, _): &Queued| submission.turns.is_empty() && !submission.drops.is_empty();
-        let Some(queued) = self.queue.iter().position(only_drops).and_then(|index| self.queue.remove(index))
-        else {
-            return;
-        };
-        let mut batch = Batch::default();
-        batch.commit.epoch = self.epoch;
-        batch.add(queued);
         self.number -= open.len() as u64;
-        open.push_front(batch);
+        let urgent = [self.take_cancellations(open), self.take_drops()];
+        urgent.into_iter().for_each(|batch| open.push_front(batch));
+        open.retain(|batch| !batch.receipts.is_empty() || !batch.turn_receipts.is_empty());
         for batch in open {
             self.number += 1;
+            batch.commit.epoch = self.epoch;
             batch.commit.number = self.number;
         }
+    }
+
+    fn take_drops(&mut self) -> Batch {
+        let only_drops =
+            |(submission, _): &Queued| submission.turns.is_empty() && !submission.drops.is_empty();
+        let mut batch = Batch::default();
+        if let Some(queued) =
+            self.queue.iter().position(only_drops).and_then(|index| self.queue.remove(index))
+        {
+            batch.add(queued);
+        }
+        batch
+    }
+
+    /// Collects the waiting cancellations, and withdraws the turns that keep a run from taking its cancellation. A run waits for
+    /// each of its turns, so nothing that is left behind depends on these turns.
+    fn take_cancellations(&mut self, open: &mut VecDeque<Batch>) -> Batch {
+        let cancelling = self.cancelling.lock().clone();
+        let mut urgent = Batch::default();
+        let mut bytes = 0;
+        let mut sift = |turns: Vec<(Turn, oneshot::Sender<TurnReceipt>)>, drops: &mut Vec<RunId>| {
+            let mut left = Vec::new();
+            for (turn, receipt) in turns {
+                if turn.is_cancellation() && bytes < BATCH_BYTES_MAX {
+                    bytes += turn.encoded_len();
+                    urgent.commit.turns.push(turn);
+                    urgent.turn_receipts.push(receipt);
+                } else if !turn.is_cancellation() && turn.number > 0 && cancelling.contains(&turn.head.id) {
+                    drops.retain(|run| *run != turn.head.id);
+                    let _ = receipt.send(TurnReceipt::Withdrawn);
+                } else {
+                    left.push((turn, receipt));
+                }
+            }
+            left
+        };
+        for Batch { commit, turn_receipts, .. } in open {
+            let turns = commit.turns.drain(..).zip(turn_receipts.drain(..)).collect();
+            (commit.turns, *turn_receipts) = sift(turns, &mut commit.drops).into_iter().unzip();
+        }
+        for (submission, _) in &mut self.queue {
+            submission.turns = sift(std::mem::take(&mut submission.turns), &mut submission.drops);
+        }
+        urgent
     }
 }

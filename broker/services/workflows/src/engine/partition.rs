@@ -30,7 +30,7 @@ use prost::Message as _;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::commits::{Background, Committer, Queued, Submission};
+use super::commits::{Background, Cancelling, Committer, Queued, Submission};
 use super::messages::{EngineError, TriggerReport};
 use super::resources::Resources;
 use super::stored::{CLOCK_ROW, Detail, Triggers};
@@ -79,6 +79,7 @@ pub(super) struct Partition {
     /// Changes when an entry leaves [`State::locked_keys`].
     pub(super) key_unlocked: watch::Sender<()>,
     pub(super) live_gauge: Gauge,
+    pub(super) cancelling: Cancelling,
     is_disk_full: Arc<AtomicBool>,
     submissions: mpsc::UnboundedSender<Queued>,
     tasks: mpsc::UnboundedSender<Task>,
@@ -170,6 +171,7 @@ impl Partition {
             incoming,
             queue: VecDeque::new(),
             is_disk_full: Arc::default(),
+            cancelling: Arc::default(),
         };
         let live_gauge = metrics::gauge!("fleetline_workflow_live_runs", "partition" => id.to_string());
         live_gauge.increment(state.live as f64);
@@ -181,6 +183,7 @@ impl Partition {
             incarnation_added: Notify::new(),
             ended: watch::Sender::new(()),
             key_unlocked: watch::Sender::new(()),
+            cancelling: committer.cancelling.clone(),
             is_disk_full: committer.is_disk_full.clone(),
             started_runs: AtomicU64::new(0),
             resources,
@@ -332,6 +335,7 @@ impl Partition {
             // The error can quote a message's content, so it stays out of the log.
             tracing::warn!(workflow, "a trigger can't be evaluated; see `fleetline workflows status`");
         }
+        self.resources.outages.failed(workflow, "its trigger can't be evaluated");
         metrics::counter!("fleetline_workflow_trigger_errors_total", "workflow" => workflow.to_owned())
             .increment(count);
         let mut state = self.state.lock();

@@ -17,7 +17,7 @@ use super::limits::Lease;
 use super::messages::{Answer, EngineError, Operation, Request, StartRequest, TriggerReport};
 use super::partition::{Message, Partition, changed, received};
 use super::resources::Deployed;
-use super::run::{ask, deliver};
+use super::run::{ask, cancel, deliver};
 use super::start::{NewRuns, Origin, start};
 use super::stored::{self, CLOCK_ROW, Detail};
 use super::turn::Run;
@@ -48,13 +48,13 @@ async fn execute(partition: &Arc<Partition>, request: Request) -> Result<Answer,
         Operation::Response(()) => return response(partition, request.run, wait).await,
         Operation::Triggers(()) => return trigger_reports(partition).await,
         Operation::Signal(signal) => {
+            partition.check_disk()?;
             ask(partition, &live_head(partition, request.run).await?, |ack| Message::Signal(signal, ack))
                 .await?;
         }
-        Operation::Cancel(()) => {
-            ask(partition, &live_head(partition, request.run).await?, Message::Cancel).await?
-        }
+        Operation::Cancel(()) => cancel(partition, &live_head(partition, request.run).await?).await?,
         Operation::Wake(()) => {
+            partition.check_disk()?;
             let head = live_head(partition, request.run).await?;
             deliver(partition, &mut partition.state.lock(), &head.workflow, head.id, Message::Notify);
         }
@@ -74,7 +74,6 @@ async fn head(partition: &Partition, run: RunId) -> Result<RunHead, EngineError>
 }
 
 async fn live_head(partition: &Partition, run: RunId) -> Result<RunHead, EngineError> {
-    partition.check_disk()?;
     Some(head(partition, run).await?)
         .filter(|head| !head.status().has_ended())
         .ok_or_else(|| EngineError::ended(run))

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
-use super::commits::{Replies, Submission};
+use super::commits::{Submission, TurnReceipt};
 use super::compute::isolated;
 use super::decider::{Execution, Input, Payload, Work};
 use super::interpreter::Interpreter;
@@ -92,6 +92,17 @@ pub(super) async fn ask(
     received(answer).await
 }
 
+/// Cancels a run, even if its last turn waits for disk space.
+pub(super) async fn cancel(partition: &Arc<Partition>, head: &RunHead) -> Result<(), EngineError> {
+    partition.cancelling.lock().push(head.id);
+    let result = ask(partition, head, Message::Cancel).await;
+    let mut cancelling = partition.cancelling.lock();
+    if let Some(index) = cancelling.iter().position(|run| *run == head.id) {
+        cancelling.swap_remove(index);
+    }
+    result
+}
+
 /// Lets queued runs proceed, as far as their concurrency limit allows.
 pub(super) fn promote(partition: &Arc<Partition>, state: &mut State, name: &str) {
     loop {
@@ -108,7 +119,7 @@ pub(super) fn promote(partition: &Arc<Partition>, state: &mut State, name: &str)
 /// A turn that is on its way to the log.
 pub(super) struct Submitted {
     taken: Taken,
-    receipt: Option<oneshot::Receiver<Replies>>,
+    receipt: Option<oneshot::Receiver<TurnReceipt>>,
 }
 
 impl Submitted {
@@ -256,7 +267,14 @@ impl RunTask {
     pub(super) async fn drive(mut self, mut run: Box<Run>, mut submitted: Submitted, mut lacks_memory: bool) {
         loop {
             self.lease.resize(run.memory_bytes());
-            let taken = self.committed(&run.head, submitted).await;
+            let Some(taken) = self.committed(&run.head, submitted).await else {
+                drop(run);
+                (run, submitted) = match self.load_to_cancel().await {
+                    Ok(run) => self.take_turn(run).await,
+                    Err(error) => return self.close(&error),
+                };
+                continue;
+            };
             if run.head.status().has_ended() {
                 return self.finish(&run, taken.decision.calls);
             }
@@ -303,8 +321,39 @@ impl RunTask {
         }
     }
 
-    /// Waits for a turn's commit, and tells everybody who waits for it.
-    async fn committed(&mut self, head: &RunHead, Submitted { mut taken, receipt }: Submitted) -> Taken {
+    /// Goes back to the stored run after a withdrawn turn, and makes the cancellation its only input.
+    async fn load_to_cancel(&mut self) -> Result<Box<Run>, EngineError> {
+        self.forget_calls();
+        let mut signals = Vec::from_iter(self.signalled.take());
+        while self.cancelled.is_none()
+            && let Ok(message) = self.mailbox.try_recv()
+        {
+            match message {
+                Message::Cancel(ack) => self.cancelled = Some(ack),
+                Message::Signal(_, ack) => signals.push(ack),
+                Message::Notify | Message::Promote => {}
+            }
+        }
+        for ack in signals {
+            let _ = ack.send(Err(EngineError::Unavailable(format!("run {} is being cancelled", self.id))));
+        }
+        let run = self.load().await?;
+        self.inputs = vec![Input::Cancel];
+        Ok(run)
+    }
+
+    fn forget_calls(&mut self) {
+        self.calls = JoinSet::new();
+        self.aborts.clear();
+        self.unstarted.clear();
+    }
+
+    /// Waits for a turn's commit, and tells everybody who waits for it. Returns `None` if the turn was withdrawn.
+    async fn committed(
+        &mut self,
+        head: &RunHead,
+        Submitted { mut taken, receipt }: Submitted,
+    ) -> Option<Taken> {
         if Bug::CallLeavesBeforeCommit.is_planted() {
             self.unstarted.append(&mut taken.decision.calls);
             self.start_calls(|_| true);
@@ -312,7 +361,7 @@ impl RunTask {
         let (partition, id) = (&self.partition, self.id);
         let has_ended = head.status().has_ended();
         if let Some(receipt) = receipt {
-            let mut replies = received(receipt).await;
+            let TurnReceipt::Stored(mut replies) = received(receipt).await else { return None };
             if replies.is_none() && !taken.change_calls.is_empty() {
                 let journal = partition.until_read(|| partition.runs.journal(id)).await;
                 replies = journal.and_then(|(_, mut rows)| rows.pop()).map(|row| row.replies);
@@ -343,12 +392,10 @@ impl RunTask {
             }
         }
         if decision.restart {
-            self.calls = JoinSet::new();
-            self.aborts.clear();
-            self.unstarted.clear();
+            self.forget_calls();
         }
         decision.abandoned.iter().filter_map(|id| self.aborts.remove(id)).for_each(|call| call.abort());
-        taken
+        Some(taken)
     }
 
     fn start_calls(&mut self, is_wanted: fn(&Work) -> bool) {
@@ -472,9 +519,15 @@ impl RunTask {
     /// Frees the run's place under the limits.
     fn count_end(&self, head: &RunHead) {
         let status = match head.status() {
-            RunStatus::Succeeded => "succeeded",
+            RunStatus::Succeeded => {
+                self.partition.resources.outages.succeeded(&head.workflow);
+                "succeeded"
+            }
             RunStatus::Cancelled => "cancelled",
-            _ => "failed",
+            _ => {
+                self.partition.resources.report_failed_run(&head.workflow);
+                "failed"
+            }
         };
         metrics::counter!("fleetline_workflow_runs_total", "workflow" => self.lease.workflow.clone(), "status" => status)
             .increment(1);
@@ -495,6 +548,9 @@ impl RunTask {
     /// Leaves memory for good, and rejects the remaining messages.
     fn close(mut self, error: &EngineError) {
         self.partition.state.lock().active.remove(&self.id);
+        if let Some(ack) = self.cancelled.take() {
+            let _ = ack.send(Err(error.clone()));
+        }
         while let Ok(message) = self.mailbox.try_recv() {
             if let Message::Signal(_, ack) | Message::Cancel(ack) = message {
                 let _ = ack.send(Err(error.clone()));

@@ -323,7 +323,7 @@ pub(super) const ENDPOINT: Schema = object![
         "url",
         "`webhook`: the URL. `postgres`: `postgres://USER@HOST:PORT/DATABASE`. `influxdb`: the write URL. `files`: the URL of an \
          S3-compatible server.",
-        TEXT,
+        TEXT.url(),
     ),
     Property::new(
         "format",

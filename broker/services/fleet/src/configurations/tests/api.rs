@@ -133,3 +133,21 @@ fn the_manual_has_all_routes() {
     let routes = crate::configurations::Configurations::ROUTES.iter().map(|endpoint| &endpoint.0);
     fleetline_hub::manual::check_routes("configurations", routes);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_caller_who_may_only_look_gets_no_registry_passwords() {
+    let world = World::new(1, 1);
+    let registries = json!({ "acr": { "username": "puller", "password": "hunter2" } });
+    create(&world, "c", setting("*", 0, "registryCredentials", registries)).await;
+    for (actions, may_see) in [(vec![], true), (vec!["configurations/read".to_owned()], false)] {
+        world.hub.set(|settings| settings.policies.get_mut("service").unwrap().actions = actions);
+        for path in ["/configurations", "/configurations/c"] {
+            let text = world
+                .send(1, "GET", path, &world.authorization("service"), Value::Null)
+                .await
+                .body
+                .to_string();
+            assert!(text.contains("puller") && text.contains("hunter2") == may_see, "{text}");
+        }
+    }
+}

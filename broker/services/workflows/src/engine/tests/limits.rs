@@ -165,6 +165,24 @@ async fn on_a_full_disk_runs_wait_and_new_runs_are_refused() {
     assert_eq!((world.statuses("w").await, world.call_count()), (vec![Succeeded], 4));
 }
 
+#[tokio::test(start_paused = true)]
+async fn on_a_full_disk_a_cancellation_overtakes_the_waiting_turns() {
+    let world = World::with(&[("w", chain(request(), [http(1000), http(0)]))]).await;
+    let cancelled = world.start("w").await;
+    world.start("w").await;
+    *world.hub.asks.failing.lock() = Some(HubError::DiskFull(String::new()));
+    pass(10).await;
+    let accept_one_commit = async {
+        pass(5).await;
+        world.hub.asks.next(fleetline_hub::memory::Fate::done());
+    };
+    assert_eq!(tokio::join!(world.handle.cancel(cancelled), accept_one_commit).0, Ok(()));
+    assert_eq!(world.statuses("w").await, [Cancelled, Running]);
+    *world.hub.asks.failing.lock() = None;
+    pass(10).await;
+    assert_eq!((world.statuses("w").await, world.call_count()), (vec![Cancelled, Succeeded], 3));
+}
+
 fn calling_forever(delay_ms: u64) -> serde_json::Value {
     let until = json!({"type": "Until", "expression": "@equals(1, 2)", "limit": {"count": 5000}});
     chain(request(), [with(until, "actions", json!({"call": http(delay_ms)}))])

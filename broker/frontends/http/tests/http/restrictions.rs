@@ -1,0 +1,109 @@
+//! A caller gets no more than its policy says, and no new key is easy to guess.
+
+use fleetline_devices::{Condition, DeviceKey, Op, PutDevice};
+use serde_json::{Value, json};
+
+use crate::integration::client::Reply;
+use crate::integration::world::{DEVICE_KEY, World};
+
+/// Sends a request with the policy `name`, after restricting it to these actions.
+async fn post(world: &World, name: &str, actions: &[&str], path: &str, body: &Value) -> Reply {
+    let actions = actions.iter().map(|action| (*action).to_owned()).collect();
+    world.hub.set(|settings| settings.policies.get_mut(name).unwrap().actions = actions);
+    world.request(&world.policy(name), "POST", path, &[], body.to_string().as_bytes()).await
+}
+
+#[tokio::test]
+async fn a_bulk_request_writes_twins_only_with_the_action_for_twins() {
+    let world = World::new();
+    world.add_device("d").await;
+    let bulk = async |actions: &[&str], item: &Value| {
+        post(&world, "registryReadWrite", actions, "/devices", &json!([item])).await.status
+    };
+    for item in [
+        json!({ "id": "d", "importMode": "updateTwin", "properties": { "desired": { "valve": 1 } } }),
+        json!({ "id": "d", "importMode": "updateTwinIfMatchETag", "twinETag": "*", "tags": { "a": 1 } }),
+        json!({ "id": "tagged", "importMode": "create", "tags": { "a": 1 } }),
+        json!({ "id": "configured", "properties": { "desired": { "valve": 1 } } }),
+    ] {
+        assert_eq!(bulk(&["!twins/write"], &item).await, 401, "{item}");
+        assert_eq!(bulk(&[], &item).await, 200, "{item}");
+    }
+    let plain = json!({ "id": "plain", "tags": {}, "properties": { "desired": {} } });
+    assert_eq!(bulk(&["!twins/write"], &plain).await, 200);
+}
+
+fn keys(primary: &str, secondary: &str) -> Value {
+    json!({ "symmetricKey": { "primaryKey": primary, "secondaryKey": secondary } })
+}
+
+#[tokio::test]
+async fn new_short_keys_are_refused_and_stored_short_keys_stay() {
+    let world = World::new();
+    let key = DeviceKey::device("old");
+    let old = PutDevice {
+        key: key.clone(),
+        condition: Condition::absent(),
+        new_primary_key: "AA==".into(),
+        new_secondary_key: DEVICE_KEY.into(),
+        ..PutDevice::default()
+    };
+    world.hub.apply_to(&key, Op::PutDevice(old));
+    let exists = ["If-Match: *"];
+    for (path, headers, authentication, status) in [
+        ("/devices/new", &[][..], keys("AA==", DEVICE_KEY), 400),
+        ("/devices/old/modules/m", &[][..], keys(DEVICE_KEY, "AA=="), 400),
+        ("/devices/old", &exists[..], keys("AQ==", DEVICE_KEY), 400),
+        ("/devices/old", &exists[..], keys("AA==", DEVICE_KEY), 200),
+        ("/devices/old", &exists[..], keys(DEVICE_KEY, "AA=="), 200),
+    ] {
+        let body = json!({ "authentication": authentication }).to_string();
+        assert_eq!(world.owner("PUT", path, headers, &body).await.status, status, "{path} {body}");
+    }
+
+    let item = |number: usize| {
+        let key = if number.is_multiple_of(2) { "AA==" } else { DEVICE_KEY };
+        json!({ "id": format!("d{number}"), "authentication": keys(key, DEVICE_KEY) })
+    };
+    let result = post(&world, "iothubowner", &[], "/devices", &(0..10).map(item).collect()).await.json();
+    let refused: Vec<&Value> =
+        result["errors"].as_array().unwrap().iter().map(|error| &error["deviceId"]).collect();
+    assert_eq!(json!(refused), json!(["d0", "d2", "d4", "d6", "d8"]));
+    for number in 0..10 {
+        assert_eq!(world.hub.find(&DeviceKey::device(format!("d{number}"))).is_some(), number % 2 == 1);
+    }
+}
+
+#[tokio::test]
+async fn a_caller_who_may_only_look_gets_no_secrets_from_twins() {
+    let world = World::new();
+    world.hub.raise_level(3);
+    world.add_device("d").await;
+    let desired = json!({
+        "runtime": { "registryCredentials": { "acr": { "username": "puller", "password": "hunter2" } } },
+        "update": { "url": "https://hub.example/updates/7/d?sig=1.hunter2" },
+    });
+    let patch = json!({ "properties": { "desired": desired } }).to_string();
+    assert_eq!(world.owner("PATCH", "/twins/d", &[], &patch).await.status, 200);
+    for (actions, may_see) in [(&[][..], true), (&["twins/read"][..], false)] {
+        let query = async |text: &str| {
+            post(&world, "service", actions, "/devices/query", &json!({ "query": text })).await
+        };
+        for reply in [
+            query("SELECT * FROM devices").await,
+            query("SELECT properties.desired.runtime AS a, properties.desired.update AS b FROM devices")
+                .await,
+            world.request(&world.policy("service"), "GET", "/twins/d", &[], b"").await,
+            world.request(&world.policy("service"), "GET", "/digitaltwins/d", &[], b"").await,
+        ] {
+            let text = reply.json().to_string();
+            assert!(text.contains("puller") && text.contains("hunter2") == may_see, "{text}");
+        }
+        for text in [
+            "SELECT properties.desired.runtime.registryCredentials.acr.password AS a FROM devices",
+            "SELECT deviceId FROM devices WHERE STARTSWITH(properties.desired.update.url, 'h')",
+        ] {
+            assert_eq!(query(text).await.status, if may_see { 200 } else { 401 }, "{text}");
+        }
+    }
+}
