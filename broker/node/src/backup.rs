@@ -5,6 +5,7 @@
 pub(crate) mod after_restore;
 pub(crate) mod export;
 pub(crate) mod last_backup;
-pub(crate) mod point_in_time;
+mod older_settings;
+mod point_in_time;
 pub(crate) mod restore;
 pub(crate) mod resume;

@@ -32,6 +32,7 @@ use parking_lot::Mutex;
 use crate::error::NodeError;
 use crate::storage::stores::Storage;
 
+pub(crate) use self::settings::is_app;
 pub(crate) use self::shifts::{RecoveredOffsets, Shifts};
 pub(crate) use self::streams::renew_streams;
 

@@ -1,31 +1,38 @@
-//! Point-in-time restore: rebuilds a partition as it was at a moment between two backups.
+//! Point-in-time restore: rebuilds a Raft group as it was at a moment between two backups.
 //!
 //! ```text
 //! earlier backup   rows of entry 40 ──► entries 41 to 57, applied ──► rows of entry 57
 //! later backup     entries 41 to 75 ─┘  (58 came after the moment)
 //! ```
 //!
-//! Each partition is cut before its first entry that is later than the requested time. The cuts of different partitions
-//! agree as closely as the nodes' clocks did. If retention removed the needed entries before the later backup, the partition
+//! Each group is cut before its first entry that is later than the requested time. The cuts of different groups
+//! agree as closely as the nodes' clocks did. If retention removed the needed entries before the later backup, the group
 //! is restored from the earlier backup, and the operator is told.
 //!
-//! The control group always comes from the earlier backup, and access rights from the newest backup.
+//! Entries of the control group have a time from feature level 4 on. An entry without a time is applied only if a later entry
+//! shows that it came before the requested time.
+//!
+//! Not here: access settings, which `after_restore` takes from the newest backup.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use fleetline_archive::{Copy, Piece};
+use fleetline_cluster::{ControlCommand, ControlState, entry_time};
 use fleetline_devices::{Commit, DeviceCommand, GuardedAppend, Once};
 use fleetline_log::{LogEntry, Payload};
 use fleetline_partition::PartitionMachine;
 use fleetline_raft_group::Replay;
 use fleetline_runs::RunCommit;
 use fleetline_snapshot::{Chunk, SnapshotReader, Until};
+use fleetline_state::memory::MemState;
 use fleetline_state::rocks::{RocksOptions, RocksState};
 use fleetline_state::{StateBatch, StateStore};
 use fleetline_streams::{StreamCommand, StreamLimits};
 use fleetline_types::{GroupId, PartitionId, TimestampMs};
 
+use crate::backup::after_restore::copy_rows;
+use crate::control_group::ControlMachine;
 use crate::error::NodeError;
 
 /// The number of entries that are applied in one batch.
@@ -38,6 +45,11 @@ fn failed(error: impl std::fmt::Display) -> NodeError {
 /// The piece of a later backup that continues where `copy` ends.
 pub(crate) fn next_piece<'a>(copy: &Copy, later: &'a Copy) -> Option<&'a Piece> {
     later.pieces.iter().find(|piece| piece.first == copy.last + 1)
+}
+
+/// The piece with the start of the log, for a group that was created after the earlier backup.
+pub(crate) fn first_piece(later: &Copy) -> Option<&Piece> {
+    later.pieces.first().filter(|piece| piece.first == 0)
 }
 
 /// When the leader proposed an entry, if the entry records it.
@@ -63,23 +75,41 @@ fn time_of(payload: &Payload) -> Option<TimestampMs> {
     }
 }
 
-/// Applies the entries up to time `at` to the rows of `earlier`. `folder` holds the rows temporarily.
+/// Writes the rows of a piece to `store`.
+pub(crate) fn load_rows(
+    group: GroupId,
+    piece: &mut SnapshotReader,
+    store: &dyn StateStore,
+) -> Result<(), NodeError> {
+    while let Chunk::Rows(rows) = piece.next_chunk().map_err(failed)? {
+        let mut batch = StateBatch::default();
+        copy_rows(group, rows, &mut batch);
+        store.write(batch)?;
+    }
+    Ok(())
+}
+
+fn result_of(replay: &Replay, group: GroupId, store: &dyn StateStore) -> Result<Until, NodeError> {
+    let last = replay.applied().ok_or_else(|| failed("the backup has rows without a log position"))?;
+    Ok(Until { last, rows: store.snapshot(group)? })
+}
+
+/// Applies the entries up to time `at` to the rows of `earlier`, which is `None` for a partition that was created after the
+/// earlier backup. `folder` holds the rows temporarily.
 ///
 /// # Errors
 /// If a file can't be read or written.
 pub(crate) fn rewind(
     (partition, partitions): (PartitionId, u32),
-    mut earlier: SnapshotReader,
+    earlier: Option<SnapshotReader>,
     mut later: SnapshotReader,
     at: TimestampMs,
     folder: &Path,
 ) -> Result<Until, NodeError> {
     let group = GroupId::of_partition(partition);
     let store: Arc<dyn StateStore> = Arc::new(RocksState::open(&RocksOptions::new(folder))?);
-    while let Chunk::Rows(rows) = earlier.next_chunk().map_err(failed)? {
-        let mut batch = StateBatch::default();
-        rows.into_iter().for_each(|(kind, key, row)| batch.put(group, kind, key, row));
-        store.write(batch)?;
+    if let Some(mut earlier) = earlier {
+        load_rows(group, &mut earlier, store.as_ref())?;
     }
     let machine = PartitionMachine::new(partition, partitions, StreamLimits::default(), store.clone()).0;
     let mut replay = Replay::begin(group, Box::new(machine), store.clone())?;
@@ -101,15 +131,118 @@ pub(crate) fn rewind(
             }
         }
     }
-    let last = replay.applied().ok_or_else(|| failed("the backup has rows without a log position"))?;
-    Ok(Until { last, rows: store.snapshot(group)? })
+    result_of(&replay, group, store.as_ref())
+}
+
+/// Selects the entries of the control group that are known to precede a time.
+struct ControlCut {
+    at: TimestampMs,
+    /// The entries after the last selected entry. None of them has a time.
+    undecided: Vec<LogEntry>,
+    /// Whether one of them is a command.
+    has_undecided_command: bool,
+    /// Whether an entry after `at` was seen.
+    is_reached: bool,
+}
+
+impl ControlCut {
+    fn new(at: TimestampMs) -> ControlCut {
+        ControlCut { at, undecided: Vec::new(), has_undecided_command: false, is_reached: false }
+    }
+
+    /// Takes the next entries of the log, and returns the entries to apply.
+    fn select(&mut self, entries: Vec<LogEntry>) -> Vec<LogEntry> {
+        let mut selected = Vec::new();
+        for entry in entries {
+            let Payload { head, body } = &entry.payload;
+            let is_command = ControlCommand::decode_entry(head, body).is_ok();
+            let time = entry_time::split(head).ok().and_then(|(time, _)| time).filter(|_| is_command);
+            self.is_reached |= time.is_some_and(|time| time > self.at);
+            if self.is_reached {
+                break;
+            }
+            self.undecided.push(entry);
+            if time.is_some() {
+                selected.append(&mut self.undecided);
+                self.has_undecided_command = false;
+            } else {
+                self.has_undecided_command |= is_command;
+            }
+        }
+        selected
+    }
+}
+
+/// The control group at the requested time.
+pub(crate) struct RewoundControl {
+    pub(crate) until: Until,
+    pub(crate) state: ControlState,
+    /// Whether commands were left out that may have come before the requested time.
+    pub(crate) has_undecided_commands: bool,
+    /// Whether the entries go beyond the requested time.
+    pub(crate) is_reached: bool,
+}
+
+/// Applies the control group's entries up to time `at` to the rows of `earlier`.
+///
+/// # Errors
+/// If a file can't be read.
+pub(crate) fn rewind_control(
+    mut earlier: SnapshotReader,
+    mut later: SnapshotReader,
+    at: TimestampMs,
+) -> Result<RewoundControl, NodeError> {
+    let store: Arc<dyn StateStore> = Arc::new(MemState::new());
+    load_rows(GroupId::CONTROL, &mut earlier, store.as_ref())?;
+    let mut replay = Replay::begin(GroupId::CONTROL, Box::new(ControlMachine::new().0), store.clone())?;
+    let mut cut = ControlCut::new(at);
+    while !cut.is_reached {
+        match later.next_chunk().map_err(failed)? {
+            Chunk::Rows(_) => {}
+            Chunk::End => break,
+            Chunk::Entries(entries) => replay.apply(cut.select(entries))?,
+        }
+    }
+    Ok(RewoundControl {
+        until: result_of(&replay, GroupId::CONTROL, store.as_ref())?,
+        state: ControlState::load(store.as_ref())?,
+        has_undecided_commands: cut.has_undecided_command,
+        is_reached: cut.is_reached,
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use fleetline_types::LogId;
 
     use super::*;
+
+    /// Cuts a log at time 10. `Some(0)` is a command without a time, and `None` is an entry without a command. Returns how
+    /// many entries are applied, and whether commands stay undecided.
+    fn cut_control(times: &[Option<u64>]) -> (usize, bool) {
+        let mut cut = ControlCut::new(TimestampMs(10));
+        let mut applied = 0;
+        for (index, time) in (1..).zip(times) {
+            let command = ControlCommand::RaiseFeatureLevel { to: 4 }.encode();
+            let head = match time {
+                None => Bytes::new(),
+                Some(0) => command,
+                Some(ms) => entry_time::add(command, TimestampMs(*ms), 4),
+            };
+            let payload = Payload { head, body: Bytes::new() };
+            applied += cut.select(vec![LogEntry { id: LogId::new(1, index), kind: 0, payload }]).len();
+        }
+        (applied, cut.has_undecided_command)
+    }
+
+    #[test]
+    fn control_entries_are_applied_only_if_they_precede_the_time() {
+        assert_eq!(cut_control(&[Some(5), None, Some(10), None, Some(11), Some(9)]), (3, false));
+        assert_eq!(cut_control(&[Some(0), Some(0)]), (0, true), "a log of release 0.3.0");
+        assert_eq!(cut_control(&[Some(0), Some(5), Some(11)]), (2, false), "upgraded before the time");
+        assert_eq!(cut_control(&[Some(0), Some(11)]), (0, true), "upgraded around the time");
+    }
 
     /// A piece must start right after the previous piece. An entry without a time belongs to the entry before it.
     #[test]

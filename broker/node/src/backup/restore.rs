@@ -12,11 +12,12 @@
 //! Invariant: `node.json` is written last. Without it the directory is not a node, and an interrupted restore starts over
 //! (see `storage/restore_dir.rs`). `broker/backup` chooses which backups are read.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fleetline_archive::{Backup, Catalog, RestoreOptions, RestoreSource, Store};
+use fleetline_archive::{Backup, Catalog, Piece, RestoreOptions, RestoreSource, Store};
 use fleetline_auth::{Authority, DataCerts, Role};
 use fleetline_cluster::{ControlState, Member};
 use fleetline_config::NodeConfig;
@@ -26,14 +27,15 @@ use fleetline_log::Past;
 use fleetline_partition::FEATURE_LEVEL;
 use fleetline_snapshot::{Chunk, Part, Renew, SnapshotReader, Until};
 use fleetline_state::memory::MemState;
-use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
+use fleetline_state::{KeyKind, StateBatch, StateError};
 use fleetline_topics_tier::{RULES_SETTING, rules_at};
 use fleetline_types::utc::format_time;
 use fleetline_types::{GroupId, NodeId, PartitionId, TimestampMs};
 
 use crate::addresses::peer_address;
 use crate::backup::after_restore::{NewerAccess, Restored, copy_rows, renew_streams};
-use crate::backup::point_in_time::{next_piece, rewind};
+use crate::backup::older_settings;
+use crate::backup::point_in_time::{first_piece, load_rows, next_piece, rewind, rewind_control};
 use crate::error::NodeError;
 use crate::storage::data_dir::{DataDir, Identity};
 use crate::storage::incarnation::History;
@@ -99,6 +101,16 @@ struct RestoreJob<'a> {
     restored: Restored,
 }
 
+/// The control group at the restored time.
+struct RestoredControl {
+    files: Vec<PathBuf>,
+    /// Where its log is cut, for a time between two backups.
+    until: Option<Until>,
+    state: ControlState,
+    /// Whether changes before the requested time may be missing.
+    is_older: bool,
+}
+
 /// Opens downloaded pieces. Their hashes were verified during the download.
 fn open_pieces(files: &[PathBuf]) -> Result<Vec<SnapshotReader>, NodeError> {
     let open = |path: &PathBuf| {
@@ -106,6 +118,15 @@ fn open_pieces(files: &[PathBuf]) -> Result<Vec<SnapshotReader>, NodeError> {
         SnapshotReader::verified(path, &file, Part::Whole).map_err(failed)
     };
     files.iter().map(open).collect()
+}
+
+/// Opens the last piece of a group, which has all its rows.
+fn open_last(files: &[PathBuf]) -> Result<Option<SnapshotReader>, NodeError> {
+    Ok(open_pieces(&files[files.len().saturating_sub(1)..])?.pop())
+}
+
+fn lacks_group() -> NodeError {
+    refused("the backup lacks the control group or a partition")
 }
 
 /// Calls `take` with the rows of a piece.
@@ -121,21 +142,35 @@ fn each_row(
 
 impl RestoreJob<'_> {
     async fn run(&self) -> Result<Vec<String>, NodeError> {
+        let later = self.later_control().await?;
         let files = self.source.fetch(GroupId::CONTROL).await?;
-        let mut state = control_of(&files)?;
+        let earlier = control_of(&files)?;
+        let RestoredControl { files, until, mut state, is_older } =
+            self.control_at_time(files, earlier.clone()).await?;
         let (node, member) =
             state.nodes.first_key_value().ok_or_else(|| refused("the backup has no node"))?;
         let node = *node;
-        let member = member.clone();
-        let later = self.later_control().await?;
-        let topic_rules = self.topic_rules(&mut state, later.as_ref())?;
-        self.write_disk_id(&member)?;
+        self.write_disk_id(member)?;
         let newer = self.newest_control().await?;
-        let (mut rights, about_settings) = self.restored.settings(&mut state, newer.as_ref());
-        let is_in_backup = |partition| self.backup.groups.contains_key(&GroupId::of_partition(partition).0);
+        let mut rows = Vec::new();
+        let mut notes = Vec::new();
+        if (0..self.backup.partitions).any(|number| self.lacks_entries(PartitionId(number))) {
+            (rows, notes) = older_settings::keep_earlier_apps(&mut state, &earlier);
+        }
+        if is_older {
+            rows.extend(self.topic_rules(&mut state, later.as_ref())?);
+            notes.extend(older_settings::note(&state, later.as_ref(), newer.is_some(), self.backup.made_ms));
+        }
+        let (settings, about_settings) = self.restored.settings(&mut state, newer.as_ref());
+        let mut created = self.fetch_created(&state).await?;
+        let is_in_backup = |partition: PartitionId| {
+            self.backup.groups.contains_key(&GroupId::of_partition(partition).0)
+                || created.contains_key(&partition)
+        };
         let (streams, about_streams) =
             renew_streams(&mut state, newer.as_ref().or(later.as_ref()), is_in_backup);
-        rights.extend(topic_rules.into_iter().chain(streams));
+        rows.extend(settings.into_iter().chain(streams));
+        let partitions: BTreeSet<PartitionId> = state.partitions().filter(|id| is_in_backup(*id)).collect();
         let data = DataDir::open_for_restore(self.config)?;
         let storage = open_storage(self.config, &data, Arc::new(RealClock::new()), Past::Unknown)?;
         let mut told = vec![format!(
@@ -144,15 +179,10 @@ impl RestoreJob<'_> {
             format_time(self.later.and(self.options.at_ms).unwrap_or(self.backup.made_ms)),
             self.backup.partitions
         )];
-        told.extend(about_settings.into_iter().chain(about_streams));
-        let catalog = state.streams();
-        let is_restored =
-            |id: &PartitionId| id.stream_number().is_none() || catalog.of_partition(*id).is_some();
-        put_back_control(&storage, &files, node, rights, &is_restored)?;
-        let in_backup = self.backup.groups.keys().filter_map(|group| GroupId(*group).partition());
-        let partitions: Vec<PartitionId> = in_backup.filter(is_restored).collect();
-        for partition in &partitions {
-            told.extend(self.partition(&storage, *partition).await?);
+        told.extend(notes.into_iter().chain(about_settings).chain(about_streams));
+        put_back_control(&storage, &files, until, node, rows, &partitions)?;
+        for partition in partitions {
+            told.extend(self.partition(&storage, partition, created.remove(&partition)).await?);
         }
         told.extend(self.restored.finish(&storage, node).await?);
         self.certify(&data, &state, node)?;
@@ -166,6 +196,76 @@ impl RestoreJob<'_> {
             peers: [(node.0, peer_address(self.config))].into(),
         })?;
         Ok(told)
+    }
+
+    /// The piece of the next backup that continues a group, and whether it reaches up to that backup.
+    fn continuation(&self, group: GroupId) -> Option<(&Piece, bool)> {
+        let later = self.later?.groups.get(&group.0)?;
+        let piece = match self.backup.groups.get(&group.0) {
+            Some(copy) => next_piece(copy, later),
+            None => first_piece(later),
+        };
+        piece.map(|piece| (piece, piece.last == later.last))
+    }
+
+    /// Whether a group has other entries in the next backup than in the restored backup.
+    fn has_changed(&self, group: GroupId) -> bool {
+        let last = |backup: &Backup| backup.groups.get(&group.0).map_or(0, |copy| copy.last);
+        self.later.is_some_and(|later| last(later) != last(self.backup))
+    }
+
+    /// Whether the next backup lacks entries that a partition needs to reach the requested time.
+    fn lacks_entries(&self, partition: PartitionId) -> bool {
+        let group = GroupId::of_partition(partition);
+        self.has_changed(group) && self.continuation(group).is_none()
+    }
+
+    /// Fetches the piece that continues a group. `None` if there is none, or it is damaged.
+    async fn fetch_continuation(&self, group: GroupId) -> Result<Option<PathBuf>, NodeError> {
+        let Some((piece, _)) = self.continuation(group) else { return Ok(None) };
+        Ok(self.source.fetch_later(group, piece).await?)
+    }
+
+    /// Fetches the partitions that were created between the restored backup and the requested time.
+    async fn fetch_created(&self, state: &ControlState) -> Result<BTreeMap<PartitionId, PathBuf>, NodeError> {
+        let mut created = BTreeMap::new();
+        for partition in state.partitions() {
+            let group = GroupId::of_partition(partition);
+            if self.backup.groups.contains_key(&group.0) {
+                continue;
+            }
+            match self.fetch_continuation(group).await? {
+                Some(file) => drop(created.insert(partition, file)),
+                // `renew_streams` names the streams that are left out.
+                None if self.later.is_some() && partition.stream_number().is_none() => {
+                    self.source.warn(format!(
+                        "partition {}: it starts empty, because no backup has its first entries",
+                        partition.0
+                    ))
+                }
+                None => {}
+            }
+        }
+        Ok(created)
+    }
+
+    /// Brings the control group from the restored backup's `files` and `state` to the requested time.
+    async fn control_at_time(
+        &self,
+        mut files: Vec<PathBuf>,
+        state: ControlState,
+    ) -> Result<RestoredControl, NodeError> {
+        let group = GroupId::CONTROL;
+        let Some((at, file)) = self.options.at_ms.zip(self.fetch_continuation(group).await?) else {
+            return Ok(RestoredControl { files, until: None, state, is_older: self.has_changed(group) });
+        };
+        let earlier = open_last(&files)?.ok_or_else(lacks_group)?;
+        files.push(file);
+        let later = open_last(&files)?.ok_or_else(lacks_group)?;
+        let rewound = tokio::task::block_in_place(|| rewind_control(earlier, later, TimestampMs(at)))?;
+        let is_whole_span = self.continuation(group).is_some_and(|(_, is_whole_span)| is_whole_span);
+        let is_older = rewound.has_undecided_commands || !(rewound.is_reached || is_whole_span);
+        Ok(RestoredControl { files, until: Some(rewound.until), state: rewound.state, is_older })
     }
 
     /// The control state of the next backup, for a point-in-time restore.
@@ -182,8 +282,8 @@ impl RestoreJob<'_> {
         files.as_deref().map(take_control).transpose()
     }
 
-    /// Gives `state` the topic rules of the requested moment, if they changed after the backup. Returns the setting's new
-    /// row.
+    /// Gives `state` the topic rules of the requested moment, which record the time of their last change themselves.
+    /// Returns the setting's new row.
     fn topic_rules(
         &self,
         state: &mut ControlState,
@@ -203,32 +303,24 @@ impl RestoreJob<'_> {
         std::fs::write(&path, &member.disk_id).map_err(|error| NodeError::data(&path, error))
     }
 
-    /// Rebuilds the partition for the requested time, if that lies between two backups and the later backup has the entries
-    /// in between. Adds the files with these entries to `files`.
-    async fn until(
+    /// Rebuilds the partition for the requested time, from the restored backup's `files` and the `next` piece. Adds that
+    /// piece to `files`.
+    fn until(
         &self,
         partition: PartitionId,
         files: &mut Vec<PathBuf>,
+        next: Option<PathBuf>,
     ) -> Result<Option<Until>, NodeError> {
-        let group = GroupId::of_partition(partition);
-        let copy_of = |backup: &'_ Backup| backup.groups.get(&group.0).cloned();
-        let (Some(at), Some(copy), Some(later)) =
-            (self.options.at_ms, copy_of(self.backup), self.later.and_then(copy_of))
-        else {
-            return Ok(None);
-        };
-        let Some(piece) = next_piece(&copy, &later) else { return Ok(None) };
-        let Some(fetched) = self.source.fetch_later(group, piece).await? else { return Ok(None) };
-        let rows = fetched.with_file_name("rows");
-        let fetched = [fetched];
-        let is_whole_span = piece.last == later.last;
-        let ends = [&files[files.len().saturating_sub(1)..], &fetched].concat();
-        let [earlier, later]: [SnapshotReader; 2] =
-            open_pieces(&ends)?.try_into().map_err(|_| refused("the backup lacks a partition"))?;
-        files.extend(fetched);
+        let Some((at, next)) = self.options.at_ms.zip(next) else { return Ok(None) };
+        let rows = next.with_file_name("rows");
+        let earlier = open_last(files)?;
+        files.push(next);
+        let later = open_last(files)?.ok_or_else(lacks_group)?;
         let which = (partition, self.backup.partitions);
         let until = tokio::task::block_in_place(|| rewind(which, earlier, later, TimestampMs(at), &rows))?;
-        if !is_whole_span && until.last.index.0 == piece.last {
+        if let Some((piece, false)) = self.continuation(GroupId::of_partition(partition))
+            && until.last.index.0 == piece.last
+        {
             self.source.warn(format!(
                 "partition {}: it may end before the requested moment, because a backup in between is missing",
                 partition.0
@@ -237,24 +329,32 @@ impl RestoreJob<'_> {
         Ok(Some(until))
     }
 
-    async fn partition(&self, storage: &Storage, partition: PartitionId) -> Result<Vec<String>, NodeError> {
+    /// Restores a partition. `created` is its first piece, if it was created after the restored backup.
+    async fn partition(
+        &self,
+        storage: &Storage,
+        partition: PartitionId,
+        created: Option<PathBuf>,
+    ) -> Result<Vec<String>, NodeError> {
         let group = GroupId::of_partition(partition);
-        let mut files = self.source.fetch(group).await?;
-        let until = self.until(partition, &mut files).await?;
+        let (mut files, next) = match created {
+            Some(first) => (Vec::new(), Some(first)),
+            None => (self.source.fetch(group).await?, self.fetch_continuation(group).await?),
+        };
+        let until = self.until(partition, &mut files, next)?;
         let newer = match self.source.fetch_newest_rows(group).await? {
             None => None,
             Some(files) => {
                 let mut newer = NewerAccess::new();
-                if let Some(mut last) = open_pieces(&files[files.len().saturating_sub(1)..])?.pop() {
+                if let Some(mut last) = open_last(&files)? {
                     each_row(&mut last, |kind, key, row| newer.note(kind, &key, &row))?;
                 }
                 remove(&files)?;
                 Some(newer)
             }
         };
-        let last = |backup: &Backup| backup.groups.get(&group.0).map_or(0, |copy| copy.last);
-        let last_entry = last(self.backup);
-        let is_as_of_backup = until.is_none() && self.later.is_some_and(|later| last(later) != last_entry);
+        let last_entry = self.backup.groups.get(&group.0).map_or(0, |copy| copy.last);
+        let is_as_of_backup = until.is_none() && self.has_changed(group);
         let last_entry = until.as_ref().map_or(last_entry, |until| until.last.index.0);
         put_back(storage, &files, until, &mut |rows, out| {
             copy_rows(group, rows, out);
@@ -288,15 +388,8 @@ impl RestoreJob<'_> {
 
 /// Reads the control state from a backup.
 fn control_of(files: &[PathBuf]) -> Result<ControlState, NodeError> {
-    let mut pieces = open_pieces(&files[files.len().saturating_sub(1)..])?;
-    let last = pieces.last_mut().ok_or_else(|| refused("the backup lacks the control group"))?;
     let rows = MemState::new();
-    let mut out = StateBatch::default();
-    each_row(last, |kind, key, row| {
-        out.put(GroupId::CONTROL, kind, key, row);
-        Ok(())
-    })?;
-    rows.write(out)?;
+    load_rows(GroupId::CONTROL, &mut open_last(files)?.ok_or_else(lacks_group)?, &rows)?;
     Ok(ControlState::load(&rows)?)
 }
 
@@ -307,14 +400,17 @@ fn take_control(files: &[PathBuf]) -> Result<ControlState, NodeError> {
     Ok(state)
 }
 
-/// Restores the control group for `node` alone. `settings` replace the backup's rows of these settings.
+/// Restores the control group for `node` alone. `settings` replace the backup's rows of these settings. Only the
+/// `restored` partitions stay placed, so that the hub creates the others again.
 fn put_back_control(
     storage: &Storage,
     files: &[PathBuf],
+    until: Option<Until>,
     node: NodeId,
     mut settings: Vec<(Vec<u8>, Bytes)>,
-    is_restored: &dyn Fn(&PartitionId) -> bool,
+    restored: &BTreeSet<PartitionId>,
 ) -> Result<(), NodeError> {
+    let is_restored = |partition: &PartitionId| restored.contains(partition);
     let control = |kind, key: &Bytes, row: &Bytes| {
         let renewed = fleetline_cluster::after_restore::renew(kind, key, row, node);
         renewed.map_err(|error| StateError::Malformed { kind: kind as u8, reason: error.to_string() })
@@ -334,7 +430,7 @@ fn put_back_control(
         }
         Ok(())
     };
-    put_back(storage, files, None, &mut renew)
+    put_back(storage, files, until, &mut renew)
 }
 
 fn put_back(

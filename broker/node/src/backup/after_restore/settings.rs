@@ -1,22 +1,31 @@
-//! The hub settings of a restored hub. They are those of the backup, with three exceptions: credentials come from a newer
-//! backup, the restart lock is released, and outbound activity is paused.
+//! The hub settings of a restored hub. They are those of the restored time, with three exceptions: credentials and permissions
+//! come from a newer backup, the restart lock is released, and outbound activity is paused.
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use fleetline_cluster::ControlState;
 use fleetline_cluster::after_restore::{replace_setting, take_rights};
 use fleetline_hub::outbound::PAUSED_SETTING;
+use fleetline_settings::definitions::fleet::FLEET;
 use fleetline_types::utc::format_time;
 use serde_json::{Map, Value};
 
 use crate::membership::restart_lock;
 
-/// The fields that hold credentials, in a setting that also holds configuration.
-fn credential_fields(setting: &str) -> &'static [&'static str] {
-    if setting == fleetline_realtime::SETTING {
-        &["accessKeys", "connectionSecret"]
-    } else if setting.starts_with(fleetline_functions::APP_SETTING_PREFIX)
+/// Whether a setting holds a function app or a workflow app.
+pub(crate) fn is_app(setting: &str) -> bool {
+    setting.starts_with(fleetline_functions::APP_SETTING_PREFIX)
         || setting.starts_with(fleetline_workflows::APP_SETTING_PREFIX)
-    {
+}
+
+/// The fields that say who or what is trusted, in a setting that also holds configuration.
+fn access_fields(setting: &str) -> &'static [&'static str] {
+    if setting == fleetline_realtime::SETTING {
+        &["accessKeys", "connectionSecret", "allowedOrigins", "internalUpstreams"]
+    } else if setting == FLEET.name {
+        &["updateKeys", "containerHosts"]
+    } else if is_app(setting) {
         &["keys"]
     } else {
         &[]
@@ -45,11 +54,23 @@ pub(super) fn renew(
     let mut lines = Vec::new();
     if let Some(newer) = newer {
         rows = take_rights(state, newer);
-        for (name, restored) in state.hub.clone() {
-            let newer = newer.hub.get(&name).map(|setting| setting.value.clone()).unwrap_or_default();
-            if let Some(value) = with_newer_fields(&restored.value, &newer, credential_fields(&name)) {
+        let names: BTreeSet<String> = state.hub.keys().cloned().chain([FLEET.name.to_owned()]).collect();
+        for name in names {
+            let value = |state: &ControlState| {
+                state.hub.get(&name).map(|setting| setting.value.clone()).unwrap_or_default()
+            };
+            let mut restored = value(state);
+            // Without this setting a hub accepts unsigned firmware, so keys that were added later count too.
+            if restored.is_empty() && name == FLEET.name {
+                restored = Bytes::from_static(b"{}");
+            }
+            let newer = value(newer);
+            let fields = access_fields(&name);
+            if let Some(value) = with_newer_fields(&restored, &newer, fields) {
                 rows.push(replace_setting(state, &name, value));
-                lines.push(if newer.is_empty() {
+                lines.push(if !is_app(&name) {
+                    format!("{name}: has the values of the newest backup in {}", fields.join(", "))
+                } else if newer.is_empty() {
                     format!("{name}: was deleted after the restored backup, so its keys no longer work")
                 } else {
                     format!("{name}: keeps the keys that it was given after the restored backup")
@@ -76,6 +97,30 @@ mod tests {
             replace_setting(&mut state, name, value.to_string().into());
         }
         state
+    }
+
+    #[test]
+    fn signing_keys_and_allowed_hosts_follow_the_newer_backup() {
+        let newer = state(&json!({
+            "fleet": { "updateKeys": ["fresh"], "indexes": ["new"] },
+            "realtime": { "allowedOrigins": ["ours"] },
+        }));
+        let restore = |settings: Value, name: &str| {
+            let mut restored = state(&settings);
+            renew(&mut restored, Some(&newer), 0);
+            serde_json::from_slice::<Value>(&restored.hub[name].value).unwrap()
+        };
+        let fleet = json!({ "updateKeys": ["leaked"], "containerHosts": ["theirs"], "indexes": ["old"] });
+        assert_eq!(
+            restore(json!({ "fleet": fleet }), "fleet"),
+            json!({ "updateKeys": ["fresh"], "indexes": ["old"] })
+        );
+        assert_eq!(restore(json!({}), "fleet"), json!({ "updateKeys": ["fresh"] }));
+        let realtime = json!({ "allowedOrigins": ["*"], "internalUpstreams": true });
+        assert_eq!(
+            restore(json!({ "realtime": realtime }), "realtime"),
+            json!({ "allowedOrigins": ["ours"] })
+        );
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The named streams of a restored hub: those that the restored control state lists, and whose partitions the backup has.
+//! The named streams of a restored hub: those that the restored control state lists, and whose partitions the backups have.
 
 use bytes::Bytes;
 use fleetline_cluster::ControlState;
@@ -19,17 +19,14 @@ pub(crate) fn renew_streams(
     for stream in before.iter().filter(|stream| !stream.partition_ids().all(&is_in_backup)) {
         if catalog.remove(&stream.name).is_ok() {
             notes.push(format!(
-                "stream {}: not restored, because it was deleted during the backup",
+                "stream {}: not restored, because no backup has all of its partitions as they were then",
                 stream.name
             ));
         }
     }
     let later: StreamCatalog = later.map(ControlState::streams).unwrap_or_default();
     for stream in later.iter().filter(|stream| stream.number >= before.next_number()) {
-        notes.push(format!(
-            "stream {}: not restored, because it was created after the restored backup",
-            stream.name
-        ));
+        notes.push(format!("stream {}: not restored, because it was created later", stream.name));
     }
     // Documents in other partitions can be newer than the catalog, and refer to those streams by number.
     catalog.skip_to(later.next_number());
