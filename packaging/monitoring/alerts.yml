@@ -158,6 +158,46 @@ groups:
         annotations:
           summary: "a named stream that keeps all records has reached 90% of its size limit"
           description: "`fleetline cluster health` names the stream. Raise its size limit, because a full partition refuses records."
+      - alert: FleetlineBridgeDown
+        expr: max by (job) (max_over_time(fleetline_finding{id="bridge-down"}[1m])) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "an MQTT bridge is down"
+          description: "`fleetline cluster health` names the bridge and the reason. Repair the remote broker, or correct the setting mqtt-bridges."
+      - alert: FleetlineOidcUnreachable
+        expr: max by (job) (max_over_time(fleetline_finding{id="oidc-unreachable"}[1m])) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "the OIDC provider can't be reached"
+          description: "Users can't sign in, and tokens with new signing keys are refused. Repair the provider or the network."
+      - alert: FleetlineLoginsDeferred
+        expr: max by (job) (max_over_time(fleetline_finding{id="logins-deferred"}[1m])) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "clients are told to try their logins again"
+          description: "`fleetline cluster health` names the node and the reason. Resolve the other health issues, or add CPU, memory or nodes."
+      - alert: FleetlineWorkflowFailing
+        expr: max by (job) (max_over_time(fleetline_finding{id="workflow-failing"}[5m])) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "runs of a workflow have failed"
+          description: "`fleetline workflows runs --failed` lists them."
+      - alert: FleetlineFunctionFailing
+        expr: max by (job) (max_over_time(fleetline_finding{id="function-failing"}[5m])) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "invocations of a function have failed"
+          description: "`fleetline functions logs APP` says why."
+      - alert: FleetlineUpstreamFailing
+        expr: max by (job) (max_over_time(fleetline_finding{id="signalr-upstream-failing"}[1m])) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "the upstream of a SignalR hub fails"
+          description: "`fleetline cluster health` names the hub. Repair the upstream, or correct its URL in the setting signalr."
       - alert: FleetlineClockOff
         expr: abs(fleetline_clock_ahead_seconds) > 5
         for: 5m

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Invariants:
-//! 1. Only [`fetch_keys`] and the [`flow`] call the provider. [`validate`] never waits.
+//! 1. Only [`fetch_keys`], [`check_provider`] and the [`flow`] call the provider. [`validate`] never waits.
 //! 2. The provider's key decides which algorithms are accepted. `iss`, `aud`, `exp` and `nbf` are always checked.
 //! 3. A role is a policy without keys. Nothing here says which permission a request needs.
 //! 4. Nodes store nothing about a sign-in. Its state is in the browser, so any node can continue it.
@@ -61,6 +61,18 @@ pub async fn fetch_keys(
         }
         _ => Ok(()),
     }
+}
+
+/// Checks that the provider serves its metadata and keys, without changing the cache. Succeeds if there is no provider.
+///
+/// # Errors
+/// What went wrong, for the operator.
+pub async fn check_provider(settings: &dyn AccessSettings) -> Result<(), String> {
+    let issuer = &settings.sign_in().issuer;
+    if issuer.is_empty() {
+        return Ok(());
+    }
+    settings.issuer().fetch(issuer).await.map(drop).map_err(|error| error.to_string())
 }
 
 /// Validates the token of a service or a user with the cached keys.

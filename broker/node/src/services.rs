@@ -8,6 +8,7 @@ mod console_feed;
 mod console_meters;
 mod console_peers;
 mod mqtt_output;
+mod oidc_provider;
 mod public_keys;
 mod route_topics;
 mod signalr_output;
@@ -125,6 +126,7 @@ impl NodeServices {
         all.add(feed);
         all.add(console);
         all.add(provisioning.clone());
+        all.add(fleetline_runtime::audit::AuditReplication::new(cluster.clone()));
         all.add(fleetline_http_front::NodeQueries::new(cluster.clone()));
         all.add(fleetline_http_front::StreamsApi::new(cluster.clone()));
         all.add(topics.clone());
@@ -136,6 +138,7 @@ impl NodeServices {
         let delivery = Delivery::new(cluster.clone(), delivery);
         delivery.services().into_iter().for_each(|service| all.add(service));
         all.add(workflows);
+        all.add(oidc_provider::OidcProvider::new(cluster.clone()));
         if !config.development {
             hub_file.public_keys = &public_keys::PUBLIC_KEYS;
             all.add(Arc::new(public_keys::PublicKeys(cluster.clone())));

@@ -230,7 +230,7 @@ impl Issuer {
         })
     }
 
-    async fn fetch(&self, issuer: &str) -> Result<(Metadata, Vec<Key>), RequestError> {
+    pub(super) async fn fetch(&self, issuer: &str) -> Result<(Metadata, Vec<Key>), RequestError> {
         let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
         let metadata: Metadata = serde_json::from_slice(&self.client().get(&url, None).await?)?;
         if metadata.issuer != issuer {

@@ -419,3 +419,15 @@ async fn sessions_end() {
         sign_in(&issuer, &settings, json!({ "groups": ["readers"], "exp": NOW + 1_000_000 })).await.unwrap();
     assert_eq!(session::verify(&settings, &long.token, NOW).unwrap().expires, NOW + 12 * 3600);
 }
+
+#[tokio::test]
+async fn the_check_notices_an_outage_although_the_keys_are_cached() {
+    let issuer = TestIssuer::start().await;
+    let settings = settings(&issuer);
+    login(&settings, NOW, &issuer.service(NOW, &["IoT Hub Data Reader"])).await.unwrap();
+    issuer.set_away(true);
+    assert!(check_provider(&settings).await.is_err());
+    issuer.set_away(false);
+    assert_eq!(check_provider(&settings).await, Ok(()));
+    assert_eq!(check_provider(&TestSettings::default()).await, Ok(()));
+}

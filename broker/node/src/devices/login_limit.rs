@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::HubError;
+use fleetline_runtime::health::Outages;
 use fleetline_types::PartitionId;
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -28,6 +29,9 @@ const INTERVAL_UNDER_PRESSURE: Duration = Duration::from_millis(10);
 const SCAN_INTERVALS: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(500));
 /// When a refused device should try again.
 const RETRY_AFTER_MS: u64 = 1000;
+
+/// The deferred logins of this process, for the health report.
+pub(crate) static DEFERRED_LOGINS: Outages = Outages::new();
 
 /// The limits of one node.
 pub(super) struct LoginLimit {
@@ -145,6 +149,12 @@ fn refuse(partition: PartitionId, reason: &'static str) -> HubError {
 pub(super) fn report(partition: PartitionId, reason: &'static str) {
     static LOG: LogLimit = LogLimit::new();
     metrics::counter!("fleetline_gateway_logins_deferred_total", "reason" => reason).increment(1);
+    let cause = match reason {
+        "memory" => "the node is close to its memory limit",
+        "unavailable" => "their partition doesn't answer",
+        _ => "too many devices are logging in",
+    };
+    DEFERRED_LOGINS.failed("devices", cause);
     if let Some(suppressed) = LOG.allow(reason) {
         tracing::warn!(%partition, reason, suppressed, "a device was told to try its login again");
     }
@@ -155,6 +165,14 @@ mod tests {
     use futures::future::join_all;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_deferred_login_becomes_a_health_issue() {
+        report(PartitionId(0), "memory");
+        tokio::time::advance(Duration::from_secs(15)).await;
+        let issues = fleetline_runtime::health::logins_deferred(&DEFERRED_LOGINS, fleetline_types::NodeId(1));
+        assert_eq!(issues.iter().map(|issue| issue.id.as_str()).collect::<Vec<_>>(), ["logins-deferred"]);
+    }
 
     /// Starts `count` logins at once, each of which takes this long. Returns how many were admitted.
     async fn burst(limit: &LoginLimit, count: usize, takes: Duration, is_under_pressure: bool) -> usize {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use fleetline_runtime::health::{Finding, Outages, issue};
 use fleetline_signalr::names::HubName;
 use fleetline_signalr::token::Claim;
 use fleetline_signalr::upstream::{self, Caller, UpstreamEvent};
@@ -157,6 +158,8 @@ pub(crate) struct Events {
     settings: Arc<Live>,
     functions: RwLock<Option<Arc<dyn ClientEvents>>>,
     upstream: Upstream,
+    /// The hubs whose upstreams fail.
+    outages: Outages,
     stats: Arc<Stats>,
     turns: Mutex<HashMap<HubName, Arc<Semaphore>>>,
     per_hub: usize,
@@ -182,11 +185,20 @@ impl Events {
             settings,
             functions: RwLock::default(),
             upstream,
+            outages: Outages::new(),
             stats,
             turns: Mutex::default(),
             per_hub: limits.events_per_hub.max(1),
             wait: limits.upstream_wait,
         }
+    }
+
+    pub(crate) fn health_issues(&self) -> Vec<Finding> {
+        self.outages.issues(|hub, reason| {
+            let what = format!("the upstream of the SignalR hub {hub} fails: {reason}");
+            let todo = "repair the upstream, or correct its URL in the setting signalr";
+            issue("signalr-upstream-failing", hub, what, todo)
+        })
     }
 
     pub(crate) fn set_functions(&self, functions: Arc<dyn ClientEvents>) {
@@ -227,6 +239,7 @@ impl Events {
             let name = told.event.name();
             return Reply::failed(&format!("nobody handles {name} of this hub"));
         };
+        let is_upstream = matches!(taker, EventReceiver::Upstream(_));
         let turn = self.turn(&told.member.hub);
         let work = async {
             let _turn = turn.acquire().await;
@@ -240,6 +253,9 @@ impl Events {
             Ok(reply) => reply,
             Err(_) => {
                 self.stats.on_upstream_failed();
+                if is_upstream {
+                    self.outages.failed(told.member.hub.as_str(), "it doesn't answer in time");
+                }
                 Reply::failed("Invocation failed, nobody answered in time")
             }
         }
@@ -279,11 +295,19 @@ impl Events {
                     self.stats.on_upstream_failed();
                     tracing::debug!(url, status, "upstream refused an event");
                 }
+                // Other statuses are the upstream's decision about one client.
+                if status >= 500 {
+                    self.outages
+                        .failed(told.member.hub.as_str(), format_args!("it answers with status {status}"));
+                } else {
+                    self.outages.succeeded(told.member.hub.as_str());
+                }
                 upstream::outcome(told.protocol, id, status, reply)
             }
             Err(error) => {
                 self.stats.on_upstream_failed();
                 tracing::debug!(url, %error, "upstream was not reached");
+                self.outages.failed(told.member.hub.as_str(), "it can't be reached");
                 // An unreachable upstream counts as status 500.
                 upstream::outcome(told.protocol, id, 500, Bytes::new())
             }

@@ -12,6 +12,7 @@ use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::devices::refusals::Refusals;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_runtime::Service;
+use fleetline_runtime::health::{Finding, Outages, logins_deferred};
 use fleetline_runtime::resources::Resources;
 use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_topics::message;
@@ -20,7 +21,7 @@ use fleetline_types::{NodeId, TimestampMs};
 use tokio::sync::{Semaphore, watch};
 
 use crate::bridges::context::BridgeContext;
-use crate::bridges::supervisor::{enabled_bridges, run_bridges};
+use crate::bridges::supervisor::{self, enabled_bridges, run_bridges};
 use crate::broker::Broker;
 use crate::cleanup::run_cleanup;
 use crate::clients::change::CLIENT_CHANGED;
@@ -59,6 +60,8 @@ pub struct Topics {
     creation: Creation,
     size_limit: Arc<MessageSizeLimit>,
     refusals: Refusals,
+    deferred_logins: Outages,
+    bridge_outages: Arc<Outages>,
     stored_filters: StoredFilters,
     /// The messages that this node's clients have sent and received.
     pub traffic: Traffic,
@@ -83,6 +86,9 @@ impl Topics {
             broker: OnceLock::new(),
             creation: Creation::default(),
             refusals: Refusals::default(),
+            deferred_logins: Outages::new(),
+            // A bridge ends its outage itself, also when it is removed.
+            bridge_outages: Arc::new(Outages::forgotten_after(std::time::Duration::MAX)),
             stored_filters: StoredFilters::default(),
             traffic: Traffic::default(),
             sys_counters: SysCounters::default(),
@@ -106,6 +112,7 @@ impl Topics {
             tails: broker.tails.clone(),
             retained: broker.retained.clone(),
             size_limit: self.size_limit.clone(),
+            outages: self.bridge_outages.clone(),
         };
         let streams = run_topic_streams(self.cluster.clone(), broker.partitions().collect());
         futures::future::join3(run_cleanup(broker), run_bridges(Arc::new(bridges)), streams).await;
@@ -242,6 +249,11 @@ impl Topics {
         self.size_limit.packet_bytes_max()
     }
 
+    /// Records for the health report that the hub has told a client to try its login again.
+    pub fn report_deferred_login(&self, reason: &str) {
+        self.deferred_logins.failed("MQTT clients", reason);
+    }
+
     /// Remembers why a login was refused or disconnected. The caller limits the length of both texts.
     pub fn remember_refusal(&self, login: &str, reason: String) {
         self.refusals.remember(login, reason, self.devices.now_ms());
@@ -292,6 +304,12 @@ impl Service for Topics {
 
     fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {
         Some(self)
+    }
+
+    fn health_issues(&self) -> Vec<Finding> {
+        let mut issues = supervisor::health_issues(&self.bridge_outages);
+        issues.extend(logins_deferred(&self.deferred_logins, self.cluster.node()));
+        issues
     }
 
     fn stop(&self) {

@@ -125,6 +125,11 @@ impl Engine {
         self.resources.failures.by_partition()
     }
 
+    /// The workflows whose runs or triggers fail.
+    pub(crate) fn outages(&self) -> &fleetline_runtime::health::Outages {
+        &self.resources.outages
+    }
+
     /// The workflows that have hit a capacity limit or lost records in the last minute, each with the reason.
     pub(crate) fn stalled(&self) -> Vec<(String, String)> {
         self.resources.stalled()

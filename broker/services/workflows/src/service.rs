@@ -86,6 +86,12 @@ impl Service for Workflows {
             let todo = "see `fleetline workflows status`; cancel runs that you don't need, or add a condition to the trigger";
             issues.push(issue("workflow-stalled", &workflow, what, todo));
         }
+        issues.extend(self.engine.outages().issues(|workflow, cause| {
+            let what = format!("the workflow {workflow} doesn't work: {cause}");
+            let todo =
+                format!("`fleetline workflows runs {workflow}` and `fleetline workflows status` say why");
+            issue("workflow-failing", workflow, what, todo)
+        }));
         for (partition, cause) in self.engine.failing() {
             let what = format!("workflow runs in partition {partition} can't proceed: {cause}");
             let todo = "resolve the other findings first; then read this node's log, and restart the node";

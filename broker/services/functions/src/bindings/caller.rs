@@ -47,7 +47,7 @@ impl Caller<'_> {
         };
         let text = format!("the service of binding {binding} is unavailable: {reason}");
         core.stats(app, &spec.name).note_error(core.now_ms(), &text);
-        if core.outages.failed(place, reason, core.now_ms()) {
+        if core.outages.failed(place, reason) {
             core.say(app, &spec.name, LogLevel::Warning, text);
         }
         result

@@ -1,62 +1,91 @@
-//! Remembers which bindings can't use their services, for `fleetline cluster health`.
+//! Remembers which functions fail, and which bindings can't use their services, for `fleetline cluster health`.
 
-use std::collections::BTreeMap;
+use std::time::Duration;
 
-use fleetline_runtime::health::{Finding, issue};
-use parking_lot::Mutex;
+use fleetline_runtime::health::{self, Finding, issue};
 
-/// Shorter outages aren't reported.
-const REPORTED_AFTER_MS: u64 = 10_000;
-/// An outage ends this long after its last failure, because nobody may be calling the function any more.
-const FORGOTTEN_AFTER_MS: u64 = 180_000;
+/// A binding's outage ends this long after its last failure, because nobody may be calling the function any more.
+const BINDING_FORGOTTEN_AFTER: Duration = Duration::from_secs(180);
 
 /// The names of an app, a function and a binding.
 type Place<'a> = [&'a str; 3];
 
-struct Outage {
-    first_ms: u64,
-    last_ms: u64,
-    reason: String,
+/// The outages of the hosted apps.
+pub(crate) struct Outages {
+    bindings: health::Outages,
+    functions: health::Outages,
 }
 
-/// At most one outage for each binding of the hosted apps.
-#[derive(Default)]
-pub(crate) struct Outages(Mutex<BTreeMap<[String; 3], Outage>>);
+impl Default for Outages {
+    fn default() -> Outages {
+        let bindings = health::Outages::forgotten_after(BINDING_FORGOTTEN_AFTER);
+        Outages { bindings, functions: health::Outages::new() }
+    }
+}
 
 impl Outages {
-    /// Records a failure, and returns whether it begins an outage.
-    pub(crate) fn failed(&self, place: Place<'_>, reason: &str, now_ms: u64) -> bool {
-        let key = place.map(str::to_owned);
-        let mut all = self.0.lock();
-        let ongoing = all.get(&key).filter(|outage| now_ms < outage.last_ms + FORGOTTEN_AFTER_MS);
-        let first_ms = ongoing.map(|outage| outage.first_ms);
-        all.insert(
-            key,
-            Outage { first_ms: first_ms.unwrap_or(now_ms), last_ms: now_ms, reason: reason.to_owned() },
-        );
-        first_ms.is_none()
+    /// Records a failure of a binding, and returns whether it begins an outage.
+    pub(crate) fn failed(&self, [app, function, binding]: Place<'_>, reason: &str) -> bool {
+        self.bindings.failed(format_args!("{app}/{function}/{binding}"), reason)
     }
 
-    pub(crate) fn answered(&self, place: Place<'_>) {
-        self.0.lock().retain(|key, _| *key != place);
+    pub(crate) fn answered(&self, [app, function, binding]: Place<'_>) {
+        self.bindings.succeeded(format_args!("{app}/{function}/{binding}"));
+    }
+
+    /// Records the outcome of an invocation. The error stays out of the issue, because it can quote a message.
+    pub(crate) fn invoked(&self, app: &str, function: &str, has_succeeded: bool) {
+        if has_succeeded {
+            self.functions.succeeded(format_args!("{app}/{function}"));
+        } else {
+            self.functions.failed(format_args!("{app}/{function}"), "");
+        }
     }
 
     pub(crate) fn forget_app(&self, app: &str) {
-        self.0.lock().retain(|key, _| key[0] != app);
+        for outages in [&self.bindings, &self.functions] {
+            outages.forget(|subject| subject.split('/').next() == Some(app));
+        }
     }
 
-    pub(crate) fn issues(&self, now_ms: u64) -> Vec<Finding> {
-        let mut issues = Vec::new();
-        for ([app, function, binding], outage) in self.0.lock().iter() {
-            if (outage.first_ms + REPORTED_AFTER_MS..outage.last_ms + FORGOTTEN_AFTER_MS).contains(&now_ms) {
-                let what = format!(
-                    "the binding {binding} of the function {app}/{function} fails: {}",
-                    outage.reason
-                );
-                let todo = "repair the service, or the app setting with its connection string";
-                issues.push(issue("binding-failing", &format!("{app}/{function}/{binding}"), what, todo));
-            }
-        }
+    pub(crate) fn issues(&self) -> Vec<Finding> {
+        let mut issues = self.bindings.issues(|subject, reason| {
+            let (function, binding) = subject.rsplit_once('/').unwrap_or_default();
+            let what = format!("the binding {binding} of the function {function} fails: {reason}");
+            let todo = "repair the service, or the app setting with its connection string";
+            issue("binding-failing", subject, what, todo)
+        });
+        let mut functions = self.functions.issues(|function, _| {
+            let app = function.split('/').next().unwrap_or_default();
+            let what = format!("invocations of the function {function} fail");
+            issue("function-failing", function, what, format!("`fleetline functions logs {app}` says why"))
+        });
+        // A failing binding is the cause, and says more.
+        functions.retain(|function| {
+            let of_function = format!("{}/", function.subject);
+            !issues.iter().any(|binding| binding.subject.starts_with(&of_function))
+        });
+        issues.append(&mut functions);
         issues
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failing_function_is_reported_unless_its_binding_is() {
+        let outages = Outages::default();
+        let reported =
+            || outages.issues().into_iter().map(|found| (found.id, found.subject)).collect::<Vec<_>>();
+        outages.invoked("app", "f", false);
+        outages.failed(["app", "f", "out"], "refused");
+        tokio::time::advance(Duration::from_secs(10)).await;
+        assert_eq!(reported(), [("binding-failing".to_owned(), "app/f/out".to_owned())]);
+        outages.answered(["app", "f", "out"]);
+        assert_eq!(reported(), [("function-failing".to_owned(), "app/f".to_owned())]);
+        outages.invoked("app", "f", true);
+        assert!(reported().is_empty());
     }
 }

@@ -325,6 +325,11 @@ impl RemoteConnection {
         self.last_sent + Duration::from_secs(KEEP_ALIVE_SECS.into()) / 2
     }
 
+    /// Whether an answer is overdue. The hub sends something twice per keep-alive, and the broker answers each time.
+    pub(super) fn is_silent(&self) -> bool {
+        self.last_received.elapsed() > Duration::from_secs(u64::from(KEEP_ALIVE_SECS) / 2 + 1)
+    }
+
     /// Sends a PINGREQ. Fails if the broker has been silent for too long.
     pub(super) async fn ping(&mut self) -> Result<(), RemoteError> {
         if self.last_received.elapsed() > Duration::from_secs(KEEP_ALIVE_SECS.into()) * 3 / 2 {

@@ -8,6 +8,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::cursor::{Cursor, DocumentCursor};
+use fleetline_runtime::health::Outages;
 use fleetline_runtime::{Codec, Table};
 use fleetline_settings::definitions::mqtt_bridges::{MqttBridge, Route};
 use fleetline_topics::matching::matches;
@@ -52,6 +53,8 @@ pub(crate) struct BridgeContext {
     pub(crate) tails: Arc<Tails>,
     pub(crate) retained: Arc<RetainedReader>,
     pub(crate) size_limit: Arc<MessageSizeLimit>,
+    /// The bridges that don't work, by name.
+    pub(crate) outages: Arc<Outages>,
 }
 
 impl BridgeContext {

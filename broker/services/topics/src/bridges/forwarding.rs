@@ -13,7 +13,7 @@ use fleetline_topics::Message;
 use fleetline_types::Offset;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
-use tokio::time::{sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::connection::{RemoteConnection, RemoteError, WINDOW};
 use super::context::{BridgeContext, BridgeCursor, BridgeError, route};
@@ -34,6 +34,8 @@ const IDLE_READ_TIMEOUT: Duration = Duration::from_secs(20);
 const READ_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How often a cursor that has moved is saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a connected bridge updates its health. A connection that ends before the first update doesn't end an outage.
+const HEALTH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A partition whose messages are forwarded to the remote broker.
 struct Feed {
@@ -64,6 +66,7 @@ type Read = (usize, Result<Page, HubError>);
 /// A bridge with a connection.
 pub(super) struct Bridge<'a> {
     context: &'a BridgeContext,
+    name: &'a str,
     setting: &'a MqttBridge,
     client: String,
     remote: RemoteConnection,
@@ -83,7 +86,7 @@ pub(super) struct Bridge<'a> {
 impl<'a> Bridge<'a> {
     pub(super) async fn begin(
         context: &'a BridgeContext,
-        name: &str,
+        name: &'a str,
         setting: &'a MqttBridge,
         remote: RemoteConnection,
     ) -> Result<Bridge<'a>, BridgeError> {
@@ -95,6 +98,7 @@ impl<'a> Bridge<'a> {
         let count = |way| metrics::counter!("fleetline_mqtt_bridge_messages_total", "bridge" => name.to_owned(), "way" => way);
         Ok(Bridge {
             context,
+            name,
             setting,
             client: format!("{CLIENT_ID_PREFIX}{name}"),
             remote,
@@ -112,6 +116,8 @@ impl<'a> Bridge<'a> {
 
     pub(super) async fn run(&mut self) -> Result<Infallible, BridgeError> {
         let mut output = Vec::new();
+        let health_due = sleep(HEALTH_INTERVAL);
+        tokio::pin!(health_due);
         loop {
             self.send(&mut output).await?;
             self.remote.write(&mut output).await?;
@@ -127,6 +133,14 @@ impl<'a> Bridge<'a> {
                 Some((at, read)) = self.reads.next() => self.on_page(at, read?),
                 () = sleep_until(due) => self.remote.ping().await?,
                 () = save => {}
+                () = &mut health_due => {
+                    health_due.as_mut().reset(Instant::now() + HEALTH_INTERVAL);
+                    if self.remote.is_silent() {
+                        self.context.outages.failed(self.name, RemoteError::Timeout);
+                    } else {
+                        self.context.outages.succeeded(self.name);
+                    }
+                }
             }
         }
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::outbound;
+use fleetline_runtime::health::{Finding, Outages, issue};
 use fleetline_runtime::leader::supervise;
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
 use fleetline_types::Backoff;
@@ -16,20 +17,34 @@ use super::context::{BridgeContext, BridgeError};
 use super::filters;
 use super::forwarding::Bridge;
 
-/// The delays between connection attempts.
-const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+/// The delays between connection attempts. A bridge is back within a minute after its remote broker.
+const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// A connection that has lasted this long resets the backoff.
 const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(60);
 /// The delay before a new bridge tries again to store its cursors.
 const CURSOR_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The gauge `fleetline_mqtt_bridge_connected`, which is reset when the bridge's task is cancelled.
-struct ConnectedGauge(metrics::Gauge);
+/// Resets the gauge `fleetline_mqtt_bridge_connected` and ends the bridge's outage when the bridge's task is cancelled.
+struct Running<'a> {
+    name: &'a str,
+    connected: metrics::Gauge,
+    outages: &'a Outages,
+}
 
-impl Drop for ConnectedGauge {
+impl Drop for Running<'_> {
     fn drop(&mut self) {
-        self.0.set(0.0);
+        self.connected.set(0.0);
+        self.outages.succeeded(self.name);
     }
+}
+
+/// The health issues of this node's bridges.
+pub(crate) fn health_issues(outages: &Outages) -> Vec<Finding> {
+    outages.issues(|bridge, reason| {
+        let what = format!("the MQTT bridge {bridge} is down: {reason}");
+        let todo = "repair the remote broker or the network, or correct the setting mqtt-bridges";
+        issue("bridge-down", bridge, what, todo)
+    })
 }
 
 /// The bridges that should run somewhere in the cluster.
@@ -55,8 +70,10 @@ pub(crate) async fn run_bridges(context: Arc<BridgeContext>) {
 }
 
 async fn keep_connected(context: Arc<BridgeContext>, name: String, setting: MqttBridge) {
-    let connected =
-        ConnectedGauge(metrics::gauge!("fleetline_mqtt_bridge_connected", "bridge" => name.clone()));
+    let connected = metrics::gauge!("fleetline_mqtt_bridge_connected", "bridge" => name.clone());
+    let running = Running { name: &name, connected, outages: &context.outages };
+    // The outage ends when a connection has lasted for a moment (`forwarding`).
+    context.outages.failed(&name, "it hasn't connected yet");
     // With stored cursors, all messages from now on are forwarded, however long the remote broker is unreachable.
     while let Err(error) = context.cursors(&name, &setting).await {
         tracing::debug!(bridge = %name, %error, "the cursors of a bridge can't be stored yet");
@@ -65,8 +82,9 @@ async fn keep_connected(context: Arc<BridgeContext>, name: String, setting: Mqtt
     let mut backoff = RECONNECT_BACKOFF;
     loop {
         let started = Instant::now();
-        let Err(error) = connect_and_forward(&context, &name, &setting, &connected.0).await;
-        connected.0.set(0.0);
+        let Err(error) = connect_and_forward(&context, &name, &setting, &running.connected).await;
+        running.connected.set(0.0);
+        context.outages.failed(&name, &error);
         if started.elapsed() >= STABLE_CONNECTION_AGE {
             backoff.reset();
         }

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::outbound;
+use fleetline_runtime::health::Outages;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -37,6 +39,8 @@ pub(super) struct Resources {
     pub(super) calls: Arc<CallLimits>,
     pub(super) plans: Plans,
     pub(super) failures: Failures,
+    /// The workflows whose runs or triggers fail.
+    pub(super) outages: Outages,
     stalls: Mutex<BTreeMap<String, (String, Instant)>>,
 }
 
@@ -79,6 +83,7 @@ impl Resources {
             calls: CallLimits::new(),
             plans: Plans::default(),
             failures: Failures::default(),
+            outages: Outages::new(),
             stalls: Mutex::default(),
             cluster,
             apps,
@@ -133,6 +138,15 @@ impl Resources {
         let previous = self.stalls.lock().insert(workflow.to_owned(), (reason.to_owned(), Instant::now()));
         if previous.is_none_or(|(_, seen)| seen.elapsed() >= STALL_REPORT_TIME) {
             tracing::warn!(workflow, reason, "a workflow can't start all of its runs");
+        }
+    }
+
+    /// Reports a failed run. Its error can quote a message's content, so it stays in the run's history.
+    pub(super) fn report_failed_run(&self, workflow: &str) {
+        static LOG: LogLimit = LogLimit::new();
+        self.outages.failed(workflow, "its runs fail");
+        if let Some(suppressed) = LOG.allow(workflow) {
+            tracing::warn!(workflow, suppressed, "a workflow run has failed; see `fleetline workflows runs`");
         }
     }
 

@@ -81,7 +81,9 @@ pub(crate) async fn attempt(function: &StreamFunction, job: Job, stop: &mut Stop
         let context =
             policy.map(|policy| RetryContext { count, max: retry::max_on_wire(policy), error: last.clone() });
         let terms = InvokeOptions { apart, events: job.data.events.clone(), ..InvokeOptions::default() };
-        let wait = match once(function, &job, context, terms).await {
+        let outcome = once(function, &job, context, terms).await;
+        function.core.outages.invoked(&function.app.name, &function.spec.name, outcome.is_ok());
+        let wait = match outcome {
             Ok((placed, writes, state)) => return Attempted::Done { placed, writes, state },
             Err(Failed::Function(error)) => {
                 function.stats.failed(function.core.now_ms(), &error.message);

@@ -70,3 +70,23 @@ async fn cursor_moves_do_not_pile_up_behind_a_slow_commit() {
     pass(5).await;
     assert_eq!(world.commit_count().await - before, 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn failing_runs_are_reported_until_a_run_succeeds() {
+    let ending =
+        |status: &str| chain(request(), [json!({"type": "Terminate", "inputs": {"runStatus": status}})]);
+    let world = World::with(&[("w", ending("Failed"))]).await;
+    let reported = || {
+        let describe =
+            |workflow: &str, cause: &str| fleetline_runtime::health::issue("", workflow, cause, "");
+        world.first_engine().outages().issues(describe).len()
+    };
+    world.start("w").await;
+    pass(15).await;
+    assert_eq!(reported(), 1);
+    world.deploy(&[("w", ending("Succeeded"))]).await;
+    pass(1).await;
+    world.start("w").await;
+    pass(1).await;
+    assert_eq!(reported(), 0);
+}

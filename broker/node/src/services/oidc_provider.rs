@@ -1,0 +1,71 @@
+//! Checks the OIDC provider regularly, and reports a provider that this node can't reach as a health issue.
+//!
+//! Logins can't tell: cached keys hide an outage from services, and browsers go to the provider themselves.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fleetline_access::oidc::check_provider;
+use fleetline_hub::cluster::Cluster;
+use fleetline_hub::outbound;
+use fleetline_runtime::Service;
+use fleetline_runtime::health::{Finding, Outages, issue};
+
+/// The pause between two checks. With the request's timeout and the grace period, an outage is reported within 30 seconds.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause after a failed check. It is shorter than the grace period, so a single failure isn't reported.
+const RETRY_INTERVAL: Duration = Duration::from_secs(4);
+const SUBJECT: &str = "oidc";
+
+pub(super) struct OidcProvider {
+    cluster: Arc<dyn Cluster>,
+    outages: Outages,
+}
+
+impl OidcProvider {
+    pub(super) fn new(cluster: Arc<dyn Cluster>) -> Arc<OidcProvider> {
+        Arc::new(OidcProvider { cluster, outages: Outages::new() })
+    }
+
+    async fn check(&self) -> Result<(), String> {
+        // A restored hub calls nothing outside by itself.
+        if outbound::is_paused(&*self.cluster) {
+            return Ok(());
+        }
+        let settings = self.cluster.devices().settings();
+        check_provider(&*settings).await
+    }
+}
+
+#[async_trait]
+impl Service for OidcProvider {
+    async fn run(self: Arc<Self>) {
+        let mut pause = CHECK_INTERVAL;
+        loop {
+            tokio::time::sleep(pause).await;
+            pause = match self.check().await {
+                Ok(()) => {
+                    self.outages.succeeded(SUBJECT);
+                    CHECK_INTERVAL
+                }
+                Err(error) => {
+                    if self.outages.failed(SUBJECT, &error) {
+                        tracing::warn!(error, "the OIDC provider can't be reached");
+                    }
+                    RETRY_INTERVAL
+                }
+            };
+        }
+    }
+
+    fn health_issues(&self) -> Vec<Finding> {
+        self.outages.issues(|subject, reason| {
+            let what = format!(
+                "the OIDC provider can't be reached, so sign-ins and new signing keys fail: {reason}"
+            );
+            let todo = "repair the provider or the network, or correct the issuer in the setting oidc";
+            issue("oidc-unreachable", subject, what, todo)
+        })
+    }
+}
