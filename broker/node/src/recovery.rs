@@ -10,7 +10,7 @@
 //! peers exchange when they connect. Lost nodes that come back could outvote this node, so they are rejected and stop.
 //!
 //! Invariants:
-//! 1. Before `run`, only interrupted snapshot installations are finished, as a start would do. While another member answers,
+//! 1. Before `run`, only snapshot installations and repairs are done, as a start would do. While another member answers,
 //!    only groups without another voter change.
 //! 2. The era is written first. A crash after that leaves a node that leads nothing, and `run` can be repeated.
 //! 3. No record that is readable on this node is lost.

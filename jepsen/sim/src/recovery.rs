@@ -150,7 +150,14 @@ impl Attempt<'_> {
             let last = log.state(GroupId::of_partition(partition)).last;
             let partitions = self.cluster.options.partitions;
             let rows: Arc<dyn StateStore> = store.clone();
-            let salvage = Salvage { log: log.as_ref(), store: rows, partition, partitions, last };
+            let salvage = Salvage {
+                log: log.as_ref(),
+                store: rows,
+                partition,
+                partitions,
+                last,
+                spares: Default::default(),
+            };
             let known = self.journal.as_ref().and_then(|journal| journal.damaged_at.get(&partition).copied());
             let replayed = known.map_or_else(|| salvage.apply_intact(), |at| Ok(Replayed::UpToDamage(at)));
             let retained = match replayed.map_err(text)? {

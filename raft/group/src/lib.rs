@@ -40,6 +40,7 @@ mod replay;
 mod responder;
 mod runtime;
 mod snapshots;
+mod spare_entries;
 mod state_machine;
 #[cfg(test)]
 mod storage_suite;
@@ -56,13 +57,14 @@ pub use error::{GroupError, ProposeError};
 pub use forced_recovery::{Installation, Remains, finish_installation, unapplied_damage};
 pub use group::{Confirmed, Group, GroupOptions, GroupStatus, ReplicaLag, Standing};
 pub use log_holds::{LogHold, LogHolds};
-pub use log_repair::{is_whole, stored_voters};
+pub use log_repair::{is_whole, stored_applied, stored_voters};
 pub use log_store::{EntryFetcher, Fetched};
 pub use machine::{Machine, MachineError};
 pub use replay::Replay;
 pub use responder::Answer;
 pub use runtime::{FleetRuntime, align_ticks, seed_this_thread};
 pub use snapshots::{SnapshotStore, raft_meta};
+pub use spare_entries::{GroupSpares, Spare, SpareEntries};
 pub use state_machine::Raft;
 pub use types::{
     AppendRequest, AppendResponse, Entry, LogIdOf, Membership, NetworkSnapshot, SnapshotHandle, SnapshotMeta,

@@ -3,7 +3,7 @@
 //! Called by [`Group::start`](crate::Group::start). openraft reads every unapplied entry, and stops permanently if a
 //! read fails. Each damaged entry is therefore resolved first, by the first case that applies:
 //!
-//! - A peer has the entry: its bytes are rewritten.
+//! - This node has a spare copy of the entry, or a peer has the entry: its bytes are rewritten.
 //! - A confirmed leader's log shows that it was never committed: it is truncated with all later entries.
 //! - It was committed, and peers have only its effects: the replica discards its data, and does not vote until it has
 //!   received a snapshot.
@@ -56,6 +56,10 @@ pub(crate) async fn mend(
         return start_anew(store, snapshots).await;
     }
     store.notice_damage(applied.map_or(LogIndex(0), |applied| applied.index.next())).await?;
+    if let Some(spares) = snapshots.spares().filter(|_| !store.log.damaged(store.group, 1).is_empty()) {
+        let (spares, log, group) = (spares.clone(), store.log.clone(), store.group);
+        store.blocking.run(move || spares.of_group(group).repair(log.as_ref(), group)).await?;
+    }
     let damaged = store.log.damaged(store.group, usize::MAX);
     let purged = store.log.state(store.group).purged;
     let is_applied = |id: &LogId| is_needed(*id, purged) && !is_needed(*id, applied);
@@ -143,6 +147,14 @@ fn lost_state(log: &dyn NodeLog, group: GroupId, applied: Option<LogId>) -> Opti
 pub fn is_whole(log: &dyn NodeLog, state: &dyn StateStore, group: GroupId) -> bool {
     let applied = read_applied(state, group);
     log.damaged(group, 1).is_empty() && applied.is_ok_and(|(id, _)| lost_state(log, group, id).is_none())
+}
+
+/// The last entry that a group's rows include.
+///
+/// # Errors
+/// When the state can't be read.
+pub fn stored_applied(state: &dyn StateStore, group: GroupId) -> Result<Option<LogId>, GroupError> {
+    Ok(read_applied(state, group)?.0)
 }
 
 /// Nodes that vote in a group, by the state here; none where it has no state.

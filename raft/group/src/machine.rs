@@ -6,7 +6,7 @@ use fleetline_state::{StateBatch, StateError, StateStore};
 use fleetline_types::{LogId, LogIndex};
 use thiserror::Error;
 
-use crate::{Command, Reply};
+use crate::{Command, Reply, Spare};
 
 /// A fatal state machine error. It stops this replica, because an unknown entry must not be skipped. The other
 /// replicas may run a newer release and continue.
@@ -42,9 +42,17 @@ pub trait Machine: Send + Sync + 'static {
         false
     }
 
+    /// Whether the command that was just applied gets a spare copy. Asked only in a group with one voter.
+    fn spare(&self, _command: &Command) -> Spare {
+        Spare::Durable
+    }
+
     /// Tells the machine that the entries of `lost` are skipped, which only a forced recovery does. The range is empty when a
     /// recovery continues after earlier losses. The following commands were judged with the lost changes in place.
     fn entries_lost(&mut self, _lost: Range<LogIndex>) {}
+
+    /// Like [`Machine::entries_lost`], for entries that are known to have held commands of the kind [`Spare::None`].
+    fn batches_lost(&mut self, _lost: Range<LogIndex>) {}
 
     /// The round's last command was applied: adds rows that are written once per round.
     fn end_of_round(&mut self, out: &mut StateBatch) -> Result<(), MachineError>;

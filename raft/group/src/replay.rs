@@ -3,6 +3,7 @@
 //! `broker/node` uses it for a point-in-time restore, which applies the later backup's entries to the earlier
 //! backup's rows, and for a forced recovery. The rows must not belong to a running group.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use fleetline_log::{LogEntry, LogError, NodeLog};
@@ -14,6 +15,7 @@ use crate::convert::{entry_from_log, log_id_from_raft};
 use crate::error::GroupError;
 use crate::forced_recovery::{end_of, read_patiently};
 use crate::machine::Machine;
+use crate::spare_entries::GroupSpares;
 use crate::state_machine::{encode_applied, read_applied};
 use crate::types::StoredMembership;
 
@@ -69,20 +71,37 @@ impl Replay {
         Ok(true)
     }
 
-    /// Applies the remaining entries of `log` up to `last`, and skips the damaged entries. Returns how many it skipped.
+    /// Applies the remaining entries of `log` up to `last`, and skips the damaged entries. Returns how many it skipped. The
+    /// machine learns which of them the `spares` show to be record batches.
     ///
     /// # Errors
     /// Those of [`Replay::apply_intact`].
-    pub fn apply_after_loss(&mut self, log: &dyn NodeLog, last: Option<LogId>) -> Result<u64, GroupError> {
-        self.machine.entries_lost(self.next()..self.next());
+    pub fn apply_after_loss(
+        &mut self,
+        log: &dyn NodeLog,
+        last: Option<LogId>,
+        spares: &GroupSpares,
+    ) -> Result<u64, GroupError> {
+        self.report_loss(self.next()..self.next(), spares);
         let mut skipped = 0;
         while !self.apply_intact(log, last)? {
-            self.machine.entries_lost(self.next()..self.next().next());
-            self.applied =
-                Some(LogId { term: self.applied.map_or(Term(0), |id| id.term), index: self.next() });
+            self.report_loss(self.next()..self.next().next(), spares);
+            self.applied = Some(LogId { term: self.term(), index: self.next() });
             skipped += 1;
         }
         Ok(skipped)
+    }
+
+    fn report_loss(&mut self, lost: Range<LogIndex>, spares: &GroupSpares) {
+        if spares.show_batch(lost.start, self.term()) {
+            self.machine.batches_lost(lost);
+        } else {
+            self.machine.entries_lost(lost);
+        }
+    }
+
+    fn term(&self) -> Term {
+        self.applied.map_or(Term(0), |id| id.term)
     }
 
     /// Stores the rows as if `count` more entries without any effect had been applied.

@@ -26,6 +26,7 @@ use crate::convert::{log_id_to_raft, membership_from_bytes, membership_to_bytes}
 use crate::error::GroupError;
 use crate::log_holds::LogHolds;
 use crate::log_store::{completed, completion, io_error};
+use crate::spare_entries::SpareEntries;
 use crate::state_machine::{decode_applied, read_applied, read_id, write_id};
 use crate::types::{NetworkSnapshot, SnapshotHandle, SnapshotMeta, StoredMembership, TypeConfig};
 
@@ -45,6 +46,7 @@ pub struct SnapshotStore {
     /// Held while the file is checked and written, because several replicas may need it at once.
     file: Arc<Mutex<()>>,
     holds: Arc<LogHolds>,
+    spares: Option<Arc<SpareEntries>>,
 }
 
 fn failed(error: SnapshotError) -> GroupError {
@@ -73,7 +75,17 @@ impl SnapshotStore {
         store: Arc<dyn StateStore>,
         blocking: Blocking,
     ) -> SnapshotStore {
-        SnapshotStore { group, dir, log, store, blocking, file: Arc::default(), holds: Arc::default() }
+        let (file, holds) = Default::default();
+        SnapshotStore { group, dir, log, store, blocking, file, holds, spares: None }
+    }
+
+    /// Makes the group keep spare copies of its changes while it has only one voter.
+    pub fn with_spares(self, spares: Arc<SpareEntries>) -> SnapshotStore {
+        SnapshotStore { spares: Some(spares), ..self }
+    }
+
+    pub(crate) fn spares(&self) -> Option<&Arc<SpareEntries>> {
+        self.spares.as_ref()
     }
 
     /// The node's snapshot directory.
@@ -164,7 +176,7 @@ impl SnapshotStore {
     /// # Errors
     /// As [`SnapshotStore::source`].
     pub async fn archive(&self, after: Option<LogId>) -> Result<SnapshotSource, SnapshotError> {
-        let dir = self.dir.beside("backup")?;
+        let dir = self.dir.for_backups()?;
         let group = self.group;
         let file = self.file.clone();
         let log = self.log.clone();

@@ -26,13 +26,16 @@ use tokio::sync::watch;
 
 use crate::command::Reply;
 use crate::convert::{
-    expect_version, log_id_from_raft, log_id_to_raft, membership_from_bytes, membership_to_bytes,
+    entry_to_log, expect_version, log_id_from_raft, log_id_to_raft, membership_from_bytes,
+    membership_to_bytes,
 };
 use crate::durable_index::DurableMark;
 use crate::error::GroupError;
+use crate::forced_recovery::end_of;
 use crate::log_store::{entry_index, io_error};
 use crate::machine::Machine;
 use crate::snapshots::{AppliedState, SnapshotStore};
+use crate::spare_entries::Spare;
 use crate::types::{Entry, LogIdOf, SnapshotHandle, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// A round ends at the entry that reaches this size. Rows grow with entries, and no reply is sent before the round's
@@ -51,6 +54,16 @@ pub struct StateMachine {
     applied: Option<LogId>,
     membership: StoredMembership,
     published: watch::Sender<Option<LogId>>,
+    /// The entries from this index on were applied without a spare copy because they are record batches.
+    batches_from: LogIndex,
+}
+
+/// The work that the spare copies of a round need before the round is answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum SpareWork {
+    Nothing,
+    Write,
+    Sync,
 }
 
 impl StateMachine {
@@ -69,14 +82,50 @@ impl StateMachine {
             machine.published(id);
         }
         published.send_replace(applied);
-        Ok(StateMachine { group, machine, store, durable, snapshots, applied, membership, published })
+        let batches_from = end_of(applied);
+        Ok(StateMachine {
+            group,
+            machine,
+            store,
+            durable,
+            snapshots,
+            applied,
+            membership,
+            published,
+            batches_from,
+        })
+    }
+
+    /// Copies the entry that was just applied, if the group has only one voter. `is_awaited`: a proposer waits for the reply.
+    fn keep_spare(&mut self, entry: &Entry, is_awaited: bool) -> SpareWork {
+        let Some(spares) = self.snapshots.spares() else { return SpareWork::Nothing };
+        let spare = match &entry.payload {
+            EntryPayload::Normal(command) => self.machine.spare(command),
+            EntryPayload::Blank | EntryPayload::Membership(_) => Spare::Buffered,
+        };
+        if spare == Spare::None {
+            return SpareWork::Nothing;
+        }
+        let batches_from = std::mem::replace(&mut self.batches_from, entry_index(entry).next());
+        if self.membership.membership().get_joint_config().iter().any(|voters| voters.len() > 1) {
+            return SpareWork::Nothing;
+        }
+        match spares.add(self.group, batches_from, &entry_to_log(entry.clone())) {
+            _ if spare == Spare::Durable && is_awaited => SpareWork::Sync,
+            true => SpareWork::Write,
+            false => SpareWork::Nothing,
+        }
     }
 
     /// Applies one round; nothing of it is visible before it is whole.
-    fn apply_round(&mut self, round: &[EntryResponder<TypeConfig>]) -> Result<Vec<Reply>, GroupError> {
+    fn apply_round(
+        &mut self,
+        round: &[EntryResponder<TypeConfig>],
+    ) -> Result<(Vec<Reply>, SpareWork), GroupError> {
         let mut batch = StateBatch::default();
         let mut replies = Vec::with_capacity(round.len());
-        for (entry, _) in round {
+        let mut spare_work = SpareWork::Nothing;
+        for (entry, responder) in round {
             let id = log_id_from_raft(&entry.log_id);
             assert!(self.applied.is_none_or(|before| before.index < id.index), "apply went back to {id}");
             replies.push(match &entry.payload {
@@ -90,6 +139,7 @@ impl StateMachine {
                 }
             });
             self.applied = Some(id);
+            spare_work = spare_work.max(self.keep_spare(entry, responder.is_some()));
         }
         self.machine.end_of_round(&mut batch)?;
         let applied = encode_applied(self.applied, &self.membership);
@@ -97,7 +147,7 @@ impl StateMachine {
             batch.put(self.group, KeyKind::Applied, Bytes::new(), applied);
         }
         self.store.write(batch)?;
-        Ok(replies)
+        Ok((replies, spare_work))
     }
 
     /// Applies a round that is durable in this node's log, and answers it.
@@ -108,11 +158,14 @@ impl StateMachine {
         if !mutant("entries are applied before they are on disk here") {
             self.durable.wait(last).await.map_err(io_error)?;
         }
-        let replies = self.apply_round(&round).map_err(|error| {
+        let (replies, spare_work) = self.apply_round(&round).map_err(|error| {
             tracing::error!(group = %self.group, %error, "replica stops");
             io_error(error)
         })?;
         self.publish();
+        if let Some(spares) = self.snapshots.spares().filter(|_| spare_work != SpareWork::Nothing).cloned() {
+            self.snapshots.blocking().run(move || spares.write(spare_work == SpareWork::Sync)).await;
+        }
         for ((_, responder), reply) in round.into_iter().zip(replies) {
             if let Some(responder) = responder {
                 responder.send(reply);
@@ -189,6 +242,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
         let (applied, membership) = read_applied(self.store.as_ref(), self.group).map_err(io_error)?;
         self.applied = applied;
+        self.batches_from = end_of(applied);
         self.membership = membership;
         let covers = meta.last_log_id.as_ref().map(log_id_from_raft);
         if applied < covers {

@@ -71,6 +71,7 @@ pub(crate) async fn run(
                 tracing::warn!(partition = %partition.id(), %error, "log was not released");
             }
         }
+        hosting.discard_spares().await;
         let Some(group) = driver.group(GroupId::CONTROL) else { continue };
         let policy = RetentionPolicy { bytes: policy.bytes.min(CONTROL_LOG_BYTES), ..policy };
         let first = control_log.look(&group, driver.log().as_ref(), policy, Monotonic(begun.elapsed()));

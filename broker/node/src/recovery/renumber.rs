@@ -95,8 +95,10 @@ impl<'a> Renumbering<'a> {
         let Storage { log, store, snapshots, .. } = self.storage;
         let mut applied = Vec::new();
         for &partition in taken_over {
-            let last = log.state(GroupId::of_partition(partition)).last;
-            let salvage = Salvage { log: log.as_ref(), store: store.clone(), partition, partitions, last };
+            let group = GroupId::of_partition(partition);
+            let (last, spares) = (log.state(group).last, self.storage.spares.of_group(group));
+            let salvage =
+                Salvage { log: log.as_ref(), store: store.clone(), partition, partitions, last, spares };
             match self.apply(&salvage)?.zip(last) {
                 Some((retained, last)) => {
                     self.shifts.choose(partition, retained, now_ms());

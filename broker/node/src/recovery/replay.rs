@@ -9,7 +9,7 @@ use std::sync::Arc;
 use fleetline_cluster::ControlState;
 use fleetline_log::NodeLog;
 use fleetline_partition::{Replayed, Salvage};
-use fleetline_raft_group::{Remains, Replay};
+use fleetline_raft_group::{GroupSpares, Remains, Replay};
 use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, StateBatch, StateStore};
 use fleetline_types::{GroupId, LogId, Offset};
@@ -34,7 +34,8 @@ pub(super) fn apply_control(
         return Ok(false);
     }
     if !replay.apply_intact(log, last)? {
-        replay.apply_after_loss(log, last)?;
+        // The control group has no record batches for spares to identify.
+        replay.apply_after_loss(log, last, &GroupSpares::default())?;
     }
     Ok(true)
 }
@@ -68,7 +69,9 @@ pub(super) fn preview_partition(
 ) -> Result<Option<Range<Offset>>, NodeError> {
     let Some(partition) = remains.group.partition() else { return Ok(None) };
     let store = copy_of(storage.store.as_ref(), remains.group)?;
-    let salvage = Salvage { log: storage.log.as_ref(), store, partition, partitions, last: remains.last };
+    let spares = storage.spares.of_group(remains.group);
+    let salvage =
+        Salvage { log: storage.log.as_ref(), store, partition, partitions, last: remains.last, spares };
     Ok(match salvage.apply_intact()? {
         Replayed::Completely(retained) => Some(retained),
         Replayed::UpToDamage(offset) => Some(salvage.apply_after_loss(offset)?),

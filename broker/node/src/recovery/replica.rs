@@ -30,7 +30,8 @@ fn snapshots(storage: &Storage, group: GroupId) -> SnapshotStore {
 }
 
 impl Replica {
-    /// Looks at a group. An interrupted snapshot installation is finished first, as a start would do. Blocks.
+    /// Looks at a group. An interrupted snapshot installation is finished first, and entries with a spare copy are
+    /// repaired, as a start would do. Blocks.
     pub(super) fn look(storage: &Storage, group: GroupId) -> Result<Replica, NodeError> {
         let log = storage.log.as_ref();
         let store = storage.store.as_ref();
@@ -38,6 +39,10 @@ impl Replica {
         let installation =
             installation.expect("invariant: an inline installation blocks instead of waiting")?;
         let mut remains = Remains::including_damage(log, store, group)?;
+        // Reading the entries has detected their damage.
+        if !log.damaged(group, 1).is_empty() && storage.spares.of_group(group).repair(log, group)? > 0 {
+            remains = Remains::including_damage(log, store, group)?;
+        }
         let damaged = unapplied_damage(log, store, group)?;
         let mut intact = if damaged > 0 { Remains::of(log, store, group)? } else { remains.clone() };
         if installation == Installation::Mixed {

@@ -42,7 +42,8 @@ pub(crate) async fn start(network: &MemNetwork, id: u64) -> (Arc<LocalReplicas>,
     }
     let options = SnapshotOptions::new(Path::new("snapshots"));
     let snapshots = SnapshotDir::open(Arc::new(MemDisk::new()), options).unwrap();
-    (LocalReplicas::new(driver, snapshots, Arc::new(RealClock::new()), 2), log)
+    let spares = fleetline_raft_group::SpareEntries::new(Arc::new(MemDisk::new()), "spares".into(), None);
+    (LocalReplicas::new(driver, snapshots, Arc::new(spares), Arc::new(RealClock::new()), 2), log)
 }
 
 /// The partition of [`three_voters`].

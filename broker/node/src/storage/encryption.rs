@@ -16,7 +16,7 @@ use fleetline_types::{GroupId, PartitionId};
 use crate::error::NodeError;
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_key::WHOLE;
-use crate::storage::files::write_atomically;
+use crate::storage::files::{SPARE_ENTRIES, write_atomically};
 
 /// Record batches contain no credentials, and make up nearly all of the log.
 pub(super) fn is_batch(group: GroupId, entry: &LogEntry) -> bool {
@@ -79,7 +79,18 @@ fn seal_stored(
     if let Err(error) = rows.compact() {
         left = Some(error.to_string());
     }
+    // This replaces the unencrypted tables in the spare copy too.
+    if let Err(error) = state.flush() {
+        left = Some(error.to_string());
+    }
     if let Err(error) = disk.seal_folder(&data.path("snapshots")) {
+        left = Some(error.to_string());
+    }
+    // The log still has the entries of these unencrypted copies.
+    let spares = data.path(SPARE_ENTRIES);
+    if let Err(error) =
+        disk.list(&spares).unwrap_or_default().iter().try_for_each(|name| disk.remove(&spares.join(name)))
+    {
         left = Some(error.to_string());
     }
     if let Some(reason) = &left {

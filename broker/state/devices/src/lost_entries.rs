@@ -1,43 +1,78 @@
 //! Decides which conditions count as met after a recovery has skipped lost entries.
 //!
-//! A later command may expect a version that a lost entry has set. The log also holds commands that were refused, so only
-//! versions that the lost entries can explain are accepted. The object then continues from the expected version, and the
-//! following conditions are judged exactly again.
+//! A node without other replicas repairs damaged changes from spare copies (`fleetline_raft_group::SpareEntries`), so usually
+//! only record batches are lost. They change no identity and no twin, and all conditions on these stay exact.
+//!
+//! If a change has no spare, a later command may expect a version that the lost entry has set. The log also holds commands that
+//! were refused, so only versions that the lost entries can explain are accepted. The object then continues from the expected
+//! version, and the following conditions are exact again.
 
 use std::ops::Range;
 
 use fleetline_types::LogIndex;
 
-/// The indexes of the skipped entries, in order. Empty except in a recovery.
+use crate::command::{Condition, Op};
+
+/// Whether the outcome of an operation depends on earlier changes in a way that a recovery can't infer from the log. The spare
+/// copies of those changes must be durable before the operation is answered.
+pub fn is_conditional(op: &Op) -> bool {
+    match op {
+        Op::PutDevice(_) | Op::DeleteDevice(_) | Op::ImportDevice(_) => true,
+        Op::PatchTwin(patch) => patch.condition.kind == Condition::TAG,
+        Op::PatchReported(patch) => patch.if_version != 0,
+        Op::PutDocument(put) => put.delete || put.condition.kind != Condition::UPSERT,
+        _ => op.items().iter().filter_map(|item| item.op.as_ref()).any(is_conditional),
+    }
+}
+
+/// The skipped entries. Empty except in a recovery.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LostEntries(Vec<Range<u64>>);
+pub(crate) struct LostEntries {
+    /// The indexes of all of them, in order.
+    indexes: Vec<Range<u64>>,
+    /// How many may have been changes. `None` if all are known to be batches.
+    changes: Option<u64>,
+}
 
 impl LostEntries {
     pub(crate) fn add(&mut self, lost: Range<LogIndex>) {
-        match self.0.last_mut() {
+        *self.changes.get_or_insert(0) += lost.end.0 - lost.start.0;
+        self.add_batches(lost);
+    }
+
+    pub(crate) fn add_batches(&mut self, lost: Range<LogIndex>) {
+        match self.indexes.last_mut() {
             Some(last) if last.end == lost.start.0 => last.end = lost.end.0,
-            _ => self.0.push(lost.start.0..lost.end.0),
+            _ => self.indexes.push(lost.start.0..lost.end.0),
         }
     }
 
+    /// Whether a change may be lost.
     pub(crate) fn any(&self) -> bool {
-        !self.0.is_empty()
+        self.changes.is_some()
     }
 
     /// Whether lost entries may have raised a counter, such as an ETag, from `current` to `expected`.
     pub(crate) fn explain_counter(&self, current: u64, expected: u64) -> bool {
-        expected > current && expected - current <= self.0.iter().map(|lost| lost.end - lost.start).sum()
+        expected > current && expected - current <= self.changes.unwrap_or(0)
     }
 
     /// Whether a lost entry has replaced the number of a change, such as a session's epoch, with `expected`.
     pub(crate) fn explain_change(&self, current: u64, expected: u64) -> bool {
-        expected > current && self.0.iter().any(|lost| lost.contains(&(expected >> 8)))
+        expected > current && self.indexes.iter().any(|lost| lost.contains(&(expected >> 8)))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lost_batch_explains_no_etag() {
+        let mut lost = LostEntries::default();
+        lost.add_batches(LogIndex(7)..LogIndex(8));
+        assert!(!lost.any() && !lost.explain_counter(1, 2) && lost.explain_change(0, 7 << 8));
+    }
 
     #[test]
     fn only_versions_that_lost_entries_can_have_set_are_explained() {

@@ -109,6 +109,11 @@ impl DeviceState {
         self.lost.add(lost);
     }
 
+    /// Notes that a recovery skips these entries, which held record batches.
+    pub fn batches_lost(&mut self, lost: std::ops::Range<fleetline_types::LogIndex>) {
+        self.lost.add_batches(lost);
+    }
+
     /// Commands from now on go by these bounds: those of the partition's feature level.
     pub fn set_limits(&mut self, limits: DeviceLimits) {
         self.limits = limits;

@@ -10,7 +10,7 @@ use fleetline_devices::{
     Commit, CommitReply, DeviceCommand, DeviceHead, DeviceState, FLEET_LEVEL, GuardedAppend, OUTBOX_PRODUCER,
     Once,
 };
-use fleetline_raft_group::{Command, Machine, MachineError, Reply};
+use fleetline_raft_group::{Command, Machine, MachineError, Reply, Spare};
 use fleetline_runs::{RunCommit, RunState};
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
 use fleetline_streams::{Head, StreamCommand, StreamError, StreamLimits, StreamReply, StreamState};
@@ -48,6 +48,8 @@ pub struct PartitionMachine {
     recent: Arc<Recent>,
     /// A recovery has skipped lost entries (`salvage.rs`).
     follows_loss: bool,
+    /// The last device command was conditional.
+    was_conditional: bool,
 }
 
 impl PartitionMachine {
@@ -91,6 +93,7 @@ impl PartitionMachine {
             marks,
             recent,
             follows_loss: false,
+            was_conditional: false,
         };
         (machine, published)
     }
@@ -139,6 +142,7 @@ impl PartitionMachine {
             head if DeviceCommand::is_head(head) => {
                 let decoded = DeviceCommand::decode_entry(head, &command.body)
                     .map_err(|error| unknown(error.to_string()))?;
+                self.was_conditional = decoded.op.as_ref().is_some_and(fleetline_devices::is_conditional);
                 let mut documents = Documents { devices: &mut self.state().1, id, out };
                 let reply = topics::change(&mut documents, quota, &decoded)?;
                 Ok(Reply(prost::Message::encode_to_vec(&reply).into()))
@@ -316,6 +320,21 @@ impl Machine for PartitionMachine {
     fn entries_lost(&mut self, lost: Range<LogIndex>) {
         self.follows_loss = true;
         self.state().1.entries_lost(lost);
+    }
+
+    fn batches_lost(&mut self, lost: Range<LogIndex>) {
+        self.follows_loss = true;
+        self.state().1.batches_lost(lost);
+    }
+
+    fn spare(&self, command: &Command) -> Spare {
+        match &command.head {
+            head if StreamCommand::is_append(head) || Once::is_head(head) || GuardedAppend::is_head(head) => {
+                Spare::None
+            }
+            head if DeviceCommand::is_head(head) && self.was_conditional => Spare::Durable,
+            _ => Spare::Buffered,
+        }
     }
 
     fn end_of_round(&mut self, out: &mut StateBatch) -> Result<(), MachineError> {

@@ -11,8 +11,8 @@
 //!
 //! Called by `fleetline recover` and the simulation.
 //!
-//! Invariant: every batch after the damage is kept, and so is a change that expects the version of a lost change. A change of
-//! a device whose creation is lost is lost too.
+//! Invariant: every batch after the damage is kept. Damaged changes were repaired from their spare copies before. If a change has
+//! no spare, later changes that expect its version are kept, but those of a device whose creation is lost are lost too.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use bytes::Bytes;
 use fleetline_batch::BatchHeader;
 use fleetline_devices::OUTBOX_PRODUCER;
 use fleetline_log::NodeLog;
-use fleetline_raft_group::{GroupError, Replay};
+use fleetline_raft_group::{GroupError, GroupSpares, Replay};
 use fleetline_state::StateStore;
 use fleetline_streams::after_restore::rewind_checkpoints;
 use fleetline_streams::{StreamCommand, StreamLimits, StreamQuery, StreamReply, StreamState};
@@ -41,6 +41,8 @@ pub struct Salvage<'a> {
     pub partitions: u32,
     /// The last entry to apply.
     pub last: Option<LogId>,
+    /// The spare copies of its changes.
+    pub spares: GroupSpares,
 }
 
 /// The result of [`Salvage::apply_intact`].
@@ -77,7 +79,7 @@ impl Salvage<'_> {
     /// When the log or the rows can't be read or written.
     pub fn apply_after_loss(&self, damaged_at: Offset) -> Result<Range<Offset>, GroupError> {
         situation("a recovery skips a damaged entry");
-        let skipped = self.begin()?.apply_after_loss(self.log, self.last)?;
+        let skipped = self.begin()?.apply_after_loss(self.log, self.last, &self.spares)?;
         tracing::warn!(partition = %self.partition, skipped, "damaged entries were skipped");
         rewind_checkpoints(self.store.as_ref(), self.partition, damaged_at)?;
         self.retained()

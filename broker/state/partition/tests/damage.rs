@@ -223,7 +223,14 @@ async fn a_recovery_keeps_the_batches_after_a_damaged_batch() {
 
     let store = Arc::new(MemState::new());
     let last = log.state(group).last;
-    let salvage = Salvage { log: log.as_ref(), store: store.clone(), partition: P, partitions: 1, last };
+    let salvage = Salvage {
+        log: log.as_ref(),
+        store: store.clone(),
+        partition: P,
+        partitions: 1,
+        last,
+        spares: Default::default(),
+    };
     assert_eq!(salvage.apply_intact().unwrap(), Replayed::UpToDamage(Offset(1)));
     for _ in 0..2 {
         assert_eq!(salvage.apply_after_loss(Offset(1)).unwrap(), Offset(0)..Offset(4));

@@ -130,6 +130,11 @@ impl StreamCommand {
         head == [VERSION, 9]
     }
 
+    /// Whether this stored form is that of an [`StreamCommand::Append`].
+    pub fn is_append(head: &[u8]) -> bool {
+        head.starts_with(&[VERSION, 1])
+    }
+
     /// The stored form. At most 65,535 bytes for a command that passes [`StreamCommand::check`].
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(48);

@@ -20,7 +20,7 @@ fn start(nodes: usize, root: &Path) -> LocalCluster {
 }
 
 /// Sends each body in a batch of its own.
-fn produce(cluster: &LocalCluster, bodies: &[&str]) {
+pub fn produce(cluster: &LocalCluster, bodies: &[&str]) {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let client = crate::account::connect(&cluster.context()).await;
         let producer = client.producer(Default::default()).unwrap();
@@ -31,7 +31,7 @@ fn produce(cluster: &LocalCluster, bodies: &[&str]) {
 }
 
 /// Asserts that the stream begins with exactly these bodies.
-fn assert_stream(cluster: &LocalCluster, bodies: &[&str]) {
+pub fn assert_stream(cluster: &LocalCluster, bodies: &[&str]) {
     let read = cluster.fleetline(&["stream", "consume", "--max", &bodies.len().to_string()]).unwrap();
     assert_eq!(read.lines().count(), bodies.len(), "{read}");
     assert!(read.lines().zip(bodies).all(|(line, body)| line.ends_with(body)), "{read}");
@@ -44,12 +44,22 @@ fn newest_segment(cluster: &mut LocalCluster, place: usize) -> PathBuf {
 }
 
 /// Changes the newest segment, given the position of the first copy of `text` in it.
-fn damage(cluster: &mut LocalCluster, place: usize, text: &str, change: impl FnOnce(&mut Vec<u8>, usize)) {
+pub fn damage(
+    cluster: &mut LocalCluster,
+    place: usize,
+    text: &str,
+    change: impl FnOnce(&mut Vec<u8>, usize),
+) {
     let segment = newest_segment(cluster, place);
     let mut bytes = std::fs::read(&segment).unwrap();
     let at = bytes.windows(text.len()).position(|window| window == text.as_bytes()).unwrap();
     change(&mut bytes, at);
     std::fs::write(segment, bytes).unwrap();
+}
+
+/// Simulates that the spare copies of recent changes are damaged too.
+fn lose_spares(cluster: &mut LocalCluster, place: usize) {
+    std::fs::remove_dir_all(cluster.node(place).folder().join("spare-entries")).unwrap();
 }
 
 fn restart(cluster: &mut LocalCluster, place: usize) {
@@ -148,6 +158,70 @@ fn a_lost_tail_keeps_the_flushed_state() {
     cluster.fleetline(&["device", "show", "pump"]).unwrap();
 }
 
+/// Creates, changes, deletes and re-creates devices, with a refused request in between. Returns the devices afterwards.
+fn change_devices(cluster: &LocalCluster) -> Vec<Value> {
+    for command in [
+        "device create pump",
+        "device create valve",
+        "device update pump --disable --reason the-unlucky-change",
+        "device update pump --enable",
+        "device update valve --disable --reason the-second-unlucky-change",
+        "device delete valve",
+        "device create valve",
+    ] {
+        cluster.fleetline(&command.split(' ').collect::<Vec<_>>()).unwrap();
+    }
+    cluster.fleetline(&["device", "create", "pump"]).unwrap_err();
+    identities(cluster)
+}
+
+fn identities(cluster: &LocalCluster) -> Vec<Value> {
+    let show = |device| {
+        let shown = cluster.fleetline(&["device", "show", device, "--json"]).unwrap();
+        let shown: Value = serde_json::from_str(&shown).unwrap();
+        let fields = ["etag", "status", "statusReason", "authentication"];
+        assert!(!shown["authentication"].is_null(), "{shown}");
+        fields.iter().map(|field| shown[field].clone()).collect()
+    };
+    ["pump", "valve"].map(show).into()
+}
+
+#[test]
+fn damaged_changes_are_repaired_from_their_spares() {
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = start(1, root.path());
+    for name in ["the-unlucky-stream", "later"] {
+        cluster.fleetline(&["stream", "create", name]).unwrap();
+    }
+    produce(&cluster, &["first"]);
+    let (devices, before) = (change_devices(&cluster), offsets(&cluster));
+    cluster.node(0).kill().unwrap();
+    for text in ["the-unlucky-stream", "the-unlucky-change", "the-second-unlucky-change"] {
+        damage(&mut cluster, 0, text, |bytes, at| bytes[at] ^= 1);
+    }
+
+    restart(&mut cluster, 0);
+    assert_eq!((identities(&cluster), offsets(&cluster)), (devices, before));
+    assert!(cluster.fleetline(&["stream", "list"]).unwrap().contains("the-unlucky-stream"));
+}
+
+/// The spares show that the lost entry was a batch, so the recovery has no doubt about the later changes.
+#[test]
+fn a_damaged_batch_alters_no_later_change() {
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = start(1, root.path());
+    produce(&cluster, &["first", "the-unlucky-record"]);
+    let devices = change_devices(&cluster);
+    cluster.node(0).kill().unwrap();
+    for text in ["the-unlucky-record", "the-unlucky-change"] {
+        damage(&mut cluster, 0, text, |bytes, at| bytes[at] ^= 1);
+    }
+
+    let report = follow_advice(&mut cluster, 0);
+    assert!(report.contains("whose records or changes are lost: 1"), "{report}");
+    assert_eq!(identities(&cluster), devices);
+}
+
 /// A node can't start without its control state, so its last words name the command. A later change of the damaged setting is kept.
 #[test]
 fn a_damaged_setting_keeps_later_changes() {
@@ -158,6 +232,7 @@ fn a_damaged_setting_keeps_later_changes() {
     }
     cluster.node(0).kill().unwrap();
     damage(&mut cluster, 0, "the-unlucky-stream", |bytes, at| bytes[at] ^= 1);
+    lose_spares(&mut cluster, 0);
 
     cluster.node(0).start(&[]).unwrap();
     let said = cluster.node(0).wait_end().unwrap();
@@ -176,6 +251,7 @@ fn a_conditional_change_after_a_damaged_change_is_kept() {
     cluster.fleetline(&["device", "update", "pump", "--disable", "--reason", "stolen"]).unwrap();
     cluster.node(0).kill().unwrap();
     damage(&mut cluster, 0, "the-unlucky-change", |bytes, at| bytes[at] ^= 1);
+    lose_spares(&mut cluster, 0);
 
     follow_advice(&mut cluster, 0);
     let device = cluster.fleetline(&["device", "show", "pump"]).unwrap();
