@@ -1,6 +1,6 @@
 //! Directed runs in which retention has overtaken a replica or a backup. [`CatchUp`] lists them.
 //!
-//! Each ends with the check of all records on all remaining nodes (`ledger.rs`).
+//! Each ends with the check of all records on all remaining nodes (`ledger.rs`), or on the restored node (`restore.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,6 +36,10 @@ pub(crate) async fn run(options: &Options, watch: &Arc<Watch>, scenario: CatchUp
         CatchUp::SmallDisk => run.small_disk(&mut rng).await?,
         CatchUp::Interrupted | CatchUp::FailedSync | CatchUp::FullDisk => run.interrupted(&mut rng).await?,
         CatchUp::LostMajority => run.lost_majority(&mut rng).await?,
+        CatchUp::Restored => {
+            run.restored(&mut rng).await?;
+            return Ok(LedgerClients::report(&clients, &cluster, 1));
+        }
     }
     cluster.stop.set(true);
     sleep(REQUEST_TIMEOUT).await;
@@ -213,6 +217,41 @@ impl Run<'_> {
         sleep(Duration::from_secs(2)).await;
         self.node().disk.borrow().set_capacity(None);
         self.catches_up(self.clients.len()).await
+    }
+
+    /// Makes a backup when the node has fallen behind and starts again, so that it overlaps with the node's transfer.
+    async fn back_up_during_transfer(&self) -> Result<restore::Backup, String> {
+        let (clients, mut rng) = (&self.clients[0], self.cluster.rng(98));
+        wait_until("the node doesn't stop", || self.node().running().is_none()).await?;
+        while self.node().running().is_none() {
+            sleep(Duration::from_millis(1)).await;
+        }
+        sleep(Duration::from_millis(rng.below(1500))).await;
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        loop {
+            let known = clients.acknowledged();
+            match restore::copy(self.cluster, &mut rng, clients.partition).await {
+                Ok(bytes) => return Ok(restore::Backup { bytes, known }),
+                Err(error) if Instant::now() > deadline => {
+                    return Err(format!("liveness: a backup fails during a transfer: {error}"));
+                }
+                Err(_) => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn restored(&self, rng: &mut Rng) -> Result<(), String> {
+        let (_, backup) = tokio::try_join!(self.crash_in_transfer(rng), self.back_up_during_transfer())?;
+        self.cluster.stop.set(true);
+        let partition = self.clients[0].partition;
+        let last = backup.known.keys().next_back().cloned().ok_or("no record was acknowledged")?;
+        let newest = [(partition, backup.bytes.clone())].into();
+        let restored = restore::restore_and_check(self.cluster, [(partition, backup)].into(), newest).await?;
+        if restored.contains_key(&last) {
+            Ok(())
+        } else {
+            Err(format!("P1: the last record before the backup isn't restored: {last}"))
+        }
     }
 
     async fn lost_majority(&self, rng: &mut Rng) -> Result<(), String> {

@@ -55,9 +55,9 @@ const FILE: &str = "/restore/backup";
 
 /// The backup of a partition.
 pub(crate) struct Backup {
-    bytes: Vec<u8>,
+    pub(crate) bytes: Vec<u8>,
     /// What had been acknowledged before it began, and where it was.
-    known: BTreeMap<String, u64>,
+    pub(crate) known: BTreeMap<String, u64>,
 }
 
 /// Those of all partitions, as far as they are made.
@@ -145,6 +145,16 @@ pub(crate) async fn run(
         };
         newest.insert(stream.partition, copied);
     }
+    restore_and_check(cluster, backups, newest).await.map(drop)
+}
+
+/// Loses all nodes, restores the `backups` with the rights of the `newest` backups, and checks the new hub. Returns the offsets
+/// of its records by their bodies.
+pub(crate) async fn restore_and_check(
+    cluster: &Cluster,
+    backups: BTreeMap<PartitionId, Backup>,
+    mut newest: BTreeMap<PartitionId, Vec<u8>>,
+) -> Result<BTreeMap<String, u64>, String> {
     stop_all(cluster, &mut cluster.rng(71));
     let options = Options {
         nodes: 1,
@@ -154,6 +164,7 @@ pub(crate) async fn run(
         operator: false,
         clocks_ms: 0,
         jumps: false,
+        catch_up: None,
         ..cluster.options.clone()
     };
     let disk = MemDisk::default();
@@ -180,8 +191,9 @@ pub(crate) async fn run(
     *again.node(0).state.borrow_mut() = state;
     again.node(0).begun.set(true);
     again.start(0).await?;
+    let mut restored = BTreeMap::new();
     for (partition, backup) in backups {
-        second_life(&again, cluster, partition, &backup.known).await?;
+        restored.extend(second_life(&again, cluster, partition, &backup.known).await?);
     }
     situation("a hub lives again from its backup");
     for (partition, device) in disabled {
@@ -193,7 +205,7 @@ pub(crate) async fn run(
         }
         situation("a restored hub keeps out who had lost its rights");
     }
-    again.watch.violation().map_or(Ok(()), Err)
+    again.watch.violation().map_or(Ok(restored), Err)
 }
 
 /// Devices that may not connect, by partition.
@@ -260,7 +272,7 @@ async fn second_life(
     before: &Cluster,
     partition: PartitionId,
     known: &BTreeMap<String, u64>,
-) -> Result<(), String> {
+) -> Result<BTreeMap<String, u64>, String> {
     let clients = StreamClients::new(again, partition);
     let new = clients
         .take(960, FIRST_APPEND_TIMEOUT)
@@ -302,5 +314,5 @@ async fn second_life(
     if first == in_order.len() && before.options.retention_bytes == 0 && !in_order.is_empty() {
         return Err("P1: a restored partition has nothing of before".to_owned());
     }
-    Ok(())
+    Ok(there)
 }

@@ -1,6 +1,7 @@
 //! The clients of a [`Ledger`]: a producer, a consumer whose checkpoint the hub stores, and retention.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,6 +98,17 @@ impl LedgerClients {
         leader.ok_or_else(|| format!("{} has no leader", self.partition))
     }
 
+    fn body(&self, number: u64) -> String {
+        format!("{:.<BODY_BYTES$}", label(self.partition, number))
+    }
+
+    /// The offsets of the acknowledged records, by their bodies.
+    pub(crate) fn acknowledged(&self) -> BTreeMap<String, u64> {
+        let ledger = self.ledger.borrow();
+        let acknowledged = ledger.offsets.iter().filter(|(_, number)| ledger.is_acknowledged(**number));
+        acknowledged.map(|(offset, number)| (self.body(*number), *offset)).collect()
+    }
+
     fn unique_number(&self) -> u64 {
         self.numbers.set(self.numbers.get() + 1);
         self.numbers.get()
@@ -131,7 +143,7 @@ impl LedgerClients {
         self.ledger.borrow_mut().sent += count;
         let mut builder = BatchBuilder::default();
         for number in first..first + count {
-            let body = format!("{:.<BODY_BYTES$}", label(self.partition, number));
+            let body = self.body(number);
             builder
                 .push(&RecordRef { device: b"d", body: body.as_bytes(), ..RecordRef::default() })
                 .map_err(text)?;

@@ -20,11 +20,13 @@ pub enum CatchUp {
     FullDisk,
     /// The receiver crashes in some phase of a transfer. The other nodes are lost, and the receiver is recovered.
     LostMajority,
+    /// A backup is made during a transfer. All nodes are lost in some phase of the transfer, and the backup is restored.
+    Restored,
 }
 
 impl CatchUp {
     /// All of them.
-    pub const ALL: [CatchUp; 7] = [
+    pub const ALL: [CatchUp; 8] = [
         CatchUp::SlowTransfer,
         CatchUp::SlowBackup,
         CatchUp::SmallDisk,
@@ -32,6 +34,7 @@ impl CatchUp {
         CatchUp::FailedSync,
         CatchUp::FullDisk,
         CatchUp::LostMajority,
+        CatchUp::Restored,
     ];
 
     /// The run that finds a planted bug.
@@ -54,7 +57,9 @@ impl CatchUp {
         let (partitions, retention_bytes, transfer_rate) = match self {
             CatchUp::SlowTransfer | CatchUp::SlowBackup => (1, 10_000, 800 + rng.below(800)),
             CatchUp::SmallDisk => (3, 30_000, 20_000),
-            CatchUp::Interrupted | CatchUp::FailedSync | CatchUp::FullDisk => (1, 20_000, 20_000),
+            CatchUp::Interrupted | CatchUp::FailedSync | CatchUp::FullDisk | CatchUp::Restored => {
+                (1, 20_000, 20_000)
+            }
             CatchUp::LostMajority => (1 + rng.below(2) as u32, 10_000, 20_000),
         };
         Options {
