@@ -7,17 +7,22 @@
 //!
 //! Front ends and services write it through an [`AuditTrail`](crate::decision::AuditTrail). Each node stores the lines of its
 //! own requests in its data directory. In the line of a refused request, the caller is the identity that the request claimed.
+//! The lines of authorized requests are also replicated, through a [`Feed`].
 //!
 //! Invariants:
 //! 1. No line contains a key or a request body.
 //! 2. There are three sets of files, each with its own size limit: `hub`, `devices` ([`Kind`]) and `refused`. A caller
 //!    without permission can write only to `refused`, so it cannot push a change out of the log.
 //! 3. If the log is required, an operation runs only after a line with the outcome `begun` is on disk.
+//! 4. The response to a request of [`Kind::Hub`] waits until its line is replicated, but only for a limited time. Actions
+//!    whose name starts with `read` don't wait.
 //!
 //! Telemetry and other actions of devices are not audited.
 
+mod feed;
 mod files;
 
+use std::fmt;
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
@@ -28,7 +33,10 @@ use fleetline_types::utc::format_time;
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 
-use self::files::Files;
+pub use self::feed::Feed;
+use self::feed::{Progress, Receipt};
+use self::files::{CHUNK_BYTES_MAX, Files};
+pub use self::files::{Chunk, time_of};
 #[doc(hidden)]
 pub use self::{AuditEvent as Deed, CallerName as Caller};
 
@@ -107,6 +115,8 @@ pub(crate) enum Trust {
 
 /// The names of the sets of files, by index.
 const FILE_SETS: [&str; 3] = ["hub", "devices", "refused"];
+const HUB_FILES: usize = 0;
+const DEVICE_FILES: usize = 1;
 const REFUSED_FILES: usize = 2;
 
 #[derive(Serialize)]
@@ -122,26 +132,34 @@ struct Line<'a> {
 
 /// A task for the thread that owns the files.
 enum Job {
-    Write { files: usize, line: String, stored: Option<oneshot::Sender<bool>> },
-    Read { since: String, lines_max: usize, lines: oneshot::Sender<io::Result<Vec<String>>> },
+    /// `end` gets the position after the line, or `None` if the write has failed.
+    Write {
+        files: usize,
+        line: String,
+        sync: bool,
+        end: Option<oneshot::Sender<Option<u64>>>,
+    },
+    Read {
+        since: String,
+        lines_max: usize,
+        lines: oneshot::Sender<io::Result<Vec<String>>>,
+    },
+    Access {
+        files: usize,
+        work: Box<dyn FnOnce(&Files) + Send>,
+    },
 }
 
 impl Job {
-    fn write(
-        trust: Trust,
-        now_ms: u64,
-        event: &AuditEvent,
-        outcome: Outcome,
-        stored: Option<oneshot::Sender<bool>>,
-    ) -> Job {
+    fn write(trust: Trust, now_ms: u64, event: &AuditEvent, outcome: Outcome) -> Job {
         let (files, caller_max, object_max) = match event.kind {
             _ if trust == Trust::Unverified || outcome == Outcome::Refused => {
                 (REFUSED_FILES, REFUSED_TEXT_BYTES_MAX, REFUSED_TEXT_BYTES_MAX)
             }
-            Kind::Hub => (0, CALLER_BYTES_MAX, OBJECT_BYTES_MAX),
-            Kind::Devices => (1, CALLER_BYTES_MAX, OBJECT_BYTES_MAX),
+            Kind::Hub => (HUB_FILES, CALLER_BYTES_MAX, OBJECT_BYTES_MAX),
+            Kind::Devices => (DEVICE_FILES, CALLER_BYTES_MAX, OBJECT_BYTES_MAX),
         };
-        let line = Line {
+        let mut line = Line {
             time: format_time(now_ms),
             caller: &event.caller[..event.caller.floor_char_boundary(caller_max)],
             address: event.address,
@@ -150,21 +168,41 @@ impl Job {
             outcome,
             request: &event.request[..event.request.floor_char_boundary(caller_max)],
         };
-        Job::Write { files, line: serde_json::to_string(&line).unwrap_or_default(), stored }
+        loop {
+            let text = serde_json::to_string(&line).unwrap_or_default();
+            // Escaping can make an object six times as long, and a line must fit into a chunk.
+            if text.len() < CHUNK_BYTES_MAX || line.object.is_empty() {
+                return Job::Write { files, line: text, sync: false, end: None };
+            }
+            line.object = &line.object[..line.object.floor_char_boundary(line.object.len() / 2)];
+        }
     }
 
-    fn run(self, sets: &mut [Files]) {
+    /// Makes a write report the position after its line. With `is_synced`, it does so when the line is on disk.
+    fn report_end(&mut self, is_synced: bool) -> oneshot::Receiver<Option<u64>> {
+        let (sender, receiver) = oneshot::channel();
+        if let Job::Write { sync, end, .. } = self {
+            (*sync, *end) = (is_synced, Some(sender));
+        }
+        receiver
+    }
+
+    fn run(self, sets: &mut [Files], progress: &[Arc<Progress>]) {
         match self {
-            Job::Write { files, line, stored } => {
-                let written = sets[files].write(&line, stored.is_some());
-                if let Err(error) = &written {
-                    count_lost_line();
-                    tracing::error!(%error, "the audit log can't be written");
+            Job::Write { files, line, sync, end } => {
+                let written = sets[files].write(&line, sync);
+                match &written {
+                    Ok(_) => progress[files].written.notify_one(),
+                    Err(error) => {
+                        count_lost_line();
+                        tracing::error!(%error, "the audit log can't be written");
+                    }
                 }
-                if stored.is_some_and(|stored| stored.send(written.is_ok()).is_err()) {
-                    tracing::debug!("a request was cancelled while it waited for the audit log");
+                if end.is_some_and(|end| end.send(written.ok()).is_err()) {
+                    tracing::trace!("a request has stopped waiting for the audit log");
                 }
             }
+            Job::Access { files, work } => work(&sets[files]),
             Job::Read { since, lines_max, lines } => {
                 let read: io::Result<Vec<_>> =
                     sets.iter().map(|files| files.read(&since, lines_max)).collect();
@@ -180,17 +218,35 @@ impl Job {
 }
 
 /// A node's audit log.
-#[derive(Debug)]
 pub struct Audit {
     jobs: Option<mpsc::Sender<Job>>,
     is_required: bool,
+    /// For each set of files.
+    progress: [Arc<Progress>; 3],
+    awaits_replication: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+}
+
+impl fmt::Debug for Audit {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = formatter.debug_struct("Audit");
+        fields.field("is_on", &self.is_on()).field("is_required", &self.is_required).finish_non_exhaustive()
+    }
 }
 
 impl Audit {
+    fn new(jobs: Option<mpsc::Sender<Job>>, is_required: bool) -> Arc<Audit> {
+        Arc::new(Audit {
+            jobs,
+            is_required,
+            progress: Default::default(),
+            awaits_replication: OnceLock::new(),
+        })
+    }
+
     /// A log that records nothing.
     pub fn off() -> Arc<Audit> {
         static OFF: OnceLock<Arc<Audit>> = OnceLock::new();
-        OFF.get_or_init(|| Arc::new(Audit { jobs: None, is_required: false })).clone()
+        OFF.get_or_init(|| Audit::new(None, false)).clone()
     }
 
     /// A log in the directory `folder`. With `is_required`, an operation that cannot be logged doesn't run.
@@ -201,12 +257,26 @@ impl Audit {
         let mut sets =
             FILE_SETS.into_iter().map(|name| Files::open(folder, name)).collect::<io::Result<Vec<_>>>()?;
         let (jobs, mut queue) = mpsc::channel::<Job>(QUEUE_LINES_MAX);
+        let log = Audit::new(Some(jobs), is_required);
+        let progress = log.progress.clone();
         std::thread::Builder::new().name("audit".to_owned()).spawn(move || {
             while let Some(job) = queue.blocking_recv() {
-                job.run(&mut sets);
+                job.run(&mut sets, &progress);
             }
         })?;
-        Ok(Arc::new(Audit { jobs: Some(jobs), is_required }))
+        Ok(log)
+    }
+
+    /// The sets of files to replicate. Each may have only one reader.
+    pub fn feeds(&self) -> Vec<Feed> {
+        let Some(jobs) = &self.jobs else { return Vec::new() };
+        let feed = |set: usize| Feed { jobs: jobs.clone(), set, progress: self.progress[set].clone() };
+        [HUB_FILES, DEVICE_FILES].map(feed).into()
+    }
+
+    /// Makes changes of the hub wait for [`Feed::set_replicated`] whenever `condition` holds. Only the first call counts.
+    pub fn await_replication_if(&self, condition: impl Fn() -> bool + Send + Sync + 'static) {
+        self.awaits_replication.get_or_init(|| Box::new(condition));
     }
 
     /// Whether the log records anything.
@@ -230,37 +300,47 @@ impl Audit {
     ) -> Result<(), HubError> {
         let Some(jobs) = self.jobs.as_ref().filter(|_| self.is_required) else { return Ok(()) };
         let unavailable = || HubError::Unavailable("the required audit log".to_owned());
-        let (stored, written) = oneshot::channel();
-        jobs.send(Job::write(trust, now_ms, event, Outcome::Begun, Some(stored)))
-            .await
-            .map_err(|_| unavailable())?;
-        match written.await {
-            Ok(true) => Ok(()),
-            Ok(false) | Err(_) => Err(unavailable()),
-        }
+        let mut job = Job::write(trust, now_ms, event, Outcome::Begun);
+        let written = job.report_end(true);
+        jobs.send(job).await.map_err(|_| unavailable())?;
+        written.await.ok().flatten().map(drop).ok_or_else(unavailable)
     }
 
     /// Records the outcome of an operation.
     pub async fn end(&self, now_ms: u64, event: &AuditEvent, outcome: Outcome) {
-        self.end_as(Trust::Authorized, now_ms, event, outcome).await;
+        if let Some(receipt) = self.end_as(Trust::Authorized, now_ms, event, outcome).await {
+            receipt.replicated().await;
+        }
     }
 
-    pub(crate) async fn end_as(&self, trust: Trust, now_ms: u64, event: &AuditEvent, outcome: Outcome) {
-        match &self.jobs {
-            Some(jobs) if self.is_required => {
-                drop(jobs.send(Job::write(trust, now_ms, event, outcome, None)).await)
-            }
-            _ => self.end_now(trust, now_ms, event, outcome),
+    /// Queues the line. Returns a receipt if the response should wait for its replication.
+    pub(crate) async fn end_as(
+        &self,
+        trust: Trust,
+        now_ms: u64,
+        event: &AuditEvent,
+        outcome: Outcome,
+    ) -> Option<Receipt> {
+        let jobs = self.jobs.as_ref()?;
+        let mut job = Job::write(trust, now_ms, event, outcome);
+        let is_awaited = matches!(job, Job::Write { files: HUB_FILES, .. })
+            && outcome != Outcome::Failed
+            && !event.action.starts_with("read ")
+            && self.awaits_replication.get().is_some_and(|condition| condition());
+        let receipt = is_awaited
+            .then(|| Receipt { progress: self.progress[HUB_FILES].clone(), end: job.report_end(false) });
+        if self.is_required {
+            drop(jobs.send(job).await);
+        } else {
+            queue_or_drop(jobs, job);
         }
+        receipt
     }
 
     /// Records an outcome without waiting. If the disk is too slow, the line is lost and counted.
     pub(crate) fn end_now(&self, trust: Trust, now_ms: u64, event: &AuditEvent, outcome: Outcome) {
-        let Some(jobs) = &self.jobs else { return };
-        let job = Job::write(trust, now_ms, event, outcome, None);
-        let is_refused = matches!(job, Job::Write { files: REFUSED_FILES, .. });
-        if (is_refused && jobs.capacity() < QUEUE_LINES_MAX / 2) || jobs.try_send(job).is_err() {
-            count_lost_line();
+        if let Some(jobs) = &self.jobs {
+            queue_or_drop(jobs, Job::write(trust, now_ms, event, outcome));
         }
     }
 
@@ -271,11 +351,21 @@ impl Audit {
     pub async fn read(&self, since_ms: u64, lines_max: usize) -> io::Result<Vec<String>> {
         let Some(jobs) = &self.jobs else { return Ok(Vec::new()) };
         let (lines, read) = oneshot::channel();
-        let stopped = || io::Error::other("the audit log has stopped");
         let job = Job::Read { since: format_time(since_ms), lines_max, lines };
         jobs.send(job).await.map_err(|_| stopped())?;
         read.await.map_err(|_| stopped())?
     }
+}
+
+fn queue_or_drop(jobs: &mpsc::Sender<Job>, job: Job) {
+    let is_refused = matches!(job, Job::Write { files: REFUSED_FILES, .. });
+    if (is_refused && jobs.capacity() < QUEUE_LINES_MAX / 2) || jobs.try_send(job).is_err() {
+        count_lost_line();
+    }
+}
+
+fn stopped() -> io::Error {
+    io::Error::other("the audit log has stopped")
 }
 
 fn count_lost_line() {
@@ -326,6 +416,39 @@ mod tests {
         let off = Audit::off();
         off.begin(0, &event(Kind::Hub, "e")).await.unwrap();
         assert!(!off.is_on() && off.read(0, 9).await.unwrap().is_empty());
+    }
+
+    fn is_ready(future: std::pin::Pin<&mut impl Future>) -> bool {
+        future.poll(&mut std::task::Context::from_waker(std::task::Waker::noop())).is_ready()
+    }
+
+    #[tokio::test]
+    async fn a_change_waits_for_its_replication_unless_an_earlier_line_is_overdue() {
+        let folder = tempfile::tempdir().unwrap();
+        let audit = Audit::open(folder.path(), false).unwrap();
+        audit.await_replication_if(|| true);
+        let feed = audit.feeds().remove(0);
+        let waits = |kind, outcome| !is_ready(std::pin::pin!(audit.end(0, &event(kind, "a"), outcome)));
+        assert!(!waits(Kind::Devices, Outcome::Done) && !waits(Kind::Hub, Outcome::Refused));
+        assert!(waits(Kind::Hub, Outcome::Done));
+        // Nothing replicates the line, so this ends at the time limit.
+        audit.end(0, &event(Kind::Hub, "b"), Outcome::Done).await;
+        assert!(!waits(Kind::Hub, Outcome::Done));
+        feed.set_replicated(feed.next_chunk(0).await.unwrap().end());
+        let change = event(Kind::Hub, "c");
+        let mut waiting = std::pin::pin!(audit.end(0, &change, Outcome::Done));
+        assert!(!is_ready(waiting.as_mut()));
+        feed.set_replicated(feed.next_chunk(0).await.unwrap().end());
+        assert!(is_ready(waiting));
+    }
+
+    #[tokio::test]
+    async fn an_escaped_line_fits_into_a_chunk() {
+        let folder = tempfile::tempdir().unwrap();
+        let audit = Audit::open(folder.path(), false).unwrap();
+        audit.end(0, &event(Kind::Hub, &"\u{1}".repeat(OBJECT_BYTES_MAX)), Outcome::Done).await;
+        let chunk = audit.feeds()[0].next_chunk(0).await.unwrap();
+        serde_json::from_slice::<serde_json::Value>(&chunk.bytes).unwrap();
     }
 
     /// An operation that cannot be logged is refused only if the log is required.

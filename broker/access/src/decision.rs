@@ -119,13 +119,17 @@ impl AuditTrail {
         }
     }
 
-    /// Records the outcome, unless the trail is already finished.
+    /// Records the outcome, unless the trail is already finished. A change of the hub also waits for the line's replication.
     pub async fn finish(&mut self, now_ms: u64, outcome: Outcome) {
         let Some(pending) = &self.0 else { return };
         // An operation such as a sign-in verifies a credential itself, and its success proves that the credential was valid.
         let trust = if outcome == Outcome::Done { Trust::Authorized } else { pending.trust };
-        pending.log.end_as(trust, now_ms, &pending.event, outcome).await;
+        let receipt = pending.log.end_as(trust, now_ms, &pending.event, outcome).await;
+        // The line is queued, so a request that is cancelled from here on must not write another line.
         self.0 = None;
+        if let Some(receipt) = receipt {
+            receipt.replicated().await;
+        }
     }
 
     fn finish_now(&mut self, outcome: Outcome) {

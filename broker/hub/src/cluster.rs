@@ -73,6 +73,8 @@ impl ServiceId {
     pub const KAFKA_BROKERS: ServiceId = ServiceId(12);
     /// Workflow runs.
     pub const WORKFLOWS: ServiceId = ServiceId(13);
+    /// The replication of the audit log.
+    pub const AUDIT: ServiceId = ServiceId(14);
 }
 
 /// A hub setting as it is stored.

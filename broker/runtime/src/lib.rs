@@ -12,10 +12,11 @@
 //! | [`resources`] | offer a section of the hub file, whose entries [`ownership`] tracks |
 //! | [`scheme`] | write links with the scheme that an HTTP client has used |
 //! | [`health`] | report a health issue |
+//! | [`audit`] | read the replicated audit log |
 //! | [`outbound`] | call systems outside the hub |
 //!
 //! Everything here is written against the traits of `fleetline_hub`, so it runs unchanged on a real node and on the
-//! in-memory hub. Only [`ownership`] defines a stored format: each service names its own with a [`Codec`].
+//! in-memory hub. Only [`ownership`] and [`audit`] define stored formats: each service names its own with a [`Codec`].
 //!
 //! Not here: authorization (`fleetline_access`), and the logic of any service.
 #![deny(missing_docs)]
@@ -24,6 +25,7 @@
 #[cfg(test)]
 extern crate self as fleetline_runtime;
 
+pub mod audit;
 pub mod codec;
 pub mod commit;
 pub mod cursor;

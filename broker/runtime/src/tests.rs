@@ -1,5 +1,6 @@
 //! Tests of the runtime on the in-memory hub, with tokio's paused clock.
 
+mod audit;
 mod commit;
 mod documents;
 mod example;

@@ -52,6 +52,7 @@ pub const DEFINITIONS: &[Definition] = &[
     counter("fleetline_amqp_refused_total", Unit::Count, "AMQP links and deliveries that were rejected or closed, by error condition"),
     counter("fleetline_amqp_stopped_total", Unit::Count, "Times that reading from an AMQP connection was paused at a limit, by limit"),
     counter("fleetline_amqp_undeliverable_total", Unit::Count, "Responses that could not be delivered on an AMQP link"),
+    counter("fleetline_audit_replication_late_total", Unit::Count, "Changes of the hub that were answered before their audit log entry was replicated, because replication was delayed"),
     counter("fleetline_audit_lost_total", Unit::Count, "Audit log entries that were not written because the disk failed or was too slow"),
     gauge("fleetline_backup_age_limit_seconds", Unit::Seconds, "Backup age at which the hub reports a health issue; 0 if there is no limit"),
     gauge("fleetline_backup_age_seconds", Unit::Seconds, "Time since the last successful backup started; absent until the first backup"),

@@ -1,11 +1,12 @@
 //! `fleetline audit`: shows the audit logs of all nodes.
 
+use std::collections::HashSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use fleetline_client::TimestampMs;
 use fleetline_saved::escape;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::time::duration;
 use crate::{CliError, ContextArgs};
@@ -13,6 +14,7 @@ use crate::{CliError, ContextArgs};
 /// The arguments of `fleetline audit`.
 ///
 /// Example: `fleetline audit --since 1h`. Each node logs the requests that it received, and the command merges the logs.
+/// For a lost or removed node, it shows the replicated entries.
 #[derive(Args, Debug)]
 pub struct AuditArgs {
     /// Show entries from this period, for example 1h.
@@ -30,27 +32,48 @@ pub(crate) async fn run(context: &ContextArgs, args: &AuditArgs) -> Result<(), C
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let since = TimestampMs(now.saturating_sub(args.since).as_millis() as u64);
     let told = context.connect().await?.admin().audit(since, args.lines).await?;
-    let mut lines: Vec<Value> = Vec::new();
-    let mut silent = Vec::new();
-    for (node, answer) in told {
-        let node = node.node.0;
-        match answer.map_err(|error| error.to_string()).and_then(|text| parse(node, &text)) {
-            Ok(more) => lines.extend(more),
-            Err(error) => silent.push(format!("node {node} doesn't tell: {error}")),
-        }
-    }
-    lines.sort_by_cached_key(|line| line["time"].as_str().unwrap_or_default().to_owned());
+    let reports = told.into_iter().map(|(node, text)| (node.node.0, text.map_err(|error| error.to_string())));
+    let (lines, gaps) = merge(reports);
     for line in &lines {
         if args.json { say!("{line}") } else { say!("{}", show(line)) }
     }
     // Fail if a node's log is missing, because it may hold the relevant entries.
-    if silent.is_empty() { Ok(()) } else { Err(CliError::Failed(silent.join("\n"))) }
+    if gaps.is_empty() { Ok(()) } else { Err(CliError::Failed(gaps.join("\n"))) }
 }
 
-fn parse(node: u64, text: &str) -> Result<Vec<Value>, String> {
-    let mut lines: Vec<Value> = serde_json::from_str(text).map_err(|error| error.to_string())?;
-    lines.iter_mut().for_each(|line| line["node"] = node.into());
-    Ok(lines)
+/// Joins the reports of the nodes. Returns the entries in time order, and a message for each part that is missing.
+fn merge(reports: impl IntoIterator<Item = (u64, Result<String, String>)>) -> (Vec<Value>, Vec<String>) {
+    let mut own = Vec::new();
+    let mut replicated = Vec::new();
+    let mut gaps = Vec::new();
+    for (node, report) in reports {
+        let parse = |text: String| serde_json::from_str(&text).map_err(|error| error.to_string());
+        let entries: Vec<Map<String, Value>> = report.and_then(parse).unwrap_or_else(|error| {
+            gaps.push(format!(
+                "node {node} didn't answer, so at most its replicated entries are shown: {error}"
+            ));
+            Vec::new()
+        });
+        for mut entry in entries {
+            if let Some(error) = entry.get("incomplete").and_then(Value::as_str) {
+                gaps.push(format!("the replicated entries of lost and former nodes can't be read: {error}"));
+            } else if let Some(origin) = entry.remove("node") {
+                replicated.push((origin, Value::Object(entry)));
+            } else {
+                own.push((Value::from(node), Value::Object(entry)));
+            }
+        }
+    }
+    // A node that another node can't reach may have answered this command.
+    let known: HashSet<String> = own.iter().map(|(_, entry)| entry.to_string()).collect();
+    replicated.retain(|(_, entry)| !known.contains(&entry.to_string()));
+    let mut entries = Vec::new();
+    for (node, mut entry) in own.into_iter().chain(replicated) {
+        entry["node"] = node;
+        entries.push(entry);
+    }
+    entries.sort_by_cached_key(|entry| entry["time"].as_str().unwrap_or_default().to_owned());
+    (entries, gaps)
 }
 
 fn show(line: &Value) -> String {
@@ -71,12 +94,25 @@ fn show(line: &Value) -> String {
 mod tests {
     use super::*;
 
+    #[test]
+    fn replicated_entries_keep_their_node_and_appear_once() {
+        let first =
+            r#"[{"time":"3"},{"time":"2","node":2},{"time":"1","node":3},{"incomplete":"no leader"}]"#;
+        let second = r#"[{"time":"2"}]"#;
+        let (entries, gaps) = merge([(1, Ok(first.into())), (2, Ok(second.into())), (3, Err("down".into()))]);
+        assert_eq!(
+            entries.iter().map(|entry| entry["node"].as_u64().unwrap()).collect::<Vec<_>>(),
+            [3, 2, 1]
+        );
+        assert!(gaps[0].ends_with("no leader") && gaps[1].starts_with("node 3 didn't answer"), "{gaps:?}");
+    }
+
     /// A line tells who, from where, what and the outcome; what a caller made up can't steer the terminal.
     #[test]
     fn a_line() {
         let text = r#"[{"time":"2026-12-21T17:05:09.1230000Z","caller":"policy \u001b[2J","address":"10.1.2.3",
                         "action":"delete device","object":"d","outcome":"refused","request":"r"}]"#;
-        let shown = show(&parse(2, text).unwrap()[0]);
+        let shown = show(&merge([(2, Ok(text.to_owned()))]).0[0]);
         let expected =
             "2026-12-21T17:05:09  node 2  refused  delete device d  by policy \\u001b[2J from 10.1.2.3";
         assert_eq!(shown, expected);

@@ -3,6 +3,8 @@
 //! The crates that own the samples test that they can decode them. The script stores the samples, and [`check`] fails if a
 //! sample differs from the data of a release. Together, these tests show that today's services read what that release wrote.
 
+#[path = "../../../broker/runtime/src/audit/samples.rs"]
+mod audit;
 #[path = "../../../broker/services/delivery/src/documents/samples.rs"]
 mod delivery;
 #[path = "../../../broker/services/fleet/src/documents/samples.rs"]
@@ -27,6 +29,7 @@ use crate::node::PARTITIONS;
 /// The name and the value of each document.
 pub(crate) fn documents() -> Vec<(&'static str, &'static str)> {
     [
+        audit::DOCUMENTS,
         delivery::DOCUMENTS,
         fleet::DOCUMENTS,
         kafka::DOCUMENTS,
@@ -46,7 +49,7 @@ pub(crate) fn settings() -> Vec<(&'static str, &'static str)> {
 pub(crate) fn check(store: &dyn StateStore) -> usize {
     let mut stored: Vec<(String, Bytes)> = Vec::new();
     for partition in (0..PARTITIONS).map(PartitionId) {
-        for prefix in ["apply/", "dps/", "fleet/", "kafka/", "route/", "wf/"] {
+        for prefix in ["apply/", "audit/", "dps/", "fleet/", "kafka/", "route/", "wf/"] {
             let rows = DeviceQuery::new(store, partition).documents(prefix, "", 1000).unwrap();
             stored.extend(rows.into_iter().map(|(name, row)| (name, row.value)));
         }

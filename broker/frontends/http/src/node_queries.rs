@@ -1,5 +1,6 @@
 //! REST requests that collect an answer from every node.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult, json_response};
+use fleetline_runtime::audit::absent_lines;
 use fleetline_runtime::codec::Codec;
 use fleetline_runtime::rpc::{Method, Router, ServiceId};
 use fleetline_runtime::service::Service;
@@ -62,8 +64,8 @@ impl NodeQueries {
         Ok(lines.split_off(first_too_many.map_or(0, |at| at + 1)))
     }
 
-    /// Answers `{"entries": […], "missing": […]}`: the newest `limit` entries since `since` (milliseconds since 1970), oldest
-    /// first, and the nodes that didn't answer.
+    /// Answers with the newest `limit` `entries` since `since` (milliseconds since 1970), oldest first. `missing` has the nodes
+    /// that didn't answer. Their replicated entries and those of former nodes are included, unless `replicaError` says why not.
     async fn audit_log(self: Arc<Self>, request: RestRequest) -> RestResult {
         let number = |name: &str, default: u64| match request.query.get(name) {
             Some(text) => {
@@ -74,24 +76,38 @@ impl NodeQueries {
         let limit = number("limit", ENTRIES_MAX as u64)?.min(ENTRIES_MAX as u64) as usize;
         let query = AuditQuery { since_ms: number("since", 0)?, limit };
         let nodes = self.cluster.hub().metadata().nodes.iter().map(|node| node.node).collect();
-        let mut entries = Vec::new();
+        let mut lines = Vec::new();
+        let mut present = Vec::new();
         let mut missing = Vec::new();
-        for (node, lines) in READ_AUDIT_LOG.call_each(&*self.cluster, nodes, &query, NODE_TIMEOUT).await {
-            let Ok(lines) = lines else {
-                missing.push(node.0);
-                continue;
-            };
+        for (node, answer) in READ_AUDIT_LOG.call_each(&*self.cluster, nodes, &query, NODE_TIMEOUT).await {
+            match answer {
+                Ok(own) => {
+                    present.push(node);
+                    lines.extend(own.into_iter().map(|line| (node, line)));
+                }
+                Err(_) => missing.push(node.0),
+            }
+        }
+        let mut response = json!({ "missing": missing });
+        match absent_lines(&*self.cluster, present, query.since_ms, limit).await {
+            Ok(mut copies) => {
+                let known: HashSet<&String> = lines.iter().map(|(_, line)| line).collect();
+                copies.retain(|(_, line)| !known.contains(line));
+                lines.extend(copies);
+            }
+            Err(error) => response["replicaError"] = error.to_string().into(),
+        }
+        let mut entries = Vec::new();
+        for (node, line) in lines {
             // A crash can leave a partial line.
-            for mut entry in
-                lines.iter().filter_map(|line| serde_json::from_str::<Map<String, Value>>(line).ok())
-            {
+            if let Ok(mut entry) = serde_json::from_str::<Map<String, Value>>(&line) {
                 entry.insert("node".to_owned(), node.0.into());
                 entries.push(Value::Object(entry));
             }
         }
         entries.sort_by(|one, other| one["time"].as_str().cmp(&other["time"].as_str()));
-        let newest = entries.split_off(entries.len().saturating_sub(limit));
-        Ok(json_response(StatusCode::OK, &json!({ "entries": newest, "missing": missing })))
+        response["entries"] = entries.split_off(entries.len().saturating_sub(limit)).into();
+        Ok(json_response(StatusCode::OK, &response))
     }
 }
 

@@ -6,10 +6,12 @@ use fleetline_access::Action;
 use fleetline_access::audit::{Audit, Kind};
 use fleetline_access::ip_filter::Access;
 use fleetline_access::route::Route;
+use fleetline_devices::{Condition, Op, PutDocument};
 use fleetline_http_front::NodeQueries;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::reply;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestRequest, RestResult, json_response};
+use fleetline_types::PartitionId;
 use http::StatusCode;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -87,6 +89,27 @@ async fn the_audit_log_has_each_request() {
     assert_eq!(fields(&newest["entries"][0]), json!(["policy iothubowner", "read audit log", "", "done"]));
     assert_eq!(world.owner("GET", "/hub/audit?since=yesterday", &[], "").await.status, 400);
     assert_eq!(world.request(&service, "GET", "/hub/audit", &[], b"").await.status, 401);
+}
+
+#[tokio::test]
+async fn the_audit_log_has_the_replicated_entries_of_a_former_node() {
+    let world = world();
+    world.hub.raise_level(4);
+    let line = r#"{"time":"2026-12-21T17:05:09.0000000Z","action":"delete device"}"#;
+    for (name, value) in [("audit/logs/a", r#"{"node":7,"set":"hub"}"#), ("audit/chunks/a/f", line)] {
+        let put = PutDocument {
+            name: name.into(),
+            value: value.into(),
+            condition: Condition::upsert(),
+            delete: false,
+        };
+        world.node.change(PartitionId(0), Op::PutDocument(put)).await.unwrap();
+    }
+    let log = world.owner("GET", "/hub/audit", &[], "").await.json();
+    let entry = json!({"time": "2026-12-21T17:05:09.0000000Z", "action": "delete device", "node": 7});
+    assert_eq!(log, json!({"entries": [entry], "missing": []}));
+    world.hub.lead(PartitionId(0), None);
+    assert!(world.owner("GET", "/hub/audit", &[], "").await.json()["replicaError"].is_string());
 }
 
 #[tokio::test(start_paused = true)]

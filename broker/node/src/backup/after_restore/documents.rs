@@ -11,6 +11,7 @@ pub(super) fn kinds() -> Vec<DocumentKind> {
         fleetline_kafka_front::DOCUMENTS,
         fleetline_provisioning::DOCUMENTS,
         fleetline_realtime::DOCUMENTS,
+        fleetline_runtime::audit::DOCUMENTS,
         fleetline_runtime::ownership::DOCUMENTS,
         fleetline_topics_tier::DOCUMENTS,
         fleetline_workflows::DOCUMENTS,

@@ -15,12 +15,12 @@ const OUTCOME_COLORS = { done: "good", refused: "bad", failed: "warn", unknown: 
 /**
  * The newest entries of the last hours, newest first, and the nodes that didn't answer.
  * @param {number} hours
- * @returns {Promise<{entries: Entry[], missing: number[]}>}
+ * @returns {Promise<{entries: Entry[], missing: number[], replicaError?: string}>}
  */
 async function request(hours) {
   const since = Math.floor(Date.now() + store.skew - hours * HOUR_MS);
   const answer = await hub.call("GET", `hub/audit?since=${since}&limit=${ENTRIES_MAX}`);
-  return { entries: [...answer.entries].reverse(), missing: answer.missing };
+  return { entries: [...answer.entries].reverse(), missing: answer.missing, replicaError: answer.replicaError };
 }
 
 /** @param {Entry[]} entries */
@@ -56,11 +56,12 @@ export function audit(element) {
     fill(matches, entryTable(found), h("div", { class: "list-foot" }, `${count(found.length)} of ${count(loaded.length)} shown`));
   }
 
-  const loader = loadInto(list, () => request(Number(period.value)), ({ entries, missing }) => {
+  const loader = loadInto(list, () => request(Number(period.value)), ({ entries, missing, replicaError }) => {
     loaded = entries;
     showMatches();
     return [
-      missing.length > 0 && h("p", { class: "problem", role: "alert" }, `The entries of node ${missing.join(", ")} are missing, because it didn't answer.`),
+      missing.length > 0 && h("p", { class: "problem", role: "alert" }, `The entries of node ${missing.join(", ")} are missing unless they were replicated, because it didn't answer.`),
+      replicaError !== undefined && h("p", { class: "problem", role: "alert" }, `The replicated entries of lost and former nodes can't be read: ${replicaError}`),
       entries.length > 0 ? matches : empty("list", "No entries", "The audit log has no entries in this period."),
       entries.length >= ENTRIES_MAX && note(`Only the newest ${count(ENTRIES_MAX)} entries were searched. \`fleetline audit\` prints more.`),
     ];

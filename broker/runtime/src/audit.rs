@@ -1,0 +1,133 @@
+//! Replicates the audit log, so that it survives the loss of a node.
+//!
+//! A node writes its lines to local files (`fleetline_access::audit`). [`AuditReplication`] copies the files of authorized
+//! requests into documents (`store`, `shipper`). A query asks each node for its own lines, and [`absent_lines`] adds the lines
+//! of the logs that no node has answered for.
+//!
+//! Invariants:
+//! 1. Refused requests cause no replicated write.
+//! 2. Without new lines, no request is sent to a partition.
+//! 3. A copy has no more bytes than its files, and the number of copies is limited.
+
+#[cfg(test)]
+mod samples;
+mod shipper;
+mod store;
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fleetline_hub::cluster::Cluster;
+use fleetline_hub::stream::HubError;
+use fleetline_types::NodeId;
+use futures::future::{join_all, try_join_all};
+use tokio::time::timeout;
+
+pub use self::store::DOCUMENTS;
+use crate::codec::Codec;
+use crate::documents::hub_error;
+use crate::rpc::{Method, Router, ServiceId};
+use crate::service::Service;
+
+/// The first feature level at which the audit log is replicated.
+const AUDIT_LEVEL: u32 = 4;
+/// How long a node may take to name its logs. After that, their copies are read.
+const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a query waits for the copies.
+const READ_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Asks a node for the IDs of its logs.
+const LOG_IDS: Method<(), Vec<String>> = Method::new(ServiceId::AUDIT, 1, Codec::EMPTY, Codec::json());
+
+/// The service that replicates this node's audit log.
+pub struct AuditReplication {
+    cluster: Arc<dyn Cluster>,
+}
+
+impl AuditReplication {
+    /// The service of a node. It answers other nodes from now on.
+    pub fn new(cluster: Arc<dyn Cluster>) -> Arc<AuditReplication> {
+        let service = Arc::new(AuditReplication { cluster });
+        Router::new(ServiceId::AUDIT, Arc::downgrade(&service))
+            .on(LOG_IDS, |service, _, ()| service.log_ids())
+            .serve(&*service.cluster);
+        let cluster = Arc::downgrade(&service.cluster);
+        service
+            .cluster
+            .devices()
+            .audit()
+            .await_replication_if(move || cluster.upgrade().is_some_and(|cluster| is_awaited(&*cluster)));
+        service
+    }
+
+    async fn log_ids(self: Arc<Self>) -> Result<Vec<String>, String> {
+        let feeds = self.cluster.devices().audit().feeds();
+        try_join_all(feeds.iter().map(|feed| feed.id())).await.map_err(|error| error.to_string())
+    }
+}
+
+#[async_trait]
+impl Service for AuditReplication {
+    async fn run(self: Arc<Self>) {
+        let mut changes = self.cluster.changes();
+        while !is_replicated(&*self.cluster) {
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+        let feeds = self.cluster.devices().audit().feeds();
+        join_all(feeds.iter().map(|feed| shipper::run(&*self.cluster, feed))).await;
+    }
+}
+
+fn is_replicated(cluster: &dyn Cluster) -> bool {
+    cluster.devices().feature_level() >= AUDIT_LEVEL
+}
+
+/// Whether a response should wait for the copy of its line. That is useless without another node.
+fn is_awaited(cluster: &dyn Cluster) -> bool {
+    is_replicated(cluster) && cluster.alive().len() > 1
+}
+
+/// The replicated lines of the logs that none of the nodes `present` has: at most `lines_max` of each log, from `since_ms` on.
+/// Each line comes with the node that has written it.
+///
+/// A present node may have some of these lines too, for example if its disk was reset to an earlier state.
+///
+/// # Errors
+/// If the partition with the copies doesn't answer in time.
+pub async fn absent_lines(
+    cluster: &dyn Cluster,
+    present: Vec<NodeId>,
+    since_ms: u64,
+    lines_max: usize,
+) -> Result<Vec<(NodeId, String)>, HubError> {
+    if !is_replicated(cluster) {
+        return Ok(Vec::new());
+    }
+    let devices = cluster.devices();
+    let read = async {
+        let (logs, answers) =
+            tokio::join!(store::logs(&*devices), LOG_IDS.call_each(cluster, present, &(), NODE_TIMEOUT));
+        let present: HashSet<String> =
+            answers.into_iter().filter_map(|(_, ids)| ids.ok()).flatten().collect();
+        let mut logs = logs?;
+        logs.retain(|log| !present.contains(&log.key));
+        let copies = logs.iter().map(|log| store::lines(&*devices, &log.key, since_ms, lines_max));
+        let copies = try_join_all(copies).await?;
+        Ok(logs.iter().map(|log| NodeId(log.value.node)).zip(copies).collect::<Vec<_>>())
+    };
+    let late = |_| HubError::Unavailable(format!("partition {}", store::PARTITION));
+    let copies = timeout(READ_TIMEOUT, read).await.map_err(late)?.map_err(hub_error)?;
+    // Files that got a new ID were copied twice. Equal lines within one copy are different requests.
+    let mut seen = HashSet::new();
+    let mut all = Vec::new();
+    for (node, mut lines) in copies {
+        lines.retain(|line| !seen.contains(line));
+        seen.extend(lines.iter().cloned());
+        all.extend(lines.into_iter().map(|line| (node, line)));
+    }
+    Ok(all)
+}
