@@ -143,7 +143,9 @@ async fn realtime() {
     };
     assert_eq!(put(json!({ "upstreams": [] })).await, 400);
     assert_eq!(put(json!({ "accessKeys": { "primary": "" }, "connectionSecret": "s" })).await, 400);
-    let whole = json!({ "accessKeys": { "primary": "k" }, "connectionSecret": "s", "upstreams": [] });
+    assert_eq!(put(json!({ "accessKeys": { "primary": "k" }, "connectionSecret": POLICY_KEY })).await, 400);
+    let whole =
+        json!({ "accessKeys": { "primary": POLICY_KEY }, "connectionSecret": POLICY_KEY, "upstreams": [] });
     assert_eq!(put(whole.clone()).await, 204);
     assert_eq!(world.hub.settings().realtime, whole);
     assert_eq!(world.owner("GET", "/hub/settings/realtime", &[], "").await.status, 200);
