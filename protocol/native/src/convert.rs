@@ -600,7 +600,7 @@ mod tests {
     #[test]
     fn names_are_distinct() {
         let names: std::collections::BTreeSet<_> = requests().iter().map(Request::name).collect();
-        assert_eq!(names.len(), 18);
+        assert_eq!(names.len(), 20);
     }
 
     /// What is missing, unknown or too long is refused with the name of the field.
