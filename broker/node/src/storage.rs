@@ -12,5 +12,7 @@ pub(crate) mod incarnation;
 pub(crate) mod only_copies;
 pub(crate) mod ownership;
 pub(crate) mod restore_dir;
+pub(crate) mod spare_keeper;
+pub(crate) mod spare_state;
 pub(crate) mod stores;
 pub(crate) mod uploads;

@@ -59,12 +59,12 @@ pub use group::{Confirmed, Group, GroupOptions, GroupStatus, ReplicaLag, Standin
 pub use log_holds::{LogHold, LogHolds};
 pub use log_repair::{is_whole, stored_applied, stored_voters};
 pub use log_store::{EntryFetcher, Fetched};
-pub use machine::{Machine, MachineError};
+pub use machine::{Machine, MachineError, Spare};
 pub use replay::Replay;
 pub use responder::Answer;
 pub use runtime::{FleetRuntime, align_ticks, seed_this_thread};
 pub use snapshots::{SnapshotStore, raft_meta};
-pub use spare_entries::{GroupSpares, Spare, SpareEntries};
+pub use spare_entries::{GroupSpares, SpareEntries};
 pub use state_machine::Raft;
 pub use types::{
     AppendRequest, AppendResponse, Entry, LogIdOf, Membership, NetworkSnapshot, SnapshotHandle, SnapshotMeta,

@@ -25,8 +25,8 @@ use fleetline_log::{LogEntry, LogError, NodeLog};
 use fleetline_state::StateStore;
 use fleetline_types::{GroupId, LogId, LogIndex, NodeId, mutant, situation};
 
+use crate::convert::end_of;
 use crate::error::GroupError;
-use crate::forced_recovery::end_of;
 use crate::log_store::{Fetched, LogStore, completed, completion};
 use crate::snapshots::SnapshotStore;
 use crate::state_machine::read_applied;

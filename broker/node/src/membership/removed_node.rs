@@ -6,7 +6,7 @@
 //! Invariants:
 //! 1. The old data is deleted only when the same cluster, in the same era, has a confirmed leader for every partition. After
 //!    a restore or a recovery it may hold writes that exist nowhere else, so it is kept.
-//! 2. Uploaded files and the audit log are not replicated, so they stay where they are.
+//! 2. Uploaded files and parts of the audit log are not replicated, so they stay where they are.
 //! 3. `node.json` is moved after the data, so the next start completes an interrupted move.
 
 use std::collections::BTreeSet;
@@ -30,8 +30,18 @@ use crate::storage::data_dir::{DataDir, Identity};
 use crate::storage::incarnation::History;
 
 /// What belongs to the old node, apart from `node.json` and `life.json`.
-const MOVED: [&str; 8] =
-    ["log", "state", "snapshots", "certs", "disk-id", "lives.json", "addresses.json", "recovered.json"];
+const MOVED: [&str; 10] = [
+    "log",
+    "state",
+    "snapshots",
+    crate::storage::files::SPARE_ENTRIES,
+    crate::storage::files::SPARE_STATE,
+    "certs",
+    "disk-id",
+    "lives.json",
+    "addresses.json",
+    "recovered.json",
+];
 /// How long a group's leader may take to answer, and the interval between two rounds of such requests.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 

@@ -4,7 +4,8 @@
 //! them again, while the other replicas keep running. Replicas that differ from the majority are handled the same way.
 //!
 //! A replica is erased if the group has a leader that doesn't need it. Without one, as on a single node, it continues with its
-//! rows if they are readable again, or replays its log if that is complete. Otherwise nothing is deleted.
+//! rows if they are readable again or the store's spare copy repairs them, or replays its log if that is complete. Otherwise
+//! nothing is deleted. If there is a spare copy, the node then stops, and its next start continues from that copy.
 //!
 //! `storage/damaged_state.rs` handles a store that can't be opened or written.
 
@@ -70,7 +71,7 @@ impl LocalReplicas {
                 return Ok(true);
             }
             if !is_replayable(log.as_ref(), group) {
-                return Ok(false);
+                return store.fall_back_to_spare(group).map(|()| false);
             }
             tracing::warn!(%group, "the state of this replica is rebuilt from its log");
             delete_rows(store.as_ref(), group).map(|()| true)

@@ -1,10 +1,10 @@
 //! Moves a damaged state store aside at the start, so that the local replicas are rebuilt.
 //!
-//! The log repairs itself entry by entry. The state has no second local copy, but all of it was derived from the log. So the
-//! damaged directory is renamed, and an empty store is opened. A replica whose log is complete replays it. The other
-//! replicas wait until their peers can rebuild them (see `raft/group`).
+//! The log repairs itself entry by entry, and all of the state was derived from it. So the damaged directory is renamed, and the
+//! store's spare copy takes its place (`spare_state`). Without a usable spare copy, an empty store is opened. A replica whose log
+//! is complete replays it. The other replicas wait until their peers can rebuild them (see `raft/group`).
 //!
-//! A store is moved only if its damage is found twice now, and every group can be rebuilt from the log or from a peer.
+//! A store is moved only if its damage is found twice, and every group can be rebuilt from the spare copy, the log or a peer.
 //! Otherwise the node uses what is readable, or its error says what is lost and what to run. A damaged directory is never
 //! deleted.
 //!
@@ -17,11 +17,12 @@ use std::time::Duration;
 
 use fleetline_log::NodeLog;
 use fleetline_raft_group::stored_voters;
-use fleetline_state::rocks::{RocksOptions, RocksState};
+use fleetline_state::rocks::{RocksOptions, RocksState, SpareCopy};
 use fleetline_state::{StateBatch, StateError, StateStore};
 use fleetline_types::GroupId;
 
 use super::only_copies;
+use super::spare_state::Fallback;
 use crate::error::NodeError;
 
 /// What an operator can do about state that nothing here can rebuild.
@@ -41,12 +42,21 @@ pub(crate) fn open_state(
     options: &RocksOptions,
     log: &dyn NodeLog,
     has_peers: bool,
+    spare: &SpareCopy,
 ) -> Result<RocksState, NodeError> {
     let dir = &options.dir;
+    let recorded = only_copies::read(dir);
+    let noted = RocksState::known_damage(dir);
+    let fallback = Fallback { spare, options, log, has_peers, recorded: &recorded };
     let (state, damage) = match confirmed(|| RocksState::open(options)) {
-        Ok(state) => match damage_of(&state, dir)? {
-            None => return Ok(state),
+        Ok(state) => match damage_of(&state, noted.clone(), fallback.wants_verification(&state))? {
             Some(damage) => (Some(state), damage),
+            None => {
+                let Some(damage) = fallback.hidden_damage(&state, noted) else { return Ok(state) };
+                let Some(restored) = fallback.restore()? else { return Ok(state) };
+                drop(state);
+                return replace(options, &restored, &damage);
+            }
         },
         Err(StateError::Damaged(damage)) => (None, damage),
         Err(StateError::Store(reason)) if reason.contains(READ_ERROR) => {
@@ -58,7 +68,11 @@ pub(crate) fn open_state(
         }
         Err(error) => return Err(error.into()),
     };
-    let recorded = only_copies::read(dir);
+    let restored = fallback.restore();
+    if let Ok(Some(restored)) = &restored {
+        drop(state);
+        return replace(options, restored, &damage);
+    }
     let is_elsewhere = |group| match state.as_ref().map(|state| stored_voters(state, group)) {
         Some(Ok(voters)) => voters.len() != 1,
         _ => !recorded.contains(&group),
@@ -68,6 +82,9 @@ pub(crate) fn open_state(
     let can_rebuild =
         |group| log.state(group).removed || (has_peers && is_elsewhere(group)) || has_log(group);
     let only_here: Vec<GroupId> = log.groups().into_iter().filter(|group| !can_rebuild(*group)).collect();
+    if !only_here.is_empty() {
+        restored?;
+    }
     let groups = only_here.iter().map(GroupId::to_string).collect::<Vec<_>>().join(", ");
     match state {
         _ if only_here.is_empty() => drop(state),
@@ -103,6 +120,25 @@ pub(crate) fn open_state(
     Ok(RocksState::open(options)?)
 }
 
+/// Puts the store that was `restored` from the spare copy in the place of the damaged store. A crash in between leaves an empty
+/// store, which the next start replaces.
+fn replace(options: &RocksOptions, restored: &Path, damage: &str) -> Result<RocksState, NodeError> {
+    let dir = &options.dir;
+    let swap = || -> std::io::Result<PathBuf> {
+        let kept = move_aside(dir)?;
+        fs::rename(restored, dir)?;
+        fs::File::open(dir.parent().unwrap_or(Path::new(".")))?.sync_all()?;
+        Ok(kept)
+    };
+    let kept = swap().map_err(|error| NodeError::data(dir, error))?;
+    tracing::error!(
+        damage,
+        kept = %kept.display(),
+        "the state store is damaged and was moved aside; the node continues from its spare copy and the log"
+    );
+    Ok(RocksState::open(options)?)
+}
+
 /// Whether the local log alone can rebuild the state of a group. Reads all of its entries, and blocks.
 pub(crate) fn is_replayable(log: &dyn NodeLog, group: GroupId) -> bool {
     let known = log.state(group);
@@ -132,16 +168,21 @@ pub(crate) fn delete_rows(state: &dyn StateStore, group: GroupId) -> Result<(), 
     state.flush()
 }
 
-/// The damage of an open store. Its tables are read only if there is a suspicion.
-fn damage_of(state: &RocksState, dir: &Path) -> Result<Option<String>, StateError> {
-    let Some(suspected) =
-        RocksState::known_damage(dir).or_else(|| Some(read_control_rows(state).err()?.to_string()))
-    else {
+/// The damage of an open store. Its tables are read only if there is a suspicion, or if that `is_wanted`.
+fn damage_of(
+    state: &RocksState,
+    noted: Option<String>,
+    is_wanted: bool,
+) -> Result<Option<String>, StateError> {
+    let suspected = noted.or_else(|| Some(read_control_rows(state).err()?.to_string()));
+    if suspected.is_none() && !is_wanted {
         return Ok(None);
-    };
+    }
     match confirmed(|| state.verify()) {
         Ok(()) => {
-            tracing::warn!(suspected, "the state store has had an error, but it is intact and is kept");
+            if let Some(suspected) = suspected {
+                tracing::warn!(suspected, "the state store has had an error, but all its rows are intact");
+            }
             Ok(None)
         }
         Err(StateError::Damaged(damage)) => Ok(Some(damage)),
@@ -189,6 +230,12 @@ mod tests {
     use super::*;
 
     const G: GroupId = GroupId(1);
+
+    /// Opens a store that has no spare copy.
+    fn open_state(options: &RocksOptions, log: &MemLog, has_peers: bool) -> Result<RocksState, NodeError> {
+        let spare = SpareCopy::find(options.dir.with_file_name("spare"), None, || u64::MAX);
+        super::open_state(options, log, has_peers, &spare)
+    }
 
     /// A store with a row, and a log with two entries.
     fn stored(dir: &Path) -> (RocksOptions, MemLog) {

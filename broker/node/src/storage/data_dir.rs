@@ -12,6 +12,7 @@
 //!   log/             the segment log, its lock and its durable mark
 //!   state/           RocksDB
 //!   state.damaged-N/ a damaged state store that was moved aside (`storage/damaged_state.rs`)
+//!   spare-state/     a second copy of the state store, while a group has no other replica (`spare_state.rs`)
 //!   snapshots/       <group>.snap, and incoming snapshots
 //!   certs/           the CA, and this node's certificate and key
 //!   client/          files for local clients: endpoints, authority.pem, client.pem, client.key, hub-authority.pem and

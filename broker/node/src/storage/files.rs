@@ -6,13 +6,18 @@ use std::path::Path;
 
 use crate::error::NodeError;
 
+/// The folder of the spare copies of recent changes.
+pub(crate) const SPARE_ENTRIES: &str = "spare-entries";
+/// The folder of the spare copy of the state store.
+pub(crate) const SPARE_STATE: &str = "spare-state";
 pub(super) const RESET_SECRET: &str = "reset-secret";
 /// The subdirectories, with their permissions. They contain the keys of devices, policies and the CA. Workers of function
 /// apps run as another user, and can only pass through to their own directory.
-pub(super) const FOLDERS: [(&str, u32); 8] = [
+pub(super) const FOLDERS: [(&str, u32); 9] = [
     ("log", 0o700),
     ("state", 0o700),
     ("snapshots", 0o700),
+    (SPARE_ENTRIES, 0o700),
     ("certs", 0o700),
     ("client", 0o700),
     ("objects", 0o700),
@@ -34,6 +39,7 @@ pub(crate) fn is_node_file(name: &str) -> bool {
     ];
     match name.split_once('.').unwrap_or((name, "")) {
         ("state", rest) if rest.starts_with("damaged-") => true,
+        ("state", "restoring") | (SPARE_STATE, "") => true,
         (stem, "" | "json" | "tmp" | "copy" | "whole") if FILES.contains(&stem) => true,
         _ => FOLDERS.iter().any(|(folder, _)| *folder == name),
     }

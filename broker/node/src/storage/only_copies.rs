@@ -46,7 +46,7 @@ pub(crate) async fn record(driver: Weak<Driver>, data: DataDir) {
 }
 
 /// A replica that isn't running stays as it was recorded.
-fn current(driver: &Driver, recorded: &BTreeSet<GroupId>) -> BTreeSet<GroupId> {
+pub(super) fn current(driver: &Driver, recorded: &BTreeSet<GroupId>) -> BTreeSet<GroupId> {
     let is_only_copy = |group: &GroupId| match driver.group(*group).map(|running| running.status().voters) {
         Some(voters) if !voters.is_empty() => voters.iter().all(|voter| *voter == driver.node()),
         _ => recorded.contains(group),

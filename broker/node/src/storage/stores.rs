@@ -6,15 +6,17 @@ use fleetline_config::NodeConfig;
 use fleetline_env::Clock;
 use fleetline_env::real::RealDisk;
 use fleetline_log::{LogOptions, NodeLog, OnlyCopies, Past, SegLog};
+use fleetline_raft_group::SpareEntries;
 use fleetline_snapshot::{SnapshotDir, SnapshotOptions};
 use fleetline_state::StateStore;
-use fleetline_state::rocks::RocksOptions;
+use fleetline_state::rocks::{RocksOptions, RocksState};
 
 use crate::error::NodeError;
 use crate::storage::data_dir::DataDir;
 use crate::storage::encryption::encrypt_stores;
 use crate::storage::file_descriptors::DescriptorLimits;
-use crate::storage::{damaged_state, only_copies};
+use crate::storage::files::SPARE_ENTRIES;
+use crate::storage::{damaged_state, only_copies, spare_state};
 
 /// The stores of a node.
 pub(crate) struct Storage {
@@ -22,7 +24,10 @@ pub(crate) struct Storage {
     /// The same log below its encryption.
     pub(crate) segments: Arc<SegLog>,
     pub(crate) store: Arc<dyn StateStore>,
+    /// The same store below its encryption.
+    pub(crate) tables: Arc<RocksState>,
     pub(crate) snapshots: SnapshotDir,
+    pub(crate) spares: Arc<SpareEntries>,
 }
 
 pub(crate) fn open_storage(
@@ -75,10 +80,12 @@ fn open(
     rocks.block_cache_bytes = config.state_cache.0 as usize;
     rocks.memtable_bytes = config.state_memtable.0 as usize;
     rocks.files_open_max = shares.state;
-    let store = Arc::new(damaged_state::open_state(&rocks, log.as_ref(), has_peers)?);
+    let spare = spare_state::find(data, identity.as_ref(), config.disk_reserve.0);
+    let tables =
+        Arc::new(damaged_state::open_state(&rocks, log.as_ref(), has_peers, &spare)?.with_spare(spare));
     let partitions = identity.map_or(0, |this| this.partitions);
     let segments = log.clone();
-    let (log, store, disk) = encrypt_stores(data, partitions, log, store, disk)?;
+    let (log, store, disk) = encrypt_stores(data, partitions, log, tables.clone(), disk)?;
     let mut snapshots = SnapshotOptions::new(data.path("snapshots"));
     snapshots.reserve_bytes = config.disk_reserve.0;
     let snapshots = SnapshotDir::open(disk, snapshots)
@@ -91,9 +98,10 @@ fn open(
         let effect = if has_peers {
             "entries are fetched from peers when needed"
         } else {
-            "the damaged records are lost"
+            "changes are repaired from their spare copies, and damaged records are lost"
         };
         tracing::error!(entries, ranges, "the log is damaged here; {effect}");
     }
-    Ok(Storage { log, segments, store, snapshots })
+    let spares = SpareEntries::new(Arc::new(RealDisk), data.path(SPARE_ENTRIES), data.sealer().cloned());
+    Ok(Storage { log, segments, store, tables, spares: Arc::new(spares), snapshots })
 }

@@ -78,6 +78,7 @@ impl Node {
         let hub = node.hub(connections.clone(), metrics.clone())?;
         let devices = node.devices(connections.clone(), hub.admin.audit.clone(), address_rule);
         let forwarding_hub = ForwardingHub::new(hub.clone(), devices.clone());
+        hub.admin.services.get_or_init(|| Arc::<ForwardingHub>::downgrade(&forwarding_hub));
         let peer_calls = PeerCalls::new(driver, &node.hosting, &hub.admin, &devices, &forwarding_hub);
         driver.set_service(Arc::new(peer_calls));
         let scratch = data.path("functions");
@@ -142,10 +143,11 @@ impl Node {
         let stop_spread = config.stop_spread.duration();
         let failed = node.failed.subscribe();
         let readiness = hub.admin.readiness.clone();
-        let Replication { driver, control, segments, .. } = node;
+        let Replication { driver, control, segments, spare_keeper, .. } = node;
         Ok(Node {
             driver,
             segments,
+            spare_keeper,
             control,
             readiness,
             tasks,

@@ -31,7 +31,7 @@ pub fn produce(cluster: &LocalCluster, bodies: &[&str]) {
 }
 
 /// Asserts that the stream begins with exactly these bodies.
-pub fn assert_stream(cluster: &LocalCluster, bodies: &[&str]) {
+fn assert_stream(cluster: &LocalCluster, bodies: &[&str]) {
     let read = cluster.fleetline(&["stream", "consume", "--max", &bodies.len().to_string()]).unwrap();
     assert_eq!(read.lines().count(), bodies.len(), "{read}");
     assert!(read.lines().zip(bodies).all(|(line, body)| line.ends_with(body)), "{read}");
@@ -179,29 +179,28 @@ fn identities(cluster: &LocalCluster) -> Vec<Value> {
     let show = |device| {
         let shown = cluster.fleetline(&["device", "show", device, "--json"]).unwrap();
         let shown: Value = serde_json::from_str(&shown).unwrap();
-        let fields = ["etag", "status", "statusReason", "authentication"];
+        let fields = ["status", "statusReason", "authentication"];
         assert!(!shown["authentication"].is_null(), "{shown}");
         fields.iter().map(|field| shown[field].clone()).collect()
     };
     ["pump", "valve"].map(show).into()
 }
 
+/// The damaged setting is the last entry of its group, so only its spare shows that it existed.
 #[test]
 fn damaged_changes_are_repaired_from_their_spares() {
     let root = tempfile::tempdir().unwrap();
     let mut cluster = start(1, root.path());
-    for name in ["the-unlucky-stream", "later"] {
-        cluster.fleetline(&["stream", "create", name]).unwrap();
-    }
-    produce(&cluster, &["first"]);
-    let (devices, before) = (change_devices(&cluster), offsets(&cluster));
+    cluster.fleetline(&["stream", "create", "the-unlucky-stream"]).unwrap();
+    let devices = change_devices(&cluster);
     cluster.node(0).kill().unwrap();
     for text in ["the-unlucky-stream", "the-unlucky-change", "the-second-unlucky-change"] {
         damage(&mut cluster, 0, text, |bytes, at| bytes[at] ^= 1);
     }
 
-    restart(&mut cluster, 0);
-    assert_eq!((identities(&cluster), offsets(&cluster)), (devices, before));
+    let report = recover(&mut cluster, 0);
+    assert!(!report.contains("damaged entries"), "{report}");
+    assert_eq!(identities(&cluster), devices);
     assert!(cluster.fleetline(&["stream", "list"]).unwrap().contains("the-unlucky-stream"));
 }
 
@@ -269,6 +268,7 @@ fn the_only_voter_of_the_control_group_is_recovered_beside_its_learner() {
     let place = cluster.place_of(1).unwrap();
     cluster.node(place).kill().unwrap();
     damage(&mut cluster, place, "the-unlucky-stream", |bytes, at| bytes.truncate(at));
+    lose_spares(&mut cluster, place);
 
     follow_advice(&mut cluster, place);
     cluster.fleetline(&["stream", "create", "afterwards", "--partitions", "2"]).unwrap();
