@@ -41,6 +41,7 @@ use crate::{
 };
 
 mod damage;
+mod manifest;
 mod spare;
 mod spare_files;
 #[cfg(test)]
@@ -114,6 +115,9 @@ impl RocksState {
     /// `InUse` when a process (this one too) has it open; `Damaged` for corruption; `Store` for a format that this
     /// program doesn't know, and for other failures, including all I/O errors.
     pub fn open(options: &RocksOptions) -> Result<RocksState, StateError> {
+        if let Some(damage) = manifest::endless_damage(&options.dir) {
+            return Err(StateError::Damaged(damage));
+        }
         let dir = &options.dir;
         std::fs::create_dir_all(dir).map_err(|error| {
             StateError::Store(format!("directory {} can't be created: {error}", dir.display()))

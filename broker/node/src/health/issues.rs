@@ -66,6 +66,7 @@ pub(crate) struct Health {
     /// The remedy for a group that has lost writes and has no other replica.
     pub(crate) recovery_advice: String,
     pub(crate) short_keys: Arc<crate::health::short_keys::ShortKeys>,
+    pub(crate) spare_keeper: crate::storage::spare_keeper::SpareKeeper,
     pub(crate) begun: Instant,
     pub(crate) past: Mutex<Past>,
 }
@@ -152,6 +153,7 @@ impl Health {
         found.extend(fleetline_health::cluster(&seen));
         found.extend(crate::health::redundancy::findings(&self.control.view(), metadata, &partitions));
         found.extend(self.lease.finding());
+        found.extend(self.spare_keeper.finding(self.driver.node()));
         found.extend(resume::outbound_finding(&self.control));
         found.extend(self.services.get().into_iter().flat_map(|issues| issues()));
 

@@ -16,7 +16,7 @@ use fleetline_types::{GroupId, PartitionId};
 use crate::error::NodeError;
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_key::WHOLE;
-use crate::storage::files::{SPARE_ENTRIES, write_atomically};
+use crate::storage::files::write_atomically;
 
 /// Record batches contain no credentials, and make up nearly all of the log.
 pub(super) fn is_batch(group: GroupId, entry: &LogEntry) -> bool {
@@ -86,12 +86,10 @@ fn seal_stored(
     if let Err(error) = disk.seal_folder(&data.path("snapshots")) {
         left = Some(error.to_string());
     }
-    // The log still has the entries of these unencrypted copies.
-    let spares = data.path(SPARE_ENTRIES);
-    if let Err(error) =
-        disk.list(&spares).unwrap_or_default().iter().try_for_each(|name| disk.remove(&spares.join(name)))
-    {
-        left = Some(error.to_string());
+    for entry in std::fs::read_dir(data.path("")).into_iter().flatten().flatten() {
+        if entry.file_name().to_string_lossy().starts_with("state.damaged-") {
+            tracing::warn!(path = %entry.path().display(), "this damaged state store may contain unencrypted keys; delete it");
+        }
     }
     if let Some(reason) = &left {
         tracing::warn!(reason, "some secrets are still unencrypted; the next start tries again");

@@ -6,9 +6,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_health::{Finding, State};
 use fleetline_raft_driver::Driver;
 use fleetline_raft_group::Blocking;
 use fleetline_state::rocks::{RocksState, SpareCopy};
+use fleetline_types::NodeId;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -16,10 +18,10 @@ use super::data_dir::{DataDir, Identity};
 use super::{only_copies, spare_state};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval between the checks of two files, and between two attempts to write a missing copy.
+/// The interval between the checks of two files. A dropped copy is noticed then too.
 const WORK_INTERVAL: Duration = Duration::from_secs(60);
-/// The pause after a failed attempt, which may have read the whole store.
-const RETRY_INTERVAL: Duration = Duration::from_secs(300);
+/// The shortest and the longest pause after a failed attempt, which may have read the whole store.
+const RETRY_INTERVAL: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
 
 /// Looks after the spare copy of a running node.
 #[derive(Clone)]
@@ -27,11 +29,25 @@ pub(crate) struct SpareKeeper {
     /// Locked during blocking work, which continues when its task is cancelled.
     store: Arc<Mutex<Arc<RocksState>>>,
     owner: String,
+    /// Why there is no copy, although it is needed.
+    failure: Arc<parking_lot::Mutex<Option<String>>>,
 }
 
 impl SpareKeeper {
     pub(crate) fn new(store: Arc<RocksState>, data: &DataDir, identity: &Identity) -> SpareKeeper {
-        SpareKeeper { store: Arc::new(Mutex::new(store)), owner: spare_state::owner(data, identity) }
+        let owner = spare_state::owner(data, identity);
+        SpareKeeper { store: Arc::new(Mutex::new(store)), owner, failure: Arc::default() }
+    }
+
+    /// The health issue of a node that lacks its copy.
+    pub(crate) fn finding(&self, node: NodeId) -> Option<Finding> {
+        let failure = self.failure.lock().clone()?;
+        let what = format!(
+            "node {} has no spare copy of its state store, so damage would need a backup ({failure})",
+            node.0
+        );
+        let todo = "free disk space, or check the disk; the node writes the copy by itself";
+        Some(Finding { node: Some(node.0), ..Finding::new("no-spare-copy", State::Degraded, what, todo) })
     }
 
     /// Runs until the node stops.
@@ -51,6 +67,7 @@ impl SpareKeeper {
                 }
                 Some(false) if was_needed != Some(false) => {
                     was_needed = Some(false);
+                    self.failure.lock().take();
                     if let Some(Err(error)) = self.work(|store| store.spare().map(SpareCopy::remove)).await {
                         tracing::warn!(%error, "the spare copy of the state store isn't needed, but can't be deleted");
                     }
@@ -75,9 +92,15 @@ impl SpareKeeper {
             }
             store.create_spare(&owner)
         });
-        let Err(error) = kept.await else { return WORK_INTERVAL };
-        tracing::warn!(%error, "the state store has no spare copy, so damage to it would need a backup; trying again later");
-        RETRY_INTERVAL
+        let begun = Instant::now();
+        let Err(error) = kept.await else {
+            self.failure.lock().take();
+            return WORK_INTERVAL;
+        };
+        if self.failure.lock().replace(error.to_string()).is_none() {
+            tracing::warn!(%error, "the state store has no spare copy, so damage to it would need a backup; trying again later");
+        }
+        (begun.elapsed() * 20).clamp(RETRY_INTERVAL.0, RETRY_INTERVAL.1)
     }
 
     async fn work<T: Send + 'static>(&self, work: impl FnOnce(&RocksState) -> T + Send + 'static) -> T {

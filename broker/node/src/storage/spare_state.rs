@@ -34,12 +34,12 @@ pub(super) fn owner(data: &DataDir, identity: &Identity) -> String {
     format!("cluster {}, node {}, disk {}\n", identity.cluster, identity.node, data.disk_id())
 }
 
-/// The spare copy of a data directory. It leaves `reserve_bytes` of the disk free.
+/// The spare copy of a data directory. A new copy leaves `reserve_bytes` of the disk free, and updates leave half of that.
 pub(super) fn find(data: &DataDir, identity: Option<&Identity>, reserve_bytes: u64) -> SpareCopy {
     let root = data.path("");
-    let room = move || RealDisk.free_bytes(&root).unwrap_or(u64::MAX).saturating_sub(reserve_bytes);
+    let room = move || RealDisk.free_bytes(&root).unwrap_or(u64::MAX).saturating_sub(reserve_bytes / 2);
     let owner = identity.map(|identity| owner(data, identity));
-    SpareCopy::find(data.path(SPARE_STATE), owner.as_deref(), room)
+    SpareCopy::find(data.path(SPARE_STATE), owner.as_deref(), room).with_room_for_updates(reserve_bytes / 2)
 }
 
 /// A spare copy, and what is needed to judge it.

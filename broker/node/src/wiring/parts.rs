@@ -132,6 +132,7 @@ impl Replication {
             reserve_bytes: self.config.disk_reserve.0,
             recovery_advice: crate::health::lost_data::recovery_advice(&self.config),
             short_keys: Arc::default(),
+            spare_keeper: self.spare_keeper.clone(),
             begun: Instant::now(),
             past: Default::default(),
         }

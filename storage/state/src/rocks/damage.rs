@@ -12,6 +12,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use fleetline_types::GroupId;
@@ -22,16 +23,15 @@ use crate::StateError;
 
 /// RocksDB leaves files alone whose names it doesn't know.
 const NOTE: &str = "DAMAGED";
-/// Forms of tables that a later release may write; a higher number is damage itself.
-const TABLE_FORMATS_MAX: u32 = 64;
-/// How the kernel reports a failed disk operation.
-const EIO: &str = "Input/output error";
+/// Formats of tables that a later release may write. No flipped bit turns one of the formats 5 to 7 into these.
+const LATER_TABLE_FORMATS: RangeInclusive<u32> = 8..=12;
+/// How the kernel reports a failed disk operation, and how ext4 and XFS report damaged metadata.
+const DISK_ERRORS: [&str; 3] = ["Input/output error", "Structure needs cleaning", "Bad message"];
 const NOT_FOUND: &str = "No such file or directory";
 /// How RocksDB's `env/io_posix.cc` describes a failed read.
 const READS: [&str; 4] = ["While pread", "While reading", "While prefetching", "io_uring read"];
-/// Failures of the system that RocksDB sometimes reports as corruption.
-const SYSTEM_ERRORS: [&str; 6] = [
-    EIO,
+/// Other failures of the system, which RocksDB sometimes reports as corruption.
+const SYSTEM_ERRORS: [&str; 5] = [
     "No space left on device",
     "Disk quota exceeded",
     "Too many open files",
@@ -123,21 +123,29 @@ pub(super) fn sorted(error: Error, during: During) -> StateError {
 }
 
 fn is_damage(kind: &ErrorKind, text: &str, during: During) -> bool {
-    if !SYSTEM_ERRORS.iter().any(|error| text.contains(error)) {
+    let is_disk_error = DISK_ERRORS.iter().any(|error| text.contains(error));
+    if !is_disk_error && !is_system_error(text) {
         // A damaged `CURRENT` names a manifest that doesn't exist.
         let lacks_manifest = during == During::Open && text.contains("MANIFEST-") && text.contains(NOT_FOUND);
         return lacks_manifest || (*kind == ErrorKind::Corruption && !is_later(text));
     }
-    text.contains(EIO)
+    is_disk_error
         && match during {
             During::Read => true,
             During::Open | During::Write => READS.iter().any(|read| text.contains(read)),
         }
 }
 
+/// Whether an error says nothing about the files, as when descriptors have run out.
+pub(super) fn is_system_error(text: &str) -> bool {
+    SYSTEM_ERRORS.iter().any(|error| text.contains(error))
+}
+
 fn is_later(text: &str) -> bool {
     let number = text.split_once("unsupported format_version ").and_then(|(_, rest)| rest.split(' ').next());
-    number.and_then(|number| number.parse().ok()).is_some_and(|number: u32| number <= TABLE_FORMATS_MAX)
+    number
+        .and_then(|number| number.parse().ok())
+        .is_some_and(|number: u32| LATER_TABLE_FORMATS.contains(&number))
 }
 
 #[cfg(test)]

@@ -23,7 +23,8 @@ use parking_lot::Mutex;
 use rocksdb::backup::{BackupEngine, BackupEngineOptions, RestoreOptions};
 use rocksdb::{DB, Env};
 
-use super::damage::{During, sorted};
+use super::damage::{During, is_system_error, sorted};
+use super::manifest;
 use super::spare_files::{self, SpareFile};
 use crate::StateError;
 
@@ -46,6 +47,8 @@ enum Status {
 pub struct SpareCopy {
     dir: PathBuf,
     room: Box<dyn Fn() -> u64 + Send + Sync>,
+    /// Bytes of the room that only updates may use.
+    update_bytes: u64,
     /// Held during an update. Only flushes and background work take it.
     status: Mutex<Status>,
 }
@@ -65,7 +68,12 @@ impl SpareCopy {
     ) -> SpareCopy {
         let is_found = owner.is_some_and(|owner| is_owned_by(&dir, owner));
         let status = Mutex::new(if is_found { Status::Found } else { Status::Absent });
-        SpareCopy { dir, room: Box::new(room), status }
+        SpareCopy { dir, room: Box::new(room), update_bytes: 0, status }
+    }
+
+    /// Keeps `bytes` of the room for updates, so that an existing spare outlasts a disk that has become full.
+    pub fn with_room_for_updates(self, bytes: u64) -> SpareCopy {
+        SpareCopy { update_bytes: bytes, ..self }
     }
 
     /// Whether there is a spare. Blocks during an update.
@@ -123,13 +131,14 @@ impl SpareCopy {
             };
         }
         if !self.dir.exists() {
-            self.check_room(db, &[])?;
+            self.check_room(db, &[], self.update_bytes)?;
         }
         verify()?;
         let write = || -> Result<(), StateError> {
             self.clear()
                 .and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(&self.dir))
                 .map_err(failed)?;
+            self.check_room(db, &[], self.update_bytes)?;
             self.copy(db)?;
             // Flushes have skipped the spare so far.
             let mut status = self.status.lock();
@@ -196,9 +205,12 @@ impl SpareCopy {
 
     /// Adds a backup, and deletes the earlier backups. Fails with `Damaged` if it meets corruption or a read error.
     fn copy(&self, db: &DB) -> Result<(), StateError> {
-        self.check_room(db, &self.files().unwrap_or_default())?;
+        self.check_room(db, &self.files().unwrap_or_default(), 0)?;
         let mut engine = self.engine().map_err(failed)?;
-        engine.create_new_backup(db).map_err(|error| sorted(error, During::Write))?;
+        engine.create_new_backup(db).map_err(|error| match sorted(error, During::Write) {
+            StateError::Store(reason) if is_fault_of_store(db, &reason) => StateError::Damaged(reason),
+            error => error,
+        })?;
         let newest = engine.get_backup_info().iter().map(|backup| backup.backup_id).max().unwrap_or_default();
         if !spare_files::has_intact_manifest(&self.dir, newest) {
             spare_files::forget(&self.dir, newest).map_err(failed)?;
@@ -207,12 +219,13 @@ impl SpareCopy {
         engine.purge_old_backups(1).map_err(failed)
     }
 
-    /// Fails unless the tables fit that the spare doesn't have yet.
-    fn check_room(&self, db: &DB, copied: &[SpareFile]) -> Result<(), StateError> {
+    /// Fails unless the tables fit that the spare doesn't have yet, with `kept_bytes` left over.
+    fn check_room(&self, db: &DB, copied: &[SpareFile], kept_bytes: u64) -> Result<(), StateError> {
         let copied: BTreeSet<String> = copied.iter().filter_map(SpareFile::table_name).collect();
         let tables = db.live_files().map_err(failed)?;
         let new = tables.iter().filter(|table| !copied.contains(table.name.trim_start_matches('/')));
-        let (needed, room) = (new.map(|table| table.size as u64).sum::<u64>(), (self.room)());
+        let (needed, room) =
+            (new.map(|table| table.size as u64).sum::<u64>(), (self.room)().saturating_sub(kept_bytes));
         if needed > room {
             return Err(failed(format!("it needs {needed} more bytes, but the disk has room for {room}")));
         }
@@ -250,6 +263,13 @@ impl SpareCopy {
         if_present(fs::remove_file(self.dir.join(OWNER)))?;
         if_present(fs::remove_dir_all(&self.dir))
     }
+}
+
+/// Whether a backup has failed because of a file of the store. Each backup opens all of them.
+fn is_fault_of_store(db: &DB, reason: &str) -> bool {
+    let names_file = reason.contains(&*db.path().join("").to_string_lossy());
+    let lacks_manifest = || manifest::current(db.path()).is_ok_and(|manifest| !manifest.exists());
+    !is_system_error(reason) && (names_file || lacks_manifest())
 }
 
 fn is_owned_by(dir: &Path, owner: &str) -> bool {

@@ -12,11 +12,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
-/// The sizes of a block and of a record's header in a manifest (RocksDB's `db/log_format.h`).
-const BLOCK_BYTES: usize = 32 << 10;
-const HEADER_BYTES: usize = 7;
-/// RocksDB rotates a record's checksum, and adds this number.
-const CHECKSUM_MASK: u32 = 0xa282_ead8;
+use super::manifest;
 
 /// A file of a backup.
 #[derive(Debug)]
@@ -85,29 +81,14 @@ fn meta_path(dir: &Path, backup: u32) -> PathBuf {
     dir.join("meta").join(backup.to_string())
 }
 
-/// Whether a backup's manifest consists of complete, intact records. RocksDB itself takes a record with a damaged length for an
-/// unfinished write, and silently ignores the rest.
+/// Whether a backup's manifest consists of complete, intact records.
 pub(super) fn has_intact_manifest(dir: &Path, backup: u32) -> bool {
     let is_manifest = |file: &SpareFile| {
         file.path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("MANIFEST-"))
     };
     let manifest = files_of(dir, backup).unwrap_or_default().into_iter().find(is_manifest);
     let bytes = manifest.and_then(|manifest| fs::read(manifest.path).ok());
-    bytes.is_some_and(|bytes| !bytes.is_empty() && bytes.chunks(BLOCK_BYTES).all(has_intact_records))
-}
-
-/// A record is `checksum u32 | length u16 | type u8 | content`. The end of a block is padded if no header fits.
-fn has_intact_records(mut block: &[u8]) -> bool {
-    while let Some(&[a, b, c, d, low, high, _]) = block.first_chunk::<HEADER_BYTES>() {
-        let length = HEADER_BYTES + usize::from(u16::from_le_bytes([low, high]));
-        let Some((record, rest)) = block.split_at_checked(length) else { return false };
-        let checksum = crc32c::crc32c(&record[HEADER_BYTES - 1..]);
-        if checksum.rotate_right(15).wrapping_add(CHECKSUM_MASK) != u32::from_le_bytes([a, b, c, d]) {
-            return false;
-        }
-        block = rest;
-    }
-    true
+    bytes.is_some_and(|bytes| manifest::is_intact(&bytes))
 }
 
 fn checksum_of(path: &Path) -> io::Result<u32> {

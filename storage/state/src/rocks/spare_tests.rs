@@ -13,6 +13,7 @@ use crate::{KeyKind, StateBatch, StateError, StateStore};
 
 const G: GroupId = GroupId(1);
 const ROWS: usize = 2_000;
+const UPDATE_BYTES: u64 = 1 << 20;
 
 /// A store with one large table, and its spare. The tests write too few tables to start a compaction.
 struct Rig {
@@ -68,6 +69,7 @@ impl Rig {
 fn open(root: &Path, room: &Arc<AtomicU64>) -> RocksState {
     let room = room.clone();
     let spare = SpareCopy::find(root.join("spare"), Some("owner"), move || room.load(Ordering::Relaxed));
+    let spare = spare.with_room_for_updates(UPDATE_BYTES);
     RocksState::open(&RocksOptions::new(root.join("state"))).unwrap().with_spare(spare)
 }
 
@@ -190,4 +192,63 @@ fn a_full_disk_removes_the_spare() {
     rig.room.store(u64::MAX, Ordering::Relaxed);
     rig.state.create_spare("owner").unwrap();
     assert_eq!(rig.rows_in_spare(), Ok(2 * ROWS));
+}
+
+#[test]
+fn only_updates_use_the_last_room() {
+    let rig = Rig::new();
+    rig.room.store(UPDATE_BYTES, Ordering::Relaxed);
+    rig.write("b");
+    rig.state.flush().unwrap();
+    assert_eq!(rig.rows_in_spare(), Ok(2 * ROWS));
+    rig.spare().remove().unwrap();
+    assert!(rig.state.create_spare("owner").is_err());
+}
+
+/// A backup opens the tables that it has already, too.
+#[test]
+fn a_damaged_file_of_the_store_never_removes_the_spare() {
+    let table_bytes = |rig: &Rig| fs::metadata(rig.newest("state", ".sst")).unwrap().len();
+    let open_table = |rig: &Rig| File::options().write(true).open(rig.newest("state", ".sst")).unwrap();
+    let damages: [&dyn Fn(&Rig); 5] = [
+        &|rig| open_table(rig).write_all_at(&[15], table_bytes(rig) - 12).unwrap(),
+        &|rig| open_table(rig).write_all_at(&[8], table_bytes(rig) - 12).unwrap(),
+        &|rig| open_table(rig).set_len(table_bytes(rig) / 2).unwrap(),
+        &|rig| fs::remove_file(rig.newest("state", ".sst")).unwrap(),
+        &|rig| fs::remove_file(rig.newest("state", "MANIFEST")).unwrap(),
+    ];
+    for (number, damage) in damages.iter().enumerate() {
+        let rig = Rig::new();
+        damage(&rig);
+        rig.write("b");
+        let expected = if rig.state.flush().is_ok() { 2 * ROWS } else { ROWS };
+        assert_eq!((rig.spare().exists(), rig.rows_in_spare()), (true, Ok(expected)), "damage {number}");
+    }
+}
+
+#[test]
+fn no_flipped_type_or_format_hides_the_damage_from_a_start() {
+    let Rig { state, root, .. } = Rig::new();
+    drop(state);
+    let dir = root.path().join("state");
+    let files: Vec<PathBuf> = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let manifest = super::manifest::current(&dir).unwrap();
+    let table = files.iter().filter(|path| path.extension().is_some_and(|kind| kind == "sst")).max().unwrap();
+    let first = fs::read(&manifest).unwrap();
+    let second_type = 7 + usize::from(u16::from_le_bytes([first[4], first[5]])) + 6;
+    let format = fs::metadata(table).unwrap().len() as usize - 12;
+    for (path, at, mask) in
+        [(&manifest, second_type, 4), (table, format, 8), (table, format, 16), (table, format, 32)]
+    {
+        let copy = tempfile::tempdir().unwrap();
+        for file in &files {
+            let mut bytes = fs::read(file).unwrap();
+            if file == path {
+                bytes[at] ^= mask;
+            }
+            fs::write(copy.path().join(file.file_name().unwrap()), bytes).unwrap();
+        }
+        let read = RocksState::open(&RocksOptions::new(copy.path())).and_then(|state| rows(&state));
+        assert!(matches!(read, Err(StateError::Damaged(_))), "{path:?} {mask}: {read:?}");
+    }
 }
