@@ -151,6 +151,11 @@ pub(crate) fn empty_node() -> EmptyNode {
     EmptyNode {}
 }
 
+/// The index after `id`.
+pub(crate) fn end_of(id: Option<LogId>) -> LogIndex {
+    id.map_or(LogIndex(0), |id| id.index.next())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -26,7 +26,7 @@ use fleetline_types::{GroupId, LogId, LogIndex, NodeId, Term, mutant, situation}
 use openraft::EntryPayload;
 
 use crate::convert::{
-    entry_from_log, entry_to_log, log_id_to_raft, vote_from_parts, vote_from_record, vote_parts,
+    end_of, entry_from_log, entry_to_log, log_id_to_raft, vote_from_parts, vote_from_record, vote_parts,
     vote_to_record,
 };
 use crate::error::GroupError;
@@ -249,11 +249,6 @@ impl Remains {
             Some(_) => write(|done| log.distrust(self.group, done)).await,
         }
     }
-}
-
-/// The index after `id`.
-pub(crate) fn end_of(id: Option<LogId>) -> LogIndex {
-    id.map_or(LogIndex(0), |id| id.index.next())
 }
 
 async fn write(ask: impl FnOnce(fleetline_log::Done) -> Result<(), LogError>) -> Result<(), GroupError> {

@@ -6,7 +6,7 @@ use fleetline_state::{StateBatch, StateError, StateStore};
 use fleetline_types::{LogId, LogIndex};
 use thiserror::Error;
 
-use crate::{Command, Reply, Spare};
+use crate::{Command, Reply};
 
 /// A fatal state machine error. It stops this replica, because an unknown entry must not be skipped. The other
 /// replicas may run a newer release and continue.
@@ -23,6 +23,17 @@ pub enum MachineError {
     /// Its stored rows can't be read.
     #[error(transparent)]
     State(#[from] StateError),
+}
+
+/// Whether the entry of a command gets a spare copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Spare {
+    /// No copy: the command is a batch of records.
+    None,
+    /// The copy is written later, at the latest with the next durable copy.
+    Buffered,
+    /// The copy is synced before the command is answered, because the outcome depends on earlier changes.
+    Durable,
 }
 
 /// A state machine, replicated by a group. Pure: no clock, no randomness, no I/O but reading the

@@ -11,9 +11,9 @@ use fleetline_state::{KeyKind, StateBatch, StateStore};
 use fleetline_types::{GroupId, LogId, LogIndex, Term};
 use openraft::EntryPayload;
 
-use crate::convert::{entry_from_log, log_id_from_raft};
+use crate::convert::{end_of, entry_from_log, log_id_from_raft};
 use crate::error::GroupError;
-use crate::forced_recovery::{end_of, read_patiently};
+use crate::forced_recovery::read_patiently;
 use crate::machine::Machine;
 use crate::spare_entries::GroupSpares;
 use crate::state_machine::{encode_applied, read_applied};

@@ -15,7 +15,7 @@
 //!
 //! Invariants:
 //! 1. Only committed entries are copied.
-//! 2. When a [`Spare::Durable`] command is answered, the spares of all earlier entries are synced.
+//! 2. When a [`Spare::Durable`](crate::Spare::Durable) command is answered, the spares of all earlier entries are synced.
 //! 3. The files are optional. A failure to write or read them stops nothing, and earlier releases ignore them.
 
 use std::collections::BTreeMap;
@@ -39,17 +39,6 @@ const FRAME_HEAD_BYTES: usize = 8;
 const EXTENSION: &str = ".spare";
 /// Authenticated with each encrypted frame.
 const SEAL_PLACE: &[u8] = b"spare entries";
-
-/// Whether the entry of a command gets a spare copy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Spare {
-    /// No copy: the command is a batch of records.
-    None,
-    /// The copy is written later, at the latest with the next durable copy.
-    Buffered,
-    /// The copy is synced before the command is answered, because the outcome depends on earlier changes.
-    Durable,
-}
 
 #[derive(Clone, Debug)]
 struct Copied {
@@ -286,6 +275,29 @@ impl GroupSpares {
         Ok(repaired)
     }
 
+    /// Appends the spares that directly continue the log, whose end was lost. Returns their number. Blocks.
+    ///
+    /// # Errors
+    /// If the log can't be written.
+    pub fn restore_end(&self, log: &dyn NodeLog, group: GroupId) -> Result<usize, LogError> {
+        let Some(mut last) = log.state(group).last else { return Ok(0) };
+        let mut entries = Vec::new();
+        while let Some(spare) =
+            self.0.get(&last.index.next()).filter(|spare| spare.entry.id.term >= last.term)
+        {
+            last = spare.entry.id;
+            entries.push(spare.entry.clone());
+        }
+        let count = entries.len();
+        if count > 0 {
+            let (sender, result) = mpsc::channel();
+            log.append(group, entries, Box::new(move |result| drop(sender.send(result))))?;
+            result.into_iter().collect::<Result<(), _>>()?;
+            tracing::warn!(%group, entries = count, "the last log entries were restored from their spare copies");
+        }
+        Ok(count)
+    }
+
     /// Whether a later spare shows that the entry at `index` was a record batch. The entry before it has the term `after`.
     pub(crate) fn show_batch(&self, index: LogIndex, after: Term) -> bool {
         let next = self.0.range(index.next()..).next();
@@ -340,6 +352,17 @@ mod tests {
         assert_eq!(on(&disk).of_group(GROUP).repair(&log, GROUP).unwrap(), 1);
         assert_eq!(log.damaged(GROUP, 9), [LogId::new(2, 1), LogId::new(2, 3)]);
         assert_eq!(log.read(GROUP, LogIndex(2)..LogIndex(3), 99).unwrap(), [entry(2, 2)]);
+    }
+
+    #[test]
+    fn a_lost_end_is_restored_up_to_its_first_batch() {
+        for (term, expected) in [(2, 3), (3, 1)] {
+            let (spares, log) = (on(&MemDisk::new()), MemLog::new());
+            log.append(GROUP, vec![entry(term, 0), entry(term, 1)], Box::new(drop)).unwrap();
+            copy(&spares, &[(2, 1, 1), (2, 2, 2), (2, 3, 3), (2, 5, 4)]);
+            spares.of_group(GROUP).restore_end(&log, GROUP).unwrap();
+            assert_eq!(log.state(GROUP).last, Some(LogId::new(term, expected)));
+        }
     }
 
     #[test]

@@ -26,16 +26,14 @@ use tokio::sync::watch;
 
 use crate::command::Reply;
 use crate::convert::{
-    entry_to_log, expect_version, log_id_from_raft, log_id_to_raft, membership_from_bytes,
+    end_of, entry_to_log, expect_version, log_id_from_raft, log_id_to_raft, membership_from_bytes,
     membership_to_bytes,
 };
 use crate::durable_index::DurableMark;
 use crate::error::GroupError;
-use crate::forced_recovery::end_of;
 use crate::log_store::{entry_index, io_error};
-use crate::machine::Machine;
+use crate::machine::{Machine, Spare};
 use crate::snapshots::{AppliedState, SnapshotStore};
-use crate::spare_entries::Spare;
 use crate::types::{Entry, LogIdOf, SnapshotHandle, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// A round ends at the entry that reaches this size. Rows grow with entries, and no reply is sent before the round's

@@ -40,7 +40,12 @@ impl Replica {
             installation.expect("invariant: an inline installation blocks instead of waiting")?;
         let mut remains = Remains::including_damage(log, store, group)?;
         // Reading the entries has detected their damage.
-        if !log.damaged(group, 1).is_empty() && storage.spares.of_group(group).repair(log, group)? > 0 {
+        if remains.forgotten || !log.damaged(group, 1).is_empty() {
+            let spares = storage.spares.of_group(group);
+            spares.repair(log, group)?;
+            if remains.forgotten && remains.last == log.state(group).last {
+                spares.restore_end(log, group)?;
+            }
             remains = Remains::including_damage(log, store, group)?;
         }
         let damaged = unapplied_damage(log, store, group)?;
