@@ -46,7 +46,7 @@ pub(super) fn note(
 ) -> Option<String> {
     let older = format!(
         "warning: settings and apps are older than the requested time: they are as of {}, because the backups lack the \
-         times of later changes",
+         later changes or their times",
         format_time(made_ms)
     );
     let Some(later) = later else { return Some(older) };

@@ -4,19 +4,19 @@
 //! version u8 = 2 | milliseconds since 1970, varint | the head of the command, which has version 1
 //! ```
 //!
-//! The proposing node adds the time from [`OPERATIONS_LEVEL`] on. Applying an entry ignores it.
+//! The proposing node adds the time from feature level 4 on. Applying an entry ignores it.
 
 use bytes::Bytes;
 use fleetline_codec::{DecodeError, Reader, Writer};
 use fleetline_types::TimestampMs;
 
-use crate::feature_level::OPERATIONS_LEVEL;
-
 const VERSION: u8 = 2;
+/// The first feature level at which all nodes can read the time.
+const TIME_LEVEL: u32 = 4;
 
 /// Adds the time to the head of an entry, if all nodes of a cluster at this feature level can read it.
 pub fn add(head: Bytes, time: TimestampMs, feature_level: u32) -> Bytes {
-    if feature_level < OPERATIONS_LEVEL {
+    if feature_level < TIME_LEVEL {
         return head;
     }
     let mut out = vec![VERSION];
