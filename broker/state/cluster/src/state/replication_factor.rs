@@ -11,7 +11,6 @@ use fleetline_types::NodeId;
 
 use super::{Applied, ControlState, Placement, refused};
 use crate::command::ControlCommand;
-use crate::placement::{replica_count, staying};
 use crate::reply::ControlReply;
 
 const SETTING: &str = "expected-replicas";
@@ -103,19 +102,6 @@ impl ControlState {
             value: replicas.to_string().into(),
             expected_version: self.hub.get(SETTING).map_or(0, |setting| setting.version),
         })
-    }
-
-    /// The command that brings the expected number of replicas up to date, if it has changed. The number rises with the
-    /// placements. It falls only by the operator's consent: with the replication factor, or with a drain that costs copies.
-    pub fn to_update_expected_replicas(&self) -> Option<ControlCommand> {
-        let placed = self.most_replicas();
-        let staying = staying(self);
-        let expected = if placed > staying {
-            replica_count(self.settings.replicas, staying)
-        } else {
-            self.expected_replicas().max(placed).min(self.settings.replicas as usize)
-        };
-        self.to_expect_replicas(expected).filter(|_| placed > 0 && expected > 0)
     }
 
     /// The size of the largest placement.
