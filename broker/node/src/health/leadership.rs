@@ -54,6 +54,10 @@ pub(crate) fn add_findings(
         let todo = "check the disk and its load, or replace the node; it leads again 20 seconds after the last slow sync";
         found.push(own("disk-stalled", state, what, todo));
     }
+    if handicap == Some(Handicap::SlowDisk) {
+        // The node can't store the terms of its successors, so it still believes that it leads.
+        found.retain(|finding| finding.id != "leader-without-majority");
+    }
     if handicap == Some(Handicap::FullDisk) {
         found.retain(|finding| finding.id != "disk-full");
         let what =
@@ -97,5 +101,17 @@ mod tests {
         assert_eq!(report(&[stalled]), (true, issue("disk-stalled", State::Unavailable)));
         assert_eq!(report(&[full, fine, fine]), (false, issue("disk-full", State::Degraded)));
         assert!(report(&[full; 3]).0);
+    }
+
+    #[test]
+    fn a_replaced_leader_with_a_stalled_disk_does_not_blame_its_peers() {
+        let fine = DiskCondition::default();
+        let stalled = DiskCondition { current_sync: STALL, slowest_sync: STALL, ..fine };
+        let members = [1, 2, 3].map(NodeId);
+        let disks = members.into_iter().zip([stalled, fine, fine]).collect();
+        let groups = [fleetline_types::GroupId::CONTROL];
+        let mut found = Vec::from_iter(fleetline_health::leader_without_majority(NodeId(1), &groups));
+        add_findings(&mut found, &Conditions { disks, ..Conditions::default() }, NodeId(1), &members);
+        assert_eq!(found.iter().map(|finding| finding.id.as_str()).collect::<Vec<_>>(), ["disk-stalled"]);
     }
 }
