@@ -11,7 +11,8 @@
 //!    may repeat the records of its own episode.
 //! 4. A record has the bytes that were sent, and a refused record is never read.
 //!
-//! The hub's own records, the events about devices and twins, have no number. Only rule 2 applies to them.
+//! The hub's own records, the events about devices and twins, have no number. Only rule 2 applies to them, and
+//! to the messages of the observer's devices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -223,7 +223,7 @@ impl Testbed<'_> {
             hosts.iter().all(|host| in_zone(zone_of(*host, nodes)) <= replicas / 2)
         })?;
         // The control group and the other partitions follow.
-        self.require("`cluster health` reports nothing", |bed| {
+        self.require("health reports no issue about zones or replicas", |bed| {
             std::thread::sleep(COMMAND_INTERVAL);
             let report =
                 bed.cluster.fleetline(&["cluster", "health"]).unwrap_or_else(|error| error.to_string());

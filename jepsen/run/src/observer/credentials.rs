@@ -147,7 +147,7 @@ impl Secret {
         match kind {
             Kind::DeviceKey => shared.create_device(node, name, key).await?,
             Kind::MqttPassword => {
-                let client = json!({ "password": key, "publish": ["observer"] });
+                let client = json!({ "password": key, "publish": ["observer"], "subscribe": [] });
                 shared
                     .call(node, Call::new(Method::PUT, &["hub", "mqtt", "clients", name]).json(&client))
                     .await?;

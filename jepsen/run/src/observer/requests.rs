@@ -24,6 +24,8 @@ pub const ANSWER_WITHIN: Duration = Duration::from_secs(8);
 const COMMAND_WITHIN: Duration = Duration::from_secs(40);
 /// Tokens stay valid at a node whose clock is ten years ahead.
 const TOKEN_VALID: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
+/// The ledger of the episodes takes a JSON object for an event of the hub, and any other unknown record for a phantom.
+const MESSAGE: &[u8] = br#"{"probe":true}"#;
 /// The first bytes of the answers of MQTT 3.1.1.
 const CONNACK: u8 = 0x20;
 const PUBACK: u8 = 0x40;
@@ -83,7 +85,7 @@ impl Mqtt {
             topic,
             packet_id: PacketId::new(1),
             properties: PublishProperties::default(),
-            payload: b"21.5",
+            payload: MESSAGE,
         };
         let mut packet = Vec::new();
         encode::publish(&mut packet, Version::V311, &publish).map_err(other)?;
