@@ -40,6 +40,8 @@ const DISK_TREND_WINDOW: (Duration, Duration) =
     (Duration::from_secs(6 * 60 * 60), Duration::from_secs(60 * 60));
 /// The window in which elections are counted.
 const ELECTION_WINDOW: Duration = Duration::from_secs(10 * 60);
+/// A term that is this old shows that the elections have ended.
+const SETTLED_AFTER: Duration = Duration::from_secs(40);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Returns the gauges of this process that have no labels, by name.
@@ -75,6 +77,8 @@ pub(crate) struct Health {
 pub(crate) struct Past {
     watch: Watch,
     samples: VecDeque<Sample>,
+    /// The term of each local replica, and when it was first seen.
+    terms: BTreeMap<u32, (u64, Duration)>,
     /// The label values that the metric currently has: id and state.
     shown: BTreeSet<(String, &'static str)>,
     /// The issues about lost data that are already logged.
@@ -110,6 +114,17 @@ impl Past {
         }
         let taken = first.free_bytes.saturating_sub(free_bytes);
         (taken as f64 * DAY.as_secs_f64() / passed.as_secs_f64()) as u64
+    }
+
+    /// Notes the current terms. Returns those that are new, so that their elections may still go on.
+    fn unsettled(&mut self, now: Duration, terms: &BTreeMap<u32, u64>) -> BTreeMap<u32, u64> {
+        let since = |(partition, term): (&u32, &u64)| {
+            let known = self.terms.get(partition).filter(|(known, _)| known == term);
+            (*partition, known.copied().unwrap_or((*term, now)))
+        };
+        self.terms = terms.iter().map(since).collect();
+        let new = self.terms.iter().filter(|(_, (_, since))| now.saturating_sub(*since) < SETTLED_AFTER);
+        new.map(|(partition, (term, _))| (*partition, *term)).collect()
     }
 
     /// How much the term of each group has grown recently.
@@ -162,11 +177,15 @@ impl Health {
         let gauge = |name: &str| gauges.get(name).copied().unwrap_or_default();
         let this = self.driver.node();
         let led = partitions.values().filter(|info| info.leader == Some(this));
-        let terms: BTreeMap<u32, u64> = led.map(|info| (info.partition.0, info.term.0)).collect();
+        let terms: BTreeMap<u32, u64> =
+            partitions.values().map(|info| (info.partition.0, info.term.0)).collect();
+        let led: BTreeSet<u32> = led.map(|info| info.partition.0).collect();
         let free_bytes = self.driver.log().stats().free_bytes;
         let now_s = i64::try_from(self.clock.credential_time().0 / 1000).unwrap_or(i64::MAX);
         found.extend(self.certificates.findings(now_s));
         let mut past = self.past.lock();
+        let mut unsettled = past.unsettled(now, &terms);
+        unsettled.retain(|partition, _| led.contains(partition));
         let node = Node {
             node: this,
             log_stopped: gauge("fleetline_log_poisoned") > 0.0,
@@ -180,7 +199,7 @@ impl Health {
             certificate_until_s: None,
             authority_until_s: None,
             levels: metadata.release.known.iter().copied().collect(),
-            leaders: past.leaders(now, &terms),
+            leaders: past.leaders(now, &unsettled),
             differing: self.hosting.differing().into_iter().map(|partition| partition.0).collect(),
         };
         past.keep(Sample { at: now, free_bytes, terms });
@@ -236,6 +255,18 @@ mod tests {
         assert_eq!(past.leaders(minutes(90), &[(0, 18), (1, 7)].into()), [(0, 2), (1, 0)].into());
         past.samples.drain(..40);
         assert_eq!(past.bytes_a_day(minutes(90), 9_100), 0);
+    }
+
+    #[test]
+    fn elections_count_only_while_they_go_on() {
+        let mut past = Past::default();
+        let mut unsettled = |seconds, terms: [u64; 2]| -> Vec<u32> {
+            past.unsettled(Duration::from_secs(seconds), &(0..).zip(terms).collect()).into_keys().collect()
+        };
+        assert_eq!(unsettled(0, [9, 9]), [0, 1]);
+        assert_eq!(unsettled(30, [9, 10]), [0, 1]);
+        assert_eq!(unsettled(40, [9, 10]), [1]);
+        assert!(unsettled(70, [9, 10]).is_empty());
     }
 
     /// Each gauge is compared with its limit, and the description of the limit says what happens there.
