@@ -324,12 +324,14 @@ impl Recovery {
         for replica in &groups {
             replica.remove_unusable(&storage).await?;
             let is_control = replica.group() == GroupId::CONTROL;
-            let group = &if is_control && others_continue {
-                outrun_learners(&storage, &replica.remains)?
-            } else {
-                replica.remains.clone()
-            };
-            let heir = plan.as_ref().and_then(|plan| plan.heir(group.group));
+            let heir = plan.as_ref().and_then(|plan| plan.heir(replica.group()));
+            let mut remains = replica.remains.clone();
+            if replica.has_loss() && heir.is_none_or(|heir| heir.node == this.0) {
+                let spares = storage.spares.of_group(remains.group);
+                remains = remains.restore_end(log, storage.store.as_ref(), &spares, this).await?;
+            }
+            let group =
+                &if is_control && others_continue { outrun_learners(&storage, &remains)? } else { remains };
             if heir.is_some_and(|heir| heir.node != this.0) {
                 group.give_way(log).await?;
                 given_up.extend(group.last.and(group.group.partition()));

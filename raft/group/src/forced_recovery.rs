@@ -33,6 +33,7 @@ use crate::error::GroupError;
 use crate::log_repair::keep_before_lost_tail;
 use crate::log_store::{READ_ERROR_PAUSE, completed, completion};
 use crate::snapshots::SnapshotStore;
+use crate::spare_entries::GroupSpares;
 use crate::state_machine::read_applied;
 use crate::types::{Entry, Membership};
 
@@ -205,14 +206,7 @@ impl Remains {
         if self.unusable > 0 {
             write(|done| log.truncate_after(group, self.last.map(|last| last.index), done)).await?;
         }
-        let stored = log.state(group).last;
-        if let Some(last) = self.last.filter(|_| end_of(self.last) > end_of(stored)) {
-            if self.voters == BTreeSet::from([node]) {
-                keep_before_lost_tail(log, group, Some(last)).await?;
-            }
-            // The purge marks the lost entries as damaged.
-            write(|done| log.purge(group, last, done)).await?;
-        }
+        self.extend_log_to_state(log, node).await?;
         let term = Term(self.voted.max(self.last.map_or(Term(0), |last| last.term)).0 + 1);
         // As a leader leaves it whose last entry this is.
         write(|done| log.save_vote(group, vote_to_record(&vote_from_parts(term, node, true)), done)).await?;
@@ -223,6 +217,42 @@ impl Remains {
         write(|done| log.append(group, vec![entry_to_log(entry)], done)).await?;
         if self.forgotten {
             write(|done| log.clear_amnesia(group, done)).await?;
+        }
+        Ok(())
+    }
+
+    /// Restores the changes in the lost end of an only voter's log from their `spares`, and returns the new remains. Call it
+    /// just before [`Remains::take_over`], because the batches between those changes are given up. Blocks.
+    ///
+    /// # Errors
+    /// When log or state can't be read, or the log can't be written.
+    pub async fn restore_end(
+        &self,
+        log: &dyn NodeLog,
+        state: &dyn StateStore,
+        spares: &GroupSpares,
+        node: NodeId,
+    ) -> Result<Remains, GroupError> {
+        if self.last.is_none() || self.voters != BTreeSet::from([node]) {
+            return Ok(self.clone());
+        }
+        self.extend_log_to_state(log, node).await?;
+        if spares.append(log, self.group, true)? == 0 {
+            return Ok(self.clone());
+        }
+        Remains::including_damage(log, state, self.group)
+    }
+
+    /// If the state has the changes of entries that the log has lost, makes the log continue after those entries.
+    async fn extend_log_to_state(&self, log: &dyn NodeLog, node: NodeId) -> Result<(), GroupError> {
+        let group = self.group;
+        let stored = log.state(group).last;
+        if let Some(last) = self.last.filter(|_| end_of(self.last) > end_of(stored)) {
+            if self.voters == BTreeSet::from([node]) {
+                keep_before_lost_tail(log, group, Some(last)).await?;
+            }
+            // The purge marks the lost entries as damaged.
+            write(|done| log.purge(group, last, done)).await?;
         }
         Ok(())
     }

@@ -29,6 +29,7 @@ pub struct Replay {
     store: Arc<dyn StateStore>,
     applied: Option<LogId>,
     membership: StoredMembership,
+    spares: GroupSpares,
 }
 
 impl Replay {
@@ -43,7 +44,12 @@ impl Replay {
     ) -> Result<Replay, GroupError> {
         machine.load(store.as_ref())?;
         let (applied, membership) = read_applied(store.as_ref(), group)?;
-        Ok(Replay { group, machine, store, applied, membership })
+        Ok(Replay { group, machine, store, applied, membership, spares: GroupSpares::default() })
+    }
+
+    /// Uses the group's spares to tell which lost entries were record batches.
+    pub fn with_spares(self, spares: GroupSpares) -> Replay {
+        Replay { spares, ..self }
     }
 
     /// The last entry that the rows know.
@@ -62,38 +68,38 @@ impl Replay {
     /// When the log can't be read, or an entry is of a later release.
     pub fn apply_intact(&mut self, log: &dyn NodeLog, last: Option<LogId>) -> Result<bool, GroupError> {
         while self.next() < end_of(last) {
-            match read_patiently(log, self.group, self.next()..end_of(last), READ_BYTES) {
+            let mut entries = match read_patiently(log, self.group, self.next()..end_of(last), READ_BYTES) {
                 Err(LogError::EntryUnavailable { .. }) => return Ok(false),
-                Ok(entries) if entries.is_empty() => return Ok(false),
-                entries => self.apply(entries?)?,
+                entries => entries?,
+            };
+            if let Some(lost) = entries.iter().position(|entry| self.spares.is_placeholder(entry)) {
+                entries.truncate(lost);
             }
+            if entries.is_empty() {
+                return Ok(false);
+            }
+            self.apply(entries)?;
         }
         Ok(true)
     }
 
-    /// Applies the remaining entries of `log` up to `last`, and skips the damaged entries. Returns how many it skipped. The
-    /// machine learns which of them the `spares` show to be record batches.
+    /// Applies the remaining entries of `log` up to `last`, and skips the damaged entries. Returns how many it skipped.
     ///
     /// # Errors
     /// Those of [`Replay::apply_intact`].
-    pub fn apply_after_loss(
-        &mut self,
-        log: &dyn NodeLog,
-        last: Option<LogId>,
-        spares: &GroupSpares,
-    ) -> Result<u64, GroupError> {
-        self.report_loss(self.next()..self.next(), spares);
+    pub fn apply_after_loss(&mut self, log: &dyn NodeLog, last: Option<LogId>) -> Result<u64, GroupError> {
+        self.report_loss(self.next()..self.next());
         let mut skipped = 0;
         while !self.apply_intact(log, last)? {
-            self.report_loss(self.next()..self.next().next(), spares);
+            self.report_loss(self.next()..self.next().next());
             self.applied = Some(LogId { term: self.term(), index: self.next() });
             skipped += 1;
         }
         Ok(skipped)
     }
 
-    fn report_loss(&mut self, lost: Range<LogIndex>, spares: &GroupSpares) {
-        if spares.show_batch(lost.start, self.term()) {
+    fn report_loss(&mut self, lost: Range<LogIndex>) {
+        if self.spares.show_batch(lost.start, self.term()) {
             self.machine.batches_lost(lost);
         } else {
             self.machine.entries_lost(lost);

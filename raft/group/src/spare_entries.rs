@@ -31,7 +31,7 @@ use fleetline_seal::Sealer;
 use fleetline_types::{GroupId, LogId, LogIndex, Term};
 use parking_lot::Mutex;
 
-use crate::convert::expect_version;
+use crate::convert::{EntryKind, expect_version};
 
 /// From this size on, apply waits until the buffered spares are written.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
@@ -280,13 +280,31 @@ impl GroupSpares {
     /// # Errors
     /// If the log can't be written.
     pub fn restore_end(&self, log: &dyn NodeLog, group: GroupId) -> Result<usize, LogError> {
+        self.append(log, group, false)
+    }
+
+    /// Like [`GroupSpares::restore_end`]. With `skips_batches`, blank entries take the place of lost batches, so that the later
+    /// spares are restored too. Only a forced recovery may do that, because another node may have the batches.
+    pub(crate) fn append(
+        &self,
+        log: &dyn NodeLog,
+        group: GroupId,
+        skips_batches: bool,
+    ) -> Result<usize, LogError> {
         let Some(mut last) = log.state(group).last else { return Ok(0) };
         let mut entries = Vec::new();
-        while let Some(spare) =
-            self.0.get(&last.index.next()).filter(|spare| spare.entry.id.term >= last.term)
-        {
-            last = spare.entry.id;
-            entries.push(spare.entry.clone());
+        for Copied { batches_from, entry } in self.0.range(last.index.next()..).map(|(_, spare)| spare) {
+            let first = if skips_batches { *batches_from } else { entry.id.index };
+            if first > last.index.next() || entry.id.term < last.term {
+                break;
+            }
+            entries.extend((last.index.0 + 1..entry.id.index.0).map(|index| LogEntry {
+                id: LogId::new(last.term.0, index),
+                kind: EntryKind::Blank as u8,
+                payload: Payload::default(),
+            }));
+            entries.push(entry.clone());
+            last = entry.id;
         }
         let count = entries.len();
         if count > 0 {
@@ -296,6 +314,11 @@ impl GroupSpares {
             tracing::warn!(%group, entries = count, "the last log entries were restored from their spare copies");
         }
         Ok(count)
+    }
+
+    /// Whether this entry stands in for a lost batch. A real blank entry has a spare of its own.
+    pub(crate) fn is_placeholder(&self, entry: &LogEntry) -> bool {
+        entry.kind == EntryKind::Blank as u8 && self.show_batch(entry.id.index, entry.id.term)
     }
 
     /// Whether a later spare shows that the entry at `index` was a record batch. The entry before it has the term `after`.
@@ -363,6 +386,20 @@ mod tests {
             spares.of_group(GROUP).restore_end(&log, GROUP).unwrap();
             assert_eq!(log.state(GROUP).last, Some(LogId::new(term, expected)));
         }
+    }
+
+    /// Entry 7 was a change whose spare is missing.
+    #[test]
+    fn only_batches_get_placeholders() {
+        let (spares, log) = (on(&MemDisk::new()), MemLog::new());
+        log.append(GROUP, vec![entry(2, 0), entry(2, 1)], Box::new(drop)).unwrap();
+        copy(&spares, &[(2, 3, 1), (2, 6, 4), (2, 9, 8)]);
+        let spares = spares.of_group(GROUP);
+        assert_eq!(spares.append(&log, GROUP, true).unwrap(), 5);
+        let entries = log.read(GROUP, LogIndex(0)..LogIndex(9), 999).unwrap();
+        let placeholders = entries.iter().filter(|entry| spares.is_placeholder(entry));
+        assert_eq!(placeholders.map(|entry| entry.id.index.0).collect::<Vec<_>>(), [2, 4, 5]);
+        assert_eq!(entries.last(), Some(&entry(2, 6)));
     }
 
     #[test]

@@ -21,8 +21,11 @@ const NAMED_MAX: usize = 8;
 
 /// What the operator does about a group that waits for a recovery.
 pub(crate) fn recovery_advice(config: &NodeConfig) -> String {
-    let options =
-        if config.data_key.is_empty() { "" } else { " with the node's `--config` or FLEETLINE_DATA_KEY" };
+    let options = if config.data_key.is_empty() {
+        ""
+    } else {
+        " with the node's `--config`, or FLEETLINE_DATA_KEY and FLEETLINE_CLIENT_FOLDER"
+    };
     format!(
         "stop this node, run `fleetline recover --data {}`{options}, and start the node again; the command shows what is lost, \
          and keeps everything else",

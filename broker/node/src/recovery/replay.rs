@@ -9,7 +9,7 @@ use std::sync::Arc;
 use fleetline_cluster::ControlState;
 use fleetline_log::NodeLog;
 use fleetline_partition::{Replayed, Salvage};
-use fleetline_raft_group::{GroupSpares, Remains, Replay};
+use fleetline_raft_group::{Remains, Replay};
 use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, StateBatch, StateStore};
 use fleetline_types::{GroupId, LogId, Offset};
@@ -34,8 +34,7 @@ pub(super) fn apply_control(
         return Ok(false);
     }
     if !replay.apply_intact(log, last)? {
-        // The control group has no record batches for spares to identify.
-        replay.apply_after_loss(log, last, &GroupSpares::default())?;
+        replay.apply_after_loss(log, last)?;
     }
     Ok(true)
 }

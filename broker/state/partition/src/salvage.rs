@@ -79,7 +79,7 @@ impl Salvage<'_> {
     /// When the log or the rows can't be read or written.
     pub fn apply_after_loss(&self, damaged_at: Offset) -> Result<Range<Offset>, GroupError> {
         situation("a recovery skips a damaged entry");
-        let skipped = self.begin()?.apply_after_loss(self.log, self.last, &self.spares)?;
+        let skipped = self.begin()?.apply_after_loss(self.log, self.last)?;
         tracing::warn!(partition = %self.partition, skipped, "damaged entries were skipped");
         rewind_checkpoints(self.store.as_ref(), self.partition, damaged_at)?;
         self.retained()
@@ -92,7 +92,9 @@ impl Salvage<'_> {
             StreamLimits::default(),
             self.store.clone(),
         );
-        Replay::begin(GroupId::of_partition(self.partition), Box::new(machine.0), self.store.clone())
+        let replay =
+            Replay::begin(GroupId::of_partition(self.partition), Box::new(machine.0), self.store.clone())?;
+        Ok(replay.with_spares(self.spares.clone()))
     }
 
     fn retained(&self) -> Result<Range<Offset>, GroupError> {

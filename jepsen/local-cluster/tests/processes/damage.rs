@@ -204,6 +204,30 @@ fn damaged_changes_are_repaired_from_their_spares() {
     assert!(cluster.fleetline(&["stream", "list"]).unwrap().contains("the-unlucky-stream"));
 }
 
+/// The lost end of the log has a flushed change, batches and later changes. No start precedes the recovery.
+#[test]
+fn the_changes_of_a_lost_end_are_restored() {
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = start(1, root.path());
+    produce(&cluster, &["first"]);
+    cluster.fleetline(&["device", "create", "the-unlucky-device"]).unwrap();
+    cluster.node(0).stop().unwrap();
+    let flushed = newest_segment(&mut cluster, 0);
+    restart(&mut cluster, 0);
+    produce(&cluster, &["lost"]);
+    let devices = change_devices(&cluster);
+    cluster.node(0).kill().unwrap();
+    while newest_segment(&mut cluster, 0) > flushed {
+        std::fs::remove_file(newest_segment(&mut cluster, 0)).unwrap();
+    }
+    damage(&mut cluster, 0, "the-unlucky-device", |bytes, at| bytes.truncate(at));
+
+    recover(&mut cluster, 0);
+    assert_eq!(identities(&cluster), devices);
+    produce(&cluster, &["second"]);
+    assert_stream(&cluster, &["first", "second"]);
+}
+
 /// The spares show that the lost entry was a batch, so the recovery has no doubt about the later changes.
 #[test]
 fn a_damaged_batch_alters_no_later_change() {
