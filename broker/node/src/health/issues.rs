@@ -213,7 +213,15 @@ impl Health {
         found.extend(self.short_keys.findings(&self.control, this));
         found.extend(last_backup::finding(&self.control, self.clock.as_ref()));
         let nodes = &self.conditions;
-        crate::health::leadership::add_findings(&mut found, &nodes.current(), this, &nodes.members());
+        let groups = self.driver.groups().into_iter().filter(|group| group.is_leader());
+        let voters: Vec<Vec<_>> = groups.map(|group| group.status().voters.into_iter().collect()).collect();
+        crate::health::leadership::add_findings(
+            &mut found,
+            &nodes.current(),
+            this,
+            &nodes.members(),
+            &voters,
+        );
         past.watch.look(found, now)
     }
 

@@ -23,12 +23,14 @@ pub(crate) fn not_ready(conditions: &Conditions, this: NodeId, members: &[NodeId
     }
 }
 
-/// Adds this module's issues to `found`, and corrects the issues whose cause it knows better.
+/// Adds this module's issues to `found`, and corrects the issues whose cause it knows better. `led` has the voters of each group
+/// that this node leads.
 pub(crate) fn add_findings(
     found: &mut Vec<Finding>,
     conditions: &Conditions,
     this: NodeId,
     members: &[NodeId],
+    led: &[Vec<NodeId>],
 ) {
     let own = |id: &str, state: State, what: String, todo: &str| Finding {
         node: Some(this.0),
@@ -36,6 +38,8 @@ pub(crate) fn add_findings(
     };
     let disk = conditions.disks.get(&this).copied().unwrap_or_default();
     let handicap = conditions.successors(this, members).first().map(|(_, handicap)| *handicap);
+    let handicap =
+        handicap.filter(|_| led.iter().all(|voters| !conditions.successors(this, voters).is_empty()));
     let is_slower = |peer: &NodeId| {
         conditions.disks.contains_key(peer)
             && conditions.compare(*peer, this, members) == Comparison::Worse(Handicap::SlowDisk)
@@ -82,7 +86,7 @@ mod tests {
         let disks = members.iter().copied().zip(disks.iter().copied()).collect();
         let conditions = Conditions { disks, ..Conditions::default() };
         let mut found = Vec::new();
-        add_findings(&mut found, &conditions, NodeId(1), &members);
+        add_findings(&mut found, &conditions, NodeId(1), &members, &[]);
         let issues = found.into_iter().map(|finding| (finding.id, finding.state)).collect();
         (not_ready(&conditions, NodeId(1), &members).is_none(), issues)
     }
@@ -104,6 +108,18 @@ mod tests {
     }
 
     #[test]
+    fn a_group_without_a_successor_stays_unavailable() {
+        let fine = DiskCondition::default();
+        let stalled = DiskCondition { current_sync: STALL, slowest_sync: STALL, ..fine };
+        let members = [1, 2, 3].map(NodeId);
+        let disks = members.into_iter().zip([stalled, fine, fine]).collect();
+        let conditions = Conditions { disks, ..Conditions::default() };
+        let mut found = Vec::new();
+        add_findings(&mut found, &conditions, NodeId(1), &members, &[vec![NodeId(1)]]);
+        assert_eq!(found.iter().map(|finding| finding.state).collect::<Vec<_>>(), [State::Unavailable]);
+    }
+
+    #[test]
     fn a_replaced_leader_with_a_stalled_disk_does_not_blame_its_peers() {
         let fine = DiskCondition::default();
         let stalled = DiskCondition { current_sync: STALL, slowest_sync: STALL, ..fine };
@@ -111,7 +127,13 @@ mod tests {
         let disks = members.into_iter().zip([stalled, fine, fine]).collect();
         let groups = [fleetline_types::GroupId::CONTROL];
         let mut found = Vec::from_iter(fleetline_health::leader_without_majority(NodeId(1), &groups));
-        add_findings(&mut found, &Conditions { disks, ..Conditions::default() }, NodeId(1), &members);
+        add_findings(
+            &mut found,
+            &Conditions { disks, ..Conditions::default() },
+            NodeId(1),
+            &members,
+            &[members.to_vec()],
+        );
         assert_eq!(found.iter().map(|finding| finding.id.as_str()).collect::<Vec<_>>(), ["disk-stalled"]);
     }
 }
