@@ -194,9 +194,14 @@ impl SettingsLease {
         loop {
             if !self.is_needed() {
                 self.status.send_replace(Status::Unneeded);
+                let was_alone = self.members().len() <= 1;
                 self.until_needed_is(true).await;
-                // No revocation can have relied on leases so far.
-                self.status.send_replace(Status::Renewed(self.now()));
+                // A lone node has made all revocations itself. In an upgrade, other nodes may have relied on leases already.
+                self.status.send_replace(if was_alone {
+                    Status::Renewed(self.now())
+                } else {
+                    Status::Starting
+                });
             }
             let asked = self.now();
             let gives_up = async {
