@@ -319,11 +319,13 @@ impl Machine for PartitionMachine {
 
     fn entries_lost(&mut self, lost: Range<LogIndex>) {
         self.follows_loss = true;
+        self.state().0.entries_lost();
         self.state().1.entries_lost(lost);
     }
 
     fn batches_lost(&mut self, lost: Range<LogIndex>) {
         self.follows_loss = true;
+        self.state().0.entries_lost();
         self.state().1.batches_lost(lost);
     }
 
@@ -333,6 +335,8 @@ impl Machine for PartitionMachine {
                 Spare::None
             }
             head if DeviceCommand::is_head(head) && self.was_conditional => Spare::Durable,
+            // The commits of runs are numbered, so each depends on all earlier commits.
+            head if RunCommit::is_head(head) => Spare::Durable,
             _ => Spare::Buffered,
         }
     }
@@ -379,6 +383,23 @@ mod tests {
 
     use super::*;
     use crate::consumer_groups::joining;
+
+    /// Functions and workflows commit their results together with a checkpoint.
+    #[test]
+    fn a_commit_beyond_lost_records_is_kept() {
+        let store = Arc::new(MemState::new());
+        let mut machine = PartitionMachine::new(PartitionId(0), 1, StreamLimits::default(), store.clone()).0;
+        machine.load(store.as_ref()).unwrap();
+        let claim = StreamCommand::Claim { group: "g".into(), member: MemberId(1), epoch: 1 };
+        let claim = Command { head: claim.encode(), body: bytes::Bytes::new() };
+        machine.apply(LogId::new(1, 1), &claim, &mut StateBatch::default()).unwrap();
+        let is_accepted = |machine: &mut PartitionMachine| {
+            machine.state().0.check_commit("g", 1, Offset(0), Offset(2)).is_ok()
+        };
+        assert!(!is_accepted(&mut machine));
+        machine.batches_lost(LogIndex(2)..LogIndex(3));
+        assert!(is_accepted(&mut machine));
+    }
 
     /// Those who know the consumer groups are told when one may have changed, and not by each entry.
     #[test]

@@ -89,6 +89,12 @@ impl StreamState {
         self.append(id.index, *time, &header, bytes).unwrap_or_else(StreamReply::Refused)
     }
 
+    /// Notes that a recovery skips lost entries. Checkpoints may pass the end of the stream from now on, so that the changes
+    /// which were committed with them are kept. The recovery moves the checkpoints back afterwards.
+    pub fn entries_lost(&mut self) {
+        self.follows_loss = true;
+    }
+
     /// Stores a batch during a recovery that has skipped lost entries. They may have held earlier batches of its producer, so
     /// a gap in the sequence is no reason to refuse it. A batch that is stored already is still recognized.
     pub fn append_after_loss(
@@ -322,7 +328,7 @@ impl StreamState {
             situation("a checkpoint comes of an old epoch");
             return Err(fenced(group, row.epoch, epoch));
         }
-        if next > self.head.next {
+        if next > self.head.next && !self.follows_loss {
             let text = format!("checkpoint {next} is beyond the end of the stream, {}", self.head.next);
             return Err(StreamError::Invalid(text));
         }

@@ -52,6 +52,8 @@ pub struct StreamState {
     pub(crate) groups: BTreeMap<String, ConsumerGroup>,
     pub(crate) checkpoints: BTreeMap<String, CheckpointRow>,
     pub(crate) round: Round,
+    /// A recovery has skipped entries, so the stream is shorter than its readers knew it.
+    pub(crate) follows_loss: bool,
 }
 
 /// The changes of the current round that are not written yet.
@@ -84,6 +86,7 @@ impl StreamState {
             groups: BTreeMap::new(),
             checkpoints: BTreeMap::new(),
             round: Round::default(),
+            follows_loss: false,
         };
         if let Some(row) = store.get(group, KeyKind::StreamHead, b"")? {
             (state.head, state.level) =
