@@ -4,8 +4,11 @@
 //! small chunks, about once a week. Small logs take less time, and large logs are limited by a maximum read rate. It starts
 //! at a random position, because a node that restarts every week would otherwise never reach the end.
 //!
+//! One read can reveal many damaged entries. The scrubber repairs those first, instead of waiting until its pass reaches them.
+//!
 //! `storage/log` and `raft/group` detect and repair the damage. The state store detects its own damage during compaction.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +23,8 @@ const PASS_DURATION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 const CHUNK_BYTES: u64 = 1 << 20;
 /// The shortest and the longest pause between two chunks. The minimum keeps readers and the log's writer unaffected.
 const CHUNK_INTERVALS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));
+/// The interval between two looks for known damage, and how many entries of a group are repaired then.
+const REPAIRS: (Duration, usize) = (Duration::from_secs(20), 1024);
 
 /// The position of the next chunk.
 #[derive(Debug)]
@@ -37,6 +42,37 @@ impl Scrubber {
     /// Runs until the node stops.
     pub(crate) async fn run(mut self) {
         self.begin_anywhere();
+        let repairer = Scrubber::new(self.driver.clone());
+        let repair = async {
+            let mut failed = BTreeMap::new();
+            loop {
+                tokio::time::sleep(REPAIRS.0).await;
+                repairer.repair_known(&mut failed).await;
+            }
+        };
+        tokio::join!(self.scrub(), repair);
+    }
+
+    /// Repairs entries that are known to be damaged. `failed` has each group's last entry that no peer has supplied. The
+    /// entries up to it are left to the next pass, so that lost entries aren't requested again and again.
+    async fn repair_known(&self, failed: &mut BTreeMap<GroupId, LogIndex>) {
+        for group in self.driver.groups() {
+            let (id, end) = (group.id(), self.held(&group).1);
+            let damaged = self.driver.log().damaged(id, REPAIRS.1).into_iter().map(|entry| entry.index);
+            let after = failed.get(&id).copied();
+            for index in damaged.filter(|index| *index < end && Some(*index) > after) {
+                if group.status().voters.iter().all(|voter| *voter == self.driver.node()) {
+                    break;
+                }
+                if group.repair(index).await.is_err() {
+                    failed.insert(id, index);
+                    break;
+                }
+            }
+        }
+    }
+
+    async fn scrub(&mut self) {
         loop {
             let read = self.step().await;
             metrics::counter!("fleetline_log_checked_bytes_total").increment(read);
@@ -115,7 +151,7 @@ fn pause(read: u64, all: u64) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
+    use std::collections::BTreeSet;
 
     use fleetline_cluster::{ControlState, Placement};
     use fleetline_log::NodeLog;
@@ -154,6 +190,12 @@ mod tests {
         }
         assert!(steps > 1 && log.damaged(group.id(), 9).is_empty(), "{steps} steps");
         assert!(scrubber.step().await > 0);
+
+        // Known damage doesn't wait for the next pass.
+        [1, 2].into_iter().for_each(|index| log.damage(group.id(), LogIndex(index)));
+        assert_eq!(log.damaged(group.id(), 9).len(), 2);
+        scrubber.repair_known(&mut BTreeMap::new()).await;
+        assert!(log.damaged(group.id(), 9).is_empty());
     }
 
     /// A log of terabytes is read at 5 MB/s, 40 GiB take a week, and a small log is read at one chunk per minute.
