@@ -5,7 +5,7 @@ mod key_files;
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use fleetline_cli::{CliError, ContextArgs, NamedClusterCommand, ReplicasArgs, ShrinkArgs};
+use fleetline_cli::{CliError, ContextArgs, LeaderCommand, NamedClusterCommand, ReplicasArgs, ShrinkArgs};
 use fleetline_client::model::Report;
 
 use crate::failed;
@@ -40,6 +40,8 @@ pub enum ClusterCommands {
     Context(key_files::NewContextArgs),
     #[command(flatten)]
     Running(NamedClusterCommand),
+    #[command(flatten)]
+    Leaders(LeaderCommand),
     /// Shows or changes the replication factor.
     ///
     /// Example: `fleetline cluster replicas 5`, in a cluster of at least five nodes. The hub keeps serving, and
@@ -62,6 +64,7 @@ pub async fn run(context: &ContextArgs, command: ClusterCommands) -> Result<(), 
     match command {
         ClusterCommands::Prepare { out } => key_files::prepare(out.as_deref()),
         ClusterCommands::Context(args) => key_files::write_context(args),
+        ClusterCommands::Leaders(command) => command.run(context).await,
         ClusterCommands::Replicas(args) => args.run(context).await,
         ClusterCommands::Shrink(args) => args.run(context).await,
         ClusterCommands::Key { out } => {

@@ -23,6 +23,7 @@ use fleetline_client::{Admin, NodeId, PartitionId};
 use serde_json::{Value, json};
 
 pub use ca_and_tokens::AuthorityStep;
+pub use maintenance_mode::LeaderCommand;
 pub use node_names::NamedClusterCommand;
 pub use replicas::ReplicasArgs;
 pub use shrink::ShrinkArgs;
@@ -168,25 +169,6 @@ pub enum ClusterCommand {
         /// The name or ID of the node that takes its place.
         new: u64,
     },
-    /// Moves all leaders off a node and keeps them off, or with --end lets the node lead again.
-    ///
-    /// Example: `fleetline cluster maintenance 2`, and after the work `fleetline cluster maintenance 2 --end`. The
-    /// node keeps its replicas and its clients, and stays in maintenance when it restarts. It still leads if no
-    /// other node can.
-    Maintenance {
-        /// The node's name or ID.
-        node: u64,
-        /// End the maintenance.
-        #[arg(long)]
-        end: bool,
-        /// How long to wait for other nodes to take over.
-        #[arg(long, default_value = "2m", value_parser = duration, value_name = "TIME")]
-        wait: Duration,
-    },
-    /// Lets the cluster balance the leaders that `transfer-leader` has pinned.
-    ///
-    /// Example: `fleetline cluster unpin-leaders`. `fleetline cluster status` lists the pinned leaders.
-    UnpinLeaders,
     /// Pins the leadership of a partition to a node.
     ///
     /// Example: `fleetline cluster transfer-leader 0 3`. The node becomes the leader once its replica has caught
@@ -389,10 +371,6 @@ async fn execute(admin: &Admin, command: ClusterCommand) -> Result<(), CliError>
             decommission::ask(admin, change, node(old), REPLACE_TIMEOUT).await?;
             say!("node {new} replaces node {old}; `fleetline cluster status` shows the progress");
         }
-        ClusterCommand::Maintenance { node: id, end, wait } => {
-            return maintenance_mode::run(admin, node(id), end, wait).await;
-        }
-        ClusterCommand::UnpinLeaders => return maintenance_mode::unpin(admin).await,
         ClusterCommand::TransferLeader { partition, to } => {
             let partition = PartitionId(partition);
             admin.change(ClusterChange::TransferLeader { partition, to: node(to) }).await?;

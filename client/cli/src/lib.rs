@@ -58,7 +58,9 @@ use clap::Subcommand;
 pub use audit::AuditArgs;
 pub use ca_certificate::print_ca_certificate;
 pub use client_certificates::{ClientCommand, CreateClientArgs};
-pub use cluster::{ClusterCommand, NamedClusterCommand, ReplicasArgs, ShrinkArgs, resume as resume_cluster};
+pub use cluster::{
+    ClusterCommand, LeaderCommand, NamedClusterCommand, ReplicasArgs, ShrinkArgs, resume as resume_cluster,
+};
 pub use configurations::ConfigArgs;
 pub use console::{ConsoleAddresses, ConsoleArgs, addresses as console_addresses};
 pub use context::ContextArgs;

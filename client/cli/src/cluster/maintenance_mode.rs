@@ -4,17 +4,67 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use clap::Subcommand;
 use fleetline_client::model::{LeaderChange, Metadata, Report};
 use fleetline_client::{Admin, NodeId};
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
-use super::{Status, gather};
-use crate::CliError;
+use super::{Status, explain, gather, node_names};
+use crate::time::duration;
+use crate::{CliError, ContextArgs};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Nodes that know this feature level have maintenance mode and pinned leaders.
 const LEADER_CHOICES_LEVEL: u32 = 4;
+
+/// The `cluster` commands that choose leaders.
+#[derive(Debug, Subcommand)]
+pub enum LeaderCommand {
+    /// Moves all leaders off a node and keeps them off, or with --end lets the node lead again.
+    ///
+    /// Example: `fleetline cluster maintenance 2`, and after the work `fleetline cluster maintenance 2 --end`. The
+    /// node keeps its replicas and its clients, and stays in maintenance when it restarts. It still leads if no
+    /// other node can.
+    Maintenance {
+        /// The node's name or ID.
+        node: String,
+        /// End the maintenance.
+        #[arg(long)]
+        end: bool,
+        /// How long to wait for other nodes to take over.
+        #[arg(long, default_value = "2m", value_parser = duration, value_name = "TIME")]
+        wait: Duration,
+    },
+    /// Lets the cluster balance the leaders that `transfer-leader` has pinned.
+    ///
+    /// Example: `fleetline cluster unpin-leaders`. `fleetline cluster status` lists the pinned leaders.
+    UnpinLeaders,
+}
+
+impl LeaderCommand {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// If the node is unknown, or the cluster refuses the change.
+    pub async fn run(self, context: &ContextArgs) -> Result<(), CliError> {
+        let admin = context.admin().await?;
+        let done = match self {
+            LeaderCommand::Maintenance { node, end, wait } => {
+                let id = match node.parse() {
+                    Ok(id) => id,
+                    Err(_) => node_names::find(&admin.metadata().await?, &node)?,
+                };
+                run(&admin, NodeId(id), end, wait).await
+            }
+            LeaderCommand::UnpinLeaders => unpin(&admin).await,
+        };
+        match done {
+            Err(error) => Err(explain(&admin, error).await),
+            done => done,
+        }
+    }
+}
 
 /// The operator's choices of leaders. They are part of a node's answer to [`Report::Readiness`].
 #[derive(Debug, Default, Deserialize)]
@@ -49,13 +99,13 @@ async fn change(admin: &Admin, change: LeaderChange) -> Result<Metadata, CliErro
     Ok(metadata)
 }
 
-pub(super) async fn unpin(admin: &Admin) -> Result<(), CliError> {
+async fn unpin(admin: &Admin) -> Result<(), CliError> {
     change(admin, LeaderChange::Unpin).await?;
     say!("no leader is pinned; the cluster balances all leaders");
     Ok(())
 }
 
-pub(super) async fn run(admin: &Admin, node: NodeId, end: bool, wait: Duration) -> Result<(), CliError> {
+async fn run(admin: &Admin, node: NodeId, end: bool, wait: Duration) -> Result<(), CliError> {
     let label = change(admin, LeaderChange::Maintenance { node, is_on: !end }).await?.label(node);
     if end {
         say!("node {label} is not in maintenance, and gets its leaderships back");

@@ -50,7 +50,6 @@ fn node_fields(command: &mut ClusterCommand) -> Vec<(&'static str, &mut u64)> {
         ClusterCommand::Drain { node, .. }
         | ClusterCommand::Undrain { node }
         | ClusterCommand::Remove { node, .. }
-        | ClusterCommand::Maintenance { node, .. }
         | ClusterCommand::Expel { node }
         | ClusterCommand::Turn { node, .. } => vec![("node", node)],
         ClusterCommand::Replace { old, new } => vec![("old", old), ("new", new)],
@@ -59,7 +58,7 @@ fn node_fields(command: &mut ClusterCommand) -> Vec<(&'static str, &mut u64)> {
     }
 }
 
-fn find(metadata: &Metadata, name: &str) -> Result<u64, CliError> {
+pub(super) fn find(metadata: &Metadata, name: &str) -> Result<u64, CliError> {
     let named: Vec<&NodeInfo> = metadata.nodes.iter().filter(|info| info.is_named(name)).collect();
     match named[..] {
         [only] => Ok(only.node.0),
