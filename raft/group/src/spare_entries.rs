@@ -341,7 +341,11 @@ mod tests {
 
     fn entry(term: u64, index: u64) -> LogEntry {
         let body = format!("secret {term} {index}").into();
-        LogEntry { id: LogId::new(term, index), kind: 1, payload: Payload { head: "h".into(), body } }
+        LogEntry {
+            id: LogId::new(term, index),
+            kind: EntryKind::Command as u8,
+            payload: Payload { head: "h".into(), body },
+        }
     }
 
     fn on(disk: &MemDisk) -> SpareEntries {

@@ -13,13 +13,15 @@ use crate::quota::{Documents, Quota};
 use crate::time::stamp;
 use crate::topics;
 
-/// Applies the entry. The reply is that of the guard's change.
+/// Applies the entry. The reply is that of the guard's change. If the entry `follows_loss`, its guard may fail only because of
+/// the loss, so the batch is kept anyway.
 pub(crate) fn apply(
     partition: PartitionId,
     streams: &mut StreamState,
     documents: &mut Documents<'_>,
     mut quota: Option<&mut Quota>,
     command: &Command,
+    follows_loss: bool,
 ) -> Result<DeviceReply, MachineError> {
     let id = documents.id;
     let unknown = |reason: String| MachineError::UnknownEntry { id, reason };
@@ -27,7 +29,7 @@ pub(crate) fn apply(
         .map_err(|error| unknown(error.to_string()))?;
     let header = BatchHeader::parse(&append.batch).map_err(|error| unknown(error.to_string()))?;
     let reply = topics::change(documents, quota.as_deref_mut(), &append.command())?;
-    if reply.error.is_some() && !mutant("a refused guard appends anyway") {
+    if reply.error.is_some() && !follows_loss && !mutant("a refused guard appends anyway") {
         return Ok(reply);
     }
     let time = TimestampMs(append.now_ms);

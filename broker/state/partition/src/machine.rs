@@ -22,6 +22,7 @@ use crate::published::{Effects, Published};
 use crate::quota::{self, Documents, Quota, Upkeep};
 use crate::recent_batches::Recent;
 use crate::replica_digest::Marks;
+use crate::salvage::Loss;
 use crate::{guarded_append, runs, salvage, topics};
 
 /// Hands a group's commands to `broker/state/streams` and `broker/state/devices`, and publishes the ends of the
@@ -46,8 +47,7 @@ pub struct PartitionMachine {
     marked: bool,
     marks: Arc<Marks>,
     recent: Arc<Recent>,
-    /// A recovery has skipped lost entries (`salvage.rs`).
-    follows_loss: bool,
+    loss: Loss,
     /// The last device command was conditional.
     was_conditional: bool,
 }
@@ -92,7 +92,7 @@ impl PartitionMachine {
             marked: false,
             marks,
             recent,
-            follows_loss: false,
+            loss: Loss::Nothing,
             was_conditional: false,
         };
         (machine, published)
@@ -138,6 +138,7 @@ impl PartitionMachine {
         out: &mut StateBatch,
     ) -> Result<Reply, MachineError> {
         let unknown = |reason: String| MachineError::UnknownEntry { id, reason };
+        let follows_loss = self.loss != Loss::Nothing;
         match &command.head {
             head if DeviceCommand::is_head(head) => {
                 let decoded = DeviceCommand::decode_entry(head, &command.body)
@@ -150,15 +151,21 @@ impl PartitionMachine {
             head if Commit::is_head(head) => self.apply_commit(id, command, out),
             head if Once::is_head(head) => {
                 let (streams, devices) = self.state();
-                let reply =
-                    topics::publish_once(streams, &mut Documents { devices, id, out }, quota, command)?;
+                let reply = topics::publish_once(
+                    streams,
+                    &mut Documents { devices, id, out },
+                    quota,
+                    command,
+                    follows_loss,
+                )?;
                 Ok(Reply(prost::Message::encode_to_vec(&reply).into()))
             }
             head if GuardedAppend::is_head(head) => {
                 let partition = self.partition;
                 let (streams, devices) = self.state();
                 let mut documents = Documents { devices, id, out };
-                let reply = guarded_append::apply(partition, streams, &mut documents, quota, command)?;
+                let reply =
+                    guarded_append::apply(partition, streams, &mut documents, quota, command, follows_loss)?;
                 Ok(Reply(prost::Message::encode_to_vec(&reply).into()))
             }
             head if RunCommit::is_head(head) => {
@@ -239,9 +246,8 @@ impl PartitionMachine {
                 | StreamCommand::GroupRelease { .. }
                 | StreamCommand::GroupRemove { .. }
         );
-        if self.follows_loss
-            && let Some(reply) = salvage::apply(&mut self.state().0, id, &decoded, &command.body)
-        {
+        let loss = self.loss;
+        if let Some(reply) = salvage::apply(self.state(), loss, id, &decoded, &command.body)? {
             return Ok(reply);
         }
         let (streams, devices) = self.state();
@@ -318,13 +324,13 @@ impl Machine for PartitionMachine {
     }
 
     fn entries_lost(&mut self, lost: Range<LogIndex>) {
-        self.follows_loss = true;
+        self.loss = Loss::Changes;
         self.state().0.entries_lost();
         self.state().1.entries_lost(lost);
     }
 
     fn batches_lost(&mut self, lost: Range<LogIndex>) {
-        self.follows_loss = true;
+        self.loss = self.loss.max(Loss::Batches);
         self.state().0.entries_lost();
         self.state().1.batches_lost(lost);
     }

@@ -19,10 +19,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_batch::BatchHeader;
-use fleetline_devices::OUTBOX_PRODUCER;
+use fleetline_devices::{DeviceState, OUTBOX_PRODUCER};
 use fleetline_log::NodeLog;
 use fleetline_raft_group::{GroupError, GroupSpares, Replay};
-use fleetline_state::StateStore;
+use fleetline_state::{StateError, StateStore};
 use fleetline_streams::after_restore::rewind_checkpoints;
 use fleetline_streams::{StreamCommand, StreamLimits, StreamQuery, StreamReply, StreamState};
 use fleetline_types::{GroupId, LogId, Offset, PartitionId, mutant, situation};
@@ -103,25 +103,43 @@ impl Salvage<'_> {
     }
 }
 
+/// What a recovery has skipped before the entry that is applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Loss {
+    Nothing,
+    Batches,
+    /// Entries that may have been changes.
+    Changes,
+}
+
 /// Applies a stream command that follows lost entries. `None` if the command is applied as usual.
 pub(crate) fn apply(
-    streams: &mut StreamState,
+    (streams, devices): &mut (StreamState, DeviceState),
+    loss: Loss,
     id: LogId,
     command: &StreamCommand,
     body: &Bytes,
-) -> Option<StreamReply> {
-    match command {
+) -> Result<Option<StreamReply>, StateError> {
+    Ok(match command {
+        _ if loss == Loss::Nothing => None,
         // It names offsets of the old numbering. Retention trims the stream again.
         StreamCommand::Trim { .. } => Some(StreamReply::Done),
+        // It may have been refused. Unlike a commit, it carries no changes that must be kept.
+        StreamCommand::Checkpoint { next, .. } if *next > streams.head().next => Some(StreamReply::Done),
         StreamCommand::Append { time } if !mutant("a recovery refuses the batches after a damaged batch") => {
-            let header = BatchHeader::parse(body).ok()?;
-            // The events may be numbered differently now. They stay in the outbox, and the leader appends them again.
+            let Ok(header) = BatchHeader::parse(body) else { return Ok(None) };
+            let bytes = body.len() as u32;
             if header.producer.id.0 == OUTBOX_PRODUCER {
-                return Some(StreamReply::Done);
+                // The events may be numbered differently now. They stay in the outbox, and the leader appends them again.
+                Some(StreamReply::Done)
+            } else if devices.batch_passes(header.fence, body)? {
+                Some(streams.append_after_loss(id, *time, &header, bytes))
+            } else {
+                // A lost change may have altered the fences, so the batch is kept then. It must not take its sequence
+                // numbers, because the gateway reuses them if the batch was refused.
+                (loss == Loss::Changes).then(|| streams.append_unnumbered(id, command, &header, bytes))
             }
-            // Fences are not checked, because their numbers may have changed too.
-            Some(streams.append_after_loss(id, *time, &header, body.len() as u32))
         }
         _ => None,
-    }
+    })
 }

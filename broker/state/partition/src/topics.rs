@@ -59,12 +59,14 @@ pub(crate) fn change(
     }
 }
 
-/// Applies a publication that is stored once. Gives what is to be answered.
+/// Applies a publication that is stored once. Gives what is to be answered. If the entry `follows_loss`, a lost entry may have
+/// released its names, so the batch is kept even if they are known.
 pub(crate) fn publish_once(
     streams: &mut StreamState,
     documents: &mut Documents<'_>,
     mut quota: Option<&mut Quota>,
     command: &Command,
+    follows_loss: bool,
 ) -> Result<DeviceReply, MachineError> {
     let id = documents.id;
     let devices = &*documents.devices;
@@ -77,7 +79,10 @@ pub(crate) fn publish_once(
     }
     let known = once.names.iter().map(|name| Ok(devices.document(name)?.is_some()));
     let known: Vec<bool> = known.collect::<Result<_, StateError>>()?;
-    if known.contains(&true) && !mutant("a message of QoS 2 that comes again is stored again") {
+    if known.contains(&true)
+        && !follows_loss
+        && !mutant("a message of QoS 2 that comes again is stored again")
+    {
         let was_there = |known: &bool| DeviceReply { number: u64::from(*known), ..DeviceReply::default() };
         return Ok(DeviceReply { replies: known.iter().map(was_there).collect(), ..DeviceReply::default() });
     }
@@ -305,6 +310,16 @@ mod tests {
         assert_eq!(topics.end(), 3);
         topics.once(&["1"], &[], (8, 3));
         assert_eq!(topics.end(), 4, "its packet id is used again");
+    }
+
+    #[test]
+    fn a_lost_release_drops_no_later_message() {
+        let mut topics = Topics::new();
+        topics.once(&["1"], &[], (7, 1));
+        topics.index += 1;
+        topics.machine.batches_lost(fleetline_types::LogIndex(2)..fleetline_types::LogIndex(3));
+        topics.once(&["1", "2"], &[], (7, 3));
+        assert_eq!(topics.end(), 3);
     }
 
     /// The last retained message of a topic stays, with its place, until an empty one removes it.

@@ -1,6 +1,7 @@
 //! Commits of functions, as a partition's machine applies them: checkpoint and changes together or not
 //! at all, once for each record.
 
+mod after_loss;
 mod runs;
 
 use std::sync::Arc;
