@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use fleetline_native::model::{
     ArchivePiece, ArchiveRequest, CertifyReply, CertifyRequest, CheckpointInfo, ClusterChange,
-    GroupDescription, JoinReply, JoinRequest, LeaderChange, Metadata, NodeInfo, PartitionInfo, ReadFrom,
-    Release, Report,
+    GroupDescription, JoinReply, JoinRequest, Metadata, NodeInfo, PartitionInfo, ReadFrom, Release, Report,
 };
 use fleetline_native::{HubError, Reply, Request, stream_catalog};
 use fleetline_types::streams::{NamedStream, STREAMS_LEVEL};
@@ -21,9 +20,6 @@ use crate::scope::Scope;
 
 /// How long a node may take to write down the rows of a partition.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// The first feature level whose nodes know the request for the replication factor.
-const REPLICATION_FACTOR_LEVEL: u32 = 4;
 
 /// One node's report of its partitions.
 #[derive(Debug)]
@@ -46,14 +42,15 @@ pub struct NodeRelease {
 }
 
 /// Looks at a cluster and changes it. Cheap to clone. Methods about consumer groups and single partitions work on the
-/// stream of the [`Client`](crate::Client) that created it.
+/// stream of the [`Client`](crate::Client) that created it. [`PlacementAdmin`](crate::PlacementAdmin) changes the
+/// replication factor, and which nodes may lead.
 ///
 /// Each method takes up to [`ClientOptions::request_timeout`]. Dropped before it is done, a change
 /// may have happened or not; the others change nothing.
 #[derive(Clone)]
 pub struct Admin {
-    cluster: Arc<Cluster>,
-    scope: Scope,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) scope: Scope,
 }
 
 impl Admin {
@@ -61,7 +58,12 @@ impl Admin {
         Admin { cluster, scope }
     }
 
-    async fn call(&self, target: Target, repeat: Repeat, request: Request) -> Result<Reply, ClientError> {
+    pub(crate) async fn call(
+        &self,
+        target: Target,
+        repeat: Repeat,
+        request: Request,
+    ) -> Result<Reply, ClientError> {
         self.cluster.call(target, repeat, request).await
     }
 
@@ -269,58 +271,6 @@ impl Admin {
             _ => Target::Control,
         };
         match self.call(target, Repeat::Never, Request::Change(change)).await? {
-            Reply::Done => Ok(()),
-            _ => Err(wrong_reply().into()),
-        }
-    }
-
-    /// The hub's replication factor. Needs admin access, and nodes that know feature level 4.
-    ///
-    /// # Errors
-    /// [`ClientError`] when no node answers, or a node is too old.
-    pub async fn replication_factor(&self) -> Result<u32, ClientError> {
-        self.call_replication_factor(None, false).await
-    }
-
-    /// Sets the replication factor to 1, 3 or 5. Returns once the change is committed, and replicas then move in the
-    /// background. A lower factor deletes copies, so it needs `fewer_replicas`. Needs admin access and feature level 4.
-    ///
-    /// # Errors
-    /// [`ClientError`], also if too few nodes answer or replicas are still moving.
-    pub async fn set_replication_factor(
-        &self,
-        replicas: u32,
-        fewer_replicas: bool,
-    ) -> Result<(), ClientError> {
-        self.call_replication_factor(Some(replicas), fewer_replicas).await.map(drop)
-    }
-
-    async fn call_replication_factor(
-        &self,
-        set: Option<u32>,
-        fewer_replicas: bool,
-    ) -> Result<u32, ClientError> {
-        // A node of an earlier release would close the connection.
-        let known = self.metadata().await?.release.known;
-        if known.iter().map(|(_, level)| *level).min().unwrap_or(0) < REPLICATION_FACTOR_LEVEL {
-            let text =
-                "showing or changing the replication factor needs feature level 4: upgrade all nodes first";
-            return Err(HubError::Invalid(text.to_owned()).into());
-        }
-        let request = Request::ReplicationFactor { set, fewer_replicas };
-        match self.call(Target::Control, Repeat::Safe, request).await? {
-            Reply::Report(factor) => factor.parse().map_err(|_| wrong_reply().into()),
-            _ => Err(wrong_reply().into()),
-        }
-    }
-
-    /// Changes which nodes may lead. Returns once the change is committed, and the leaders then move in the background.
-    /// Needs admin access.
-    ///
-    /// # Errors
-    /// [`ClientError`]. The call can be repeated safely.
-    pub async fn change_leaders(&self, change: LeaderChange) -> Result<(), ClientError> {
-        match self.call(Target::Control, Repeat::Safe, Request::ChangeLeaders(change)).await? {
             Reply::Done => Ok(()),
             _ => Err(wrong_reply().into()),
         }

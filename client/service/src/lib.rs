@@ -39,6 +39,7 @@ mod frames;
 mod group;
 mod node_connection;
 mod options;
+mod placement_admin;
 mod producer;
 mod record;
 mod scope;
@@ -56,6 +57,7 @@ pub use consumer::{ConsumeError, Consumer, ConsumerOptions, ReceivedBatch};
 pub use error::{ClientError, SendError};
 pub use group::{GroupConsumer, GroupError, GroupEvent, GroupOptions};
 pub use options::{ClientOptions, OptionsError};
+pub use placement_admin::PlacementAdmin;
 pub use producer::{BatchReceipt, Compression, Position, Positions, Producer, ProducerOptions, SendReceipt};
 pub use record::{ReceivedRecord, Record, Records};
 

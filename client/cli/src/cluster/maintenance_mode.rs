@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use fleetline_client::model::{LeaderChange, Metadata, Report};
-use fleetline_client::{Admin, NodeId};
+use fleetline_client::{Admin, NodeId, PlacementAdmin};
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
@@ -95,7 +95,7 @@ async fn change(admin: &Admin, change: LeaderChange) -> Result<Metadata, CliErro
         let text = "some nodes have a release without this command\nhint: see `fleetline cluster upgrade`";
         return Err(CliError::Failed(text.to_owned()));
     }
-    admin.change_leaders(change).await?;
+    PlacementAdmin::new(admin).change_leaders(change).await?;
     Ok(metadata)
 }
 

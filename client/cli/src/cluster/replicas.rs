@@ -4,8 +4,8 @@
 //! report from every node: free disk space before copies are added, and intact copies before others are deleted.
 
 use clap::Args;
-use fleetline_client::Admin;
 use fleetline_client::model::{PartitionInfo, Report};
+use fleetline_client::{Admin, PlacementAdmin};
 use fleetline_health::Finding;
 
 use super::{explain, gather};
@@ -44,7 +44,8 @@ impl ReplicasArgs {
     }
 
     async fn change(&self, admin: &Admin) -> Result<(), CliError> {
-        let current = admin.replication_factor().await?;
+        let placement = PlacementAdmin::new(admin);
+        let current = placement.replication_factor().await?;
         let Some(replicas) = self.replicas.filter(|replicas| *replicas != current) else {
             say!("the replication factor is {current}");
             return Ok(());
@@ -56,7 +57,7 @@ impl ReplicasArgs {
             reports.flatten().try_for_each(|info| check_intact(&info))?;
         }
         let partitions = gather(admin).await?.partitions;
-        admin.set_replication_factor(replicas, self.fewer_replicas).await?;
+        placement.set_replication_factor(replicas, self.fewer_replicas).await?;
         let added = |info: &PartitionInfo| u64::from(replicas).saturating_sub(info.voters.len() as u64);
         let copying = match partitions.values().map(|info| info.bytes * added(info)).sum() {
             0 => String::new(),
