@@ -9,13 +9,15 @@
 //! explains why.
 //!
 //! Renewals don't involve the control group's leader or its log. They continue during an election, and the group stays
-//! quiescent. A hub with one node needs no lease, and neither does a hub with nodes of a release that grants none.
+//! quiescent. A hub with one node needs no lease. Nodes of release 0.3.0 grant no leases, so during an upgrade a node renews its
+//! lease by catching up with the leader. Otherwise a node that is cut off would never learn that leases have started.
 //!
 //! The front ends decide which requests need the lease (`fleetline_hub::devices::settings_lease`).
 
 mod messages;
 mod rules;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -65,6 +67,16 @@ enum Status {
     Renewed(Moment),
     /// The last renewal has failed.
     Lost,
+}
+
+/// What confirms this node's settings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Grantor {
+    /// The hub has no other node.
+    Nobody,
+    /// The control group's leader, because some nodes run an earlier release.
+    Leader,
+    Witnesses,
 }
 
 /// This node's lease, and the leases that it grants.
@@ -136,7 +148,7 @@ impl SettingsLease {
     /// # Errors
     /// `Unknown` if too few nodes answer.
     pub(crate) async fn complete_revocation(&self) -> Result<(), HubError> {
-        if !self.is_needed() {
+        if self.grantor() != Grantor::Witnesses {
             return Ok(());
         }
         timeout(REVOCATION_TIMEOUT, self.announce_revocation()).await.map_err(|_| {
@@ -155,6 +167,12 @@ impl SettingsLease {
         })
     }
 
+    /// Whether this node has reached another node at this address.
+    pub(crate) fn is_peer_at(&self, address: IpAddr) -> bool {
+        let reached = self.driver.transport().reached_addresses();
+        reached.borrow().values().any(|peer| peer.ip().to_canonical() == address)
+    }
+
     fn now(&self) -> Moment {
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Moment { monotonic: self.origin.elapsed(), wall }
@@ -170,19 +188,23 @@ impl SettingsLease {
         status.filter(|status| !status.joint).map(|status| status.voters).unwrap_or_default()
     }
 
-    fn is_needed(&self) -> bool {
+    fn grantor(&self) -> Grantor {
         let state = self.control.view();
         let this = self.driver.node();
         // After a restart, the log can know nodes that the applied state lacks.
         let is_alone = state.nodes.keys().all(|node| *node == this) && self.voters() == Nodes::from([this]);
         let has_earlier_release = !state.nodes.is_empty()
             && state.level_known_by_all().max(state.settings.feature_level) < LEASE_LEVEL;
-        !is_alone && !has_earlier_release
+        match (is_alone, has_earlier_release) {
+            (true, _) => Grantor::Nobody,
+            (false, true) => Grantor::Leader,
+            (false, false) => Grantor::Witnesses,
+        }
     }
 
-    async fn until_needed_is(&self, wanted: bool) {
+    async fn until_grantor_is_not(&self, grantor: Grantor) {
         let mut views = self.control.watch();
-        while self.is_needed() != wanted {
+        while self.grantor() == grantor {
             if views.changed().await.is_err() {
                 // The node is stopping.
                 std::future::pending::<()>().await;
@@ -192,16 +214,17 @@ impl SettingsLease {
 
     async fn keep_renewing(&self) {
         loop {
-            if !self.is_needed() {
+            let grantor = self.grantor();
+            if grantor != Grantor::Witnesses {
+                // The next witness must expect leases that the leader has confirmed.
+                *self.witness.lock() = None;
+            }
+            if grantor == Grantor::Nobody {
                 self.status.send_replace(Status::Unneeded);
-                let was_alone = self.members().len() <= 1;
-                self.until_needed_is(true).await;
-                // A lone node has made all revocations itself. In an upgrade, other nodes may have relied on leases already.
-                self.status.send_replace(if was_alone {
-                    Status::Renewed(self.now())
-                } else {
-                    Status::Starting
-                });
+                self.until_grantor_is_not(grantor).await;
+                // A lone node has made all revocations itself.
+                self.status.send_replace(Status::Renewed(self.now()));
+                continue;
             }
             let asked = self.now();
             let gives_up = async {
@@ -210,10 +233,15 @@ impl SettingsLease {
                 }
             };
             let status = tokio::select! {
-                () = self.ask_majority() => Status::Renewed(asked),
+                () = self.until_grantor_is_not(grantor) => continue,
+                () = self.ask_majority(), if grantor == Grantor::Witnesses => Status::Renewed(asked),
+                () = self.catch_up(), if grantor == Grantor::Leader => Status::Renewed(asked),
                 () = gives_up => Status::Lost,
-                () = self.until_needed_is(false) => continue,
             };
+            // The leader's answer doesn't count if it has shown that the upgrade is over.
+            if self.grantor() != grantor {
+                continue;
+            }
             match (self.status.send_replace(status), status) {
                 (Status::Lost, Status::Lost) => {}
                 (Status::Lost, _) => tracing::info!("this node's settings are confirmed again"),
@@ -228,6 +256,13 @@ impl SettingsLease {
                 () = sleep_until(begun + RENEWAL_INTERVAL) => {}
                 () = self.renewal_wanted.notified() => {}
             }
+        }
+    }
+
+    /// Returns when this node has applied everything that was committed before the call.
+    async fn catch_up(&self) {
+        while self.control.refresh().await.is_err() {
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -289,9 +324,7 @@ impl SettingsLease {
     }
 
     async fn announce_revocation(&self) {
-        while self.control.refresh().await.is_err() {
-            sleep(RETRY_INTERVAL).await;
-        }
+        self.catch_up().await;
         let Ok(view) = self.control.publisher() else { return std::future::pending().await };
         let request = Bytes::from(Revoke { index: view.credentials().index }.encode_to_vec());
         let members = self.members();

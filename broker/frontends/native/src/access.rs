@@ -7,6 +7,7 @@
 //! Invariant: a connection closes as soon as its caller's permissions change, so a revocation takes effect immediately.
 
 use std::net::IpAddr;
+use std::time::SystemTime;
 
 use fleetline_access::{Action, Principal, Resource};
 use fleetline_hub::devices::hub::LeaseState;
@@ -74,6 +75,19 @@ impl Caller {
         Caller { access, rights: Rights::all(), name: access.name().to_owned() }
     }
 
+    /// Why the caller's certificate gives it no access, such as "revoked". `None` if it has access, or has shown no certificate.
+    pub(crate) fn refusal(&self) -> Option<&str> {
+        (self.access == Access::Anonymous && self.name != self.access.name()).then_some(self.name.as_str())
+    }
+
+    /// A refusal with this text, and with the reason why the caller's certificate isn't accepted.
+    fn forbid(&self, text: &str) -> HubError {
+        HubError::Forbidden(match self.refusal() {
+            Some(reason) => format!("{text}; the certificate is not accepted: {reason}"),
+            None => text.to_owned(),
+        })
+    }
+
     pub(crate) fn principal(&self) -> Principal {
         let Rights { read, produce, group } = &self.rights;
         match self.access {
@@ -98,6 +112,11 @@ pub trait Authorizer: Send + Sync + 'static {
         Caller::new(self.identify(certs))
     }
 
+    /// When a client's certificate expires. Its connections are closed then.
+    fn expiry(&self, _certificate: &CertificateDer<'_>) -> Option<SystemTime> {
+        None
+    }
+
     /// Changes whenever the result of [`Authorizer::caller`] may have changed. `None` if it never changes.
     fn changes(&self) -> Option<watch::Receiver<u64>> {
         None
@@ -111,6 +130,11 @@ pub trait Authorizer: Send + Sync + 'static {
     /// Waits until [`Authorizer::caller`] knows of every revocation that was completed before this call.
     fn renew_settings_lease(&self) -> BoxFuture<'_, Result<(), HubError>> {
         Box::pin(async { Ok(()) })
+    }
+
+    /// Whether this is an operator on one of the hub's machines, who may read reports while the node has no lease.
+    fn is_local_operator(&self, _certificate: &CertificateDer<'_>, _address: IpAddr) -> bool {
+        false
     }
 }
 
@@ -174,7 +198,7 @@ pub fn check(caller: &Caller, request: &Request) -> Result<(), HubError> {
 /// Explains why a call was refused.
 pub(crate) fn forbidden(caller: &Caller, request: &Request) -> HubError {
     let needs = required(request);
-    HubError::Forbidden(match (&caller.rights.group, operation(request).1) {
+    caller.forbid(&match (&caller.rights.group, operation(request).1) {
         _ if caller.access < needs => {
             format!(
                 "{} needs {} access, the caller has {}",
@@ -215,7 +239,7 @@ fn check_stream(caller: &Caller, action: Action, explanation: &str) -> Result<()
     }
     let text =
         if caller.access == Access::Anonymous { "streams need a client certificate" } else { explanation };
-    Err(HubError::Forbidden(text.to_owned()))
+    Err(caller.forbid(text))
 }
 
 #[cfg(test)]
@@ -226,6 +250,16 @@ mod tests {
     use fleetline_types::{MemberId, NodeId, PartitionId};
 
     use super::*;
+
+    #[test]
+    fn a_refusal_says_why_a_certificate_is_not_accepted() {
+        let revoked = Caller { name: "revoked".into(), ..Caller::new(Access::Anonymous) };
+        for refused in [check_produce(&revoked), check_read(&revoked), check(&revoked, &Request::Metadata)] {
+            assert!(refused.unwrap_err().to_string().ends_with("is not accepted: revoked"));
+        }
+        let refused = check_produce(&Caller::new(Access::Anonymous)).unwrap_err().to_string();
+        assert!(refused.ends_with("need a client certificate"), "{refused}");
+    }
 
     /// The order of the kinds is what "may do all that the ones before it may" rests on.
     #[test]

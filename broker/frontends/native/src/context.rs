@@ -1,8 +1,8 @@
 //! The context that the streams of one connection share, and the check that their caller's certificate isn't revoked.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use fleetline_access::Action;
 use fleetline_hub::devices::hub::LeaseState;
@@ -14,8 +14,10 @@ use rustls::pki_types::CertificateDer;
 use crate::Shared;
 use crate::access::{Access, Caller, operation};
 use crate::forward::Upstream;
+use crate::group_start::GroupStarts;
+use crate::unread::UnreadBudget;
 
-/// How long a request for the node's status waits for the lease on the settings, before it is answered anyway.
+/// How long a local operator's request for the node's status waits for the lease on the settings, before it is answered anyway.
 const STATUS_WAIT: Duration = Duration::from_millis(500);
 
 /// The context of a stream's loop.
@@ -27,13 +29,35 @@ pub(super) struct StreamContext {
     pub peer: (IpAddr, usize),
     /// Set if the client has asked for another node.
     pub upstream: Option<Upstream>,
+    /// Set unless the client bounds its unread batches itself.
+    pub safeguards: Option<Safeguards>,
+}
+
+/// What the node does on behalf of clients up to release 0.3.0.
+pub(super) struct Safeguards {
+    pub unread: UnreadBudget,
+    pub starts: GroupStarts,
+}
+
+impl Safeguards {
+    pub(super) fn new(connection: &Connection) -> Safeguards {
+        Safeguards { unread: UnreadBudget::new(connection.clone()), starts: GroupStarts::default() }
+    }
 }
 
 /// The caller of a connection, according to the node's current settings.
 pub(super) fn identify(connection: &Connection, shared: &Shared) -> Caller {
-    let identity = connection.peer_identity();
-    let certs = identity.as_ref().and_then(|any| any.downcast_ref::<Vec<CertificateDer<'static>>>());
-    shared.authorizer.caller(certs.map(Vec::as_slice), connection.remote_address().ip())
+    shared.authorizer.caller(certificates(connection).as_deref(), connection.remote_address().ip())
+}
+
+fn certificates(connection: &Connection) -> Option<Vec<CertificateDer<'static>>> {
+    connection.peer_identity()?.downcast().ok().map(|chain| *chain)
+}
+
+/// When the certificate of a connection's caller expires.
+pub(super) fn expiry(connection: &Connection, shared: &Shared) -> Option<SystemTime> {
+    let identity = connection.peer_identity()?;
+    shared.authorizer.expiry(identity.downcast_ref::<Vec<CertificateDer<'static>>>()?.first()?)
 }
 
 impl StreamContext {
@@ -47,26 +71,48 @@ impl StreamContext {
         self.check_unchanged()
     }
 
-    /// Like [`StreamContext::confirm`], for a call. Operators need the status of a node most when it has no lease.
+    /// Like [`StreamContext::confirm`], for a call.
     pub(super) async fn confirm_call(&self, request: &Request) -> Result<(), HubError> {
         match request {
             Request::Report(Report::ClusterKey) | Request::Certify(_) => {
                 self.shared.authorizer.renew_settings_lease().await?;
                 self.check_unchanged()
             }
-            Request::Metadata | Request::LocalPartitions | Request::Report(_) => {
-                if self.shared.authorizer.settings_lease() == LeaseState::Expired {
-                    drop(tokio::time::timeout(STATUS_WAIT, self.confirm()).await);
-                    self.check_unchanged()?;
-                }
-                Ok(())
-            }
+            Request::Metadata | Request::LocalPartitions | Request::Report(_) => self.confirm_report().await,
             _ if operation(request).0 == Action::AdministerCluster => {
                 self.confirm().await?;
                 self.check_unchanged()
             }
             _ => self.confirm().await,
         }
+    }
+
+    /// Operators need a node's status most when it has no lease. Such a node can't know which certificates were revoked, so it
+    /// answers only on the hub's machines, where the operations port and the data directory show the same.
+    async fn confirm_report(&self) -> Result<(), HubError> {
+        let lease = self.shared.authorizer.settings_lease();
+        if lease == LeaseState::Held || self.caller.access == Access::Anonymous {
+            return Ok(());
+        }
+        if self.is_local_operator() {
+            if lease == LeaseState::Expired {
+                drop(tokio::time::timeout(STATUS_WAIT, self.confirm()).await);
+            }
+        } else if lease == LeaseState::Lost || self.confirm().await.is_err() {
+            let cause =
+                "this node shows its status only on the hub's own machines, because the control group";
+            return Err(HubError::Unavailable(cause.to_owned()));
+        }
+        self.check_unchanged()
+    }
+
+    fn is_local_operator(&self) -> bool {
+        let address = self.connection.remote_address().ip().to_canonical();
+        let is_this_machine = self.connection.local_ip().is_some_and(|local| local.to_canonical() == address);
+        let address = if is_this_machine { Ipv4Addr::LOCALHOST.into() } else { address };
+        let chain = certificates(&self.connection).unwrap_or_default();
+        self.caller.access == Access::Admin
+            && chain.first().is_some_and(|leaf| self.shared.authorizer.is_local_operator(leaf, address))
     }
 
     /// A connection closes when its caller changes, but its next request can arrive sooner.

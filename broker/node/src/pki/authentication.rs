@@ -17,7 +17,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
-use fleetline_auth::{Limits, Role, identity_of, is_trusted, limits_of, serial_of};
+use fleetline_auth::{Limits, Role, expiry_of, identity_of, is_trusted, limits_of, serial_of};
 use fleetline_cluster::ControlState;
 use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::outbound::PAUSED_SETTING;
@@ -178,6 +178,17 @@ impl Authenticator {
         }
     }
 
+    /// Whether an administrator's certificate is from a node's data directory, and not from `fleetline client create`.
+    fn belongs_to_node(&self, certificate: &CertificateDer<'_>) -> bool {
+        let state = self.state().unwrap_or_default();
+        // Nodes store no administrator's certificate with an external PKI, and a node without a state has no list yet.
+        let has_list = Authorities::of(&state).is_ok_and(|found| !found.signing.key.is_empty());
+        let is_node = identity_of(certificate).is_ok_and(|found| matches!(found.role, Role::Node(_)));
+        let listed = self.credentials(&state).zip(serial_of(certificate).ok());
+        let owner = listed.and_then(|(list, serial)| list.certificates.get(&serial)?.node);
+        !has_list || is_node || owner.is_some()
+    }
+
     fn judge(&self, certificate: &CertificateDer<'_>, address: IpAddr) -> Caller {
         let nobody = |why: &str| Caller { name: why.to_owned(), ..Caller::new(Access::Anonymous) };
         let identity = match identity_of(certificate) {
@@ -191,6 +202,9 @@ impl Authenticator {
         let state = self.state().unwrap_or_default();
         if self.is_revoked(&state, certificate) != Some(false) {
             return nobody("revoked");
+        }
+        if expiry_of(certificate).is_some_and(|expiry| expiry <= SystemTime::now()) {
+            return nobody("expired");
         }
         // TLS alone checks certificates of an external PKI, and those of a CA setting that a later release has written.
         let ours = Authorities::of(&state).ok().filter(|found| !found.signing.key.is_empty());
@@ -226,6 +240,10 @@ impl Authorizer for Authenticator {
         }
     }
 
+    fn expiry(&self, certificate: &CertificateDer<'_>) -> Option<SystemTime> {
+        expiry_of(certificate)
+    }
+
     fn changes(&self) -> Option<watch::Receiver<u64>> {
         Some(self.changes.subscribe())
     }
@@ -239,6 +257,11 @@ impl Authorizer for Authenticator {
             let lease = self.lease().ok_or_else(|| HubError::Unavailable("the control group".to_owned()))?;
             lease.renew().await
         })
+    }
+
+    fn is_local_operator(&self, certificate: &CertificateDer<'_>, address: IpAddr) -> bool {
+        let is_local = address.is_loopback() || self.lease().is_some_and(|lease| lease.is_peer_at(address));
+        is_local && self.belongs_to_node(certificate)
     }
 }
 
@@ -266,6 +289,17 @@ mod tests {
         let version = state.hub.get(name).map_or(1, |setting| setting.version + 1);
         let value = value.to_string().into();
         state.hub.insert(name.to_owned(), HubSetting { version, value });
+    }
+
+    #[test]
+    fn an_expired_certificate_has_no_access() {
+        let long_ago = SystemTime::now() - fleetline_auth::LIFETIME_LEAF * 2;
+        let authority = Authority::create_at("c", long_ago).unwrap();
+        let csr = CertificateRequest::generate().unwrap().csr_pem;
+        let old = certificate(&authority.sign_csr_at(&csr, &Role::Node(NodeId(1)), &[], long_ago).unwrap());
+        let (rights, _change) = rights(ControlState::default());
+        assert!(rights.expiry(&old).is_some_and(|expiry| long_ago < expiry && expiry < SystemTime::now()));
+        assert_eq!(rights.judge(&old, IpAddr::from([10, 1, 2, 3])).name, "expired");
     }
 
     /// A certificate stops working when its node is removed, its serial number is revoked, the CA is replaced, or a network

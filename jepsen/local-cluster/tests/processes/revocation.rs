@@ -1,4 +1,4 @@
-//! A node accepts the keys of policies only while a majority confirms its settings.
+//! A node accepts the keys of policies and client certificates only while a majority confirms its settings.
 
 use std::thread;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use fleetline_local_cluster::{ClusterOptions, LocalCluster, http_get};
 
 /// Node 3 misses a revocation, and no peer runs when it wakes up.
 #[test]
-fn a_node_that_missed_a_revocation_refuses_the_key() {
+fn a_node_that_missed_a_revocation_refuses_the_credential() {
     let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 3, partitions: 1 }).unwrap();
     cluster.wait_control_voters(3).unwrap();
     let nodes = [0, 1, 2].map(|place| cluster.node(place).addresses());
@@ -23,12 +23,20 @@ fn a_node_that_missed_a_revocation_refuses_the_key() {
     };
     let list = ["device", "list"];
     run(&cluster, 2, &revoked, &list).unwrap();
+    let laptop = cluster.context().with_file_name("laptop").display().to_string();
+    cluster.fleetline(&["client", "create", "laptop", "--admin", "--folder", &laptop]).unwrap();
+    std::fs::write(format!("{laptop}/endpoints"), nodes[2].client.to_string()).unwrap();
+    let status = |cluster: &LocalCluster, context: &str| {
+        cluster.fleetline(&["cluster", "status", "--context", context])
+    };
+    status(&cluster, &laptop).unwrap();
 
     cluster.node(2).pause().unwrap();
     cluster
         .wait_status(|status| status["control_leader"].as_u64().is_some_and(|leader| leader != 3))
         .unwrap();
     run(&cluster, 0, &owner, &["hub", "settings", "set", "policies", "--remove", "service"]).unwrap();
+    cluster.fleetline(&["client", "revoke", &format!("{laptop}/client.pem")]).unwrap();
     (0..2).for_each(|place| cluster.node(place).pause().unwrap());
     cluster.node(2).resume().unwrap();
     let refusal = run(&cluster, 2, &revoked, &list).unwrap_err();
@@ -40,6 +48,11 @@ fn a_node_that_missed_a_revocation_refuses_the_key() {
         }
     };
     wait_for_issue(true);
+    let refusal = status(&cluster, &laptop).unwrap_err().to_string();
+    assert!(refusal.contains("only on the hub's own machines"), "{refusal}");
+    let own = cluster.node(2).folder().join("client").display().to_string();
+    let shown = status(&cluster, &own).unwrap();
+    assert!(shown.contains("no majority of the control group confirms its settings"), "{shown}");
     // One peer is enough to get the new settings.
     cluster.node(1).resume().unwrap();
     wait_for_issue(false);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use fleetline_client::PartitionId;
 use fleetline_local_cluster::{
-    ClusterOptions, Layout, LocalCluster, SharedJournal, fleetline_binary, follow,
+    ClusterOptions, Layout, LocalCluster, SharedJournal, fleetline_binary, follow, http_get,
 };
 use tokio::sync::watch;
 
@@ -102,6 +102,35 @@ async fn from_an_earlier_release() {
     if level_rises {
         assert_refused(&mut cluster, &old).await;
     }
+}
+
+/// The other nodes could be upgraded and revoke a key meanwhile, so an upgraded node must not rely on its own settings.
+#[test]
+#[ignore = "needs the binary of an earlier release: `make upgrade` builds it and runs this test"]
+fn a_node_that_is_cut_off_during_an_upgrade_refuses_policy_keys() {
+    let old = std::env::var_os("FLEETLINE_OLD_BIN").expect("FLEETLINE_OLD_BIN names the old binary");
+    let new = fleetline_binary().unwrap();
+    let options = ClusterOptions { nodes: 3, partitions: 1 };
+    let mut cluster = LocalCluster::start_at(&options, Layout::plain(old.into())).unwrap();
+    cluster.wait_control_voters(3).unwrap();
+    let node = cluster.node(2);
+    node.stop().unwrap();
+    node.set_binary(&new);
+    node.start(&[]).unwrap();
+    node.wait_ready().unwrap();
+    let addresses = node.addresses();
+    cluster.use_binary(&new);
+    let key = cluster.fleetline(&["connection-string", "--policy", "iothubowner"]).unwrap();
+    let https = addresses.https.to_string();
+    let show = ["hub", "settings", "show", "limits", "--connection-string", key.trim(), "--https", &https];
+    cluster.fleetline(&show).unwrap();
+
+    (0..2).for_each(|place| cluster.node(place).pause().unwrap());
+    while !http_get(addresses.ops, "/health").unwrap().1.contains("settings-unconfirmed") {
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    let refusal = cluster.fleetline(&show).unwrap_err().to_string();
+    assert!(refusal.contains("must confirm this node's credentials"), "{refusal}");
 }
 
 async fn assert_refused(cluster: &mut LocalCluster, old: &Path) {
