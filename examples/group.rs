@@ -3,7 +3,7 @@
 //!
 //! `cargo run -p fleetline-client --example group -- <context folder> <group> [count]`
 
-use fleetline_client::{Client, ClientOptions, GroupEvent, GroupOptions};
+use fleetline_client::{Client, ClientOptions, GroupEvent, GroupMember, MemberOptions};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -14,7 +14,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut left: usize = args.next().map_or(Ok(usize::MAX), |count| count.parse())?;
 
     let client = Client::connect(ClientOptions::from_context(context)?).await?;
-    let mut member = client.group(&group, GroupOptions::default()).await?;
+    let mut member = GroupMember::join(&client, &group, MemberOptions::default()).await?;
     while left > 0 {
         match member.next().await? {
             GroupEvent::Assigned { partition, next } => println!("{partition} is mine, from {next:?}"),
@@ -29,13 +29,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                     );
                 }
                 // Behind the work, so that a crash repeats records rather than losing them.
-                if let Err(error) = member.checkpoint(batch.partition(), batch.next_offset()).await {
-                    println!("checkpoint of {}: {error}", batch.partition());
-                }
+                member.mark_processed(batch.partition(), batch.next_offset());
                 left = left.saturating_sub(batch.len());
             }
             GroupEvent::Gap { partition, asked, start } => {
                 println!("{partition}: records {asked} to {start} are gone");
+                member.mark_processed(partition, start);
             }
             // Nothing is left to finish here; the next call gives the partition back.
             GroupEvent::Revoking(partition) => println!("{partition} goes to another member"),

@@ -1,11 +1,13 @@
 //! The client's cached cluster metadata, and the retry loop that routes a request to the right node.
 //!
 //! Cached leaders are only hints. Any response may correct them (`NotLeader`), and metadata is fetched again when a
-//! hint fails, at most once per [`REFRESH_PAUSE`]. Requests are retried on other nodes until `request_timeout`. A
+//! hint fails, at most once per [`REFRESH_PAUSE`]. It is also fetched every [`REFRESH_INTERVAL`], so that an idle client
+//! learns of new nodes while the old nodes still answer. Requests are retried on other nodes until `request_timeout`. A
 //! request that may have been applied is retried only if it is idempotent ([`Repeat`]).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use fleetline_native::model::{Metadata, NodeInfo, Release};
@@ -16,14 +18,19 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::{Mutex, RwLock};
 
 use crate::backoff::Backoff;
+use crate::batching::BATCH_BYTES_MAX;
 use crate::error::ClientError;
 use crate::first_success::first_success;
 use crate::frames::StreamEnd;
 use crate::node_connection::{CallError, Entry, Link, NodeConnection, Unreachable};
+use crate::obstacle::{Obstacle, is_certificate_refusal};
 use crate::options::ClientOptions;
+use crate::read_window::LargeWindows;
 
 /// The least time between two fetches of metadata.
 const REFRESH_PAUSE: Duration = Duration::from_millis(100);
+/// The time between two fetches of metadata that no error has caused.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// How long one node may take for metadata before another one is asked as well.
 const HEAD_START: Duration = Duration::from_millis(250);
 
@@ -50,6 +57,7 @@ pub(crate) enum Target {
 /// The shared state of a client.
 pub(crate) struct Cluster {
     pub options: Arc<ClientOptions>,
+    pub large_windows: Arc<LargeWindows>,
     config: quinn::ClientConfig,
     /// The id of the cluster, once known.
     id: Arc<OnceLock<String>>,
@@ -59,6 +67,8 @@ pub(crate) struct Cluster {
     /// Set when the first endpoint has answered.
     entry: OnceLock<Arc<Entry>>,
     view: RwLock<Arc<View>>,
+    /// The largest batch that the node accepts which has last sent metadata.
+    batch_bytes_max: AtomicUsize,
     /// Held while fetching metadata; says when it was last tried.
     refreshing: tokio::sync::Mutex<Option<Instant>>,
 }
@@ -79,7 +89,10 @@ impl Cluster {
         let mut backoff = cluster.backoff();
         loop {
             match cluster.fetch().await {
-                Ok(()) => return Ok(cluster),
+                Ok(()) => {
+                    tokio::spawn(refresh_periodically(Arc::downgrade(&cluster)));
+                    return Ok(cluster);
+                }
                 Err(CallError::Hub(error)) if !error.is_retryable() => return Err(error.into()),
                 Err(error) => {
                     let pause = backoff.next();
@@ -112,11 +125,13 @@ impl Cluster {
         let id = options.cluster.clone().map_or_else(OnceLock::new, OnceLock::from);
         Ok(Arc::new(Cluster {
             options: Arc::new(options),
+            large_windows: Arc::default(),
             config,
             id: Arc::new(id),
             links: Mutex::new(BTreeMap::new()),
             entry: OnceLock::new(),
             view: RwLock::new(Arc::new(view)),
+            batch_bytes_max: AtomicUsize::new(BATCH_BYTES_MAX),
             refreshing: tokio::sync::Mutex::new(None),
         }))
     }
@@ -128,6 +143,11 @@ impl Cluster {
     /// How many partitions the hub has.
     pub(crate) fn partitions(&self) -> u32 {
         self.view.read().metadata.partitions
+    }
+
+    /// The size of the largest batch that the nodes accept, in bytes.
+    pub(crate) fn batch_bytes_max(&self) -> usize {
+        self.batch_bytes_max.load(Ordering::Relaxed)
     }
 
     /// The partition that coordinates a consumer group.
@@ -208,9 +228,14 @@ impl Cluster {
             self.metadata_from(link.clone()).await.map(|metadata| (link, metadata))
         };
         let attempts: Vec<_> = links.into_iter().map(ask).collect();
-        let (link, metadata) = first_success(attempts, HEAD_START)
-            .await
-            .map_err(|mut errors| errors.pop().expect("there is an endpoint, the options were checked"))?;
+        let (link, metadata) = first_success(attempts, HEAD_START).await.map_err(|errors| {
+            // A refusal says more than a node that is down.
+            let cause = errors.into_iter().max_by_key(|error| match error {
+                CallError::Hub(error) => !error.is_retryable(),
+                error => is_certificate_refusal(error),
+            });
+            cause.expect("there is an endpoint, the options were checked")
+        })?;
         self.entry.get_or_init(|| Arc::new(Entry::new(&self.options, link.address(), &metadata)));
         self.install(metadata);
         Ok(())
@@ -218,6 +243,7 @@ impl Cluster {
 
     async fn metadata_from(&self, link: Arc<Link>) -> Result<Metadata, CallError> {
         let connection = link.connection().await?;
+        self.batch_bytes_max.store(connection.batch_bytes_max(), Ordering::Relaxed);
         match connection.call(Request::Metadata, self.options.connect_timeout).await? {
             Reply::Metadata(metadata) => Ok(metadata),
             _ => Err(CallError::Lost(StreamEnd::Protocol(wrong_reply()))),
@@ -263,7 +289,9 @@ impl Cluster {
         // Endpoints were only the way in: once nodes are known by their own addresses, the way in
         // is closed, so that each node has one connection.
         let keep = |address: &String| metadata.nodes.iter().any(|node| node.client_address == *address);
-        self.links.lock().retain(|address, _| keep(address));
+        if !metadata.nodes.is_empty() {
+            self.links.lock().retain(|address, _| keep(address));
+        }
         let mut view = self.view.write();
         let mut leaders = view.leaders.clone();
         for (partition, leader, _) in &metadata.leaders {
@@ -318,6 +346,7 @@ impl Cluster {
         let deadline = Instant::now() + self.options.request_timeout;
         // Set once the request may have been taken by a node that did not answer.
         let mut maybe = None;
+        let mut obstacle = Obstacle::default();
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let result = match route.connection(self).await {
@@ -337,15 +366,29 @@ impl Cluster {
             if let (Some(reason), Repeat::Never) = (&maybe, repeat) {
                 return Err(ClientError::Unknown { what, reason: reason.clone() });
             }
+            obstacle.note(&error);
             let pause = route.on_error(self, &error).await;
-            if Instant::now() + pause >= deadline {
+            if obstacle.is_permanent() || Instant::now() + pause >= deadline {
+                let cause = obstacle.to_string();
                 return Err(match maybe {
-                    Some(reason) => ClientError::Unknown { what, reason },
-                    None => ClientError::Unreachable { what, reason: error.to_string() },
+                    Some(reason) if reason == cause => ClientError::Unknown { what, reason },
+                    Some(lost) => {
+                        ClientError::Unknown { what, reason: format!("{lost}; last error: {cause}") }
+                    }
+                    None => ClientError::Unreachable { what, reason: cause },
                 });
             }
             tokio::time::sleep(pause).await;
         }
+    }
+}
+
+/// Keeps the metadata current until the client and everything that it has created are dropped.
+async fn refresh_periodically(cluster: Weak<Cluster>) {
+    loop {
+        tokio::time::sleep(REFRESH_INTERVAL).await;
+        let Some(cluster) = cluster.upgrade() else { return };
+        cluster.refresh().await;
     }
 }
 

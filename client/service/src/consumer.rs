@@ -16,24 +16,31 @@ use fleetline_native::{HubError, ProtocolError, error_map, proto};
 use fleetline_types::{NodeId, Offset, PartitionId, TimestampMs};
 use quinn::SendStream;
 use thiserror::Error;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::batching::Opened;
 use crate::cluster::{Cluster, Route, Target};
 use crate::frames::{FrameReader, StreamEnd};
-use crate::node_connection::CallError;
+use crate::node_connection::{CallError, Lane};
+use crate::obstacle::{Obstacle, names_certificate_refusal};
+use crate::read_window::ReadWindow;
 use crate::record::{ReceivedRecord, Records};
 use crate::stall_detection::StallDetector;
 
 /// A stream that waited this long at the end of the partition counts as served without a batch.
 const STABLE_STREAM_AGE: Duration = Duration::from_secs(5);
+/// After this long, a failure that looks permanent is returned, even if `unreachable_timeout` is longer.
+const PERMANENT_AFTER: Duration = Duration::from_secs(30);
+/// How long a node's answer that the partition doesn't exist outweighs the silence of other nodes.
+const MISSING_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// How a consumer reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs, reason = "released")]
 pub struct ConsumerOptions {
-    /// The bytes of batches that may be in flight or buffered. Default 4 MiB. Memory use is at most this plus one
-    /// read of the node (1 MiB). A smaller value saves memory, and a larger value hides latency.
+    /// The bytes of batches that may be in flight or buffered. Default 4 MiB. A smaller value saves memory, and a larger
+    /// value hides latency. Whatever the value, 32 consumers of a client buffer up to 2 MiB each, and the others 32 KiB.
     pub credit_bytes: u64,
     /// After this long without any node that serves the partition, [`Consumer::next_batch`] says so.
     /// It may be called again. Default 30 s. When nothing comes for half as long, the partition's leader is asked
@@ -70,7 +77,7 @@ pub enum ConsumeError {
         /// The last obstacle.
         reason: String,
     },
-    /// A node returned a permanent error.
+    /// A permanent failure: a node refuses the read, or a certificate is no longer accepted.
     #[error(transparent)]
     Hub(#[from] HubError),
     /// A received batch is damaged or does not continue the previous batch. The position has not moved, and the next
@@ -99,7 +106,13 @@ pub struct Consumer {
     pause_until: Option<Instant>,
     /// Since when no node has served the partition.
     trouble: Option<Instant>,
+    /// When a node last said that the partition doesn't exist, and its answer.
+    missing: Option<(Instant, HubError)>,
+    obstacle: Obstacle,
     silence: StallDetector,
+    window: ReadWindow,
+    /// See [`Consumer::taking_turns`].
+    turns: Option<Arc<Semaphore>>,
 }
 
 /// An open stream.
@@ -116,6 +129,8 @@ struct Open {
     consumed: u64,
     /// When the node began to serve it.
     served_since: Option<Instant>,
+    /// Held from the first byte of a batch until the caller asks for the next batch.
+    turn: Option<OwnedSemaphorePermit>,
 }
 
 /// A batch as it was read, from the first record that was not read before.
@@ -183,10 +198,28 @@ impl Consumer {
     ) -> Consumer {
         let route = Route::new(&cluster, Target::Leader(partition));
         let silence = StallDetector::new(options.unreachable_timeout);
-        let stream = None;
-        let pause_until = None;
-        let trouble = None;
-        Consumer { cluster, partition, options, from, stream, route, pause_until, trouble, silence }
+        let window = ReadWindow::new(cluster.large_windows.clone());
+        Consumer {
+            cluster,
+            partition,
+            options,
+            from,
+            stream: None,
+            route,
+            pause_until: None,
+            trouble: None,
+            missing: None,
+            obstacle: Obstacle::default(),
+            silence,
+            window,
+            turns: None,
+        }
+    }
+
+    /// Makes the consumer take one of `turns` for each batch that it reads through a small window. That bounds the memory
+    /// of many consumers that read ahead of the application.
+    pub(crate) fn taking_turns(self, turns: Arc<Semaphore>) -> Consumer {
+        Consumer { turns: Some(turns), ..self }
     }
 
     /// The partition.
@@ -206,6 +239,7 @@ impl Consumer {
     pub fn seek(&mut self, from: ReadFrom) {
         self.from = from;
         self.stream = None;
+        self.trouble = None;
     }
 
     /// Waits for the next batch, for as long as it takes.
@@ -215,6 +249,9 @@ impl Consumer {
     /// # Errors
     /// [`ConsumeError`]; the position never moves with an error.
     pub async fn next_batch(&mut self) -> Result<ReceivedBatch, ConsumeError> {
+        if let Some(stream) = &mut self.stream {
+            stream.turn = None;
+        }
         loop {
             if let Some(until) = self.pause_until {
                 tokio::time::sleep_until(until).await;
@@ -258,17 +295,30 @@ impl Consumer {
             ReadFrom::Offset(next) => next,
             _ => Offset(0),
         };
+        let is_served = stream.served_since.is_some();
+        let takes_turns = is_served && stream.turn.is_none() && self.window.lane() == Lane::SmallReads;
+        let turns = self.turns.as_ref().filter(|_| takes_turns);
         let frame = loop {
             let heard = stream.reader.heard();
             let more = tokio::select! {
                 biased;
-                frame = stream.next() => break frame.map_err(CallError::Lost)?,
+                frame = stream.next(turns.is_some()) => break frame.map_err(CallError::Lost)?,
+                () = self.window.shrunk(), if is_served => {
+                    self.stream = None;
+                    return Ok(None);
+                }
                 more = self.silence.proven(&self.cluster, self.partition, next, heard) => more,
             };
             if stream.reader.heard() == heard {
                 let led_elsewhere = more.leader.is_some_and(|leader| leader != stream.node);
                 return Err(CallError::Lost(StreamEnd::Silent { next, end: more.end, led_elsewhere }));
             }
+        };
+        let Some(frame) = frame else {
+            if let Some(turns) = turns {
+                stream.turn = turns.clone().acquire_owned().await.ok();
+            }
+            return Ok(None);
         };
         let broken = |error: ProtocolError| CallError::Lost(StreamEnd::Protocol(error));
         match frame.kind {
@@ -289,16 +339,14 @@ impl Consumer {
 
     async fn open(&mut self) -> Result<Open, CallError> {
         let connection = self.route.connection(&self.cluster).await?;
-        let (send, reader) = connection.open().await.map_err(CallError::Lost)?;
-        let credit = connection.read_credit(self.options.credit_bytes);
+        let (send, reader, credit) =
+            connection.open_read(self.window.lane(), self.options.credit_bytes).await?;
         let partition = self.partition.0;
         let from = Some(self.from.into());
         let open = proto::ReadOpen { partition, from, credit_bytes: credit };
         let outbox = VecDeque::from([frame_bytes(FrameKind::ReadOpen, &open, 0)]);
         let node = connection.node();
-        let consumed = 0;
-        let served_since = None;
-        Ok(Open { node, send, reader, outbox, credit, consumed, served_since })
+        Ok(Open { node, send, reader, outbox, credit, consumed: 0, served_since: None, turn: None })
     }
 
     /// Checks a batch, advances the position past it, and grants new credit.
@@ -312,6 +360,9 @@ impl Consumer {
                 if stream.consumed >= stream.credit / 2 {
                     let credit = proto::Credit { bytes: std::mem::take(&mut stream.consumed) };
                     stream.outbox.push_back(frame_bytes(FrameKind::Credit, &credit, 0));
+                }
+                if self.window.on_batch(frame.body.len() as u64, batch.next >= batch.high_watermark) {
+                    self.stream = None;
                 }
                 Ok(batch)
             }
@@ -346,7 +397,7 @@ impl Consumer {
 
     /// Resets the failure state, because a node serves the partition again.
     fn on_served(&mut self) {
-        self.trouble = None;
+        (self.trouble, self.missing, self.obstacle) = (None, None, Obstacle::default());
         self.route.on_success();
     }
 
@@ -358,25 +409,43 @@ impl Consumer {
                 HubError::OffsetGone { asked, start } => {
                     return Err(ConsumeError::OffsetGone { partition, asked: *asked, start: *start });
                 }
-                // A replica that lags, or whose disk has lost the record: another one may have it.
-                HubError::OffsetBeyondEnd { .. } | HubError::Damaged(_) => self.route.skip(),
-                // The replica has just been removed. The route handles that.
-                HubError::NotFound(_) => {}
+                // A replica that lags, or whose disk has failed or lost the record: another one may have it.
+                HubError::OffsetBeyondEnd { .. } | HubError::Damaged(_) | HubError::Internal(_) => {
+                    self.route.skip()
+                }
+                // The stream was deleted, or this node doesn't know it yet. The route asks the others.
+                HubError::NotFound(_) => self.missing = Some((Instant::now(), hub.clone())),
                 hub if !hub.is_retryable() => return Err(hub.clone().into()),
                 _ => {}
             }
         }
+        self.obstacle.note(&error);
         let since = *self.trouble.get_or_insert_with(Instant::now);
         let pause = self.route.on_error(&self.cluster, &error).await;
         self.pause_until = Some(Instant::now() + pause);
-        if since.elapsed() < self.options.unreachable_timeout {
+        let timeout = self.options.unreachable_timeout;
+        if since.elapsed() >= timeout.min(PERMANENT_AFTER)
+            && let Some(cause) = self.permanent_cause(&error)
+        {
+            self.trouble = None;
+            return Err(cause.into());
+        }
+        if since.elapsed() < timeout {
             return Ok(());
         }
         self.trouble = None;
-        Err(match error {
-            CallError::Hub(hub) if !hub.is_retryable() => hub.into(),
-            error => ConsumeError::Unavailable { partition, reason: error.to_string() },
-        })
+        Err(ConsumeError::Unavailable { partition, reason: error.to_string() })
+    }
+
+    /// Why further attempts won't help, after the attempts have failed for a while and ended with `last`.
+    fn permanent_cause(&self, last: &CallError) -> Option<HubError> {
+        match (last, &self.missing) {
+            (CallError::Hub(hub), _) if !hub.is_retryable() => Some(hub.clone()),
+            (_, Some((at, missing))) if at.elapsed() < MISSING_AGE_MAX => Some(missing.clone()),
+            _ => Some(self.obstacle.to_string())
+                .filter(|why| names_certificate_refusal(why))
+                .map(HubError::Forbidden),
+        }
     }
 }
 
@@ -386,11 +455,19 @@ fn holds_back(error: &CallError) -> bool {
 }
 
 impl Open {
-    /// The next frame, while what is in the outbox is sent. Cancel-safe.
-    async fn next(&mut self) -> Result<Frame, StreamEnd> {
+    /// The next frame, while what is in the outbox is sent. With `only_wait`, returns `None` when the frame begins.
+    /// Cancel-safe.
+    async fn next(&mut self, only_wait: bool) -> Result<Option<Frame>, StreamEnd> {
         loop {
+            let frame = async {
+                if only_wait {
+                    self.reader.readable().await.map(|()| None)
+                } else {
+                    self.reader.next().await.map(Some)
+                }
+            };
             tokio::select! {
-                frame = self.reader.next() => return frame,
+                biased;
                 written = self.send.write_chunks(self.outbox.make_contiguous()), if !self.outbox.is_empty() => {
                     match written {
                         Ok(written) => {
@@ -401,6 +478,7 @@ impl Open {
                         Err(error) => return Err(error.into()),
                     }
                 }
+                frame = frame => return frame,
             }
         }
     }

@@ -82,10 +82,22 @@ impl FrameReader {
             if let Some(frame) = self.decoder.decode(&mut self.pending)? {
                 return Ok(frame);
             }
-            match self.recv.read_chunk(CHUNK_BYTES, true).await? {
-                Some(chunk) => (self.pending, self.heard) = (chunk.bytes, Instant::now()),
-                None => return Err(StreamEnd::Lost("the node ended the stream".into())),
-            }
+            self.fill().await?;
         }
+    }
+
+    /// Waits until the next frame has begun to arrive, without taking memory for it. Cancel-safe.
+    pub(crate) async fn readable(&mut self) -> Result<(), StreamEnd> {
+        if self.pending.is_empty() && self.decoder.is_at_boundary() {
+            self.fill().await?;
+        }
+        Ok(())
+    }
+
+    async fn fill(&mut self) -> Result<(), StreamEnd> {
+        let chunk = self.recv.read_chunk(CHUNK_BYTES, true).await?;
+        let chunk = chunk.ok_or_else(|| StreamEnd::Lost("the node ended the stream".into()))?;
+        (self.pending, self.heard) = (chunk.bytes, Instant::now());
+        Ok(())
     }
 }

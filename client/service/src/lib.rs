@@ -12,11 +12,11 @@
 //! # }
 //! ```
 //!
-//! - [`Client`]: the entry point. It bootstraps from a few endpoints and keeps one QUIC connection per node. One
+//! - [`Client`]: the entry point. It bootstraps from a few endpoints and keeps QUIC connections to the nodes. One
 //!   reachable endpoint is enough, because it forwards the connections to the other nodes.
 //! - [`Producer`]: an idempotent producer with automatic batching and pipelining.
-//! - [`Consumer`]: reads one partition from any position. [`GroupConsumer`]: shares partitions with other members and
-//!   resumes from checkpoints.
+//! - [`Consumer`]: reads one partition from any position. [`GroupMember`]: shares partitions with other members and
+//!   resumes from checkpoints. [`GroupConsumer`]: the same, but the application stores each checkpoint itself.
 //! - [`Client::stream`]: the same on a named stream.
 //! - [`Admin`]: metadata, partitions, groups, changes of the cluster; [`join`] for new nodes.
 //!
@@ -38,9 +38,11 @@ mod first_success;
 mod frames;
 mod group;
 mod node_connection;
+mod obstacle;
 mod options;
 mod placement_admin;
 mod producer;
+mod read_window;
 mod record;
 mod scope;
 mod stall_detection;
@@ -55,7 +57,7 @@ pub use fleetline_types::{MemberId, NodeId, Offset, PartitionId, TimestampMs, pa
 pub use admin::{Admin, NodePartitions, NodeRelease, join};
 pub use consumer::{ConsumeError, Consumer, ConsumerOptions, ReceivedBatch};
 pub use error::{ClientError, SendError};
-pub use group::{GroupConsumer, GroupError, GroupEvent, GroupOptions};
+pub use group::{GroupConsumer, GroupError, GroupEvent, GroupMember, GroupOptions, MemberOptions};
 pub use options::{ClientOptions, OptionsError};
 pub use placement_admin::PlacementAdmin;
 pub use producer::{BatchReceipt, Compression, Position, Positions, Producer, ProducerOptions, SendReceipt};
@@ -120,6 +122,9 @@ impl Client {
     }
 
     /// A reader of one partition.
+    ///
+    /// It resolves `from` during the first call of [`Consumer::next`]. So [`ReadFrom::Latest`] skips the records that are
+    /// sent before that call. [`Admin::resolve`] returns an offset that fixes the position earlier.
     pub fn consumer(&self, partition: PartitionId, from: ReadFrom, options: ConsumerOptions) -> Consumer {
         Consumer::new(self.cluster.clone(), self.scope.resolve(partition), from, options)
     }

@@ -7,6 +7,11 @@
 //! If the node's own address fails or stays silent, the endpoints are asked to forward the connection. They are not asked
 //! for a node that is known to be down, or whose address worked until a moment ago, so forwarding doesn't slow a failover.
 //!
+//! Read streams have connections of their own ([`Lane`]), so that answers never queue behind records.
+//!
+//! A node limits the streams of a connection, up to release 0.3.0 to 512. When they are used up, further streams go over
+//! another connection to the same node.
+//!
 //! The UDP socket is connected to the node's address, so the kernel reports a closed port and a dead process is
 //! noticed at the next packet. quinn ignores that report, so [`Refusals`] watches the socket.
 
@@ -29,9 +34,10 @@ use thiserror::Error;
 use tokio::io::Interest;
 
 use crate::backoff::Backoff;
+use crate::batching::BATCH_BYTES_MAX;
 use crate::first_success::first_success;
 use crate::frames::{FrameReader, StreamEnd};
-use crate::options::{ClientOptions, host_of};
+use crate::options::{ClientOptions, STREAM_WINDOW_BYTES, host_of};
 
 /// Bytes of the UDP socket's buffers, as far as the kernel allows.
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
@@ -45,6 +51,23 @@ const DIRECT_ONLY_FOR: Duration = Duration::from_secs(2);
 /// How often an endpoint is tried while nodes of release 0.2.0 answer there. A load balancer may choose another node each
 /// time.
 const OLD_RELEASE_ATTEMPTS: usize = 8;
+
+/// How long a stream waits for the node to grant it, before another connection is opened.
+const STREAM_GRANT_WAIT: Duration = Duration::from_millis(500);
+/// The most connections that are added to a connection whose streams are used up.
+const OVERFLOWS_MAX: usize = 32;
+
+/// The unread bytes of a stream in [`Lane::SmallReads`].
+const SMALL_WINDOW_BYTES: u32 = 32 * 1024;
+
+/// The streams that a connection carries. QUIC has one size of window for all streams of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lane {
+    /// Calls and append streams.
+    Requests,
+    LargeReads,
+    SmallReads,
+}
 
 /// The endpoints that can forward connections.
 pub(crate) struct Entry {
@@ -100,6 +123,12 @@ pub(crate) struct NodeConnection {
     /// Credit that the node gives a reader at the most.
     read_credit_max: u64,
     is_forwarded: bool,
+    /// The largest batch that the node accepts.
+    batch_bytes_max: usize,
+    /// The way to the next connection to the same node. It is opened when this connection has no stream left.
+    overflow: Option<Link>,
+    /// The ways to the same node for read streams. Only a connection for requests has them.
+    reads: Vec<Link>,
 }
 
 /// The way to one node.
@@ -116,6 +145,7 @@ struct Connector {
     options: Arc<ClientOptions>,
     /// The id of the cluster, from the options or the first node that answered; others are refused.
     cluster: Arc<OnceLock<String>>,
+    lane: Lane,
 }
 
 type Attempt = Shared<BoxFuture<'static, Result<Arc<NodeConnection>, Unreachable>>>;
@@ -139,10 +169,7 @@ impl Link {
         options: Arc<ClientOptions>,
         cluster: Arc<OnceLock<String>>,
     ) -> Link {
-        let backoff = Backoff::new(options.backoff_min, options.backoff_max);
-        let state =
-            State { current: None, detour: None, trying_since: None, attempt: None, backoff, refused: None };
-        Link { connector: Connector { address, config, options, cluster }, state: Mutex::new(state) }
+        Connector { address, config, options, cluster, lane: Lane::Requests }.into_link(None)
     }
 
     pub(crate) fn address(&self) -> &str {
@@ -215,6 +242,13 @@ impl State {
 }
 
 impl Connector {
+    fn into_link(self, detour: Option<Detour>) -> Link {
+        let backoff = Backoff::new(self.options.backoff_min, self.options.backoff_max);
+        let state =
+            State { current: None, detour, trying_since: None, attempt: None, backoff, refused: None };
+        Link { connector: self, state: Mutex::new(state) }
+    }
+
     async fn attempt(self, detour: Option<Detour>) -> Result<Arc<NodeConnection>, Unreachable> {
         let deadline = tokio::time::Instant::now() + self.options.connect_timeout;
         let mut attempts = vec![self.connect_until(deadline, &self.address, None)];
@@ -228,7 +262,13 @@ impl Connector {
             }
         }
         match first_success(attempts, head_start).await {
-            Ok(connection) => {
+            Ok(mut connection) => {
+                if self.lane == Lane::Requests {
+                    let detour = detour.as_ref().filter(|_| connection.is_forwarded);
+                    let link = |lane| Connector { lane, ..self.clone() }.into_link(detour.cloned());
+                    connection.reads = vec![link(Lane::LargeReads), link(Lane::SmallReads)];
+                }
+                connection.overflow = Some(self.clone().into_link(detour));
                 let forwarded = connection.is_forwarded;
                 tracing::debug!(address = self.address, node = %connection.node, forwarded, "connected");
                 Ok(Arc::new(connection))
@@ -287,8 +327,13 @@ impl Connector {
         config.max_udp_payload_size(self.options.mtu_upper_bound.max(1472)).map_err(|e| e.to_string())?;
         let endpoint =
             Endpoint::new(config, None, socket, Arc::new(quinn::TokioRuntime)).map_err(|e| e.to_string())?;
-        let connecting =
-            endpoint.connect_with(self.config.clone(), address, host).map_err(|e| e.to_string())?;
+        let mut config = self.config.clone();
+        // Behind a small window, unread batches would wait on a forwarding node and block its other streams.
+        if self.lane == Lane::SmallReads && wanted.is_none() {
+            let transport = self.options.transport(SMALL_WINDOW_BYTES).map_err(|e| e.to_string())?;
+            config.transport_config(Arc::new(transport));
+        }
+        let connecting = endpoint.connect_with(config, address, host).map_err(|e| e.to_string())?;
         let connection = tokio::select! {
             connection = connecting => connection.map_err(|e| e.to_string())?,
             () = refusals.refused() => return Err("the port is closed".into()),
@@ -303,12 +348,22 @@ impl Connector {
             return Err(format!("the node is of cluster {}, not {cluster}", answer.cluster));
         }
         let read_credit_max = answer.limits.map_or(u64::MAX, |limits| limits.read_credit_bytes_max);
+        let batch_bytes_max = answer.limits.map_or(u64::MAX, |limits| limits.batch_bytes_max);
+        let batch_bytes_max = batch_bytes_max.clamp(1024, BATCH_BYTES_MAX as u64) as usize;
         let node = NodeId(answer.node);
         // The guard keeps a connection open, so a connection that will be dropped gets none.
         if wanted.is_none_or(|wanted| wanted == node) {
             tokio::spawn(refusals.guard(connection.clone()));
         }
-        Ok(NodeConnection { connection, node, read_credit_max, is_forwarded: wanted.is_some() })
+        Ok(NodeConnection {
+            connection,
+            node,
+            read_credit_max,
+            is_forwarded: wanted.is_some(),
+            batch_bytes_max,
+            overflow: None,
+            reads: Vec::new(),
+        })
     }
 
     async fn hello(
@@ -321,6 +376,8 @@ impl Connector {
             max_version: VERSION_MAX,
             cluster: self.cluster.get().cloned().unwrap_or_default(),
             client_name: self.options.client_name.clone(),
+            // Such a connection has no small window, so the serving node has to bound it.
+            bounds_unread: !(self.lane == Lane::SmallReads && wanted.is_some()),
         };
         let (mut send, recv) = connection.open_bi().await.map_err(lost)?;
         send.write_all(&hello_frame(&hello, wanted)).await?;
@@ -353,15 +410,60 @@ impl NodeConnection {
         self.node
     }
 
-    /// How much credit a reader can have here, of what it would like.
-    pub(crate) fn read_credit(&self, wanted: u64) -> u64 {
-        wanted.min(self.read_credit_max).max(1)
+    /// Opens a read stream on another connection to this node. Also returns how much of the `wanted` credit it can have.
+    pub(crate) async fn open_read(
+        &self,
+        lane: Lane,
+        wanted: u64,
+    ) -> Result<(SendStream, FrameReader, u64), CallError> {
+        let link = self.reads.iter().find(|link| link.connector.lane == lane);
+        let connection =
+            link.expect("a connection for requests has a link for each lane").connection().await?;
+        let (send, reader) = connection.open().await.map_err(CallError::Lost)?;
+        let lane_max = match lane {
+            Lane::SmallReads => u64::from(2 * SMALL_WINDOW_BYTES),
+            // The window must take the credit and one more batch, so that nothing waits on the forwarding node.
+            _ if connection.is_forwarded => u64::from(STREAM_WINDOW_BYTES / 2),
+            _ => u64::MAX,
+        };
+        Ok((send, reader, wanted.min(connection.read_credit_max).min(lane_max).max(1)))
+    }
+
+    /// The size of the largest batch that the node accepts, in bytes.
+    pub(crate) fn batch_bytes_max(&self) -> usize {
+        self.batch_bytes_max
     }
 
     /// Opens a stream.
     pub(crate) async fn open(&self) -> Result<(SendStream, FrameReader), StreamEnd> {
-        let (send, recv) = self.connection.open_bi().await.map_err(lost)?;
+        let (send, recv) = self.open_bi(OVERFLOWS_MAX).await?;
         Ok((send, FrameReader::new(recv)))
+    }
+
+    /// Opens a stream on this connection, or on one of the next `overflows` connections. The announced limit is no guide,
+    /// because a forwarding node may have a lower limit.
+    fn open_bi(&self, overflows: usize) -> BoxFuture<'_, Result<(SendStream, quinn::RecvStream), StreamEnd>> {
+        let used_up =
+            move |reason: String| StreamEnd::Lost(format!("{} grants no more streams: {reason}", self.node));
+        let elsewhere = async move {
+            let overflow = self.overflow.as_ref().filter(|_| overflows > 0);
+            if !overflow.is_some_and(Link::is_live) {
+                tokio::time::sleep(STREAM_GRANT_WAIT).await;
+            }
+            let overflow = overflow.ok_or_else(|| used_up("use fewer consumers and producers".to_owned()))?;
+            let next = overflow.connection().await.map_err(|error| used_up(error.to_string()))?;
+            if next.node != self.node {
+                return Err(used_up(format!("{} answers at its address", next.node)));
+            }
+            next.open_bi(overflows - 1).await
+        };
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                here = self.connection.open_bi() => here.map_err(lost),
+                elsewhere = elsewhere => elsewhere,
+            }
+        })
     }
 
     /// Makes one call, waiting up to `within` for its answer.

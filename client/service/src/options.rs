@@ -16,9 +16,11 @@ use thiserror::Error;
 /// QUIC's usual 333 ms, a client might notice a restarted node only seconds after it is back. The kernel reports a
 /// closed port to each address only about once a second, so silence may also mean a closed port.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
+/// The unread bytes that a stream may hold, except for a read stream with a small window.
+pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 
 /// How to reach a cluster and how to behave there.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[allow(clippy::exhaustive_structs, reason = "released")]
 pub struct ClientOptions {
     /// `host:port` of some nodes, to begin with; the others are learned from them. The host part is
@@ -52,6 +54,19 @@ pub struct ClientOptions {
     /// networks.
     pub mtu_upper_bound: u16,
 }
+
+fleetline_types::debug_without_secrets!(ClientOptions {
+    endpoints,
+    cluster,
+    client_name,
+    connect_timeout,
+    request_timeout,
+    backoff_min,
+    backoff_max,
+    idle_timeout,
+    keep_alive,
+    mtu_upper_bound
+});
 
 impl ClientOptions {
     /// Options with defaults for everything that has one.
@@ -113,7 +128,7 @@ impl ClientOptions {
         let tls = self.tls()?;
         let crypto = QuicClientConfig::try_from(tls).map_err(|e| OptionsError::Invalid(e.to_string()))?;
         let mut config = quinn::ClientConfig::new(Arc::new(crypto));
-        config.transport_config(Arc::new(self.transport()?));
+        config.transport_config(Arc::new(self.transport(STREAM_WINDOW_BYTES)?));
         Ok(config)
     }
 
@@ -142,7 +157,7 @@ impl ClientOptions {
         Ok(tls)
     }
 
-    fn transport(&self) -> Result<TransportConfig, OptionsError> {
+    pub(crate) fn transport(&self, stream_window: u32) -> Result<TransportConfig, OptionsError> {
         let idle = IdleTimeout::try_from(self.idle_timeout).map_err(|_| {
             OptionsError::Invalid(format!("idle_timeout {:?} is too long", self.idle_timeout))
         })?;
@@ -152,8 +167,9 @@ impl ClientOptions {
         transport
             .max_concurrent_bidi_streams(VarInt::from_u32(0))
             .max_concurrent_uni_streams(VarInt::from_u32(0))
-            .stream_receive_window(VarInt::from_u32(2 * 1024 * 1024))
-            .receive_window(VarInt::from_u32(16 * 1024 * 1024))
+            .stream_receive_window(VarInt::from_u32(stream_window))
+            // The streams' windows bound the memory. A shared window would let unread streams block the others.
+            .receive_window(VarInt::MAX)
             .send_window(16 * 1024 * 1024)
             .initial_rtt(INITIAL_RTT)
             .datagram_receive_buffer_size(None)

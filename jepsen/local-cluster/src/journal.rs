@@ -129,7 +129,8 @@ impl Journal {
         found: &CheckpointInfo,
     ) {
         let key = hash_bytes(group.as_bytes());
-        let offset = found.next.map(|next| next.0);
+        // The client itself stores the group's start, offset 0, which says the same as no checkpoint.
+        let offset = found.next.map(|next| next.0).filter(|next| *next > 0);
         let epoch = found.epoch;
         self.complete(invoke, Record { key, offset, epoch, ..Record::new(kind, process, partition.0) });
     }

@@ -16,6 +16,7 @@ use super::context::StreamContext;
 use super::stream::{StreamEnd, error_frame, finish_with};
 use crate::access::{forbidden, operation};
 use crate::audit;
+use crate::group_start::Claim;
 
 /// Answers the call in `first` and ends the stream.
 pub(super) async fn run(
@@ -33,7 +34,7 @@ pub(super) async fn run(
     let result = match trail.decide(Ok(context.caller.principal()), action, resource).await {
         Ok(_) => match &context.upstream {
             Some(upstream) => upstream.call(request).await,
-            None => dispatch(&*context.shared.hub, request).await,
+            None => call_here(context, request).await,
         },
         Err(Denied::Login(_)) => {
             context.shared.meters.forbidden.increment(1);
@@ -50,6 +51,20 @@ pub(super) async fn run(
         }
     };
     finish_with(&mut send, bytes).await
+}
+
+async fn call_here(context: &StreamContext, request: Request) -> Result<Reply, HubError> {
+    let hub = &context.shared.hub;
+    let (Some(safeguards), Request::Claim { partition, group, epoch, .. }) = (&context.safeguards, &request)
+    else {
+        return dispatch(&**hub, request).await;
+    };
+    let claim = Claim { partition: *partition, group: group.clone(), epoch: *epoch };
+    let reply = dispatch(&**hub, request).await?;
+    if matches!(&reply, Reply::Checkpoint(found) if found.next.is_none()) {
+        safeguards.starts.on_first_claim(hub.clone(), claim, context.connection.rtt());
+    }
+    Ok(reply)
 }
 
 /// Runs a request on a hub.

@@ -1,30 +1,41 @@
 //! One connection: handshake, hello, then its streams.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use fleetline_native::connection::{CloseCode, VERSION_MAX, VERSION_MIN, negotiate};
 use fleetline_native::forwarding::wanted_node;
 use fleetline_native::frame::{FrameKind, frame_bytes};
 use fleetline_native::limits::ANONYMOUS_FRAME_BYTES_MAX;
 use fleetline_native::{ProtocolError, proto};
-use quinn::{Connection, Incoming, RecvStream, SendStream, VarInt};
+use quinn::{Connection, ConnectionError, Incoming, RecvStream, SendStream, VarInt};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::context::{StreamContext, identify};
+use super::context::{Safeguards, StreamContext, expiry, identify};
 use super::stream::{FrameReader, StreamEnd, error_frame, finish_with};
 use super::{FEATURES, Handshaking, Shared, append, call, read};
 use crate::access::{Access, Caller, check_produce, check_read};
 use crate::forward::Upstream;
 use crate::meters::Held;
+use crate::unread::announced_credit;
 
 /// How long the last answers of a node that has gone may take to reach a forwarded client.
 const LAST_ANSWERS_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The streams that a known caller may open at first. QUIC reserves memory for each stream that it grants, so the grant is
+/// doubled only when half of it is in use.
+const STREAMS_AT_FIRST: u32 = 512;
+/// How often a certificate's expiry is compared with the clock, which may have been set forward.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(20);
+/// The QUIC error codes that carry TLS alerts (RFC 9000, section 20.1).
+const TLS_ALERTS: std::ops::Range<u64> = 0x100..0x200;
+
 /// Serves one connection until it ends or the node shuts down.
 pub(super) async fn serve(incoming: Incoming, shared: Arc<Shared>, handshaking: Handshaking) {
     let _open = Held::one(&shared.meters.connections);
+    let remote = incoming.remote_address();
     let connecting = match incoming.accept() {
         Ok(connecting) => connecting,
         Err(error) => {
@@ -35,6 +46,7 @@ pub(super) async fn serve(incoming: Incoming, shared: Arc<Shared>, handshaking: 
     let deadline = tokio::time::Instant::now() + shared.limits.hello_timeout;
     let connection = match tokio::time::timeout_at(deadline, connecting).await {
         Ok(Ok(connection)) => connection,
+        Ok(Err(error)) if is_tls_alert(&error) => return log_refusal(&shared, remote, &error.to_string()),
         Ok(Err(error)) => {
             tracing::debug!(%error, "handshake failed");
             return;
@@ -47,8 +59,12 @@ pub(super) async fn serve(incoming: Incoming, shared: Arc<Shared>, handshaking: 
     // Subscribe before the caller is authenticated, so that no change in between is missed.
     let changes = shared.authorizer.changes();
     let caller = identify(&connection, &shared);
-    let upstream = match tokio::time::timeout_at(deadline, hello(&connection, &shared, &caller)).await {
-        Ok(Ok(upstream)) => upstream,
+    if let Some(reason) = caller.refusal() {
+        log_refusal(&shared, remote, &format!("the certificate is not accepted: {reason}"));
+    }
+    let greeted = tokio::time::timeout_at(deadline, hello(&connection, &shared, &caller)).await;
+    let (upstream, safeguards) = match greeted {
+        Ok(Ok(greeted)) => greeted,
         Ok(Err(refused)) => {
             refused.close(&connection, &shared);
             return;
@@ -63,11 +79,49 @@ pub(super) async fn serve(incoming: Incoming, shared: Arc<Shared>, handshaking: 
     let _forwarded = upstream.as_ref().map(|_| Held::one(&shared.meters.forwarded));
     if caller.access > Access::Anonymous {
         connection.set_receive_window(VarInt::from_u32(shared.limits.connection_window));
-        connection.set_max_concurrent_bi_streams(VarInt::from_u32(shared.limits.streams_per_connection));
     }
     let peer = (connection.remote_address().ip(), connection.stable_id());
-    let context = StreamContext { shared, connection: connection.clone(), caller, peer, upstream };
+    let context =
+        StreamContext { shared, connection: connection.clone(), caller, peer, upstream, safeguards };
     serve_streams(&connection, Arc::new(context), changes).await;
+}
+
+/// Whether a handshake failed because one side rejected the other side's certificate or TLS settings.
+fn is_tls_alert(error: &ConnectionError) -> bool {
+    match error {
+        ConnectionError::TransportError(error) => TLS_ALERTS.contains(&u64::from(error.code)),
+        ConnectionError::ConnectionClosed(close) => TLS_ALERTS.contains(&u64::from(close.error_code)),
+        _ => false,
+    }
+}
+
+fn log_refusal(shared: &Shared, remote: SocketAddr, reason: &str) {
+    // The reason is left out of the subject, because it may contain the current time.
+    if let Some(suppressed) = shared.refusals.allow(remote.ip()) {
+        tracing::warn!(%remote, ?reason, suppressed, "a native connection was refused");
+    }
+}
+
+/// Returns when the caller's certificate has expired. TLS checks that only during the handshake.
+async fn expired(context: &StreamContext) {
+    let Some(expiry) = expiry(&context.connection, &context.shared) else {
+        return std::future::pending().await;
+    };
+    while let Ok(left) = expiry.duration_since(SystemTime::now()) {
+        tokio::time::sleep(left.min(EXPIRY_CHECK_INTERVAL)).await;
+    }
+}
+
+/// Lets a known caller open more streams, if half of the `granted` streams are `open`. Returns the new grant.
+fn grant_streams(context: &StreamContext, granted: u32, open: usize) -> u32 {
+    if context.caller.access == Access::Anonymous || open < granted as usize / 2 {
+        return granted;
+    }
+    let more = (granted * 2).max(STREAMS_AT_FIRST).min(context.shared.limits.streams_per_connection);
+    if more > granted {
+        context.connection.set_max_concurrent_bi_streams(VarInt::from_u32(more));
+    }
+    more
 }
 
 /// Returns when the caller's identity or permissions have changed.
@@ -109,7 +163,7 @@ async fn hello(
     connection: &Connection,
     shared: &Shared,
     caller: &Caller,
-) -> Result<Option<Upstream>, Refused> {
+) -> Result<(Option<Upstream>, Option<Safeguards>), Refused> {
     let lost = |error| StreamEnd::Read(quinn::ReadError::ConnectionLost(error));
     let (mut send, recv) = connection.accept_bi().await.map_err(lost)?;
     let mut reader = FrameReader::new(recv, ANONYMOUS_FRAME_BYTES_MAX);
@@ -132,6 +186,8 @@ async fn hello(
     };
     tracing::debug!(client = %hello.client_name, version, remote = %connection.remote_address(), "hello");
     let limits = &shared.limits;
+    let safeguards = (!hello.bounds_unread).then(|| Safeguards::new(connection));
+    let credit_max = if hello.bounds_unread { u64::MAX } else { announced_credit(metadata.leaders.len()) };
     let answer = proto::HelloAnswer {
         version,
         cluster: metadata.cluster,
@@ -141,7 +197,7 @@ async fn hello(
             batch_bytes_max: limits.batch_bytes_max as u64,
             append_window_batches: limits.append_window_batches as u32,
             append_window_bytes: limits.append_window_bytes as u64,
-            read_credit_bytes_max: limits.read_credit_bytes_max,
+            read_credit_bytes_max: limits.read_credit_bytes_max.min(credit_max),
             streams_max: limits.streams_per_connection,
         }),
     };
@@ -163,7 +219,7 @@ async fn hello(
     let mut bytes = frame_bytes(FrameKind::HelloAnswer, &answer, 0);
     send.write_all_chunks(std::slice::from_mut(&mut bytes)).await?;
     let _ = send.finish();
-    Ok(upstream)
+    Ok((upstream, safeguards))
 }
 
 /// Returns when a forwarded connection has lost its node.
@@ -182,13 +238,16 @@ async fn serve_streams(
 ) {
     let mut changed = std::pin::pin!(changed(connection, &context, changes));
     let mut upstream_ended = std::pin::pin!(upstream_ended(&context));
+    let mut expired = std::pin::pin!(expired(&context));
     let mut streams: JoinSet<Result<(), StreamEnd>> = JoinSet::new();
+    let mut granted = grant_streams(&context, 0, 0);
     let mut draining = context.shared.draining.clone();
     let drained = loop {
         tokio::select! {
             stream = connection.accept_bi() => match stream {
                 Ok((send, recv)) => {
                     streams.spawn(serve_stream(send, recv, context.clone()));
+                    granted = grant_streams(&context, granted, streams.len());
                 }
                 Err(error) => {
                     tracing::debug!(%error, remote = %connection.remote_address(), "connection ended");
@@ -200,6 +259,12 @@ async fn serve_streams(
             }
             () = &mut changed => {
                 close(connection, CloseCode::AccessChanged, "the caller's permissions have changed");
+                break false;
+            }
+            () = &mut expired => {
+                let reason = format!("the client's certificate has expired ({})", context.caller.name);
+                log_refusal(&context.shared, connection.remote_address(), &reason);
+                close(connection, CloseCode::AccessChanged, &reason);
                 break false;
             }
             () = &mut upstream_ended => {

@@ -25,10 +25,12 @@ mod connection;
 mod context;
 mod endpoint;
 pub mod forward;
+mod group_start;
 pub mod limits;
 mod meters;
 mod read;
 mod stream;
+mod unread;
 
 use std::io;
 use std::net::SocketAddr;
@@ -36,6 +38,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::Hub;
 use fleetline_native::connection::CloseCode;
 use quinn::{Endpoint, Incoming, VarInt};
@@ -138,6 +141,7 @@ impl QuicFront {
             authorizer,
             forwarder,
             draining: watching,
+            refusals: LogLimit::new(),
             handshaking: AtomicUsize::new(0),
         });
         let accept = tokio::spawn(accept_loop(endpoint.clone(), shared));
@@ -178,6 +182,8 @@ pub(crate) struct Shared {
     pub forwarder: Option<Forwarder>,
     /// Turns true once, at shutdown.
     pub draining: watch::Receiver<bool>,
+    /// Limits the log lines about refused certificates.
+    pub refusals: LogLimit,
     /// Connections whose hello has not been answered.
     handshaking: AtomicUsize,
 }

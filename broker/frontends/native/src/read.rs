@@ -5,6 +5,8 @@
 //! therefore its credit and one read of the partition ([`crate::limits::QuicLimits::read_bytes_max`]).
 //! The next read runs while the last one is being written, as long as no more than one read waits.
 //!
+//! For clients that need it, a read also waits for room on the connection before it is sent (`unread`).
+//!
 //! Bodies are the stored bytes: they go from the hub to QUIC as `Bytes` and are never copied here.
 //!
 //! The stream ends with an error frame when the hub cannot continue, for example because the offset was deleted or
@@ -21,13 +23,17 @@ use fleetline_native::frame::{Frame, FrameKind, frame_bytes};
 use fleetline_native::{HubError, ProtocolError, proto};
 use fleetline_types::{Offset, PartitionId};
 use quinn::SendStream;
+use tokio::sync::SemaphorePermit;
 
 use super::context::StreamContext;
 use super::stream::{FrameReader, StreamEnd, error_frame, finish, finish_with};
 use crate::limits::QuicLimits;
 use crate::meters::Meters;
+use crate::unread::Share;
 
 type Reading<'a> = Pin<Box<dyn Future<Output = Result<ReadReply, HubError>> + Send + 'a>>;
+/// A read that waits for room on the connection. `None` if the node is short of memory and has given it up.
+type Waiting<'a> = Pin<Box<dyn Future<Output = Option<(ReadReply, SemaphorePermit<'a>)>> + Send + 'a>>;
 
 /// Serves the read stream that `first` opens, until either side ends it.
 pub(super) async fn run(
@@ -45,13 +51,18 @@ pub(super) async fn run(
         Err(error) => return finish_with(&mut send, error_frame(&error)).await,
     };
     let opened = frame_bytes(FrameKind::ReadOpened, &proto::ReadOpened { offset: next.0 }, 0);
+    let credit = open.credit_bytes.min(shared.limits.read_credit_bytes_max);
+    if let Some(safeguards) = &context.safeguards {
+        safeguards.starts.on_read(partition, next);
+    }
     let mut stream = Stream {
         hub: &*shared.hub,
         limits: &shared.limits,
         meters: &shared.meters,
         partition,
         next,
-        credit: open.credit_bytes.min(shared.limits.read_credit_bytes_max) as i64,
+        credit: credit as i64,
+        share: context.safeguards.as_ref().map(|safeguards| safeguards.unread.share(credit)),
         backlog: VecDeque::from([opened]),
         backlog_bytes: 0,
         last: None,
@@ -59,14 +70,25 @@ pub(super) async fn run(
     let mut draining = shared.draining.clone();
     tokio::select! {
         ended = stream.pump(reader, &mut send) => ended?,
-        // The stream can end at any point, because readers resume after their last complete batch.
         _ = draining.wait_for(|draining| *draining) => {
-            let _ = send.reset(quinn::VarInt::from_u32(ResetCode::ShuttingDown.code()));
-            return Ok(());
+            return give_up(&mut send);
         }
     }
     finish(&mut send).await;
     Ok(())
+}
+
+/// Resets the stream. It can end at any point, because readers resume after their last complete batch.
+fn give_up(send: &mut SendStream) -> Result<(), StreamEnd> {
+    let _ = send.reset(quinn::VarInt::from_u32(ResetCode::ShuttingDown.code()));
+    Ok(())
+}
+
+async fn overdue(share: Option<&Share<'_>>) {
+    match share {
+        Some(share) => share.overdue().await,
+        None => std::future::pending().await,
+    }
 }
 
 /// The state of one read stream.
@@ -79,6 +101,7 @@ struct Stream<'a> {
     next: Offset,
     /// Bytes of batches that may still be read; below zero after a batch larger than what was left.
     credit: i64,
+    share: Option<Share<'a>>,
     /// Frames and bodies that QUIC has not taken.
     backlog: VecDeque<Bytes>,
     /// Bytes of batches read since the backlog was last empty.
@@ -90,19 +113,17 @@ struct Stream<'a> {
 impl<'a> Stream<'a> {
     async fn pump(&mut self, mut reader: FrameReader, send: &mut SendStream) -> Result<(), StreamEnd> {
         let mut reading: Option<Reading<'a>> = None;
+        let mut waiting: Option<Waiting<'a>> = None;
         loop {
-            if reading.is_none() && self.may_read() {
+            if reading.is_none() && waiting.is_none() && self.may_read() {
                 reading = Some(self.read());
             }
             tokio::select! {
                 written = unless_stalled(self.backlog_bytes as usize, send.write_chunks(self.backlog.make_contiguous())),
                     if !self.backlog.is_empty() =>
                 {
-                    let Some(written) = written else {
-                        // The node is short of memory. As after a shutdown, the reader resumes after its last batch.
-                        let _ = send.reset(quinn::VarInt::from_u32(ResetCode::ShuttingDown.code()));
-                        return Ok(());
-                    };
+                    // Without a result, the node is short of memory.
+                    let Some(written) = written else { return give_up(send) };
                     self.backlog.drain(..written?.chunks);
                     if self.backlog.is_empty() {
                         self.backlog_bytes = 0;
@@ -113,8 +134,17 @@ impl<'a> Stream<'a> {
                 }
                 result = async { reading.as_mut().expect("guarded by is_some").await }, if reading.is_some() => {
                     reading = None;
-                    self.on_read(result);
+                    waiting = self.send_or_wait(result);
                 }
+                admitted = async { waiting.as_mut().expect("guarded by is_some").await }, if waiting.is_some() => {
+                    waiting = None;
+                    let (Some((reply, room)), Some(share)) = (admitted, &mut self.share) else {
+                        return give_up(send);
+                    };
+                    share.on_room(room);
+                    self.on_read(Ok(reply));
+                }
+                () = overdue(self.share.as_ref()) => return give_up(send),
                 frame = reader.next() => match frame? {
                     Some(frame) => self.on_credit(frame)?,
                     None => return Ok(()),
@@ -132,6 +162,20 @@ impl<'a> Stream<'a> {
         self.hub.read(self.partition, self.next, bytes, self.limits.read_wait)
     }
 
+    fn send_or_wait(&mut self, result: Result<ReadReply, HubError>) -> Option<Waiting<'a>> {
+        let bytes = result.as_ref().map_or(0, bytes_of);
+        let room = self.share.as_ref().filter(|_| bytes > 0).and_then(|share| share.room_for(bytes));
+        match (result, room) {
+            (Ok(reply), Some(room)) => {
+                Some(Box::pin(async move { Some((reply, unless_stalled(bytes as usize, room).await??)) }))
+            }
+            (result, _) => {
+                self.on_read(result);
+                None
+            }
+        }
+    }
+
     fn on_read(&mut self, result: Result<ReadReply, HubError>) {
         let reply = match result {
             Ok(reply) => reply,
@@ -142,6 +186,9 @@ impl<'a> Stream<'a> {
             }
         };
         self.next = reply.next;
+        if let Some(share) = &mut self.share {
+            share.on_sent(bytes_of(&reply));
+        }
         for stored in reply.batches {
             let bytes = stored.batch.len();
             let head = proto::Batch {
@@ -167,6 +214,13 @@ impl<'a> Stream<'a> {
         }
         let more = frame.decode_head::<proto::Credit>()?.bytes.min(self.limits.read_credit_bytes_max);
         self.credit = (self.credit + more as i64).min(self.limits.read_credit_bytes_max as i64);
+        if let Some(share) = &mut self.share {
+            share.on_credit(more);
+        }
         Ok(())
     }
+}
+
+fn bytes_of(reply: &ReadReply) -> u64 {
+    reply.batches.iter().map(|stored| stored.batch.len() as u64).sum()
 }

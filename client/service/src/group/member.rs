@@ -1,31 +1,33 @@
 //! The member's task: joins, heartbeats, and turns assignments into partition tasks.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_native::model::{GroupAssignment, ReadFrom};
+use fleetline_native::model::GroupAssignment;
 use fleetline_native::{HubError, Reply, Request};
-use fleetline_types::{MemberId, PartitionId};
+use fleetline_types::MemberId;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::{GroupOptions, Item, Ownership, Phase, Slot, What};
-use crate::cluster::{Cluster, Repeat, Target, wrong_reply};
-use crate::consumer::{ConsumeError, Consumer};
+use super::context::Context;
+use super::ownership::{Item, Phase, Slot};
+use super::reader::Reader;
+use super::trouble::Trouble;
+use crate::cluster::wrong_reply;
 use crate::error::ClientError;
-use crate::scope::Scope;
 
 /// Heartbeats in one session time-out: two may be lost.
 const HEARTBEATS_PER_SESSION: u32 = 3;
+/// The pause after the group has changed. Members learn of a handover only by heartbeats, and nobody reads the partition
+/// meanwhile. The pause grows while nothing changes.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// The longest pause, so that a member with a long session still notices a permanent failure soon.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// See the module's header.
 pub(super) struct Member {
-    cluster: Arc<Cluster>,
-    group: String,
-    /// The group's name at its coordinator.
-    coordinated: String,
-    options: GroupOptions,
-    ownership: Arc<Ownership>,
+    context: Arc<Context>,
     batches: mpsc::Sender<Item>,
     /// The id to join again with.
     member: Option<MemberId>,
@@ -33,111 +35,117 @@ pub(super) struct Member {
     session_timeout: Duration,
     /// When the coordinator last answered.
     alive: Instant,
+    /// The time until the next heartbeat.
+    pause: Duration,
+    trouble: Trouble,
 }
 
 impl Member {
-    pub(super) fn new(
-        cluster: Arc<Cluster>,
-        scope: &Scope,
-        group: String,
-        options: GroupOptions,
-        ownership: Arc<Ownership>,
-        batches: mpsc::Sender<Item>,
-    ) -> Member {
-        let session_timeout = options.session_timeout;
-        let alive = Instant::now();
-        let coordinated = scope.coordinated_group(&group);
+    pub(super) fn new(context: Arc<Context>, batches: mpsc::Sender<Item>) -> Member {
         Member {
-            cluster,
-            group,
-            coordinated,
-            options,
-            ownership,
+            session_timeout: context.options.group.session_timeout,
+            context,
             batches,
             member: None,
-            session_timeout,
-            alive,
+            alive: Instant::now(),
+            pause: PAUSE_MIN,
+            trouble: Trouble::default(),
         }
     }
 
     /// Joins (again), and takes up the assignment.
     pub(super) async fn join(&mut self) -> Result<(), ClientError> {
         let request = Request::GroupJoin {
-            group: self.coordinated.clone(),
+            group: self.context.coordinated.clone(),
             member: self.member,
-            client_name: self.cluster.options.client_name.clone(),
-            session_timeout: self.options.session_timeout,
+            client_name: self.context.cluster.options.client_name.clone(),
+            session_timeout: self.context.options.group.session_timeout,
         };
-        match self.call(request).await {
-            Ok(assignment) => {
-                self.on_assignment(assignment);
-                Ok(())
-            }
-            Err(error) => {
-                if is_expired(&error) {
-                    self.member = None;
-                }
-                Err(error)
-            }
-        }
+        let assignment = self.call(request).await?;
+        self.on_assignment(assignment);
+        Ok(())
     }
 
-    /// Heartbeats until the application drops its side.
+    /// Heartbeats until it is aborted.
     pub(super) async fn run(mut self) {
-        let mut backoff = self.cluster.backoff();
         loop {
             self.pause().await;
-            if self.batches.is_closed() {
-                return;
+            if self.is_handler_hung() {
+                self.step_aside().await;
+            } else if self.keep_session().await {
+                continue;
             }
-            let left = self.session_timeout.saturating_sub(self.alive.elapsed());
-            let error = match tokio::time::timeout(left, self.heartbeat()).await {
-                Ok(Ok(())) => {
-                    backoff.reset();
-                    continue;
-                }
-                Ok(Err(error)) => error,
-                Err(_) => ClientError::Unknown { what: "heartbeat", reason: "no answer in time".into() },
-            };
-            tracing::debug!(group = self.group, %error, "heartbeat failed");
-            let expired = is_expired(&error);
-            if expired {
-                self.member = None;
-            }
-            // Silent for too long: others may own by now what we still hold.
-            if expired || self.alive.elapsed() >= self.session_timeout {
-                self.ownership.lose_all();
-                while let Err(error) = self.join().await {
-                    tracing::warn!(group = self.group, %error, "could not join again");
-                    if self.batches.is_closed() {
-                        return;
-                    }
-                    tokio::time::sleep(backoff.next()).await;
-                }
-            }
+            self.context.ownership.lose_all();
+            self.join_again().await;
         }
     }
 
     /// Waits until a heartbeat is due or something is to be released.
-    async fn pause(&self) {
-        let interval = self.session_timeout / HEARTBEATS_PER_SESSION;
+    async fn pause(&mut self) {
+        let pause = self.pause.min(self.session_timeout / HEARTBEATS_PER_SESSION).min(PAUSE_MAX);
+        self.pause = pause * 3 / 2;
         tokio::select! {
-            () = tokio::time::sleep(interval) => {}
-            () = self.ownership.poke.notified() => {}
+            () = tokio::time::sleep(pause) => {}
+            () = self.context.ownership.poke.notified() => {}
+        }
+    }
+
+    fn is_handler_hung(&self) -> bool {
+        self.context
+            .options
+            .handler_timeout
+            .is_some_and(|timeout| self.context.ownership.away_for() > timeout)
+    }
+
+    /// Leaves the group until the application calls `next` again.
+    async fn step_aside(&mut self) {
+        let group = &self.context.group;
+        tracing::warn!(group, "the handler has exceeded its timeout; its partitions go to other members");
+        if let Err(error) = self.context.leave().await {
+            tracing::debug!(group, %error, "could not leave; the session will expire");
+        }
+        self.member = None;
+        while self.is_handler_hung() {
+            self.context.ownership.resumed.notified().await;
+        }
+    }
+
+    /// Sends a heartbeat. Returns `false` if others may own by now what this member holds.
+    async fn keep_session(&mut self) -> bool {
+        let began = Instant::now();
+        let left = self.session_timeout.saturating_sub(self.alive.elapsed());
+        let error = match tokio::time::timeout(left, self.heartbeat()).await {
+            Ok(Ok(())) => return true,
+            Ok(Err(error)) => error,
+            Err(_) => ClientError::Unknown { what: "heartbeat", reason: "no answer in time".into() },
+        };
+        tracing::debug!(group = self.context.group, %error, "heartbeat failed");
+        self.trouble.on_error(&self.context, began.elapsed(), error);
+        self.member.is_some() && self.alive.elapsed() < self.session_timeout
+    }
+
+    async fn join_again(&mut self) {
+        let mut backoff = self.context.cluster.backoff();
+        loop {
+            let began = Instant::now();
+            let Err(error) = self.join().await else { return };
+            tracing::warn!(group = self.context.group, %error, "could not join again");
+            self.trouble.on_error(&self.context, began.elapsed(), error);
+            tokio::time::sleep(backoff.next()).await;
         }
     }
 
     async fn heartbeat(&mut self) -> Result<(), ClientError> {
-        let (member, generation, released) = self.released();
-        let request = Request::GroupHeartbeat {
-            group: self.coordinated.clone(),
-            member,
-            generation,
-            released: released.clone(),
+        let released = self.context.ownership.released(self.context.options.group.revoke_timeout);
+        let (member, generation) = {
+            let state = self.context.ownership.state.lock();
+            (state.member, state.generation)
         };
+        let group = self.context.coordinated.clone();
+        let request = Request::GroupHeartbeat { group, member, generation, released: released.clone() };
         let assignment = self.call(request).await?;
         {
-            let mut state = self.ownership.state.lock();
+            let mut state = self.context.ownership.state.lock();
             for partition in released {
                 if state.slots.get(&partition).is_some_and(|slot| slot.phase == Phase::Released) {
                     state.slots.remove(&partition);
@@ -148,64 +156,55 @@ impl Member {
         Ok(())
     }
 
-    /// The content of a heartbeat. It also releases revoked partitions that the application has held for too long.
-    fn released(&self) -> (MemberId, u64, Vec<PartitionId>) {
-        let mut state = self.ownership.state.lock();
-        let timeout = self.options.revoke_timeout;
-        let mut released = Vec::new();
-        for (partition, slot) in &mut state.slots {
-            if matches!(slot.phase, Phase::Revoking { since, .. } if since.elapsed() >= timeout) {
-                tracing::warn!(%partition, "revoked partition was not given back in time");
-                slot.phase = Phase::Released;
-            }
-            if slot.phase == Phase::Released {
-                released.push(*partition);
-            }
-        }
-        (state.member, state.generation, released)
-    }
-
     async fn call(&mut self, request: Request) -> Result<GroupAssignment, ClientError> {
-        let target = Target::Leader(self.cluster.coordinator(&self.coordinated));
-        match self.cluster.call(target, Repeat::Safe, request).await? {
-            Reply::Assignment(assignment) => {
+        match self.context.call_coordinator(request).await {
+            Ok(Reply::Assignment(assignment)) => {
                 self.alive = Instant::now();
+                self.trouble = Trouble::default();
                 Ok(assignment)
             }
-            _ => Err(wrong_reply().into()),
+            Ok(_) => Err(wrong_reply().into()),
+            Err(error) => {
+                // The coordinator no longer knows the member.
+                if matches!(error, ClientError::Hub(HubError::NotFound(_) | HubError::Fenced { .. })) {
+                    self.member = None;
+                }
+                Err(error)
+            }
         }
     }
 
     /// Starts what is new, revokes what is wanted elsewhere, loses what is neither owned nor wanted.
     fn on_assignment(&mut self, assignment: GroupAssignment) {
-        self.member = Some(assignment.member);
+        let member = assignment.member;
+        self.member = Some(member);
         if !assignment.session_timeout.is_zero() {
             self.session_timeout = assignment.session_timeout;
         }
-        let ownership = self.ownership.clone();
+        let ownership = &self.context.ownership;
         let mut state = ownership.state.lock();
-        state.member = assignment.member;
+        if state.generation != assignment.generation {
+            self.pause = PAUSE_MIN;
+        }
+        state.member = member;
         state.generation = assignment.generation;
+        let owned = BTreeSet::from_iter(assignment.owned);
+        let revoking = BTreeSet::from_iter(assignment.revoking);
         let known: Vec<_> = state.slots.iter().map(|(p, slot)| (*p, slot.epoch)).collect();
         for (partition, epoch) in known {
-            let owned = assignment.owned.contains(&(partition, epoch));
-            if !owned && !assignment.revoking.contains(&partition) {
+            if !owned.contains(&(partition, epoch)) && !revoking.contains(&partition) {
                 state.lose(partition);
             }
         }
-        for partition in assignment.revoking {
-            let Some(slot) = state.slots.get_mut(&partition) else {
-                // Granted and revoked before it was ever seen here: there is nothing to finish.
-                let task = tokio::spawn(async {}).abort_handle();
-                state.slots.insert(partition, Slot { epoch: 0, ownership: 0, phase: Phase::Released, task });
-                self.ownership.poke.notify_one();
-                continue;
-            };
+        for partition in revoking {
+            // Without a slot, it was granted and revoked before it was ever seen here.
+            let unseen = || Slot::new(0, 0, Phase::Claiming, tokio::spawn(async {}).abort_handle());
+            let slot = state.slots.entry(partition).or_insert_with(unseen);
             slot.task.abort();
             match slot.phase {
                 Phase::Claiming | Phase::Owned { announced: false, .. } => {
                     slot.phase = Phase::Released;
-                    self.ownership.poke.notify_one();
+                    ownership.on_released(slot);
                 }
                 Phase::Owned { .. } => {
                     slot.phase = Phase::Revoking { announced: false, since: Instant::now() };
@@ -213,120 +212,19 @@ impl Member {
                 Phase::Revoking { .. } | Phase::Released => {}
             }
         }
-        for (partition, epoch) in assignment.owned {
+        for (partition, epoch) in owned {
             if state.slots.contains_key(&partition) {
                 continue;
             }
             state.last_ownership += 1;
-            let ownership = state.last_ownership;
-            // Its first step waits for the lock that is held here.
-            let reader =
-                Reader { ownership_number: ownership, ..self.reader(partition, epoch, assignment.member) };
+            let number = state.last_ownership;
+            let (context, batches) = (self.context.clone(), self.batches.clone());
+            // It looks for its slot under the lock that is held here.
+            let reader = Reader { context, batches, partition, epoch, ownership: number, member };
             let task = tokio::spawn(reader.run()).abort_handle();
-            state.slots.insert(partition, Slot { epoch, ownership, phase: Phase::Claiming, task });
+            state.slots.insert(partition, Slot::new(epoch, number, Phase::Claiming, task));
         }
         drop(state);
-        self.ownership.announce.notify_one();
-    }
-
-    fn reader(&self, partition: PartitionId, epoch: u64, member: MemberId) -> Reader {
-        Reader {
-            cluster: self.cluster.clone(),
-            group: self.group.clone(),
-            options: self.options.clone(),
-            ownership: self.ownership.clone(),
-            batches: self.batches.clone(),
-            partition,
-            epoch,
-            ownership_number: 0,
-            member,
-        }
-    }
-}
-
-/// The coordinator no longer knows the member.
-fn is_expired(error: &ClientError) -> bool {
-    matches!(error, ClientError::Hub(HubError::NotFound(_) | HubError::Fenced { .. }))
-}
-
-/// One partition's task: claims it, then reads it.
-struct Reader {
-    cluster: Arc<Cluster>,
-    group: String,
-    options: GroupOptions,
-    ownership: Arc<Ownership>,
-    batches: mpsc::Sender<Item>,
-    partition: PartitionId,
-    epoch: u64,
-    /// Of its slot.
-    ownership_number: u64,
-    member: MemberId,
-}
-
-impl Reader {
-    async fn run(self) {
-        let Some(from) = self.claim().await else { return };
-        let mut consumer =
-            Consumer::new(self.cluster.clone(), self.partition, from, self.options.consumer.clone());
-        let mut backoff = self.cluster.backoff();
-        loop {
-            let what = match consumer.next_batch().await {
-                Ok(batch) => {
-                    backoff.reset();
-                    What::Batch(batch)
-                }
-                Err(ConsumeError::OffsetGone { asked, start, .. }) => {
-                    consumer.seek(ReadFrom::Offset(start));
-                    What::Gap { asked, start }
-                }
-                Err(error) => {
-                    tracing::warn!(group = self.group, partition = %self.partition, %error, "reading failed");
-                    tokio::time::sleep(backoff.next()).await;
-                    continue;
-                }
-            };
-            let item = Item { partition: self.partition, ownership: self.ownership_number, what };
-            if self.batches.send(item).await.is_err() {
-                return;
-            }
-        }
-    }
-
-    /// Claims the partition and returns the position to read from. `None` if another member owns it.
-    async fn claim(&self) -> Option<ReadFrom> {
-        let mut backoff = self.cluster.backoff();
-        loop {
-            let request = Request::Claim {
-                partition: self.partition,
-                group: self.group.clone(),
-                member: self.member,
-                epoch: self.epoch,
-            };
-            match self.cluster.call(Target::Leader(self.partition), Repeat::Safe, request).await {
-                Ok(Reply::Checkpoint(checkpoint)) => {
-                    let mut state = self.ownership.state.lock();
-                    let slot = state.slots.get_mut(&self.partition)?;
-                    if slot.ownership != self.ownership_number || slot.phase != Phase::Claiming {
-                        return None;
-                    }
-                    slot.phase = Phase::Owned { next: checkpoint.next, announced: false };
-                    drop(state);
-                    self.ownership.announce.notify_one();
-                    return Some(checkpoint.next.map_or(self.options.start, ReadFrom::Offset));
-                }
-                Err(ClientError::Hub(HubError::Fenced { .. })) => {
-                    // The next assignment corrects the ownership.
-                    self.ownership.lose(self.partition, self.epoch);
-                    return None;
-                }
-                Ok(_) => {
-                    tracing::warn!(partition = %self.partition, "the reply to a claim had no checkpoint")
-                }
-                Err(error) => {
-                    tracing::warn!(group = self.group, partition = %self.partition, %error, "claim failed");
-                }
-            }
-            tokio::time::sleep(backoff.next()).await;
-        }
+        ownership.announce.notify_one();
     }
 }

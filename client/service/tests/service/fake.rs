@@ -83,6 +83,7 @@ struct State {
     groups: BTreeMap<String, Group>,
     members: u64,
     changes: Vec<ClusterChange>,
+    claim_refusal: Option<HubError>,
 }
 
 #[derive(Default)]
@@ -131,6 +132,7 @@ impl Store {
             groups: BTreeMap::new(),
             members: 0,
             changes: Vec::new(),
+            claim_refusal: None,
         };
         Arc::new(Store { state: Mutex::new(state), changed: watch::channel(0).0 })
     }
@@ -211,6 +213,24 @@ impl Store {
         let mut state = self.state.lock();
         let checkpoints = &mut state.partitions[partition.0 as usize].checkpoints;
         checkpoints.entry(group.to_owned()).or_default().epoch = 1_000_000;
+    }
+
+    /// From now on, claims get this answer.
+    pub fn refuse_claims(&self, refusal: Option<HubError>) {
+        self.state.lock().claim_refusal = refusal;
+    }
+
+    /// Appends `count` batches, each with one record of `bytes` bytes.
+    pub fn fill(&self, partition: PartitionId, count: u64, bytes: usize) {
+        let body = "x".repeat(bytes);
+        let mut state = self.state.lock();
+        let partition = state.partition(partition).unwrap();
+        for _ in 0..count {
+            let sequence = partition.producers.get(&7).map_or(0, |producer| producer.next);
+            partition.append(build_as(sequence, &[("d", &body)])).unwrap();
+        }
+        drop(state);
+        self.bump();
     }
 
     /// Forgets all members of a group, as if their sessions had expired.
@@ -639,6 +659,9 @@ impl FakeNode {
         epoch: u64,
     ) -> Result<CheckpointInfo, HubError> {
         let mut state = self.store.state.lock();
+        if let Some(refusal) = &state.claim_refusal {
+            return Err(refusal.clone());
+        }
         let found = state.led_by(partition, self.node)?;
         let high_watermark = Offset(found.end);
         let checkpoint = found.checkpoints.entry(group.to_owned()).or_default();

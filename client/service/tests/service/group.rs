@@ -131,7 +131,7 @@ async fn a_replaced_owner_is_fenced() {
     let again = a.checkpoint(batch.partition(), batch.next_offset()).await;
     assert!(matches!(again, Err(GroupError::NotOwned(_))), "{again:?}");
     let checkpoint = client.admin().checkpoint(PartitionId(0), "readers").await.unwrap();
-    assert_eq!(checkpoint.next, None, "the refused checkpoint was not stored");
+    assert_eq!(checkpoint.next, Some(Offset(0)), "the refused checkpoint was not stored");
 }
 
 /// A member whose session expired loses its partitions, joins again as a new member, and goes on

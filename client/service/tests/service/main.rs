@@ -8,10 +8,14 @@ mod fake;
 mod nodes;
 
 mod admin;
+mod backlog;
 mod consume;
 mod faults;
 mod group;
+mod long_running;
+mod members;
 mod named_streams;
+mod old_clients;
 mod one_address;
 mod produce;
 mod wire;

@@ -1,0 +1,68 @@
+//! What the application's handle and all tasks of one member share, and the calls that several of them make.
+
+use std::sync::Arc;
+
+use fleetline_native::{HubError, Reply, Request};
+use fleetline_types::{Offset, PartitionId};
+use tokio::sync::Semaphore;
+
+use super::options::MemberOptions;
+use super::ownership::Ownership;
+use crate::cluster::{Cluster, Repeat, Target, wrong_reply};
+use crate::error::ClientError;
+use crate::scope::Scope;
+
+/// The batches that the partitions with a small read window may hold together.
+const TURNS: usize = 16;
+
+pub(super) struct Context {
+    pub cluster: Arc<Cluster>,
+    pub scope: Scope,
+    pub group: String,
+    /// The group's name at its coordinator.
+    pub coordinated: String,
+    pub options: MemberOptions,
+    pub ownership: Ownership,
+    /// See `Consumer::taking_turns`.
+    pub turns: Arc<Semaphore>,
+}
+
+impl Context {
+    pub(super) fn new(cluster: Arc<Cluster>, scope: Scope, group: String, options: MemberOptions) -> Context {
+        let coordinated = scope.coordinated_group(&group);
+        let turns = Arc::new(Semaphore::new(TURNS));
+        Context { cluster, scope, group, coordinated, options, ownership: Ownership::default(), turns }
+    }
+
+    pub(super) async fn call(&self, partition: PartitionId, request: Request) -> Result<Reply, ClientError> {
+        self.cluster.call(Target::Leader(partition), Repeat::Safe, request).await
+    }
+
+    pub(super) async fn call_coordinator(&self, request: Request) -> Result<Reply, ClientError> {
+        self.call(self.cluster.coordinator(&self.coordinated), request).await
+    }
+
+    pub(super) async fn checkpoint(
+        &self,
+        partition: PartitionId,
+        epoch: u64,
+        next: Offset,
+    ) -> Result<(), ClientError> {
+        let request = Request::Checkpoint { partition, group: self.group.clone(), epoch, next };
+        match self.call(partition, request).await? {
+            Reply::Done => Ok(()),
+            _ => Err(wrong_reply().into()),
+        }
+    }
+
+    /// Gives up all partitions, and tells the coordinator.
+    pub(super) async fn leave(&self) -> Result<(), ClientError> {
+        self.ownership.lose_all();
+        let member = self.ownership.state.lock().member;
+        match self.call_coordinator(Request::GroupLeave { group: self.coordinated.clone(), member }).await {
+            // Gone already, which is as good.
+            Ok(_) | Err(ClientError::Hub(HubError::NotFound(_))) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+}

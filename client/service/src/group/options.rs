@@ -1,0 +1,66 @@
+//! The options of a group's member.
+
+use std::time::Duration;
+
+use fleetline_native::model::ReadFrom;
+
+use crate::consumer::ConsumerOptions;
+
+/// How a member of a group behaves.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::exhaustive_structs, reason = "released")]
+pub struct GroupOptions {
+    /// How long the member may be silent before its partitions go to others. Default 10 s. Less
+    /// finds dead members sooner, more forgives pauses.
+    pub session_timeout: Duration,
+    /// Where to begin in a partition that has no checkpoint of the group. The partition's first owner stores this position
+    /// as the checkpoint, so it applies only once. Default: earliest.
+    pub start: ReadFrom,
+    /// Batches that may wait for [`GroupConsumer::next`](crate::GroupConsumer::next), over all partitions. Default 8. Beyond
+    /// it, and the credit of each partition's consumer, nothing is read.
+    pub batches_waiting: usize,
+    /// How long the application may keep a partition after it was revoked; then it is
+    /// released without it, and reported as lost. Default 30 s.
+    pub revoke_timeout: Duration,
+    /// How each partition is read.
+    pub consumer: ConsumerOptions,
+}
+
+impl Default for GroupOptions {
+    fn default() -> GroupOptions {
+        GroupOptions {
+            session_timeout: Duration::from_secs(10),
+            start: ReadFrom::Earliest,
+            batches_waiting: 8,
+            revoke_timeout: Duration::from_secs(30),
+            consumer: ConsumerOptions { credit_bytes: 1024 * 1024, ..ConsumerOptions::default() },
+        }
+    }
+}
+
+/// How a [`GroupMember`](crate::GroupMember) behaves. Change the fields of `MemberOptions::default()`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MemberOptions {
+    /// The session, the start and the buffers.
+    pub group: GroupOptions,
+    /// How often the marks of processed records are stored as checkpoints. Default 1 s.
+    pub checkpoint_interval: Duration,
+    /// The longest time between two calls of `next`. After it, the member leaves the group, so that a hung handler keeps no
+    /// partitions. The next call reports them as lost and joins again. Default 5 minutes.
+    pub handler_timeout: Option<Duration>,
+    /// After the cluster or a partition has been unavailable for this long, `next` returns an error. The member keeps
+    /// trying either way. Default: none.
+    pub outage_timeout: Option<Duration>,
+}
+
+impl Default for MemberOptions {
+    fn default() -> MemberOptions {
+        MemberOptions {
+            group: GroupOptions::default(),
+            checkpoint_interval: Duration::from_secs(1),
+            handler_timeout: Some(Duration::from_secs(300)),
+            outage_timeout: None,
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! One partition's task: claims the partition, makes sure that it has a checkpoint, and reads it.
+//!
+//! Invariant: the group's start is stored before the application hears of the partition. Otherwise the next owner would
+//! resolve the start again, and skip what has arrived or was deleted in between.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fleetline_native::model::ReadFrom;
+use fleetline_native::{HubError, Reply, Request};
+use fleetline_types::{MemberId, Offset, PartitionId};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+
+use super::context::Context;
+use super::events::GroupEvent;
+use super::ownership::{Item, Phase};
+use super::trouble::Trouble;
+use crate::cluster::wrong_reply;
+use crate::consumer::{ConsumeError, Consumer};
+use crate::error::ClientError;
+
+pub(super) struct Reader {
+    pub context: Arc<Context>,
+    pub batches: mpsc::Sender<Item>,
+    pub partition: PartitionId,
+    pub epoch: u64,
+    /// The number of its slot.
+    pub ownership: u64,
+    pub member: MemberId,
+}
+
+impl Reader {
+    pub(super) async fn run(self) {
+        let reading = async {
+            if let Some(from) = self.claim().await {
+                self.read(from).await;
+            }
+        };
+        tokio::select! {
+            () = reading => {}
+            () = self.batches.closed() => {}
+        }
+    }
+
+    /// Claims the partition and returns the position to read from. `None` if the slot has moved on meanwhile.
+    async fn claim(&self) -> Option<Offset> {
+        let ownership = &self.context.ownership;
+        let mut backoff = self.context.cluster.backoff();
+        let mut trouble = Trouble::default();
+        let mut start = None;
+        let mut was_fenced = false;
+        let (next, from) = loop {
+            let began = Instant::now();
+            let error = match self.try_claim(&mut start).await {
+                Ok(claimed) => break claimed,
+                Err(error) => error,
+            };
+            if !was_fenced && matches!(error, ClientError::Hub(HubError::Fenced { .. })) {
+                // Normally another member owns the partition by now, and the next assignment ends this task.
+                was_fenced = true;
+                ownership.poke.notify_one();
+            }
+            tracing::warn!(group = self.context.group, partition = %self.partition, %error, "claim failed");
+            trouble.on_error(&self.context, began.elapsed(), error);
+            sleep(backoff.next()).await;
+        };
+        let mut state = ownership.state.lock();
+        let slot = state.slots.get_mut(&self.partition)?;
+        if slot.ownership != self.ownership || slot.phase != Phase::Claiming {
+            return None;
+        }
+        slot.phase = Phase::Owned { next, announced: false };
+        ownership.announce.notify_one();
+        Some(from)
+    }
+
+    /// Returns the checkpoint that the claim found, and the position to read from. `start` keeps the resolved start for
+    /// the next attempt.
+    async fn try_claim(&self, start: &mut Option<Offset>) -> Result<(Option<Offset>, Offset), ClientError> {
+        let Reader { context, partition, epoch, member, .. } = self;
+        let (partition, epoch, member) = (*partition, *epoch, *member);
+        let claim = Request::Claim { partition, group: context.group.clone(), member, epoch };
+        let Reply::Checkpoint(found) = context.call(partition, claim).await? else {
+            return Err(wrong_reply().into());
+        };
+        if let Some(next) = found.next {
+            return Ok((Some(next), next));
+        }
+        let from = match (*start, context.options.group.start) {
+            (Some(resolved), _) => resolved,
+            // A checkpoint can't be beyond the end, and every owner finds this position again.
+            (None, ReadFrom::Offset(offset)) if offset > found.high_watermark => return Ok((None, offset)),
+            (None, ReadFrom::Offset(offset)) => offset,
+            (None, ReadFrom::Latest) => found.high_watermark,
+            (None, from) => match context.call(partition, Request::Resolve { partition, from }).await? {
+                Reply::Offset(offset) => offset,
+                _ => return Err(wrong_reply().into()),
+            },
+        };
+        *start = Some(from);
+        context.checkpoint(partition, epoch, from).await?;
+        Ok((None, from))
+    }
+
+    async fn read(&self, from: Offset) {
+        let (context, partition) = (&self.context, self.partition);
+        let options = context.options.group.consumer.clone();
+        let mut consumer = Consumer::new(context.cluster.clone(), partition, ReadFrom::Offset(from), options)
+            .taking_turns(context.turns.clone());
+        let mut backoff = context.cluster.backoff();
+        let mut trouble = Trouble::default();
+        loop {
+            let event = match consumer.next_batch().await {
+                Ok(batch) => GroupEvent::Batch(batch),
+                Err(ConsumeError::OffsetGone { asked, start, .. }) => {
+                    consumer.seek(ReadFrom::Offset(start));
+                    GroupEvent::Gap { partition, asked, start }
+                }
+                Err(error) => {
+                    self.on_read_error(&mut trouble, error);
+                    sleep(backoff.next()).await;
+                    continue;
+                }
+            };
+            backoff.reset();
+            trouble = Trouble::default();
+            if self.batches.send(Item { partition, ownership: self.ownership, event }).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn on_read_error(&self, trouble: &mut Trouble, error: ConsumeError) {
+        let context = &self.context;
+        tracing::warn!(group = context.group, partition = %self.partition, %error, "reading failed");
+        match error {
+            // The consumer has already tried the other replicas.
+            ConsumeError::Hub(error) => context.ownership.fail(error.into()),
+            ConsumeError::Unavailable { .. } => {
+                let error = ClientError::Unreachable { what: "reading", reason: error.to_string() };
+                trouble.on_error(context, context.options.group.consumer.unreachable_timeout, error);
+            }
+            _ => trouble.on_error(context, Duration::ZERO, HubError::Damaged(error.to_string()).into()),
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Members in a long-running service: where a group starts, marks, hung handlers and refused claims.
+
+use std::time::Duration;
+
+use fleetline_client::model::ReadFrom;
+use fleetline_client::{
+    Client, ClientError, GroupError, GroupEvent, GroupMember, GroupOptions, HubError, MemberOptions, Offset,
+    PartitionId,
+};
+use tokio::time::{sleep, timeout};
+
+use crate::integration::backlog::NEVER;
+use crate::integration::nodes::Nodes;
+
+const P0: PartitionId = PartitionId(0);
+
+async fn join(client: &Client, options: MemberOptions) -> GroupMember {
+    GroupMember::join(client, "readers", options).await.unwrap()
+}
+
+/// Skips events until `pick` accepts one.
+async fn until<T>(member: &mut GroupMember, pick: impl Fn(GroupEvent) -> Option<T>) -> T {
+    loop {
+        if let Some(found) = pick(timeout(NEVER, member.next()).await.expect("nothing happens").unwrap()) {
+            return found;
+        }
+    }
+}
+
+fn first_offset(event: GroupEvent) -> Option<Offset> {
+    if let GroupEvent::Batch(batch) = event { Some(batch.first_offset()) } else { None }
+}
+
+fn assigned(event: GroupEvent) -> Option<Option<Offset>> {
+    if let GroupEvent::Assigned { next, .. } = event { Some(next) } else { None }
+}
+
+/// Waits until the group's checkpoint in the first partition is `next`.
+pub async fn until_stored(client: &Client, next: Offset) {
+    let stored = async {
+        while client.admin().checkpoint(P0, "readers").await.unwrap().next != Some(next) {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(NEVER, stored).await.expect("the checkpoint was not stored");
+}
+
+#[tokio::test]
+async fn a_group_from_the_end_gets_what_arrives_between_two_members() {
+    let nodes = Nodes::start(1, 1);
+    nodes.store.fill(P0, 3, 1);
+    let client = nodes.client().await;
+    let group = GroupOptions { start: ReadFrom::Latest, ..GroupOptions::default() };
+    let options = MemberOptions { group, ..MemberOptions::default() };
+    let mut first = join(&client, options.clone()).await;
+    assert_eq!(until(&mut first, assigned).await.unwrap_or(Offset(3)), Offset(3));
+    first.leave().await.unwrap();
+    nodes.store.fill(P0, 1, 1);
+    assert_eq!(until(&mut join(&client, options).await, first_offset).await, Offset(3));
+}
+
+#[tokio::test]
+async fn a_partition_that_was_empty_reports_a_gap() {
+    let nodes = Nodes::start(1, 1);
+    let client = nodes.client().await;
+    let mut first = join(&client, MemberOptions::default()).await;
+    until(&mut first, assigned).await;
+    first.leave().await.unwrap();
+    nodes.store.fill(P0, 5, 1);
+    nodes.store.trim(P0, 4);
+    let mut second = join(&client, MemberOptions::default()).await;
+    let read = |event| matches!(event, GroupEvent::Gap { .. } | GroupEvent::Batch(_)).then_some(event);
+    let event = until(&mut second, read).await;
+    assert!(matches!(event, GroupEvent::Gap { asked: Offset(0), start: Offset(4), .. }), "{event:?}");
+}
+
+#[tokio::test]
+async fn marks_are_stored_in_the_background() {
+    let nodes = Nodes::start(1, 1);
+    nodes.store.fill(P0, 2, 1);
+    let client = nodes.client().await;
+    let mut member = join(&client, MemberOptions::default()).await;
+    let process = async {
+        loop {
+            let offset = until(&mut member, first_offset).await;
+            member.mark_processed(P0, offset.plus(1));
+        }
+    };
+    tokio::select! {
+        () = process => {}
+        () = until_stored(&client, Offset(2)) => {}
+    }
+}
+
+#[tokio::test]
+async fn a_hung_handler_loses_its_partitions_and_joins_again() {
+    let nodes = Nodes::start(1, 1);
+    nodes.store.fill(P0, 1, 1);
+    let client = nodes.client().await;
+    let handler_timeout = Some(Duration::from_millis(200));
+    let mut hung = join(&client, MemberOptions { handler_timeout, ..Default::default() }).await;
+    until(&mut hung, first_offset).await;
+    let mut other = join(&client, MemberOptions::default()).await;
+    assert_eq!(until(&mut other, first_offset).await, Offset(0));
+    other.leave().await.unwrap();
+    assert!(matches!(hung.next().await.unwrap(), GroupEvent::Lost(P0)));
+    assert_eq!(until(&mut hung, first_offset).await, Offset(0));
+}
+
+#[tokio::test]
+async fn a_refused_claim_is_an_error_until_its_cause_is_gone() {
+    let nodes = Nodes::start(1, 1);
+    nodes.store.refuse_claims(Some(HubError::Invalid("too many groups".into())));
+    let mut member = nodes.client().await.group("readers", GroupOptions::default()).await.unwrap();
+    let refused = timeout(NEVER, member.next()).await.expect("the member says nothing");
+    assert!(
+        matches!(refused, Err(GroupError::Client(ClientError::Hub(HubError::Invalid(_))))),
+        "{refused:?}"
+    );
+    nodes.store.refuse_claims(None);
+    while !matches!(timeout(NEVER, member.next()).await.unwrap(), Ok(GroupEvent::Assigned { .. })) {}
+}
