@@ -73,4 +73,9 @@ pub trait DiskFile: Send + Sync + Debug {
 
     /// Cuts or extends (with zeroes) the file.
     fn set_len(&self, len: u64) -> io::Result<()>;
+
+    /// Removes the file's synced pages from the page cache, so that the next read needs the device.
+    fn drop_cached(&self) -> io::Result<()> {
+        Ok(())
+    }
 }

@@ -198,6 +198,11 @@ impl DiskFile for RealFile {
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.file.set_len(len)
     }
+
+    #[cfg(target_os = "linux")]
+    fn drop_cached(&self) -> io::Result<()> {
+        Ok(rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed)?)
+    }
 }
 
 /// The clocks of this machine. `monotonic` counts from the making of this value; clones agree.

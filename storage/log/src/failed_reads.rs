@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fleetline_env::Monotonic;
+use fleetline_env::{Monotonic, OpenMode};
 use fleetline_types::{GroupId, LogId, LogIndex};
 use parking_lot::Mutex;
 
@@ -15,6 +15,7 @@ use crate::entry_locations::Loc;
 use crate::scan::scan;
 use crate::shared::Core;
 use crate::unreadable::read_around;
+use crate::{durable_mark, votes};
 
 /// After this time a read error counts as a bad block, if the rest of the segment is readable.
 const BAD_BLOCK_AFTER: Duration = Duration::from_secs(1);
@@ -71,11 +72,16 @@ impl FailedReads {
     pub(crate) fn repeat_scans(&self, core: &Core) -> bool {
         let segments = self.scans.lock().clone();
         for segment in segments {
-            let read = core.files.get(segment).and_then(|file| read_around(&*file));
+            let read_all = || core.files.get(segment).and_then(|file| read_around(&*file));
+            let mut read = read_all();
             let is_final = match &read {
                 Ok(content) if content.is_complete => true,
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => true,
-                _ => self.is_permanent(core, segment),
+                _ if self.is_next_read_final(core, segment) => {
+                    read = read_all();
+                    true
+                }
+                _ => false,
             };
             let bytes = read.map(|content| content.bytes).unwrap_or_default();
             for found in
@@ -107,8 +113,9 @@ impl FailedReads {
         self.segments.lock().contains_key(&segment)
     }
 
-    /// Notes a failed read of a segment, and returns whether its errors have lasted so long that they won't pass. Blocks.
-    pub(crate) fn is_permanent(&self, core: &Core, segment: u32) -> bool {
+    /// Notes a failed read of a segment. Returns whether its errors have lasted so long that they won't pass, although the disk
+    /// answers. The caller must then read once more, because an outage may have ended just now. Blocks.
+    pub(crate) fn is_next_read_final(&self, core: &Core, segment: u32) -> bool {
         let lasted = self.note_segment(segment, core.clock.monotonic());
         let is_partly_readable = || {
             let len = core.files.get(segment).and_then(|file| file.len()).unwrap_or_default();
@@ -116,8 +123,20 @@ impl FailedReads {
                 .into_iter()
                 .any(|pos| core.files.read(segment, pos, 1).is_ok())
         };
-        // The page cache answers reads without the disk, but a sync needs the disk.
         (lasted >= BAD_SEGMENT_AFTER || (lasted >= BAD_BLOCK_AFTER && is_partly_readable()))
-            && core.disk.sync_dir(core.dir()).is_ok()
+            && disk_answers(core)
     }
+}
+
+/// Whether one of the log's small files can be read from the device itself, past the page cache.
+///
+/// A sync of the directory wouldn't show that: ext4 and XFS don't use the device if nothing has changed. A write would, but
+/// during an outage it makes ext4 abort its journal.
+fn disk_answers(core: &Core) -> bool {
+    let read = |name: &str| {
+        let file = core.files.with_room(|| core.disk.open(&core.dir().join(name), OpenMode::Read))?;
+        file.drop_cached()?;
+        file.read_at(0, &mut [0])
+    };
+    [durable_mark::FILE_NAME].into_iter().chain(votes::NAMES).any(|name| read(name).is_ok_and(|len| len > 0))
 }

@@ -238,7 +238,14 @@ pub(crate) fn confirm_damage(core: &Core, cell: &Cell, index: LogIndex) -> bool 
         return core.failed_reads.repeat_scans(core) && is_missing();
     };
     let wanted = Wanted { id, loc };
-    match core.files.read(loc.segment, u64::from(loc.pos), loc.frame_bytes() as usize) {
+    let read = || core.files.read(loc.segment, u64::from(loc.pos), loc.frame_bytes() as usize);
+    let found = match read() {
+        Err(error) if is_lacking(&error) => return false,
+        Err(_) if core.failed_reads.is_next_read_final(core, loc.segment) => read(),
+        Err(_) => return false,
+        found => found,
+    };
+    match found {
         Ok(bytes) => {
             core.failed_reads.forget(cell.id, index);
             if decode(&wanted, &bytes.into()).is_none() {
@@ -251,7 +258,7 @@ pub(crate) fn confirm_damage(core: &Core, cell: &Cell, index: LogIndex) -> bool 
             }
             false
         }
-        Err(error) => !is_lacking(&error) && core.failed_reads.is_permanent(core, loc.segment),
+        Err(error) => !is_lacking(&error),
     }
 }
 

@@ -26,7 +26,7 @@ use fleetline_types::GroupId;
 use crate::VoteRecord;
 use crate::unreadable::open_or_replace;
 
-const NAMES: [&str; 2] = ["votes-0", "votes-1"];
+pub(crate) const NAMES: [&str; 2] = ["votes-0", "votes-1"];
 const MAGIC: u32 = u32::from_le_bytes(*b"FLV1");
 /// The checksum covers the bytes from this position on.
 const COVERED_FROM: usize = 8;

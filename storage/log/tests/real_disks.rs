@@ -236,6 +236,42 @@ fn read_errors_count_as_damage_only_when_they_last() {
     assert!(log.confirm_damage(G, LogIndex(1)));
 }
 
+/// During an outage the page cache still serves a part of the segment, and a sync of the unchanged directory succeeds.
+#[test]
+fn an_outage_of_the_device_is_no_bad_block() {
+    let (disk, clock) = (MemDisk::new(), clock());
+    let (log, _) = try_open(&disk, clock.clone(), &OnlyCopies::default()).unwrap();
+    log.save_vote(G, VoteRecord(Bytes::from_static(b"a vote")), nobody()).unwrap();
+    (0..5).for_each(|index| write(&log, G, entry_sized(1, index, 4000)));
+    disk.make_unreadable(&newest_segment(&disk), 6000..6001).unwrap();
+    assert!(log.read(G, LogIndex(1)..LogIndex(2), 1).is_err());
+    for name in ["high_water", "votes-"] {
+        disk.inject(FaultRule::for_ever(FaultKind::Read, name));
+    }
+    for _ in 0..10 {
+        clock.advance(Duration::from_secs(30));
+        assert!(!log.confirm_damage(G, LogIndex(1)));
+    }
+    disk.clear_faults();
+    disk.inject(FaultRule::for_ever(FaultKind::Read, "high_water"));
+    assert!(log.confirm_damage(G, LogIndex(1)), "the device answers, although the mark is unreadable too");
+}
+
+/// The outage ends between the last failed read and the check whether the device answers.
+#[test]
+fn an_entry_is_read_again_once_the_device_answers() {
+    let (disk, clock) = (MemDisk::new(), clock());
+    let (log, _) = try_open(&disk, clock.clone(), &OnlyCopies::default()).unwrap();
+    write(&log, G, entry_sized(1, 0, 4000));
+    let read = || log.read(G, LogIndex(0)..LogIndex(1), 1);
+    disk.inject(FaultRule::once(FaultKind::Read, ".seg"));
+    assert!(read().is_err());
+    clock.advance(Duration::from_secs(2));
+    disk.inject(FaultRule::once(FaultKind::Read, ".seg"));
+    assert!(!log.confirm_damage(G, LogIndex(0)));
+    assert_eq!(read().unwrap(), [entry_sized(1, 0, 4000)]);
+}
+
 /// A read error at a start may pass. The only copy of a log is therefore not shortened without the operator's consent.
 #[test]
 fn an_unreadable_end_of_the_only_copy_needs_consent() {
