@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use fleetline_env::DiskFile;
 use fleetline_log::{LogEntry, LogError, NodeLog, Payload};
-use fleetline_types::LogIndex;
+use fleetline_types::{LogId, LogIndex, Term};
 use ring::digest::Context;
 
 use crate::format::{
@@ -75,12 +75,14 @@ struct Tail {
     piece: Bytes,
     /// Entries read from the log but not yet encoded.
     ready: VecDeque<LogEntry>,
+    /// The beginning of the next frame, and the entry that couldn't be read for it. Each entry of a long loss fails once.
+    unfinished: Option<(Vec<u8>, LogIndex)>,
     ended: bool,
 }
 
 impl Tail {
     fn at(mark: Mark) -> Tail {
-        Tail { mark, piece: Bytes::new(), ready: VecDeque::new(), ended: false }
+        Tail { mark, piece: Bytes::new(), ready: VecDeque::new(), unfinished: None, ended: false }
     }
 
     fn piece_start(&self) -> u64 {
@@ -217,11 +219,19 @@ impl SnapshotSource {
     /// Encodes entries until a chunk is full or the range ends. The result does not depend on how the log splits its
     /// reads.
     fn entries_frame(&mut self) -> Result<Vec<u8>, SnapshotError> {
-        let mut frame = vec![0; FRAME_HEAD_BYTES];
-        let mut next = self.tail.mark.next;
+        let (mut frame, mut next) =
+            self.tail.unfinished.take().unwrap_or_else(|| (vec![0; FRAME_HEAD_BYTES], self.tail.mark.next));
         while frame.len() < FRAME_HEAD_BYTES + CHUNK_BYTES && next <= self.meta.last.index {
-            let entry = self.next_entry(next)?;
-            put_entry(&mut frame, &entry);
+            match self.next_entry(next) {
+                Ok(entry) => put_entry(&mut frame, &entry),
+                Err(SnapshotError::Unavailable { .. }) if self.lost.contains(&next) => {
+                    put_entry(&mut frame, &self.placeholder(next));
+                }
+                Err(error) => {
+                    self.tail.unfinished = Some((frame, next));
+                    return Err(error);
+                }
+            }
             next = next.next();
         }
         let head = frame_head(FrameKind::Entries, &frame[FRAME_HEAD_BYTES..]);
@@ -230,20 +240,21 @@ impl SnapshotSource {
         Ok(frame)
     }
 
+    /// What is sent instead of a lost entry. If its term is lost too, it gets the term of the closest entry before it.
+    fn placeholder(&self, index: LogIndex) -> LogEntry {
+        let id = if index == self.meta.last.index {
+            self.meta.last
+        } else {
+            let starts = self.log.term_starts(self.meta.group);
+            let start = starts.iter().rfind(|start| start.index <= index);
+            LogId { term: start.map_or(Term(0), |start| start.term), index }
+        };
+        LogEntry { id, kind: LOST, payload: Payload::default() }
+    }
+
     fn next_entry(&mut self, index: LogIndex) -> Result<LogEntry, SnapshotError> {
         let group = self.meta.group;
         let unavailable = |reason: String| SnapshotError::Unavailable { group, index, reason };
-        if self.lost.contains(&index) {
-            let damaged = self.log.damaged(group, usize::MAX).into_iter().find(|id| id.index == index);
-            if let Some(id) = damaged {
-                let id = if index == self.meta.last.index { self.meta.last } else { id };
-                return Ok(LogEntry { id, kind: LOST, payload: Payload::default() });
-            }
-        }
-        // Buffered entries can precede `index` if an earlier frame failed halfway.
-        while self.tail.ready.front().is_some_and(|entry| entry.id.index < index) {
-            self.tail.ready.pop_front();
-        }
         if self.tail.ready.front().is_none_or(|entry| entry.id.index != index) {
             let range = index..self.meta.last.index.next();
             let entries = self.log.read(group, range, READ_BYTES).map_err(|error| match error {

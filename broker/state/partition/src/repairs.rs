@@ -8,7 +8,7 @@
 //! Not here: detecting damage (`storage/log`), querying peers (`raft/driver`), and the error that a reader gets
 //! (`read.rs`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +32,8 @@ pub(crate) struct Repairs {
     under_way: watch::Sender<BTreeSet<LogIndex>>,
     /// Entries that every other replica has denied having.
     pub(crate) lost: Mutex<BTreeSet<LogIndex>>,
+    /// The same entries in the order of their denial. The oldest is forgotten first, because readers wait at the newest.
+    lost_order: Mutex<VecDeque<LogIndex>>,
 }
 
 impl Repairs {
@@ -61,10 +63,15 @@ impl Repairs {
 
     fn note_lost(&self, index: LogIndex) {
         let mut lost = self.lost.lock();
-        if lost.len() >= LOST_MAX {
-            lost.pop_first();
+        let mut order = self.lost_order.lock();
+        if lost.insert(index) {
+            order.push_back(index);
         }
-        lost.insert(index);
+        if order.len() > LOST_MAX
+            && let Some(oldest) = order.pop_front()
+        {
+            lost.remove(&oldest);
+        }
     }
 
     /// Has a damaged entry repaired, as replication would do it, and with it those that its reader wants next: they may be
@@ -106,5 +113,16 @@ mod tests {
         let (paused, ()) = tokio::join!(reader, repairs.end(index, Ok(false)));
         assert_eq!(paused, RETRY_INTERVAL);
         assert!(repairs.lost.lock().contains(&index));
+    }
+
+    /// The second reader of a long loss begins before all entries that are remembered.
+    #[test]
+    fn entries_that_are_read_ahead_do_not_displace_the_awaited_entry() {
+        let repairs = Repairs::default();
+        (0..2 * LOST_MAX as u64).for_each(|index| repairs.note_lost(LogIndex(index)));
+        (0..AHEAD_MAX as u64).for_each(|index| repairs.note_lost(LogIndex(index)));
+        let lost = repairs.lost.lock();
+        assert!((0..AHEAD_MAX as u64).all(|index| lost.contains(&LogIndex(index))));
+        assert_eq!(lost.len(), LOST_MAX);
     }
 }

@@ -57,11 +57,19 @@ pub struct TestLog {
     pub read_max: usize,
     /// Completions are dropped instead of called.
     pub drops_requests: bool,
+    /// How often entries were read or listed.
+    pub lookups: Arc<AtomicU64>,
 }
 
 impl TestLog {
     pub fn new() -> TestLog {
-        TestLog { groups: Arc::default(), fuse: Fuse::new(u64::MAX), read_max: 1000, drops_requests: false }
+        TestLog {
+            groups: Arc::default(),
+            fuse: Fuse::new(u64::MAX),
+            read_max: 1000,
+            drops_requests: false,
+            lookups: Arc::default(),
+        }
     }
 
     /// Deletes the bytes below `first`.
@@ -117,6 +125,7 @@ impl NodeLog for TestLog {
         range: Range<LogIndex>,
         max_bytes: u64,
     ) -> Result<Vec<LogEntry>, LogError> {
+        self.lookups.fetch_add(1, Ordering::Relaxed);
         let groups = self.groups.lock();
         let log = groups.get(&group).ok_or_else(|| LogError::Misuse("unknown group".into()))?;
         if range.start < log.first_retained {
@@ -169,12 +178,15 @@ impl NodeLog for TestLog {
         unused()
     }
 
-    fn term_starts(&self, _: GroupId) -> Vec<LogId> {
-        Vec::new()
+    fn term_starts(&self, group: GroupId) -> Vec<LogId> {
+        let mut ids: Vec<LogId> = self.groups.lock()[&group].entries.values().map(|entry| entry.id).collect();
+        ids.dedup_by_key(|id| id.term);
+        ids
     }
 
     /// Holes, each with the term of the entry before it.
     fn damaged(&self, group: GroupId, limit: usize) -> Vec<LogId> {
+        self.lookups.fetch_add(1, Ordering::Relaxed);
         let groups = self.groups.lock();
         let ids: Vec<LogId> = groups[&group].entries.values().map(|entry| entry.id).collect();
         let holes = ids.windows(2).flat_map(|pair| {

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use fleetline_snapshot::{Part, SnapshotDir, SnapshotError, SnapshotMeta, SnapshotReader};
 use fleetline_state::StateStore;
@@ -250,6 +251,29 @@ fn a_lost_entry_leaves_a_hole() {
     lost.iter().for_each(|index| source.pass_over(*index));
     let mut staging = receiver.dir().begin(&meta).unwrap();
     send(&mut source, &mut staging, 50_000).unwrap();
+    staging.finish().unwrap();
+    receiver.install().unwrap();
+    assert_eq!(receiver.contents(), expected);
+}
+
+/// Senders learn of lost entries one by one. A long loss must not make them read the earlier entries again and again.
+#[test]
+fn a_long_loss_takes_linear_time() {
+    let (sender, meta) = sender(Sizes { last: 320, ..SMALL });
+    let receiver = receiver();
+    let mut expected = expected(&sender, &receiver, &meta);
+    for index in (15..315).map(LogIndex) {
+        sender.log.groups.lock().get_mut(&G).unwrap().entries.remove(&index).unwrap();
+        expected.1.get_mut(&G).unwrap().entries.remove(&index).unwrap();
+    }
+    let mut source = source(&sender);
+    let mut staging = receiver.dir().begin(&meta).unwrap();
+    while let Err(error) = send(&mut source, &mut staging, 50_000) {
+        let SnapshotError::Unavailable { index, .. } = error else { panic!("{error}") };
+        source.pass_over(index);
+    }
+    let lookups = sender.log.lookups.load(Ordering::Relaxed);
+    assert!(lookups < 1000, "{lookups} lookups for 300 lost entries");
     staging.finish().unwrap();
     receiver.install().unwrap();
     assert_eq!(receiver.contents(), expected);
