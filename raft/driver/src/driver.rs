@@ -150,7 +150,7 @@ impl Driver {
             options,
             transport,
             heartbeats,
-            fetcher: Arc::new(PeerFetcher { driver: weak.clone() }),
+            fetcher: Arc::new(PeerFetcher::new(weak.clone())),
             groups: RwLock::new(BTreeMap::new()),
             service: std::sync::OnceLock::new(),
             calls: peer_calls::permits(),

@@ -11,7 +11,7 @@ use fleetline_state::{KeyKind, StateBatch, StateStore};
 use fleetline_types::{GroupId, LogId, LogIndex, Term};
 use openraft::EntryPayload;
 
-use crate::convert::{end_of, entry_from_log, log_id_from_raft};
+use crate::convert::{EntryKind, end_of, entry_from_log, log_id_from_raft};
 use crate::error::GroupError;
 use crate::forced_recovery::read_patiently;
 use crate::machine::Machine;
@@ -21,6 +21,8 @@ use crate::types::StoredMembership;
 
 /// Bytes of entries that are read at a time.
 const READ_BYTES: u64 = 1 << 20;
+/// The kind that a snapshot gives an entry that no log has any more.
+const LOST_KIND: u8 = u8::MAX;
 
 /// A replay of entries onto a group's rows.
 pub struct Replay {
@@ -130,6 +132,18 @@ impl Replay {
         end_of(self.applied)
     }
 
+    /// How many of the next `entries` of a backup have their original effect. The later ones follow a lost entry, or a forced
+    /// recovery, which changes rows without an entry. Only a recovery starts a term with a membership.
+    pub fn exact_prefix(&self, entries: &[LogEntry]) -> usize {
+        let previous = std::iter::once(self.applied).chain(entries.iter().map(|entry| Some(entry.id)));
+        let is_exact = |(entry, previous): &(&LogEntry, Option<LogId>)| {
+            let starts_term = previous.is_some_and(|previous| previous.term < entry.id.term);
+            let is_recovery = starts_term && entry.kind == EntryKind::Membership as u8;
+            entry.kind != LOST_KIND && !is_recovery
+        };
+        entries.iter().zip(previous).take_while(is_exact).count()
+    }
+
     /// Applies the next entries.
     ///
     /// # Errors
@@ -168,7 +182,6 @@ mod tests {
     use fleetline_state::memory::MemState;
 
     use super::*;
-    use crate::convert::EntryKind;
     use crate::kit::{GROUP, TestMachine};
 
     fn entry(index: u64, kind: EntryKind, key: &'static str) -> LogEntry {
@@ -189,5 +202,17 @@ mod tests {
         let rows = store.scan(GROUP, KeyKind::Setting, b"", 10).unwrap();
         assert_eq!(rows.iter().map(|(key, _)| &key[..]).collect::<Vec<_>>(), [b"a", b"b"]);
         assert_eq!(begin().applied(), Some(LogId::new(2, 3)));
+    }
+
+    #[test]
+    fn a_lost_entry_or_a_recovery_ends_the_exact_entries() {
+        let replay = Replay::begin(GROUP, Box::<TestMachine>::default(), Arc::new(MemState::new())).unwrap();
+        let [blank, membership] = [EntryKind::Blank, EntryKind::Membership].map(|kind| kind as u8);
+        for (term, kind, expected) in
+            [(3, blank, 2), (2, membership, 2), (3, membership, 1), (2, LOST_KIND, 1)]
+        {
+            let second = LogEntry { id: LogId::new(term, 1), kind, payload: Payload::default() };
+            assert_eq!(replay.exact_prefix(&[entry(0, EntryKind::Membership, ""), second]), expected);
+        }
     }
 }

@@ -178,6 +178,15 @@ impl SpareEntries {
         }
     }
 
+    /// Repairs the entries of all groups that are known to be damaged and have a spare. Blocks.
+    ///
+    /// # Errors
+    /// If the log can't be written.
+    pub fn repair_all(&self, log: &dyn NodeLog) -> Result<(), LogError> {
+        let mut damaged = log.groups().into_iter().filter(|group| !log.damaged(*group, 1).is_empty());
+        damaged.try_for_each(|group| self.of_group(group).repair(log, group).map(drop))
+    }
+
     /// Reads the spares of a group. Blocks.
     pub fn of_group(&self, group: GroupId) -> GroupSpares {
         let all = self.names().into_iter().flat_map(|name| self.read(&name));

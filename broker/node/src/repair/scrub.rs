@@ -24,7 +24,7 @@ const CHUNK_BYTES: u64 = 1 << 20;
 /// The shortest and the longest pause between two chunks. The minimum keeps readers and the log's writer unaffected.
 const CHUNK_INTERVALS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));
 /// The interval between two looks for known damage, and how many entries of a group are repaired then.
-const REPAIRS: (Duration, usize) = (Duration::from_secs(20), 1024);
+const REPAIRS: (Duration, usize) = (Duration::from_secs(5), 1024);
 
 /// The position of the next chunk.
 #[derive(Debug)]
@@ -64,8 +64,12 @@ impl Scrubber {
                 if group.status().voters.iter().all(|voter| *voter == self.driver.node()) {
                     break;
                 }
-                if group.repair(index).await.is_err() {
+                // Asking for each lost entry now spares its readers the wait for a node that is down later.
+                let is_whole = group.is_whole(index).await;
+                if !matches!(is_whole, Ok(true)) {
                     failed.insert(id, index);
+                }
+                if is_whole.is_err() {
                     break;
                 }
             }

@@ -109,7 +109,7 @@ fn feed(value: &Bytes, partition: PartitionId, offsets: &dyn Offsets) -> Option<
 
 fn retained(value: &Bytes, partition: PartitionId, offsets: &dyn Offsets) -> Option<Bytes> {
     let mut stored = message::of_document(value)?;
-    let offset = offsets.record(partition.0, stored.offset.0)?;
+    let offset = offsets.applied_record(partition.0, stored.offset.0)?;
     let enqueued = stored.enqueued;
     if stored.origin().is_some() {
         // The publisher's next connection may have a lower number, and must still be able to replace the message.
@@ -253,6 +253,29 @@ mod tests {
         let after = message::of_document(&retained(&before, HOME, &Moved).unwrap()).unwrap();
         assert_eq!((after.offset, after.enqueued), (Offset(1_004), TimestampMs(9)));
         assert_eq!((after.payload().as_ref(), after.origin().unwrap().connection), (&b"on"[..], 0));
+    }
+
+    #[test]
+    fn a_retained_message_after_a_damaged_entry_moves_too() {
+        struct Damaged;
+        impl Offsets for Damaged {
+            fn position(&self, _: u32, _: u64) -> u64 {
+                1_000
+            }
+
+            fn record(&self, _: u32, _: u64) -> Option<u64> {
+                None
+            }
+
+            fn applied_record(&self, partition: u32, offset: u64) -> Option<u64> {
+                Moved.record(partition, offset)
+            }
+        }
+        let outgoing = Outgoing { topic: "a", retain: true, payload: b"on", ..Outgoing::default() };
+        let record = message::of_document(&outgoing.batch(TimestampMs(1)).unwrap()).unwrap();
+        let before = message::retained(record.record(), Offset(4), TimestampMs(9)).unwrap();
+        let after = message::of_document(&retained(&before, HOME, &Damaged).unwrap()).unwrap();
+        assert_eq!(after.offset, Offset(1_004));
     }
 
     #[test]

@@ -6,6 +6,9 @@
 //! If a change has no spare, a later command may expect a version that the lost entry has set. The log also holds commands that
 //! were refused, so only versions that the lost entries can explain are accepted. The object then continues from the expected
 //! version, and the following conditions are exact again.
+//!
+//! A lock names no message: it takes the first free one. After a lost change that may be another message than its holder got, so
+//! locks take nothing then. Their settlements fail, and the messages are delivered again.
 
 use std::ops::Range;
 
@@ -17,7 +20,7 @@ use crate::command::{Condition, Op};
 /// copies of those changes must be durable before the operation is answered.
 pub fn is_conditional(op: &Op) -> bool {
     match op {
-        Op::PutDevice(_) | Op::DeleteDevice(_) | Op::ImportDevice(_) => true,
+        Op::PutDevice(_) | Op::DeleteDevice(_) | Op::ImportDevice(_) | Op::FinishUpload(_) => true,
         Op::PatchTwin(patch) => patch.condition.kind == Condition::TAG,
         Op::PatchReported(patch) => patch.if_version != 0,
         Op::PutDocument(put) => put.delete || put.condition.kind != Condition::UPSERT,
@@ -32,6 +35,8 @@ pub(crate) struct LostEntries {
     indexes: Vec<Range<u64>>,
     /// How many may have been changes. `None` if all are known to be batches.
     changes: Option<u64>,
+    /// The settlements of cloud-to-device messages since a change was lost.
+    settlements: u32,
 }
 
 impl LostEntries {
@@ -52,6 +57,16 @@ impl LostEntries {
         self.changes.is_some()
     }
 
+    /// Counts a settlement, which may fail only because of the loss.
+    pub(crate) fn note_settlement(&mut self) {
+        self.settlements = self.settlements.saturating_add(self.any().into());
+    }
+
+    /// The length at which a queue is certain to have been full. Lost changes and failed settlements may have made room in it.
+    pub(crate) fn queue_limit(&self, queue_max: u32) -> u32 {
+        if self.any() { queue_max.saturating_mul(2).saturating_add(self.settlements) } else { queue_max }
+    }
+
     /// Whether lost entries may have raised a counter, such as an ETag, from `current` to `expected`.
     pub(crate) fn explain_counter(&self, current: u64, expected: u64) -> bool {
         expected > current && expected - current <= self.changes.unwrap_or(0)
@@ -66,6 +81,12 @@ impl LostEntries {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Its notification is dropped if the start of the upload is lost.
+    #[test]
+    fn the_end_of_an_upload_waits_for_the_spares() {
+        assert!(is_conditional(&Op::FinishUpload(crate::command::FinishUpload::default())));
+    }
 
     #[test]
     fn a_lost_batch_explains_no_etag() {

@@ -22,7 +22,7 @@ use crate::published::{Effects, Published};
 use crate::quota::{self, Documents, Quota, Upkeep};
 use crate::recent_batches::Recent;
 use crate::replica_digest::Marks;
-use crate::salvage::Loss;
+use crate::salvage::{Contents, Loss};
 use crate::{guarded_append, runs, salvage, topics};
 
 /// Hands a group's commands to `broker/state/streams` and `broker/state/devices`, and publishes the ends of the
@@ -48,6 +48,7 @@ pub struct PartitionMachine {
     marks: Arc<Marks>,
     recent: Arc<Recent>,
     loss: Loss,
+    contents: Contents,
     /// The last device command was conditional.
     was_conditional: bool,
 }
@@ -93,6 +94,7 @@ impl PartitionMachine {
             marks,
             recent,
             loss: Loss::Nothing,
+            contents: Contents::default(),
             was_conditional: false,
         };
         (machine, published)
@@ -175,6 +177,10 @@ impl PartitionMachine {
                 let reply = runs::apply(&mut self.runs, streams, &mut documents, quota, command)?;
                 Ok(Reply(prost::Message::encode_to_vec(&reply).into()))
             }
+            // The entry that raised the level is lost. The leader repeats both.
+            head if Upkeep::is_head(head) && follows_loss && quota.is_none() => {
+                Ok(Reply(bytes::Bytes::new()))
+            }
             head if Upkeep::is_head(head) => {
                 let upkeep = Upkeep::decode(head).map_err(|error| unknown(error.to_string()))?;
                 let quota =
@@ -246,8 +252,10 @@ impl PartitionMachine {
                 | StreamCommand::GroupRelease { .. }
                 | StreamCommand::GroupRemove { .. }
         );
-        let loss = self.loss;
-        if let Some(reply) = salvage::apply(self.state(), loss, id, &decoded, &command.body)? {
+        let state = self.state.as_mut().expect("invariant: a group loads its machine before it applies");
+        if let Some(reply) =
+            salvage::apply(state, self.loss, &mut self.contents, id, &decoded, &command.body)?
+        {
             return Ok(reply);
         }
         let (streams, devices) = self.state();

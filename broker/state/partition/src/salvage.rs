@@ -14,20 +14,25 @@
 //! Invariant: every batch after the damage is kept. Damaged changes were repaired from their spare copies before. If a change has
 //! no spare, later changes that expect its version are kept, but those of a device whose creation is lost are lost too.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fleetline_batch::BatchHeader;
+use fleetline_batch::{BatchHeader, HEADER_BYTES, Producer};
+use fleetline_codec::checksum;
 use fleetline_devices::{DeviceState, OUTBOX_PRODUCER};
 use fleetline_log::NodeLog;
 use fleetline_raft_group::{GroupError, GroupSpares, Replay};
 use fleetline_state::{StateError, StateStore};
 use fleetline_streams::after_restore::rewind_checkpoints;
 use fleetline_streams::{StreamCommand, StreamLimits, StreamQuery, StreamReply, StreamState};
-use fleetline_types::{GroupId, LogId, Offset, PartitionId, mutant, situation};
+use fleetline_types::{GroupId, LogId, Offset, PartitionId, ProducerId, mutant, situation};
 
 use crate::machine::PartitionMachine;
+
+/// The number of batches of one producer whose content is remembered. It is well above the number of a producer's open batches.
+const CONTENTS_MAX: usize = 256;
 
 /// The stores of one partition on a stopped node.
 pub struct Salvage<'a> {
@@ -112,10 +117,35 @@ pub(crate) enum Loss {
     Changes,
 }
 
+/// The time and the checksum of a batch's records. Renumbering a batch changes neither.
+type Content = (u64, u32);
+
+/// The contents of the batches that were stored after a loss, by producer, epoch and sequence.
+///
+/// A recovery accepts gaps in a sequence, so it also stores batches that were refused. Their producer may have given the same
+/// numbers to other records afterwards. Only the content tells such a batch from a repetition.
+#[derive(Debug, Default)]
+pub(crate) struct Contents(BTreeMap<ProducerId, BTreeMap<(u32, u64), Content>>);
+
+impl Contents {
+    /// Remembers a batch. Returns whether the previous batch with its numbers had other records.
+    fn replaces_other(&mut self, header: &BatchHeader, body: &Bytes) -> bool {
+        let Producer { id, epoch, first_sequence } = header.producer;
+        let content = (header.base_time.0, checksum(body.get(HEADER_BYTES..).unwrap_or_default()));
+        let known = self.0.entry(id).or_default();
+        let previous = known.insert((epoch, first_sequence), content);
+        if known.len() > CONTENTS_MAX {
+            known.pop_first();
+        }
+        previous.is_some_and(|previous| previous != content)
+    }
+}
+
 /// Applies a stream command that follows lost entries. `None` if the command is applied as usual.
 pub(crate) fn apply(
     (streams, devices): &mut (StreamState, DeviceState),
     loss: Loss,
+    contents: &mut Contents,
     id: LogId,
     command: &StreamCommand,
     body: &Bytes,
@@ -133,7 +163,13 @@ pub(crate) fn apply(
                 // The events may be numbered differently now. They stay in the outbox, and the leader appends them again.
                 Some(StreamReply::Done)
             } else if devices.batch_passes(header.fence, body)? {
-                Some(streams.append_after_loss(id, *time, &header, bytes))
+                let is_other = contents.replaces_other(&header, body);
+                Some(match streams.append_after_loss(id, *time, &header, bytes) {
+                    StreamReply::Appended { duplicate: true, .. } if is_other => {
+                        streams.append_unnumbered(id, command, &header, bytes)
+                    }
+                    reply => reply,
+                })
             } else {
                 // A lost change may have altered the fences, so the batch is kept then. It must not take its sequence
                 // numbers, because the gateway reuses them if the batch was refused.

@@ -47,7 +47,7 @@ async fn replica_on(network: &MemNetwork, node: NodeId, log: Arc<MemLog>, store:
         Ok::<_, std::convert::Infallible>(network.endpoint(node, handler) as Arc<dyn PeerTransport>)
     });
     let driver = driver.await.unwrap_or_else(|never| match never {});
-    for peer in [1, 2].map(NodeId).into_iter().filter(|peer| *peer != node) {
+    for peer in [1, 2, 3].map(NodeId).into_iter().filter(|peer| *peer != node) {
         driver.transport().set_peer(peer, PeerAddress { address: peer.to_string() });
     }
     let group = GroupId::of_partition(P);
@@ -196,6 +196,23 @@ async fn a_record_is_not_given_up_while_a_replica_is_silent() {
     replicas[0].log.damage(GroupId::of_partition(P), LogIndex(first));
     let read = replicas[0].partition.read(Offset(0), 1 << 20, Duration::from_secs(600)).await;
     assert!(matches!(read, Err(HubError::Damaged(_))), "{read:?}");
+}
+
+/// Only the first node has asked while all nodes were up.
+#[tokio::test(start_paused = true)]
+async fn a_record_that_all_replicas_have_denied_stays_lost_while_one_is_down() {
+    let network = MemNetwork::new(MemOptions::default());
+    let mut replicas = Vec::new();
+    for node in 1..=3 {
+        replicas.push(replica(&network, NodeId(node)).await);
+    }
+    let first = LogIndex(fill(&replicas, 2).await);
+    replicas.iter().for_each(|replica| replica.log.damage(GroupId::of_partition(P), first));
+    assert!(!replicas[0].partition.group().is_whole(first).await.unwrap());
+    network.kill(NodeId(3));
+    for replica in &replicas[..2] {
+        assert!(!replica.partition.group().is_whole(first).await.unwrap());
+    }
 }
 
 /// The batches after a lost batch are kept although their sequence has a gap, and a resent batch is still recognized. A

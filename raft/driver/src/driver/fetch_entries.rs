@@ -1,4 +1,7 @@
 //! Fetches entries from peers to repair damaged local entries.
+//!
+//! Once every peer has denied having an applied entry, no replica can get it again. This node remembers that until it stops, and
+//! tells peers that ask, so that nobody waits for a replica that is down.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,6 +16,7 @@ use fleetline_peer::pb;
 use fleetline_raft_group::{EntryFetcher, Fetched};
 use fleetline_raft_transport::Lane;
 use fleetline_types::{GroupId, LogIndex, NodeId, situation};
+use parking_lot::Mutex;
 
 use super::Driver;
 use crate::messages;
@@ -25,11 +29,38 @@ const ROUND_DELAY: Duration = Duration::from_secs(1);
 const ROUNDS: usize = 30;
 /// The number of rounds for a replica that is still starting. It is not needed yet, and its caller retries the start.
 const ROUNDS_TO_START: usize = 2;
+/// The number of lost entries that are remembered. All peers are asked again for the others.
+const LOST_MAX: usize = 100_000;
 
 /// Asks the other replicas of a group, again and again for a while: a damaged entry may be needed
 /// while peers are restarting.
 pub(crate) struct PeerFetcher {
-    pub(crate) driver: Weak<Driver>,
+    driver: Weak<Driver>,
+    /// The applied entries that no replica has.
+    lost: Mutex<BTreeSet<(GroupId, LogIndex)>>,
+}
+
+impl PeerFetcher {
+    pub(crate) fn new(driver: Weak<Driver>) -> PeerFetcher {
+        PeerFetcher { driver, lost: Mutex::default() }
+    }
+
+    /// Whether every replica has denied having the entry.
+    pub(crate) fn is_lost(&self, group: GroupId, index: LogIndex) -> bool {
+        self.lost.lock().contains(&(group, index))
+    }
+
+    fn note_lost(&self, driver: &Driver, group: GroupId, index: LogIndex) {
+        // An entry that isn't applied can still be replaced by another.
+        let applied = driver.group(group).and_then(|group| *group.applied().borrow());
+        let mut lost = self.lost.lock();
+        if applied.is_some_and(|applied| applied.index >= index) {
+            lost.insert((group, index));
+        }
+        if lost.len() > LOST_MAX {
+            lost.pop_first();
+        }
+    }
 }
 
 impl fmt::Debug for PeerFetcher {
@@ -50,13 +81,22 @@ impl EntryFetcher for PeerFetcher {
             let driver = self.driver.upgrade().ok_or("node is stopping")?;
             let mut gone = false;
             let mut maybe = None;
-            for peer in driver.peers_of(group) {
+            let peers = driver.peers_of(group);
+            for &peer in &peers {
+                if !starting && self.is_lost(group, index) && !driver.transport().is_up(peer) {
+                    continue;
+                }
                 match fetch_from(&driver, peer, group, index).await {
                     Answer::Entry(entry) => {
                         situation("a peer has what is damaged here");
+                        self.lost.lock().remove(&(group, index));
                         return Ok(Fetched::Entry(entry));
                     }
                     Answer::Gone => gone = true,
+                    Answer::Lost => {
+                        gone = true;
+                        self.note_lost(&driver, group, index);
+                    }
                     Answer::Never => {}
                     Answer::Later(error) => maybe = Some(format!("{peer}: {error}")),
                 }
@@ -64,11 +104,14 @@ impl EntryFetcher for PeerFetcher {
             if starting && let Some(settled) = settle(&driver, group, index, gone).await {
                 return Ok(settled);
             }
-            let Some(said) = maybe else {
+            let Some(said) = maybe.filter(|_| !self.is_lost(group, index)) else {
                 if starting {
                     continue;
                 }
                 situation("no peer has what is damaged here");
+                if !peers.is_empty() {
+                    self.note_lost(&driver, group, index);
+                }
                 return Ok(Fetched::OnlyAsState);
             };
             reason = said;
@@ -101,6 +144,8 @@ enum Answer {
     Entry(LogEntry),
     /// It has had it, and keeps only what came of it.
     Gone,
+    /// It knows that no replica has the entry.
+    Lost,
     /// The peer does not have the entry and will never receive it.
     Never,
     /// It couldn't be asked, or may have it later.
@@ -110,6 +155,7 @@ enum Answer {
 async fn fetch_from(driver: &Driver, peer: NodeId, group: GroupId, index: LogIndex) -> Answer {
     let head_and_body = ask(driver, peer, group, index).await;
     let (head, body) = match head_and_body {
+        Ok((head, _)) if head.gone && head.never => return Answer::Lost,
         Ok((head, _)) if head.gone => return Answer::Gone,
         Ok((head, _)) if head.never => return Answer::Never,
         Ok((head, _)) if !head.refused.is_empty() => return Answer::Later(head.refused),

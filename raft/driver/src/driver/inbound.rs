@@ -405,7 +405,7 @@ fn fetch(
         return Err(refuse(format!("entry {} is not applied here yet", head.first)));
     }
     driver.log().read(group, range, FETCH_BYTES_MAX).map_err(|error| pb::FetchEntriesResponse {
-        gone: matches!(error, LogError::Gone { .. }),
+        gone: matches!(error, LogError::Gone { .. }) || driver.fetcher.is_lost(group, LogIndex(head.first)),
         never: matches!(error, LogError::EntryUnavailable { .. }),
         ..refuse(error.to_string())
     })

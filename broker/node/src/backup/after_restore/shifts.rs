@@ -123,10 +123,11 @@ impl Offsets for Conversion<'_> {
     }
 
     fn record(&self, partition: u32, offset: u64) -> Option<u64> {
-        if self.is_unchanged(partition) {
-            return Some(offset);
-        }
-        self.shifts.record(partition, offset).filter(|_| self.damage_before(partition, offset).is_none())
+        self.applied_record(partition, offset).filter(|_| self.damage_before(partition, offset).is_none())
+    }
+
+    fn applied_record(&self, partition: u32, offset: u64) -> Option<u64> {
+        if self.is_unchanged(partition) { Some(offset) } else { self.shifts.record(partition, offset) }
     }
 }
 
@@ -145,6 +146,7 @@ mod tests {
             [1003, 1004, 1004, 1004, 1007]
         );
         assert_eq!([3, 4, 1003].map(|offset| offsets.record(0, offset)), [Some(1003), None, Some(1003)]);
+        assert_eq!([4, 1004].map(|offset| offsets.applied_record(0, offset)), [Some(1004); 2]);
         assert_eq!((offsets.position(1, 7), offsets.record(1, 7)), (7, Some(7)));
     }
 }

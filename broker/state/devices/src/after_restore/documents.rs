@@ -21,6 +21,12 @@ pub trait Offsets {
 
     /// Converts the offset of a record; `None` if the record was lost.
     fn record(&self, partition: u32, offset: u64) -> Option<u64>;
+
+    /// Like [`Offsets::record`], for an offset that the partition's state machine has written. A recovery has applied the entries
+    /// after a damaged entry again, so such an offset is still exact.
+    fn applied_record(&self, partition: u32, offset: u64) -> Option<u64> {
+        self.record(partition, offset)
+    }
 }
 
 /// Gives the new value of a document in the given partition; `None` leaves an unreadable value as it is.

@@ -33,7 +33,7 @@ impl DeviceState {
             return Err(DeviceError::invalid("the message's expiry time has passed").into());
         }
         self.expire_queue(key, out)?;
-        if self.queue(key)?.count >= self.limits.queue_max {
+        if self.queue(key)?.count >= self.lost.queue_limit(self.limits.queue_max) {
             return Err(DeviceError::QueueFull(key.text()).into());
         }
         let default = self.now.saturating_add(self.limits.command_ttl_ms);
@@ -63,7 +63,7 @@ impl DeviceState {
     }
 
     fn commands_of(&self, key: &DeviceKey) -> Result<Vec<CommandRow>, StateError> {
-        let rows = self.scan(KeyKind::Command, &key.numbered_prefix(), self.limits.queue_max as usize)?;
+        let rows = self.scan(KeyKind::Command, &key.numbered_prefix(), usize::MAX)?;
         Ok(rows.into_iter().map(|(_, row)| row).collect())
     }
 
@@ -81,7 +81,6 @@ impl DeviceState {
             self.expiries.know(prefix.clone(), queue);
         }
         let queue = self.expiries.of(&prefix).map(Vec::as_slice).unwrap_or_default();
-        let queue = &queue[..queue.len().min(self.limits.queue_max as usize)];
         let Some(next_expiry_ms) = queue.iter().map(|(_, expires_ms)| *expires_ms).min() else {
             self.expiries.forget(&prefix);
             self.delete(out, KeyKind::CommandQueue, key.row_key());
@@ -127,6 +126,9 @@ impl DeviceState {
     pub(super) fn lock_command(&mut self, lock: &LockCommand, out: &mut StateBatch) -> Applied {
         let key = &lock.key;
         self.entitled(key, lock.auth_version)?;
+        if self.lost.any() {
+            return Ok(DeviceReply::default());
+        }
         self.expire_queue(key, out)?;
         let now = self.now;
         let rows = self.commands_of(key)?;
@@ -144,6 +146,7 @@ impl DeviceState {
     }
 
     pub(super) fn settle_command(&mut self, settle: &SettleCommand, out: &mut StateBatch) -> Applied {
+        self.lost.note_settlement();
         let key = &settle.key;
         let now = self.now;
         let found = if settle.token.is_empty() {

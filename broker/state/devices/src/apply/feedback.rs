@@ -83,6 +83,9 @@ impl DeviceState {
     }
 
     pub(super) fn lock_feedback(&mut self, lock: &LockFeedback, out: &mut StateBatch) -> Applied {
+        if self.lost.any() {
+            return Ok(DeviceReply::default());
+        }
         let mut locked = Vec::new();
         for (row_key, row) in self.scan::<FeedbackRow>(KeyKind::Feedback, b"", usize::MAX)? {
             if !row.lock_token.is_empty() && row.locked_until_ms > self.now {

@@ -240,8 +240,7 @@ impl DeviceState {
         for kind in [KeyKind::Session, KeyKind::CommandQueue] {
             self.delete(out, kind, key.row_key());
         }
-        let most = self.limits.queue_max as usize;
-        for (row_key, _) in self.scan::<CommandRow>(KeyKind::Command, &key.numbered_prefix(), most)? {
+        for (row_key, _) in self.scan::<CommandRow>(KeyKind::Command, &key.numbered_prefix(), usize::MAX)? {
             self.delete(out, KeyKind::Command, row_key);
         }
         self.expiries.forget(&key.numbered_prefix());

@@ -323,3 +323,40 @@ fn listed() {
     assert_eq!(list(sequences[0] - 1, 2), sequences[..2]);
     assert_eq!(list(u64::MAX, 9), [0; 0]);
 }
+
+fn lose_a_change(hub: &mut Hub) {
+    hub.state.entries_lost(fleetline_types::LogIndex(1000)..fleetline_types::LogIndex(1001));
+}
+
+/// The lost change has sent the message that the device then locked and completed.
+#[test]
+fn a_recovery_settles_nothing_in_place_of_a_lost_message() {
+    let mut hub = Hub::with(&["d"]);
+    hub.ok(send(&d(), command("purged")));
+    hub.ok(Op::PurgeCommands(PurgeCommands { key: d() }));
+    lose_a_change(&mut hub);
+    hub.ok(send(&d(), command("unseen")));
+    locked(&mut hub, "t");
+    let auth = hub.auth(&d());
+    hub.apply(settle(&d(), auth, "t", Settle::Complete));
+    assert_eq!(waiting(&hub), ["unseen"]);
+    assert_eq!(outcomes(&mut hub), []);
+    hub.state = load(&hub.store);
+    assert_eq!(outcomes(&mut hub), [("purged".to_owned(), Outcome::Purged)]);
+}
+
+/// The lost change has purged the queue, and the device has completed one more message.
+#[test]
+fn a_recovery_keeps_the_messages_for_which_a_lost_change_made_room() {
+    let mut hub = Hub::with(&["d"]);
+    let fill = |hub: &mut Hub| (0..QUEUE_MAX).for_each(|_| drop(hub.ok(send(&d(), command("a")))));
+    fill(&mut hub);
+    lose_a_change(&mut hub);
+    fill(&mut hub);
+    assert!(hub.apply(send(&d(), command("refused"))).error.is_some());
+    let auth = hub.auth(&d());
+    hub.apply(settle(&d(), auth, "t", Settle::Complete));
+    hub.ok(send(&d(), command("a")));
+    check_head(&hub.store);
+    assert_eq!(hub.ok(Op::PurgeCommands(PurgeCommands { key: d() })).number, u64::from(2 * QUEUE_MAX + 1));
+}

@@ -230,3 +230,16 @@ fn older_documents_are_counted_alike_on_all_replicas() {
     });
     assert!(rows[0] == rows[1]);
 }
+
+#[test]
+fn a_recovery_continues_after_a_lost_raise_of_the_level() {
+    let mut replica = Replica::at(LEVEL - 1, DeviceLimits::at);
+    let upkeep = Upkeep { limits: RetainedLimits { messages: 1, bytes: 1 }, now_ms: 0 };
+    let command = Command { head: upkeep.encode(), body: Bytes::new() };
+    let apply = |machine: &mut PartitionMachine| {
+        machine.apply(LogId::new(1, 3), &command, &mut StateBatch::default()).is_ok()
+    };
+    assert!(!apply(&mut replica.machine));
+    replica.machine.entries_lost(fleetline_types::LogIndex(2)..fleetline_types::LogIndex(3));
+    assert!(apply(&mut replica.machine));
+}

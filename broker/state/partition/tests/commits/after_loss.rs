@@ -24,10 +24,14 @@ impl World {
 
     /// Appends the first batch of a gateway that knows no fence.
     fn send_first(&mut self, device: &[u8]) -> StreamReply {
+        self.send(device, 0)
+    }
+
+    fn send(&mut self, device: &[u8], first_sequence: u64) -> StreamReply {
         let mut builder = BatchBuilder::default();
         builder.set_fence(1);
         builder.push(&RecordRef { device, body: b"x", ..RecordRef::default() }).unwrap();
-        let producer = Producer { id: ProducerId(77), epoch: 1, first_sequence: 0 };
+        let producer = Producer { id: ProducerId(77), epoch: 1, first_sequence };
         let append = StreamCommand::Append { time: TimestampMs(5) };
         self.stream(&append, builder.finish(producer, Compression::None).unwrap())
     }
@@ -44,6 +48,17 @@ fn a_fenced_batch_does_not_displace_the_batch_that_reuses_its_sequence() {
         assert_eq!(matches!(world.send_first(b"stolen"), StreamReply::Refused(_)), is_batch);
         assert!(matches!(world.send_first(b"other"), StreamReply::Appended { duplicate: false, .. }));
     }
+}
+
+/// The batch of `a` was refused, because the batch before it was fenced. The gateway has renumbered it.
+#[test]
+fn a_batch_after_a_gap_does_not_displace_the_batch_that_reuses_its_sequence() {
+    let mut world = World::new();
+    world.lose(true);
+    world.send(b"a", 1);
+    world.send(b"a", 0);
+    assert!(matches!(world.send(b"b", 1), StreamReply::Appended { duplicate: false, .. }));
+    assert!(matches!(world.send(b"b", 1), StreamReply::Appended { duplicate: true, .. }));
 }
 
 #[test]
