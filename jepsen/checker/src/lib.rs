@@ -18,6 +18,7 @@
 //! The binary `fleetline-checker` does the same for a file; `docs/history-format.md` describes it.
 //! For runs whose history is too long to keep, [`streaming`] checks a partition while it is written.
 //! [`operations`] checks availability, health, revocations and copies on what a campaign's probes have observed.
+//! [`groups`] accounts for every record that a consumer group is owed.
 //!
 //! Invariants:
 //! 1. A checker never answers [`Verdict::Valid`] for a history in which it could not look at what it
@@ -38,6 +39,7 @@ mod availability;
 mod checkpoint;
 mod command;
 mod function;
+pub mod groups;
 mod history;
 mod json_lines;
 mod method;

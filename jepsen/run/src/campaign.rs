@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 use crate::account::{Findings, Reading};
 use crate::devices::{self, DEVICES, Doors};
 use crate::episodes::{Episode, Episodes, Played};
+use crate::groups::GroupWorkload;
 use crate::leaders::watch_world;
 use crate::load::{Group, JOURNALLED, Progress, Shared, follow_bulk, send, send_journalled};
 use crate::mixed::Mixed;
@@ -304,6 +305,7 @@ struct Load {
     others: Vec<JoinHandle<()>>,
     read: Arc<Progress>,
     group: Arc<Group>,
+    groups: GroupWorkload,
     stop_sending: watch::Sender<bool>,
     stop_reading: watch::Sender<bool>,
 }
@@ -360,6 +362,7 @@ impl Load {
         others.push(tokio::spawn(follow(client.clone(), JOURNALLED, journal(), reading.clone())));
         let pause = Duration::from_millis(500);
         others.push(tokio::spawn(look_on(client.clone(), journal(), pause, reading)));
+        let groups = GroupWorkload::start(&shared, doors).await?;
         Ok(Load {
             shared,
             senders,
@@ -369,6 +372,7 @@ impl Load {
             others,
             read,
             group,
+            groups,
             stop_sending,
             stop_reading,
         })
@@ -393,6 +397,7 @@ impl Load {
         }
         reasons.invalid.extend(self.topics.judge().await);
         reasons.unknown.extend(devices::drain(&self.shared, doors).await.err());
+        self.groups.finish(&campaign.report, &mut reasons).await?;
         let client = &self.shared.client;
         let ends = ends(client).await?;
         let read = wait_read(|| self.read.reached(&ends), || self.read.total()).await;

@@ -5,6 +5,7 @@
 //!    └─ campaign ── setup: what can run here; network, disks, cluster
 //!         ├─ load: senders, followers, a consumer group      → account, timeline, journal
 //!         ├─ devices: twins, commands, rights, MQTT          → journal
+//!         ├─ groups: backlogs, absences, deleted streams     → verdict
 //!         ├─ schedule ── nemesis: what, whom ── world: how   → timeline
 //!         ├─ observer: devices, health, revocations, copies  → verdict
 //!         ├─ read_back: every replica, judged                → verdict, report
@@ -23,6 +24,7 @@ mod devices;
 mod disks;
 mod endurance;
 mod episodes;
+mod groups;
 mod leaders;
 mod load;
 mod mixed;

@@ -8,6 +8,7 @@ mod commands;
 mod connections;
 mod format;
 mod functions;
+mod groups;
 mod methods;
 mod operations;
 mod planted;

@@ -1,4 +1,4 @@
-//! Creates and looks up devices and changes twins for the episodes, which judge the answers themselves.
+//! Manages devices, twins and named streams for the episodes and the group workload, which judge the answers themselves.
 
 use fleetline_cli::Call;
 use http::{Method, StatusCode};
@@ -29,6 +29,18 @@ impl Registry {
             Answer::Refused(StatusCode::NOT_FOUND) => Some(false),
             _ => None,
         }
+    }
+
+    /// Returns whether the named stream certainly exists now. `fields` are its partitions and its retention.
+    pub async fn create_stream(&mut self, name: &str, fields: &serde_json::Value) -> bool {
+        let call = Call::new(Method::PUT, &["hub", "streams", name]).json(fields);
+        matches!(self.0.ask(call).await, Answer::Done(_))
+    }
+
+    /// Returns whether the named stream is certainly gone now.
+    pub async fn delete_stream(&mut self, name: &str) -> bool {
+        let call = Call::new(Method::DELETE, &["hub", "streams", name]);
+        matches!(self.0.ask(call).await, Answer::Done(_) | Answer::Refused(StatusCode::NOT_FOUND))
     }
 
     /// Changes desired properties. Returns their new version if the change was acknowledged.

@@ -86,7 +86,9 @@ async fn replicas_of(node: NodeAddresses) -> Option<(u64, BTreeMap<u32, Replica>
         let lists = ["voters", "learners"].into_iter().filter_map(|field| info[field].as_array());
         let members = lists.flatten().filter_map(Value::as_u64).collect();
         let led_term = info["leader"].as_u64().and(info["term"].as_u64());
-        Some((info["partition"].as_u64()? as u32, Replica { members, led_term }))
+        // The group workload deletes named streams, and their copies with them.
+        let partition = PartitionId(info["partition"].as_u64()? as u32);
+        partition.stream_number().is_none().then_some((partition.0, Replica { members, led_term }))
     };
     Some((status["node"].as_u64()?, status["partitions"].as_array()?.iter().filter_map(replica).collect()))
 }

@@ -1,0 +1,264 @@
+//! Accounts for every record that a consumer group is owed: a member gets it, or a `Gap` covers it.
+//!
+//! `make chaos` records one [`GroupHistory`] for each stream of its group workload. The order of the events is all that
+//! counts, so a slow run can't fail. A send with an unknown outcome may be stored or not.
+//!
+//! A group's start in a partition is offset 0 if it starts at the earliest record. Otherwise it is no later than the first
+//! record that was sent after a member was assigned the partition.
+//!
+//! Not here: checkpoints and the ownership of partitions, which the history checkers cover.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use serde::Serialize;
+use thiserror::Error;
+
+/// What happened to one group on one stream.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct GroupHistory {
+    /// Whether the group starts at the end of each partition instead of offset 0.
+    pub starts_at_latest: bool,
+    /// The events, in the order in which they happened.
+    pub events: Vec<GroupStep>,
+}
+
+/// An event of a [`GroupHistory`]. Partitions are given by their index, and each record has its own `id`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[allow(missing_docs, reason = "the variants describe their fields")]
+pub enum GroupStep {
+    /// A send begins. Without a later `Stored` or `Refused`, its outcome is unknown.
+    Sending { id: u64, partition: u32 },
+    /// The send was acknowledged.
+    Stored { id: u64, offset: u64 },
+    /// The send has certainly failed.
+    Refused { id: u64 },
+    /// A member owns a partition, and reads from `next` if that is known.
+    Assigned { member: u32, partition: u32, next: Option<u64> },
+    /// A member was told that it no longer reads a partition.
+    Unassigned { member: u32, partition: u32 },
+    /// A member got a record.
+    Delivered { member: u32, partition: u32, offset: u64, id: u64 },
+    /// A member was told that these offsets are gone.
+    Gap { member: u32, partition: u32, offsets: Range<u64> },
+    /// The group is to read each of these partitions up to the given offset.
+    Awaited { ends: BTreeMap<u32, u64> },
+    /// The hub reports the first offset that a partition still has. No earlier gap may reach beyond it.
+    Retained { partition: u32, start: u64 },
+    /// The deletion of the stream begins.
+    Deleting,
+    /// A member was told that the stream doesn't exist.
+    NotFound { member: u32 },
+    /// A member has stopped, by leaving or by crashing.
+    Ended { member: u32 },
+}
+
+/// Why a history doesn't pass.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum GroupFailure {
+    #[error("the group skipped the offsets {offsets:?} of partition {partition} without a gap")]
+    Skipped { partition: u32, offsets: Range<u64> },
+    #[error("a gap covers the offsets {offsets:?} of partition {partition}, which starts at {start}")]
+    FalseGap { partition: u32, offsets: Range<u64>, start: u64 },
+    #[error("offset {offset} of partition {partition} has record {id:#x}, which was not stored there")]
+    WrongRecord { partition: u32, offset: u64, id: u64 },
+    #[error("member {member} got offset {offset} of partition {partition} instead of {expected}")]
+    OutOfOrder { member: u32, partition: u32, offset: u64, expected: u64 },
+    #[error("member {member} got offset {offset} of partition {partition}, which it doesn't own")]
+    NotOwned { member: u32, partition: u32, offset: u64 },
+    #[error("member {member} was told that the stream doesn't exist before it was deleted")]
+    FalseDeletion { member: u32 },
+    #[error("the group has not reached offset {offset} of partition {partition}")]
+    Behind { partition: u32, offset: u64 },
+    #[error("member {member} was not told that the stream is deleted")]
+    NotTold { member: u32 },
+}
+
+impl GroupFailure {
+    /// Whether a guarantee is certainly broken. Otherwise the history may only have ended too early.
+    pub fn is_violation(&self) -> bool {
+        !matches!(self, GroupFailure::Behind { .. } | GroupFailure::NotTold { .. })
+    }
+}
+
+/// What became of the records that a group was owed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct GroupAccount {
+    /// The records that a member got at least once.
+    pub delivered: u64,
+    /// The other records, which a gap covers.
+    pub in_gaps: u64,
+}
+
+/// Checks a history, and counts its records.
+///
+/// # Errors
+/// The first violation. If there is none, the first thing that the history leaves unfinished.
+pub fn check_group(history: &GroupHistory) -> Result<GroupAccount, GroupFailure> {
+    let mut replay = Replay::default();
+    history.events.iter().try_for_each(|event| replay.apply(event))?;
+    let mut account = GroupAccount::default();
+    for (index, partition) in &replay.partitions {
+        account.delivered += partition.delivered.len() as u64;
+        account.in_gaps += partition.account(*index, history.starts_at_latest)?;
+    }
+    for (index, partition) in &replay.partitions {
+        if partition.position() < partition.awaited {
+            return Err(GroupFailure::Behind { partition: *index, offset: partition.awaited });
+        }
+    }
+    match replay.running.first().filter(|_| replay.is_deleting) {
+        Some(member) => Err(GroupFailure::NotTold { member: *member }),
+        None => Ok(account),
+    }
+}
+
+#[derive(Default)]
+struct Replay {
+    sends: BTreeMap<u64, Sent>,
+    partitions: BTreeMap<u32, Partition>,
+    /// The next offset of each member in each partition that it owns, if it is known.
+    owned: BTreeMap<(u32, u32), Option<u64>>,
+    /// The members that have owned a partition, and have neither stopped nor learned of the deletion.
+    running: BTreeSet<u32>,
+    is_deleting: bool,
+}
+
+struct Sent {
+    partition: u32,
+    /// Whether the group had been assigned the partition when the send began.
+    is_owed: bool,
+    is_refused: bool,
+    /// Where the record was acknowledged or delivered.
+    offset: Option<u64>,
+}
+
+#[derive(Default)]
+struct Partition {
+    was_assigned: bool,
+    /// The lowest offset that is known to be at or after the group's start.
+    first_owed: Option<u64>,
+    /// The ID of the record at each offset that was acknowledged or delivered.
+    records: BTreeMap<u64, u64>,
+    delivered: BTreeSet<u64>,
+    gaps: Vec<Range<u64>>,
+    /// The position that the group is to reach.
+    awaited: u64,
+}
+
+impl Replay {
+    fn apply(&mut self, event: &GroupStep) -> Result<(), GroupFailure> {
+        match *event {
+            GroupStep::Sending { id, partition } => {
+                let is_owed = self.partition(partition).was_assigned;
+                self.sends.insert(id, Sent { partition, is_owed, is_refused: false, offset: None });
+            }
+            GroupStep::Stored { id, offset } => {
+                let Some(&Sent { partition, is_owed, .. }) = self.sends.get(&id) else { return Ok(()) };
+                self.place(partition, offset, id)?;
+                if is_owed {
+                    self.partition(partition).owe(offset);
+                }
+            }
+            GroupStep::Refused { id } => {
+                let Some(sent) = self.sends.get_mut(&id) else { return Ok(()) };
+                sent.is_refused = true;
+                if let Some(offset) = sent.offset {
+                    return Err(GroupFailure::WrongRecord { partition: sent.partition, offset, id });
+                }
+            }
+            GroupStep::Assigned { member, partition, next } => {
+                self.running.insert(member);
+                self.owned.insert((member, partition), next);
+                let partition = self.partition(partition);
+                partition.was_assigned = true;
+                next.into_iter().for_each(|next| partition.owe(next));
+            }
+            GroupStep::Unassigned { member, partition } => {
+                self.owned.remove(&(member, partition));
+            }
+            GroupStep::Delivered { member, partition, offset, id } => {
+                self.advance(member, partition, offset..offset + 1)?;
+                self.place(partition, offset, id)?;
+                self.partition(partition).delivered.insert(offset);
+            }
+            GroupStep::Gap { member, partition, ref offsets } => {
+                self.advance(member, partition, offsets.clone())?;
+                self.partition(partition).gaps.push(offsets.clone());
+            }
+            GroupStep::Awaited { ref ends } => {
+                ends.iter().for_each(|(partition, end)| self.partition(*partition).awaited = *end);
+            }
+            GroupStep::Retained { partition, start } => {
+                if let Some(gap) = self.partition(partition).gaps.iter().find(|gap| gap.end > start) {
+                    return Err(GroupFailure::FalseGap { partition, offsets: gap.clone(), start });
+                }
+            }
+            GroupStep::Deleting => self.is_deleting = true,
+            GroupStep::NotFound { member } if !self.is_deleting => {
+                return Err(GroupFailure::FalseDeletion { member });
+            }
+            GroupStep::NotFound { member } | GroupStep::Ended { member } => {
+                self.running.remove(&member);
+            }
+        }
+        Ok(())
+    }
+
+    fn partition(&mut self, index: u32) -> &mut Partition {
+        self.partitions.entry(index).or_default()
+    }
+
+    /// Notes where a record is. A record has one place, and a place has one record.
+    fn place(&mut self, partition: u32, offset: u64, id: u64) -> Result<(), GroupFailure> {
+        let fits = self.sends.get_mut(&id).is_some_and(|sent| {
+            sent.partition == partition && !sent.is_refused && *sent.offset.get_or_insert(offset) == offset
+        });
+        if fits && *self.partition(partition).records.entry(offset).or_insert(id) == id {
+            Ok(())
+        } else {
+            Err(GroupFailure::WrongRecord { partition, offset, id })
+        }
+    }
+
+    /// Moves a member over offsets, which must continue what it has read since it was assigned the partition.
+    fn advance(&mut self, member: u32, partition: u32, offsets: Range<u64>) -> Result<(), GroupFailure> {
+        let offset = offsets.start;
+        let next = self.owned.get_mut(&(member, partition));
+        let next = next.ok_or(GroupFailure::NotOwned { member, partition, offset })?;
+        if let Some(expected) = next.replace(offsets.end).filter(|expected| *expected != offset) {
+            return Err(GroupFailure::OutOfOrder { member, partition, offset, expected });
+        }
+        self.partition(partition).owe(offset);
+        Ok(())
+    }
+}
+
+impl Partition {
+    fn owe(&mut self, offset: u64) {
+        self.first_owed = Some(self.first_owed.map_or(offset, |first| first.min(offset)));
+    }
+
+    /// The offset after the last one that was delivered or reported as gone.
+    fn position(&self) -> u64 {
+        let delivered = self.delivered.last().map(|offset| offset + 1);
+        self.gaps.iter().map(|gap| gap.end).chain(delivered).max().unwrap_or_default()
+    }
+
+    /// Accounts for each offset from the group's start to its position. Returns how many only a gap covers.
+    fn account(&self, partition: u32, starts_at_latest: bool) -> Result<u64, GroupFailure> {
+        let mut covered: Vec<Range<u64>> = self.delivered.iter().map(|offset| *offset..offset + 1).collect();
+        covered.extend(self.gaps.iter().cloned());
+        covered.sort_by_key(|range| range.start);
+        let first = self.first_owed.filter(|_| starts_at_latest).unwrap_or_default();
+        let mut next = first;
+        for range in covered {
+            if range.start > next {
+                return Err(GroupFailure::Skipped { partition, offsets: next..range.start });
+            }
+            next = next.max(range.end);
+        }
+        Ok(next - first - self.delivered.len() as u64)
+    }
+}
