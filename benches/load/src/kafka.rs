@@ -112,12 +112,12 @@ impl Target for Produce {
 }
 
 /// The class path with Kafka's server and clients.
-fn class_path() -> Outcome<String> {
+pub fn class_path() -> Outcome<String> {
     Ok(classes()?.join("*").display().to_string())
 }
 
 /// Starts a cluster, and waits until all its nodes replicate a topic. Returns the nodes' client ports.
-async fn start(nodes: usize, syncs: bool) -> Outcome<(Servers, Vec<u16>)> {
+pub async fn start(nodes: usize, syncs: bool) -> Outcome<(Servers, Vec<u16>)> {
     let java = crate::install::debian("default-jre-headless", "/usr/bin/java")?;
     let classes = class_path()?;
     eprintln!("  Apache Kafka {VERSION}");

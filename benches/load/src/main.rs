@@ -6,6 +6,7 @@
 //! them: `benches/README.md`.
 
 mod amqp;
+mod catch_up;
 mod disk;
 mod etcd;
 mod fair;
@@ -69,12 +70,17 @@ enum What {
     Workflows,
     /// Many connected devices, a reconnect storm, and scaling out and in.
     Scale,
+    /// Consumer groups and plain consumers that read a large backlog.
+    CatchUp,
     /// Not a group: a process of ours that holds idle connections.
     #[value(hide = true)]
     Hold,
     /// Not a group: a process of ours that holds WebSocket clients.
     #[value(hide = true)]
     Listen,
+    /// Not a group: a process of ours that reads a backlog.
+    #[value(hide = true)]
+    ReadBacklog,
 }
 
 /// Measures Fleetline and its peers.
@@ -109,6 +115,11 @@ struct Arguments {
     workflows: workflows::Options,
     #[command(flatten)]
     scale: scale::Options,
+    #[command(flatten)]
+    catch_up: catch_up::Options,
+    /// The arguments of `read-backlog`.
+    #[arg(last = true, hide = true)]
+    reader: Vec<String>,
 }
 
 impl Arguments {
@@ -293,6 +304,8 @@ async fn run(arguments: &Arguments) -> Outcome<()> {
         What::Kafka => kafka::java::run(arguments, &mut report).await?,
         What::Workflows => workflows::run(arguments, &mut report).await?,
         What::Scale => scale::run(arguments, &mut report).await?,
+        What::CatchUp => catch_up::run(arguments, &mut report).await?,
+        What::ReadBacklog => return catch_up::reader::serve(&arguments.reader).await,
         What::Hold => return mqtt::hold::serve().await,
         What::Listen => return live::listen::serve().await,
     }

@@ -259,6 +259,12 @@ fn status_kib(status: &str, field: &str) -> Option<u64> {
     line.trim().strip_suffix("kB")?.trim().parse().ok()
 }
 
+/// The most memory that a running process has had resident, in MiB.
+pub fn peak_mib(pid: u32) -> Outcome<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    Ok(status_kib(&status, "VmHWM:").ok_or("a process has no VmHWM")?.div_ceil(1024))
+}
+
 /// Ports that were free a moment ago, for TCP and UDP, all different.
 pub fn free_ports(count: usize) -> Outcome<Vec<u16>> {
     let mut held = Vec::new();
