@@ -41,17 +41,7 @@ pub(crate) async fn run(options: &Options, watch: &Arc<Watch>, scenario: CatchUp
             return Ok(LedgerClients::report(&clients, &cluster, 1));
         }
     }
-    cluster.stop.set(true);
-    sleep(REQUEST_TIMEOUT).await;
-    for clients in &clients {
-        clients.check_serving().await?;
-    }
-    sleep(REQUEST_TIMEOUT).await;
-    for node in cluster.nodes.iter().filter(|node| node.running().is_some()) {
-        for clients in &clients {
-            clients.check_records(node.id.0 - 1).await?;
-        }
-    }
+    ledger::finish(&cluster, &clients).await?;
     Ok(LedgerClients::report(&clients, &cluster, 1))
 }
 

@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use fleetline_types::{LogIndex, PartitionId};
 
-pub(crate) use self::clients::{LedgerClients, start_hub};
+pub(crate) use self::clients::{LedgerClients, finish, start_hub};
 
 /// The length of a label, such as `<0:00000042>`.
 const LABEL_BYTES: usize = 12;

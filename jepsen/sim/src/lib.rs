@@ -26,6 +26,8 @@
 //! A hub of one node has its own runs too ([`Options::of_one_node`], `one_node.rs`), and so have replicas and backups that
 //! retention overtakes ([`CatchUp`], `catch_up.rs`). Both may end in a recovery (`recovery.rs`), so `ledger.rs` judges them.
 //!
+//! In the runs of [`Impairment`] (`impaired.rs`), a leader half works or is removed, and availability and copies are checked.
+//!
 //! Some runs go on from there: what no cluster survives is damaged, which has to end honestly (`loss.rs`), or all disks are
 //! gone, and the hub is restored from a backup that was made on the way (`restore.rs`). In others, only a workflow
 //! keeps writing, and the log must still be freed (`quiet.rs`).
@@ -44,6 +46,7 @@ mod fault_record;
 mod faults;
 mod fleet;
 mod functions;
+mod impaired;
 mod journal;
 mod ledger;
 mod loss;
@@ -74,7 +77,7 @@ mod world;
 mod zoo;
 
 pub use fault_record::Done;
-pub use options::{CatchUp, Fault, Options, Scenario};
+pub use options::{CatchUp, Fault, Impairment, Options, Scenario};
 pub use report::Report;
 pub use shrink::{Failure, in_one_word, shrink};
 pub use situations::SITUATIONS;

@@ -61,6 +61,9 @@ struct Arguments {
     /// Directed runs in which retention overtakes a replica or a backup, in place of everything else.
     #[arg(long)]
     catch_up: bool,
+    /// Directed runs in which a leader half works or is removed, in place of everything else.
+    #[arg(long)]
+    impaired: bool,
     /// Runs as the bug zoo does.
     #[arg(long)]
     hunting: bool,
@@ -169,6 +172,7 @@ fn options(arguments: &Arguments, seed: u64, mutant: Option<&'static str>) -> Re
         false if arguments.routes => Options::of_routes(seed, arguments.seconds),
         false if arguments.one_node => Options::of_one_node(seed, arguments.seconds),
         false if arguments.catch_up => Options::of_catch_up(seed),
+        false if arguments.impaired => Options::of_impairment(seed),
         false => Options::from_seed(seed, arguments.seconds),
     };
     Options { history: arguments.history.clone(), mutant, ..options }.with(&arguments.with.join(" "))

@@ -103,6 +103,8 @@ pub(crate) struct SimNode {
     pub(crate) clock_step_ms: Arc<AtomicI64>,
     /// Its process stands still.
     pub(crate) frozen: Arc<AtomicBool>,
+    /// Its process runs, but the writes of its log wait.
+    pub(crate) stalled: Arc<AtomicBool>,
     pub(crate) starts: Cell<u64>,
 }
 
@@ -253,6 +255,7 @@ impl SimNode {
             traps: Arc::default(),
             clock_step_ms: Arc::default(),
             frozen: Arc::default(),
+            stalled: Arc::default(),
             starts: Cell::default(),
         }
     }
@@ -343,8 +346,8 @@ impl SimNode {
             }
         }
         let rng = cluster.rng(10_000 * self.starts.get() + 100 + self.id.0);
-        let pump = tokio::spawn(pump(inner.clone(), rng, cluster.options.disk_us, self.frozen.clone()))
-            .abort_handle();
+        let pauses = [self.frozen.clone(), self.stalled.clone()];
+        let pump = tokio::spawn(pump(inner.clone(), rng, cluster.options.disk_us, pauses)).abort_handle();
         let promises = self.promises.clone();
         let watch = cluster.watch.clone();
         let log = WatchedLog::new(self.id, inner, &report, promises, watch, self.rotten.get(), &installing);
@@ -435,11 +438,11 @@ impl SimNode {
     }
 }
 
-/// The log's writer: its rounds come after delays that are drawn.
-async fn pump(log: Arc<SegLog>, mut rng: Rng, disk_us: u64, frozen: Arc<AtomicBool>) {
+/// The log's writer: its rounds come after delays that are drawn, unless one of `pauses` is set.
+async fn pump(log: Arc<SegLog>, mut rng: Rng, disk_us: u64, pauses: [Arc<AtomicBool>; 2]) {
     loop {
         tokio::time::sleep(Duration::from_micros(200 + rng.below(disk_us))).await;
-        if !frozen.load(Ordering::Relaxed) {
+        if !pauses.iter().any(|pause| pause.load(Ordering::Relaxed)) {
             log.pump();
         }
     }

@@ -8,10 +8,12 @@ use crate::rng::Rng;
 use crate::zoo::{OF_FLEET_SERVICES, OF_FLEET_STATE, OF_FULL_SHARE, OF_ONE_NODE, OF_ROUTES, OF_TOPICS};
 
 mod catch_up;
+mod impairment;
 mod scenario;
 mod text;
 
 pub use catch_up::CatchUp;
+pub use impairment::Impairment;
 pub use scenario::Scenario;
 
 /// What is done to nodes, disks and links.
@@ -164,6 +166,8 @@ pub struct Options {
     pub one_node: bool,
     /// A directed run in which retention overtakes a replica or a backup, in place of everything else.
     pub catch_up: Option<CatchUp>,
+    /// A directed run in which a leader half works or is removed, in place of everything else.
+    pub impairment: Option<Impairment>,
     /// The bytes per second of snapshot transfers and backups; 0 for no limit.
     pub transfer_rate: u64,
     /// Virtual seconds of the safety phase.
@@ -224,6 +228,7 @@ impl Options {
             routes: false,
             one_node: false,
             catch_up: None,
+            impairment: None,
             transfer_rate: [0, 0, 0, 0, 4000, 20_000][Rng::new(seed, 89).below(6) as usize],
             seconds,
             mutant: None,

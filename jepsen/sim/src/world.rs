@@ -20,8 +20,8 @@ use crate::restore::Backups;
 use crate::stream::StreamClients;
 use crate::watch::Watch;
 use crate::{
-    catch_up, faults, fleet, loss, members, one_node, operator, placement, quiet, restore, routes, topics,
-    upkeep,
+    catch_up, faults, fleet, impaired, loss, members, one_node, operator, placement, quiet, restore, routes,
+    topics, upkeep,
 };
 
 /// In so long everything must have come together.
@@ -76,6 +76,9 @@ pub fn run_noting(options: &Options) -> Run {
             return routes::run(options, &watch).await;
         }
         let nodes = async {
+            if let Some(kind) = options.impairment {
+                return impaired::run(options, &watch, kind).await;
+            }
             match options.catch_up {
                 Some(scenario) => catch_up::run(options, &watch, scenario).await,
                 None if options.one_node => one_node::run(options, &watch).await,

@@ -58,6 +58,22 @@ pub(crate) async fn start_hub(
     Ok((cluster, clients))
 }
 
+/// Stops the clients. Then the hub must serve, and each running node must have all records.
+pub(crate) async fn finish(cluster: &Cluster, all: &[LedgerClients]) -> Result<(), String> {
+    cluster.stop.set(true);
+    sleep(REQUEST_TIMEOUT).await;
+    for clients in all {
+        clients.check_serving().await?;
+    }
+    sleep(REQUEST_TIMEOUT).await;
+    for node in cluster.nodes.iter().filter(|node| node.running().is_some()) {
+        for clients in all {
+            clients.check_records(node.id.0 - 1).await?;
+        }
+    }
+    Ok(())
+}
+
 /// What the clients of a partition share.
 #[derive(Clone)]
 pub(crate) struct LedgerClients {

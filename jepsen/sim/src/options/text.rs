@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::str::FromStr;
 
-use super::{CatchUp, Fault, Options, Scenario};
+use super::{CatchUp, Fault, Impairment, Options, Scenario};
 
 impl Options {
     /// These options with what `changes` says of them.
@@ -57,6 +57,7 @@ impl Options {
             ("routes", self.routes.to_string()),
             ("one_node", self.one_node.to_string()),
             ("catch_up", self.catch_up.map_or("none".to_owned(), |scenario| format!("{scenario:?}"))),
+            ("impairment", self.impairment.map_or("none".to_owned(), |kind| format!("{kind:?}"))),
             ("transfer_rate", self.transfer_rate.to_string()),
             ("seconds", self.seconds.to_string()),
         ]
@@ -102,6 +103,8 @@ impl Options {
             "one_node" => self.one_node = parse(value)?,
             "catch_up" if value == "none" => self.catch_up = None,
             "catch_up" => self.catch_up = Some(named("scenario", value, &CatchUp::ALL)?),
+            "impairment" if value == "none" => self.impairment = None,
+            "impairment" => self.impairment = Some(named("impairment", value, &Impairment::ALL)?),
             "transfer_rate" => self.transfer_rate = parse(value)?,
             "seconds" => self.seconds = parse(value)?,
             _ => return Err("no option has this name".to_owned()),

@@ -1,7 +1,7 @@
 //! Fixed seeds, that a seed repeats exactly, and seeds that have found something.
 #![allow(clippy::unwrap_used)]
 
-use fleetline_sim::{CatchUp, Options, Report, run};
+use fleetline_sim::{CatchUp, Impairment, Options, Report, run};
 
 /// Seeds up to this one run twice.
 const REPEATED: u64 = 4;
@@ -136,6 +136,16 @@ fn replicas_and_backups_catch_up() {
     for seed in 1..=CatchUp::ALL.len() as u64 {
         let again = format!("again: make sim SEED={seed} ARGS=--catch-up");
         run(&Options::of_catch_up(seed)).unwrap_or_else(|error| panic!("{error}; {again}"));
+    }
+}
+
+/// Each impairment of a leader, on three nodes and on five.
+#[test]
+fn an_impaired_leader_costs_neither_availability_nor_copies() {
+    for seed in 1..=2 * Impairment::ALL.len() as u64 {
+        let again = format!("again: make sim SEED={seed} ARGS=--impaired");
+        let report = run(&Options::of_impairment(seed)).unwrap_or_else(|error| panic!("{error}; {again}"));
+        assert!(report.faults > 0 && report.acknowledged > 0, "the fault had no effect: {report:?}; {again}");
     }
 }
 
