@@ -191,6 +191,13 @@ groups:
         annotations:
           summary: "invocations of a function have failed"
           description: "`fleetline functions logs APP` says why."
+      - alert: FleetlineDependencyFailing
+        expr: max by (id) (max_over_time(fleetline_finding{id=~"binding-failing|provisioning-failing|signalr-no-app-server"}[5m])) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "a service that the hub depends on keeps failing: {{ $labels.id }}"
+          description: "`fleetline cluster health` names the service for 40 seconds after each failure. The node's log has the earlier failures."
       - alert: FleetlineUpstreamFailing
         expr: max by (job) (max_over_time(fleetline_finding{id="signalr-upstream-failing"}[1m])) == 1
         for: 2m

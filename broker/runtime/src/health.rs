@@ -6,7 +6,7 @@ mod outages;
 pub use fleetline_health::{Finding, State};
 use fleetline_types::NodeId;
 
-pub use self::outages::Outages;
+pub use self::outages::{FORGOTTEN_AFTER, Outages};
 
 /// An issue that degrades the whole hub. `subject` tells issues with the same `id` apart, and `todo` is the remedy.
 pub fn issue(id: &str, subject: &str, what: impl Into<String>, todo: impl Into<String>) -> Finding {

@@ -16,9 +16,11 @@ use super::Finding;
 
 /// Shorter outages aren't reported.
 const REPORTED_AFTER: Duration = Duration::from_secs(10);
-/// The default time from the last failure to the end of an outage. The metric of an issue follows within ten seconds, so it is
+/// The default time from the last failure to the end of an issue. The metric of an issue follows within ten seconds, so it is
 /// gone within a minute.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(40);
+pub const FORGOTTEN_AFTER: Duration = Duration::from_secs(40);
+/// An outage outlasts the time at which its next attempt is due by this much.
+const DUE_MARGIN: Duration = Duration::from_secs(10);
 /// The most outages that are tracked. Health is degraded anyway when there are this many.
 const OUTAGES_MAX: usize = 256;
 
@@ -26,6 +28,8 @@ const OUTAGES_MAX: usize = 256;
 struct Outage {
     first: Instant,
     last: Instant,
+    /// The time from `last` to its end.
+    kept: Duration,
     reason: String,
 }
 
@@ -63,7 +67,7 @@ impl Outages {
     fn update<T>(&self, change: impl FnOnce(&mut BTreeMap<String, Outage>) -> T) -> T {
         let mut all = self.by_subject.lock();
         let now = Instant::now();
-        all.retain(|_, outage| now.saturating_duration_since(outage.last) < self.forgotten_after);
+        all.retain(|_, outage| now.saturating_duration_since(outage.last) < outage.kept);
         let result = change(&mut all);
         self.is_empty.store(all.is_empty(), Ordering::Relaxed);
         result
@@ -72,13 +76,19 @@ impl Outages {
     /// Records a failure, and returns whether it begins an outage. `/health` needs no login, so `reason` must not quote
     /// secrets or the content of messages.
     pub fn failed(&self, subject: impl Display, reason: impl Display) -> bool {
+        self.failed_until(subject, reason, Duration::ZERO)
+    }
+
+    /// Like [`Outages::failed`], for work whose next result is due only after `next_result`. The outage lasts until then.
+    pub fn failed_until(&self, subject: impl Display, reason: impl Display, next_result: Duration) -> bool {
+        let kept = self.forgotten_after.max(next_result.saturating_add(DUE_MARGIN));
         let (subject, reason, now) = (subject.to_string(), reason.to_string(), Instant::now());
         self.update(|all| {
             let first = all.get(&subject).map(|outage| outage.first);
             if first.is_none() && all.len() >= OUTAGES_MAX {
                 return false;
             }
-            all.insert(subject, Outage { first: first.unwrap_or(now), last: now, reason });
+            all.insert(subject, Outage { first: first.unwrap_or(now), last: now, kept, reason });
             first.is_none()
         })
     }

@@ -1,6 +1,6 @@
 //! A function as the user of external services: reports their outages, and waits for them to end.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use fleetline_types::Backoff;
 use fleetline_worker::{Binding, LogLevel};
@@ -13,7 +13,8 @@ use crate::external::queues::Encoding;
 use crate::storage::manifest::Keys;
 
 /// The delays between attempts during an outage.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), PAUSE_MAX);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The function whose bindings are read or written.
 #[derive(Clone, Copy)]
@@ -33,10 +34,13 @@ impl Caller<'_> {
         self.is_dotnet && binding.supports_deferred() && !takes_content
     }
 
-    /// Records whether a binding's service has answered, and passes the result on.
+    /// Records whether a binding's service has answered, and passes the result on. `begun` is the start of the attempt, and
+    /// `pause` is the longest time until a retry. An outage is reported at least until such a retry would have failed too.
     pub(crate) fn observed<T>(
         self,
         binding: &str,
+        begun: Instant,
+        pause: Duration,
         result: Result<T, ExternalError>,
     ) -> Result<T, ExternalError> {
         let Caller { core, app, spec, .. } = self;
@@ -47,7 +51,7 @@ impl Caller<'_> {
         };
         let text = format!("the service of binding {binding} is unavailable: {reason}");
         core.stats(app, &spec.name).note_error(core.now_ms(), &text);
-        if core.outages.failed(place, reason) {
+        if core.outages.failed(place, reason, pause.saturating_add(begun.elapsed())) {
             core.say(app, &spec.name, LogLevel::Warning, text);
         }
         result
@@ -62,7 +66,7 @@ impl Caller<'_> {
     ) -> Result<T, ExternalError> {
         let mut backoff = BACKOFF;
         loop {
-            match self.observed(binding, operation().await) {
+            match self.observed(binding, Instant::now(), PAUSE_MAX, operation().await) {
                 Err(ExternalError::Unavailable(_)) if !must_stop() => {}
                 result => return result,
             }

@@ -26,6 +26,7 @@ pub(crate) async fn read(
     scope: &Scope,
     metadata: &mut Metadata,
 ) -> Result<Value, ExternalError> {
+    let begun = std::time::Instant::now();
     let result = match input.connection.service {
         Service::Blob => blob(caller, input, scope, metadata).await,
         Service::Table => table(caller, input, scope, metadata).await,
@@ -34,7 +35,7 @@ pub(crate) async fn read(
             Err(Rejected(format!("inputs of type {} are not supported", input.binding.kind)))
         }
     };
-    caller.observed(&input.binding.name, result)
+    caller.observed(&input.binding.name, begun, caller.core.options.backoff.1, result)
 }
 
 /// Content in the form of the binding's `dataType`. By default it is text if it is valid UTF-8.

@@ -4,29 +4,25 @@ use std::time::Duration;
 
 use fleetline_runtime::health::{self, Finding, issue};
 
-/// A binding's outage ends this long after its last failure, because nobody may be calling the function any more.
-const BINDING_FORGOTTEN_AFTER: Duration = Duration::from_secs(180);
-
 /// The names of an app, a function and a binding.
 type Place<'a> = [&'a str; 3];
 
 /// The outages of the hosted apps.
+#[derive(Default)]
 pub(crate) struct Outages {
     bindings: health::Outages,
     functions: health::Outages,
 }
 
-impl Default for Outages {
-    fn default() -> Outages {
-        let bindings = health::Outages::forgotten_after(BINDING_FORGOTTEN_AFTER);
-        Outages { bindings, functions: health::Outages::new() }
-    }
-}
-
 impl Outages {
-    /// Records a failure of a binding, and returns whether it begins an outage.
-    pub(crate) fn failed(&self, [app, function, binding]: Place<'_>, reason: &str) -> bool {
-        self.bindings.failed(format_args!("{app}/{function}/{binding}"), reason)
+    /// Records a failure of a binding, and returns whether it begins an outage. A retry would end after `next_result`.
+    pub(crate) fn failed(
+        &self,
+        [app, function, binding]: Place<'_>,
+        reason: &str,
+        next_result: Duration,
+    ) -> bool {
+        self.bindings.failed_until(format_args!("{app}/{function}/{binding}"), reason, next_result)
     }
 
     pub(crate) fn answered(&self, [app, function, binding]: Place<'_>) {
@@ -80,12 +76,23 @@ mod tests {
         let reported =
             || outages.issues().into_iter().map(|found| (found.id, found.subject)).collect::<Vec<_>>();
         outages.invoked("app", "f", false);
-        outages.failed(["app", "f", "out"], "refused");
+        outages.failed(["app", "f", "out"], "refused", Duration::ZERO);
         tokio::time::advance(Duration::from_secs(10)).await;
         assert_eq!(reported(), [("binding-failing".to_owned(), "app/f/out".to_owned())]);
         outages.answered(["app", "f", "out"]);
         assert_eq!(reported(), [("function-failing".to_owned(), "app/f".to_owned())]);
         outages.invoked("app", "f", true);
         assert!(reported().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unused_binding_is_forgotten_within_a_minute_but_a_slow_retry_is_awaited() {
+        let outages = Outages::default();
+        outages.failed(["app", "f", "out"], "refused", Duration::from_secs(5));
+        outages.failed(["app", "f", "queue"], "timed out", Duration::from_secs(120));
+        tokio::time::advance(Duration::from_secs(50)).await;
+        assert!(matches!(&outages.issues()[..], [issue] if issue.subject == "app/f/queue"));
+        tokio::time::advance(Duration::from_secs(70)).await;
+        assert_eq!(outages.issues().len(), 1);
     }
 }

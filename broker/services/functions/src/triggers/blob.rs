@@ -65,17 +65,19 @@ pub(crate) async fn watch(app: Arc<App>, spec: Arc<FunctionSpec>, mut stop: Stop
     let mut known = HashSet::new();
     loop {
         let started = Instant::now();
+        // A large container is scanned for at most half of the time.
+        let pause = || started.elapsed().max(app.host.queues.polling_interval_max);
         if rank(&scanner.function_id, cluster.node(), &cluster.alive()) == 0 {
             let scanned = scanner
                 .scan(&known, &stop)
                 .await
                 .map_err(|error| ExternalError::Unavailable(error.to_string()));
-            if let Ok(found) = caller.observed(&format!("{} (listing)", spec.parameter), scanned) {
+            let listing = format!("{} (listing)", spec.parameter);
+            if let Ok(found) = caller.observed(&listing, started, pause(), scanned) {
                 known = found;
             }
         }
-        // A large container is scanned for at most half of the time.
-        if !stop.sleep(started.elapsed().max(app.host.queues.polling_interval_max)).await {
+        if !stop.sleep(pause()).await {
             return;
         }
     }
@@ -160,13 +162,14 @@ pub(super) async fn blob_call(
         return Ok(None);
     };
     let is_deferred = caller.defers(&source.binding);
+    let begun = Instant::now();
     let read = if is_deferred {
         caller.core.external.blob_properties(&source.connection, &path).await
     } else {
         caller.core.external.blob(&source.connection, &path).await
     };
-    let Some(blob) = caller.observed(&source.binding.name, read)?.filter(|blob| blob.etag == notice.e_tag)
-    else {
+    let read = caller.observed(&source.binding.name, begun, caller.core.options.backoff.1, read)?;
+    let Some(blob) = read.filter(|blob| blob.etag == notice.e_tag) else {
         skip("this version was replaced or deleted");
         return Ok(None);
     };

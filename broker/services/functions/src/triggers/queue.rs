@@ -125,10 +125,13 @@ impl Listener {
         if self.app.is_unable(&self.spec.name) {
             return Vec::new();
         }
+        let begun = std::time::Instant::now();
         let received = self.queue().receive(self.batch_size, LEASE).await;
         // No message is at fault here, so every error is an outage.
         let received = received.map_err(|error| ExternalError::Unavailable(error.to_string()));
-        self.caller().observed(&format!("{} (polling)", self.spec.parameter), received).unwrap_or_default()
+        let polling = format!("{} (polling)", self.spec.parameter);
+        let pause = self.app.host.queues.polling_interval_max;
+        self.caller().observed(&polling, begun, pause, received).unwrap_or_default()
     }
 
     async fn handle(self: Arc<Self>, message: QueueMessage, stop: Stop) {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_dps::{DpsCode, DpsError};
 use fleetline_hub::cluster::Cluster;
-use fleetline_runtime::health::{Finding, issue};
+use fleetline_runtime::health::{FORGOTTEN_AFTER, Finding, issue};
 use fleetline_runtime::outbound::{HttpClient, HttpOptions, OutboundError, Scope, is_paused};
 use http::{Request, Response};
 use parking_lot::Mutex;
@@ -26,7 +26,7 @@ const IDLE_CONNECTIONS_MAX: usize = 32;
 /// After how many seconds a device should try again if a destination is unavailable.
 const RETRY_SECONDS: u64 = 10;
 /// For how long a failure is reported if nothing follows it.
-const FAILURE_LIFETIME_MS: u64 = 300_000;
+const FAILURE_LIFETIME_MS: u64 = FORGOTTEN_AFTER.as_secs() * 1000;
 /// The failing destinations that a node remembers.
 const FAILURES_MAX: usize = 100;
 

@@ -141,3 +141,14 @@ async fn an_issuer_that_cannot_sign_fails_the_registration() {
     chain(&world, &other).await;
     assert!(world.second.health_issues().is_empty());
 }
+
+#[tokio::test]
+async fn a_failure_that_no_device_repeats_is_forgotten_within_a_minute() {
+    let world = World::new();
+    let key = with_issuer(&world).await;
+    put_authority(&world, &params("ops"), &key, &json!({ "verified": false }));
+    request(&world, csr("pump", &key)).await.unwrap();
+    assert_eq!(world.second.health_issues().len(), 1);
+    world.hub.advance(50_000);
+    assert!(world.second.health_issues().is_empty());
+}

@@ -1,19 +1,16 @@
 //! Reports the hubs whose clients find no app server.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use fleetline_runtime::health::{Finding, issue};
+use fleetline_runtime::health::{FORGOTTEN_AFTER, Finding, issue};
 use fleetline_types::NodeId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::settings::Settings;
 
-/// How long a refusal is reported, unless a later client finds an app server.
-const REPORTED_FOR: Duration = Duration::from_secs(120);
-
-/// When each hub last refused a client. Only hubs that the settings name can appear.
+/// When each hub last refused a client. Only hubs that the settings name can appear. A refusal is reported until a
+/// later client finds an app server, or until it is forgotten.
 #[derive(Default)]
 pub(super) struct Refusals(Mutex<BTreeMap<String, Instant>>);
 
@@ -28,7 +25,7 @@ impl Refusals {
 
     pub(super) fn issues(&self, node: NodeId, settings: &Settings) -> Vec<Finding> {
         let mut hubs = self.0.lock();
-        hubs.retain(|hub, at| at.elapsed() < REPORTED_FOR && settings.is_default_mode(hub));
+        hubs.retain(|hub, at| at.elapsed() < FORGOTTEN_AFTER && settings.is_default_mode(hub));
         let describe = |hub: &String| {
             let what = format!(
                 "clients of the SignalR hub {hub} are refused, because their app server is not connected"

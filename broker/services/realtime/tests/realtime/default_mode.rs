@@ -172,6 +172,9 @@ async fn a_hub_in_default_mode_has_no_serverless_clients() {
     assert_eq!(late.tier.health_issues()[0].subject, "chat");
     AppServer::start(&world, &nodes[0], "a").await.client(&world, &late).await;
     assert_eq!(late.tier.health_issues(), []);
+    // No client has come to this node since the repair.
+    tokio::time::sleep(Duration::from_secs(50)).await;
+    assert_eq!(nodes[1].tier.health_issues(), []);
 }
 
 #[tokio::test(start_paused = true)]
