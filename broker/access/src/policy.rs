@@ -23,7 +23,7 @@ pub enum Right {
 
 /// A shared access policy. Its restriction to named streams is in
 /// [`AccessSettings::policy_streams`](crate::settings::AccessSettings::policy_streams).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Policy {
     /// The policy's permissions.
@@ -41,6 +41,8 @@ pub struct Policy {
     #[serde(default)]
     pub actions: Vec<String>,
 }
+
+fleetline_types::debug_without_secrets!(Policy { rights, devices, actions });
 
 impl Policy {
     /// Whether the policy has a permission. Writing identities includes reading them.

@@ -35,7 +35,7 @@ use serde::{Deserialize, Serialize};
 ///
 /// The fields are those of release 0.2.0, and no more are added. [`HubSettings::get`] reads the stored values, so it doesn't see a
 /// change to a field.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct HubSettings {
     /// The hub's own name, as in connection strings.
     pub host_name: String,
@@ -82,6 +82,8 @@ pub struct HubSettings {
     /// This node's cache of the OIDC provider's metadata and keys. It outlives the snapshot ([`HubSettings::after`]).
     pub issuer: Issuer,
 }
+
+fleetline_types::debug_without_secrets!(HubSettings { host_name, host_names, policies, access, limits });
 
 /// A group of MQTT clients as release 0.2.0 knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

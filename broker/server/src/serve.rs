@@ -22,7 +22,7 @@ use crate::{apply, dev_summary, empty_values, failed, free_ports};
 const STARTING_MAX: Duration = Duration::from_secs(30);
 
 /// Flags of a node; each overrides the file and the environment.
-#[derive(Args, Debug, Default)]
+#[derive(Args, Default)]
 pub struct ServeArgs {
     /// The data directory. It is created if necessary.
     #[arg(long, value_name = "DIR")]
@@ -114,6 +114,8 @@ pub struct ServeArgs {
     #[arg(long)]
     pub print_config: bool,
 }
+
+fleetline_types::debug_without_secrets!(ServeArgs { data, config, listen });
 
 impl ServeArgs {
     /// The configuration that file, environment and flags give together.

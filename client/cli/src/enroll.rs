@@ -116,7 +116,7 @@ enum Command {
 }
 
 /// The fields of an enrollment. A field that isn't given keeps its value.
-#[derive(Args, Debug, Default)]
+#[derive(Args, Default)]
 struct Fields {
     /// Use this certificate (PEM) instead of symmetric keys. Give it twice for a secondary certificate.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["primary_key", "secondary_key"])]
@@ -148,6 +148,8 @@ struct Fields {
     #[arg(long = "fields", value_name = "JSON", value_parser = object)]
     more: Option<Map<String, Value>>,
 }
+
+fleetline_types::debug_without_secrets!(Fields { certificate, tags, desired, edge });
 
 /// An individual enrollment or a group.
 #[derive(Args, Debug)]

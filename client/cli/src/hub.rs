@@ -33,7 +33,7 @@ const HTTPS_PORT: u16 = 443;
 const TOKEN_VALID: Duration = Duration::from_secs(3600);
 
 /// How to reach the hub's HTTPS interface. No option is needed on a node's machine.
-#[derive(Args, Clone, Debug, Default)]
+#[derive(Args, Clone, Default)]
 #[command(next_help_heading = "Hub")]
 pub struct HubArgs {
     /// The connection string of a shared access policy. Default: that of `iothubowner`, from `hub.json` in the
@@ -58,6 +58,8 @@ pub struct HubArgs {
     #[arg(long, global = true, env = "FLEETLINE_HTTPS", value_name = "HOST:PORT")]
     pub https: Option<String>,
 }
+
+fleetline_types::debug_without_secrets!(HubArgs { policy, authority, https });
 
 /// The credential that authenticates requests.
 #[derive(Clone)]

@@ -4,6 +4,7 @@
 //! text of a file (or manifest) to problems, and has a test that shows it can fail:
 //!
 //! - [`source`]: module headers, file size, leftovers, and what deterministic code may not call.
+//! - [`secrets`]: no derived `Debug` prints a key or a password.
 //! - [`manifest`]: arrows between crates point downward; licence and lints are the workspace's.
 //! - [`targets`]: every test is compiled into a test executable.
 //! - [`imports`]: no import cycle in a crate has more than three modules.
@@ -24,6 +25,7 @@ pub mod imports;
 mod items;
 pub mod links;
 pub mod manifest;
+pub mod secrets;
 pub mod source;
 pub mod targets;
 pub mod terms;

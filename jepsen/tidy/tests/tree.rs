@@ -1,8 +1,8 @@
 //! The whole tree is tidy.
 
 use fleetline_tidy::{
-    Problem, citations, code_map, error_codes, imports, links, manifest, source, targets, terms, tree,
-    written,
+    Problem, citations, code_map, error_codes, imports, links, manifest, secrets, source, targets, terms,
+    tree, written,
 };
 
 /// Reads all files that end with `suffix`; fewer than `least` means that the walk missed the tree.
@@ -21,6 +21,11 @@ fn assert_tidy(problems: Vec<Problem>) {
 #[test]
 fn sources() {
     assert_tidy(read(".rs", 100).iter().flat_map(|(path, text)| source::check(path, text)).collect());
+}
+
+#[test]
+fn debug_prints_no_secret() {
+    assert_tidy(read(".rs", 100).iter().flat_map(|(path, text)| secrets::check(path, text)).collect());
 }
 
 /// Arrows, licences, lints; and every crate is in the code map.

@@ -8,7 +8,7 @@ use crate::value::Symbols;
 use crate::write::Writer;
 
 /// `sasl-init`.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, PartialEq)]
 pub struct SaslInit<'a> {
     /// What the client picked.
     pub mechanism: &'a str,
@@ -16,6 +16,16 @@ pub struct SaslInit<'a> {
     pub initial_response: Option<&'a [u8]>,
     /// The host that it wants to reach.
     pub hostname: Option<&'a str>,
+}
+
+/// Omits the response, which contains the password.
+impl std::fmt::Debug for SaslInit<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SaslInit")
+            .field("mechanism", &self.mechanism)
+            .field("hostname", &self.hostname)
+            .finish_non_exhaustive()
+    }
 }
 
 /// What `sasl-outcome` says.
@@ -35,7 +45,7 @@ pub enum SaslCode {
 }
 
 /// A performative of the security layer.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, PartialEq)]
 pub enum Sasl<'a> {
     /// The server's offer.
     Mechanisms(Symbols<'a>),
@@ -47,6 +57,18 @@ pub enum Sasl<'a> {
     Challenge(&'a [u8]),
     /// The end; the code as a number.
     Outcome(u8),
+}
+
+impl std::fmt::Debug for Sasl<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Sasl::Mechanisms(offer) => f.debug_tuple("Mechanisms").field(offer).finish(),
+            Sasl::Init(init) => f.debug_tuple("Init").field(init).finish(),
+            Sasl::Response(_) => f.write_str("Response(..)"),
+            Sasl::Challenge(_) => f.write_str("Challenge(..)"),
+            Sasl::Outcome(code) => f.debug_tuple("Outcome").field(code).finish(),
+        }
+    }
 }
 
 impl<'a> Sasl<'a> {

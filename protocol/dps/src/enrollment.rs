@@ -190,7 +190,7 @@ pub enum AllocationPolicy {
 }
 
 /// The webhook of a custom allocation.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CustomAllocation {
     /// Its URL.
@@ -200,6 +200,8 @@ pub struct CustomAllocation {
     #[serde(deserialize_with = "or_default")]
     pub api_version: String,
 }
+
+fleetline_types::debug_without_secrets!(CustomAllocation { api_version });
 
 /// How devices prove their identity. Only the field for its type is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -32,7 +32,7 @@ pub(crate) fn decode<'a>(context: Context<'_>, body: &mut Reader<'a>) -> Result<
 }
 
 /// A step of an authentication that takes several (MQTT 5 section 4.12).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct Auth<'a> {
     /// [`reason::CONTINUE_AUTHENTICATION`], [`reason::RE_AUTHENTICATE`] or, from servers,
     /// [`reason::SUCCESS`].
@@ -45,6 +45,16 @@ pub struct Auth<'a> {
     pub reason_string: Option<&'a str>,
     /// The application's own.
     pub user_properties: UserProperties<'a>,
+}
+
+/// Omits the authentication data.
+impl std::fmt::Debug for Auth<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Auth")
+            .field("reason", &self.reason)
+            .field("authentication_method", &self.authentication_method)
+            .finish_non_exhaustive()
+    }
 }
 
 impl<'a> Auth<'a> {

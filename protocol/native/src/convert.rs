@@ -134,7 +134,7 @@ pub enum Request {
 }
 
 /// The answer to a [`Request`] that was done.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub enum Reply {
     /// To [`Request::Metadata`].
     Metadata(Metadata),
@@ -165,6 +165,25 @@ pub enum Reply {
     /// The reply to requests that return no data.
     Done,
 }
+
+fleetline_types::debug_without_secrets!(
+    enum Reply {
+        Metadata(metadata),
+        Offset(offset),
+        PartitionInfo(info),
+        Partitions(infos),
+        Assignment(assignment),
+        Group(group),
+        GroupNames(names),
+        Checkpoint(checkpoint),
+        Token {},
+        Joined(reply),
+        Report {},
+        Certified(reply),
+        Archived {},
+        Done,
+    }
+);
 
 impl Request {
     /// A short stable name, for metric labels and messages.

@@ -49,6 +49,19 @@ pub mod stream_catalog;
 #[allow(missing_docs, clippy::all)]
 pub mod proto {
     include!(concat!(env!("OUT_DIR"), "/fleetline.native.v1.rs"));
+
+    use answer::{Done, Reply};
+
+    fleetline_types::debug_without_secrets!(Join { client_address, peer_address });
+    fleetline_types::debug_without_secrets!(Answer { reply });
+    fleetline_types::debug_without_secrets!(Done {});
+    fleetline_types::debug_without_secrets!(
+        enum Reply {
+            Metadata(metadata),
+            Offset(offset),
+            Token {},
+        }
+    );
 }
 
 pub use convert::{Reply, Request};

@@ -374,7 +374,7 @@ pub struct CertifyReply {
 }
 
 /// A new node asks to become a member.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct JoinRequest {
     /// The secret part of the join token.
     pub secret: String,
@@ -391,6 +391,14 @@ pub struct JoinRequest {
     /// The highest format level that the new node knows.
     pub feature_level: u32,
 }
+
+fleetline_types::debug_without_secrets!(JoinRequest {
+    client_address,
+    peer_address,
+    zone,
+    disk_id,
+    feature_level
+});
 
 /// The data that a new node needs to start.
 #[derive(Clone, Debug, PartialEq, Eq)]

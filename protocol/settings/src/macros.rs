@@ -1,15 +1,17 @@
 //! Macros that derive a Rust type and its [`crate::Schema`] from one declaration, and their helpers.
 
+use std::fmt;
+
 use serde::Serialize;
 use serde_json::Value;
 
 use crate::form::{Field, Form};
-use crate::schema::Property;
+use crate::schema::{Property, Schema};
 
 /// Declares a struct for a setting's value, with `Default`, serde in camel case, and the constant `SCHEMA`.
 ///
 /// Each field is written `pub name: Type = default => schema,`, where `= default` is optional. Its doc comment is the description
-/// that users read. The calling crate must depend on `serde`.
+/// that users read. The calling crate must depend on `serde`. `Debug` omits the fields that the schema marks as secret.
 #[macro_export]
 macro_rules! setting_struct {
     (
@@ -23,10 +25,16 @@ macro_rules! setting_struct {
         }
     ) => {
         $(#[$meta])*
-        #[derive(Clone, Debug, PartialEq, Eq, ::serde::Serialize, ::serde::Deserialize)]
+        #[derive(Clone, PartialEq, Eq, ::serde::Serialize, ::serde::Deserialize)]
         #[serde(rename_all = "camelCase", default)]
         $vis struct $name {
             $( $(#[doc = $doc])+ $(#[serde $serde])? pub $field: $type, )+
+        }
+
+        impl ::std::fmt::Debug for $name {
+            fn fmt(&self, f: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result {
+                $crate::macros::debug(f, stringify!($name), &$name::SCHEMA, self)
+            }
         }
 
         impl Default for $name {
@@ -106,6 +114,13 @@ macro_rules! json_name {
         const NAME: &$crate::macros::CamelCase = &$crate::macros::CamelCase::of(stringify!($name));
         NAME.as_str()
     }};
+}
+
+/// Writes a value for `Debug`, without the secrets that its schema marks.
+pub fn debug(f: &mut fmt::Formatter<'_>, name: &str, schema: &Schema, value: &impl Serialize) -> fmt::Result {
+    let mut json = serde_json::to_value(value).unwrap_or_default();
+    schema.remove_secrets(&mut json);
+    write!(f, "{name} {json}")
 }
 
 /// An identifier as serde's `rename_all = "camelCase"` spells it, computed at compile time.

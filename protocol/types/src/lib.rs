@@ -11,6 +11,7 @@ pub mod batch_delay;
 mod ids;
 pub mod key_hash;
 pub mod percent;
+mod secret_debug;
 pub mod streams;
 mod time;
 pub mod utc;

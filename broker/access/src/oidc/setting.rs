@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub const SIGN_IN: &str = "sign-in";
 
 /// The OIDC provider that authenticates users, services and MQTT clients.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SignIn {
     /// The issuer URL, exactly as in the `iss` claim. If empty, OIDC is off.
@@ -26,6 +26,8 @@ pub struct SignIn {
     /// Tokens that MQTT clients can present instead of a password.
     pub clients: Clients,
 }
+
+fleetline_types::debug_without_secrets!(SignIn { issuer, client_id, scopes, people, services, clients });
 
 /// The roles of console users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -24,7 +24,7 @@ use crate::refusal_log;
 use crate::tokens::{Judged, is_event_hubs, judge};
 
 /// A parsed put-token request that owns its data.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct PutToken {
     /// The message id as it was written.
     pub(crate) id: Vec<u8>,
@@ -35,6 +35,8 @@ pub(crate) struct PutToken {
     /// The token; empty when the body holds none.
     pub(crate) token: String,
 }
+
+fleetline_types::debug_without_secrets!(PutToken { id, reply_to, operation, audience });
 
 impl PutToken {
     pub(crate) fn of(message: &Message<'_>) -> PutToken {

@@ -18,7 +18,7 @@ use crate::{AmqpContext, refusal_log};
 const NO_TIME: i64 = -62_135_596_800_000;
 
 /// A parsed management request that owns its data.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Ask {
     /// The message id as it was written.
     pub(crate) id: Vec<u8>,
@@ -31,6 +31,8 @@ pub(crate) struct Ask {
     /// The request's own token. Some clients put no token at `$cbs` first.
     pub(crate) token: Option<String>,
 }
+
+fleetline_types::debug_without_secrets!(Ask { id, reply_to, operation, kind, name, partition });
 
 impl Ask {
     pub(crate) fn of(message: &Message<'_>) -> Ask {

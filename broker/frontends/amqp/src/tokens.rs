@@ -28,7 +28,6 @@ use crate::permissions::Permission;
 const GENERAL_MAX: usize = 64;
 
 /// A token.
-#[derive(Debug)]
 struct Token {
     text: Box<str>,
     /// Until when it is accepted, in seconds since 1970.
@@ -37,6 +36,8 @@ struct Token {
     /// The parsed token. It isn't kept for a single device, because a device's login needs only the text.
     shown: Option<Box<Shown>>,
 }
+
+fleetline_types::debug_without_secrets!(Token { taken_until, slot, shown });
 
 #[derive(Debug)]
 enum Shown {

@@ -15,7 +15,6 @@ use crate::storage::files::write_atomically;
 /// The file in `certs` with the administrator's certificate and key, for when `client` isn't on the disk.
 const ADMINISTRATOR: &str = "administrator.pem";
 /// The inputs for `client/hub.json`.
-#[derive(Debug)]
 pub(crate) struct HubContext {
     /// The hub's name.
     pub(crate) host: String,
@@ -32,6 +31,8 @@ pub(crate) struct HubContext {
     /// The CA to trust. `None` for an external CA, for which no file is written.
     pub(crate) authority_pem: Option<String>,
 }
+
+fleetline_types::debug_without_secrets!(HubContext { host, ports, public_ports, operations });
 
 impl DataDir {
     /// The stored administrator's certificate and key, for when `client` isn't on the disk.

@@ -42,11 +42,13 @@ const CLIENT_FILES: [&str; 6] =
     ["endpoints", "authority.pem", "client.pem", "client.key", "hub.json", "hub-authority.pem"];
 
 /// The content of [`FILES`].
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Stored {
     format: u32,
     key: String,
 }
+
+fleetline_types::debug_without_secrets!(Stored { format });
 
 /// Rejects a directory that needs a data key.
 pub(crate) fn refuse_sealed(root: &Path) -> Result<(), NodeError> {

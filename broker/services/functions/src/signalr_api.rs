@@ -50,13 +50,15 @@ pub enum RealtimeError {
 }
 
 /// How a client connects.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct ConnectionInfo {
     /// The URL to connect to.
     pub url: String,
     /// The access token.
     pub access_token: String,
 }
+
+fleetline_types::debug_without_secrets!(ConnectionInfo { url });
 
 /// SignalR hubs, as function apps see them.
 #[async_trait]

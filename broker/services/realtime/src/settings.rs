@@ -88,7 +88,7 @@ struct StoredKeys {
 }
 
 /// The settings, prepared.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Settings {
     /// The version that they were read from.
     pub(crate) version: u64,
@@ -111,6 +111,8 @@ pub(crate) struct Settings {
     pub(crate) upstream_scope: Scope,
     pub(crate) bridges: Vec<Bridge>,
 }
+
+fleetline_types::debug_without_secrets!(Settings { version, endpoints, hubs, modes });
 
 impl Settings {
     /// Parses the stored form. A malformed value gives settings that reject all callers.

@@ -29,7 +29,7 @@ pub(crate) const LARGE_LEVEL: u32 = 2;
 pub(crate) const NODES_MAX: usize = 1024;
 
 /// A command.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub enum ControlCommand {
     /// Makes the cluster; only the first one counts.
     Bootstrap {
@@ -133,6 +133,21 @@ pub enum ControlCommand {
         expected_version: u64,
     },
 }
+
+fleetline_types::debug_without_secrets!(enum ControlCommand {
+    Bootstrap { cluster, partitions, replicas },
+    AddNode { disk_id, client_address, peer_address, zone, feature_level },
+    SetDraining { node, draining },
+    RemoveNode { node, force },
+    ReplaceNode { old, new },
+    SetPlacement { partition, replicas, expected_epoch },
+    PlacementReached { partition, epoch },
+    CreateToken { id, expires, now },
+    RaiseFeatureLevel { to },
+    SetRetention { time_ms, bytes },
+    SetReplicas { replicas },
+    PutHubSetting { name, expected_version },
+});
 
 impl ControlCommand {
     /// The stored form.

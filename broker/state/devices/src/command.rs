@@ -73,6 +73,7 @@ impl Condition {
 
 /// Makes or changes a device or module.
 #[derive(Clone, PartialEq, Eq, Message)]
+#[prost(skip_debug)]
 pub struct PutDevice {
     /// Which.
     #[prost(message, required, tag = "1")]
@@ -96,6 +97,8 @@ pub struct PutDevice {
     #[prost(bytes = "bytes", tag = "7")]
     pub desired: Bytes,
 }
+
+fleetline_types::debug_without_secrets!(PutDevice { key, spec, condition, tags, desired });
 
 /// Removes a device with its modules, or a module.
 #[derive(Clone, PartialEq, Eq, Message)]

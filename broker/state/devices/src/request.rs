@@ -29,6 +29,7 @@ pub struct Proof {
 
 /// A credential that a client presented.
 #[derive(Clone, PartialEq, Eq, Oneof)]
+#[prost(skip_debug)]
 pub enum Shown {
     /// A token signed with a key of the identity itself; its resource and expiry were checked by the
     /// gateway.
@@ -41,6 +42,14 @@ pub enum Shown {
     #[prost(bool, tag = "3")]
     Policy(bool),
 }
+
+fleetline_types::debug_without_secrets!(
+    enum Shown {
+        Token {},
+        Certificate(proof),
+        Policy(value),
+    }
+);
 
 /// The facts about a client certificate that the leader checks.
 #[derive(Clone, PartialEq, Eq, Message)]

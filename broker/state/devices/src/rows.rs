@@ -95,6 +95,7 @@ pub enum AuthKind {
 
 /// Keys or thumbprints of an identity.
 #[derive(Clone, PartialEq, Eq, Message)]
+#[prost(skip_debug)]
 pub struct AuthRow {
     /// Which of the following count.
     #[prost(enumeration = "AuthKind", tag = "1")]
@@ -112,6 +113,8 @@ pub struct AuthRow {
     #[prost(string, tag = "5")]
     pub secondary_thumbprint: String,
 }
+
+fleetline_types::debug_without_secrets!(AuthRow { kind, primary_thumbprint, secondary_thumbprint });
 
 /// The fields of an identity that a service sets. `DeviceRow` adds the fields that the hub sets.
 #[derive(Clone, PartialEq, Eq, Message)]

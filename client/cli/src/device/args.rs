@@ -14,7 +14,7 @@ use crate::hub::HubArgs;
 use crate::time::read_from;
 
 /// The arguments of `device create`.
-#[derive(Args, Debug)]
+#[derive(Args)]
 #[command(group = ArgGroup::new("proof").args(["key", "thumbprint", "ca"]))]
 pub struct CreateArgs {
     /// The device ID: 1 to 128 letters, digits and the characters `- : . + % _ # * ? ! ( ) , = @ ; $ '`.
@@ -36,6 +36,8 @@ pub struct CreateArgs {
     #[arg(long)]
     pub(super) disabled: bool,
 }
+
+fleetline_types::debug_without_secrets!(CreateArgs { id, thumbprint, ca, edge, disabled });
 
 /// The arguments of `device list`.
 #[derive(Args, Debug)]

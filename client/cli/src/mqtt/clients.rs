@@ -49,7 +49,7 @@ the client is enabled unless --disable is given.")]
 }
 
 /// The commands of `fleetline mqtt client`. New ones go here, because programs match on [`MqttClientCommand`].
-#[derive(Subcommand, Debug)]
+#[derive(Subcommand)]
 pub(super) enum ClientCommand {
     #[command(flatten)]
     Basic(Box<MqttClientCommand>),
@@ -63,8 +63,10 @@ pub(super) enum ClientCommand {
     },
 }
 
+fleetline_types::debug_without_secrets!(enum ClientCommand { Basic(command), Password { name } });
+
 /// The description of an MQTT client.
-#[derive(Args, Debug)]
+#[derive(Args)]
 pub struct CreateMqttClientArgs {
     /// Its name, which is its MQTT user name.
     name: String,
@@ -102,6 +104,8 @@ pub struct CreateMqttClientArgs {
     #[arg(long)]
     replace: bool,
 }
+
+fleetline_types::debug_without_secrets!(CreateMqttClientArgs { name, certificate, publish, subscribe });
 
 /// Parses an attribute. The value is a number or a boolean if it looks like one, and otherwise a string.
 fn attribute(text: &str) -> Result<(String, Value), String> {

@@ -55,7 +55,7 @@ pub(super) enum Status {
 }
 
 /// A rollout.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Rollout {
     pub(super) name: String,
@@ -88,6 +88,8 @@ pub(crate) struct Rollout {
     /// When it was last resumed after a restore. No device's time starts to count earlier.
     pub(super) restarted_ms: u64,
 }
+
+fleetline_types::debug_without_secrets!(Rollout { name, number, id, plan, status, failure, stage });
 
 impl Rollout {
     /// Whether a restore or a recovery has paused it.

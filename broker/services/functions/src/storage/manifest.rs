@@ -34,7 +34,7 @@ pub(crate) struct Version {
 }
 
 /// The keys that authorize calls of functions.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Keys {
     /// Authorizes every call.
@@ -49,6 +49,8 @@ pub(crate) struct Keys {
     pub(crate) durable: String,
 }
 
+fleetline_types::debug_without_secrets!(Keys {});
+
 impl Keys {
     /// The number of named keys.
     pub(crate) fn count(&self) -> usize {
@@ -57,7 +59,7 @@ impl Keys {
 }
 
 /// An app.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Manifest {
     /// Oldest first.
@@ -75,6 +77,8 @@ pub(crate) struct Manifest {
     pub(crate) private_groups: BTreeSet<String>,
     pub(crate) keys: Keys,
 }
+
+fleetline_types::debug_without_secrets!(Manifest { versions, active, last_version, disabled });
 
 impl Manifest {
     pub(crate) fn active(&self) -> Option<&Version> {

@@ -18,7 +18,7 @@ use crate::document_store::DocumentStore;
 use crate::error::TopicsError;
 
 /// The credentials that a client presents.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Default)]
 pub struct Proof<'a> {
     /// Its password, or empty.
     pub password: &'a [u8],
@@ -27,6 +27,8 @@ pub struct Proof<'a> {
     /// The claims of a valid token from the hub's identity provider.
     pub vouched: Option<&'a ClientIdentity>,
 }
+
+fleetline_types::debug_without_secrets!(Proof<'_> { certificate, vouched });
 
 /// A client before and after a request.
 pub(crate) struct Changed {

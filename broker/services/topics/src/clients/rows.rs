@@ -19,6 +19,7 @@ pub(crate) const CLIENTS: Table<Client> = Table::new(
 
 /// The credentials and permissions of an MQTT client.
 #[derive(Clone, PartialEq, Eq, Message)]
+#[prost(skip_debug)]
 pub struct ClientRow {
     /// A hash in a format of [`fleetline_acl::hash`], or empty.
     #[prost(string, tag = "1")]
@@ -45,6 +46,16 @@ pub struct ClientRow {
     #[prost(string, tag = "8")]
     pub attributes: String,
 }
+
+fleetline_types::debug_without_secrets!(ClientRow {
+    disabled,
+    publish,
+    subscribe,
+    thumbprints,
+    by_authority,
+    by_token,
+    attributes
+});
 
 impl ClientRow {
     /// The client's attributes.

@@ -33,13 +33,21 @@ impl File {
 }
 
 /// A user's password.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) enum Secret {
     Password(String),
     Hash(String),
     /// Only the rules name this user.
     Missing,
 }
+
+fleetline_types::debug_without_secrets!(
+    enum Secret {
+        Password {},
+        Hash {},
+        Missing,
+    }
+);
 
 /// A user of the other broker.
 #[derive(Clone, Debug)]

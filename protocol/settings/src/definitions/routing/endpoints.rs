@@ -96,10 +96,16 @@ macro_rules! endpoint_struct {
         }
     ) => {
         $(#[$meta])*
-        #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+        #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(rename_all = "camelCase", default)]
         pub struct $name {
             $( $(#[$field_meta])* pub $field: $type, )+
+        }
+
+        impl std::fmt::Debug for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                $crate::macros::debug(f, stringify!($name), &ENDPOINT, self)
+            }
         }
 
         impl Default for $name {
@@ -453,3 +459,18 @@ pub(super) const ENDPOINT: Schema = object![
         Schema::NUMBER.read_only(),
     ),
 ];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::definitions::mqtt_bridges::MqttBridge;
+
+    #[test]
+    fn debug_omits_secrets() {
+        let url = "postgres://user:s3cret@shown/db".to_owned();
+        let endpoint = Postgres { url, password: "s3cret".into(), ..Postgres::default() };
+        let bridge = MqttBridge { password: "s3cret".into(), key: "s3cret".into(), ..MqttBridge::default() };
+        let text = format!("{endpoint:?} {bridge:?}");
+        assert!(text.contains("shown") && !text.contains("s3cret"), "{text}");
+    }
+}
