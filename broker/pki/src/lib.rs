@@ -43,7 +43,7 @@ pub use error::{AuthError, TokenError};
 pub use identity::{Identity, Limits, Role, identity_of, limits_of, node_name, serial_of};
 pub use join::join_client;
 pub use join_token::{Fingerprint, JoinToken, SecretHash, fingerprint_of};
-pub use lifetime::{Lifetime, hosts_of};
+pub use lifetime::{Lifetime, expiry_of, hosts_of};
 pub use reload::{LiveKey, LiveTls, certified_key};
 pub use rsa_key::RsaPair;
 pub use tls::{ClientAuth, TlsBundle, front_client, front_client_anonymous, is_front_of, is_trusted};

@@ -1,7 +1,8 @@
 //! The validity period and the host names of a certificate, as needed for its renewal.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::GeneralName;
 
 use crate::AuthError;
@@ -43,6 +44,12 @@ impl Lifetime {
         let (from, until) = (i128::from(self.from), i128::from(self.until));
         (now - from) * of >= (until - from) * part
     }
+}
+
+/// The first moment at which a certificate is no longer valid. `None` if it can't be parsed.
+pub fn expiry_of(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
+    let until = parse(certificate).ok()?.validity().not_after.timestamp();
+    UNIX_EPOCH.checked_add(Duration::from_secs(u64::try_from(until).unwrap_or(0) + 1))
 }
 
 /// The host names and addresses in the first certificate of a PEM text, without its Fleetline name. A renewed certificate

@@ -4,8 +4,8 @@
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use fleetline_batch::limits::{PROPERTIES_MAX, PROPERTY_BYTES_MAX};
-use fleetline_batch::{BatchBuilder, BatchHeader, BatchReader, RecordRef, RecordView};
+use fleetline_batch::limits::{DEVICE_ID_BYTES_MAX, PROPERTIES_MAX, PROPERTY_BYTES_MAX};
+use fleetline_batch::{BatchBuilder, BatchHeader, BatchReader, HEADER_BYTES, RecordRef, RecordView};
 use fleetline_types::{ProducerId, TimestampMs};
 
 use crate::record::Record;
@@ -14,7 +14,7 @@ pub use fleetline_batch::Compression;
 
 pub(crate) use fleetline_batch::limits::BATCH_BYTES_MAX;
 
-/// Room of a record beyond its bytes: lengths, and its share of the batch's header.
+/// The most that a record needs in a batch beyond its own bytes, for lengths and its time.
 const ROOM_PER_RECORD: usize = 64;
 
 /// The fields by which a partition deduplicates a batch.
@@ -51,7 +51,6 @@ impl Filler {
     }
 
     pub(crate) fn push(&mut self, record: &Record<'_>) -> Result<(), PushError> {
-        check(record)?;
         let record = RecordRef {
             device: record.device.as_bytes(),
             time: record.time.unwrap_or_else(now),
@@ -73,21 +72,42 @@ impl Filler {
 }
 
 /// Refuses a record that readers would refuse.
-fn check(record: &Record<'_>) -> Result<(), PushError> {
+pub(crate) fn check(record: &Record<'_>) -> Result<(), String> {
+    let bytes = record.device.len();
+    if bytes > DEVICE_ID_BYTES_MAX {
+        return Err(format!("device id or key of {bytes} bytes is over the limit of {DEVICE_ID_BYTES_MAX}"));
+    }
     let count = record.properties.len();
     if count > PROPERTIES_MAX {
-        return Err(PushError::Invalid(format!(
-            "record has {count} properties, the limit is {PROPERTIES_MAX}"
-        )));
+        return Err(format!("record has {count} properties, the limit is {PROPERTIES_MAX}"));
     }
     for (name, value) in record.properties {
         let bytes = name.len().max(value.len());
         if bytes > PROPERTY_BYTES_MAX {
-            let text = format!("property of {bytes} bytes is over the limit of {PROPERTY_BYTES_MAX}");
-            return Err(PushError::Invalid(text));
+            return Err(format!("property of {bytes} bytes is over the limit of {PROPERTY_BYTES_MAX}"));
         }
     }
     Ok(())
+}
+
+/// Whether a record with this [`room_of`] is sure to fit into an empty batch of `batch_bytes`.
+pub(crate) fn fits(room: usize, batch_bytes: usize) -> bool {
+    room + HEADER_BYTES <= batch_bytes
+}
+
+/// Builds a batch of one record, which must be restamped before it is sent. `bytes_max` limits its size after compression.
+pub(crate) fn build_alone(
+    record: &Record<'_>,
+    compression: Compression,
+    bytes_max: usize,
+) -> Result<Bytes, String> {
+    let mut filler = Filler::new(BATCH_BYTES_MAX);
+    let stamp = Stamp { producer: ProducerId(0), epoch: 0, sequence: 0 };
+    let batch = filler.push(record).ok().and_then(|()| filler.finish(stamp, compression));
+    batch.filter(|batch| batch.len() <= bytes_max).ok_or_else(|| {
+        let bytes = room_of(record) + HEADER_BYTES;
+        format!("record of {bytes} bytes with its headers is over the limit of {bytes_max}")
+    })
 }
 
 fn now() -> TimestampMs {

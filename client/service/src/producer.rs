@@ -36,15 +36,15 @@ const BATCHES_IN_FLIGHT_MAX: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs, reason = "released")]
 pub struct ProducerOptions {
-    /// Bytes of a batch at which it closes. Default 64 KiB. Larger batches cost less per byte and
-    /// take longer; a node takes 1 MiB by default.
+    /// Bytes of a batch at which it closes. Default 64 KiB. Larger batches cost less per byte and take longer. A larger
+    /// record is sent in its own batch. No batch exceeds the limit that the nodes announce, which is 1 MiB.
     pub batch_bytes: usize,
     /// The batches in flight per partition, 1 to 8. Default 4. After a batch of several records, a partial batch is
     /// sent only once it has 32 KiB.
     pub batches_in_flight: usize,
     /// Bytes of records that may wait or be in flight, over all partitions. Default 64 MiB. Each
     /// partition has an equal share, at least two batches, so that one without a leader does not
-    /// stop the others.
+    /// stop the others. A record that is larger than the share waits until it is alone in its partition's buffer.
     pub buffer_bytes: usize,
     /// How long a record may take from being accepted to its outcome. Default 30 s.
     pub delivery_timeout: Duration,
@@ -96,15 +96,19 @@ struct Inner {
     queues: Vec<Arc<Queue>>,
     /// Room of each queue, in bytes.
     room: usize,
+    /// The largest batch that the nodes accept.
+    batch_bytes_max: usize,
 }
 
 impl Producer {
     pub(crate) fn new(
         cluster: Arc<Cluster>,
         scope: Scope,
-        options: ProducerOptions,
+        mut options: ProducerOptions,
     ) -> Result<Producer, ClientError> {
         options.check()?;
+        let batch_bytes_max = cluster.batch_bytes_max();
+        options.batch_bytes = options.batch_bytes.min(batch_bytes_max);
         let partitions = scope.partitions(&cluster);
         let room = (options.buffer_bytes / partitions.len().max(1))
             .max(2 * options.batch_bytes)
@@ -114,7 +118,8 @@ impl Producer {
         let queues = partitions.into_iter().map(|p| Arc::new(queue(p))).collect();
         // Zero means "not idempotent".
         let producer = ProducerId(rand::random::<u64>().max(1));
-        Ok(Producer { inner: Arc::new(Inner { cluster, scope, options, producer, queues, room }) })
+        let inner = Inner { cluster, scope, options, producer, queues, room, batch_bytes_max };
+        Ok(Producer { inner: Arc::new(inner) })
     }
 
     /// The id by which partitions recognise this producer's batches.
@@ -136,10 +141,36 @@ impl Producer {
     /// # Errors
     /// [`SendError::Failed`] when the record can't be sent at all (too large, malformed).
     pub async fn send(&self, record: Record<'_>) -> Result<SendReceipt, SendError> {
+        self.check(&record).map_err(SendError::Failed)?;
+        self.send_checked(record).await
+    }
+
+    /// Finds every reason why a record can never be sent.
+    fn check(&self, record: &Record<'_>) -> Result<(), String> {
+        batching::check(record)?;
+        if !batching::fits(batching::room_of(record), self.inner.batch_bytes_max) {
+            // It may still fit, for example after compression.
+            self.build_alone(record)?;
+        }
+        Ok(())
+    }
+
+    fn build_alone(&self, record: &Record<'_>) -> Result<Bytes, String> {
+        batching::build_alone(record, self.inner.options.compression, self.inner.batch_bytes_max)
+    }
+
+    /// Queues a record that has passed [`Producer::check`].
+    async fn send_checked(&self, record: Record<'_>) -> Result<SendReceipt, SendError> {
         let queue = self.queue(self.partition_of(record.device))?;
-        let room = batching::room_of(&record);
-        self.take_room(queue, room).await?;
-        queue.push(&record, room)
+        let bytes = batching::room_of(&record);
+        let room = self.take_room(queue, bytes).await;
+        if batching::fits(bytes, self.inner.options.batch_bytes) {
+            return queue.push(&record, room);
+        }
+        let batch = self.build_alone(&record).inspect_err(|_| queue.room.add_permits(room));
+        let BatchReceipt { outcome, partition, .. } =
+            queue.push_built(batch.map_err(SendError::Failed)?, 1, room);
+        Ok(SendReceipt { outcome, partition, index: 0, slot: None })
     }
 
     /// Sends a record and waits until it is stored.
@@ -153,21 +184,29 @@ impl Producer {
     }
 
     /// Queues many records, with one receipt for each run of records that share a batch. Use this for millions of
-    /// records per second.
+    /// records per second. All records are checked before the first is queued, so `records` must be finite.
     ///
     /// When dropped, the records so far were accepted and their receipts are gone.
     ///
     /// # Errors
-    /// [`SendError::Failed`] at the first record that can't be sent; those before it were accepted.
+    /// [`SendError::Failed`] with the index of the first record that can't be sent. No record was accepted then.
     pub async fn send_many<'r>(
         &self,
         records: impl IntoIterator<Item = Record<'r>>,
     ) -> Result<Vec<BatchReceipt>, SendError> {
+        let records: Vec<Record<'r>> = records.into_iter().collect();
+        for (index, record) in records.iter().enumerate() {
+            self.check(record).map_err(|reason| {
+                SendError::Failed(format!(
+                    "no record was sent, because of the record at index {index}: {reason}"
+                ))
+            })?;
+        }
         let mut receipts: Vec<BatchReceipt> = Vec::new();
         // Per partition, one behind the place of its last receipt.
         let mut last = vec![0usize; self.inner.queues.len()];
         for record in records {
-            let SendReceipt { outcome, partition, index, .. } = self.send(record).await?;
+            let SendReceipt { outcome, partition, index, .. } = self.send_checked(record).await?;
             let at = &mut last[partition.index() as usize];
             match at.checked_sub(1).map(|at| &mut receipts[at]) {
                 Some(run) if Arc::ptr_eq(&run.outcome, &outcome) && run.index + run.count == index => {
@@ -192,8 +231,11 @@ impl Producer {
     pub async fn send_batch(&self, partition: PartitionId, batch: Bytes) -> Result<BatchReceipt, SendError> {
         let queue = self.queue(self.inner.scope.resolve(partition))?;
         let count = batching::count_of(&batch).map_err(SendError::Failed)?;
-        let room = batch.len();
-        self.take_room(queue, room).await?;
+        let (bytes, max) = (batch.len(), self.inner.batch_bytes_max);
+        if bytes > max {
+            return Err(SendError::Failed(format!("batch of {bytes} bytes is over the limit of {max}")));
+        }
+        let room = self.take_room(queue, bytes).await;
         Ok(queue.push_built(batch, count, room))
     }
 
@@ -222,15 +264,12 @@ impl Producer {
         Ok(queue)
     }
 
-    /// Waits until `room` bytes are free, and takes them.
-    async fn take_room(&self, queue: &Queue, room: usize) -> Result<(), SendError> {
-        if room > self.inner.room {
-            let max = self.inner.room;
-            return Err(SendError::Failed(format!("{room} bytes do not fit the buffer of {max} bytes")));
-        }
+    /// Waits until `bytes` are free in the queue, or the whole queue if it is smaller. Returns the room that it has taken.
+    async fn take_room(&self, queue: &Queue, bytes: usize) -> usize {
+        let room = bytes.min(self.inner.room);
         let permit = queue.room.acquire_many(room as u32).await;
         permit.expect("the semaphore is never closed").forget();
-        Ok(())
+        room
     }
 }
 

@@ -25,14 +25,14 @@ use fleetline_hub::devices::record_origin::check_unstamped;
 use fleetline_hub::stream::Appended;
 use fleetline_native::connection::ResetCode;
 use fleetline_native::frame::{Frame, FrameKind, put_frame};
-use fleetline_native::{HubError, ProtocolError, error_map, proto};
+use fleetline_native::{FrameError, HubError, ProtocolError, error_map, proto};
 use fleetline_types::PartitionId;
 use futures::future::FutureExt;
 use futures::stream::{FuturesOrdered, StreamExt};
 use quinn::SendStream;
 
 use super::context::StreamContext;
-use super::stream::{FrameReader, StreamEnd, finish};
+use super::stream::{FrameReader, StreamEnd, error_frame, finish, finish_with};
 use crate::meters::{Held, Meters};
 
 /// The bytes of unsent responses beyond which no more are collected. A client that does not read its responses stalls
@@ -65,6 +65,7 @@ pub(super) async fn run(
     let mut answers = BytesMut::new();
     let mut writing = Bytes::new();
     let mut reading = true;
+    let mut too_long = None;
     while reading || !window.is_empty() || !answers.is_empty() || !writing.is_empty() {
         if writing.is_empty() {
             writing = answers.split().freeze();
@@ -86,19 +87,32 @@ pub(super) async fn run(
             written = send.write_chunks(std::slice::from_mut(&mut writing)), if !writing.is_empty() => {
                 written?;
             }
-            frame = reader.next(), if reading && has_room => match frame? {
-                Some(frame) => {
+            frame = reader.next(), if reading && has_room => match frame {
+                Ok(Some(frame)) => {
                     let (sequence, batch) = batch_of(frame)?;
                     window_bytes += batch.len();
                     window.push_back(append(context, partition, sequence, batch));
                 }
-                None => reading = false,
+                Ok(None) => reading = false,
+                // Clients up to release 0.3.0 ignore the announced limit. They would resend the batch if the connection closed.
+                Err(StreamEnd::Protocol(ProtocolError::Frame(FrameError::TooLong { len, .. }))) => {
+                    reader.stop(ResetCode::Protocol);
+                    reading = false;
+                    too_long = Some(len);
+                }
+                Err(end) => return Err(end),
             },
             _ = draining.wait_for(|draining| *draining), if reading => {
                 reader.stop(ResetCode::ShuttingDown);
                 reading = false;
             }
         }
+    }
+    if let Some(len) = too_long {
+        // All earlier batches are answered, so the client knows which batch this error is for.
+        meters.append_errors.increment(1);
+        let text = format!("batch has about {len} bytes, the limit is {}", limits.batch_bytes_max);
+        return finish_with(&mut send, error_frame(&HubError::Invalid(text))).await;
     }
     finish(&mut send).await;
     Ok(())

@@ -14,8 +14,8 @@ pub struct QuicLimits {
     /// The number of handshakes from unvalidated addresses beyond which new clients must validate their address
     /// first. That QUIC retry costs the client a round trip, and the node no memory. Default 256.
     pub handshakes_max: usize,
-    /// Streams at once on one connection. Default 512: append and read streams of 128 partitions
-    /// and calls.
+    /// Streams at once on one connection. Default 32,768: an append stream, several read streams and calls for each
+    /// partition of the largest hub. They are granted as a connection needs them.
     pub streams_per_connection: u32,
     /// Bytes of the largest batch. Default 1 MiB: one batch is one entry of a Raft log.
     pub batch_bytes_max: usize,
@@ -54,7 +54,7 @@ impl Default for QuicLimits {
         QuicLimits {
             connections_max: 10_000,
             handshakes_max: 256,
-            streams_per_connection: 512,
+            streams_per_connection: 32_768,
             batch_bytes_max: 1024 * 1024,
             append_window_batches: 64,
             append_window_bytes: 4 * 1024 * 1024,

@@ -14,9 +14,11 @@
 //! and the partition refuses a gap. After the first error on a stream, everything from the failed batch on is
 //! therefore resent on a new stream.
 //!
-//! A permanently failed batch leaves a gap in the sequence, which the partition would never accept. All batches in
-//! flight are then resolved, and the pipeline restarts at sequence 0 in a new epoch. Batches of the old epoch cannot
-//! be stored after that.
+//! A permanently refused batch leaves a gap in the sequence, which the partition would never accept. The pipeline then
+//! restarts at sequence 0 in a new epoch, after which batches of the old epoch cannot be stored. If no attempt of the refused
+//! batch is in doubt, the gap proves that the batches behind it aren't stored either, and they are resent in the new epoch.
+//! So is the batch itself, if the partition has only forgotten the producer. A batch that may be stored never changes its
+//! epoch, because it could then be stored twice.
 //!
 //! A frozen or partitioned node sends nothing, and its connection looks alive for a long time. After [`LEADER_CHECK_INTERVAL`], the
 //! other replicas are therefore asked whether the leader has changed. A leader that is merely slow is awaited.
@@ -43,6 +45,7 @@ use crate::cluster::{Cluster, Route, Target};
 use crate::error::SendError;
 use crate::frames::{FrameReader, StreamEnd};
 use crate::node_connection::CallError;
+use crate::obstacle::Obstacle;
 
 /// After so long without an answer it is asked, again and again, whether another node leads.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -62,11 +65,16 @@ pub(crate) struct Pipeline {
     route: Route,
     /// The last batch had several records.
     is_shared: bool,
+    /// The cause that is reported for batches that time out.
+    obstacle: Obstacle,
 }
 
 /// A batch in flight.
 struct Sent {
     bytes: Bytes,
+    count: u32,
+    /// The sequence number of its first record.
+    sequence: u64,
     room: usize,
     outcome: Arc<Outcome>,
     deadline: Instant,
@@ -84,7 +92,7 @@ enum End {
     Done,
     /// The stream or its node was lost, or returned a temporary error. Retry after a delay.
     Retry(CallError),
-    /// A batch was refused permanently, and all other batches are resolved.
+    /// A batch was refused permanently. The batches that are still in flight are certainly not stored.
     NewEpoch { at_least: u32 },
     /// The node says nothing, and another one leads.
     Moved,
@@ -97,8 +105,8 @@ struct Attempt {
     node: NodeId,
     /// Frames and bodies that QUIC hasn't taken.
     outbox: VecDeque<Bytes>,
-    /// The minimum next epoch, set when a batch was refused permanently. Nothing new is sent, and the batches in
-    /// flight are awaited.
+    /// The minimum next epoch, set when a batch that may be stored was refused permanently. Nothing new is sent, and
+    /// the batches in flight are awaited.
     refused: Option<u32>,
     /// When the node has last answered, or got something to answer.
     heard: Instant,
@@ -124,15 +132,14 @@ impl Pipeline {
             next_frame: 0,
             route,
             is_shared: false,
+            obstacle: Obstacle::default(),
         }
     }
 
     /// Runs until the producer is gone and everything has its outcome.
     pub(crate) async fn run(mut self) {
-        // The last error, which is reported for batches that time out.
-        let mut obstacle = String::new();
         loop {
-            self.expire(&obstacle);
+            self.expire();
             let Some(deadline) = self.deadline() else {
                 if self.queue.is_done() {
                     return;
@@ -154,8 +161,11 @@ impl Pipeline {
                 End::Moved => self.route.on_moved(),
                 End::NewEpoch { at_least } => self.new_epoch(at_least),
                 End::Retry(error) => {
-                    obstacle = error.to_string();
-                    tracing::debug!(partition = %self.queue.partition, obstacle, "append stream ended");
+                    tracing::debug!(partition = %self.queue.partition, %error, "append stream ended");
+                    self.obstacle.note(&error);
+                    if self.obstacle.is_permanent() {
+                        self.give_up(&self.obstacle.to_string());
+                    }
                     let pause = self.route.on_error(&self.cluster, &error);
                     let pause = tokio::time::timeout_at(deadline, pause).await.unwrap_or(Duration::ZERO);
                     tokio::time::sleep_until(deadline.min(Instant::now() + pause)).await;
@@ -171,17 +181,17 @@ impl Pipeline {
 
     /// Resolves the batches that have timed out. If a batch in flight times out, all batches in flight end, because
     /// the later batches depend on it.
-    fn expire(&mut self, obstacle: &str) {
+    fn expire(&mut self) {
         let now = Instant::now();
         if self.sent.front().is_some_and(|sent| sent.deadline <= now) {
-            let reason = format!("no answer within the delivery timeout; last error: {obstacle}");
+            let reason = format!("no answer within the delivery timeout; last error: {}", self.obstacle);
             self.fail_all(&reason);
             self.new_epoch(0);
         }
         while self.sent.is_empty()
             && let Some(batch) = self.queue.take_expired(now)
         {
-            let reason = format!("not sent within the delivery timeout; last error: {obstacle}");
+            let reason = format!("not sent within the delivery timeout; last error: {}", self.obstacle);
             self.queue.complete(&batch.outcome, batch.room, Err(SendError::Failed(reason)));
         }
     }
@@ -193,10 +203,25 @@ impl Pipeline {
         }
     }
 
+    /// Resolves all batches, in flight or queued.
+    fn give_up(&mut self, reason: &str) {
+        self.fail_all(reason);
+        while let Some(batch) = self.queue.take(true) {
+            self.queue.complete(&batch.outcome, batch.room, Err(SendError::Failed(reason.to_owned())));
+        }
+        self.new_epoch(0);
+    }
+
+    /// Begins a new epoch with the batches in flight, which must certainly not be stored.
     fn new_epoch(&mut self, at_least: u32) {
-        debug_assert!(self.sent.is_empty());
         self.stamp.epoch = (self.stamp.epoch + 1).max(at_least);
         self.stamp.sequence = 0;
+        for sent in &mut self.sent {
+            sent.bytes = batching::restamp(&sent.bytes, self.stamp).expect("the batch was stamped before");
+            sent.sequence = self.stamp.sequence;
+            sent.maybe = false;
+            self.stamp.sequence += u64::from(sent.count);
+        }
     }
 
     async fn connect(&mut self) -> Result<(NodeId, (SendStream, FrameReader)), CallError> {
@@ -334,11 +359,18 @@ impl Pipeline {
             };
             match stamped {
                 Ok(bytes) => {
+                    self.sent.push_back(Sent {
+                        bytes,
+                        count,
+                        sequence: self.stamp.sequence,
+                        room,
+                        outcome,
+                        deadline,
+                        frame: 0,
+                        open_here: false,
+                        maybe: false,
+                    });
                     self.stamp.sequence += u64::from(count);
-                    let frame = 0;
-                    let open_here = false;
-                    let maybe = false;
-                    self.sent.push_back(Sent { bytes, room, outcome, deadline, frame, open_here, maybe });
                     self.enqueue(self.sent.len() - 1, outbox);
                 }
                 Err(reason) => self.queue.complete(&outcome, room, Err(SendError::Failed(reason))),
@@ -375,6 +407,7 @@ impl Pipeline {
                 let appended = Appended::from(answer);
                 self.queue.complete(&sent.outcome, sent.room, Ok(appended.base_offset));
                 self.route.on_success();
+                self.obstacle = Obstacle::default();
                 Ok(())
             }
             FrameKind::Error => {
@@ -410,10 +443,20 @@ impl Pipeline {
             HubError::Fenced { current, .. } => u32::try_from(*current).unwrap_or(u32::MAX - 1) + 1,
             _ => 0,
         };
-        *refused = Some(refused.unwrap_or(0).max(epoch));
-        let sent = self.sent.pop_front().expect("checked by check_frame");
-        let error = sent.error(&error.to_string());
-        self.queue.complete(&sent.outcome, sent.room, Err(error));
+        let at_least = refused.unwrap_or(0).max(epoch);
+        let may_be_stored = front.maybe;
+        // A new epoch doesn't help a batch that already begins one.
+        let is_forgotten = matches!(error, HubError::OutOfSequence { .. }) && front.sequence > 0;
+        if may_be_stored || !(is_forgotten || error.is_retryable()) {
+            let sent = self.sent.pop_front().expect("checked by check_frame");
+            self.queue.complete(&sent.outcome, sent.room, Err(sent.error(&error.to_string())));
+        }
+        if !may_be_stored {
+            return Err(End::NewEpoch { at_least });
+        }
+        if refused.replace(at_least).is_none() {
+            self.obstacle.note(&CallError::Hub(error));
+        }
         Ok(())
     }
 
@@ -423,7 +466,7 @@ impl Pipeline {
         match refused {
             None => End::Retry(CallError::Lost(end)),
             Some(at_least) => {
-                self.fail_all(&format!("an earlier batch was refused, then: {end}"));
+                self.fail_all(&format!("an earlier batch was refused ({}), then: {end}", self.obstacle));
                 End::NewEpoch { at_least }
             }
         }
@@ -459,10 +502,6 @@ impl Sent {
 /// A batch whose pipeline is gone has no outcome to wait for.
 impl Drop for Pipeline {
     fn drop(&mut self) {
-        self.fail_all("the client's runtime shut down");
-        while let Some(batch) = self.queue.take(true) {
-            let reason = "the client's runtime shut down".to_owned();
-            self.queue.complete(&batch.outcome, batch.room, Err(SendError::Failed(reason)));
-        }
+        self.give_up("the client's runtime shut down");
     }
 }

@@ -65,7 +65,7 @@ pub(crate) struct Batch {
 pub(crate) enum Content {
     /// Still in their builder.
     Filling(batching::Filler),
-    /// Built by the caller.
+    /// Built by the caller, or for one large record.
     Built(Bytes),
 }
 
@@ -162,7 +162,7 @@ impl Queue {
         }
     }
 
-    /// Adds a batch that the caller has built, behind everything that was pushed before.
+    /// Adds a finished batch behind everything that was pushed before.
     pub(crate) fn push_built(&self, bytes: Bytes, count: u32, room: usize) -> BatchReceipt {
         let mut state = self.state.lock();
         if let Some(open) = state.open.take() {

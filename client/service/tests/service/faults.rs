@@ -253,8 +253,8 @@ async fn a_bad_batch_fails_honestly() {
     assert_eq!(numbers(&found), expected, "what is stored is what receipts said, in order");
 }
 
-/// A partition that has forgotten the producer refuses its sequence; the producer starts a new epoch
-/// and goes on.
+/// A partition that has forgotten the producer refuses its sequence. The producer resends all batches in flight in a new
+/// epoch, so each record is stored once and in order.
 #[tokio::test]
 async fn a_forgotten_producer_starts_over() {
     let nodes = Nodes::start(1, 1);
@@ -262,8 +262,8 @@ async fn a_forgotten_producer_starts_over() {
     let producer = small_batches(&client, LONG);
     send_numbers(&producer, "d", 0..10).await;
     nodes.store.forget_producers();
-    let result = producer.send_wait(Record::new("d", "10")).await;
-    assert!(matches!(&result, Err(SendError::Failed(_))), "{result:?}");
-    let position = producer.send_wait(Record::new("d", "11")).await.unwrap();
-    assert_eq!((position.partition, position.offset), (PartitionId(0), Offset(10)));
+    send_numbers(&producer, "d", 10..1000).await;
+    let position = producer.send_wait(Record::new("d", "1000")).await.unwrap();
+    assert_eq!((position.partition, position.offset), (PartitionId(0), Offset(1000)));
+    assert_eq!(numbers(&read_all(&client, 0, 1001).await), (0..1001).collect::<Vec<_>>());
 }

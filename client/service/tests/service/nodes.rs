@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use fleetline_client::{Client, ClientOptions, NodeId};
 use fleetline_hub::stream::Hub;
@@ -84,9 +84,14 @@ fn certificate(pem: &str) -> CertificateDer<'static> {
 struct Known {
     client: CertificateDer<'static>,
     admin: CertificateDer<'static>,
+    expiry: Option<SystemTime>,
 }
 
 impl Authorizer for Known {
+    fn expiry(&self, _: &CertificateDer<'_>) -> Option<SystemTime> {
+        self.expiry
+    }
+
     fn identify(&self, certs: Option<&[CertificateDer<'_>]>) -> Access {
         match certs.and_then(|certs| certs.first()) {
             Some(cert) if *cert == self.admin => Access::Admin,
@@ -126,6 +131,10 @@ pub struct Nodes {
     pub directory: Arc<Directory>,
     /// Whether nodes that start from now on forward connections. Those of release 0.2.0 don't.
     pub forwards: bool,
+    /// The limit of nodes that start from now on.
+    pub streams_per_connection: u32,
+    /// When all certificates expire, for nodes that start from now on.
+    pub expiry: Option<SystemTime>,
 }
 
 impl Nodes {
@@ -137,6 +146,8 @@ impl Nodes {
             nodes: Vec::new(),
             directory: Arc::default(),
             forwards: true,
+            streams_per_connection: QuicLimits::default().streams_per_connection,
+            expiry: None,
         };
         for id in 1..=count {
             nodes.launch(NodeId(id), "127.0.0.1:0".parse().unwrap());
@@ -165,12 +176,14 @@ impl Nodes {
             limits: QuicLimits {
                 read_wait: Duration::from_millis(200),
                 read_credit_bytes_max: READ_CREDIT_MAX,
+                streams_per_connection: self.streams_per_connection,
                 ..QuicLimits::default()
             },
         };
         let known = Known {
             client: certificate(&self.authority.client.0),
             admin: certificate(&self.authority.admin.0),
+            expiry: self.expiry,
         };
         let tls = Arc::new(self.authority.tls_as(Some(&self.authority.admin), b""));
         let forwarding = Forwarding { tls, members: self.directory.clone() };

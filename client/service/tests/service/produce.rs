@@ -142,7 +142,7 @@ async fn too_large_a_record_is_refused() {
     let nodes = Nodes::start(1, 1);
     let client = nodes.client().await;
     let producer = client.producer(ProducerOptions::default()).unwrap();
-    let body = vec![0u8; 100 * 1024];
+    let body = vec![0u8; 1024 * 1024];
     let refused = producer.send(Record::new("d", &body)).await;
     assert!(
         matches!(&refused, Err(SendError::Failed(reason)) if reason.contains("over the limit")),

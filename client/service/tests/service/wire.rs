@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use fleetline_native::connection::{ALPN, CloseCode};
@@ -31,7 +31,7 @@ async fn connect(nodes: &Nodes, known: bool) -> (Endpoint, Connection) {
     (endpoint, connecting.await.unwrap())
 }
 
-fn frame(kind: FrameKind, head: &impl prost::Message, body: &[u8]) -> Bytes {
+pub fn frame(kind: FrameKind, head: &impl prost::Message, body: &[u8]) -> Bytes {
     let mut out = BytesMut::new();
     put_frame(&mut out, kind, head, body.len());
     out.extend_from_slice(body);
@@ -43,7 +43,7 @@ fn hello(min_version: u32, max_version: u32) -> Bytes {
     frame(FrameKind::Hello, &hello, &[])
 }
 
-async fn next(recv: &mut RecvStream, decoder: &mut FrameDecoder, pending: &mut Bytes) -> Frame {
+pub async fn next(recv: &mut RecvStream, decoder: &mut FrameDecoder, pending: &mut Bytes) -> Frame {
     loop {
         if let Some(frame) = decoder.decode(pending).unwrap() {
             return frame;
@@ -53,7 +53,7 @@ async fn next(recv: &mut RecvStream, decoder: &mut FrameDecoder, pending: &mut B
 }
 
 /// Says hello on a fresh connection.
-async fn greet(connection: &Connection) -> proto::HelloAnswer {
+pub async fn greet(connection: &Connection) -> proto::HelloAnswer {
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
     send.write_all(&hello(1, 1)).await.unwrap();
     send.finish().unwrap();
@@ -169,4 +169,49 @@ async fn a_new_life_resets_the_old_one() {
     .unwrap();
     assert!(matches!(connection.closed().await, ConnectionError::Reset));
     drop(nodes);
+}
+
+#[tokio::test]
+async fn a_connection_ends_when_its_certificate_expires() {
+    let mut nodes = Nodes::start(0, 1);
+    nodes.expiry = Some(SystemTime::now() + Duration::from_secs(1));
+    nodes.launch(fleetline_client::NodeId(1), "127.0.0.1:0".parse().unwrap());
+    let (_endpoint, connection) = connect(&nodes, true).await;
+    let (mut send, _recv) = connection.open_bi().await.unwrap();
+    send.write_all(&hello(1, 1)).await.unwrap();
+    assert_eq!(close_code(&connection).await, Some(CloseCode::AccessChanged));
+}
+
+/// Clients up to release 0.3.0 need one stream for each partition on a single connection.
+#[tokio::test]
+async fn streams_are_granted_as_they_are_needed() {
+    let nodes = Nodes::start(1, 1);
+    let (_endpoint, connection) = connect(&nodes, true).await;
+    greet(&connection).await;
+    let open = frame(FrameKind::AppendOpen, &proto::AppendOpen { partition: 0 }, &[]);
+    let mut streams = Vec::new();
+    for _ in 0..2 * 4096 {
+        let (mut send, recv) = connection.open_bi().await.unwrap();
+        send.write_all(&open).await.unwrap();
+        streams.push((send, recv));
+    }
+}
+
+/// Clients up to release 0.3.0 send such batches. The error follows the answers to the earlier batches.
+#[tokio::test]
+async fn an_oversized_batch_is_refused_and_leaves_the_connection_open() {
+    let nodes = Nodes::start(1, 1);
+    let (_endpoint, connection) = connect(&nodes, true).await;
+    greet(&connection).await;
+    let open = frame(FrameKind::AppendOpen, &proto::AppendOpen { partition: 0 }, &[]);
+    let batch = crate::integration::fake::build_as(0, &[("d", "x")]);
+    let small = frame(FrameKind::Append, &proto::Append { sequence: 0 }, &batch);
+    let large = frame(FrameKind::Append, &proto::Append { sequence: 1 }, &vec![0; 1_500_000]);
+    let (mut send, mut recv) = connection.open_bi().await.unwrap();
+    send.write_all(&[open, small, large.slice(..100)].concat()).await.unwrap();
+    let (mut decoder, mut pending) = (FrameDecoder::new(1 << 20), Bytes::new());
+    assert_eq!(next(&mut recv, &mut decoder, &mut pending).await.kind, FrameKind::Appended);
+    let error: proto::Error = next(&mut recv, &mut decoder, &mut pending).await.decode_head().unwrap();
+    assert!(error.text.contains("the limit is 1048576"), "{error:?}");
+    assert!(connection.close_reason().is_none());
 }

@@ -43,3 +43,12 @@ fn a_restart_finds_everything() {
     let error = cluster.fleetline(&["stream", "consume", "--from", "yesterday"]).unwrap_err();
     assert!(error.to_string().contains("use earliest, latest"), "{error}");
 }
+
+#[test]
+fn records_up_to_the_limit_of_a_batch_are_stored() {
+    let cluster = LocalCluster::start(&ClusterOptions { nodes: 1, partitions: 1 }).unwrap();
+    let summary = cluster.fleetline(&["stream", "produce", "--count", "3", "--size", "1048000"]).unwrap();
+    assert!(summary.starts_with("ok 3  failed 0  unknown 0"), "{summary}");
+    let error = cluster.fleetline(&["stream", "produce", "--count", "1", "--size", "1500000"]).unwrap_err();
+    assert!(error.to_string().contains("over the limit of 1048576"), "{error}");
+}
