@@ -15,8 +15,9 @@ use fleetline_access::audit::Audit;
 use fleetline_batch::BatchHeader;
 use fleetline_devices::OUTBOX_PRODUCER;
 use fleetline_hub::budgets;
+use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::named_streams;
-use fleetline_hub::stream::{Appended, Hub, HubError, Metadata, ReadReply, Reply, Request};
+use fleetline_hub::stream::{Appended, Hub, HubError, Metadata, ReadReply, Reply, Request, leading};
 use fleetline_native::model::Release;
 use fleetline_partition::Partition;
 use fleetline_raft_driver::Driver;
@@ -29,6 +30,9 @@ use crate::hub::admin::Admin;
 use crate::hub::partition_end::{catch_up, resolve};
 use crate::memory::throttle::{AppendWindow, ReadThrottle};
 use crate::replicas::LocalReplicas;
+
+/// How long a request for an unknown stream waits for the current catalog.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers requests from the replicas on this node. A request for another node gets `NotLeader`.
 pub(crate) struct NodeHub {
@@ -54,13 +58,42 @@ impl NodeHub {
             && !self.control.has_partition(partition)
     }
 
+    fn not_found(&self, partition: PartitionId) -> HubError {
+        HubError::NotFound(match partition.stream_number() {
+            Some(_) => format!(
+                "partition {} of a named stream that was deleted, or lost in a restore or a recovery,",
+                partition.0
+            ),
+            None => format!("partition {} (the hub has {})", partition.0, self.partitions),
+        })
+    }
+
+    /// Fails for a stream number that the hub hasn't issued yet. Clients of an earlier restore of the same backup can have
+    /// such a number, and would otherwise look for its leader forever.
+    async fn check_issued(&self, partition: PartitionId) -> Result<(), HubError> {
+        if !self.control.may_be_new(partition) {
+            return Ok(());
+        }
+        let refresh = Box::pin(tokio::time::timeout(CATALOG_TIMEOUT, self.control.refresh()));
+        match refresh.await {
+            Ok(Ok(())) if self.control.may_be_new(partition) => Err(self.not_found(partition)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Like [`NodeHub::partition`], and asks the control group about a stream that this node doesn't know.
+    async fn find_partition(&self, partition: PartitionId) -> Result<Arc<Partition>, HubError> {
+        let found = self.partition(partition);
+        if found.is_err() {
+            self.check_issued(partition).await?;
+        }
+        found
+    }
+
     /// The local replica of a partition. Without one, the error names a node that may have it.
     fn partition(&self, partition: PartitionId) -> Result<Arc<Partition>, HubError> {
         if self.lacks(partition) {
-            return Err(HubError::NotFound(match partition.stream_number() {
-                Some(_) => format!("partition {} of a named stream", partition.0),
-                None => format!("partition {} (the hub has {})", partition.0, self.partitions),
-            }));
+            return Err(self.not_found(partition));
         }
         self.hosting.partition(partition).ok_or_else(|| {
             let placed = self.control.view().placements.get(&partition).cloned().unwrap_or_default();
@@ -74,6 +107,16 @@ impl NodeHub {
         let coordinator = self.partition(group_coordinator(group, self.partitions))?;
         named_streams::check_group(&self.control.streams(), group)?;
         Ok(coordinator)
+    }
+}
+
+/// Logs a final refusal of a consumer group, because members of earlier releases retry it without telling anyone.
+fn log_refusal(group: &str, error: &HubError) {
+    static LIMIT: LogLimit = LogLimit::new();
+    if matches!(error, HubError::Invalid(_))
+        && let Some(suppressed) = LIMIT.allow(group)
+    {
+        tracing::warn!(group = ?group.chars().take(256).collect::<String>(), %error, suppressed, "a consumer group is refused");
     }
 }
 
@@ -93,7 +136,7 @@ fn check_client_batch(batch: &[u8]) -> Result<(), HubError> {
 impl Hub for NodeHub {
     async fn append(&self, partition: PartitionId, batch: Bytes) -> Result<Appended, HubError> {
         check_client_batch(&batch)?;
-        let hosted = self.partition(partition)?;
+        let hosted = self.find_partition(partition).await?;
         self.control.check_room(&hosted)?;
         let _appending = self.appends.admit(&batch)?;
         hosted.append(batch).await
@@ -106,7 +149,7 @@ impl Hub for NodeHub {
         max_bytes: u64,
         wait: Duration,
     ) -> Result<ReadReply, HubError> {
-        let hosted = self.partition(partition)?;
+        let hosted = self.find_partition(partition).await?;
         let read = std::pin::pin!(hosted.read(from, max_bytes.min(self.reads.bytes_max), wait));
         // Readers at the end of a partition share the new batches, which are in memory anyway.
         if budgets::is_under_pressure() && from < hosted.head().next {
@@ -149,6 +192,9 @@ impl Hub for NodeHub {
     }
 
     async fn call(&self, request: Request) -> Result<Reply, HubError> {
+        if let Some(partition) = leading(&request, self.partitions) {
+            self.check_issued(partition).await?;
+        }
         Ok(match request {
             Request::Metadata => Reply::Metadata(self.metadata()),
             Request::LocalPartitions => {
@@ -164,8 +210,8 @@ impl Hub for NodeHub {
             }
             Request::GroupJoin { group, member, client_name, session_timeout } => {
                 let coordinator = self.coordinator(&group)?;
-                let joined = coordinator.group_join(&group, member, &client_name, session_timeout).await?;
-                Reply::Assignment(joined)
+                let joined = coordinator.group_join(&group, member, &client_name, session_timeout).await;
+                Reply::Assignment(joined.inspect_err(|error| log_refusal(&group, error))?)
             }
             Request::GroupHeartbeat { group, member, released, generation: _ } => {
                 Reply::Assignment(self.coordinator(&group)?.group_heartbeat(&group, member, &released).await?)
@@ -179,7 +225,8 @@ impl Hub for NodeHub {
             }
             Request::GroupList(partition) => Reply::GroupNames(self.partition(partition)?.group_list()?),
             Request::Claim { partition, group, member, epoch } => {
-                Reply::Checkpoint(self.partition(partition)?.claim(&group, member, epoch).await?)
+                let claimed = self.partition(partition)?.claim(&group, member, epoch).await;
+                Reply::Checkpoint(claimed.inspect_err(|error| log_refusal(&group, error))?)
             }
             Request::Checkpoint { partition, group, epoch, next } => {
                 self.partition(partition)?.checkpoint(&group, epoch, next).await?;

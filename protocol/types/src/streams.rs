@@ -11,6 +11,7 @@
 //!
 //! Invariants:
 //! 1. A number is never reused. So a number below the next number that the catalog doesn't list belongs to a deleted stream.
+//!    A restore and a recovery lose the newest numbers, so they continue at [`number_after_loss`].
 //! 2. The name and the partition count of a stream never change.
 //!
 //! Not here: names that other features reserve, and storing a change (`broker/hub`).
@@ -44,6 +45,10 @@ const RETENTION_MS_MIN: u64 = 1000;
 const RETENTION_BYTES_MIN: u64 = 1 << 20;
 /// Stream numbers end here, so that partition ids and group ids fit into 31 bits.
 const NUMBERS_END: u32 = 1 << 24;
+/// How fast the clock advances through a cycle of [`number_after_loss`]. It exceeds the rate at which a hub creates streams.
+const NUMBERS_PER_SECOND: u64 = 64;
+/// The length of that cycle, which the clock passes in 68 minutes.
+const CYCLE_MAX: u32 = 1 << 18;
 const VERSION: u8 = 1;
 const GROUP_PREFIX: &str = "$stream/";
 
@@ -173,6 +178,30 @@ pub fn group_coordinator(name: &str, device_partitions: u32) -> PartitionId {
         Some((number, _)) => PartitionId::of_stream(number, 0),
         None => crate::partition_of_key(name.as_bytes(), device_partitions),
     }
+}
+
+/// Whether a consumer group belongs to a service of the hub. `$Default` is the default group of Azure's clients.
+///
+/// Replicas apply claims by this rule, so a change needs a new feature level.
+pub fn is_hub_group(group: &str) -> bool {
+    group.starts_with('$') && !group.eq_ignore_ascii_case("$Default")
+}
+
+/// The number at which a hub continues after a restore or a recovery, if `next` is the next number that it still knows.
+///
+/// Clients address a stream only by its number, so the hub must avoid the numbers of two other histories:
+///
+/// - The lost history has continued at `next`. A quarter of a cycle is skipped for it.
+/// - Another restore or recovery may have started from the same data. Only the clock tells the two apart, but there are too
+///   few numbers to follow it for years. So the clock chooses the position within a cycle. Two histories that start less
+///   than a cycle apart get different positions, and others meet only by chance.
+///
+/// The cycle shrinks when half of all numbers are used, so that repeated recoveries don't use up the rest.
+pub fn number_after_loss(next: u32, now_ms: u64) -> u32 {
+    let cycle = 1_u32 << (NUMBERS_END.saturating_sub(next) / 32).clamp(1, CYCLE_MAX).ilog2();
+    let lowest = next + cycle / 4;
+    let position = (now_ms.saturating_mul(NUMBERS_PER_SECOND) / 1000 % u64::from(cycle)) as u32;
+    lowest + (position + cycle - lowest % cycle) % cycle
 }
 
 /// Checks the form of a stream's name. The rules are those of Kafka's topic names.

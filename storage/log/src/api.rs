@@ -137,6 +137,11 @@ pub trait NodeLog: Send + Sync + Debug + 'static {
     /// All groups that have usable data in the log, excluding removed groups.
     fn groups(&self) -> Vec<GroupId>;
 
+    /// The groups whose state is [`GroupLogState::removed`]. The default lists none.
+    fn removed_groups(&self) -> Vec<GroupId> {
+        Vec::new()
+    }
+
     /// The state of `group`. It is empty for an unknown group.
     fn state(&self, group: GroupId) -> GroupLogState;
 

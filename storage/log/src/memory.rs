@@ -538,6 +538,11 @@ impl NodeLog for MemLog {
         state.seen.iter().filter(|(_, group)| group.holds_anything()).map(|(id, _)| *id).collect()
     }
 
+    fn removed_groups(&self) -> Vec<GroupId> {
+        let state = self.state.lock();
+        state.seen.iter().filter(|(_, group)| group.state().removed).map(|(id, _)| *id).collect()
+    }
+
     fn state(&self, group: GroupId) -> GroupLogState {
         let amnesia = self.state.lock().doubt;
         let unknown = || GroupLogState { amnesia, ..GroupLogState::default() };

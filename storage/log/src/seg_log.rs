@@ -327,6 +327,11 @@ impl NodeLog for SegLog {
             .collect()
     }
 
+    fn removed_groups(&self) -> Vec<GroupId> {
+        let cells = self.core.cells();
+        cells.iter().filter(|cell| cell.state.lock().state().removed).map(|cell| cell.id).collect()
+    }
+
     fn state(&self, group: GroupId) -> GroupLogState {
         let amnesia = self.core.amnesia_unknown.load(Ordering::Acquire);
         let unknown = || GroupLogState { amnesia, ..GroupLogState::default() };

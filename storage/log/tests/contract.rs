@@ -321,6 +321,7 @@ fn votes_and_groups_are_separate() {
         let removed =
             GroupLogState { vote: Some(vote("b")), amnesia: true, removed: true, ..GroupLogState::default() };
         assert_eq!((log.state(GroupId(2)), log.groups()), (removed, vec![G]));
+        assert_eq!(log.removed_groups(), [GroupId(2)]);
         append_all(&**log, GroupId(2), &[entry(5, 0)]);
         (subject.settle)();
         let state = log.state(GroupId(2));

@@ -114,6 +114,10 @@ impl NodeLog for SealedLog {
         self.log.groups()
     }
 
+    fn removed_groups(&self) -> Vec<GroupId> {
+        self.log.removed_groups()
+    }
+
     fn state(&self, group: GroupId) -> GroupLogState {
         self.log.state(group)
     }

@@ -33,7 +33,7 @@ use fleetline_types::utc::format_time;
 use fleetline_types::{GroupId, NodeId, PartitionId, TimestampMs};
 
 use crate::addresses::peer_address;
-use crate::backup::after_restore::{NewerAccess, Restored, copy_rows, renew_streams};
+use crate::backup::after_restore::{NewerAccess, Restored, copy_rows, now_ms, renew_streams};
 use crate::backup::older_settings;
 use crate::backup::point_in_time::{first_piece, load_rows, next_piece, rewind, rewind_control};
 use crate::error::NodeError;
@@ -168,8 +168,8 @@ impl RestoreJob<'_> {
                 || created.contains_key(&partition)
         };
         let (streams, about_streams) =
-            renew_streams(&mut state, newer.as_ref().or(later.as_ref()), is_in_backup);
-        rows.extend(settings.into_iter().chain(streams));
+            renew_streams(&mut state, newer.as_ref().or(later.as_ref()), is_in_backup, now_ms());
+        rows.extend(settings.into_iter().chain([streams]));
         let partitions: BTreeSet<PartitionId> = state.partitions().filter(|id| is_in_backup(*id)).collect();
         let data = DataDir::open_for_restore(self.config)?;
         let storage = open_storage(self.config, &data, Arc::new(RealClock::new()), Past::Unknown)?;
@@ -317,8 +317,15 @@ impl RestoreJob<'_> {
         files.push(next);
         let later = open_last(files)?.ok_or_else(lacks_group)?;
         let which = (partition, self.backup.partitions);
-        let until = tokio::task::block_in_place(|| rewind(which, earlier, later, TimestampMs(at), &rows))?;
-        if let Some((piece, false)) = self.continuation(GroupId::of_partition(partition))
+        let (until, is_broken) =
+            tokio::task::block_in_place(|| rewind(which, earlier, later, TimestampMs(at), &rows))?;
+        if is_broken {
+            self.source.warn(format!(
+                "partition {}: it may end before the requested moment, at a damaged entry or a recovery; the next backup has \
+                 the later records",
+                partition.0
+            ));
+        } else if let Some((piece, false)) = self.continuation(GroupId::of_partition(partition))
             && until.last.index.0 == piece.last
         {
             self.source.warn(format!(

@@ -7,16 +7,19 @@ use std::time::Duration;
 use fleetline_cluster::ControlCommand;
 use fleetline_hub::stream::HubError;
 use fleetline_raft_driver::Driver;
-use fleetline_types::streams::CATALOG_SETTING;
+use fleetline_types::streams::{CATALOG_SETTING, number_after_loss};
 use fleetline_types::{GroupId, NodeId, Term};
 use serde::{Deserialize, Serialize};
 
+use crate::backup::after_restore::now_ms;
 use crate::control_group::Control;
 use crate::error::NodeError;
 use crate::storage::data_dir::DataDir;
 
 /// The file that describes the work to do after the node has started.
 pub(super) const FILE: &str = "recovered.json";
+/// A copy of [`FILE`] that is written once the stream numbers of that recovery are retired.
+const RETIRED_FILE: &str = "streams-retired.json";
 /// The hub setting that records the recovery.
 const SETTING: &str = "recoveries";
 /// The interval between attempts.
@@ -50,11 +53,16 @@ pub(crate) async fn run(driver: Arc<Driver>, control: Control, data: DataDir) {
         lost = ?done.lost,
         "the cluster was recovered from this node's data directory; lost nodes are removed now"
     );
-    while let Err(reason) = settle(&driver, &control, &done).await {
+    let finish = || async {
+        retire_stream_numbers(&driver, &control, &data).await?;
+        settle(&driver, &control, &done).await
+    };
+    while let Err(reason) = finish().await {
         tracing::info!(reason, "lost nodes are not removed yet");
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    if let Err(error) = std::fs::remove_file(data.path(FILE)) {
+    if let Err(error) = [FILE, RETIRED_FILE].iter().try_for_each(|name| std::fs::remove_file(data.path(name)))
+    {
         // The next start repeats the work, which then changes nothing.
         tracing::warn!(%error, "{FILE} can't be removed");
     }
@@ -68,11 +76,7 @@ pub(crate) async fn run(driver: Arc<Driver>, control: Control, data: DataDir) {
 pub(crate) async fn before_serving(driver: &Driver, control: &Control, data: &DataDir) {
     let Some(group) = driver.group(GroupId::CONTROL).filter(|_| data.path(FILE).exists()) else { return };
     if group.led_after(Term(0), LEADER_TIMEOUT).await
-        && let Err(reason) = async {
-            group.read_barrier().await.map_err(|error| error.to_string())?;
-            retire_unknown_streams(driver, control).await
-        }
-        .await
+        && let Err(reason) = retire_stream_numbers(driver, control, data).await
     {
         tracing::info!(reason, "the numbers of lost streams are not retired yet");
     }
@@ -82,7 +86,6 @@ async fn settle(driver: &Driver, control: &Control, done: &Recovered) -> Result<
     let this = driver.node();
     let group = driver.group(GroupId::CONTROL).ok_or("the control group has stopped")?;
     group.read_barrier().await.map_err(|error| error.to_string())?;
-    retire_unknown_streams(driver, control).await?;
     let state = control.view();
     // A node with the only placement of a partition can't be removed.
     let elsewhere = state.placements.iter().filter(|(_, placement)| !placement.replicas.contains(&this));
@@ -91,6 +94,11 @@ async fn settle(driver: &Driver, control: &Control, done: &Recovered) -> Result<
         let expected_epoch = placement.epoch;
         let lost = |node: &NodeId| done.lost.contains(&node.0);
         if placement.replicas.iter().all(lost) {
+            if !placement.is_made() {
+                // The recovery has created the group, and only the placement of a group that exists can be changed.
+                propose(control, ControlCommand::PlacementReached { partition, epoch: expected_epoch })
+                    .await?;
+            }
             propose(
                 control,
                 ControlCommand::SetPlacement { partition, replicas: vec![this], expected_epoch },
@@ -114,25 +122,35 @@ async fn settle(driver: &Driver, control: &Control, done: &Recovered) -> Result<
     Ok(())
 }
 
-/// Marks the streams as deleted that have replicas here, but whose creation the control group has lost. A new stream would
-/// otherwise get the number of such a stream, and its records.
-async fn retire_unknown_streams(driver: &Driver, control: &Control) -> Result<(), String> {
-    let numbers = driver.log().groups().into_iter().filter_map(|group| group.partition()?.stream_number());
-    let Some(highest) = numbers.max() else { return Ok(()) };
-    let state = control.view();
-    let mut catalog = state.streams();
-    if highest < catalog.next_number() {
+/// Skips the numbers of all streams whose creation the control group may have lost, once per recovery. A new stream would
+/// otherwise get the number of such a stream, with its clients and the replicas that it has here.
+async fn retire_stream_numbers(driver: &Driver, control: &Control, data: &DataDir) -> Result<(), String> {
+    let read = |name| data.read_json::<Recovered>(name).map_err(|error| error.to_string());
+    let Some(recovery) = read(FILE)? else { return Ok(()) };
+    if read(RETIRED_FILE).is_ok_and(|retired| retired.as_ref() == Some(&recovery)) {
         return Ok(());
     }
-    tracing::error!(
-        highest,
-        "the definitions of the newest named streams are lost, so their replicas are deleted"
-    );
-    catalog.skip_to(highest + 1);
+    let group = driver.group(GroupId::CONTROL).ok_or("the control group has stopped")?;
+    group.read_barrier().await.map_err(|error| error.to_string())?;
+    let state = control.view();
+    let mut catalog = state.streams();
+    let numbers = driver.log().groups().into_iter().filter_map(|group| group.partition()?.stream_number());
+    if let Some(highest) = numbers.max().filter(|highest| *highest >= catalog.next_number()) {
+        tracing::error!(
+            highest,
+            "the definitions of the newest named streams are lost, so their replicas are deleted"
+        );
+        catalog.skip_to(highest + 1);
+    }
+    catalog.skip_to(number_after_loss(catalog.next_number(), now_ms()));
     let name = CATALOG_SETTING.to_owned();
     let expected_version = state.streams_version();
-    propose(control, ControlCommand::PutHubSetting { name, value: catalog.encode().into(), expected_version })
-        .await
+    propose(
+        control,
+        ControlCommand::PutHubSetting { name, value: catalog.encode().into(), expected_version },
+    )
+    .await?;
+    data.write_json(RETIRED_FILE, &recovery).map_err(|error| error.to_string())
 }
 
 async fn propose(control: &Control, command: ControlCommand) -> Result<(), String> {
@@ -146,4 +164,45 @@ async fn propose(control: &Control, command: ControlCommand) -> Result<(), Strin
 /// Whether an earlier recovery has given up nodes, and the node hasn't removed them yet.
 pub(super) fn has_lost_nodes(data: &DataDir) -> Result<bool, NodeError> {
     Ok(data.read_json::<Recovered>(FILE)?.is_some_and(|done| !done.lost.is_empty()))
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
+    use fleetline_types::PartitionId;
+
+    use super::*;
+    use crate::replicas::test_kit::{driver_of, start};
+
+    #[tokio::test]
+    async fn a_partition_that_lost_nodes_were_creating_does_not_block_the_recovery() {
+        let hosting = start(&MemNetwork::new(MemOptions::default()), 1).await.0;
+        let driver = driver_of(&hosting);
+        let (control, group) = Control::start(driver.clone(), &hosting).await.unwrap();
+        group.initialize(&[NodeId(1)].into()).await.unwrap();
+        let bootstrap = ControlCommand::Bootstrap {
+            cluster: "c".to_owned(),
+            partitions: 1,
+            replicas: 1,
+            authority_pem: String::new(),
+            authority_key_pem: String::new(),
+        };
+        let add = |disk: &str| ControlCommand::AddNode {
+            disk_id: disk.to_owned(),
+            client_address: String::new(),
+            peer_address: String::new(),
+            zone: String::new(),
+            feature_level: 1,
+        };
+        let partition = PartitionId(0);
+        let place = ControlCommand::SetPlacement { partition, replicas: vec![NodeId(2)], expected_epoch: 0 };
+        for command in [bootstrap, add("a"), add("b"), place] {
+            control.propose(&command).await.unwrap();
+        }
+        let done = Recovered { era: 1, at: String::new(), survivor: 1, lost: vec![2] };
+        settle(&driver, &control, &done).await.unwrap();
+        let state = control.view();
+        assert_eq!(state.placements[&partition].replicas, [NodeId(1)]);
+        assert!(!state.nodes.contains_key(&NodeId(2)));
+    }
 }

@@ -45,11 +45,10 @@ impl LocalReplicas {
 
     /// Deletes the rows and snapshots that a crash has left of removed replicas of named streams.
     pub(crate) async fn finish_stream_removals(&self, catalog: &StreamCatalog) -> Result<(), NodeError> {
-        let end = PartitionId::of_stream(catalog.next_number(), 0);
-        for id in PartitionId::STREAMS..end.0 {
-            let group = GroupId::of_partition(PartitionId(id));
+        for group in self.driver.log().removed_groups() {
+            let number = group.partition().and_then(PartitionId::stream_number);
             let has_rows = || !matches!(self.driver.store().get(group, KeyKind::Applied, b""), Ok(None));
-            if self.driver.log().state(group).removed && has_rows() {
+            if number.is_some_and(|number| number < catalog.next_number()) && has_rows() {
                 self.snapshots(group).forget().await?;
             }
         }

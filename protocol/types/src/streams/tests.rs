@@ -100,3 +100,31 @@ fn partitions_and_groups_lead_back_to_their_stream() {
         assert!(group_coordinator(other, 16).is_of_devices(), "{other}");
     }
 }
+
+const NOW_MS: u64 = 1_800_000_000_000;
+
+/// One restore per second for an hour, from backups that know different numbers.
+#[test]
+fn restores_leave_room_for_the_lost_streams_and_for_each_other() {
+    let restore = |second: u64| {
+        let known = (second % 3) as u32 * 100_000;
+        let number = number_after_loss(known, NOW_MS + second * 1000);
+        assert!(number >= known + 65_536, "{number} after {known}");
+        number
+    };
+    let mut numbers: Vec<u32> = (0..3600).map(restore).collect();
+    numbers.sort_unstable();
+    assert!(numbers.windows(2).all(|pair| pair[1] - pair[0] >= 64));
+}
+
+#[test]
+fn repeated_recoveries_leave_numbers_for_new_streams() {
+    let mut next = 0;
+    for recovery in 0..200 {
+        let number = number_after_loss(next, NOW_MS + recovery * 5000);
+        assert!(number > next + 512, "recovery {recovery}");
+        next = number;
+    }
+    assert!(NUMBERS_END - next > 50_000, "{next}");
+    assert_eq!(number_after_loss(NUMBERS_END, u64::MAX), NUMBERS_END);
+}

@@ -4,15 +4,16 @@ use bytes::Bytes;
 use fleetline_cluster::ControlState;
 use fleetline_cluster::after_restore::replace_setting;
 use fleetline_types::PartitionId;
-use fleetline_types::streams::{CATALOG_SETTING, StreamCatalog};
+use fleetline_types::streams::{CATALOG_SETTING, StreamCatalog, number_after_loss};
 
-/// Updates the catalog in `state`. `later` is the control state of a later backup. Returns the catalog's new row, and notes
-/// for the operator.
+/// Updates the catalog in `state` at the time `now_ms`. `later` is the control state of a later backup. Returns the catalog's
+/// new row, and notes for the operator.
 pub(crate) fn renew_streams(
     state: &mut ControlState,
     later: Option<&ControlState>,
     is_in_backup: impl Fn(PartitionId) -> bool,
-) -> (Option<(Vec<u8>, Bytes)>, Vec<String>) {
+    now_ms: u64,
+) -> ((Vec<u8>, Bytes), Vec<String>) {
     let before = state.streams();
     let mut catalog = before.clone();
     let mut notes = Vec::new();
@@ -28,10 +29,9 @@ pub(crate) fn renew_streams(
     for stream in later.iter().filter(|stream| stream.number >= before.next_number()) {
         notes.push(format!("stream {}: not restored, because it was created later", stream.name));
     }
-    // Documents in other partitions can be newer than the catalog, and refer to those streams by number.
-    catalog.skip_to(later.next_number());
-    let row = (catalog != before).then(|| replace_setting(state, CATALOG_SETTING, catalog.encode().into()));
-    (row, notes)
+    // Running clients, and documents in other partitions, can refer to lost streams by number.
+    catalog.skip_to(number_after_loss(before.next_number().max(later.next_number()), now_ms));
+    (replace_setting(state, CATALOG_SETTING, catalog.encode().into()), notes)
 }
 
 #[cfg(test)]
@@ -54,16 +54,17 @@ mod tests {
     fn streams_that_the_backup_lacks_are_named_and_their_numbers_stay_unused() {
         let mut state = with_streams(&["whole", "partial"]);
         let later = with_streams(&["whole", "partial", "new"]);
-        let (row, notes) = renew_streams(&mut state, Some(&later), |id| id != PartitionId::of_stream(1, 1));
+        let (_, notes) = renew_streams(&mut state, Some(&later), |id| id != PartitionId::of_stream(1, 1), 0);
         let catalog = state.streams();
-        assert!(row.is_some() && catalog.iter().map(|stream| stream.name.as_str()).eq(["whole"]));
-        assert_eq!((catalog.next_number(), notes.len()), (3, 2));
+        assert!(catalog.iter().map(|stream| stream.name.as_str()).eq(["whole"]));
+        assert_eq!((catalog.next_number(), notes.len()), (number_after_loss(3, 0), 2));
         assert!(notes[0].starts_with("stream partial:") && notes[1].starts_with("stream new:"), "{notes:?}");
     }
 
     #[test]
-    fn a_hub_without_streams_gets_no_catalog() {
+    fn the_first_stream_after_the_backup_counts_as_deleted() {
         let mut state = ControlState::default();
-        assert_eq!(renew_streams(&mut state, None, |_| false), (None, Vec::new()));
+        renew_streams(&mut state, None, |_| false, 0);
+        assert!(state.streams().is_deleted(0));
     }
 }

@@ -17,7 +17,7 @@ impl ControlState {
         stored.and_then(|setting| StreamCatalog::decode(&setting.value)).unwrap_or_default()
     }
 
-    /// The version of the catalog of named streams. It is 0 until the first stream is created.
+    /// The version of the catalog of named streams. It is 0 until the catalog is first stored.
     pub fn streams_version(&self) -> u64 {
         self.hub.get(CATALOG_SETTING).map_or(0, |setting| setting.version)
     }
@@ -36,7 +36,10 @@ impl ControlState {
     pub(super) fn unplace_deleted_streams(&mut self, out: &mut StateBatch) {
         let catalog = self.streams();
         let is_deleted = |id: PartitionId| id.stream_number().is_some() && catalog.of_partition(id).is_none();
-        for partition in self.placements.keys().copied().filter(|id| is_deleted(*id)) {
+        let deleted: Vec<PartitionId> =
+            self.placements.keys().copied().filter(|id| is_deleted(*id)).collect();
+        for partition in deleted {
+            self.forget_first_voters(partition, out);
             out.delete(GroupId::CONTROL, KeyKind::Placement, u64::from(partition.0).to_be_bytes().to_vec());
         }
         self.placements.retain(|id, _| !is_deleted(*id));
@@ -133,6 +136,20 @@ mod tests {
         for PlacementChange { replicas, .. } in changes {
             assert!(replicas.len() == 3 && replicas[0] != NodeId(1), "{replicas:?}");
         }
+    }
+
+    #[test]
+    fn a_stream_that_is_deleted_during_its_creation_leaves_no_first_voters() {
+        let mut hub = Hub::new();
+        hub.state.settings.feature_level = crate::OPERATIONS_LEVEL;
+        let mut catalog = with_stream(1);
+        assert!(hub.put(&catalog));
+        let (partition, replicas) = (PartitionId::of_stream(0, 0), vec![NodeId(1), NodeId(2), NodeId(3)]);
+        hub.apply(&ControlCommand::SetPlacement { partition, replicas, expected_epoch: 0 });
+        assert_eq!(hub.state.first_voters.len(), 1);
+        catalog.remove("alarms").unwrap();
+        assert!(hub.put(&catalog));
+        assert!(ControlState::load(&hub.store).unwrap().first_voters.is_empty());
     }
 
     #[test]
