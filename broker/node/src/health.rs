@@ -1,6 +1,7 @@
 //! Health issues, readiness, status and metrics of this node.
 
 pub(crate) mod catch_up;
+pub(crate) mod consumer_groups;
 pub(crate) mod gauges;
 pub(crate) mod issues;
 pub(crate) mod leadership;
@@ -10,4 +11,5 @@ pub(crate) mod readiness;
 pub(crate) mod redundancy;
 pub(crate) mod short_keys;
 pub(crate) mod snapshot_space;
+pub(crate) mod state_size;
 pub(crate) mod status;

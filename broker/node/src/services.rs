@@ -129,6 +129,8 @@ impl NodeServices {
         all.add(fleetline_runtime::audit::AuditReplication::new(cluster.clone()));
         all.add(fleetline_http_front::NodeQueries::new(cluster.clone()));
         all.add(fleetline_http_front::StreamsApi::new(cluster.clone()));
+        all.add(fleetline_http_front::ConsumerGroupsApi::new(cluster.clone()));
+        all.add(fleetline_runtime::consumer_groups::GroupExpiry::new(cluster.clone()));
         all.add(topics.clone());
         fleetline_fleet::services(cluster.clone(), Some(firmware))
             .into_iter()

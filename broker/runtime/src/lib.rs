@@ -7,6 +7,7 @@
 //! | [`follower`] | process a partition's records at least once, from a stored [`cursor`] |
 //! | [`commit`] | store the changes that records cause in the same log entry as the follower's checkpoint |
 //! | [`documents`] | keep small replicated values, with compare-and-set |
+//! | [`consumer_groups`] | list, reset and delete the consumer groups of applications |
 //! | [`rpc`] | call the same service on other nodes |
 //! | [`settings`] | follow a hub setting |
 //! | [`resources`] | offer a section of the hub file, whose entries [`ownership`] tracks |
@@ -16,7 +17,8 @@
 //! | [`outbound`] | call systems outside the hub |
 //!
 //! Everything here is written against the traits of `fleetline_hub`, so it runs unchanged on a real node and on the
-//! in-memory hub. Only [`ownership`] and [`audit`] define stored formats: each service names its own with a [`Codec`].
+//! in-memory hub. Only [`ownership`], [`audit`] and [`consumer_groups`] define stored formats: each service names its own
+//! with a [`Codec`].
 //!
 //! Not here: authorization (`fleetline_access`), and the logic of any service.
 #![deny(missing_docs)]
@@ -28,6 +30,7 @@ extern crate self as fleetline_runtime;
 pub mod audit;
 pub mod codec;
 pub mod commit;
+pub mod consumer_groups;
 pub mod cursor;
 pub mod documents;
 pub mod follower;

@@ -2,6 +2,7 @@
 
 mod audit;
 mod commit;
+mod consumer_groups;
 mod documents;
 mod example;
 mod follower;

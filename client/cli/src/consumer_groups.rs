@@ -1,9 +1,113 @@
-//! `fleetline stream groups`: consumer groups and their lag.
+//! `fleetline stream groups`, `reset-group` and `delete-group`: consumer groups and their lag.
 
-use fleetline_client::Client;
+use clap::Subcommand;
+use fleetline_client::model::ReadFrom;
+use fleetline_client::{Client, ClientError, HubError};
 use fleetline_saved::escape;
+use http::Method;
+use serde_json::json;
 
-use crate::CliError;
+use crate::hub::HubArgs;
+use crate::rest::{Call, Rest};
+use crate::table::table_of;
+use crate::time::read_from;
+use crate::{CliError, preview};
+
+/// Commands that change consumer groups.
+#[derive(Subcommand, Debug)]
+pub(crate) enum GroupCommand {
+    /// Moves the checkpoints of a consumer group. Stop its members first.
+    #[command(after_help = "Example:
+  fleetline stream reset-group billing --to time:-2h --stream alarms")]
+    ResetGroup {
+        /// The consumer group.
+        group: String,
+        /// Where the group continues: earliest, latest, offset:N, time:RFC3339 or time:-10m.
+        #[arg(long, value_name = "POSITION", value_parser = read_from)]
+        to: ReadFrom,
+        /// Only this partition. A reset to an offset needs it.
+        #[arg(long)]
+        partition: Option<u32>,
+        /// Don't ask.
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        hub: HubArgs,
+    },
+    /// Deletes consumer groups with their checkpoints. Stop their members first.
+    #[command(after_help = "Example:
+  fleetline stream delete-group pod-1 pod-2 --stream alarms")]
+    DeleteGroup {
+        /// The consumer groups.
+        #[arg(required = true, value_name = "GROUP")]
+        groups: Vec<String>,
+        /// Don't ask.
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        hub: HubArgs,
+    },
+}
+
+impl GroupCommand {
+    pub(crate) fn hub(&self) -> &HubArgs {
+        match self {
+            GroupCommand::ResetGroup { hub, .. } | GroupCommand::DeleteGroup { hub, .. } => hub,
+        }
+    }
+
+    /// Runs the command on a named stream, or on the device stream.
+    pub(crate) async fn run(self, rest: &mut Rest, stream: Option<&str>) -> Result<(), CliError> {
+        let on_stream = |call: Call| match stream {
+            Some(name) => call.query("stream", name),
+            None => call,
+        };
+        match self {
+            GroupCommand::ResetGroup { group, to, partition, yes, .. } => {
+                confirm(yes, &format!("The group {group} will skip or repeat records."))?;
+                let to = match to {
+                    ReadFrom::Earliest => json!("earliest"),
+                    ReadFrom::Latest => json!("latest"),
+                    ReadFrom::Offset(offset) => json!({ "offset": offset.0 }),
+                    ReadFrom::Time(time) => json!({ "time": time.0 }),
+                };
+                let call = Call::new(Method::PATCH, &["hub", "consumer-groups", &group, "offsets"]);
+                let call = on_stream(call).json(&json!({ "to": to, "partition": partition }));
+                let reset = rest.call(call).await?.json()?;
+                say!(
+                    "{}",
+                    table_of(&reset["partitions"], [("PARTITION", "partition"), ("CHECKPOINT", "next")])
+                );
+                Ok(())
+            }
+            GroupCommand::DeleteGroup { groups, yes, .. } => {
+                confirm(
+                    yes,
+                    &format!("The checkpoints of these groups will be deleted: {}", groups.join(", ")),
+                )?;
+                // A group that is in use doesn't keep the others from being deleted.
+                let mut result = Ok(());
+                for group in groups {
+                    let call = Call::new(Method::DELETE, &["hub", "consumer-groups", &group]);
+                    match rest.call(on_stream(call)).await {
+                        Ok(_) => say!("deleted the consumer group {}", escape::line(&group)),
+                        Err(error) if result.is_ok() => result = Err(error),
+                        Err(error) => eprintln!("error: {}", escape::line(&error.to_string())),
+                    }
+                }
+                result
+            }
+        }
+    }
+}
+
+fn confirm(yes: bool, effect: &str) -> Result<(), CliError> {
+    if yes {
+        return Ok(());
+    }
+    eprintln!("{}", escape::line(effect));
+    preview::ask()
+}
 
 /// Lists all consumer groups, or describes one.
 pub(crate) async fn groups(client: &Client, group: Option<String>) -> Result<(), CliError> {
@@ -18,17 +122,29 @@ pub(crate) async fn groups(client: &Client, group: Option<String>) -> Result<(),
         names.iter().for_each(|name| say!("{}", escape::line(name)));
         return Ok(());
     };
-    let description = admin.group(&group).await?;
-    say!("consumer group {group}, generation {}", description.generation);
-    for (member, name, partitions) in &description.members {
-        let owned: Vec<String> = partitions.iter().map(|partition| partition.index().to_string()).collect();
-        say!("  member {} ({}): partitions {}", member.0, escape::line(name), owned.join(","));
+    match admin.group(&group).await {
+        Ok(description) => {
+            say!("consumer group {group}, generation {}", description.generation);
+            for (member, name, partitions) in &description.members {
+                let owned: Vec<String> = partitions.iter().map(|id| id.index().to_string()).collect();
+                say!("  member {} ({}): partitions {}", member.0, escape::line(name), owned.join(","));
+            }
+        }
+        // Routes have checkpoints without members, and a coordinator can forget an empty group.
+        Err(ClientError::Hub(HubError::NotFound(_))) if admin.groups().await?.contains(&group) => {
+            say!("consumer group {group}");
+        }
+        Err(error) => return Err(error.into()),
     }
     say!("{:>9} {:>7} {:>12} {:>12} {:>10}", "partition", "epoch", "checkpoint", "end", "lag");
     for partition in client.partitions() {
         let kept = admin.checkpoint(partition, &group).await?;
         let next = kept.next.map_or("-".to_owned(), |next| next.0.to_string());
-        let lag = kept.high_watermark.0 - kept.next.map_or(0, |next| next.0.min(kept.high_watermark.0));
+        let first_unread = match kept.next {
+            Some(next) => next,
+            None => admin.resolve(partition, ReadFrom::Earliest).await?,
+        };
+        let lag = kept.high_watermark.0.saturating_sub(first_unread.0);
         say!("{:>9} {:>7} {next:>12} {:>12} {lag:>10}", partition.index(), kept.epoch, kept.high_watermark.0);
     }
     Ok(())

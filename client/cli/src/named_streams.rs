@@ -7,6 +7,7 @@ use http::Method;
 use http::header::IF_NONE_MATCH;
 use serde_json::{Value, json};
 
+use crate::consumer_groups::GroupCommand;
 use crate::hub::HubArgs;
 use crate::rest::{Call, Rest};
 use crate::stream::{self, StreamCommand};
@@ -19,7 +20,7 @@ const CREATE_TIME: Duration = Duration::from_secs(10);
 /// The arguments of `fleetline stream`.
 #[derive(Args, Debug)]
 pub struct StreamArgs {
-    /// Make produce, consume, tail or groups use this named stream instead of the device stream.
+    /// Use this named stream instead of the device stream, for records and consumer groups.
     #[arg(long, global = true, value_name = "NAME")]
     stream: Option<String>,
     #[command(subcommand)]
@@ -30,6 +31,8 @@ pub struct StreamArgs {
 enum Command {
     #[command(flatten)]
     Records(StreamCommand),
+    #[command(flatten)]
+    Groups(GroupCommand),
     #[command(flatten)]
     Manage(Manage),
 }
@@ -126,6 +129,10 @@ impl StreamArgs {
     pub async fn run(self, context: &ContextArgs) -> Result<(), CliError> {
         match self.command {
             Command::Records(command) => stream::run(context, self.stream.as_deref(), command).await,
+            Command::Groups(command) => {
+                let mut rest = Rest::new(command.hub().find(context)?);
+                command.run(&mut rest, self.stream.as_deref()).await
+            }
             Command::Manage(_) if self.stream.is_some() => Err(CliError::Usage(
                 "this command has no --stream: give the stream's name as its argument".to_owned(),
             )),

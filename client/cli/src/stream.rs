@@ -1,19 +1,20 @@
 //! `fleetline stream …`: writing and reading records.
 
-use std::io::Write;
+use std::io::{ErrorKind, Stdout, Write, stdout};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use fleetline_client::model::ReadFrom;
 use fleetline_client::{
-    Client, ConsumeError, ConsumerOptions, GroupEvent, GroupOptions, Offset, PartitionId, Producer,
-    ReceivedBatch, Record, SendError, SendReceipt,
+    Client, ConsumeError, ConsumerOptions, GroupConsumer, GroupError, GroupEvent, GroupOptions, Offset,
+    PartitionId, Producer, ReceivedBatch, Record, SendError, SendReceipt,
 };
 use fleetline_saved::escape;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, stdin};
-use tokio::sync::mpsc;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{mpsc, oneshot};
 
 use crate::time::{read_from, show};
 use crate::{CliError, ContextArgs};
@@ -121,6 +122,8 @@ const NO_ACK_HINT_DELAY: Duration = Duration::from_secs(3);
 const WAITING: &str = "no acknowledgement yet, still trying; `fleetline cluster status` shows whether the partition has a leader";
 /// The maximum number of unacknowledged records.
 const OPEN_MAX: usize = 100_000;
+/// How long a member may take to leave its group.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 struct Outcomes {
@@ -257,28 +260,37 @@ fn key_and_body<'a>(line: &'a [u8], key: &'a str) -> Result<(&'a str, &'a [u8]),
     Ok((key, &line[at + 1..]))
 }
 
-/// Prints records until enough are printed.
-struct Printer {
-    show: ShowArgs,
+/// Prints records until enough are printed, or the output is closed.
+struct Printer<W> {
+    out: W,
+    json: bool,
     left: u64,
 }
 
-impl Printer {
-    fn new(show: ShowArgs) -> Printer {
-        let left = show.max.unwrap_or(u64::MAX);
-        Printer { show, left }
+impl<W: Write> Printer<W> {
+    fn new(out: W, show: &ShowArgs) -> Printer<W> {
+        Printer { out, json: show.json, left: show.max.unwrap_or(u64::MAX) }
     }
 
-    /// Prints a batch. Returns false once enough records are printed.
-    fn print(&mut self, batch: &ReceivedBatch) -> Result<bool, CliError> {
-        let mut out = std::io::stdout().lock();
+    fn is_done(&self) -> bool {
+        self.left == 0
+    }
+
+    /// Prints a batch, or its beginning. Returns the offset after the last printed record.
+    ///
+    /// Returns `None` if the output is closed, because its reader may have dropped any number of the last lines.
+    fn print(&mut self, batch: &ReceivedBatch) -> Result<Option<Offset>, CliError> {
+        let mut next = None;
         for record in batch.records() {
+            if self.is_done() {
+                return Ok(next);
+            }
             let record = record.map_err(|error| CliError::Failed(error.to_string()))?;
             let partition = batch.partition().index();
             let offset = record.offset.0;
             let device = String::from_utf8_lossy(&record.device);
             let body = String::from_utf8_lossy(&record.body);
-            let line = if self.show.json {
+            let line = if self.json {
                 let object = json!({
                     "partition": partition, "offset": offset, "device": device, "body": body,
                     "enqueued_ms": batch.enqueued().0,
@@ -287,16 +299,27 @@ impl Printer {
             } else {
                 format!("{partition}/{offset}  {}  {device}  {body}", show(batch.enqueued()))
             };
-            if writeln!(out, "{}", escape::line(&line)).is_err() {
-                // A closed output ends the command successfully.
-                return Ok(false);
+            if !self.write_line(&line)? {
+                return Ok(None);
             }
-            self.left -= 1;
-            if self.left == 0 {
-                return Ok(false);
-            }
+            next = Some(record.offset.plus(1));
         }
-        Ok(true)
+        Ok(Some(batch.next_offset()))
+    }
+
+    /// Returns false if the output is closed, which ends the command successfully.
+    fn write_line(&mut self, line: &str) -> Result<bool, CliError> {
+        match writeln!(self.out, "{}", escape::line(line)) {
+            Ok(()) => {
+                self.left -= 1;
+                Ok(true)
+            }
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => {
+                self.left = 0;
+                Ok(false)
+            }
+            Err(error) => Err(CliError::Failed(format!("the records can't be printed: {error}"))),
+        }
     }
 }
 
@@ -341,24 +364,57 @@ async fn consume(client: &Client, from: ReadFrom, show: ShowArgs) -> Result<(), 
         None => client.partitions(),
     };
     let mut batches = batches(client, partitions, from);
-    let mut printer = Printer::new(show);
-    while let Some(batch) = batches.recv().await {
-        if !printer.print(&batch?)? {
-            break;
-        }
+    let mut printer = Printer::new(stdout(), &show);
+    while !printer.is_done()
+        && let Some(batch) = batches.recv().await
+    {
+        printer.print(&batch?)?;
     }
     Ok(())
+}
+
+/// Returns a receiver that completes at SIGINT or SIGTERM. If the command doesn't end in time afterwards, for example because
+/// nobody reads its output, the process exits.
+fn stop_signal() -> Result<oneshot::Receiver<()>, CliError> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let (stop, stopped) = oneshot::channel();
+    tokio::spawn(async move {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+        if stop.send(()).is_ok() {
+            tokio::time::sleep(2 * LEAVE_TIMEOUT).await;
+            std::process::exit(1);
+        }
+    });
+    Ok(stopped)
 }
 
 async fn consume_group(client: &Client, group: &str, from: ReadFrom, show: ShowArgs) -> Result<(), CliError> {
     let options = GroupOptions { start: from, ..GroupOptions::default() };
     let mut member = client.group(group, options).await?;
+    let stop = stop_signal()?;
     eprintln!("member {} of consumer group {group}; Ctrl-C leaves it", member.member().0);
-    let mut printer = Printer::new(show);
-    loop {
+    let printed = print_events(&mut member, Printer::new(stdout(), &show), stop).await;
+    let left = tokio::time::timeout(LEAVE_TIMEOUT, member.leave()).await;
+    printed?;
+    left.map_err(|_| CliError::Failed("could not leave in time; the session will expire".to_owned()))??;
+    Ok(())
+}
+
+/// Prints a member's records, and stores a checkpoint after the printed records of each batch.
+async fn print_events(
+    member: &mut GroupConsumer,
+    mut printer: Printer<Stdout>,
+    mut stop: oneshot::Receiver<()>,
+) -> Result<(), CliError> {
+    while !printer.is_done() {
         let event = tokio::select! {
+            biased;
+            _ = &mut stop => break,
             event = member.next() => event?,
-            _ = tokio::signal::ctrl_c() => break,
         };
         match event {
             GroupEvent::Assigned { partition, next } => {
@@ -366,10 +422,11 @@ async fn consume_group(client: &Client, group: &str, from: ReadFrom, show: ShowA
                 eprintln!("partition {} is ours, from {from}", partition.index());
             }
             GroupEvent::Batch(batch) => {
-                let more = printer.print(&batch)?;
-                member.checkpoint(batch.partition(), batch.next_offset()).await?;
-                if !more {
-                    break;
+                let Some(next) = printer.print(&batch)? else { continue };
+                match member.checkpoint(batch.partition(), next).await {
+                    // The partition's new owner prints these records again.
+                    Ok(()) | Err(GroupError::NotOwned(_) | GroupError::Fenced(_)) => {}
+                    Err(error) => return Err(error.into()),
                 }
             }
             GroupEvent::Gap { partition, asked, start } => report_gap(partition, asked, start),
@@ -381,15 +438,23 @@ async fn consume_group(client: &Client, group: &str, from: ReadFrom, show: ShowA
             }
         }
     }
-    tokio::time::timeout(Duration::from_secs(5), member.leave())
-        .await
-        .map_err(|_| CliError::Failed("could not leave in time; the session will expire".to_owned()))??;
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_closed_pipe_ends_the_output_without_an_error() {
+        let show = ShowArgs { json: false, max: None, partition: None };
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        let mut closed = Printer::new(writer, &show);
+        assert!(!closed.write_line("record").unwrap() && closed.is_done());
+        let mut full = [0_u8; 2];
+        assert!(Printer::new(&mut full[..], &show).write_line("record").is_err());
+    }
 
     /// A line names its key before the first tab, or has the default one; bytes stay as they are.
     #[test]

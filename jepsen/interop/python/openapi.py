@@ -133,6 +133,15 @@ def streams(api: Api) -> None:
     api.call(f"GET {one}", 404, "described")
 
 
+def consumer_groups(api: Api) -> None:
+    """Resets and deletes a consumer group."""
+    one = "/hub/consumer-groups/{group}"
+    api.call("POST /hub/apply", 200, body={"sections": {"consumer-groups": {"described": {}}}})
+    api.call(f"PATCH {one}/offsets", 200, "described", body={"to": "latest"})
+    api.call(f"DELETE {one}", 404, "described", query={"stream": "unknown"})
+    api.call(f"DELETE {one}", 204, "described")
+
+
 def hub_file(api: Api) -> None:
     """Plans, applies and exports a hub file."""
     assert api.call("POST /hub/plan", 200, body={"sections": {"unknown": {}}}).body["problems"]
@@ -439,6 +448,7 @@ def responses_match_the_description() -> None:
     digital_twin(api, device)
     registry(api)
     streams(api)
+    consumer_groups(api)
     hub_file(api)
     configurations(api)
     jobs(api)

@@ -9,6 +9,8 @@ mod audit;
 mod delivery;
 #[path = "../../../broker/services/fleet/src/documents/samples.rs"]
 mod fleet;
+#[path = "../../../broker/runtime/src/consumer_groups/samples.rs"]
+mod group_expiry;
 #[path = "../../../broker/frontends/kafka/src/groups/documents/samples.rs"]
 mod kafka;
 #[path = "../../../broker/runtime/src/ownership/samples.rs"]
@@ -32,6 +34,7 @@ pub(crate) fn documents() -> Vec<(&'static str, &'static str)> {
         audit::DOCUMENTS,
         delivery::DOCUMENTS,
         fleet::DOCUMENTS,
+        group_expiry::DOCUMENTS,
         kafka::DOCUMENTS,
         ownership::DOCUMENTS,
         provisioning::DOCUMENTS,
@@ -49,7 +52,7 @@ pub(crate) fn settings() -> Vec<(&'static str, &'static str)> {
 pub(crate) fn check(store: &dyn StateStore) -> usize {
     let mut stored: Vec<(String, Bytes)> = Vec::new();
     for partition in (0..PARTITIONS).map(PartitionId) {
-        for prefix in ["apply/", "audit/", "dps/", "fleet/", "kafka/", "route/", "wf/"] {
+        for prefix in ["apply/", "audit/", "dps/", "fleet/", "group-expiry/", "kafka/", "route/", "wf/"] {
             let rows = DeviceQuery::new(store, partition).documents(prefix, "", 1000).unwrap();
             stored.extend(rows.into_iter().map(|(name, row)| (name, row.value)));
         }

@@ -16,7 +16,7 @@ pub const ACTIONS: &[(&str, &str)] = &[
     ("fileUpload/files/delete", "Delete uploaded files."),
     ("events/read", "Read telemetry over the Event Hubs endpoint and in the console."),
     ("events/send/action", "Send events over the Event Hubs endpoint."),
-    ("consumerGroups/write", "Reset and delete consumer groups in the console."),
+    ("consumerGroups/write", "Reset and delete consumer groups."),
     ("statistics/read", "Read statistics and the cluster's status."),
     ("settings/read", "Read hub settings, with their keys, and the audit log."),
     ("settings/write", "Change hub settings."),

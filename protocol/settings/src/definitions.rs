@@ -4,6 +4,7 @@ pub mod access;
 pub mod authorities;
 pub mod event_hubs;
 pub mod fleet;
+pub mod group_expiry;
 pub mod issuers;
 pub mod limits;
 pub mod linked_hubs;
@@ -33,6 +34,7 @@ pub const SETTINGS: &[Setting] = &[
     fleet::FLEET.untyped(),
     routing::ROUTING.untyped(),
     event_hubs::EVENT_HUBS.untyped(),
+    group_expiry::GROUP_EXPIRY.untyped(),
     topic_streams::TOPIC_STREAMS.untyped(),
     mqtt::MQTT.untyped(),
     mqtt_groups::MQTT_GROUPS.untyped(),

@@ -23,6 +23,7 @@
 mod authentication;
 mod body;
 mod call;
+mod consumer_groups_api;
 mod device;
 mod errors;
 mod events;
@@ -65,6 +66,7 @@ use tracing::{Instrument, Span};
 
 use call::Call;
 
+pub use consumer_groups_api::ConsumerGroupsApi;
 pub use fleetline_hub::http::mount::{Body, Chained, HttpMount, PeerInfo};
 pub use hub_file::{HubFileApi, HubFileOptions};
 pub use node_queries::NodeQueries;

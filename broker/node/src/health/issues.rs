@@ -24,10 +24,10 @@ use crate::backup::{last_backup, resume};
 use crate::control_group::Control;
 use crate::devices::login_limit::DEFERRED_LOGINS;
 use crate::health::lost_data;
+use crate::health::readiness::Readiness;
 use crate::maintenance::retained_messages;
 use crate::memory::sizes::Sizes;
 use crate::pki::certificates::Certificates;
-use crate::placement::conditions::NodeConditions;
 use crate::replicas::LocalReplicas;
 use crate::settings_lease::SettingsLease;
 
@@ -59,7 +59,7 @@ pub(crate) struct Health {
     pub(crate) clock: Arc<HubTime>,
     pub(crate) certificates: Arc<Certificates>,
     pub(crate) connections: Arc<Connections>,
-    pub(crate) conditions: Arc<NodeConditions>,
+    pub(crate) readiness: Arc<Readiness>,
     pub(crate) gauges: Gauges,
     /// Set when the services have been constructed.
     pub(crate) services: OnceLock<ServiceIssues>,
@@ -68,6 +68,7 @@ pub(crate) struct Health {
     /// The remedy for a group that has lost writes and has no other replica.
     pub(crate) recovery_advice: String,
     pub(crate) short_keys: Arc<crate::health::short_keys::ShortKeys>,
+    pub(crate) state_size: Arc<crate::health::state_size::StateSize>,
     pub(crate) spare_keeper: crate::storage::spare_keeper::SpareKeeper,
     pub(crate) begun: Instant,
     pub(crate) past: Mutex<Past>,
@@ -77,7 +78,7 @@ pub(crate) struct Health {
 pub(crate) struct Past {
     watch: Watch,
     samples: VecDeque<Sample>,
-    /// The term of each local replica, and when it was first seen.
+    /// The term of each local replica, and when its last election was first seen.
     terms: BTreeMap<u32, (u64, Duration)>,
     /// The label values that the metric currently has: id and state.
     shown: BTreeSet<(String, &'static str)>,
@@ -116,11 +117,20 @@ impl Past {
         (taken as f64 * DAY.as_secs_f64() / passed.as_secs_f64()) as u64
     }
 
-    /// Notes the current terms. Returns those that are new, so that their elections may still go on.
-    fn unsettled(&mut self, now: Duration, terms: &BTreeMap<u32, u64>) -> BTreeMap<u32, u64> {
+    /// Notes the current terms. Returns those whose last election is recent, so that the elections may still go on.
+    ///
+    /// `at_preferred` has the partitions that their preferred leader leads. A single term that leads there is the handover
+    /// after a repair, and no election.
+    fn unsettled(
+        &mut self,
+        now: Duration,
+        terms: &BTreeMap<u32, u64>,
+        at_preferred: &BTreeSet<u32>,
+    ) -> BTreeMap<u32, u64> {
         let since = |(partition, term): (&u32, &u64)| {
-            let known = self.terms.get(partition).filter(|(known, _)| known == term);
-            (*partition, known.copied().unwrap_or((*term, now)))
+            let is_handover = |known: u64| known + 1 == *term && at_preferred.contains(partition);
+            let known = self.terms.get(partition).filter(|(known, _)| known == term || is_handover(*known));
+            (*partition, (*term, known.map_or(now, |(_, since)| *since)))
         };
         self.terms = terms.iter().map(since).collect();
         let new = self.terms.iter().filter(|(_, (_, since))| now.saturating_sub(*since) < SETTLED_AFTER);
@@ -183,8 +193,13 @@ impl Health {
         let free_bytes = self.driver.log().stats().free_bytes;
         let now_s = i64::try_from(self.clock.credential_time().0 / 1000).unwrap_or(i64::MAX);
         found.extend(self.certificates.findings(now_s));
+        let state = self.control.view();
+        let at_preferred = partitions.values().filter_map(|info| {
+            let preferred = state.placements.get(&info.partition)?.replicas.first()?;
+            (info.leader == Some(*preferred)).then_some(info.partition.0)
+        });
         let mut past = self.past.lock();
-        let mut unsettled = past.unsettled(now, &terms);
+        let mut unsettled = past.unsettled(now, &terms, &at_preferred.collect());
         unsettled.retain(|partition, _| led.contains(partition));
         let node = Node {
             node: this,
@@ -210,9 +225,11 @@ impl Health {
         found.extend(budgets::is_under_pressure().then(|| fleetline_health::memory_pressure(this)));
         found.extend(fleetline_runtime::health::logins_deferred(&DEFERRED_LOGINS, this));
         found.extend(retained_messages::findings(&self.hosting, this));
+        found.extend(crate::health::consumer_groups::findings(&self.hosting, &self.control.streams(), this));
         found.extend(self.short_keys.findings(&self.control, this));
+        found.extend(self.readiness.finding());
         found.extend(last_backup::finding(&self.control, self.clock.as_ref()));
-        let nodes = &self.conditions;
+        let nodes = &self.readiness.conditions;
         let groups = self.driver.groups().into_iter().filter(|group| group.is_leader());
         let voters: Vec<Vec<_>> = groups.map(|group| group.status().voters.into_iter().collect()).collect();
         crate::health::leadership::add_findings(
@@ -269,12 +286,24 @@ mod tests {
     fn elections_count_only_while_they_go_on() {
         let mut past = Past::default();
         let mut unsettled = |seconds, terms: [u64; 2]| -> Vec<u32> {
-            past.unsettled(Duration::from_secs(seconds), &(0..).zip(terms).collect()).into_keys().collect()
+            let terms = (0..).zip(terms).collect();
+            past.unsettled(Duration::from_secs(seconds), &terms, &BTreeSet::new()).into_keys().collect()
         };
         assert_eq!(unsettled(0, [9, 9]), [0, 1]);
         assert_eq!(unsettled(30, [9, 10]), [0, 1]);
         assert_eq!(unsettled(40, [9, 10]), [1]);
         assert!(unsettled(70, [9, 10]).is_empty());
+    }
+
+    #[test]
+    fn the_return_to_the_preferred_leader_is_no_election() {
+        let mut past = Past::default();
+        let mut is_unsettled = |seconds, term: u64| {
+            !past.unsettled(Duration::from_secs(seconds), &[(0, term)].into(), &[0].into()).is_empty()
+        };
+        assert!(is_unsettled(0, 9) && is_unsettled(25, 10));
+        assert!(!is_unsettled(40, 10));
+        assert!(is_unsettled(50, 12), "the leadership was lost and handed back");
     }
 
     /// Each gauge is compared with its limit, and the description of the limit says what happens there.

@@ -8,11 +8,14 @@ use std::time::Duration;
 use fleetline_native::HubError;
 use fleetline_native::model::{CheckpointInfo, GroupAssignment, GroupDescription};
 use fleetline_state::StateError;
-use fleetline_streams::{Assignment, Claimed, ConsumerGroup, StreamCommand, StreamQuery, StreamReply};
+use fleetline_streams::{
+    Assignment, Claimed, ConsumerGroup, StreamCommand, StreamLimits, StreamQuery, StreamReply, no_room_for,
+};
+use fleetline_types::streams::split_group;
 use fleetline_types::{MemberId, Offset, PartitionId};
 
 use crate::member_liveness::MemberSession;
-use crate::partition::{Partition, state_error, unexpected};
+use crate::partition::{Partition, state_error, stream_error, unexpected};
 
 /// The shortest silence that a member may ask for.
 const SESSION_MIN: Duration = Duration::from_secs(1);
@@ -94,10 +97,32 @@ impl Partition {
         self.liveness.lock().heard(group, member, self.parts.clock.monotonic());
     }
 
+    /// How many checkpoints count toward the limit that applies to `group`, and that limit.
+    ///
+    /// # Errors
+    /// When the rows can't be read.
+    pub fn checkpoint_usage(&self, group: &str) -> Result<(usize, usize), HubError> {
+        let used = self.query().checkpoints_beside(group).map_err(state_error)?;
+        Ok((used, StreamLimits::default().groups_max))
+    }
+
+    /// Refuses a new group whose claim this partition would refuse. Clients of 0.3.0 report the error of their first join,
+    /// but not the error of a claim.
+    fn check_room_for(&self, group: &str) -> Result<(), HubError> {
+        let plain = split_group(group).map_or(group, |(_, plain)| plain);
+        let query = self.query();
+        let has_claimed = query.checkpoint(plain).map_err(state_error)?.epoch > 0;
+        if has_claimed || query.consumer_group(group).map_err(state_error)?.is_some() {
+            return Ok(());
+        }
+        let (used, limit) = self.checkpoint_usage(plain)?;
+        if used < limit { Ok(()) } else { Err(stream_error(no_room_for(plain, limit))) }
+    }
+
     /// Joins a consumer group that this partition coordinates.
     ///
     /// # Errors
-    /// `NotLeader`, `Busy` at a bound, `Unknown`.
+    /// `NotLeader`, `Invalid` without room for a new group, `Busy` at another limit, `Unknown`.
     pub async fn group_join(
         &self,
         group: &str,
@@ -105,6 +130,11 @@ impl Partition {
         client_name: &str,
         session_timeout: Duration,
     ) -> Result<GroupAssignment, HubError> {
+        if self.check_room_for(group).is_err() {
+            // A refusal is final, so it must not come from rows that are out of date.
+            self.barrier().await?;
+            self.check_room_for(group)?;
+        }
         let command = joining(group, member, client_name, session_timeout);
         match self.command(&command).await? {
             StreamReply::Assigned(assignment) => {
@@ -143,7 +173,7 @@ impl Partition {
             None => self.query().consumer_group(group).map_err(state_error)?.as_ref().map(ask),
         };
         let assignment = assignment.ok_or_else(|| HubError::NotFound(format!("consumer group {group}")))?;
-        let assignment = assignment.map_err(crate::partition::stream_error)?;
+        let assignment = assignment.map_err(stream_error)?;
         self.heard(group, member);
         Ok(assigned(assignment))
     }
@@ -208,7 +238,7 @@ impl Partition {
     /// Takes this partition for a consumer group; lower epochs are fenced once this returns.
     ///
     /// # Errors
-    /// `Fenced`, `NotLeader`, `Unknown`.
+    /// `Fenced`, `Invalid` without room for a new group, `NotLeader`, `Unknown`.
     pub async fn claim(&self, group: &str, member: MemberId, epoch: u64) -> Result<CheckpointInfo, HubError> {
         match self.command(&StreamCommand::Claim { group: group.to_owned(), member, epoch }).await? {
             StreamReply::Claimed(reply) => Ok(claimed(reply)),

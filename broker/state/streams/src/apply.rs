@@ -12,6 +12,7 @@ use fleetline_types::{LogId, LogIndex, MemberId, Offset, PartitionId, TimestampM
 use crate::command::StreamCommand;
 use crate::consumer_group::{ConsumerGroup, Member};
 use crate::error::StreamError;
+use crate::group_room::{no_room_for, share_room};
 use crate::limits::EMPTY_TRIM_LEVEL;
 use crate::producer::{StoredOnce, Verdict};
 use crate::reply::{Claimed, StreamReply};
@@ -231,7 +232,7 @@ impl StreamState {
         out: &mut StateBatch,
     ) -> Result<StreamReply, StreamError> {
         if !self.groups.contains_key(group) {
-            self.make_room_for_group(out)?;
+            self.make_room_for_group(group, out)?;
             self.groups.insert(group.to_owned(), ConsumerGroup::new(at));
         }
         let partitions = self.partitions_of(group);
@@ -254,11 +255,12 @@ impl StreamState {
     }
 
     /// Beyond the bound, the first group without members (by name) is forgotten.
-    fn make_room_for_group(&mut self, out: &mut StateBatch) -> Result<(), StreamError> {
-        if self.groups.len() < self.limits.groups_max {
+    fn make_room_for_group(&mut self, new: &str, out: &mut StateBatch) -> Result<(), StreamError> {
+        let mut others = self.groups.iter().filter(|(name, _)| share_room(self.level, name, new));
+        if others.clone().count() < self.limits.groups_max {
             return Ok(());
         }
-        let empty = self.groups.iter().find(|(_, group)| group.members().next().is_none());
+        let empty = others.find(|(_, group)| group.members().next().is_none());
         let name = empty.map(|(name, _)| name.clone()).ok_or_else(|| {
             StreamError::Limit(format!(
                 "a partition coordinates at most {} consumer groups",
@@ -297,9 +299,9 @@ impl StreamState {
         out: &mut StateBatch,
     ) -> Result<StreamReply, StreamError> {
         let known = self.checkpoints.get(group).copied();
-        if known.is_none() && self.checkpoints.len() >= self.limits.groups_max {
-            let text = format!("a partition keeps at most {} checkpoints", self.limits.groups_max);
-            return Err(StreamError::Limit(text));
+        let others = self.checkpoints.keys().filter(|name| share_room(self.level, name, group));
+        if known.is_none() && others.count() >= self.limits.groups_max {
+            return Err(no_room_for(group, self.limits.groups_max));
         }
         let row = known.unwrap_or_default();
         let same = known.is_some() && row.epoch == epoch && row.member == member;

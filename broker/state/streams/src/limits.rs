@@ -8,7 +8,8 @@ pub struct StreamLimits {
     pub producers_max: usize,
     /// How long a silent producer is remembered, in milliseconds.
     pub producer_idle_ms: u64,
-    /// Consumer groups that a partition coordinates, and checkpoints that it keeps.
+    /// Consumer groups that a partition coordinates, and checkpoints that it keeps. From feature level 4 on, the
+    /// groups of applications and those of the hub are counted separately.
     pub groups_max: usize,
     /// Members of one consumer group.
     pub members_max: usize,

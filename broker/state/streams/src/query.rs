@@ -6,6 +6,7 @@ use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
 use fleetline_types::{GroupId, LogIndex, MemberId, Offset, PartitionId, TimestampMs, mutant};
 
 use crate::consumer_group::ConsumerGroup;
+use crate::group_room::share_room;
 use crate::limits::EMPTY_TRIM_LEVEL;
 use crate::reply::Claimed;
 use crate::state::{Head, decode_checkpoint, decode_head, each_row, malformed, text_key};
@@ -217,6 +218,12 @@ impl<'a> StreamQuery<'a> {
         };
         let row = decode_checkpoint(&row).map_err(|error| malformed(KeyKind::Checkpoint, &error))?;
         Ok(Claimed { epoch: row.epoch, member: row.member, next: row.next, end })
+    }
+
+    /// The number of checkpoints that count toward the same limit as the checkpoint of `group` would.
+    pub fn checkpoints_beside(&self, group: &str) -> Result<usize, StateError> {
+        let level = self.level()?;
+        Ok(self.checkpoint_names()?.iter().filter(|name| share_room(level, name, group)).count())
     }
 
     /// Consumer groups that have claimed this partition.

@@ -177,3 +177,20 @@ fn later_batches_stop_the_replica() {
     assert!(matches!(apply(12, 0), Ok(StreamReply::Refused(_))), "count");
     assert_eq!(replica.state, before);
 }
+
+#[test]
+fn applications_leave_room_for_the_hub_from_level_4_on() {
+    let mut replica = Replica::new(StreamLimits { groups_max: 1, ..StreamLimits::default() });
+    let is_admitted = |replica: &mut Replica, group: &str| {
+        let claim = StreamCommand::Claim { group: group.to_owned(), member: MemberId(1), epoch: 1 };
+        [replica.join(group), replica.apply(&claim)].map(|reply| !matches!(reply, StreamReply::Refused(_)))
+    };
+    replica.apply(&StreamCommand::RaiseLevel { to: 3 });
+    assert_eq!(is_admitted(&mut replica, "pod-1"), [true; 2]);
+    assert_eq!(is_admitted(&mut replica, "$fn-a/f/"), [false; 2], "replicas of 0.3.0 refuse it too");
+    replica.apply(&StreamCommand::RaiseLevel { to: 4 });
+    for (group, expected) in [("$Default", false), ("$fn-a/f/", true), ("$route/b", false), ("pod-1", true)] {
+        assert_eq!(is_admitted(&mut replica, group), [expected; 2], "{group}");
+    }
+    assert_eq!(StreamQuery::new(&replica.store, PARTITION).checkpoints_beside("pod-2").unwrap(), 1);
+}

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use fleetline_access::Action;
-use fleetline_http_front::{HttpMount, HubFileApi, NodeQueries, StreamsApi, routes};
+use fleetline_http_front::{ConsumerGroupsApi, HttpMount, HubFileApi, NodeQueries, StreamsApi, routes};
 use fleetline_hub::manual::{check_routes, check_table};
 use fleetline_settings::actions::ACTIONS;
 
@@ -14,10 +14,16 @@ async fn the_manual_has_all_routes() {
     let world = World::new();
     let node_queries = NodeQueries::new(world.hub.node(1));
     let streams = StreamsApi::new(world.hub.node(1));
+    let groups = ConsumerGroupsApi::new(world.hub.node(1));
     let hub_file = HubFileApi::new(world.hub.node(1), Vec::new());
     check_routes(
         "hub",
-        routes().into_iter().chain(node_queries.routes()).chain(streams.routes()).chain(hub_file.routes()),
+        routes()
+            .into_iter()
+            .chain(node_queries.routes())
+            .chain(streams.routes())
+            .chain(groups.routes())
+            .chain(hub_file.routes()),
     );
 }
 

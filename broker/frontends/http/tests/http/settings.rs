@@ -33,7 +33,7 @@ async fn policies_are_compared_and_set() {
 #[tokio::test]
 async fn settings_are_as_taught() {
     let world = World::new();
-    world.hub.release.lock().level = 3;
+    world.hub.release.lock().level = 4;
     for setting in SETTINGS {
         let path = format!("/hub/settings/{}", setting.name);
         let put = async |value: &Value| world.owner("PUT", &path, &["If-Match: *"], &value.to_string()).await;

@@ -12,6 +12,7 @@ pub(super) fn kinds() -> Vec<DocumentKind> {
         fleetline_provisioning::DOCUMENTS,
         fleetline_realtime::DOCUMENTS,
         fleetline_runtime::audit::DOCUMENTS,
+        fleetline_runtime::consumer_groups::DOCUMENTS,
         fleetline_runtime::ownership::DOCUMENTS,
         fleetline_topics_tier::DOCUMENTS,
         fleetline_workflows::DOCUMENTS,

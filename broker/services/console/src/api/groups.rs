@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fleetline_hub::stream::{CheckpointInfo, GroupDescription};
+use fleetline_hub::stream::{CheckpointInfo, GroupDescription, ReadFrom};
 use fleetline_types::PartitionId;
+use fleetline_types::streams::is_hub_group;
 use serde_json::{Value, json};
 
 use super::concurrent::within;
-use super::group_offsets::is_internal;
 use crate::call::Call;
 use crate::console::Console;
 use crate::limits::{COUNTS_WAIT, GROUPS_MAX};
@@ -32,15 +32,16 @@ pub(crate) async fn get(console: &Console, call: &Call) -> Value {
     let (checkpoints, members) =
         futures::join!(checkpoints(console, &names, &partitions), descriptions(console, &names));
     let groups = names.iter().map(|name| {
-        let of_group = checkpoints.iter().filter(|(found, _, _)| found == name);
+        let of_group = checkpoints.iter().filter(|(found, ..)| found == name);
         let is_whole = of_group.clone().count() == partitions.len();
         // Partitions that the group has never claimed are left out.
-        let claimed = of_group.filter(|(_, _, info)| info.epoch > 0 || info.next.is_some());
-        let rows: Vec<Value> = claimed.clone().map(|(_, partition, info)| row(*partition, info)).collect();
-        let lag = is_whole.then(|| claimed.map(|(_, _, info)| lag(info)).sum::<u64>());
+        let claimed = of_group.filter(|(_, _, info, _)| info.epoch > 0 || info.next.is_some());
+        let rows: Vec<Value> =
+            claimed.clone().map(|(_, partition, info, lag)| row(*partition, info, *lag)).collect();
+        let lag = is_whole.then(|| claimed.map(|(.., lag)| *lag).sum::<u64>());
         json!({
             "group": name,
-            "internal": is_internal(name),
+            "internal": is_hub_group(name),
             "lag": lag,
             "partitions": rows,
             "state": members.get(name).map(description),
@@ -49,13 +50,19 @@ pub(crate) async fn get(console: &Console, call: &Call) -> Value {
     json!({ "groups": groups.collect::<Vec<_>>(), "names": all, "more": more })
 }
 
-type Checkpoint = (String, PartitionId, CheckpointInfo);
+/// A group's checkpoint in a partition, and its lag.
+type Checkpoint = (String, PartitionId, CheckpointInfo, u64);
 
 async fn checkpoints(console: &Console, names: &[String], partitions: &[PartitionId]) -> Vec<Checkpoint> {
     let pairs = names.iter().flat_map(|name| partitions.iter().map(move |id| (name.clone(), *id)));
     let found = within(pairs.take(CHECKPOINTS_MAX).collect(), COUNTS_WAIT, |(name, id)| async move {
         let info = console.hub.checkpoint_read(id, &name).await.ok()?;
-        Some((name, id, info))
+        let next = match info.next {
+            Some(next) => next,
+            None => console.hub.resolve(id, ReadFrom::Earliest).await.ok()?,
+        };
+        let lag = info.high_watermark.0.saturating_sub(next.0);
+        Some((name, id, info, lag))
     });
     let mut found: Vec<Checkpoint> = found.await.into_iter().flatten().collect();
     found.sort_unstable_by(|a, b| (&a.0, a.1).cmp(&(&b.0, b.1)));
@@ -70,16 +77,12 @@ async fn descriptions(console: &Console, names: &[String]) -> BTreeMap<String, G
     found.await.into_iter().flatten().collect()
 }
 
-fn lag(info: &CheckpointInfo) -> u64 {
-    info.high_watermark.0.saturating_sub(info.next.map_or(0, |next| next.0))
-}
-
-fn row(partition: PartitionId, info: &CheckpointInfo) -> Value {
+fn row(partition: PartitionId, info: &CheckpointInfo, lag: u64) -> Value {
     json!({
         "partition": partition.0,
         "next": info.next.map(|next| next.0),
         "end": info.high_watermark.0,
-        "lag": lag(info),
+        "lag": lag,
         "epoch": info.epoch,
     })
 }

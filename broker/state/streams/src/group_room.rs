@@ -1,0 +1,33 @@
+//! The room for consumer groups in a partition, which holds a limited number of checkpoints and of coordinated groups.
+//!
+//! From feature level 4 on, applications and the hub's own services each have the whole limit. So abandoned groups of
+//! applications can't stop a new route, function or workflow.
+//!
+//! Called by `apply`, and by the leader through `query`. Not here: deleting groups (`broker/runtime`).
+
+use fleetline_types::streams::{is_hub_group, split_group};
+
+use crate::error::StreamError;
+
+/// The first feature level at which the hub's groups are counted separately.
+const SEPARATE_ROOM_LEVEL: u32 = 4;
+
+/// Takes a plain name, or the name at the group's coordinator.
+fn is_of_hub(name: &str) -> bool {
+    is_hub_group(split_group(name).map_or(name, |(_, group)| group))
+}
+
+/// Whether two groups count toward the same limit.
+pub(crate) fn share_room(level: u32, one: &str, other: &str) -> bool {
+    level < SEPARATE_ROOM_LEVEL || is_of_hub(one) == is_of_hub(other)
+}
+
+/// The refusal of a new group in a partition that has `limit` checkpoints. It is final for an application, because only an
+/// operator can make room. The hub's services keep trying.
+pub fn no_room_for(group: &str, limit: usize) -> StreamError {
+    let text = format!(
+        "a partition keeps the checkpoints of at most {limit} consumer groups: delete unused groups with `fleetline stream \
+         delete-group`"
+    );
+    if is_of_hub(group) { StreamError::Limit(text) } else { StreamError::Invalid(text) }
+}

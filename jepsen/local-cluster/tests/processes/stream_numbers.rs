@@ -1,0 +1,60 @@
+//! A stream that a restore or a recovery has lost keeps its number, so its clients never reach another stream.
+
+use fleetline_client::{ClientError, HubError, PartitionId};
+use fleetline_local_cluster::{ClusterOptions, LocalCluster};
+use serde_json::Value;
+
+/// Creates a stream, and returns its number.
+fn create(cluster: &LocalCluster, name: &str) -> u32 {
+    cluster.fleetline(&["stream", "create", name, "--partitions", "1"]).unwrap();
+    let stream: Value = cluster.fleetline(&["stream", "show", name, "--json"]).unwrap().parse().unwrap();
+    stream["number"].as_u64().unwrap() as u32
+}
+
+/// Asks for a stream by its number, as a client does that has looked it up earlier.
+fn assert_gone(cluster: &LocalCluster, number: u32) {
+    let result = tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let options = fleetline_client::ClientOptions::from_context(cluster.context()).unwrap();
+        let client = fleetline_client::Client::connect(options).await.unwrap();
+        client.admin().partition(PartitionId::of_stream(number, 0)).await
+    });
+    assert!(matches!(result, Err(ClientError::Hub(HubError::NotFound(_)))), "{result:?}");
+}
+
+#[test]
+fn two_restores_of_one_backup_use_new_numbers() {
+    let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 1, partitions: 1 }).unwrap();
+    let place = cluster.root().join("backups").to_str().unwrap().to_owned();
+    cluster.fleetline(&["backup", "create", &place]).unwrap();
+    let mut lost = vec![create(&cluster, "payroll")];
+    for _ in 0..2 {
+        cluster.node(0).kill().unwrap();
+        let folder = cluster.node(0).folder().to_owned();
+        std::fs::remove_dir_all(&folder).unwrap();
+        cluster.fleetline(&["restore", &place, "--data", folder.to_str().unwrap()]).unwrap();
+        cluster.node(0).start(&[]).unwrap();
+        cluster.node(0).wait_ready().unwrap();
+        let number = create(&cluster, "weather");
+        assert!(!lost.contains(&number), "{number} is in {lost:?}");
+        // The earlier restore can also have had higher numbers.
+        lost.iter().chain([&(number + 1)]).for_each(|number| assert_gone(&cluster, *number));
+        lost.push(number);
+    }
+}
+
+#[test]
+fn a_survivor_that_missed_a_stream_skips_its_number() {
+    let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 3, partitions: 1 }).unwrap();
+    cluster.write_endpoints().unwrap();
+    cluster.wait_replicated(3).unwrap();
+    cluster.wait_control_voters(3).unwrap();
+    cluster.node(2).stop().unwrap();
+    let lost = create(&cluster, "payroll");
+    (0..2).for_each(|place| cluster.node(place).kill().unwrap());
+    let data = cluster.node(2).folder().to_str().unwrap().to_owned();
+    cluster.fleetline(&["recover", "--yes", "--data", &data]).unwrap();
+    cluster.node(2).start(&[]).unwrap();
+    cluster.node(2).wait_ready().unwrap();
+    assert!(create(&cluster, "weather") > lost);
+    assert_gone(&cluster, lost);
+}

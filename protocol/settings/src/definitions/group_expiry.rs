@@ -1,0 +1,23 @@
+//! The setting `group-expiry`: when abandoned consumer groups are deleted. `broker/runtime` deletes them.
+
+use crate::{LevelRequirement, Schema, Setting, setting_struct};
+
+/// The expiry of consumer groups.
+pub const GROUP_EXPIRY: Setting<GroupExpiry> =
+    Setting::new("group-expiry", "when unused consumer groups are deleted", GroupExpiry::SCHEMA)
+        .with_remarks("A program whose group has expired starts again without checkpoints.")
+        .with_example(r#"{ "idleSeconds": 2592000 }"#)
+        .needs_level(LevelRequirement {
+            level: 4,
+            feature: "the expiry of consumer groups",
+            applies_to: |_| true,
+        });
+
+setting_struct! {
+    /// The value of [`GROUP_EXPIRY`].
+    #[non_exhaustive]
+    pub struct GroupExpiry {
+        /// How long a group must be without members before it is deleted. 0 keeps all groups.
+        pub idle_seconds: u64 => Schema::number(0..=3650 * 24 * 60 * 60),
+    }
+}
