@@ -2,8 +2,8 @@
 //!
 //! This module follows the control state: it passes the peers' addresses to the transport, and starts each partition that is
 //! placed on this node. Partitions that are already in the log start first and wait for no other node, so that a cluster
-//! recovers from a power failure by itself. `removal` deletes the replicas that have moved away, and `deleted_streams` those of
-//! deleted named streams.
+//! recovers from a power failure by itself. `creation` creates the groups of new partitions. `removal` deletes the replicas that
+//! have moved away, and `deleted_streams` those of deleted named streams.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,6 +22,7 @@ use tokio::task::JoinSet;
 
 use crate::error::NodeError;
 
+mod creation;
 mod damaged;
 mod deleted_streams;
 mod lost_log_tail;
@@ -130,6 +131,11 @@ impl LocalReplicas {
     /// [`LocalReplicas::follow`] starts them without delaying the others.
     pub(crate) async fn start_stored(self: &Arc<Self>) -> Result<(), NodeError> {
         let log = self.driver.log();
+        // Health would ask for a recovery of these entries until their groups have started.
+        let (spares, repaired) = (self.spares.clone(), log.clone());
+        if let Err(error) = Blocking::Pool.run(move || spares.repair_all(repaired.as_ref())).await {
+            tracing::warn!(%error, "damaged log entries can't be repaired from their spare copies yet");
+        }
         let store = self.driver.store();
         let whole = log.groups().into_iter().filter(|group| is_whole(log.as_ref(), store.as_ref(), *group));
         let mut starting = JoinSet::new();
@@ -232,12 +238,12 @@ impl LocalReplicas {
             self.driver.transport().remove_peer(node);
             known.remove(&node);
         }
+        self.write_first_entries(state).await?;
         for (partition, placement) in &state.placements {
             if !placement.replicas.contains(&this) {
                 continue;
             }
-            // The first node in a partition's first placement initializes the group.
-            let makes = placement.epoch == 1 && placement.replicas.first() == Some(&this);
+            let makes = self.initializes(placement);
             if makes && self.is_doubtful(*partition) {
                 continue;
             }
@@ -276,6 +282,25 @@ mod tests {
         hosting.start_stored().await.unwrap();
         let started: Vec<PartitionId> = hosting.all().iter().map(|partition| partition.id()).collect();
         assert_eq!(started, partitions);
+    }
+
+    #[tokio::test]
+    async fn a_partition_that_its_spares_repair_starts_with_the_others() {
+        let (hosting, log) = test_kit::start(&MemNetwork::new(MemOptions::default()), 1).await;
+        let placement = Placement { replicas: vec![NodeId(1)], leaving: Vec::new(), epoch: 1, reached: 0 };
+        let state =
+            ControlState { placements: [(PartitionId(0), placement)].into(), ..ControlState::default() };
+        hosting.follow(&state, &mut BTreeSet::new()).await.unwrap();
+        let group = hosting.partition(PartitionId(0)).unwrap().group().clone();
+        let index = fleetline_types::LogIndex(1);
+        group.applied().wait_for(|applied| applied.is_some_and(|id| id.index >= index)).await.unwrap();
+        hosting.discard_spares().await;
+        hosting.driver.stop_group(group.id()).await;
+        hosting.hosted.write().clear();
+
+        log.damage(group.id(), index);
+        hosting.start_stored().await.unwrap();
+        assert!(hosting.partition(PartitionId(0)).is_some());
     }
 
     #[tokio::test]

@@ -16,7 +16,7 @@ use fleetline_log::NodeLog;
 use fleetline_state::StateStore;
 use fleetline_types::{GroupId, LogId, LogIndex, NodeId, Term, mutant, situation};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::ClientWriteError;
+use openraft::errors::{ClientWriteError, InitializeError, RaftError};
 use openraft::network::{NetSnapshot, RaftNetworkFactory};
 use openraft::raft::TransferLeaderRequest;
 use openraft::raft::linearizable_read::Linearizer;
@@ -245,7 +245,11 @@ impl Group {
             return Ok(());
         }
         let voters: BTreeSet<u64> = voters.iter().map(|node| node.0).collect();
-        self.raft.initialize(voters).await.map_err(|error| GroupError::Raft(error.to_string()))
+        match self.raft.initialize(voters).await {
+            // Another voter's request may have arrived since the check above.
+            Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
+            Err(error) => Err(GroupError::Raft(error.to_string())),
+        }
     }
 
     /// Proposes a command and waits until it is applied here.

@@ -25,6 +25,7 @@ mod config;
 mod convert;
 mod durable_index;
 mod error;
+mod first_entry;
 mod forced_recovery;
 mod group;
 #[cfg(test)]
@@ -54,6 +55,7 @@ pub use convert::{
     EntryKind, entry_from_log, entry_to_log, log_id_from_raft, log_id_to_raft, vote_from_parts, vote_parts,
 };
 pub use error::{GroupError, ProposeError};
+pub use first_entry::write_first_entry;
 pub use forced_recovery::{Installation, Remains, finish_installation, unapplied_damage};
 pub use group::{Confirmed, Group, GroupOptions, GroupStatus, ReplicaLag, Standing};
 pub use log_holds::{LogHold, LogHolds};

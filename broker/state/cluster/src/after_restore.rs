@@ -11,8 +11,8 @@ use fleetline_types::{NodeId, PartitionId};
 
 use crate::ControlState;
 use crate::state::{
-    HUB_PREFIX, HubSetting, Member, Placement, decode_member, decode_placement, encode_hub_setting,
-    encode_member, encode_placement, encode_settings, key_u64,
+    FIRST_VOTERS_PREFIX, HUB_PREFIX, HubSetting, Member, Placement, decode_member, decode_placement,
+    encode_hub_setting, encode_member, encode_placement, encode_settings, key_u64,
 };
 
 /// The settings that only control access.
@@ -91,6 +91,7 @@ pub fn renew(kind: KeyKind, key: &[u8], row: &Bytes, node: NodeId) -> Result<Opt
             }))
         }
         KeyKind::JoinToken => None,
+        KeyKind::Setting if key.starts_with(FIRST_VOTERS_PREFIX) => None,
         KeyKind::Setting if key.strip_prefix(HUB_PREFIX).is_some_and(is_leader_choice) => None,
         _ => Some(row.clone()),
     })

@@ -3,6 +3,7 @@
 //! The state is small by design: the nodes, one placement per partition and a few settings. Readers therefore get a
 //! complete copy in an `Arc` after each round, and share nothing with apply.
 
+mod first_voters;
 mod hub_settings;
 mod leader_settings;
 mod move_rate;
@@ -20,6 +21,7 @@ use fleetline_types::{GroupId, NodeId, PartitionId, TimestampMs};
 use crate::command::{ControlCommand, LARGE_SETTING_BYTES_MAX, NODES_MAX, node, pem, text};
 use crate::reply::{ControlError, ControlReply};
 
+pub(crate) use first_voters::FIRST_VOTERS_PREFIX;
 pub use partitions::TOPIC_PARTITIONS_MAX;
 
 /// Partitions that a hub may have.
@@ -69,8 +71,8 @@ impl Placement {
         self.reached < self.epoch
     }
 
-    /// Whether the partition's Raft group exists. Until then the first placement must not change, because its first
-    /// node creates the group.
+    /// Whether the partition's Raft group is known to exist. Until then only the removal of a node changes the
+    /// placement, because its nodes create the group.
     pub fn is_made(&self) -> bool {
         self.reached > 0
     }
@@ -108,7 +110,7 @@ pub struct Token {
 }
 
 /// Cluster-wide settings.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Settings {
     /// The cluster's id; empty before it was made.
     pub cluster: String,
@@ -130,6 +132,16 @@ pub struct Settings {
     /// How much of each partition's stream is kept, in bytes.
     pub retention_bytes: u64,
 }
+
+fleetline_types::debug_without_secrets!(Settings {
+    cluster,
+    partitions,
+    replicas,
+    next_node,
+    feature_level,
+    retention_ms,
+    retention_bytes
+});
 
 impl Default for Settings {
     fn default() -> Self {
@@ -156,6 +168,8 @@ pub struct ControlState {
     pub nodes: BTreeMap<NodeId, Member>,
     /// Placements.
     pub placements: BTreeMap<PartitionId, Placement>,
+    /// The voters with which the groups of new partitions start, until those groups exist. From feature level 4 on.
+    pub first_voters: BTreeMap<PartitionId, BTreeSet<NodeId>>,
     /// Valid join tokens by id.
     pub tokens: BTreeMap<String, Token>,
     /// Settings of the hub by name.
@@ -163,13 +177,15 @@ pub struct ControlState {
 }
 
 /// A setting of the hub.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct HubSetting {
     /// Grows by one with each change, from 1 on; kept when a setting is removed.
     pub version: u64,
     /// The opaque value. Empty when the setting was removed.
     pub value: Bytes,
 }
+
+fleetline_types::debug_without_secrets!(HubSetting { version });
 
 type Applied = Result<ControlReply, ControlError>;
 
@@ -205,6 +221,7 @@ impl ControlState {
             state.tokens.insert(id, decode_token(&row).map_err(bad(KeyKind::JoinToken))?);
         }
         for (key, row) in rows(KeyKind::Setting)? {
+            first_voters::load_row(&mut state.first_voters, &key, &row).map_err(bad(KeyKind::Setting))?;
             if let Some(name) = key.strip_prefix(HUB_PREFIX) {
                 let name = String::from_utf8_lossy(name).into_owned();
                 state.hub.insert(name, decode_hub_setting(&row).map_err(bad(KeyKind::Setting))?);
@@ -400,6 +417,9 @@ impl ControlState {
         for node in replicas {
             self.member(*node)?;
         }
+        if before.epoch == 0 {
+            self.record_first_voters(partition, distinct, out);
+        }
         self.put_placement(partition, before.with(replicas.to_vec()), out);
         Ok(ControlReply::Done)
     }
@@ -410,6 +430,7 @@ impl ControlState {
         if before.epoch != epoch {
             return Err(ControlError::Stale { current: before.epoch, expected: epoch });
         }
+        self.forget_first_voters(partition, out);
         let placement = Placement { reached: epoch, leaving: Vec::new(), ..before };
         self.put_placement(partition, placement, out);
         Ok(ControlReply::Done)

@@ -1,8 +1,10 @@
-//! The number of copies: when the operator changes it, and after a forced removal.
+//! The number of copies: when the operator changes it, after a forced removal, and when a new partition loses a node.
 
+use std::process::Command;
 use std::time::Duration;
 
-use fleetline_local_cluster::{ClusterOptions, LocalCluster, SharedJournal};
+use fleetline_local_cluster::{ClusterOptions, LocalCluster, SharedJournal, fleetline_binary, http_get};
+use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 
@@ -89,4 +91,35 @@ fn a_forced_removal_keeps_two_copies_until_the_factor_is_lowered() {
 
     set_factor(&mut cluster, 1);
     assert!(!health(&cluster).contains("too-few-replicas"), "{}", health(&cluster));
+}
+
+/// Each node initializes a third of the new partitions, one after another. Node 3 dies when it has just begun.
+#[test]
+fn partitions_are_created_without_a_node_that_is_lost_meanwhile() {
+    let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 3, partitions: 1 }).unwrap();
+    let (first, lost) = (cluster.place_of(1).unwrap(), cluster.place_of(3).unwrap());
+    let partitions = |cluster: &mut LocalCluster, place: usize| {
+        let (_, page) = http_get(cluster.node(place).addresses().ops, "/status").unwrap();
+        serde_json::from_str::<Value>(&page).unwrap()["partitions"].as_array().unwrap().clone()
+    };
+    let mut creating = Command::new(fleetline_binary().unwrap())
+        .args(["stream", "create", "alarms", "--partitions", "32"])
+        .env("FLEETLINE_CONTEXT", cluster.context())
+        .spawn()
+        .unwrap();
+    while partitions(&mut cluster, lost).len() == 1 {
+        assert!(creating.try_wait().unwrap().is_none_or(|status| status.success()));
+        std::thread::sleep(POLL_INTERVAL / 50);
+    }
+    cluster.node(lost).kill().unwrap();
+    creating.wait().unwrap();
+
+    let is_led = |partition: &&Value| matches!(partition["leader"].as_u64(), Some(1 | 2));
+    while partitions(&mut cluster, first).iter().filter(is_led).count() < 33 {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    cluster.forget(lost);
+    cluster.write_endpoints().unwrap();
+    let summary = cluster.fleetline(&["stream", "produce", "--stream", "alarms", "--count", "100"]).unwrap();
+    assert!(summary.starts_with("ok 100  failed 0  unknown 0"), "{summary}");
 }

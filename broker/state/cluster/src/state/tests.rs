@@ -54,6 +54,34 @@ fn remove(node: u64, force: bool) -> ControlCommand {
     ControlCommand::RemoveNode { node: NodeId(node), force }
 }
 
+/// From level 4 on, the first voters outlast the removal of one of them, until the group exists.
+#[test]
+fn first_voters_are_kept_until_the_group_exists() {
+    let mut c = Control::new();
+    c.apply(&bootstrap(2, 3));
+    for disk in ["a", "b", "c"] {
+        let mut command = add(disk);
+        if let ControlCommand::AddNode { feature_level, .. } = &mut command {
+            *feature_level = 4;
+        }
+        c.apply(&command);
+    }
+    c.apply(&place(0, &[1, 2, 3], 0));
+    c.apply(&ControlCommand::RaiseFeatureLevel { to: 4 });
+    c.apply(&place(1, &[3, 1, 2], 0));
+    assert_eq!(c.apply(&remove(3, true)), ControlReply::Done);
+    assert_eq!(c.state.first_voters, BTreeMap::from([(PartitionId(1), [1, 2, 3].map(NodeId).into())]));
+
+    let key = b"first-voters/\0\0\0\0\0\0\0\x01";
+    let row = c.store.get(GroupId::CONTROL, KeyKind::Setting, key).unwrap().unwrap();
+    assert_eq!(row[..], [1, 3, 1, 2, 3]);
+    assert_eq!(crate::after_restore::renew(KeyKind::Setting, key, &row, NodeId(1)).unwrap(), None);
+
+    c.apply(&reached(1, 2));
+    assert_eq!(c.apply(&place(1, &[2, 1], 2)), ControlReply::Done);
+    assert!(c.state.first_voters.is_empty());
+}
+
 fn four_nodes() -> Control {
     let mut c = Control::new();
     c.apply(&bootstrap(4, 3));
