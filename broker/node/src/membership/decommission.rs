@@ -75,6 +75,7 @@ impl Decommissioner {
         removal_check::check(&state, &seen, departure).map_err(HubError::Invalid)?;
         fresh.map_err(not_fresh)?;
         if let Departure::Remove { node: removed, .. } = departure {
+            removal_check::check_earlier_releases(&state, removed).map_err(HubError::Invalid)?;
             for node in removal_check::drains_to_cancel(&state, removed) {
                 self.control.propose(&ControlCommand::SetDraining { node, draining: false }).await?;
                 tracing::warn!(%node, %removed, "a drain is cancelled, because too few nodes would be left for its replicas");
