@@ -30,7 +30,7 @@ impl Health {
         self.certificates.record_expiries();
         crate::health::quorum::record(&self.driver);
         metrics::gauge!("fleetline_device_connections").set(self.connections.len() as f64);
-        let state = self.driver.store().stats();
+        let state = self.state_size.last();
         metrics::gauge!("fleetline_state_bytes").set(state.bytes as f64);
         metrics::gauge!("fleetline_state_unflushed_bytes").set(state.unflushed_bytes as f64);
     }

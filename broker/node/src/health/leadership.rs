@@ -12,6 +12,13 @@ use fleetline_types::NodeId;
 
 /// A sync that takes this long counts as a stall.
 const STALL: Duration = Duration::from_secs(5);
+const TAKEN_OVER: &str = "other nodes take over its leaderships";
+
+fn disk_stalled(node: NodeId, sync: Duration, state: State, effect: &str) -> Finding {
+    let what = format!("its disk is stalled or slow: a sync took {} s, and {effect}", sync.as_secs());
+    let todo = "check the disk and its load, or replace the node; it leads again 20 seconds after the last slow sync";
+    Finding { node: Some(node.0), ..Finding::new("disk-stalled", state, what, todo) }
+}
 
 /// Why the node's disk makes it unready.
 pub(crate) fn not_ready(conditions: &Conditions, this: NodeId, members: &[NodeId]) -> Option<String> {
@@ -32,10 +39,6 @@ pub(crate) fn add_findings(
     members: &[NodeId],
     led: &[Vec<NodeId>],
 ) {
-    let own = |id: &str, state: State, what: String, todo: &str| Finding {
-        node: Some(this.0),
-        ..Finding::new(id, state, what, todo)
-    };
     let disk = conditions.disks.get(&this).copied().unwrap_or_default();
     let handicap = conditions.successors(this, members).first().map(|(_, handicap)| *handicap);
     let handicap =
@@ -46,17 +49,15 @@ pub(crate) fn add_findings(
     };
     if disk.current_sync >= STALL || members.iter().any(is_slower) {
         let is_stuck = disk.current_sync >= STALL && handicap != Some(Handicap::SlowDisk);
-        let (state, effect) = if is_stuck {
-            (State::Unavailable, "writes wait for it")
-        } else {
-            (State::Degraded, "other nodes take over its leaderships")
-        };
-        let what = format!(
-            "its disk is stalled or slow: a sync took {} s, and {effect}",
-            disk.slowest_sync.as_secs()
-        );
-        let todo = "check the disk and its load, or replace the node; it leads again 20 seconds after the last slow sync";
-        found.push(own("disk-stalled", state, what, todo));
+        let (state, effect) =
+            if is_stuck { (State::Unavailable, "writes wait for it") } else { (State::Degraded, TAKEN_OVER) };
+        found.push(disk_stalled(this, disk.slowest_sync, state, effect));
+    }
+    // A stalled node can't renew its lease on the settings, and then gives its own report only to local operators.
+    for (peer, disk) in conditions.disks.iter().filter(|(_, disk)| disk.slowest_sync >= STALL) {
+        if conditions.compare(this, *peer, members) == Comparison::Worse(Handicap::SlowDisk) {
+            found.push(disk_stalled(*peer, disk.slowest_sync, State::Degraded, TAKEN_OVER));
+        }
     }
     if handicap == Some(Handicap::SlowDisk) {
         // The node can't store the terms of its successors, so it still believes that it leads.
@@ -67,7 +68,7 @@ pub(crate) fn add_findings(
         let what =
             "its disk is full except for the reserve, so other nodes take over its leaderships".to_owned();
         let todo = "free space on this disk or enlarge it; otherwise lower the retention (`fleetline cluster retention`)";
-        found.push(own("disk-full", State::Degraded, what, todo));
+        found.push(Finding { node: Some(this.0), ..Finding::new("disk-full", State::Degraded, what, todo) });
     }
     found.extend(conditions.maintenance.iter().copied().map(fleetline_health::in_maintenance));
     found.extend(conditions.cut_links.iter().map(|(one, other)| fleetline_health::cut_link(*one, *other)));
@@ -98,7 +99,12 @@ mod tests {
         let recovering = DiskCondition { slowest_sync: STALL, ..fine };
         let full = DiskCondition { is_full: true, ..fine };
         let issue = |id: &str, state| vec![(id.to_owned(), state)];
-        assert_eq!(report(&[fine, stalled, full]), (true, Vec::new()));
+        assert_eq!(report(&[fine, fine, full]), (true, Vec::new()));
+        assert_eq!(
+            report(&[fine, stalled, full]),
+            (true, issue("disk-stalled", State::Degraded)),
+            "of a peer"
+        );
         assert_eq!(report(&[stalled, fine, fine]), (false, issue("disk-stalled", State::Degraded)));
         assert_eq!(report(&[recovering, fine, fine]), (true, issue("disk-stalled", State::Degraded)));
         assert_eq!(report(&[stalled; 3]), (true, issue("disk-stalled", State::Unavailable)));

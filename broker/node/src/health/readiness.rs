@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use fleetline_health::{Finding, State};
 use fleetline_hub::devices::connections::Connections;
 use fleetline_raft_driver::Driver;
 use parking_lot::Mutex;
@@ -112,6 +113,15 @@ impl Readiness {
             return Err("the cluster does not know this node's addresses yet".to_owned());
         }
         Ok(())
+    }
+
+    /// The health issue of a node that isn't ready. A stalled or full disk has an issue of its own.
+    pub(crate) fn finding(&self) -> Option<Finding> {
+        let reason = self.check_working().err().or_else(|| self.held.lock().clone())?;
+        let what = format!("it is not ready, so load balancers send it no clients: {reason}");
+        let todo = "wait if the node has just started; otherwise resolve the other health issues, and read the node's log";
+        let node = Some(self.conditions.node().0);
+        Some(Finding { node, ..Finding::new("node-not-ready", State::Degraded, what, todo) })
     }
 
     /// The answer to `Report::Readiness`.

@@ -9,7 +9,7 @@ use crate::health::issues::Health;
 /// The node's status as JSON.
 pub(crate) fn status(health: &Health, metadata: &Metadata) -> Value {
     let log = health.driver.log().stats();
-    let state = health.driver.store().stats();
+    let state = health.state_size.last();
     let partitions: Vec<Value> = health
         .hosting
         .all()

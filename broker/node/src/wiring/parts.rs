@@ -60,13 +60,13 @@ impl Replication {
         let membership =
             Arc::new(MembershipCheck::new(driver.clone(), control.clone(), self.refused_by.clone()));
         let conditions = NodeConditions::new(driver.clone(), control.clone());
-        let readiness = Readiness::new(
+        let readiness = Arc::new(Readiness::new(
             self.memory.starts(),
             control.clone(),
             connections.clone(),
             membership,
-            conditions.clone(),
-        );
+            conditions,
+        ));
         if !config.apply.as_os_str().is_empty() {
             *readiness.held.lock() = Some("the hub file is not applied yet; see the node's log".to_owned());
         }
@@ -79,8 +79,8 @@ impl Replication {
             services: Default::default(),
             decommissioner: Decommissioner::new(driver.clone(), control.clone()),
             join_tokens: self.join_tokens(),
-            readiness: Arc::new(readiness),
-            health: Arc::new(self.health(connections, conditions, metrics)),
+            readiness: readiness.clone(),
+            health: Arc::new(self.health(connections, readiness, metrics)),
             compare: Arc::new(ReplicaComparison::new(Arc::downgrade(driver), hosting.clone())),
             moves: Moves { driver: driver.clone(), hosting: hosting.clone(), newcomers: Arc::default() },
         };
@@ -111,12 +111,7 @@ impl Replication {
         }
     }
 
-    fn health(
-        &self,
-        connections: Arc<Connections>,
-        conditions: Arc<NodeConditions>,
-        metrics: Metrics,
-    ) -> Health {
+    fn health(&self, connections: Arc<Connections>, readiness: Arc<Readiness>, metrics: Metrics) -> Health {
         Health {
             lease: self.lease.clone(),
             driver: self.driver.clone(),
@@ -125,13 +120,14 @@ impl Replication {
             clock: self.clock.clone(),
             certificates: self.certs.clone(),
             connections,
-            conditions,
+            readiness,
             gauges: Arc::new(move || metrics.gauges()),
             services: Default::default(),
             sizes: Sizes::of(&self.config),
             reserve_bytes: self.config.disk_reserve.0,
             recovery_advice: crate::health::lost_data::recovery_advice(&self.config),
             short_keys: Arc::default(),
+            state_size: Arc::default(),
             spare_keeper: self.spare_keeper.clone(),
             begun: Instant::now(),
             past: Default::default(),

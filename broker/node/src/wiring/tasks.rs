@@ -98,6 +98,8 @@ pub(super) fn start(
     let catch_up = CatchUp::new(driver.clone(), control.clone(), hosting.clone(), config);
     tasks.spawn(readiness::track(admin.readiness.clone(), driver.clone(), catch_up));
     tasks.spawn(admin.health.short_keys.clone().watch(hosting.clone()));
+    let store = driver.store().clone();
+    tasks.spawn(admin.health.state_size.clone().watch(move || store.stats()));
     tasks.spawn(admin.health.clone().watch(hub.clone()));
     tasks
 }

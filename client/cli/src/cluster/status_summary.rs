@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 
 use fleetline_client::model::{Metadata, Report};
-use fleetline_client::{Admin, NodeId};
-use fleetline_health::{Cluster, Finding};
+use fleetline_client::{Admin, ClientError, NodeId};
+use fleetline_health::{Cluster, Finding, State};
 use futures::future::join_all;
 
 use super::Status;
@@ -15,6 +15,9 @@ use crate::CliError;
 /// The remedy for a missing leader while all nodes are up, such as just after nodes have joined.
 const WAIT_FOR_ELECTION: &str = "all nodes are up, so wait a few seconds for the election. If this lasts, check \
                                             `fleetline cluster health`, the nodes' logs and the network between them";
+
+/// Nodes that know this feature level give health reports.
+const REPORTS_LEVEL: u32 = 2;
 
 fn seen(status: &Status) -> Cluster<'_> {
     let Status { metadata, partitions, silent, .. } = status;
@@ -75,7 +78,9 @@ impl Verdict {
         }
         let mut reports = Vec::new();
         let mut unchecked = Vec::new();
+        let mut unanswered = Vec::new();
         for (node, answer) in answers {
+            let is_unanswered = matches!(answer, Err(ClientError::Unreachable { .. }));
             let text = answer.map_err(|error| error.to_string());
             match text.and_then(|text| serde_json::from_str(&text).map_err(|error| error.to_string())) {
                 Ok(findings) => reports.push((node, findings)),
@@ -83,10 +88,23 @@ impl Verdict {
                 Err(error) => {
                     eprintln!("node {} gave no health report: {error}", node.0);
                     unchecked.push(node.0);
+                    unanswered.extend(is_unanswered.then_some(node));
                 }
             }
         }
-        Verdict { unchecked, ..Verdict::of(status, reports) }
+        let mut verdict = Verdict { unchecked, ..Verdict::of(status, reports) };
+        unanswered.into_iter().for_each(|node| verdict.add_unanswered(node, &status.metadata));
+        verdict
+    }
+
+    /// A node that should have reported may have issues that no other node sees.
+    fn add_unanswered(&mut self, node: NodeId, metadata: &Metadata) {
+        if metadata.release.known.iter().any(|(other, level)| *other == node && *level >= REPORTS_LEVEL) {
+            let what = format!("node {} gave no health report", metadata.label(node));
+            let todo = "try again; if this lasts, check the node's load, its disk and its log";
+            let finding = Finding::new("node-away", State::Degraded, what, todo);
+            self.issues.push(from_here(Finding { subject: format!("node {}", node.0), ..finding }));
+        }
     }
 
     fn of(status: &Status, reports: Vec<(NodeId, Vec<Finding>)>) -> Verdict {
@@ -142,7 +160,8 @@ pub(super) fn from_here(finding: Finding) -> ReportedIssue {
     ReportedIssue { finding, by: BTreeSet::new() }
 }
 
-/// Adds a node's health issues. A known issue is listed once, with the longest duration that any node reports.
+/// Adds a node's health issues. A known issue is listed once, with the longest duration that any node reports. A node's own
+/// description of an issue replaces that of its peers.
 pub(super) fn merge(told: &mut Vec<ReportedIssue>, node: NodeId, findings: Vec<Finding>) {
     for finding in findings {
         let is_same = |other: &&mut ReportedIssue| {
@@ -151,7 +170,11 @@ pub(super) fn merge(told: &mut Vec<ReportedIssue>, node: NodeId, findings: Vec<F
         };
         match told.iter_mut().find(is_same) {
             Some(same) => {
-                same.finding.lasts_s = same.finding.lasts_s.max(finding.lasts_s);
+                let lasts_s = same.finding.lasts_s.max(finding.lasts_s);
+                if finding.node == Some(node.0) {
+                    same.finding = finding;
+                }
+                same.finding.lasts_s = lasts_s;
                 if !same.by.is_empty() {
                     same.by.insert(node.0);
                 }
@@ -167,8 +190,6 @@ fn line(finding: &Finding) -> String {
 
 #[cfg(test)]
 mod tests {
-    use fleetline_health::State;
-
     use super::super::summarize;
     use super::super::tests::{info, metadata};
     use super::*;
@@ -189,6 +210,27 @@ mod tests {
             ["unavailable: node 2 (n2): its disk is full: free space"]
         );
         assert!(verdict.check().is_err());
+    }
+
+    #[test]
+    fn a_missing_report_fails_the_check_unless_the_release_has_none() {
+        let mut metadata = metadata(&[], &[1, 2, 3]);
+        metadata.release.known = vec![(NodeId(1), 1), (NodeId(2), REPORTS_LEVEL)];
+        let mut verdict = Verdict::default();
+        verdict.add_unanswered(NodeId(1), &metadata);
+        assert!(verdict.check().is_ok());
+        verdict.add_unanswered(NodeId(2), &metadata);
+        assert!(verdict.check().is_err());
+    }
+
+    #[test]
+    fn a_node_describes_its_own_issue() {
+        let stalled = |state| vec![Finding { node: Some(2), ..Finding::new("disk-stalled", state, "", "") }];
+        let mut issues = Vec::new();
+        for (node, state) in [(1, State::Degraded), (2, State::Unavailable), (3, State::Degraded)] {
+            merge(&mut issues, NodeId(node), stalled(state));
+        }
+        assert!(matches!(&issues[..], [issue] if issue.finding.state == State::Unavailable));
     }
 
     #[test]

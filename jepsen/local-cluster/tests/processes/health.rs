@@ -1,9 +1,9 @@
-//! Failures of outside services appear in `cluster health` and `cluster status --check`, and end with their repair.
+//! Failures of outside services, and nodes that aren't ready, appear in the health reports until their repair.
 
 use std::net::TcpListener;
 use std::time::Duration;
 
-use fleetline_local_cluster::{ClusterOptions, LocalCluster};
+use fleetline_local_cluster::{ClusterOptions, LocalCluster, http_get};
 use serde_json::json;
 
 const ISSUES: [&str; 2] = ["bridge-down", "oidc-unreachable"];
@@ -36,4 +36,22 @@ fn a_dead_bridge_and_an_unreachable_provider_are_reported() {
     wait_for_health(&cluster, |health| {
         health.contains("findings") && !ISSUES.iter().any(|id| health.contains(id))
     });
+}
+
+#[test]
+fn a_node_is_reported_while_it_is_not_ready() {
+    let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 3, partitions: 1 }).unwrap();
+    let ops = cluster.node(0).addresses().ops;
+    let page = |path| http_get(ops, path).unwrap();
+    // A node that leads alone would stay ready.
+    cluster.wait_status(|status| status["partitions"][0]["voters"][2].is_u64()).unwrap();
+    (1..3).for_each(|place| cluster.node(place).kill().unwrap());
+    while page("/readyz").0 == 200 {
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    assert!(page("/health").1.contains("node-not-ready"));
+
+    (1..3).for_each(|place| cluster.node(place).start(&[]).unwrap());
+    cluster.node(0).wait_ready().unwrap();
+    assert!(!page("/health").1.contains("node-not-ready"));
 }
