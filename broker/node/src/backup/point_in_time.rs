@@ -7,7 +7,8 @@
 //!
 //! Each group is cut before its first entry that is later than the requested time. The cuts of different groups
 //! agree as closely as the nodes' clocks did. If retention removed the needed entries before the later backup, the group
-//! is restored from the earlier backup, and the operator is told.
+//! is restored from the earlier backup, and the operator is told. Likewise, a group is cut before an entry that was lost to
+//! disk damage, and before a recovery.
 //!
 //! Entries of the control group have a time from feature level 4 on. An entry without a time is applied only if a later entry
 //! shows that it came before the requested time.
@@ -95,7 +96,7 @@ fn result_of(replay: &Replay, group: GroupId, store: &dyn StateStore) -> Result<
 }
 
 /// Applies the entries up to time `at` to the rows of `earlier`, which is `None` for a partition that was created after the
-/// earlier backup. `folder` holds the rows temporarily.
+/// earlier backup. `folder` holds the rows temporarily. Also returns whether damage or a recovery has ended the entries early.
 ///
 /// # Errors
 /// If a file can't be read or written.
@@ -105,7 +106,7 @@ pub(crate) fn rewind(
     mut later: SnapshotReader,
     at: TimestampMs,
     folder: &Path,
-) -> Result<Until, NodeError> {
+) -> Result<(Until, bool), NodeError> {
     let group = GroupId::of_partition(partition);
     let store: Arc<dyn StateStore> = Arc::new(RocksState::open(&RocksOptions::new(folder))?);
     if let Some(mut earlier) = earlier {
@@ -113,6 +114,7 @@ pub(crate) fn rewind(
     }
     let machine = PartitionMachine::new(partition, partitions, StreamLimits::default(), store.clone()).0;
     let mut replay = Replay::begin(group, Box::new(machine), store.clone())?;
+    let mut is_broken = false;
     'all: loop {
         match later.next_chunk().map_err(failed)? {
             Chunk::Rows(_) => {}
@@ -121,17 +123,24 @@ pub(crate) fn rewind(
                 let is_late = |entry: &LogEntry| time_of(&entry.payload).is_some_and(|time| time > at);
                 let end = entries.iter().position(is_late);
                 entries.truncate(end.unwrap_or(entries.len()));
+                is_broken = keep_exact(&replay, &mut entries);
                 while !entries.is_empty() {
                     let rest = entries.split_off(entries.len().min(BATCH_ENTRIES));
                     replay.apply(std::mem::replace(&mut entries, rest))?;
                 }
-                if end.is_some() {
+                if end.is_some() || is_broken {
                     break 'all;
                 }
             }
         }
     }
-    result_of(&replay, group, store.as_ref())
+    Ok((result_of(&replay, group, store.as_ref())?, is_broken))
+}
+
+/// Drops the entries that can't be applied with their original effect. Returns whether there were any.
+fn keep_exact(replay: &Replay, entries: &mut Vec<LogEntry>) -> bool {
+    let exact = replay.exact_prefix(entries);
+    !entries.split_off(exact).is_empty()
 }
 
 /// Selects the entries of the control group that are known to precede a time.
@@ -196,17 +205,22 @@ pub(crate) fn rewind_control(
     load_rows(GroupId::CONTROL, &mut earlier, store.as_ref())?;
     let mut replay = Replay::begin(GroupId::CONTROL, Box::new(ControlMachine::new().0), store.clone())?;
     let mut cut = ControlCut::new(at);
-    while !cut.is_reached {
+    let mut is_broken = false;
+    while !cut.is_reached && !is_broken {
         match later.next_chunk().map_err(failed)? {
             Chunk::Rows(_) => {}
             Chunk::End => break,
-            Chunk::Entries(entries) => replay.apply(cut.select(entries))?,
+            Chunk::Entries(entries) => {
+                let mut entries = cut.select(entries);
+                is_broken = keep_exact(&replay, &mut entries);
+                replay.apply(entries)?;
+            }
         }
     }
     Ok(RewoundControl {
         until: result_of(&replay, GroupId::CONTROL, store.as_ref())?,
         state: ControlState::load(store.as_ref())?,
-        has_undecided_commands: cut.has_undecided_command,
+        has_undecided_commands: cut.has_undecided_command || is_broken,
         is_reached: cut.is_reached,
     })
 }

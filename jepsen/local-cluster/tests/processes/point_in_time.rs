@@ -72,3 +72,29 @@ fn settings_are_those_of_the_time_and_permissions_are_the_newest() {
     cluster.wait_status(|status| records(status) == Some(6)).unwrap();
     run(&cluster, "workflows start plant/order");
 }
+
+/// The later backup omits the damaged entry, so the entries after it can't be applied with their original effect.
+#[test]
+fn a_restore_ends_before_a_lost_entry_and_says_so() {
+    let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 1, partitions: 1 }).unwrap();
+    let place = cluster.root().join("backups").to_str().unwrap().to_owned();
+    crate::damage::produce(&cluster, &["first"]);
+    cluster.fleetline(&["backup", "create", &place]).unwrap();
+    crate::damage::produce(&cluster, &["second", "the-unlucky-record", "third"]);
+    let at = moment();
+    cluster.node(0).stop().unwrap();
+    crate::damage::damage(&mut cluster, 0, "the-unlucky-record", |bytes, at| bytes[at] ^= 1);
+    cluster.node(0).start(&[]).unwrap();
+    cluster.node(0).wait_ready().unwrap();
+    cluster.fleetline(&["backup", "create", &place]).unwrap();
+
+    cluster.node(0).kill().unwrap();
+    let data = cluster.node(0).folder().to_owned();
+    std::fs::remove_dir_all(&data).unwrap();
+    let said =
+        cluster.fleetline(&["restore", &place, "--data", data.to_str().unwrap(), "--at", &at]).unwrap();
+    assert!(said.contains("at a damaged entry"), "{said}");
+    cluster.node(0).start(&[]).unwrap();
+    cluster.node(0).wait_ready().unwrap();
+    assert!(cluster.fleetline(&["stream", "consume", "--max", "2"]).unwrap().contains("second"));
+}
