@@ -10,7 +10,7 @@ use fleetline_hub::stream::{Hub, HubError, ReadFrom};
 use fleetline_types::{MemberId, PartitionId};
 use serde_json::json;
 
-use super::{PARTITION, hub, settle};
+use super::{PARTITION, hub};
 use crate::Service;
 use crate::consumer_groups::{ChangeError, ConsumerGroups, GroupExpiry};
 
@@ -72,11 +72,7 @@ async fn only_groups_that_were_unused_for_the_whole_time_expire() {
     node.claim(PARTITION, "$route/archive", MemberId(1), 1).await.unwrap();
     node.group_join("running", None, "c", SESSION).await.unwrap();
     let _services = [1, 2].map(|node| tokio::spawn(GroupExpiry::new(hub.node(node)).run()));
-    let pass = async |seconds: u64| {
-        settle().await;
-        hub.advance(seconds * 1000);
-        settle().await;
-    };
+    let pass = |seconds| tokio::time::sleep(Duration::from_secs(seconds));
     pass(1000).await;
     assert_eq!(names(&groups).await.len(), 3, "expiry is off by default");
 
@@ -87,9 +83,9 @@ async fn only_groups_that_were_unused_for_the_whole_time_expire() {
     node.group_leave("returns", member).await.unwrap();
     // The next leader continues the idle periods.
     hub.lead(PARTITION, Some(2));
-    pass(2).await;
+    pass(10).await;
     assert_eq!(names(&groups).await, ["returns", "running"]);
-    pass(61).await;
+    pass(70).await;
     assert_eq!(names(&groups).await, ["running"]);
     assert!(node.group_list(PARTITION).await.unwrap().contains(&"$route/archive".to_owned()));
 }

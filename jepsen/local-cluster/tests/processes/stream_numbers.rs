@@ -4,10 +4,12 @@ use fleetline_client::{ClientError, HubError, PartitionId};
 use fleetline_local_cluster::{ClusterOptions, LocalCluster};
 use serde_json::Value;
 
-/// Creates a stream, and returns its number.
-fn create(cluster: &LocalCluster, name: &str) -> u32 {
-    cluster.fleetline(&["stream", "create", name, "--partitions", "1"]).unwrap();
-    let stream: Value = cluster.fleetline(&["stream", "show", name, "--json"]).unwrap().parse().unwrap();
+/// Creates a stream at the node in `place`, and returns its number.
+fn create(cluster: &mut LocalCluster, place: usize, name: &str) -> u32 {
+    let https = cluster.node(place).addresses().https.to_string();
+    cluster.fleetline(&["stream", "create", name, "--partitions", "1", "--https", &https]).unwrap();
+    let shown = cluster.fleetline(&["stream", "show", name, "--json", "--https", &https]).unwrap();
+    let stream: Value = shown.parse().unwrap();
     stream["number"].as_u64().unwrap() as u32
 }
 
@@ -26,7 +28,7 @@ fn two_restores_of_one_backup_use_new_numbers() {
     let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 1, partitions: 1 }).unwrap();
     let place = cluster.root().join("backups").to_str().unwrap().to_owned();
     cluster.fleetline(&["backup", "create", &place]).unwrap();
-    let mut lost = vec![create(&cluster, "payroll")];
+    let mut lost = vec![create(&mut cluster, 0, "payroll")];
     for _ in 0..2 {
         cluster.node(0).kill().unwrap();
         let folder = cluster.node(0).folder().to_owned();
@@ -34,7 +36,7 @@ fn two_restores_of_one_backup_use_new_numbers() {
         cluster.fleetline(&["restore", &place, "--data", folder.to_str().unwrap()]).unwrap();
         cluster.node(0).start(&[]).unwrap();
         cluster.node(0).wait_ready().unwrap();
-        let number = create(&cluster, "weather");
+        let number = create(&mut cluster, 0, "weather");
         assert!(!lost.contains(&number), "{number} is in {lost:?}");
         // The earlier restore can also have had higher numbers.
         lost.iter().chain([&(number + 1)]).for_each(|number| assert_gone(&cluster, *number));
@@ -49,12 +51,12 @@ fn a_survivor_that_missed_a_stream_skips_its_number() {
     cluster.wait_replicated(3).unwrap();
     cluster.wait_control_voters(3).unwrap();
     cluster.node(2).stop().unwrap();
-    let lost = create(&cluster, "payroll");
+    let lost = create(&mut cluster, 0, "payroll");
     (0..2).for_each(|place| cluster.node(place).kill().unwrap());
     let data = cluster.node(2).folder().to_str().unwrap().to_owned();
     cluster.fleetline(&["recover", "--yes", "--data", &data]).unwrap();
     cluster.node(2).start(&[]).unwrap();
     cluster.node(2).wait_ready().unwrap();
-    assert!(create(&cluster, "weather") > lost);
+    assert!(create(&mut cluster, 2, "weather") > lost);
     assert_gone(&cluster, lost);
 }
