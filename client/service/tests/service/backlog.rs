@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fleetline_client::model::ReadFrom;
-use fleetline_client::{Client, Consumer, GroupEvent, GroupOptions, PartitionId, Record};
+use fleetline_client::{Client, ClientOptions, Consumer, GroupEvent, GroupOptions, PartitionId, Record};
 use tokio::time::timeout;
 
 use crate::integration::nodes::Nodes;
@@ -48,14 +48,15 @@ async fn a_group_catches_up() {
     const RECORDS: u64 = 12;
     let nodes = Nodes::start(1, PARTITIONS);
     (0..PARTITIONS).for_each(|partition| nodes.store.fill(PartitionId(partition), RECORDS, RECORD_BYTES));
-    let mut member = nodes.client().await.group("readers", GroupOptions::default()).await.unwrap();
+    let options = ClientOptions { request_timeout: NEVER, ..nodes.options(Some(&nodes.authority.client)) };
+    let client = Client::connect(options).await.unwrap();
+    let mut member = client.group("readers", GroupOptions::default()).await.unwrap();
     let mut read = BTreeSet::new();
     let catch_up = async {
         while read.len() < (u64::from(PARTITIONS) * RECORDS) as usize {
             if let GroupEvent::Batch(batch) = member.next().await.unwrap() {
                 read.insert((batch.partition(), batch.first_offset()));
-                // A slow machine may end the session, and then records are read again.
-                drop(member.checkpoint(batch.partition(), batch.next_offset()).await);
+                member.checkpoint(batch.partition(), batch.next_offset()).await.unwrap();
             }
         }
     };

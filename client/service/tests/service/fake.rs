@@ -367,7 +367,8 @@ impl Group {
             generation: self.generation,
             owned: owned.map(|(p, epoch)| (*p, *epoch)).collect(),
             revoking: found.revoking.iter().copied().collect(),
-            session_timeout: Duration::from_millis(300),
+            // Long enough for a slow machine. Members send heartbeats more often after a change of the group.
+            session_timeout: Duration::from_secs(300),
         }
     }
 }

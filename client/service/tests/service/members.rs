@@ -53,7 +53,7 @@ async fn a_group_from_the_end_gets_what_arrives_between_two_members() {
     let group = GroupOptions { start: ReadFrom::Latest, ..GroupOptions::default() };
     let options = MemberOptions { group, ..MemberOptions::default() };
     let mut first = join(&client, options.clone()).await;
-    assert_eq!(until(&mut first, assigned).await.unwrap_or(Offset(3)), Offset(3));
+    assert_eq!(until(&mut first, assigned).await, None);
     first.leave().await.unwrap();
     nodes.store.fill(P0, 1, 1);
     assert_eq!(until(&mut join(&client, options).await, first_offset).await, Offset(3));
