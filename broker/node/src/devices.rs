@@ -475,6 +475,10 @@ impl DeviceHub for NodeDevices {
         Ok(())
     }
 
+    async fn complete_revocation(&self) -> Result<(), HubError> {
+        self.lease.complete_revocation().await
+    }
+
     fn feature_level(&self) -> u32 {
         self.control.view().settings.feature_level
     }

@@ -362,8 +362,9 @@ impl SettingsLease {
         if view.credentials().index < index {
             return Err("the settings haven't arrived yet".to_owned());
         }
-        let members = self.members();
-        let report = self.as_witness(|witness| witness.report(&members, index, self.origin.elapsed()));
+        // A node that has just been removed can still have a lease.
+        let holders = (1..self.control.view().settings.next_node).map(NodeId).collect();
+        let report = self.as_witness(|witness| witness.report(&holders, index, self.origin.elapsed()));
         Ok(Revoked::from(report).encode_to_vec().into())
     }
 

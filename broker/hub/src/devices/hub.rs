@@ -60,6 +60,15 @@ pub trait DeviceHub: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Waits until no node accepts a credential that a stored setting has revoked. [`DeviceHub::put_setting`] does this itself,
+    /// so it is needed only if that call has failed although the setting was stored.
+    ///
+    /// # Errors
+    /// `Unknown` if too few nodes answer.
+    async fn complete_revocation(&self) -> Result<(), HubError> {
+        Ok(())
+    }
+
     /// The cluster's feature level as this node knows it.
     fn feature_level(&self) -> u32 {
         1

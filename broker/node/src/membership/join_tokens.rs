@@ -165,11 +165,9 @@ impl JoinTokens {
         crate::development::refuse_members(&self.cluster)?;
         let token = JoinToken::parse(&request.secret).map_err(|error| invalid(&error))?;
         let now = settled(self.clock.as_ref()).await;
-        if !self.control.view().tokens.contains_key(&id_of(&token)) {
-            // This node may lag behind the node that created the token.
-            let fresh = self.control.refresh().await;
-            fresh.map_err(|reason| HubError::Unavailable(format!("the control group ({reason})")))?;
-        }
+        // This node may lag behind the node that created or revoked the token.
+        let fresh = self.control.refresh().await;
+        fresh.map_err(|reason| HubError::Unavailable(format!("the control group ({reason})")))?;
         let state = self.control.view();
         check_token(&state, &token, now).inspect_err(|_| {
             // The caller isn't told which check failed.

@@ -161,6 +161,7 @@ impl Execution<'_> {
                 return Err(error);
             }
             if matches!(error, ResourceError::Transient(_)) && after.json(setting) == value {
+                devices.complete_revocation().await?;
                 return Ok(changes);
             }
         }

@@ -190,7 +190,10 @@ where
                 };
                 let seen = tokio::time::timeout(std::time::Duration::from_secs(2), seen).await;
                 match seen {
-                    Ok(now) if now.version == wanted && now.value == value => return Ok((before, after)),
+                    Ok(now) if now.version == wanted && now.value == value => {
+                        cluster.devices().complete_revocation().await?;
+                        return Ok((before, after));
+                    }
                     Ok(_) => {}
                     Err(_) if !error.is_definite() => return Err(error.into()),
                     Err(_) if cluster.setting(&name).version == setting.version => return Err(error.into()),

@@ -333,7 +333,7 @@ impl<'a> Edit<'a> {
         self.apps.refresh().await;
         let found = cluster.setting(&name);
         if found.value == value {
-            Ok(())
+            Ok(cluster.devices().complete_revocation().await?)
         } else if error.is_definite() && found.version != self.stored.version {
             Err(RestError::new(
                 StatusCode::CONFLICT,
