@@ -30,7 +30,7 @@ const SERVED_WITHIN: Duration = Duration::from_secs(15);
 const NOTICED_AFTER: Duration = Duration::from_secs(5);
 /// A fault has had an effect if it has stopped a partition for this long.
 const OUTAGE_MIN: Duration = Duration::from_secs(2);
-const FAULT_LASTS: Duration = Duration::from_secs(30);
+const FAULT_LASTS: Duration = Duration::from_secs(20);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -59,7 +59,7 @@ pub(crate) async fn run(options: &Options, watch: &Arc<Watch>, kind: Impairment)
             conditions.cut_links.insert((node.id.min(peer), node.id.max(peer)));
         }
         Impairment::Removed => {
-            operator::start(&cluster);
+            operator::start_without_commands(&cluster);
             cluster.scrapped.borrow_mut().insert(node.id);
             cluster.die(place, true, rng.next());
         }

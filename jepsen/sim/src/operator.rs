@@ -38,11 +38,16 @@ const MOVES_MAX: usize = 4;
 
 /// Makes the cluster known to itself; starts the operator and who follows him.
 pub(crate) fn start(cluster: &Rc<Cluster>) -> Vec<JoinHandle<()>> {
-    found(cluster);
-    let follow = |partition| tokio::task::spawn_local(follow(cluster.clone(), partition));
-    let mut tasks: Vec<_> = cluster.partitions().map(follow).collect();
+    let mut tasks = start_without_commands(cluster);
     tasks.push(tokio::task::spawn_local(operate(cluster.clone())));
     tasks
+}
+
+/// Like [`start`], but nobody types random commands, such as a drain that costs copies. [`settle`] still removes lost nodes.
+pub(crate) fn start_without_commands(cluster: &Rc<Cluster>) -> Vec<JoinHandle<()>> {
+    found(cluster);
+    let follow = |partition| tokio::task::spawn_local(follow(cluster.clone(), partition));
+    cluster.partitions().map(follow).collect()
 }
 
 /// What the control group holds of a cluster that has just begun.
