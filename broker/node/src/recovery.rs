@@ -347,6 +347,14 @@ impl Recovery {
                 skip_damaged_control_entries(&storage).await?;
             }
         }
+        // Otherwise survivors that have no entry of a new partition could create it a second time, from its first placement.
+        for group in plan.iter().flat_map(|plan| plan.taken_over_elsewhere(this)) {
+            if log.state(group).last.is_none() {
+                let (done, removed) = tokio::sync::oneshot::channel();
+                log.remove_group(group, Box::new(move |result| drop(done.send(result))))?;
+                removed.await.map_err(|_| refused("the log has stopped".to_owned()))??;
+            }
+        }
         if decided.contains(&GroupId::CONTROL) && log.doubts_unknown() {
             // The control state here is now the whole truth, so partitions that are created later were never in this log.
             let doubtful: Vec<GroupId> = known.difference(&decided).copied().collect();

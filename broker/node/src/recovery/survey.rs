@@ -66,6 +66,8 @@ pub(super) struct Plan {
     /// The survivors, with their peer addresses.
     pub(super) survivors: BTreeMap<u64, String>,
     heirs: BTreeMap<u32, BestReplica>,
+    /// The groups that their heir doesn't know. It doesn't take them over.
+    unclaimed: BTreeSet<u32>,
     /// The time of the latest survey.
     made_ms: u64,
 }
@@ -145,10 +147,19 @@ impl Plan {
         let control = heir(&surveys, GroupId::CONTROL.0, first.node);
         // A node that was disconnected may not know the newest partitions.
         let groups: BTreeSet<u32> = surveys.iter().flat_map(|survey| survey.groups.keys().copied()).collect();
-        let heirs = groups.into_iter().map(|group| (group, heir(&surveys, group, control.node))).collect();
+        let heirs: BTreeMap<u32, BestReplica> =
+            groups.into_iter().map(|group| (group, heir(&surveys, group, control.node))).collect();
+        let knows = |node, group| {
+            surveys.iter().any(|survey| survey.node == node && survey.groups.contains_key(&group))
+        };
+        let unclaimed = heirs
+            .iter()
+            .filter(|(group, heir)| !knows(heir.node, **group))
+            .map(|(group, _)| *group)
+            .collect();
         let made_ms = surveys.iter().map(|survey| survey.made_ms).max().unwrap_or_default();
         let survivors = surveys.into_iter().map(|survey| (survey.node, survey.address)).collect();
-        Ok(Plan { era, survivors, heirs, made_ms })
+        Ok(Plan { era, survivors, heirs, unclaimed, made_ms })
     }
 
     /// Where the streams move. Each survivor needs all of them, because documents hold offsets of other partitions.
@@ -165,6 +176,13 @@ impl Plan {
     /// The replica from which a group continues.
     pub(super) fn heir(&self, group: GroupId) -> Option<BestReplica> {
         self.heirs.get(&group.0).copied()
+    }
+
+    /// The partitions' groups that survivors other than `node` take over.
+    pub(super) fn taken_over_elsewhere(&self, node: NodeId) -> impl Iterator<Item = GroupId> {
+        let others = self.heirs.iter().filter(move |(_, heir)| heir.node != node.0);
+        let claimed = others.map(|(group, _)| *group).filter(|group| !self.unclaimed.contains(group));
+        claimed.map(GroupId).filter(|group| *group != GroupId::CONTROL)
     }
 
     /// Whether `node` takes over the control group, and therefore removes the lost nodes.
@@ -209,6 +227,21 @@ mod tests {
             partitions: copies.len() as u32 - 1,
             groups: (0..).zip(copies.iter().map(held)).collect(),
         }
+    }
+
+    /// Node 5 hasn't heard of group 2, and only node 3 has heard of group 3.
+    #[test]
+    fn survivors_know_which_groups_they_must_not_create() {
+        let knowing = |node, copies: &[_]| Survey { partitions: 1, ..survey(node, copies) };
+        let surveys = vec![
+            knowing(2, &[Some((5, 9)), None, None]),
+            knowing(3, &[Some((5, 8)), None, None, None]),
+            knowing(5, &[Some((5, 7)), Some((1, 1))]),
+        ];
+        let plan = Plan::of(surveys).unwrap();
+        let elsewhere =
+            |node| plan.taken_over_elsewhere(NodeId(node)).map(|group| group.0).collect::<Vec<_>>();
+        assert_eq!([elsewhere(2), elsewhere(3), elsewhere(5)], [vec![1], vec![1, 2], vec![2]]);
     }
 
     /// Each group continues from the replica with the highest last entry, comparing the term before the index. A group
