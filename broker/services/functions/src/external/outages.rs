@@ -1,8 +1,12 @@
-//! Remembers which functions fail, and which bindings can't use their services, for `fleetline cluster health`.
+//! Remembers which functions fail or can't read, and which bindings can't use their services, for `fleetline cluster health`.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use fleetline_runtime::health::{self, Finding, issue};
+
+/// How long the loss of records is reported.
+const LOSS_REPORTED: Duration = Duration::from_secs(60 * 60);
 
 /// The names of an app, a function and a binding.
 type Place<'a> = [&'a str; 3];
@@ -12,6 +16,9 @@ type Place<'a> = [&'a str; 3];
 pub(crate) struct Outages {
     bindings: health::Outages,
     functions: health::Outages,
+    /// By `app/function/part`, because the parts of a trigger fail and recover independently.
+    triggers: health::Outages,
+    losses: health::Outages,
 }
 
 impl Outages {
@@ -38,8 +45,22 @@ impl Outages {
         }
     }
 
+    /// Records that a part of a stream trigger can't continue, and returns whether that begins an outage.
+    pub(crate) fn stalled(&self, app: &str, function: &str, part: impl Display, reason: &str) -> bool {
+        self.triggers.failed(format_args!("{app}/{function}/{part}"), reason)
+    }
+
+    pub(crate) fn resumed(&self, app: &str, function: &str, part: impl Display) {
+        self.triggers.succeeded(format_args!("{app}/{function}/{part}"));
+    }
+
+    /// Records that a function will never get some records.
+    pub(crate) fn lost(&self, app: &str, function: &str, reason: &str) {
+        self.losses.failed_until(format_args!("{app}/{function}"), reason, LOSS_REPORTED);
+    }
+
     pub(crate) fn forget_app(&self, app: &str) {
-        for outages in [&self.bindings, &self.functions] {
+        for outages in [&self.bindings, &self.functions, &self.triggers, &self.losses] {
             outages.forget(|subject| subject.split('/').next() == Some(app));
         }
     }
@@ -62,6 +83,19 @@ impl Outages {
             !issues.iter().any(|binding| binding.subject.starts_with(&of_function))
         });
         issues.append(&mut functions);
+        let mut stalled = self.triggers.issues(|subject, reason| {
+            let (function, _) = subject.rsplit_once('/').unwrap_or_default();
+            let what = format!("the function {function} gets no records: {reason}");
+            issue("function-stalled", function, what, "remove the cause, or disable the function")
+        });
+        stalled.dedup_by(|one, other| one.subject == other.subject);
+        issues.append(&mut stalled);
+        issues.extend(self.losses.issues(|function, reason| {
+            let what = format!("the function {function} has missed records: {reason}");
+            let todo =
+                "unless a disk was damaged, raise the retention; this issue ends an hour after the last loss";
+            issue("function-lost-records", function, what, todo)
+        }));
         issues
     }
 }
@@ -82,6 +116,23 @@ mod tests {
         outages.answered(["app", "f", "out"]);
         assert_eq!(reported(), [("function-failing".to_owned(), "app/f".to_owned())]);
         outages.invoked("app", "f", true);
+        assert!(reported().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stalled_trigger_is_reported_until_all_parts_resume_and_a_loss_for_an_hour() {
+        let outages = Outages::default();
+        let reported = || outages.issues().into_iter().map(|found| found.id).collect::<Vec<_>>();
+        assert!(outages.stalled("app", "f", 0, "refused") && outages.stalled("app", "f", 1, "refused"));
+        outages.lost("app", "f", "deleted");
+        tokio::time::advance(Duration::from_secs(10)).await;
+        for partition in [0, 1] {
+            assert_eq!(reported(), ["function-stalled", "function-lost-records"]);
+            outages.resumed("app", "f", partition);
+        }
+        tokio::time::advance(LOSS_REPORTED / 2).await;
+        assert_eq!(reported(), ["function-lost-records"]);
+        tokio::time::advance(LOSS_REPORTED).await;
         assert!(reported().is_empty());
     }
 

@@ -28,6 +28,7 @@ mod consumer_group;
 mod member;
 mod partition;
 mod poison;
+mod report;
 mod scaler;
 
 use std::sync::Arc;
@@ -54,6 +55,8 @@ pub(crate) struct StreamFunction {
     pub(crate) trigger: StreamTrigger,
     /// The trigger's named stream, while that stream exists.
     stream: Option<NamedStream>,
+    /// The stream was created while the function was waiting for it, so all of its records are new to the function.
+    is_stream_new: bool,
     /// The consumer group that it reads with: one of `names`.
     pub(crate) group: String,
     names: GroupNames,
@@ -79,6 +82,7 @@ impl StreamFunction {
             spec: spec.clone(),
             trigger,
             stream,
+            is_stream_new: false,
             group,
             names,
             has_moved: Arc::default(),
@@ -91,7 +95,7 @@ impl StreamFunction {
         let stream = self.core.stream(self.trigger.named_stream.as_deref()?);
         let number = |stream: Option<&NamedStream>| stream.map(|stream| stream.number);
         let has_changed = number(stream.as_ref()) != number(self.stream.as_ref());
-        has_changed.then(|| Arc::new(StreamFunction { stream, ..self.clone() }))
+        has_changed.then(|| Arc::new(StreamFunction { stream, is_stream_new: true, ..self.clone() }))
     }
 
     /// The name of the trigger's named stream, while that stream doesn't exist.

@@ -29,7 +29,7 @@ async fn deploy(rig: &Rig, queue: &str, connection: &str) -> TcpListener {
 }
 
 /// Waits until a field of the function's status contains a text, and returns the status.
-async fn status_with(rig: &Rig, field: &str, part: &str) -> Json {
+pub async fn status_with(rig: &Rig, field: &str, part: &str) -> Json {
     loop {
         let function = rig.tiers[0].status("app").await.unwrap_or_default()["functions"][0].clone();
         if function[field].as_str().is_some_and(|text| text.contains(part)) {

@@ -1,9 +1,10 @@
 //! Functions whose bindings name the same consumer group, in new apps and in apps of earlier releases.
 
 use fleetline_hub::stream::{Hub, HubError};
-use fleetline_types::{NodeId, Offset, PartitionId};
+use fleetline_types::{MemberId, NodeId, Offset, PartitionId};
 use serde_json::{Value as Json, json};
 
+use super::external::status_with;
 use super::fakes::{Rig, bodies, handler, outputs};
 
 const P: PartitionId = PartitionId(0);
@@ -133,4 +134,27 @@ async fn generated_names_that_collide() {
     }
     rig.world.send("d", "1");
     assert_eq!([got(&rig, "c", "1").await, got(&rig, "b-c", "1").await], [["1"], ["1"]]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_claim_is_reported() {
+    let rig = rig(3);
+    let hub = rig.world.node(1);
+    for number in 0..1000 {
+        hub.claim(P, &format!("pod-{number}"), MemberId(1), 1).await.unwrap();
+    }
+    rig.deploy("app", app(&["a"], "alarms")).await;
+    status_with(&rig, "lastError", "delete unused groups").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missed_records_are_reported() {
+    let rig = rig(3);
+    for body in ["0", "1", "2", "3"] {
+        rig.world.send("d", body);
+    }
+    rig.world.hub.lose_records(0, 1..3);
+    rig.deploy("app", app(&["a"], "alarms")).await;
+    assert_eq!(got(&rig, "a", "3").await, ["0", "3"]);
+    status_with(&rig, "lastError", "2 records of partition 0").await;
 }

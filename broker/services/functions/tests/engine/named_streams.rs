@@ -7,6 +7,7 @@ use fleetline_devices::EventRow;
 use fleetline_hub::named_streams::{self, NamedStream, StreamRetention};
 use serde_json::{Value as Json, json};
 
+use super::external::status_with;
 use super::fakes::{Rig, bodies, handler, outputs, throws};
 
 /// Each function passes its record on with its own name in front, and fails for the record `bad`.
@@ -87,4 +88,20 @@ async fn a_new_stream_does_not_replace_a_private_step() {
     rig.world.until(|| !stored(&rig, &output).is_empty()).await;
     assert_eq!(stored(&rig, &output)[0], "g:f:x");
     assert!(stored(&rig, &step).is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_stream_is_reported_and_its_successor_is_read_from_the_start() {
+    let rig = rig();
+    let (input, output) = (create(&rig, "input", 1).await, create(&rig, "output", 1).await);
+    let host = json!({ "extensions": { "eventHubs": { "initialOffsetOptions": { "type": "fromEnd" } } } });
+    rig.deploy_with("app", json!([function("f", "input", "output")]), host).await;
+    let partition = input.partition(0).unwrap();
+    rig.world.until(|| rig.world.checkpoint(partition.0, "$fn-app-f").is_some()).await;
+    named_streams::delete(rig.world.node(1).as_ref(), "input").await.unwrap();
+    status_with(&rig, "lastError", "doesn't exist").await;
+    let input = create(&rig, "input", 1).await;
+    send(&rig, &input, 0, "first");
+    rig.world.until(|| !stored(&rig, &output).is_empty()).await;
+    assert_eq!(stored(&rig, &output)[0], "f:first");
 }

@@ -94,8 +94,12 @@ impl Cursor {
                 () = stop.stopped() => return Filled::Stopped,
             };
             match read.and_then(|page| self.take(function, page)) {
-                Ok(()) => backoff.reset(),
+                Ok(()) => {
+                    backoff.reset();
+                    function.report_progress(self.partition.0);
+                }
                 Err(error) => {
+                    function.report_if_permanent(self.partition.0, &error);
                     tracing::debug!(partition = %self.partition, %error, "reading for a function failed");
                     if !stop.sleep(backoff.pause()).await {
                         return Filled::Stopped;
@@ -141,7 +145,7 @@ impl Cursor {
     fn take(&mut self, function: &StreamFunction, page: Page) -> Result<(), HubError> {
         if page.skipped > 0 {
             tracing::warn!(partition = %self.partition, from = self.position, start = %page.first, "records were deleted by retention or lost to disk damage before their function processed them");
-            metrics::counter!("fleetline_function_gaps_total").increment(1);
+            function.report_gap(self.partition, page.skipped);
             self.position = page.first.0;
         }
         let origin = function.origin();

@@ -19,7 +19,7 @@ use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 
 use super::consumer_group::MEMBER_PREFIX;
 use super::partition::{Ended, Run};
-use super::{Stop, StreamFunction};
+use super::{Stop, StreamFunction, report};
 
 /// Heartbeats in one session time-out: two may be lost.
 const HEARTBEATS_PER_SESSION: u32 = 3;
@@ -71,8 +71,12 @@ impl Member {
                 Some(member) => self.heartbeat(member).await,
             };
             match answered {
-                Ok(()) => backoff.reset(),
+                Ok(()) => {
+                    backoff.reset();
+                    self.function.report_progress(report::GROUP);
+                }
                 Err(error) => {
+                    self.function.report_if_permanent(report::GROUP, &error);
                     tracing::debug!(group = self.function.group, %error, "a function's consumer group did not answer");
                     if matches!(error, HubError::NotFound(_) | HubError::Fenced { .. }) {
                         // The coordinator has expired this member. The next assignment says which partitions remain.

@@ -124,6 +124,7 @@ impl Run {
                 Ok(true) => return Ok(()),
                 Ok(false) | Err(HubError::Fenced { .. }) => return Err(Ended::Fenced),
                 Err(error) => {
+                    self.function.report_if_permanent(self.partition.0, &error);
                     tracing::debug!(partition = %self.partition, group = self.function.group, %error, "claim failed");
                 }
             }
@@ -145,6 +146,7 @@ impl Run {
             None => {
                 let from = match app.host.initial {
                     Initial::Start => ReadFrom::Earliest,
+                    Initial::End if self.function.is_stream_new => ReadFrom::Earliest,
                     Initial::End => ReadFrom::Latest,
                     Initial::Time(ms) => ReadFrom::Time(TimestampMs(ms)),
                 };

@@ -20,14 +20,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use fleetline_types::{NodeId, PartitionId};
-use fleetline_worker::LogLevel;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
 use super::member::member;
-use super::{Stop, StreamFunction};
+use super::{Stop, StreamFunction, report};
 use crate::ids::number_of;
 use crate::rpc::{CONTROL, PeerCall, ScalingOrder};
 
@@ -94,15 +93,14 @@ pub(crate) async fn scale(mut function: Arc<StreamFunction>, orders: Arc<Scaling
     let mut working: Option<Working> = None;
     let mut recent = VecDeque::new();
     let key = function.origin();
-    report_missing_stream(&function);
     while !stop.is_set() {
         if let Some(rebound) = function.rebound() {
             if let Some(task) = working.take() {
                 end(task).await;
             }
             function = rebound;
-            report_missing_stream(&function);
         }
+        report_missing_stream(&function);
         if let Some(moved) = function.moved() {
             if let Some(task) = working.take() {
                 end(task).await;
@@ -147,7 +145,9 @@ pub(crate) async fn scale(mut function: Arc<StreamFunction>, orders: Arc<Scaling
 fn report_missing_stream(function: &StreamFunction) {
     if let Some(name) = function.missing_stream() {
         let text = format!("the stream {name:?} doesn't exist: the function waits until it is created");
-        function.core.say(&function.app.name, &function.spec.name, LogLevel::Error, text);
+        function.report_stall(report::STREAM, &text);
+    } else {
+        function.report_progress(report::STREAM);
     }
 }
 

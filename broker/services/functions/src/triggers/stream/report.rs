@@ -1,0 +1,52 @@
+//! Tells operators why a function doesn't get its records: in the function's log, its status, and the hub's health.
+//!
+//! A trigger has parts that fail independently: its stream, its consumer group, and each partition.
+
+use std::fmt::Display;
+
+use fleetline_hub::stream::HubError;
+use fleetline_types::PartitionId;
+use fleetline_worker::LogLevel;
+
+use super::StreamFunction;
+
+/// The part of a trigger that finds its named stream.
+pub(super) const STREAM: &str = "stream";
+/// The part of a trigger that talks to the group's coordinator.
+pub(super) const GROUP: &str = "group";
+
+impl StreamFunction {
+    /// Reports that a part can't continue. Call this after every failed attempt; only the first call is logged.
+    pub(super) fn report_stall(&self, part: impl Display, reason: &str) {
+        if self.core.outages.stalled(&self.app.name, &self.spec.name, part, reason) {
+            self.report_error(reason);
+        }
+    }
+
+    /// Reports an error that retries won't cure. Missing leaders, overload and disk faults have their own health issues.
+    pub(super) fn report_if_permanent(&self, part: impl Display, error: &HubError) {
+        if matches!(error, HubError::Invalid(_) | HubError::Internal(_)) {
+            self.report_stall(part, &format!("the trigger can't read: {error}"));
+        }
+    }
+
+    pub(super) fn report_progress(&self, part: impl Display) {
+        self.core.outages.resumed(&self.app.name, &self.spec.name, part);
+    }
+
+    /// Reports records that the function will never get.
+    pub(super) fn report_gap(&self, partition: PartitionId, records: u64) {
+        let reason = format!(
+            "{records} records of partition {} were deleted by retention or lost to disk damage before the trigger read them",
+            partition.index()
+        );
+        metrics::counter!("fleetline_function_gaps_total").increment(records);
+        self.core.outages.lost(&self.app.name, &self.spec.name, &reason);
+        self.report_error(&reason);
+    }
+
+    fn report_error(&self, reason: &str) {
+        self.stats.note_error(self.core.now_ms(), reason);
+        self.core.say(&self.app.name, &self.spec.name, LogLevel::Error, reason);
+    }
+}
