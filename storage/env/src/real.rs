@@ -201,6 +201,8 @@ impl DiskFile for RealFile {
 
     #[cfg(target_os = "linux")]
     fn drop_cached(&self) -> io::Result<()> {
+        // The next read must not write its access time to a device that may be away. Only the file's owner may ask for that.
+        let _is_owner = rustix::fs::fcntl_setfl(&self.file, rustix::fs::OFlags::NOATIME).is_ok();
         Ok(rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed)?)
     }
 }

@@ -5,6 +5,7 @@
 //! asks before it deletes a segment that seems to hold nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{ErrorKind, IoSlice};
 use std::time::Duration;
 
 use fleetline_env::{Monotonic, OpenMode};
@@ -25,6 +26,8 @@ const BAD_SEGMENT_AFTER: Duration = Duration::from_secs(120);
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
 /// The number of entries that are remembered. The damage of the others counts as permanent.
 const ENTRIES_MAX: usize = 1 << 16;
+/// The file that is written to test the device. Its content means nothing, and every release ignores it.
+const PROBE_NAME: &str = "probe";
 
 /// The failed reads of this process.
 #[derive(Debug, Default)]
@@ -76,7 +79,7 @@ impl FailedReads {
             let mut read = read_all();
             let is_final = match &read {
                 Ok(content) if content.is_complete => true,
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => true,
+                Err(error) if error.kind() == ErrorKind::NotFound => true,
                 _ if self.is_next_read_final(core, segment) => {
                     read = read_all();
                     true
@@ -128,11 +131,30 @@ impl FailedReads {
     }
 }
 
-/// Whether one of the log's small files can be read from the device itself, past the page cache.
+/// Whether the device works.
 ///
-/// A sync of the directory wouldn't show that: ext4 and XFS don't use the device if nothing has changed. A write would, but
-/// during an outage it makes ext4 abort its journal.
+/// The read comes first, because a write during an outage makes ext4 abort its journal. It proves nothing on Btrfs, f2fs and ZFS,
+/// which serve small files from caches of their own. Only a synced write needs the device on every file system.
 fn disk_answers(core: &Core) -> bool {
+    is_readable(core) && is_writable(core)
+}
+
+/// Whether a synced write succeeds. A full disk passes too, because bad blocks would otherwise block their readers forever.
+fn is_writable(core: &Core) -> bool {
+    let path = core.dir().join(PROBE_NAME);
+    let written = core.files.with_room(|| core.disk.open(&path, OpenMode::OpenOrCreate)).and_then(|file| {
+        // A whole block, so that the old content isn't read.
+        file.write_at(0, &[IoSlice::new(&[1; 4096])])?;
+        file.sync_data()
+    });
+    matches!(
+        written.map_err(|error| error.kind()),
+        Ok(()) | Err(ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+    )
+}
+
+/// Whether one of the log's small files can be read past the page cache.
+fn is_readable(core: &Core) -> bool {
     let read = |name: &str| {
         let file = core.files.with_room(|| core.disk.open(&core.dir().join(name), OpenMode::Read))?;
         file.drop_cached()?;

@@ -257,6 +257,24 @@ fn an_outage_of_the_device_is_no_bad_block() {
     assert!(log.confirm_damage(G, LogIndex(1)), "the device answers, although the mark is unreadable too");
 }
 
+/// Some file systems serve small files from a cache of their own during an outage.
+#[test]
+fn damage_is_confirmed_only_if_a_synced_write_reaches_the_device() {
+    for (is_away, is_full) in [(true, false), (false, true), (false, false)] {
+        let (disk, clock) = (MemDisk::new(), clock());
+        let (log, _) = try_open(&disk, clock.clone(), &OnlyCopies::default()).unwrap();
+        (0..5).for_each(|index| write(&log, G, entry_sized(1, index, 4000)));
+        disk.make_unreadable(&newest_segment(&disk), 6000..6001).unwrap();
+        assert!(log.read(G, LogIndex(1)..LogIndex(2), 1).is_err() && !log.confirm_damage(G, LogIndex(1)));
+        if is_away {
+            disk.inject(FaultRule::for_ever(FaultKind::Sync, ""));
+        }
+        disk.set_capacity(is_full.then_some(0));
+        clock.advance(Duration::from_secs(2));
+        assert_eq!(log.confirm_damage(G, LogIndex(1)), !is_away, "full: {is_full}");
+    }
+}
+
 /// The outage ends between the last failed read and the check whether the device answers.
 #[test]
 fn an_entry_is_read_again_once_the_device_answers() {
