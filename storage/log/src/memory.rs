@@ -38,6 +38,8 @@ struct State {
     cut: bool,
     /// Damage that the log doesn't know of yet.
     unnoticed: Vec<(GroupId, LogIndex)>,
+    /// Damage is a read error that may pass.
+    outage: bool,
     frames: u64,
     syncs: u64,
 }
@@ -153,6 +155,11 @@ impl MemLog {
     /// Makes [`NodeLog::admit`] refuse (or accept again) as on a disk down to its reserve.
     pub fn set_full(&self, full: bool) {
         self.state.lock().full = full;
+    }
+
+    /// Sets whether damage counts as a read error that may pass, so that [`NodeLog::confirm_damage`] denies it.
+    pub fn set_outage(&self, outage: bool) {
+        self.state.lock().outage = outage;
     }
 
     /// Damages the bytes of an entry; it then reads as unavailable until repaired.
@@ -621,6 +628,10 @@ impl NodeLog for MemLog {
         let mut found = self.with_group(group, Group::damaged).unwrap_or_default();
         found.truncate(limit);
         found
+    }
+
+    fn confirm_damage(&self, _group: GroupId, _index: LogIndex) -> bool {
+        !self.state.lock().outage
     }
 
     fn repair(&self, group: GroupId, entry: LogEntry, done: Done) -> Result<(), LogError> {

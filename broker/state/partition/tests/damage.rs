@@ -198,6 +198,19 @@ async fn a_record_is_not_given_up_while_a_replica_is_silent() {
     assert!(matches!(read, Err(HubError::Damaged(_))), "{read:?}");
 }
 
+/// The other replica has the record again when its disk is back.
+#[tokio::test(start_paused = true)]
+async fn a_read_error_of_a_peer_is_no_denial() {
+    let network = MemNetwork::new(MemOptions::default());
+    let replicas = [replica(&network, NodeId(1)).await, replica(&network, NodeId(2)).await];
+    let first = LogIndex(fill(&replicas, 2).await);
+    replicas.iter().for_each(|replica| replica.log.damage(GroupId::of_partition(P), first));
+    replicas[1].log.set_outage(true);
+    assert!(replicas[0].partition.group().is_whole(first).await.is_err());
+    replicas[1].log.set_outage(false);
+    assert!(!replicas[0].partition.group().is_whole(first).await.unwrap());
+}
+
 /// Only the first node has asked while all nodes were up.
 #[tokio::test(start_paused = true)]
 async fn a_record_that_all_replicas_have_denied_stays_lost_while_one_is_down() {

@@ -367,7 +367,7 @@ fn on_fetch(
     tokio::spawn(async move {
         let mut answer = pb::FetchEntriesResponse::default();
         let mut body = Vec::new();
-        match fetch(&driver, group, &head) {
+        match fetch(&driver, group, &head).await {
             Ok(entries) => {
                 for entry in entries {
                     let (meta, payload) = messages::entry_parts(entry);
@@ -383,7 +383,7 @@ fn on_fetch(
     Ok(())
 }
 
-fn fetch(
+async fn fetch(
     driver: &Driver,
     group: GroupId,
     head: &pb::FetchEntries,
@@ -404,9 +404,18 @@ fn fetch(
         situation("a peer asks for an entry that isn't applied here");
         return Err(refuse(format!("entry {} is not applied here yet", head.first)));
     }
-    driver.log().read(group, range, FETCH_BYTES_MAX).map_err(|error| pb::FetchEntriesResponse {
-        gone: matches!(error, LogError::Gone { .. }) || driver.fetcher.is_lost(group, LogIndex(head.first)),
-        never: matches!(error, LogError::EntryUnavailable { .. }),
+    let error = match driver.log().read(group, range, FETCH_BYTES_MAX) {
+        Ok(entries) => return Ok(entries),
+        Err(error) => error,
+    };
+    // The peer takes `never` and `gone` as final, but a read error may pass.
+    let (log, first) = (driver.log().clone(), LogIndex(head.first));
+    let blocking = entry.group.snapshots().blocking();
+    let is_damaged = matches!(error, LogError::EntryUnavailable { .. })
+        && blocking.run(move || log.confirm_damage(group, first)).await;
+    Err(pb::FetchEntriesResponse {
+        gone: matches!(error, LogError::Gone { .. }) || (is_damaged && driver.fetcher.is_lost(group, first)),
+        never: is_damaged,
         ..refuse(error.to_string())
     })
 }
