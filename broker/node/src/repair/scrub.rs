@@ -8,11 +8,11 @@
 //!
 //! `storage/log` and `raft/group` detect and repair the damage. The state store detects its own damage during compaction.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_log::LogError;
+use fleetline_log::{LogError, NodeLog};
 use fleetline_raft_driver::Driver;
 use fleetline_raft_group::{Blocking, Group};
 use fleetline_types::{GroupId, LogIndex};
@@ -25,6 +25,28 @@ const CHUNK_BYTES: u64 = 1 << 20;
 const CHUNK_INTERVALS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));
 /// The interval between two looks for known damage, and how many entries of a group are repaired then.
 const REPAIRS: (Duration, usize) = (Duration::from_secs(5), 1024);
+/// The number of a group's lost entries that are remembered. Damage after them is left to readers and the next pass.
+const DENIED_MAX: usize = 100_000;
+
+/// The results of the earlier repairs in one group.
+#[derive(Debug, Default)]
+struct Asked {
+    /// The entries that all peers have denied having. They aren't requested again.
+    denied: BTreeSet<LogIndex>,
+    /// The entry at which the last round has failed. The next round continues after it, and the one after that starts over.
+    failed: Option<LogIndex>,
+}
+
+impl Asked {
+    /// The damaged entries to request in the next round.
+    fn next_round(&mut self, log: &dyn NodeLog, group: GroupId) -> Vec<LogIndex> {
+        let damaged = log.damaged(group, (self.denied.len() + REPAIRS.1).min(DENIED_MAX));
+        self.denied.retain(|index| damaged.binary_search_by_key(index, |id| id.index).is_ok());
+        let after = self.failed.take();
+        let indexes = damaged.iter().map(|id| id.index);
+        indexes.filter(|index| Some(*index) > after && !self.denied.contains(index)).collect()
+    }
+}
 
 /// The position of the next chunk.
 #[derive(Debug)]
@@ -44,33 +66,32 @@ impl Scrubber {
         self.begin_anywhere();
         let repairer = Scrubber::new(self.driver.clone());
         let repair = async {
-            let mut failed = BTreeMap::new();
+            let mut asked = BTreeMap::new();
             loop {
                 tokio::time::sleep(REPAIRS.0).await;
-                repairer.repair_known(&mut failed).await;
+                repairer.repair_known(&mut asked).await;
             }
         };
         tokio::join!(self.scrub(), repair);
     }
 
-    /// Repairs entries that are known to be damaged. `failed` has each group's last entry that no peer has supplied. The
-    /// entries up to it are left to the next pass, so that lost entries aren't requested again and again.
-    async fn repair_known(&self, failed: &mut BTreeMap<GroupId, LogIndex>) {
+    /// Repairs entries that are known to be damaged.
+    async fn repair_known(&self, asked: &mut BTreeMap<GroupId, Asked>) {
         for group in self.driver.groups() {
             let (id, end) = (group.id(), self.held(&group).1);
-            let damaged = self.driver.log().damaged(id, REPAIRS.1).into_iter().map(|entry| entry.index);
-            let after = failed.get(&id).copied();
-            for index in damaged.filter(|index| *index < end && Some(*index) > after) {
+            let asked = asked.entry(id).or_default();
+            let damaged = asked.next_round(self.driver.log().as_ref(), id);
+            for index in damaged.into_iter().filter(|index| *index < end) {
                 if group.status().voters.iter().all(|voter| *voter == self.driver.node()) {
                     break;
                 }
                 // Asking for each lost entry now spares its readers the wait for a node that is down later.
-                let is_whole = group.is_whole(index).await;
-                if !matches!(is_whole, Ok(true)) {
-                    failed.insert(id, index);
-                }
-                if is_whole.is_err() {
+                let Ok(is_whole) = group.is_whole(index).await else {
+                    asked.failed = Some(index);
                     break;
+                };
+                if !is_whole {
+                    asked.denied.insert(index);
                 }
             }
         }
@@ -155,12 +176,11 @@ fn pause(read: u64, all: u64) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use fleetline_cluster::{ControlState, Placement};
-    use fleetline_log::NodeLog;
+    use fleetline_log::memory::MemLog;
+    use fleetline_log::{LogEntry, Payload};
     use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
-    use fleetline_types::{NodeId, PartitionId};
+    use fleetline_types::{LogId, NodeId, PartitionId};
 
     use super::*;
     use crate::replicas::test_kit::{driver_of, start};
@@ -200,6 +220,18 @@ mod tests {
         assert_eq!(log.damaged(group.id(), 9).len(), 2);
         scrubber.repair_known(&mut BTreeMap::new()).await;
         assert!(log.damaged(group.id(), 9).is_empty());
+    }
+
+    #[test]
+    fn only_denied_entries_are_not_requested_again() {
+        let (log, group) = (MemLog::new(), GroupId(1));
+        let entry = |index| LogEntry { id: LogId::new(1, index), kind: 0, payload: Payload::default() };
+        log.append(group, (0..2002).map(entry).collect(), Box::new(drop)).unwrap();
+        (1..2002).for_each(|index| log.damage(group, LogIndex(index)));
+        let mut asked = Asked { denied: (1..2000).map(LogIndex).collect(), failed: Some(LogIndex(2000)) };
+        assert_eq!(asked.next_round(&log, group), [LogIndex(2001)]);
+        log.damage(group, LogIndex(0));
+        assert_eq!(asked.next_round(&log, group), [0, 2000, 2001].map(LogIndex));
     }
 
     /// A log of terabytes is read at 5 MB/s, 40 GiB take a week, and a small log is read at one chunk per minute.
