@@ -132,6 +132,35 @@ impl PartitionMachine {
         self.quota.take().map_or_else(|| Quota::load(partition, &self.state().1), Ok).map(Some)
     }
 
+    /// Raises the level to what an entry needs, in case a recovery has skipped the entry that raised it. A leader proposes an
+    /// entry only at a sufficient level, so the partition had that level.
+    fn restore_level(
+        &mut self,
+        id: LogId,
+        command: &Command,
+        out: &mut StateBatch,
+    ) -> Result<(), MachineError> {
+        let Command { head, body } = command;
+        let to = if RunCommit::is_head(head) {
+            fleetline_runs::LEVEL
+        } else if Upkeep::is_head(head) {
+            quota::LEVEL
+        } else if DeviceCommand::is_head(head) {
+            DeviceCommand::decode_entry(head, body).map_or(1, |decoded| decoded.level())
+        } else if Commit::is_head(head) {
+            Commit::decode_entry(head, body).map_or(1, |commit| commit.changes.level())
+        } else {
+            1
+        };
+        // What level 2 has added is applied at any level.
+        if to >= FLEET_LEVEL && to > self.state().0.level() {
+            let raise =
+                Command { head: StreamCommand::RaiseLevel { to }.encode(), body: bytes::Bytes::new() };
+            self.apply_stream(id, &raise, out)?;
+        }
+        Ok(())
+    }
+
     fn apply_entry(
         &mut self,
         id: LogId,
@@ -176,10 +205,6 @@ impl PartitionMachine {
                 let mut documents = Documents { devices, id, out };
                 let reply = runs::apply(&mut self.runs, streams, &mut documents, quota, command)?;
                 Ok(Reply(prost::Message::encode_to_vec(&reply).into()))
-            }
-            // The entry that raised the level is lost. The leader repeats both.
-            head if Upkeep::is_head(head) && follows_loss && quota.is_none() => {
-                Ok(Reply(bytes::Bytes::new()))
             }
             head if Upkeep::is_head(head) => {
                 let upkeep = Upkeep::decode(head).map_err(|error| unknown(error.to_string()))?;
@@ -318,6 +343,9 @@ impl Machine for PartitionMachine {
     }
 
     fn apply(&mut self, id: LogId, command: &Command, out: &mut StateBatch) -> Result<Reply, MachineError> {
+        if self.loss == Loss::Changes {
+            self.restore_level(id, command, out)?;
+        }
         let mut quota = self.take_quota()?;
         let reply = self.apply_entry(id, command, quota.as_mut(), out)?;
         if let Some(quota) = &mut quota {

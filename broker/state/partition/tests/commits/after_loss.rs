@@ -84,3 +84,18 @@ fn a_failed_guard_drops_no_batch() {
     world.apply(head, body);
     assert_eq!(world.rows().head().unwrap().next, Offset(20));
 }
+
+#[test]
+fn an_entry_restores_the_level_that_a_lost_change_has_raised() {
+    let claim = fleetline_runs::RunCommit::claim(fleetline_types::Term(1));
+    for is_batch in [true, false] {
+        let mut world = World::new();
+        world.lose(is_batch);
+        let (head, body) = claim.encode_entry(9);
+        assert_eq!(fleetline_partition::run_result(&claim, &world.apply(head, body)).is_err(), is_batch);
+    }
+    let mut world = World::new();
+    world.lose(false);
+    world.change(Op::Reindex(fleetline_devices::Reindex { twins: 1 }));
+    assert_eq!(world.rows().level().unwrap(), fleetline_devices::FLEET_LEVEL);
+}
