@@ -17,7 +17,20 @@ use crate::error::DeviceError;
 use crate::rows::{CommandRow, DeviceKey, Outcome, QueueRow};
 use crate::state::DeviceState;
 
+/// The feature level from which commands see all messages of a queue that exceeds its limit.
+const LONG_QUEUES_LEVEL: u32 = 4;
+
 impl DeviceState {
+    /// How many messages at the front of a queue a command sees. A recovery can leave more than the limit. Release 0.3.0 sees
+    /// those only as they move up, and replicas must agree with it. No other replica applies the entries of a recovery.
+    pub(super) fn queue_window(&self) -> usize {
+        if self.level >= LONG_QUEUES_LEVEL || self.lost.any() {
+            usize::MAX
+        } else {
+            self.limits.queue_max as usize
+        }
+    }
+
     pub(super) fn send_command(&mut self, send: &SendCommand, out: &mut StateBatch) -> Applied {
         let key = &send.key;
         let mut disabled = self.existing(key)?.spec.disabled;
@@ -63,7 +76,7 @@ impl DeviceState {
     }
 
     fn commands_of(&self, key: &DeviceKey) -> Result<Vec<CommandRow>, StateError> {
-        let rows = self.scan(KeyKind::Command, &key.numbered_prefix(), usize::MAX)?;
+        let rows = self.scan(KeyKind::Command, &key.numbered_prefix(), self.queue_window())?;
         Ok(rows.into_iter().map(|(_, row)| row).collect())
     }
 
@@ -81,6 +94,7 @@ impl DeviceState {
             self.expiries.know(prefix.clone(), queue);
         }
         let queue = self.expiries.of(&prefix).map(Vec::as_slice).unwrap_or_default();
+        let queue = &queue[..queue.len().min(self.queue_window())];
         let Some(next_expiry_ms) = queue.iter().map(|(_, expires_ms)| *expires_ms).min() else {
             self.expiries.forget(&prefix);
             self.delete(out, KeyKind::CommandQueue, key.row_key());

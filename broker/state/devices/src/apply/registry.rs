@@ -240,7 +240,8 @@ impl DeviceState {
         for kind in [KeyKind::Session, KeyKind::CommandQueue] {
             self.delete(out, kind, key.row_key());
         }
-        for (row_key, _) in self.scan::<CommandRow>(KeyKind::Command, &key.numbered_prefix(), usize::MAX)? {
+        let most = self.queue_window();
+        for (row_key, _) in self.scan::<CommandRow>(KeyKind::Command, &key.numbered_prefix(), most)? {
             self.delete(out, KeyKind::Command, row_key);
         }
         self.expiries.forget(&key.numbered_prefix());

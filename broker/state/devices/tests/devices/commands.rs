@@ -360,3 +360,16 @@ fn a_recovery_keeps_the_messages_for_which_a_lost_change_made_room() {
     check_head(&hub.store);
     assert_eq!(hub.ok(Op::PurgeCommands(PurgeCommands { key: d() })).number, u64::from(2 * QUEUE_MAX + 1));
 }
+
+/// Release 0.3.0 sees only the front of a queue that a recovery has left too long.
+#[test]
+fn a_long_queue_is_seen_completely_only_from_level_4() {
+    for (level, seen) in [(3, QUEUE_MAX), (4, QUEUE_MAX + 1)] {
+        let mut hub = Hub::with(&["d"]);
+        lose_a_change(&mut hub);
+        (0..=QUEUE_MAX).for_each(|_| drop(hub.ok(send(&d(), command("a")))));
+        hub.state = load(&hub.store);
+        hub.state.set_level(level);
+        assert_eq!(hub.ok(Op::PurgeCommands(PurgeCommands { key: d() })).number, u64::from(seen));
+    }
+}
