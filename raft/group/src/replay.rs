@@ -70,13 +70,7 @@ impl Replay {
     /// When the log can't be read, or an entry is of a later release.
     pub fn apply_intact(&mut self, log: &dyn NodeLog, last: Option<LogId>) -> Result<bool, GroupError> {
         while self.next() < end_of(last) {
-            let mut entries = match read_patiently(log, self.group, self.next()..end_of(last), READ_BYTES) {
-                Err(LogError::EntryUnavailable { .. }) => return Ok(false),
-                entries => entries?,
-            };
-            if let Some(lost) = entries.iter().position(|entry| self.spares.is_placeholder(entry)) {
-                entries.truncate(lost);
-            }
+            let entries = self.read_intact(log, last)?;
             if entries.is_empty() {
                 return Ok(false);
             }
@@ -85,17 +79,43 @@ impl Replay {
         Ok(true)
     }
 
+    /// The next entries up to `last`. Empty if the next entry is damaged.
+    fn read_intact(&self, log: &dyn NodeLog, last: Option<LogId>) -> Result<Vec<LogEntry>, GroupError> {
+        let mut entries = match read_patiently(log, self.group, self.next()..end_of(last), READ_BYTES) {
+            Err(LogError::EntryUnavailable { .. }) => return Ok(Vec::new()),
+            entries => entries?,
+        };
+        if let Some(lost) = entries.iter().position(|entry| self.spares.is_placeholder(entry)) {
+            entries.truncate(lost);
+        }
+        Ok(entries)
+    }
+
     /// Applies the remaining entries of `log` up to `last`, and skips the damaged entries. Returns how many it skipped.
+    ///
+    /// All changes are stored in one atomic write. The machine knows of the loss only in memory, so a repetition after a crash
+    /// couldn't continue in the middle.
     ///
     /// # Errors
     /// Those of [`Replay::apply_intact`].
     pub fn apply_after_loss(&mut self, log: &dyn NodeLog, last: Option<LogId>) -> Result<u64, GroupError> {
         self.report_loss(self.next()..self.next());
         let mut skipped = 0;
-        while !self.apply_intact(log, last)? {
-            self.report_loss(self.next()..self.next().next());
-            self.applied = Some(LogId { term: self.term(), index: self.next() });
-            skipped += 1;
+        let mut batch = StateBatch::default();
+        let mut last_intact = None;
+        while self.next() < end_of(last) {
+            let entries = self.read_intact(log, last)?;
+            if entries.is_empty() {
+                self.report_loss(self.next()..self.next().next());
+                self.applied = Some(LogId { term: self.term(), index: self.next() });
+                skipped += 1;
+            } else {
+                self.add_to_round(entries, &mut batch)?;
+                last_intact = self.applied;
+            }
+        }
+        if let Some(last_intact) = last_intact {
+            self.store_round(last_intact, batch)?;
         }
         Ok(skipped)
     }
@@ -151,23 +171,32 @@ impl Replay {
     pub fn apply(&mut self, entries: Vec<LogEntry>) -> Result<(), GroupError> {
         let Some(last) = entries.last().map(|entry| entry.id) else { return Ok(()) };
         let mut batch = StateBatch::default();
+        self.add_to_round(entries, &mut batch)?;
+        self.store_round(last, batch)
+    }
+
+    fn add_to_round(&mut self, entries: Vec<LogEntry>, batch: &mut StateBatch) -> Result<(), GroupError> {
         for entry in entries {
-            let index = entry.id.index;
+            let (id, index) = (entry.id, entry.id.index);
             let entry =
                 entry_from_log(entry).map_err(|error| GroupError::Raft(format!("entry {index}: {error}")))?;
             match &entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Normal(command) => {
-                    self.machine.apply(log_id_from_raft(&entry.log_id), command, &mut batch)?;
+                    self.machine.apply(log_id_from_raft(&entry.log_id), command, batch)?;
                 }
                 EntryPayload::Membership(members) => {
                     self.membership = StoredMembership::new(Some(entry.log_id), members.clone());
                 }
             }
+            self.applied = Some(id);
         }
-        self.applied = Some(last);
+        Ok(())
+    }
+
+    fn store_round(&mut self, last: LogId, mut batch: StateBatch) -> Result<(), GroupError> {
         self.machine.end_of_round(&mut batch)?;
-        let applied = encode_applied(self.applied, &self.membership);
+        let applied = encode_applied(Some(last), &self.membership);
         batch.put(self.group, KeyKind::Applied, bytes::Bytes::new(), applied);
         self.store.write(batch)?;
         self.machine.published(last);
@@ -179,6 +208,7 @@ impl Replay {
 mod tests {
     use bytes::Bytes;
     use fleetline_log::Payload;
+    use fleetline_log::memory::MemLog;
     use fleetline_state::memory::MemState;
 
     use super::*;
@@ -202,6 +232,24 @@ mod tests {
         let rows = store.scan(GROUP, KeyKind::Setting, b"", 10).unwrap();
         assert_eq!(rows.iter().map(|(key, _)| &key[..]).collect::<Vec<_>>(), [b"a", b"b"]);
         assert_eq!(begin().applied(), Some(LogId::new(2, 3)));
+    }
+
+    /// The last entry is unknown, which interrupts the replay.
+    #[test]
+    fn an_interrupted_replay_stores_nothing_after_the_loss() {
+        let (log, store) = (MemLog::new(), Arc::new(MemState::new()));
+        let mut entries: Vec<_> = (0..5).map(|index| entry(index, EntryKind::Command, "a")).collect();
+        entries[4].kind = 200;
+        log.append(GROUP, entries, Box::new(drop)).unwrap();
+        log.damage(GROUP, LogIndex(1));
+        log.damage(GROUP, LogIndex(3));
+        let begin = || Replay::begin(GROUP, Box::<TestMachine>::default(), store.clone()).unwrap();
+        let last = Some(LogId::new(2, 4));
+        assert!(!begin().apply_intact(&log, last).unwrap());
+        assert!(begin().apply_after_loss(&log, last).is_err());
+        assert_eq!(begin().applied(), Some(LogId::new(2, 0)));
+        assert_eq!(begin().apply_after_loss(&log, Some(LogId::new(2, 2))).unwrap(), 1);
+        assert_eq!(begin().applied(), Some(LogId::new(2, 2)));
     }
 
     #[test]
