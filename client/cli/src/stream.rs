@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use fleetline_client::model::ReadFrom;
 use fleetline_client::{
-    Client, ConsumeError, ConsumerOptions, GroupConsumer, GroupError, GroupEvent, GroupOptions, Offset,
-    PartitionId, Producer, ReceivedBatch, Record, SendError, SendReceipt,
+    Client, ConsumeError, ConsumerOptions, GroupEvent, GroupMember, MemberOptions, Offset, PartitionId,
+    Producer, ReceivedBatch, Record, SendError, SendReceipt,
 };
 use fleetline_saved::escape;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -393,8 +393,12 @@ fn stop_signal() -> Result<oneshot::Receiver<()>, CliError> {
 }
 
 async fn consume_group(client: &Client, group: &str, from: ReadFrom, show: ShowArgs) -> Result<(), CliError> {
-    let options = GroupOptions { start: from, ..GroupOptions::default() };
-    let mut member = client.group(group, options).await?;
+    let mut options = MemberOptions::default();
+    options.group.start = from;
+    // A pager may block the output for any time, and the command also starts while a partition is down.
+    options.handler_timeout = None;
+    options.require_start = false;
+    let mut member = GroupMember::join(client, group, options).await?;
     let stop = stop_signal()?;
     eprintln!("member {} of consumer group {group}; Ctrl-C leaves it", member.member().0);
     let printed = print_events(&mut member, Printer::new(stdout(), &show), stop).await;
@@ -404,9 +408,9 @@ async fn consume_group(client: &Client, group: &str, from: ReadFrom, show: ShowA
     Ok(())
 }
 
-/// Prints a member's records, and stores a checkpoint after the printed records of each batch.
+/// Prints a member's records, and marks the printed records of each batch as processed.
 async fn print_events(
-    member: &mut GroupConsumer,
+    member: &mut GroupMember,
     mut printer: Printer<Stdout>,
     mut stop: oneshot::Receiver<()>,
 ) -> Result<(), CliError> {
@@ -423,11 +427,7 @@ async fn print_events(
             }
             GroupEvent::Batch(batch) => {
                 let Some(next) = printer.print(&batch)? else { continue };
-                match member.checkpoint(batch.partition(), next).await {
-                    // The partition's new owner prints these records again.
-                    Ok(()) | Err(GroupError::NotOwned(_) | GroupError::Fenced(_)) => {}
-                    Err(error) => return Err(error.into()),
-                }
+                member.mark_processed(batch.partition(), next);
             }
             GroupEvent::Gap { partition, asked, start } => report_gap(partition, asked, start),
             GroupEvent::Revoking(partition) => {

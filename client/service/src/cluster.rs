@@ -16,6 +16,7 @@ use fleetline_types::streams::group_coordinator;
 use fleetline_types::{NodeId, PartitionId};
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::{Mutex, RwLock};
+use tokio::sync::watch;
 
 use crate::backoff::Backoff;
 use crate::batching::BATCH_BYTES_MAX;
@@ -69,8 +70,23 @@ pub(crate) struct Cluster {
     view: RwLock<Arc<View>>,
     /// The largest batch that the node accepts which has last sent metadata.
     batch_bytes_max: AtomicUsize,
-    /// Held while fetching metadata; says when it was last tried.
-    refreshing: tokio::sync::Mutex<Option<Instant>>,
+    refresh: Mutex<Refresh>,
+    /// For the task that fetches metadata.
+    this: Weak<Cluster>,
+}
+
+/// The last fetch that [`Cluster::refresh`] has started.
+#[derive(Default)]
+struct Refresh {
+    /// Closed when the fetching task ends.
+    task: Option<watch::Receiver<()>>,
+    ended: Option<Instant>,
+}
+
+impl Refresh {
+    fn running(&self) -> Option<watch::Receiver<()>> {
+        self.task.clone().filter(|task| task.has_changed().is_ok())
+    }
 }
 
 /// Metadata as fetched, and leaders as learned since.
@@ -123,7 +139,7 @@ impl Cluster {
         };
         let view = View { metadata: Arc::new(nothing), leaders: BTreeMap::new(), control: None };
         let id = options.cluster.clone().map_or_else(OnceLock::new, OnceLock::from);
-        Ok(Arc::new(Cluster {
+        Ok(Arc::new_cyclic(|this| Cluster {
             options: Arc::new(options),
             large_windows: Arc::default(),
             config,
@@ -132,7 +148,8 @@ impl Cluster {
             entry: OnceLock::new(),
             view: RwLock::new(Arc::new(view)),
             batch_bytes_max: AtomicUsize::new(BATCH_BYTES_MAX),
-            refreshing: tokio::sync::Mutex::new(None),
+            refresh: Mutex::default(),
+            this: this.clone(),
         }))
     }
 
@@ -203,20 +220,38 @@ impl Cluster {
     }
 
     /// Fetches metadata again, unless it was just fetched. On failure, the cached metadata is kept.
+    ///
+    /// All callers wait for one task, so a caller that is no longer polled holds up no other.
     pub(crate) async fn refresh(&self) {
-        let mut last = self.refreshing.lock().await;
-        if last.is_some_and(|at| at.elapsed() < REFRESH_PAUSE) {
-            return;
+        if let Some(mut task) = self.start_refresh() {
+            let _ = task.changed().await;
         }
-        if let Err(error) = self.fetch().await {
-            tracing::debug!(%error, "metadata could not be fetched");
+    }
+
+    /// Returns the running fetch, and starts one if it is due.
+    fn start_refresh(&self) -> Option<watch::Receiver<()>> {
+        let mut refresh = self.refresh.lock();
+        let running = refresh.running();
+        if running.is_some() || refresh.ended.is_some_and(|at| at.elapsed() < REFRESH_PAUSE) {
+            return running;
         }
-        *last = Some(Instant::now());
+        let cluster = self.this.upgrade()?;
+        let (alive, task) = watch::channel(());
+        refresh.task = Some(task.clone());
+        drop(refresh);
+        tokio::spawn(async move {
+            if let Err(error) = cluster.fetch().await {
+                tracing::debug!(%error, "metadata could not be fetched");
+            }
+            cluster.refresh.lock().ended = Some(Instant::now());
+            drop(alive);
+        });
+        Some(task)
     }
 
     #[cfg(test)]
     pub(crate) fn is_refreshing(&self) -> bool {
-        self.refreshing.try_lock().is_err()
+        self.refresh.lock().running().is_some()
     }
 
     /// Fetches metadata from the first address that answers; live connections come first, and none holds up
@@ -479,4 +514,25 @@ impl Route {
 /// The error of a reply that is not of the request's kind.
 pub(crate) fn wrong_reply() -> ProtocolError {
     ProtocolError::Missing { what: "the reply to this request" }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_paused_caller_does_not_block_the_metadata_refresh() {
+        let silent_node = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let authority = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap().cert.pem();
+        let mut options = ClientOptions::new(vec![silent_node.local_addr().unwrap().to_string()], authority);
+        options.connect_timeout = Duration::from_millis(100);
+        let cluster = Cluster::unconnected(options).unwrap();
+
+        let mut paused = std::pin::pin!(cluster.refresh());
+        assert!(paused.as_mut().now_or_never().is_none());
+        let other = tokio::time::timeout(Duration::from_secs(120), cluster.refresh());
+        other.await.expect("the paused caller blocks the refresh");
+    }
 }

@@ -34,6 +34,8 @@ const STABLE_STREAM_AGE: Duration = Duration::from_secs(5);
 const PERMANENT_AFTER: Duration = Duration::from_secs(30);
 /// How long a node's answer that the partition doesn't exist outweighs the silence of other nodes.
 const MISSING_AGE_MAX: Duration = Duration::from_secs(10);
+/// How long a node may send nothing in the middle of a batch before its consumer gives up its turn.
+const TURN_SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// How a consumer reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -298,6 +300,7 @@ impl Consumer {
         let is_served = stream.served_since.is_some();
         let takes_turns = is_served && stream.turn.is_none() && self.window.lane() == Lane::SmallReads;
         let turns = self.turns.as_ref().filter(|_| takes_turns);
+        let has_turn = stream.turn.is_some();
         let frame = loop {
             let heard = stream.reader.heard();
             let more = tokio::select! {
@@ -308,6 +311,14 @@ impl Consumer {
                     return Ok(None);
                 }
                 more = self.silence.proven(&self.cluster, self.partition, next, heard) => more,
+                () = tokio::time::sleep(TURN_SILENCE_MAX), if has_turn => {
+                    if stream.reader.heard() != heard {
+                        continue;
+                    }
+                    // The incomplete batch goes with the turn, so memory stays bounded. A new stream reads it again.
+                    self.stream = None;
+                    return Ok(None);
+                }
             };
             if stream.reader.heard() == heard {
                 let led_elsewhere = more.leader.is_some_and(|leader| leader != stream.node);

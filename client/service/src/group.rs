@@ -23,6 +23,7 @@ mod member;
 mod options;
 mod ownership;
 mod reader;
+mod start;
 mod trouble;
 
 use std::sync::Arc;
@@ -57,7 +58,12 @@ impl GroupConsumer {
         group: String,
         options: GroupOptions,
     ) -> Result<GroupConsumer, GroupError> {
-        let options = MemberOptions { group: options, handler_timeout: None, ..MemberOptions::default() };
+        let options = MemberOptions {
+            group: options,
+            handler_timeout: None,
+            require_start: false,
+            ..MemberOptions::default()
+        };
         GroupConsumer::start(Context::new(cluster, scope, group, options)).await
     }
 
@@ -68,17 +74,15 @@ impl GroupConsumer {
         member.join().await?;
         let consumer =
             GroupConsumer { context: context.clone(), batches, member: tokio::spawn(member.run()) };
-        let ownership = &context.ownership;
-        let _inside = ownership.enter();
-        if context.options.group.start == ReadFrom::Latest {
-            // The group must get the records that are sent after this call, so the ends are found now.
-            let claimed = async {
-                while ownership.is_claiming() {
-                    ownership.announce.notified().await;
-                }
-            };
-            let _ = tokio::time::timeout(context.cluster.options.request_timeout, claimed).await;
+        if context.options.group.start == ReadFrom::Latest
+            && let Err(error) = start::settle(&context).await
+        {
+            // If this fails too, the session expires.
+            let _ = consumer.leave().await;
+            return Err(error.into());
         }
+        // The handler's timeout runs from here.
+        drop(context.ownership.enter());
         Ok(consumer)
     }
 
@@ -183,7 +187,8 @@ impl GroupMember {
     /// When dropped before it is done, the member may exist until its session expires.
     ///
     /// # Errors
-    /// [`GroupError::Client`] when the group's coordinator can't be reached, or refuses the member.
+    /// [`GroupError::Client`] when the group's coordinator can't be reached, or refuses the member. See also
+    /// [`MemberOptions::require_start`].
     pub async fn join(
         client: &Client,
         group: &str,

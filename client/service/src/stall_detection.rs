@@ -83,8 +83,7 @@ impl StallDetector {
     }
 }
 
-/// The question has its own task, because the consumer stops polling it when the stream ends. A paused question could hold
-/// the lock of [`Cluster::refresh`], and every request of the client that needs new metadata would then wait forever.
+/// The question has its own task, because the consumer stops polling it when the stream ends.
 fn ask_in_task(cluster: Arc<Cluster>, partition: PartitionId) -> BoxFuture<'static, Option<More>> {
     tokio::spawn(ask(cluster, partition)).map(|answer| answer.ok().flatten()).boxed()
 }
@@ -120,7 +119,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_abandoned_question_does_not_block_the_metadata_refresh() {
-        // The question fails at the first node. The refresh then holds its lock while it waits for the second node.
+        // The question fails at the first node. The refresh then waits for the second node.
         let silent_nodes = [(); 2].map(|()| std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
         let endpoints = silent_nodes.iter().map(|node| node.local_addr().unwrap().to_string()).collect();
         let authority = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap().cert.pem();

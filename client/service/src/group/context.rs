@@ -1,7 +1,8 @@
 //! What the application's handle and all tasks of one member share, and the calls that several of them make.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use fleetline_native::model::ReadFrom;
 use fleetline_native::{HubError, Reply, Request};
 use fleetline_types::{Offset, PartitionId};
 use tokio::sync::Semaphore;
@@ -14,6 +15,8 @@ use crate::scope::Scope;
 
 /// The batches that the partitions with a small read window may hold together.
 const TURNS: usize = 16;
+/// The claims that a member makes at once.
+pub(super) const CLAIMS: usize = 32;
 
 pub(super) struct Context {
     pub cluster: Arc<Cluster>,
@@ -25,13 +28,27 @@ pub(super) struct Context {
     pub ownership: Ownership,
     /// See `Consumer::taking_turns`.
     pub turns: Arc<Semaphore>,
+    /// Limits the claims that are under way.
+    pub claims: Semaphore,
+    /// Replaces the start of the options if `join` has returned before every partition had a start.
+    pub late_start: OnceLock<ReadFrom>,
 }
 
 impl Context {
     pub(super) fn new(cluster: Arc<Cluster>, scope: Scope, group: String, options: MemberOptions) -> Context {
         let coordinated = scope.coordinated_group(&group);
         let turns = Arc::new(Semaphore::new(TURNS));
-        Context { cluster, scope, group, coordinated, options, ownership: Ownership::default(), turns }
+        Context {
+            cluster,
+            scope,
+            group,
+            coordinated,
+            options,
+            ownership: Ownership::default(),
+            turns,
+            claims: Semaphore::new(CLAIMS),
+            late_start: OnceLock::new(),
+        }
     }
 
     pub(super) async fn call(&self, partition: PartitionId, request: Request) -> Result<Reply, ClientError> {

@@ -52,6 +52,10 @@ pub struct MemberOptions {
     /// After the cluster or a partition has been unavailable for this long, `next` returns an error. The member keeps
     /// trying either way. Default: none.
     pub outage_timeout: Option<Duration>,
+    /// With [`ReadFrom::Latest`], whether `join` fails if a partition has no stored start after `request_timeout`. Otherwise
+    /// it succeeds, and the member starts such a partition one minute before that moment. Records can then be skipped if a
+    /// member that joins later claims the partition first. Default: true.
+    pub require_start: bool,
 }
 
 impl Default for MemberOptions {
@@ -61,6 +65,7 @@ impl Default for MemberOptions {
             checkpoint_interval: Duration::from_secs(1),
             handler_timeout: Some(Duration::from_secs(300)),
             outage_timeout: None,
+            require_start: true,
         }
     }
 }

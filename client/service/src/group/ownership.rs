@@ -127,10 +127,8 @@ impl Ownership {
         self.state.lock().failure.take()
     }
 
-    /// Whether a claim is under way, and nothing has failed.
-    pub(super) fn is_claiming(&self) -> bool {
-        let state = self.state.lock();
-        state.failure.is_none() && state.slots.values().any(|slot| slot.phase == Phase::Claiming)
+    pub(super) fn has_failed(&self) -> bool {
+        self.state.lock().failure.is_some()
     }
 
     pub(super) fn mark(&self, partition: PartitionId, next: Offset) {

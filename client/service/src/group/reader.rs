@@ -3,6 +3,7 @@
 //! Invariant: the group's start is stored before the application hears of the partition. Otherwise the next owner would
 //! resolve the start again, and skip what has arrived or was deleted in between.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use fleetline_native::model::ReadFrom;
 use fleetline_native::{HubError, Reply, Request};
 use fleetline_types::{MemberId, Offset, PartitionId};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::context::Context;
 use super::events::GroupEvent;
@@ -19,6 +20,9 @@ use super::trouble::Trouble;
 use crate::cluster::wrong_reply;
 use crate::consumer::{ConsumeError, Consumer};
 use crate::error::ClientError;
+
+/// How long a claim counts against the limit, so that partitions without a leader don't hold up the others.
+const CLAIM_TURN: Duration = Duration::from_secs(2);
 
 pub(super) struct Reader {
     pub context: Arc<Context>,
@@ -52,7 +56,7 @@ impl Reader {
         let mut was_fenced = false;
         let (next, from) = loop {
             let began = Instant::now();
-            let error = match self.try_claim(&mut start).await {
+            let error = match self.try_claim_in_turn(&mut start).await {
                 Ok(claimed) => break claimed,
                 Err(error) => error,
             };
@@ -75,6 +79,19 @@ impl Reader {
         Some(from)
     }
 
+    async fn try_claim_in_turn(
+        &self,
+        start: &mut Option<Offset>,
+    ) -> Result<(Option<Offset>, Offset), ClientError> {
+        let turn = self.context.claims.acquire().await;
+        let mut attempt = pin!(self.try_claim(start));
+        if let Ok(result) = timeout(CLAIM_TURN, attempt.as_mut()).await {
+            return result;
+        }
+        drop(turn);
+        attempt.await
+    }
+
     /// Returns the checkpoint that the claim found, and the position to read from. `start` keeps the resolved start for
     /// the next attempt.
     async fn try_claim(&self, start: &mut Option<Offset>) -> Result<(Option<Offset>, Offset), ClientError> {
@@ -87,7 +104,8 @@ impl Reader {
         if let Some(next) = found.next {
             return Ok((Some(next), next));
         }
-        let from = match (*start, context.options.group.start) {
+        let wanted = context.late_start.get().copied().unwrap_or(context.options.group.start);
+        let from = match (*start, wanted) {
             (Some(resolved), _) => resolved,
             // A checkpoint can't be beyond the end, and every owner finds this position again.
             (None, ReadFrom::Offset(offset)) if offset > found.high_watermark => return Ok((None, offset)),

@@ -7,6 +7,7 @@ use fleetline_client::{
     Client, ClientError, GroupError, GroupEvent, GroupMember, GroupOptions, HubError, MemberOptions, Offset,
     PartitionId,
 };
+use futures::future::select;
 use tokio::time::{sleep, timeout};
 
 use crate::integration::backlog::NEVER;
@@ -50,13 +51,44 @@ async fn a_group_from_the_end_gets_what_arrives_between_two_members() {
     let nodes = Nodes::start(1, 1);
     nodes.store.fill(P0, 3, 1);
     let client = nodes.client().await;
-    let group = GroupOptions { start: ReadFrom::Latest, ..GroupOptions::default() };
-    let options = MemberOptions { group, ..MemberOptions::default() };
+    let options = from_the_end();
     let mut first = join(&client, options.clone()).await;
     assert_eq!(until(&mut first, assigned).await, None);
     first.leave().await.unwrap();
     nodes.store.fill(P0, 1, 1);
     assert_eq!(until(&mut join(&client, options).await, first_offset).await, Offset(3));
+}
+
+fn from_the_end() -> MemberOptions {
+    let group = GroupOptions { start: ReadFrom::Latest, ..GroupOptions::default() };
+    MemberOptions { group, ..MemberOptions::default() }
+}
+
+/// One of the members owns nothing at first, and the claims of the other are slow.
+#[tokio::test]
+async fn no_join_returns_before_every_partition_has_its_start() {
+    let nodes = Nodes::start(1, 2);
+    let mut options = nodes.options(Some(&nodes.authority.client));
+    options.request_timeout = NEVER;
+    let client = Client::connect(options).await.unwrap();
+    nodes.store.refuse_claims(Some(HubError::Unavailable("scripted".into())));
+    let mut joins = select(Box::pin(join(&client, from_the_end())), Box::pin(join(&client, from_the_end())));
+    assert!(timeout(Duration::from_secs(1), &mut joins).await.is_err(), "a member has joined too early");
+    nodes.store.refuse_claims(None);
+    let _members = joins.await;
+    for partition in client.partitions() {
+        nodes.store.fill(partition, 1, 1);
+        assert_eq!(client.admin().checkpoint(partition, "readers").await.unwrap().next, Some(Offset(0)));
+    }
+}
+
+#[tokio::test]
+async fn a_missing_start_fails_only_a_join_that_requires_it() {
+    let nodes = Nodes::start(1, 1);
+    let client = nodes.client().await;
+    nodes.store.refuse_claims(Some(HubError::Invalid("too many groups".into())));
+    assert!(GroupMember::join(&client, "readers", from_the_end()).await.is_err());
+    assert!(client.group("others", from_the_end().group).await.is_ok());
 }
 
 #[tokio::test]
