@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use fleetline_client::model::ReadFrom;
 use fleetline_client::{
-    Client, ConsumeError, ConsumerOptions, GroupEvent, GroupMember, MemberOptions, Offset, PartitionId,
-    Producer, ReceivedBatch, Record, SendError, SendReceipt,
+    Client, ConsumeError, ConsumerOptions, GroupError, GroupEvent, GroupMember, MemberOptions, Offset,
+    PartitionId, Producer, ReceivedBatch, Record, SendError, SendReceipt,
 };
 use fleetline_saved::escape;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -404,8 +404,11 @@ async fn consume_group(client: &Client, group: &str, from: ReadFrom, show: ShowA
     let printed = print_events(&mut member, Printer::new(stdout(), &show), stop).await;
     let left = tokio::time::timeout(LEAVE_TIMEOUT, member.leave()).await;
     printed?;
-    left.map_err(|_| CliError::Failed("could not leave in time; the session will expire".to_owned()))??;
-    Ok(())
+    match left.map_err(|_| CliError::Failed("could not leave in time; the session will expire".to_owned()))? {
+        // Another member owns a partition by now, and reads its last records again.
+        Ok(()) | Err(GroupError::Fenced(_)) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Prints a member's records, and marks the printed records of each batch as processed.

@@ -3,9 +3,10 @@
 //! Only a partition's owner can store its start, and owners change while members join or die. So every member waits for all
 //! partitions, whoever owns them. After that, no owner looks for the end again.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use fleetline_native::model::ReadFrom;
+use fleetline_native::model::{CheckpointInfo, ReadFrom};
 use fleetline_native::{Reply, Request};
 use fleetline_types::{PartitionId, TimestampMs};
 use futures::future::join_all;
@@ -22,14 +23,20 @@ const CLOCK_MARGIN: Duration = Duration::from_secs(60);
 pub(super) async fn settle(context: &Context) -> Result<(), ClientError> {
     let _inside = context.ownership.enter();
     let mut last_error = None;
-    let stored = wait_until_stored(context, &mut last_error);
+    let mut unclaimed: BTreeSet<PartitionId> =
+        context.scope.partitions(&context.cluster).into_iter().collect();
+    let stored = wait_until_stored(context, &mut unclaimed, &mut last_error);
     if timeout(context.cluster.options.request_timeout, stored).await.unwrap_or(false) {
         return Ok(());
     }
-    if context.options.require_start {
-        let reason = "not every partition has stored the group's start".to_owned();
+    // A member of client 0.3.0 can own a partition without a start for as long as it runs. That must not stop a deployment.
+    if context.options.require_start && (context.ownership.has_failed() || !unclaimed.is_empty()) {
+        let cause = last_error.map_or(String::new(), |error| format!(": {error}"));
+        let partition = unclaimed.first().map_or(0, |partition| partition.index());
+        let reason =
+            format!("the group's start in partition {partition} is unknown (see `require_start`){cause}");
         let late = ClientError::Unreachable { what: "joining", reason };
-        return Err(context.ownership.take_failure().or(last_error).unwrap_or(late));
+        return Err(context.ownership.take_failure().unwrap_or(late));
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let time = TimestampMs(now.saturating_sub(CLOCK_MARGIN).as_millis() as u64);
@@ -37,8 +44,13 @@ pub(super) async fn settle(context: &Context) -> Result<(), ClientError> {
     Ok(())
 }
 
-/// Returns `false` if the member meets a permanent failure first.
-async fn wait_until_stored(context: &Context, last_error: &mut Option<ClientError>) -> bool {
+/// Returns `false` if the member meets a permanent failure first. Removes from `unclaimed` the partitions that have a start
+/// or another owner.
+async fn wait_until_stored(
+    context: &Context,
+    unclaimed: &mut BTreeSet<PartitionId>,
+    last_error: &mut Option<ClientError>,
+) -> bool {
     let mut missing = context.scope.partitions(&context.cluster);
     let mut backoff = context.cluster.backoff();
     while !missing.is_empty() {
@@ -47,12 +59,19 @@ async fn wait_until_stored(context: &Context, last_error: &mut Option<ClientErro
         }
         let asked = missing.split_off(missing.len().saturating_sub(CLAIMS));
         let unasked = missing.len();
-        let questions: Vec<_> = asked.iter().map(|partition| has_start(context, *partition)).collect();
+        let questions: Vec<_> = asked.iter().map(|partition| checkpoint(context, *partition)).collect();
         let answers = join_all(questions).await;
+        let own = context.ownership.state.lock().member;
         for (partition, answer) in asked.into_iter().zip(answers) {
             match answer {
-                Ok(true) => continue,
-                Ok(false) => {}
+                Ok(found) if found.next.is_some() => {
+                    unclaimed.remove(&partition);
+                    continue;
+                }
+                Ok(found) if found.epoch > 0 && found.member != own => {
+                    unclaimed.remove(&partition);
+                }
+                Ok(_) => {}
                 Err(error) => *last_error = Some(error),
             }
             missing.push(partition);
@@ -64,10 +83,10 @@ async fn wait_until_stored(context: &Context, last_error: &mut Option<ClientErro
     true
 }
 
-async fn has_start(context: &Context, partition: PartitionId) -> Result<bool, ClientError> {
+async fn checkpoint(context: &Context, partition: PartitionId) -> Result<CheckpointInfo, ClientError> {
     let request = Request::CheckpointRead { partition, group: context.group.clone() };
     match context.call(partition, request).await? {
-        Reply::Checkpoint(found) => Ok(found.next.is_some()),
+        Reply::Checkpoint(found) => Ok(found),
         _ => Err(wrong_reply().into()),
     }
 }
