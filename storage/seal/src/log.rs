@@ -171,7 +171,12 @@ impl NodeLog for SealedLog {
     }
 
     fn confirm_damage(&self, group: GroupId, index: LogIndex) -> bool {
-        self.log.confirm_damage(group, index)
+        // The inner log finds an entry intact that has a good checksum but can't be decrypted.
+        let is_undecryptable = || {
+            let found = self.log.read(group, index..LogIndex(index.0 + 1), 1).unwrap_or_default();
+            found.into_iter().next().is_some_and(|entry| self.open(group, entry).is_none())
+        };
+        self.log.confirm_damage(group, index) || is_undecryptable()
     }
 
     fn install_begin(&self, group: GroupId, prefix: InstallPrefix, done: Done) -> Result<(), LogError> {
