@@ -60,6 +60,7 @@ impl GroupWorkload {
                 let log = Log::new(plan.starts_at_latest);
                 begun.lock().push(log.clone());
                 scenario::play(plan, &mut clients, log).await?;
+                eprintln!("            group scenario {number} has ended");
                 if timeout(PAUSE, stop.wait_for(|stop| *stop)).await.is_ok() {
                     break;
                 }

@@ -152,7 +152,7 @@ fn only_an_owner_gets_records() {
 }
 
 #[test]
-fn a_group_that_is_behind_leaves_open() {
+fn a_group_that_is_behind_is_unfinished() {
     let script = || Script::earliest().store(0..4).awaited(4).store(4..5).assign(1, None);
     script().deliver(1, 0..4).passes(4, 0);
     script().deliver(1, 0..3).leaves_open(GroupFailure::Behind { partition: PARTITION, offset: 4 });
