@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use fleetline_client::model::ReadFrom;
-use fleetline_client::{Client, ClientOptions, ConsumerOptions, PartitionId, Producer, Record};
+use fleetline_client::{
+    Client, ClientOptions, ConsumerOptions, PartitionId, Producer, ProducerOptions, Record,
+};
 use futures::{StreamExt, TryStreamExt};
 
 use crate::Outcome;
@@ -21,6 +23,8 @@ const STORED: u64 = 3_000_000;
 const UNIT_BYTES: usize = 60_000;
 /// Units in flight at saturation, over all producers: eight batches a partition.
 const UNITS_IN_FLIGHT: usize = 48;
+/// How long a record that only prepares a case may take, so that a busy machine can still run the case.
+const FILL_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a read may bring nothing.
 const READ_PATIENCE: Duration = Duration::from_secs(30);
 
@@ -202,7 +206,11 @@ fn devices(producer: &Producer, partitions: usize) -> Vec<String> {
 }
 
 fn appends(client: &Client, bytes: usize, records: u64) -> Outcome<Appends> {
-    let producers = (0..4).map(|_| client.producer(Default::default())).collect::<Result<Vec<_>, _>>()?;
+    appends_with(client, bytes, records, &ProducerOptions::default())
+}
+
+fn appends_with(client: &Client, bytes: usize, records: u64, options: &ProducerOptions) -> Outcome<Appends> {
+    let producers = (0..4).map(|_| client.producer(options.clone())).collect::<Result<Vec<_>, _>>()?;
     let devices = devices(&producers[0], client.partitions().len());
     Ok(Appends {
         producers: Arc::new(producers),
@@ -223,7 +231,8 @@ fn eager(bytes: usize) -> Shape {
 /// When one isn't acknowledged.
 pub async fn fill(client: &Client, bytes: usize, records: u64) -> Outcome<u64> {
     let shape = eager(bytes);
-    let target = appends(client, bytes, shape.records_per_unit)?;
+    let options = ProducerOptions { delivery_timeout: FILL_TIMEOUT, ..ProducerOptions::default() };
+    let target = appends_with(client, bytes, shape.records_per_unit, &options)?;
     let units = records.div_ceil(shape.records_per_unit);
     let sent = futures::stream::iter(0..units).map(|number| target.send(number));
     sent.buffer_unordered(shape.in_flight).try_collect::<()>().await?;
