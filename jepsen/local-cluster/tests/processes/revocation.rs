@@ -36,7 +36,6 @@ fn a_node_that_missed_a_revocation_refuses_the_credential() {
         .wait_status(|status| status["control_leader"].as_u64().is_some_and(|leader| leader != 3))
         .unwrap();
     run(&cluster, 0, &owner, &["hub", "settings", "set", "policies", "--remove", "service"]).unwrap();
-    cluster.fleetline(&["client", "revoke", &format!("{laptop}/client.pem")]).unwrap();
     (0..2).for_each(|place| cluster.node(place).pause().unwrap());
     cluster.node(2).resume().unwrap();
     let refusal = run(&cluster, 2, &revoked, &list).unwrap_err();
@@ -48,6 +47,7 @@ fn a_node_that_missed_a_revocation_refuses_the_credential() {
         }
     };
     wait_for_issue(true);
+    // The node can't know whether this certificate was revoked too.
     let refusal = status(&cluster, &laptop).unwrap_err().to_string();
     assert!(refusal.contains("only on the hub's own machines"), "{refusal}");
     let own = cluster.node(2).folder().join("client").display().to_string();
