@@ -38,7 +38,10 @@ fn a_node_that_missed_a_revocation_refuses_the_credential() {
     run(&cluster, 0, &owner, &["hub", "settings", "set", "policies", "--remove", "service"]).unwrap();
     (0..2).for_each(|place| cluster.node(place).pause().unwrap());
     cluster.node(2).resume().unwrap();
-    let refusal = run(&cluster, 2, &revoked, &list).unwrap_err();
+    // The node may or may not find the revocation among the packets that were sent during the pause. A valid key shows that it
+    // needs the lease in both cases.
+    run(&cluster, 2, &revoked, &list).unwrap_err();
+    let refusal = run(&cluster, 2, &owner, &list).unwrap_err();
     assert!(refusal.contains("must confirm this node's credentials"), "{refusal}");
 
     let wait_for_issue = |is_reported: bool| {
@@ -47,7 +50,7 @@ fn a_node_that_missed_a_revocation_refuses_the_credential() {
         }
     };
     wait_for_issue(true);
-    // The node can't know whether this certificate was revoked too.
+    // The node can't know whether this certificate was revoked.
     let refusal = status(&cluster, &laptop).unwrap_err().to_string();
     assert!(refusal.contains("only on the hub's own machines"), "{refusal}");
     let own = cluster.node(2).folder().join("client").display().to_string();
