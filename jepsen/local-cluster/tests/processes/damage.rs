@@ -30,11 +30,21 @@ pub fn produce(cluster: &LocalCluster, bodies: &[&str]) {
     });
 }
 
-/// Asserts that the stream begins with exactly these bodies.
+/// Asserts that the records of [`produce`] begin with exactly these bodies. The hub's own events may stand between them,
+/// because a recovered node appends the events of its outbox in the background.
 fn assert_stream(cluster: &LocalCluster, bodies: &[&str]) {
-    let read = cluster.fleetline(&["stream", "consume", "--max", &bodies.len().to_string()]).unwrap();
-    assert_eq!(read.lines().count(), bodies.len(), "{read}");
-    assert!(read.lines().zip(bodies).all(|(line, body)| line.ends_with(body)), "{read}");
+    let mut count = bodies.len();
+    loop {
+        let read = cluster.fleetline(&["stream", "consume", "--max", &count.to_string()]).unwrap();
+        assert_eq!(read.lines().count(), count, "{read}");
+        let produced: Vec<&str> =
+            read.lines().filter_map(|line| line.split_once("  d  ")).map(|(_, body)| body).collect();
+        assert!(bodies.starts_with(&produced), "{read}");
+        if produced == bodies {
+            return;
+        }
+        count += bodies.len() - produced.len();
+    }
 }
 
 fn newest_segment(cluster: &mut LocalCluster, place: usize) -> PathBuf {
