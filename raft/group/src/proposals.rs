@@ -3,7 +3,8 @@
 //! A single entry costs its replicas half a millisecond of work, mostly wake-ups, and ten entries together cost
 //! little more. The first proposal is therefore sent immediately. Later proposals wait until it is committed, or
 //! until they are large enough to be worth their own round. When proposers follow each reply with a new proposal, as
-//! gateways do, a round also waits for those proposals ([`Gather`]).
+//! gateways do, a round also waits for those proposals ([`Gather`]). Behind a slow commit, proposals wait for at most
+//! [`FOLLOW_AFTER`].
 //!
 //! Called by [`crate::Group`]; openraft reports through [`Answer`].
 //!
@@ -32,6 +33,8 @@ use crate::types::TypeConfig;
 
 /// Waiting proposals are sent immediately once they reach this size.
 const FOLLOW_BYTES: usize = 32 << 10;
+/// The longest wait for the proposals in flight. With slow disks, waiting for their commit would double each latency.
+const FOLLOW_AFTER: Duration = Duration::from_millis(250);
 
 pub(crate) type Outcome = ClientWriteResult<TypeConfig>;
 
@@ -51,6 +54,10 @@ struct State {
     /// Of those that wait.
     bytes: usize,
     is_sending: bool,
+    /// The timer of [`FOLLOW_AFTER`] is running.
+    has_deadline: bool,
+    /// That timer has expired while proposals were waiting.
+    is_overdue: bool,
     /// Rounds so far; when the last one was sent, and how many proposals it had.
     rounds: u64,
     last: (Duration, usize),
@@ -74,7 +81,8 @@ impl Queue for Proposals {
 impl State {
     fn is_due(&self) -> bool {
         let is_whole = self.expected.as_ref().is_none_or(|(count, _)| self.waiting.len() >= *count);
-        !self.waiting.is_empty() && (self.open == 0 && is_whole || self.bytes >= FOLLOW_BYTES)
+        !self.waiting.is_empty()
+            && (self.open == 0 && is_whole || self.is_overdue || self.bytes >= FOLLOW_BYTES)
     }
 }
 
@@ -93,9 +101,29 @@ impl Proposals {
             let mut state = self.state.lock();
             state.bytes += command.head.len() + command.body.len();
             state.waiting.push((command, sender));
+            if state.open > 0 && !state.has_deadline {
+                self.start_deadline(&mut state);
+            }
         }
         self.look();
         receiver
+    }
+
+    /// Sends whatever is waiting after [`FOLLOW_AFTER`]. The timer outlasts rounds, so that fast rounds don't each pay
+    /// for one.
+    fn start_deadline(self: &Arc<Self>, state: &mut State) {
+        let Ok(runtime) = Handle::try_current() else { return };
+        let this = Arc::downgrade(self);
+        state.has_deadline = true;
+        runtime.spawn(async move {
+            sleep(FOLLOW_AFTER).await;
+            let Some(this) = this.upgrade() else { return };
+            let mut state = this.state.lock();
+            state.has_deadline = false;
+            state.is_overdue = !state.waiting.is_empty();
+            drop(state);
+            this.look();
+        });
     }
 
     /// Called when all proposals in flight are committed. The next round may wait for the same number of new
@@ -148,6 +176,7 @@ impl Proposals {
                 state.is_sending = true;
                 state.open += state.waiting.len();
                 state.bytes = 0;
+                state.is_overdue = false;
                 state.rounds += 1;
                 state.last = (self.origin.elapsed(), state.waiting.len());
                 if let Some((_, timer)) = state.expected.take() {

@@ -165,3 +165,21 @@ fn a_leader_without_a_majority_says_so() {
         });
     }
 }
+
+/// A proposal doesn't wait for the whole round trip of the proposal before it.
+#[test]
+fn a_proposal_follows_a_slow_commit_without_waiting_for_it() {
+    on_virtual_time(async {
+        let (cluster, leader) = start(3, 1, links(2000)).await;
+        let group = cluster.nodes[&leader].group();
+        let write = async |after| {
+            sleep(after).await;
+            let before = Instant::now();
+            group.propose(Command { head: "a".into(), body: "2".into() }).await.unwrap();
+            before.elapsed()
+        };
+        write(ms(5000)).await;
+        let (first, second) = tokio::join!(write(ms(0)), write(ms(100)));
+        assert!(second < first + ms(1000), "{first:?}, then {second:?}");
+    });
+}
