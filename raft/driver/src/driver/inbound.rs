@@ -5,8 +5,10 @@
 //! the append lanes also start here (`peer_calls`).
 
 use std::fmt::Display;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use fleetline_log::{LogError, Purpose};
 use fleetline_peer::MessageKind;
@@ -250,7 +252,7 @@ async fn answer_heartbeats(
     let answer = |(group, request): (GroupId, AppendRequest)| async move {
         let append = match driver.entry(group) {
             None => messages::append_refused(not_here(group)),
-            Some(entry) => append_answer(&entry.group, entry.group.raft().append_entries(request).await),
+            Some(entry) => answer_heartbeat(&entry.group, request, driver.config().election.0 / 8).await,
         };
         pb::GroupAppendResponse { group: group.0, append: Some(append) }
     };
@@ -261,6 +263,20 @@ async fn answer_heartbeats(
         limit = driver.config().election.1 * 2;
     }
     answers
+}
+
+/// openraft answers a heartbeat only when all earlier entries are synced. On a slow disk, the leader would lose its lease and
+/// fail its reads after each write. So after `patience`, a heartbeat that only waits for the sync is confirmed here.
+async fn answer_heartbeat(group: &Group, request: AppendRequest, patience: Duration) -> pb::AppendResponse {
+    let (term, leader, _) = vote_parts(&request.vote);
+    let named = request.prev_log_id.as_ref().map(log_id_from_raft);
+    let mut answer = pin!(group.raft().append_entries(request));
+    let answer = match tokio::time::timeout(patience, answer.as_mut()).await {
+        Ok(answer) => answer,
+        Err(_) if group.may_confirm_before_sync((term, leader), named) => Ok(AppendResponse::Success),
+        Err(_) => answer.await,
+    };
+    append_answer(group, answer)
 }
 
 fn on_vote(

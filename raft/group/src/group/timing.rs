@@ -1,5 +1,5 @@
-//! Adapts a group to slow links: round trips slow its clock (`clock.rs`), and its leader reports when it has no
-//! majority.
+//! Adapts a group to slow links and disks. Round trips slow its clock (`clock.rs`), heartbeats don't wait for syncs, and its
+//! leader reports when it has no majority.
 //!
 //! `raft/driver` reports round trips and messages from the leader. `broker/node` asks for its health report.
 //!
@@ -10,13 +10,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use fleetline_types::{Term, situation};
+use fleetline_types::{LogId, NodeId, Term, situation};
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Group;
 use crate::clock::{GroupClock, real_now};
+use crate::convert::{vote_from_record, vote_parts};
 use crate::runtime::sleep_until_tick;
 
 /// The clock of a group, and what depends on real time.
@@ -52,6 +53,22 @@ impl Group {
     /// This replica has accepted a message from its leader.
     pub fn heard_leader(&self) {
         self.timing.clock.reset();
+    }
+
+    /// Whether a heartbeat only waits for this replica's disk to sync later entries, so that it can be confirmed at once.
+    ///
+    /// A confirmation says that this replica has voted for no later term, and that it has the entry that the heartbeat names.
+    /// Every vote is in the log before it is sent, so neither statement depends on the sync.
+    pub fn may_confirm_before_sync(&self, leader: (Term, NodeId), named: Option<LogId>) -> bool {
+        let state = self.log.state(self.group);
+        let vote = state.vote.and_then(|record| vote_from_record(&record).ok());
+        let is_durable = |id: LogId| {
+            state.durable >= Some(id.index)
+                && (state.purged == Some(id) || self.log.log_id(self.group, id.index) == Some(id))
+        };
+        vote.is_some_and(|vote| vote_parts(&vote) == (leader.0, leader.1, true))
+            && state.durable < state.last.map(|last| last.index)
+            && named.is_none_or(is_durable)
     }
 
     /// The real time that a timer of this length takes in this group now. It is longer while peers answer slowly.
