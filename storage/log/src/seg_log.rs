@@ -133,7 +133,8 @@ impl SegLog {
         self.submit_whole(Work::Checkpoint { forced: true }, done);
     }
 
-    /// Like [`SegLog::checkpoint`], for regular calls. It is skipped while checkpoints would outweigh the entries.
+    /// Like [`SegLog::checkpoint`], for regular calls. It is skipped while checkpoints would outweigh the entries, or would
+    /// take much of a slow disk's time.
     pub fn checkpoint_if_due(&self) {
         self.submit_whole(Work::Checkpoint { forced: false }, Box::new(drop));
     }

@@ -50,6 +50,8 @@ const CHECKPOINTS_PER_SEGMENT_MIN: u64 = 4;
 
 /// After this time a regular checkpoint is written even if it is larger than the frames since the previous checkpoint.
 const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(600);
+/// Regular checkpoints take at most one part in so many of the writer's time, because their syncs delay all appends.
+const CHECKPOINT_TIME_SHARE: u32 = 10;
 
 /// The writer of one log.
 #[derive(Debug)]
@@ -64,6 +66,8 @@ pub(crate) struct Writer {
     votes: Votes,
     next_seq: u64,
     amnesia_unknown: bool,
+    /// When the last checkpoint began, and how long it took.
+    last_checkpoint: Option<(Monotonic, Duration)>,
     /// Headers and small payloads of a round.
     scratch: Vec<u8>,
     /// Cached entries in the order in which they became durable: group and last index.
@@ -148,8 +152,18 @@ impl Writer {
         votes.write()?;
         let scratch = Vec::new();
         let evictable = VecDeque::new();
-        let writer =
-            Writer { core, active, metas, live, votes, next_seq, amnesia_unknown, scratch, evictable };
+        let writer = Writer {
+            core,
+            active,
+            metas,
+            live,
+            votes,
+            next_seq,
+            amnesia_unknown,
+            last_checkpoint: None,
+            scratch,
+            evictable,
+        };
         writer.core.mark.set(writer.next_seq - 1, writer.core.clock.monotonic());
         Ok(writer)
     }
@@ -249,7 +263,9 @@ impl Writer {
         let Some(forced) = asked.max() else { return Ok(()) };
         let now = self.core.clock.monotonic();
         let written = self.active.pos - self.active.checkpoint_end;
-        let is_due = written >= self.active.head_bytes
+        let is_affordable =
+            self.last_checkpoint.is_none_or(|(begun, took)| now.since(begun) >= took * CHECKPOINT_TIME_SHARE);
+        let is_due = written >= self.active.head_bytes && is_affordable
             || self.active.checkpointed.is_none_or(|last| now.since(last) >= CHECKPOINT_INTERVAL_MAX);
         // A nearly full disk keeps its remaining space for required writes.
         let needed = Purpose::Readers.part_of(self.core.options.reserve_bytes) + self.active.head_bytes;
@@ -271,6 +287,7 @@ impl Writer {
         self.write(&notes)?;
         self.active.checkpoint_end = self.active.pos;
         self.active.checkpointed = Some(now);
+        self.last_checkpoint = Some((now, self.core.clock.monotonic().since(now)));
         Ok(())
     }
 
