@@ -239,6 +239,7 @@ impl Health {
             &nodes.members(),
             &voters,
         );
+        crate::health::leadership::add_slow_disk(&mut found, this, nodes.disk.persistent_delay());
         past.watch.look(found, now)
     }
 

@@ -20,6 +20,23 @@ fn disk_stalled(node: NodeId, sync: Duration, state: State, effect: &str) -> Fin
     Finding { node: Some(node.0), ..Finding::new("disk-stalled", state, what, todo) }
 }
 
+/// Reports a disk whose syncs keep taking `delay`, unless [`add_findings`] has. No leader moves if the other disks are as slow.
+pub(crate) fn add_slow_disk(found: &mut Vec<Finding>, this: NodeId, delay: Option<Duration>) {
+    let is_reported =
+        found.iter().any(|finding| finding.id == "disk-stalled" && finding.node == Some(this.0));
+    if let Some(delay) = delay.filter(|_| !is_reported) {
+        let what = format!(
+            "its disk is slow: several syncs took up to {} s, and logins and writes wait for them",
+            delay.as_secs()
+        );
+        let todo = "check the disk and its load, or move the node to a faster disk";
+        found.push(Finding {
+            node: Some(this.0),
+            ..Finding::new("disk-stalled", State::Degraded, what, todo)
+        });
+    }
+}
+
 /// Why the node's disk makes it unready.
 pub(crate) fn not_ready(conditions: &Conditions, this: NodeId, members: &[NodeId]) -> Option<String> {
     let disk = conditions.disks.get(&this)?;
@@ -111,6 +128,16 @@ mod tests {
         assert_eq!(report(&[stalled]), (true, issue("disk-stalled", State::Unavailable)));
         assert_eq!(report(&[full, fine, fine]), (false, issue("disk-full", State::Degraded)));
         assert!(report(&[full; 3]).0);
+    }
+
+    #[test]
+    fn a_slow_disk_is_reported_once_without_a_faster_peer() {
+        let mut found = Vec::new();
+        add_slow_disk(&mut found, NodeId(1), None);
+        assert!(found.is_empty());
+        (0..2).for_each(|_| add_slow_disk(&mut found, NodeId(1), Some(Duration::from_secs(2))));
+        let issues: Vec<_> = found.iter().map(|finding| (finding.id.as_str(), finding.state)).collect();
+        assert_eq!(issues, [("disk-stalled", State::Degraded)]);
     }
 
     #[test]

@@ -23,6 +23,9 @@ const TICK: Duration = Duration::from_millis(250);
 const CURRENT_TICKS: usize = 8;
 /// A disk has recovered after this many ticks without an overdue sync.
 const RECOVERY_TICKS: usize = 80;
+/// A disk is persistently slow if [`SLOW_SYNCS_MIN`] syncs of the recovery period were still pending at this age.
+const SLOW_SYNC: Duration = TICK.saturating_mul(3);
+const SLOW_SYNCS_MIN: usize = 4;
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
 const TEST_WRITE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -48,6 +51,11 @@ impl SyncAges {
     fn longest(&self, ticks: usize) -> Duration {
         self.history.iter().take(ticks).max().copied().unwrap_or_default()
     }
+
+    fn is_persistently_slow(&self) -> bool {
+        // A pending write passes each age once.
+        self.history.iter().filter(|age| **age == SLOW_SYNC).count() >= SLOW_SYNCS_MIN
+    }
 }
 
 /// Whether a disk counts as full. Large writes are refused slightly above the reserve. A full disk must gain more room than
@@ -71,6 +79,12 @@ impl DiskMonitor {
         let syncs = self.syncs.lock();
         let (current_sync, slowest_sync) = (syncs.longest(CURRENT_TICKS), syncs.longest(RECOVERY_TICKS));
         Some(DiskCondition { current_sync, slowest_sync, is_full })
+    }
+
+    /// The longest recent sync, if several recent syncs have taken about a second or more.
+    pub(crate) fn persistent_delay(&self) -> Option<Duration> {
+        let syncs = self.syncs.lock();
+        syncs.is_persistently_slow().then(|| syncs.longest(RECOVERY_TICKS) + TICK)
     }
 
     /// Measures until the node stops. `test_file` is on the log's disk, and exists only during a test write.
@@ -179,6 +193,18 @@ mod tests {
         assert_eq!(ages.longest(RECOVERY_TICKS), Duration::ZERO);
         (0..9).for_each(|_| ages.tick(None, true));
         assert_eq!(ages.longest(CURRENT_TICKS), SYNC_OVERDUE);
+    }
+
+    #[test]
+    fn only_repeated_slow_syncs_are_persistent() {
+        let is_slow = |ticks_per_sync: u64, syncs: u64| {
+            let mut ages = SyncAges::default();
+            (0..ticks_per_sync * syncs).for_each(|tick| ages.tick(Some(tick / ticks_per_sync), false));
+            ages.is_persistently_slow()
+        };
+        assert!(!is_slow(2, 100), "half a second each");
+        assert!(!is_slow(16, 1), "one sync of four seconds");
+        assert!((4..=20).all(|ticks| is_slow(ticks, 100)), "one to five seconds each");
     }
 
     #[test]
