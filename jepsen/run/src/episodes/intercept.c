@@ -7,6 +7,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/syscall.h>
+#include <time.h>
 #include <unistd.h>
 
 #define PATH_BYTES 1024
@@ -43,15 +44,22 @@ static void path_of(int fd, char *path) {
     path[length > 0 ? length : 0] = 0;
 }
 
+/* The system call bypasses a preloaded library that shifts the node's clocks. */
+static long now_ms(void) {
+    struct timespec now;
+    syscall(SYS_clock_gettime, CLOCK_MONOTONIC, &now);
+    return now.tv_sec * 1000 + now.tv_nsec / 1000000;
+}
+
 /* The file is read at each step, so that a repair also ends the syncs that are waiting. */
 static void delay_sync(void) {
-    for (long waited = 0;; waited += DELAY_STEP_MS) {
+    for (long began = now_ms();;) {
         long delay = 0;
         FILE *file = fopen(delay_file, "re");
         if (!file) return;
         int fields = fscanf(file, "%ld", &delay);
         fclose(file);
-        if (fields != 1 || waited >= delay) return;
+        if (fields != 1 || now_ms() - began >= delay) return;
         usleep(DELAY_STEP_MS * 1000);
     }
 }
