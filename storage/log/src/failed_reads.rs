@@ -4,19 +4,21 @@
 //! backups skip entries that are lost on every replica, so `reader.rs` asks here before it confirms the damage. `retention.rs`
 //! asks before it deletes a segment that seems to hold nothing.
 
+mod disk_probe;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{ErrorKind, IoSlice};
+use std::io::ErrorKind;
 use std::time::Duration;
 
-use fleetline_env::{Monotonic, OpenMode};
+use fleetline_env::Monotonic;
 use fleetline_types::{GroupId, LogId, LogIndex};
 use parking_lot::Mutex;
 
+use self::disk_probe::DiskProbe;
 use crate::entry_locations::Loc;
 use crate::scan::scan;
 use crate::shared::Core;
 use crate::unreadable::read_around;
-use crate::{durable_mark, votes};
 
 /// After this time a read error counts as a bad block, if the rest of the segment is readable.
 const BAD_BLOCK_AFTER: Duration = Duration::from_secs(1);
@@ -26,18 +28,26 @@ const BAD_SEGMENT_AFTER: Duration = Duration::from_secs(120);
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
 /// The number of entries that are remembered. The damage of the others counts as permanent.
 const ENTRIES_MAX: usize = 1 << 16;
-/// The file that is written to test the device. Its content means nothing, and every release ignores it.
-const PROBE_NAME: &str = "probe";
+
+/// An entry whose read has failed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FailedEntry {
+    pub(crate) id: LogId,
+    pub(crate) loc: Loc,
+    /// It was unreadable while the disk answered, so later readers need no test of the disk.
+    pub(crate) is_confirmed: bool,
+}
 
 /// The failed reads of this process.
 #[derive(Debug, Default)]
 pub(crate) struct FailedReads {
     /// The entries that are marked as damaged for a read error, with their locations.
-    entries: Mutex<BTreeMap<(GroupId, LogIndex), (LogId, Loc)>>,
+    entries: Mutex<BTreeMap<(GroupId, LogIndex), FailedEntry>>,
     /// By segment: the first and the last failure of the current series.
     segments: Mutex<BTreeMap<u32, (Monotonic, Monotonic)>>,
     /// The segments whose scan has met read errors, so that nobody knows which entries they hold.
     scans: Mutex<BTreeSet<u32>>,
+    probe: DiskProbe,
 }
 
 impl FailedReads {
@@ -46,7 +56,14 @@ impl FailedReads {
         if entries.len() >= ENTRIES_MAX {
             entries.pop_first();
         }
-        entries.insert((group, id.index), (id, loc));
+        entries.insert((group, id.index), FailedEntry { id, loc, is_confirmed: false });
+    }
+
+    /// Notes that the final read of an entry has failed.
+    pub(crate) fn confirm(&self, group: GroupId, index: LogIndex) {
+        if let Some(entry) = self.entries.lock().get_mut(&(group, index)) {
+            entry.is_confirmed = true;
+        }
     }
 
     /// Notes a failed read of a segment. Returns how long its reads have been failing.
@@ -103,7 +120,7 @@ impl FailedReads {
         self.scans.lock().is_empty()
     }
 
-    pub(crate) fn find(&self, group: GroupId, index: LogIndex) -> Option<(LogId, Loc)> {
+    pub(crate) fn find(&self, group: GroupId, index: LogIndex) -> Option<FailedEntry> {
         self.entries.lock().get(&(group, index)).copied()
     }
 
@@ -127,38 +144,6 @@ impl FailedReads {
                 .any(|pos| core.files.read(segment, pos, 1).is_ok())
         };
         (lasted >= BAD_SEGMENT_AFTER || (lasted >= BAD_BLOCK_AFTER && is_partly_readable()))
-            && disk_answers(core)
+            && self.probe.disk_answers(core)
     }
-}
-
-/// Whether the device works.
-///
-/// The read comes first, because a write during an outage makes ext4 abort its journal. It proves nothing on Btrfs, f2fs and ZFS,
-/// which serve small files from caches of their own. Only a synced write needs the device on every file system.
-fn disk_answers(core: &Core) -> bool {
-    is_readable(core) && is_writable(core)
-}
-
-/// Whether a synced write succeeds. A full disk passes too, because bad blocks would otherwise block their readers forever.
-fn is_writable(core: &Core) -> bool {
-    let path = core.dir().join(PROBE_NAME);
-    let written = core.files.with_room(|| core.disk.open(&path, OpenMode::OpenOrCreate)).and_then(|file| {
-        // A whole block, so that the old content isn't read.
-        file.write_at(0, &[IoSlice::new(&[1; 4096])])?;
-        file.sync_data()
-    });
-    matches!(
-        written.map_err(|error| error.kind()),
-        Ok(()) | Err(ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
-    )
-}
-
-/// Whether one of the log's small files can be read past the page cache.
-fn is_readable(core: &Core) -> bool {
-    let read = |name: &str| {
-        let file = core.files.with_room(|| core.disk.open(&core.dir().join(name), OpenMode::Read))?;
-        file.drop_cached()?;
-        file.read_at(0, &mut [0])
-    };
-    [durable_mark::FILE_NAME].into_iter().chain(votes::NAMES).any(|name| read(name).is_ok_and(|len| len > 0))
 }

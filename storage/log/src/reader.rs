@@ -17,6 +17,7 @@ use fleetline_types::{GroupId, LogId, LogIndex, situation};
 
 use crate::entry_locations::{Filed, Loc};
 use crate::error::io_error;
+use crate::failed_reads::FailedEntry;
 use crate::frame::{Frame, HEADER_BYTES, Place};
 use crate::group_state::{Cell, CellState};
 use crate::sealed_locations::{self, Block};
@@ -234,13 +235,17 @@ pub(crate) fn confirm_damage(core: &Core, cell: &Cell, index: LogIndex) -> bool 
     if !is_missing() {
         return false;
     }
-    let Some((id, loc)) = core.failed_reads.find(cell.id, index) else {
+    let Some(FailedEntry { id, loc, is_confirmed }) = core.failed_reads.find(cell.id, index) else {
         return core.failed_reads.repeat_scans(core) && is_missing();
     };
     let wanted = Wanted { id, loc };
     let read = || core.files.read(loc.segment, u64::from(loc.pos), loc.frame_bytes() as usize);
     let found = match read() {
         Err(error) if is_lacking(&error) => return false,
+        Err(_) if is_confirmed => {
+            core.failed_reads.note_segment(loc.segment, core.clock.monotonic());
+            return true;
+        }
         Err(_) if core.failed_reads.is_next_read_final(core, loc.segment) => read(),
         Err(_) => return false,
         found => found,
@@ -258,7 +263,11 @@ pub(crate) fn confirm_damage(core: &Core, cell: &Cell, index: LogIndex) -> bool 
             }
             false
         }
-        Err(error) => !is_lacking(&error),
+        Err(error) if is_lacking(&error) => false,
+        Err(_) => {
+            core.failed_reads.confirm(cell.id, index);
+            true
+        }
     }
 }
 

@@ -260,7 +260,7 @@ fn an_outage_of_the_device_is_no_bad_block() {
 /// Some file systems serve small files from a cache of their own during an outage.
 #[test]
 fn damage_is_confirmed_only_if_a_synced_write_reaches_the_device() {
-    for (is_away, is_full) in [(true, false), (false, true), (false, false)] {
+    for (is_away, is_full) in [(true, false), (true, true), (false, true), (false, false)] {
         let (disk, clock) = (MemDisk::new(), clock());
         let (log, _) = try_open(&disk, clock.clone(), &OnlyCopies::default()).unwrap();
         (0..5).for_each(|index| write(&log, G, entry_sized(1, index, 4000)));
@@ -273,6 +273,42 @@ fn damage_is_confirmed_only_if_a_synced_write_reaches_the_device() {
         clock.advance(Duration::from_secs(2));
         assert_eq!(log.confirm_damage(G, LogIndex(1)), !is_away, "full: {is_full}");
     }
+}
+
+/// A log whose entries 1 and 3 have been unreadable for two seconds.
+fn with_bad_blocks(disk: &MemDisk) -> Arc<SegLog> {
+    let clock = clock();
+    let (log, _) = try_open(disk, clock.clone(), &OnlyCopies::default()).unwrap();
+    (0..7).for_each(|index| write(&log, G, entry_sized(1, index, 40_000)));
+    for index in [1, 3] {
+        let at = index * 40_000 + 20_000;
+        disk.make_unreadable(&newest_segment(disk), at..at + 1).unwrap();
+        assert!(log.read(G, LogIndex(index)..LogIndex(index + 1), 1).is_err());
+    }
+    clock.advance(Duration::from_secs(2));
+    log
+}
+
+#[test]
+fn an_unusable_probe_file_blocks_no_reader() {
+    let disk = MemDisk::new();
+    let log = with_bad_blocks(&disk);
+    disk.create_dir_all(Path::new("/log/probe-1")).unwrap();
+    disk.inject(FaultRule::for_ever(FaultKind::Open, "probe-2"));
+    disk.inject(FaultRule::for_ever(FaultKind::Write, "probe"));
+    assert!(log.confirm_damage(G, LogIndex(1)) && log.confirm_damage(G, LogIndex(3)));
+}
+
+#[test]
+fn the_disk_is_tested_once_for_each_lost_entry() {
+    let disk = MemDisk::new();
+    let log = with_bad_blocks(&disk);
+    assert!(log.confirm_damage(G, LogIndex(1)));
+    let changes = disk.change_count();
+    assert!(log.confirm_damage(G, LogIndex(1)));
+    assert_eq!(disk.change_count(), changes);
+    disk.inject(FaultRule::for_ever(FaultKind::Sync, ""));
+    assert!(!log.confirm_damage(G, LogIndex(3)), "an outage has begun since the last test");
 }
 
 /// The outage ends between the last failed read and the check whether the device answers.
