@@ -261,4 +261,27 @@ mod tests {
         let read = over(2).read(G, LogIndex(1)..LogIndex(5), u64::MAX);
         assert_eq!(read, Err(LogError::EntryUnavailable { group: G, index: LogIndex(1) }));
     }
+
+    #[test]
+    fn an_undecryptable_entry_is_lost_but_a_read_error_may_pass() {
+        let below = Arc::new(MemLog::new());
+        let over = |secret| {
+            let sealer = Arc::new(Sealer::new([secret; 32], Arc::new(SeededEntropy::new(1))));
+            SealedLog::new(below.clone(), sealer, |_, entry| entry.payload.head == "append")
+        };
+        let log = over(1);
+        let append =
+            |log: &SealedLog, entry| log.append(G, vec![entry], Box::new(|done| done.unwrap())).unwrap();
+        append(&log, entry(0, b"intact", b""));
+        append(&over(2), entry(1, b"undecryptable", b""));
+        append(&log, entry(2, b"append", b"not sealed"));
+        append(&log, entry(3, b"unreadable", b""));
+        below.damage(G, LogIndex(3));
+        // The inner log confirms nothing.
+        below.set_outage(true);
+        let confirmed = [0, 1, 2, 3, 4].map(|index| log.confirm_damage(G, LogIndex(index)));
+        assert_eq!(confirmed, [false, true, false, false, false]);
+        below.set_outage(false);
+        assert!(log.confirm_damage(G, LogIndex(3)));
+    }
 }
