@@ -2,7 +2,7 @@
 //!
 //! | Fault | Guard |
 //! |---|---|
-//! | A leader changes the voters before its first commit | `Group::change_voters` waits for that commit |
+//! | A leader changes the members before its first commit | `Group` waits for that commit |
 //! | An old leader's append carries a later commit (issue 2245) | `commit_notices::without_later_commit` |
 //! | Apply overtakes a queued snapshot (issue 2116) | `snapshot_receiver` installs one snapshot at a time |
 //! | An answer from before a follower's rollback counts | `network` discards it |
@@ -241,6 +241,9 @@ fn a_new_leader_changes_the_voters_only_after_its_first_commit() {
         let uncommitted = node.log.state(GROUP).last;
         assert!(group.is_leader());
 
+        // A change of learners would leave a joint membership too.
+        assert!(timeout(MOMENT * 2, group.add_learner(NodeId(3))).await.is_err());
+        assert!(timeout(MOMENT * 2, group.remove_learners(&BTreeSet::from([PLAYED]))).await.is_err());
         let voters = BTreeSet::from([REAL, PLAYED]);
         let mut change = Box::pin(group.change_voters(&voters));
         assert!(timeout(MOMENT * 10, &mut change).await.is_err());

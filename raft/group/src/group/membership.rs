@@ -1,9 +1,10 @@
 //! Changes the voters and learners of a group. Called on its leader by the reconciler of `broker/node`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fleetline_types::NodeId;
 use openraft::errors::{ClientWriteError, RaftError};
+use openraft::impls::EmptyNode;
 use openraft::{ChangeMembers, Precondition};
 
 use super::Group;
@@ -15,19 +16,26 @@ impl Group {
     /// Adds a replica that doesn't vote; returns when the change is committed, not when the replica
     /// is filled.
     pub async fn add_learner(&self, node: NodeId) -> Result<(), ProposeError> {
-        drop(self.turn().await);
-        let change = self.raft.add_learner(node.0, empty_node(), false).await;
-        change.map(drop).map_err(|error| self.change_error(error))
+        self.change_members(ChangeMembers::AddNodes(BTreeMap::from([(node.0, empty_node())])), true).await
     }
 
     /// Makes exactly these nodes the voters. New ones must be learners that have caught up; those
     /// that leave are forgotten. Goes through a joint membership, never below the old majority.
     /// A new leader first waits until an entry of its own term is committed.
     pub async fn change_voters(&self, voters: &BTreeSet<NodeId>) -> Result<(), ProposeError> {
-        drop(self.turn().await);
         let voters: BTreeSet<u64> = voters.iter().map(|node| node.0).collect();
+        self.change_members(voters, false).await
+    }
+
+    /// Every change leaves a joint membership, even a change of learners, so each needs a commit in this term.
+    async fn change_members(
+        &self,
+        change: impl Into<ChangeMembers<u64, EmptyNode>>,
+        keeps_former_voters: bool,
+    ) -> Result<(), ProposeError> {
+        drop(self.turn().await);
         let same_leader = self.commit_in_own_term().await?;
-        let change = self.raft.change_membership_if(voters, false, [same_leader]).await;
+        let change = self.raft.change_membership_if(change, keeps_former_voters, [same_leader]).await;
         change.map(drop).map_err(|error| self.change_error(error))
     }
 
@@ -48,10 +56,8 @@ impl Group {
 
     /// Forgets learners.
     pub async fn remove_learners(&self, nodes: &BTreeSet<NodeId>) -> Result<(), ProposeError> {
-        drop(self.turn().await);
         let nodes: BTreeSet<u64> = nodes.iter().map(|node| node.0).collect();
-        let change = self.raft.change_membership(ChangeMembers::RemoveNodes(nodes), false).await;
-        change.map(drop).map_err(|error| self.change_error(error))
+        self.change_members(ChangeMembers::RemoveNodes(nodes), false).await
     }
 
     fn change_error(&self, error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ProposeError {
