@@ -40,11 +40,11 @@ struct Asked {
 impl Asked {
     /// The damaged entries to request in the next round.
     fn next_round(&mut self, log: &dyn NodeLog, group: GroupId) -> Vec<LogIndex> {
-        let damaged = log.damaged(group, (self.denied.len() + REPAIRS.1).min(DENIED_MAX));
+        let damaged = log.damaged(group, DENIED_MAX);
         self.denied.retain(|index| damaged.binary_search_by_key(index, |id| id.index).is_ok());
         let after = self.failed.take();
         let indexes = damaged.iter().map(|id| id.index);
-        indexes.filter(|index| Some(*index) > after && !self.denied.contains(index)).collect()
+        indexes.filter(|index| Some(*index) > after && !self.denied.contains(index)).take(REPAIRS.1).collect()
     }
 }
 
@@ -232,6 +232,11 @@ mod tests {
         assert_eq!(asked.next_round(&log, group), [LogIndex(2001)]);
         log.damage(group, LogIndex(0));
         assert_eq!(asked.next_round(&log, group), [0, 2000, 2001].map(LogIndex));
+
+        // A round after a failure is as long as any other.
+        let mut asked = Asked { denied: BTreeSet::new(), failed: Some(LogIndex(1500)) };
+        assert_eq!(asked.next_round(&log, group), (1501..2002).map(LogIndex).collect::<Vec<_>>());
+        assert_eq!(asked.next_round(&log, group).len(), REPAIRS.1);
     }
 
     /// A log of terabytes is read at 5 MB/s, 40 GiB take a week, and a small log is read at one chunk per minute.
