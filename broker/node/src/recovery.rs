@@ -74,6 +74,8 @@ pub struct Recovery {
     others: BTreeMap<u64, String>,
     /// Which survivor takes over which group, if several nodes survived.
     plan: Option<Plan>,
+    /// The feature level in the control state.
+    cluster_level: u32,
     /// When the log was last written, in milliseconds since 1970.
     written_ms: u64,
 }
@@ -146,8 +148,12 @@ impl Recovery {
         let address = known.unwrap_or_else(|| peer_address(config));
         let mut survey = Survey::new(&self.identity, address, self.life.era, now_ms());
         for group in &self.groups {
-            let retained =
-                replay::preview_partition(&self.storage, self.identity.partitions, &group.remains)?;
+            let retained = replay::preview_partition(
+                &self.storage,
+                self.identity.partitions,
+                self.cluster_level,
+                &group.remains,
+            )?;
             survey.add(&group.intact, retained);
         }
         Ok(survey)
@@ -197,6 +203,7 @@ impl Recovery {
             others_continue: false,
             others,
             plan: None,
+            cluster_level: state.settings.feature_level,
             written_ms,
         })
     }
@@ -294,6 +301,7 @@ impl Recovery {
     /// # Errors
     /// If the data directory can't be written. The recovery can then be repeated.
     pub async fn run(self) -> Result<(), NodeError> {
+        let cluster_level = self.cluster_level;
         let Recovery { data, identity, life, storage, groups, known, others, others_continue, plan, .. } =
             self;
         let this = identity.node_id();
@@ -362,7 +370,7 @@ impl Recovery {
             log.trust_unknown_groups(&doubtful, Box::new(move |result| drop(done.send(result))))?;
             trusted.await.map_err(|_| refused("the log has stopped".to_owned()))??;
         }
-        numbers.renew(identity.partitions, &taken_over, &given_up).await?;
+        numbers.renew(identity.partitions, cluster_level, &taken_over, &given_up).await?;
         if others_continue {
             return Ok(());
         }

@@ -7,6 +7,7 @@ use clap::Args;
 use fleetline_cli::CliError;
 use fleetline_config::NodeConfig;
 use fleetline_node::{FolderOwner, NodeError, Recovery};
+use fleetline_telemetry::{LogFormat, init_logs};
 
 use crate::backup::without_node;
 use crate::failed;
@@ -37,6 +38,8 @@ pub struct RecoverArgs {
 pub async fn run(args: RecoverArgs) -> Result<(), CliError> {
     let options = ServeArgs { data: args.data, config: args.config, ..ServeArgs::default() };
     let config = options.to_config()?;
+    // The log says why a read waits, and names the devices that the operator must check.
+    init_logs("error,fleetline_partition=warn", LogFormat::Text).map_err(failed)?;
     let data = config.data.display().to_string();
     let _owner = FolderOwner::of(&config);
     if let Some(file) = args.survey {

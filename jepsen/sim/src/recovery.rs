@@ -157,6 +157,7 @@ impl Attempt<'_> {
                 partitions,
                 last,
                 spares: Default::default(),
+                cluster_level: 1,
             };
             let known = self.journal.as_ref().and_then(|journal| journal.damaged_at.get(&partition).copied());
             let replayed = known.map_or_else(|| salvage.apply_intact(), |at| Ok(Replayed::UpToDamage(at)));

@@ -14,7 +14,7 @@ use openraft::EntryPayload;
 use crate::convert::{EntryKind, end_of, entry_from_log, log_id_from_raft};
 use crate::error::GroupError;
 use crate::forced_recovery::read_patiently;
-use crate::machine::Machine;
+use crate::machine::{Command, Machine};
 use crate::spare_entries::GroupSpares;
 use crate::state_machine::{encode_applied, read_applied};
 use crate::types::StoredMembership;
@@ -70,7 +70,7 @@ impl Replay {
     /// When the log can't be read, or an entry is of a later release.
     pub fn apply_intact(&mut self, log: &dyn NodeLog, last: Option<LogId>) -> Result<bool, GroupError> {
         while self.next() < end_of(last) {
-            let entries = self.read_intact(log, last)?;
+            let entries = self.read_intact(log, self.next()..end_of(last))?;
             if entries.is_empty() {
                 return Ok(false);
             }
@@ -79,9 +79,9 @@ impl Replay {
         Ok(true)
     }
 
-    /// The next entries up to `last`. Empty if the next entry is damaged.
-    fn read_intact(&self, log: &dyn NodeLog, last: Option<LogId>) -> Result<Vec<LogEntry>, GroupError> {
-        let mut entries = match read_patiently(log, self.group, self.next()..end_of(last), READ_BYTES) {
+    /// The first entries of `range`. Empty if its first entry is damaged.
+    fn read_intact(&self, log: &dyn NodeLog, range: Range<LogIndex>) -> Result<Vec<LogEntry>, GroupError> {
+        let mut entries = match read_patiently(log, self.group, range, READ_BYTES) {
             Err(LogError::EntryUnavailable { .. }) => return Ok(Vec::new()),
             entries => entries?,
         };
@@ -104,7 +104,7 @@ impl Replay {
         let mut batch = StateBatch::default();
         let mut last_intact = None;
         while self.next() < end_of(last) {
-            let entries = self.read_intact(log, last)?;
+            let entries = self.read_intact(log, self.next()..end_of(last))?;
             if entries.is_empty() {
                 self.report_loss(self.next()..self.next().next());
                 self.applied = Some(LogId { term: self.term(), index: self.next() });
@@ -118,6 +118,31 @@ impl Replay {
             self.store_round(last_intact, batch)?;
         }
         Ok(skipped)
+    }
+
+    /// Returns the first result of `find` for the readable commands up to `last` that aren't applied yet. Changes nothing.
+    ///
+    /// # Errors
+    /// When the log can't be read.
+    pub fn find_ahead<T>(
+        &self,
+        log: &dyn NodeLog,
+        last: Option<LogId>,
+        find: impl Fn(&Command) -> Option<T>,
+    ) -> Result<Option<T>, GroupError> {
+        let mut next = self.next();
+        while next < end_of(last) {
+            let entries = self.read_intact(log, next..end_of(last))?;
+            next = entries.last().map_or(next, |entry| entry.id.index).next();
+            for entry in entries.into_iter().filter_map(|entry| entry_from_log(entry).ok()) {
+                if let EntryPayload::Normal(command) = &entry.payload
+                    && let Some(found) = find(command)
+                {
+                    return Ok(Some(found));
+                }
+            }
+        }
+        Ok(None)
     }
 
     fn report_loss(&mut self, lost: Range<LogIndex>) {

@@ -89,6 +89,7 @@ impl<'a> Renumbering<'a> {
     pub(super) async fn renew(
         mut self,
         partitions: u32,
+        cluster_level: u32,
         taken_over: &[PartitionId],
         given_up: &[PartitionId],
     ) -> Result<(), NodeError> {
@@ -97,8 +98,15 @@ impl<'a> Renumbering<'a> {
         for &partition in taken_over {
             let group = GroupId::of_partition(partition);
             let (last, spares) = (log.state(group).last, self.storage.spares.of_group(group));
-            let salvage =
-                Salvage { log: log.as_ref(), store: store.clone(), partition, partitions, last, spares };
+            let salvage = Salvage {
+                log: log.as_ref(),
+                store: store.clone(),
+                partition,
+                partitions,
+                last,
+                spares,
+                cluster_level,
+            };
             match self.apply(&salvage)?.zip(last) {
                 Some((retained, last)) => {
                     self.shifts.choose(partition, retained, now_ms());

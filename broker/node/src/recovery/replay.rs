@@ -64,13 +64,21 @@ fn copy_of(store: &dyn StateStore, group: GroupId) -> Result<Arc<MemState>, Node
 pub(super) fn preview_partition(
     storage: &Storage,
     partitions: u32,
+    cluster_level: u32,
     remains: &Remains,
 ) -> Result<Option<Range<Offset>>, NodeError> {
     let Some(partition) = remains.group.partition() else { return Ok(None) };
     let store = copy_of(storage.store.as_ref(), remains.group)?;
     let spares = storage.spares.of_group(remains.group);
-    let salvage =
-        Salvage { log: storage.log.as_ref(), store, partition, partitions, last: remains.last, spares };
+    let salvage = Salvage {
+        log: storage.log.as_ref(),
+        store,
+        partition,
+        partitions,
+        last: remains.last,
+        spares,
+        cluster_level,
+    };
     Ok(match salvage.apply_intact()? {
         Replayed::Completely(retained) => Some(retained),
         Replayed::UpToDamage(offset) => Some(salvage.apply_after_loss(offset)?),

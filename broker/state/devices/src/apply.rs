@@ -3,6 +3,7 @@
 //!
 //! A refused command changes nothing, because each command checks everything before its first write.
 
+mod after_loss;
 mod assignments;
 mod cloud_to_device;
 mod documents;
@@ -70,6 +71,7 @@ impl DeviceState {
             let mut reply = self.item(item, out)?;
             if replies.is_empty() {
                 if reply.error.is_some() && !mutant("a guarded bulk ignores its guard") {
+                    self.note_unguarded(&bulk.ops);
                     return Ok(reply);
                 }
             } else if let Some(key) = item.op.as_ref().and_then(Op::job_key).filter(|_| bulk.job != 0) {
@@ -92,7 +94,8 @@ impl DeviceState {
     }
 
     fn answered(&mut self, op: &Op, out: &mut StateBatch) -> Result<DeviceReply, StateError> {
-        match self.one(op, out) {
+        let result = if self.lost.any() { self.one_after_loss(op, out) } else { self.one(op, out) };
+        match result {
             Ok(reply) => Ok(reply),
             Err(Fail::Refused(error)) => Ok(error.reply()),
             Err(Fail::State(error)) => Err(error),

@@ -55,7 +55,7 @@ pub use function_commit::{COMMIT_HEAD_KIND, Commit, CommitReply};
 pub use guarded_append::GuardedAppend;
 pub use index::{DeclaredIndex, IndexesRow, assignment_prefix, check_derived_rows};
 pub use limits::DeviceLimits;
-pub use lost_entries::is_conditional;
+pub use lost_entries::{Doubt, is_conditional};
 pub use qos2_dedup::{ONCE_HEAD_KIND, Once};
 pub use query::{Assigned, DeviceQuery, Page};
 pub use request::*;

@@ -10,11 +10,14 @@
 //! A lock names no message: it takes the first free one. After a lost change that may be another message than its holder got, so
 //! locks take nothing then. Their settlements fail, and the messages are delivered again.
 
+use std::collections::BTreeSet;
+use std::fmt;
 use std::ops::Range;
 
 use fleetline_types::LogIndex;
 
 use crate::command::{Condition, Op};
+use crate::rows::DeviceKey;
 
 /// Whether the outcome of an operation depends on earlier changes in a way that a recovery can't infer from the log. The spare
 /// copies of those changes must be durable before the operation is answered.
@@ -28,6 +31,27 @@ pub fn is_conditional(op: &Op) -> bool {
     }
 }
 
+/// Why the operator must check something that was changed after a lost change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Doubt {
+    /// A conditional change is applied, although it may have been refused at its time.
+    Kept,
+    /// A change is refused, although it may have been accepted at its time.
+    Dropped,
+    /// The identity is disabled, because its status or its credentials are unknown.
+    Disabled,
+}
+
+impl fmt::Display for Doubt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Doubt::Kept => "a change after the damage was applied, but the hub may have refused it",
+            Doubt::Dropped => "a change after the damage was not applied, but the hub may have accepted it",
+            Doubt::Disabled => "it was disabled, because the damage leaves its status or credentials unknown",
+        })
+    }
+}
+
 /// The skipped entries. Empty except in a recovery.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LostEntries {
@@ -37,12 +61,28 @@ pub(crate) struct LostEntries {
     changes: Option<u64>,
     /// The settlements of cloud-to-device messages since a change was lost.
     settlements: u32,
+    /// The identities that were created after the last lost change, which therefore can't have deleted them.
+    pub(crate) created: BTreeSet<DeviceKey>,
+    /// What the operator must check, and why.
+    pub(crate) doubts: BTreeSet<(Doubt, String)>,
 }
 
 impl LostEntries {
     pub(crate) fn add(&mut self, lost: Range<LogIndex>) {
         *self.changes.get_or_insert(0) += lost.end.0 - lost.start.0;
+        self.created.clear();
         self.add_batches(lost);
+    }
+
+    /// Treats the version that a refused change would have set like that of a lost change.
+    pub(crate) fn add_dropped(&mut self, index: u64) {
+        if self.indexes.last().is_none_or(|last| !last.contains(&index)) {
+            self.add_batches(LogIndex(index)..LogIndex(index + 1));
+        }
+    }
+
+    pub(crate) fn note_doubt(&mut self, doubt: Doubt, subject: String) {
+        self.doubts.insert((doubt, subject));
     }
 
     pub(crate) fn add_batches(&mut self, lost: Range<LogIndex>) {

@@ -91,6 +91,17 @@ impl<'a> DeviceQuery<'a> {
         Ok(queue.unwrap_or_default().count)
     }
 
+    /// The lowest sequence number that a cloud-to-device message for this identity can have. Messages with lower numbers were
+    /// sent to a deleted identity of the same name, and must not be delivered. Below feature level 4, a deletion leaves them behind
+    /// if a recovery has made the queue longer than its limit.
+    pub fn first_own_command(&self, key: &DeviceKey) -> Result<u64, StateError> {
+        // A generation is the time of the creation, followed by the number of that change.
+        let created_at = |row: DeviceRow| -> Option<u64> {
+            row.generation.strip_prefix(row.created_ms.to_string().as_str())?.parse().ok()
+        };
+        Ok(self.device(key)?.and_then(created_at).unwrap_or(0))
+    }
+
     /// The unlocked, unexpired cloud-to-device messages after `after`, oldest first.
     pub fn commands(
         &self,
@@ -99,7 +110,7 @@ impl<'a> DeviceQuery<'a> {
         now_ms: u64,
         limit: usize,
     ) -> Result<Vec<CommandRow>, StateError> {
-        let from = key.numbered(after.saturating_add(1));
+        let from = key.numbered(after.saturating_add(1).max(self.first_own_command(key)?));
         let prefix = key.numbered_prefix();
         // Some may be locked or too old.
         let most = limit.saturating_add(64);

@@ -4,7 +4,7 @@
 //! round are not in the store yet. They are in `overlay`, which is searched first and cleared once the round is
 //! stored ([`DeviceState::published`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use crate::effect::Effect;
 use crate::error::DeviceError;
 use crate::index::IndexesRow;
 use crate::limits::DeviceLimits;
-use crate::lost_entries::LostEntries;
+use crate::lost_entries::{Doubt, LostEntries};
 use crate::message_expiry::Expiries;
 use crate::rows::{DeviceHead, DeviceKey, DeviceRow, QueueRow, SessionRow, TwinRow};
 use crate::strict_decode;
@@ -112,6 +112,18 @@ impl DeviceState {
     /// Notes that a recovery skips these entries, which held record batches.
     pub fn batches_lost(&mut self, lost: std::ops::Range<fleetline_types::LogIndex>) {
         self.lost.add_batches(lost);
+    }
+
+    /// Notes that a change of `subject` is refused. Does nothing unless a recovery has skipped a change.
+    pub fn note_dropped(&mut self, subject: impl std::fmt::Display) {
+        if self.lost.any() {
+            self.lost.note_doubt(Doubt::Dropped, subject.to_string());
+        }
+    }
+
+    /// What the operator must check after a recovery, and why. Each call returns what was noted since the last call.
+    pub fn take_doubts(&mut self) -> BTreeSet<(Doubt, String)> {
+        std::mem::take(&mut self.lost.doubts)
     }
 
     /// Commands from now on go by these bounds: those of the partition's feature level.

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use fleetline_devices::{
-    Commit, CommitReply, DeviceCommand, DeviceHead, DeviceQuery, DeviceReply, ShortKeys, Urgency,
+    Commit, CommitReply, DeviceCommand, DeviceHead, DeviceQuery, DeviceReply, Op, Settle, SettleCommand,
+    ShortKeys, Urgency,
 };
 use fleetline_log::{LogError, Purpose};
 use fleetline_native::HubError;
@@ -34,12 +35,45 @@ impl Partition {
         if let Err(error) = short_keys.remove_from(&mut command) {
             return Ok(error.reply());
         }
+        loop {
+            let reply = self.propose_change(&command).await?;
+            let Some(rejection) = self.rejection_of_inherited(&command, &reply)? else {
+                return Ok(short_keys.add_refusals(reply));
+            };
+            if self.propose_change(&rejection).await?.error.is_some() {
+                return Ok(DeviceReply::default());
+            }
+        }
+    }
+
+    async fn propose_change(&self, command: &DeviceCommand) -> Result<DeviceReply, HubError> {
         let (head, body) = command.encode_entry();
-        self.admit_change(&command, body.len() as u64)?;
+        self.admit_change(command, body.len() as u64)?;
         let reply = self.propose_entry(Command { head, body }).await?;
-        let reply =
-            DeviceReply::decode(reply.as_ref()).map_err(|error| HubError::Internal(error.to_string()))?;
-        Ok(short_keys.add_refusals(reply))
+        DeviceReply::decode(reply.as_ref()).map_err(|error| HubError::Internal(error.to_string()))
+    }
+
+    /// If `command` has locked a message for a deleted identity of the same name, the command that rejects that message. Apply
+    /// can't skip such a message, because replicas of release 0.3.0 must lock the same one.
+    fn rejection_of_inherited(
+        &self,
+        command: &DeviceCommand,
+        reply: &DeviceReply,
+    ) -> Result<Option<Box<DeviceCommand>>, HubError> {
+        let (Some(Op::LockCommand(lock)), Some(message)) = (&command.op, &reply.command) else {
+            return Ok(None);
+        };
+        if message.sequence >= self.devices().first_own_command(&lock.key).map_err(state_error)? {
+            return Ok(None);
+        }
+        let reject = SettleCommand {
+            key: lock.key.clone(),
+            token: lock.token.clone(),
+            settle: Settle::Reject as i32,
+            auth_version: lock.auth_version,
+            ..SettleCommand::default()
+        };
+        Ok(Some(Box::new(DeviceCommand { now_ms: command.now_ms, op: Some(Op::SettleCommand(reject)) })))
     }
 
     async fn new_short_keys(&self, command: &DeviceCommand) -> Result<ShortKeys, HubError> {

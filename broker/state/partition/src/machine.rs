@@ -48,6 +48,8 @@ pub struct PartitionMachine {
     marks: Arc<Marks>,
     recent: Arc<Recent>,
     loss: Loss,
+    /// The level that the partition has at least once a change is lost.
+    level_after_loss: u32,
     contents: Contents,
     /// The last device command was conditional.
     was_conditional: bool,
@@ -94,6 +96,7 @@ impl PartitionMachine {
             marks,
             recent,
             loss: Loss::Nothing,
+            level_after_loss: 1,
             contents: Contents::default(),
             was_conditional: false,
         };
@@ -103,6 +106,10 @@ impl PartitionMachine {
     /// The same machine with other levels than those of this release, for tests of what rises.
     pub fn with_levels(self, levels: Levels) -> PartitionMachine {
         PartitionMachine { levels, ..self }
+    }
+
+    pub(crate) fn with_level_after_loss(self, level_after_loss: u32) -> PartitionMachine {
+        PartitionMachine { level_after_loss, ..self }
     }
 
     /// Has both states go by the bounds of the partition's level.
@@ -132,8 +139,8 @@ impl PartitionMachine {
         self.quota.take().map_or_else(|| Quota::load(partition, &self.state().1), Ok).map(Some)
     }
 
-    /// Raises the level to what an entry needs, in case a recovery has skipped the entry that raised it. A leader proposes an
-    /// entry only at a sufficient level, so the partition had that level.
+    /// Raises the level, in case a recovery has skipped the entry that raised it. The control group may have lost its level
+    /// too. But a leader proposes an entry only at a sufficient level, so the partition had the level that `command` needs.
     fn restore_level(
         &mut self,
         id: LogId,
@@ -141,7 +148,7 @@ impl PartitionMachine {
         out: &mut StateBatch,
     ) -> Result<(), MachineError> {
         let Command { head, body } = command;
-        let to = if RunCommit::is_head(head) {
+        let needed = if RunCommit::is_head(head) {
             fleetline_runs::LEVEL
         } else if Upkeep::is_head(head) {
             quota::LEVEL
@@ -153,7 +160,8 @@ impl PartitionMachine {
             1
         };
         // What level 2 has added is applied at any level.
-        if to >= FLEET_LEVEL && to > self.state().0.level() {
+        let to = self.level_after_loss.max(if needed >= FLEET_LEVEL { needed } else { 1 });
+        if to > self.state().0.level() {
             let raise =
                 Command { head: StreamCommand::RaiseLevel { to }.encode(), body: bytes::Bytes::new() };
             self.apply_stream(id, &raise, out)?;
@@ -189,6 +197,9 @@ impl PartitionMachine {
                     command,
                     follows_loss,
                 )?;
+                if reply.error.is_some() {
+                    devices.note_dropped("a message to an MQTT topic");
+                }
                 Ok(Reply(prost::Message::encode_to_vec(&reply).into()))
             }
             head if GuardedAppend::is_head(head) => {
@@ -204,6 +215,9 @@ impl PartitionMachine {
                     self.state.as_mut().expect("invariant: a group loads its machine before it applies");
                 let mut documents = Documents { devices, id, out };
                 let reply = runs::apply(&mut self.runs, streams, &mut documents, quota, command)?;
+                if reply.refusal.is_some() {
+                    devices.note_dropped("the workflow runs");
+                }
                 Ok(Reply(prost::Message::encode_to_vec(&reply).into()))
             }
             head if Upkeep::is_head(head) => {
@@ -243,7 +257,10 @@ impl PartitionMachine {
             streams.commit_checkpoint(&commit.group, commit.epoch, first, next, out)
         };
         let changes = match stream {
-            StreamReply::Refused(_) if !mutant("a refused commit changes devices all the same") => None,
+            StreamReply::Refused(_) if !mutant("a refused commit changes devices all the same") => {
+                devices.note_dropped(format_args!("consumer group {:?}", commit.group));
+                None
+            }
             _ => Some(devices.apply(id, &commit.command(), out)?),
         };
         let reply = CommitReply { stream: stream.encode(), changes };
@@ -385,6 +402,10 @@ impl Machine for PartitionMachine {
 
     fn end_of_round(&mut self, out: &mut StateBatch) -> Result<(), MachineError> {
         let recent = self.recent.clone();
+        // Before the rows are stored, because a recovery that is repeated doesn't apply these entries again.
+        for (doubt, subject) in self.state().1.take_doubts() {
+            tracing::warn!(partition = %self.partition, "check {subject}: {doubt}");
+        }
         let (streams, devices) = self.state();
         // Readers never read beyond the head, which is published only once the round is stored.
         recent.add(streams.stored_in_round().iter().copied());

@@ -12,7 +12,7 @@
 //! Called by `fleetline recover` and the simulation.
 //!
 //! Invariant: every batch after the damage is kept. Damaged changes were repaired from their spare copies before. If a change has
-//! no spare, later changes that expect its version are kept, but those of a device whose creation is lost are lost too.
+//! no spare, the later changes whose outcome it may have decided are named in the node's log (`fleetline_devices::Doubt`).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,7 +23,7 @@ use fleetline_batch::{BatchHeader, HEADER_BYTES, Producer};
 use fleetline_codec::checksum;
 use fleetline_devices::{DeviceState, OUTBOX_PRODUCER};
 use fleetline_log::NodeLog;
-use fleetline_raft_group::{GroupError, GroupSpares, Replay};
+use fleetline_raft_group::{Command, GroupError, GroupSpares, Replay};
 use fleetline_state::{StateError, StateStore};
 use fleetline_streams::after_restore::rewind_checkpoints;
 use fleetline_streams::{StreamCommand, StreamLimits, StreamQuery, StreamReply, StreamState};
@@ -48,6 +48,8 @@ pub struct Salvage<'a> {
     pub last: Option<LogId>,
     /// The spare copies of its changes.
     pub spares: GroupSpares,
+    /// The cluster's feature level. A lost entry may have raised the partition to it.
+    pub cluster_level: u32,
 }
 
 /// The result of [`Salvage::apply_intact`].
@@ -68,7 +70,7 @@ impl Salvage<'_> {
     /// # Errors
     /// When the log or the rows can't be read or written.
     pub fn apply_intact(&self) -> Result<Replayed, GroupError> {
-        let mut replay = self.begin()?;
+        let mut replay = self.begin(1)?;
         if !replay.is_continued_by(self.log) {
             return Ok(Replayed::StateLost);
         }
@@ -84,21 +86,37 @@ impl Salvage<'_> {
     /// When the log or the rows can't be read or written.
     pub fn apply_after_loss(&self, damaged_at: Offset) -> Result<Range<Offset>, GroupError> {
         situation("a recovery skips a damaged entry");
-        let skipped = self.begin()?.apply_after_loss(self.log, self.last)?;
+        let skipped = self.begin(self.level_after_loss()?)?.apply_after_loss(self.log, self.last)?;
         tracing::warn!(partition = %self.partition, skipped, "damaged entries were skipped");
         rewind_checkpoints(self.store.as_ref(), self.partition, damaged_at)?;
         self.retained()
     }
 
-    fn begin(&self) -> Result<Replay, GroupError> {
+    /// The highest level to which a lost entry can have raised the partition. A level that is too low would drop events and
+    /// changes. A readable entry that raises the level shows that the partition was below that level until then.
+    fn level_after_loss(&self) -> Result<u32, GroupError> {
+        let level = StreamQuery::new(self.store.as_ref(), self.partition).level()?;
+        if level >= self.cluster_level {
+            return Ok(level);
+        }
+        let raised_to = |command: &Command| match StreamCommand::decode(&command.head) {
+            Ok(StreamCommand::RaiseLevel { to }) if to > level => Some(to),
+            _ => None,
+        };
+        let next = self.begin(1)?.find_ahead(self.log, self.last, raised_to)?;
+        Ok(next.map_or(self.cluster_level, |to| self.cluster_level.min(to - 1)))
+    }
+
+    fn begin(&self, level_after_loss: u32) -> Result<Replay, GroupError> {
         let machine = PartitionMachine::new(
             self.partition,
             self.partitions,
             StreamLimits::default(),
             self.store.clone(),
         );
+        let machine = machine.0.with_level_after_loss(level_after_loss);
         let replay =
-            Replay::begin(GroupId::of_partition(self.partition), Box::new(machine.0), self.store.clone())?;
+            Replay::begin(GroupId::of_partition(self.partition), Box::new(machine), self.store.clone())?;
         Ok(replay.with_spares(self.spares.clone()))
     }
 

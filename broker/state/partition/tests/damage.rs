@@ -6,6 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
+use fleetline_devices::{
+    Bulk, BulkItem, CommandRow, Condition, DeleteDevice, DeviceCommand, DeviceKey, DeviceQuery, DeviceState,
+    LockCommand, Op, PutDevice, SendCommand,
+};
 use fleetline_env::memory::{ManualClock, MemDisk};
 use fleetline_log::NodeLog;
 use fleetline_log::memory::MemLog;
@@ -17,11 +21,11 @@ use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
 use fleetline_raft_transport::{PeerAddress, PeerTransport};
 use fleetline_runs::{Question, RunCommit, RunFilter, RunHead, RunId, RunRequest, RunStatus, Turn};
 use fleetline_snapshot::{SnapshotDir, SnapshotOptions};
-use fleetline_state::StateStore;
 use fleetline_state::memory::MemState;
+use fleetline_state::{StateBatch, StateStore};
 use fleetline_streams::{StreamCommand, StreamLimits, StreamQuery};
 use fleetline_types::{
-    GroupId, LogIndex, MemberId, NodeId, Offset, PartitionId, ProducerId, Term, TimestampMs,
+    GroupId, LogId, LogIndex, MemberId, NodeId, Offset, PartitionId, ProducerId, Term, TimestampMs,
 };
 use tokio::time::Instant;
 
@@ -260,6 +264,7 @@ async fn a_recovery_keeps_the_batches_after_a_damaged_batch() {
         partitions: 1,
         last,
         spares: Default::default(),
+        cluster_level: 1,
     };
     assert_eq!(salvage.apply_intact().unwrap(), Replayed::UpToDamage(Offset(1)));
     for _ in 0..2 {
@@ -298,4 +303,82 @@ async fn an_only_voter_keeps_the_records_before_a_lost_tail() {
     let replica = start().await;
     let reply = replica.partition.read(Offset(0), 1, Duration::ZERO).await.unwrap();
     assert_eq!(reply.batches[0].batch, batch_of(0));
+}
+
+fn create(device: &str, edge: bool) -> DeviceCommand {
+    let mut put = PutDevice { key: DeviceKey::device(device), ..PutDevice::default() };
+    put.spec.edge = edge;
+    DeviceCommand::new(Op::PutDevice(put))
+}
+
+/// From level 3 on, the two system modules of an edge device have lifecycle events.
+#[tokio::test(start_paused = true)]
+async fn a_lost_raise_of_the_level_drops_no_events() {
+    // The level of the lost entry, that of a later readable entry, and the events of the device between them.
+    for (lost, later, events) in [(3, None, 3), (3, Some(4), 3), (2, Some(3), 1)] {
+        let network = MemNetwork::new(MemOptions::default());
+        let replicas = [replica(&network, NodeId(1)).await];
+        let first = fill(&replicas, 1).await;
+        let Replica { log, partition, .. } = &replicas[0];
+        partition.follow_level(lost).await.unwrap();
+        assert_eq!(partition.change_devices(create("edge", true)).await.unwrap().error, None);
+        let cluster_level = later.unwrap_or(lost);
+        partition.follow_level(cluster_level).await.unwrap();
+        let group = GroupId::of_partition(P);
+        log.damage(group, LogIndex(first + 1));
+
+        let store = Arc::new(MemState::new());
+        let salvage = Salvage {
+            log: log.as_ref(),
+            store: store.clone(),
+            partition: P,
+            partitions: 1,
+            last: log.state(group).last,
+            spares: Default::default(),
+            cluster_level,
+        };
+        assert_eq!(salvage.apply_intact().unwrap(), Replayed::UpToDamage(Offset(1)));
+        salvage.apply_after_loss(Offset(1)).unwrap();
+        assert_eq!(DeviceQuery::new(store.as_ref(), P).head().unwrap().outbox_next, events);
+        assert_eq!(StreamQuery::new(store.as_ref(), P).level().unwrap(), cluster_level);
+    }
+}
+
+/// A recovery has left a queue that is too long, and a deletion below level 4 removes only its front.
+#[tokio::test(start_paused = true)]
+async fn a_new_device_gets_no_message_of_a_deleted_device() {
+    let key = DeviceKey::device("d");
+    let send = |id: &str| {
+        let command = CommandRow { message_id: id.to_owned(), ..CommandRow::default() };
+        DeviceCommand::new(Op::SendCommand(SendCommand { key: key.clone(), command }))
+    };
+    let store = Arc::new(MemState::new());
+    let mut recovered = DeviceState::load(store.clone(), P).unwrap();
+    recovered.entries_lost(LogIndex(0)..LogIndex(1));
+    // The messages share an entry, so that their numbers are below those of the replica's entries.
+    let sends = (0..52).map(|_| send("old"));
+    let ops =
+        [create("d", false)].into_iter().chain(sends).map(|command| BulkItem { op: command.op }).collect();
+    let mut out = StateBatch::default();
+    recovered.apply(LogId::new(1, 0), &DeviceCommand::new(Op::Bulk(Bulk { ops })), &mut out).unwrap();
+    recovered.end_of_round(&mut out);
+    store.write(out).unwrap();
+
+    let network = MemNetwork::new(MemOptions::default());
+    let replicas = [replica_on(&network, NodeId(1), Arc::new(MemLog::new()), store).await];
+    fill(&replicas, 0).await;
+    let partition = &replicas[0].partition;
+    let delete = Op::DeleteDevice(DeleteDevice { key: key.clone(), condition: Condition::any() });
+    for command in [DeviceCommand::new(delete), create("d", false), send("new")] {
+        assert_eq!(partition.change_devices(command).await.unwrap().error, None);
+    }
+    assert_eq!(partition.devices().command_count(&key).unwrap(), 3);
+    let pushed = partition.devices().commands(&key, 0, 1, 50).unwrap();
+    assert_eq!(pushed.iter().map(|row| row.message_id.as_str()).collect::<Vec<_>>(), ["new"]);
+
+    let auth_version = partition.devices().device(&key).unwrap().unwrap().auth_version;
+    let lock = LockCommand { key: key.clone(), auth_version, token: "t".to_owned(), lock_ms: 60_000 };
+    let reply = partition.change_devices(DeviceCommand::new(Op::LockCommand(lock))).await.unwrap();
+    assert_eq!(reply.command.unwrap().message_id, "new");
+    assert_eq!(partition.devices().command_count(&key).unwrap(), 1);
 }

@@ -19,7 +19,7 @@ use crate::state::{DeviceState, Fail, missing};
 /// Modules that every edge device has from the start.
 const EDGE_MODULES: [&str; 2] = ["$edgeAgent", "$edgeHub"];
 
-const DISABLED_BY_RECOVERY: &str =
+pub(super) const DISABLED_BY_RECOVERY: &str =
     "disabled by fleetline recover: check this device, because a change was lost";
 
 impl DeviceState {
@@ -57,8 +57,8 @@ impl DeviceState {
         let row = match old {
             Some(old) => {
                 // After lost entries, nobody knows whether a conditional change was accepted. So it must not grant access.
-                let enables = old.spec.disabled && put.condition.kind == Condition::TAG && self.lost.any();
-                let grants = !spec.disabled && (enables || (etag != old.etag && spec.auth != old.spec.auth));
+                let is_unsure = self.lost.any() && put.condition.kind != Condition::UPSERT;
+                let grants = is_unsure && !spec.disabled && (old.spec.disabled || spec.auth != old.spec.auth);
                 // Only the operator enables such a device again, because the log's later changes assumed another history.
                 let is_held = self.lost.any() && old.spec.status_reason == DISABLED_BY_RECOVERY;
                 if grants || is_held {

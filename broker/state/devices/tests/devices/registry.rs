@@ -345,10 +345,7 @@ fn conditional_changes_after_a_lost_entry_never_grant_access() {
     hub.state.entries_lost(fleetline_types::LogIndex(100)..fleetline_types::LogIndex(101));
 
     let disabled = DeviceSpec { disabled: true, ..DeviceSpec::default() };
-    hub.refused(
-        put_spec(revoked.clone(), disabled.clone(), Condition::tag(3)),
-        ErrorCode::PreconditionFailed,
-    );
+    hub.refused(put(revoked.clone(), Condition::tag(3)), ErrorCode::PreconditionFailed);
     assert_eq!(hub.ok(put_spec(revoked.clone(), disabled, Condition::tag(2))).device.unwrap().etag, 3);
     hub.refused(put(revoked.clone(), Condition::tag(2)), ErrorCode::PreconditionFailed);
     hub.ok(put(enabled.clone(), Condition::tag(2)));

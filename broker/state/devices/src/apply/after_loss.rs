@@ -1,0 +1,127 @@
+//! Applies an operation that follows a lost change in a recovery.
+//!
+//! The log also holds refused requests, and doesn't say which. Their outcome may have depended on the lost change.
+//!
+//! Invariants:
+//! 1. The subject of each operation that is refused, and of each conditional operation that is applied, is noted for the operator.
+//! 2. If a refused operation would have revoked an identity's access, the identity is disabled. `registry.rs` disables an
+//!    identity whose change would grant access.
+
+use fleetline_state::StateBatch;
+
+use super::Applied;
+use super::registry::DISABLED_BY_RECOVERY;
+use crate::command::{BulkItem, Condition, DeviceReply, Op, PutDevice};
+use crate::error::DeviceError;
+use crate::lost_entries::{Doubt, is_conditional};
+use crate::rows::{AuthRow, DeviceKey, DeviceSpec};
+use crate::state::{DeviceState, Fail};
+
+impl DeviceState {
+    pub(super) fn one_after_loss(&mut self, op: &Op, out: &mut StateBatch) -> Applied {
+        let result = match self.one(op, out) {
+            Err(Fail::Refused(error)) => {
+                self.lost.note_doubt(Doubt::Dropped, subject(op));
+                self.contain_refusal(op, error, out)
+            }
+            Ok(reply) => {
+                if is_conditional(op) && !matches!(op, Op::PutDocument(put) if put.delete) {
+                    self.lost.note_doubt(Doubt::Kept, subject(op));
+                }
+                if let Some(put) = as_put(op).filter(|_| reply.created) {
+                    self.lost.created.insert(put.key.clone());
+                }
+                Ok(reply)
+            }
+            failed => failed,
+        };
+        if let Some(row) = identity(op).map(|key| self.device(key)).transpose()?.flatten()
+            && row.spec.disabled
+            && row.spec.status_reason == DISABLED_BY_RECOVERY
+        {
+            self.lost.note_doubt(Doubt::Disabled, subject(op));
+        }
+        result
+    }
+
+    /// Limits the harm in case the operation was accepted at its time.
+    fn contain_refusal(&mut self, op: &Op, error: DeviceError, out: &mut StateBatch) -> Applied {
+        if matches!(op, Op::PutDocument(_)) {
+            // If a later change expects this change's version, that proves that this change was accepted.
+            self.lost.add_dropped(self.at >> 8);
+        }
+        let Some(key) = identity(op) else { return Err(error.into()) };
+        let stored = self.device(key)?.map(|row| row.spec);
+        let put = as_put(op);
+        let revokes = matches!(op, Op::DeleteDevice(_))
+            || put.is_some_and(|put| {
+                put.spec.disabled || stored.as_ref().is_some_and(|stored| replaces_credentials(put, stored))
+            });
+        let is_held = match &error {
+            DeviceError::Precondition { .. } => revokes,
+            // Its deletion may be lost, and its old keys would work again.
+            DeviceError::Exists(_) | DeviceError::ModuleExists(_) => {
+                revokes && !self.lost.created.contains(key)
+            }
+            // Its creation may be lost. Without an identity, it could register again through its enrollment group.
+            DeviceError::NotFound(_) => !key.is_module() && put.is_some() && revokes,
+            _ => false,
+        };
+        if !is_held {
+            return Err(error.into());
+        }
+        let put = put.cloned().unwrap_or_default();
+        let status_reason = DISABLED_BY_RECOVERY.to_owned();
+        let spec = DeviceSpec { disabled: true, status_reason, ..stored.unwrap_or_else(|| put.spec.clone()) };
+        self.put_device(&PutDevice { key: key.clone(), spec, condition: Condition::upsert(), ..put }, out)?;
+        Ok(DeviceReply::default())
+    }
+
+    /// Notes the changes of a bulk whose guard was refused.
+    pub(super) fn note_unguarded(&mut self, ops: &[BulkItem]) {
+        if self.lost.any() {
+            for op in ops.iter().filter_map(|item| item.op.as_ref()) {
+                self.lost.note_doubt(Doubt::Dropped, subject(op));
+            }
+        }
+    }
+}
+
+/// Omitted keys stay as they are, except in a creation, which draws new keys.
+fn replaces_credentials(put: &PutDevice, stored: &DeviceSpec) -> bool {
+    let omitted = AuthRow { kind: stored.auth.kind, ..AuthRow::default() };
+    put.spec.auth != stored.auth && (put.spec.auth != omitted || put.condition.kind == Condition::ABSENT)
+}
+
+fn as_put(op: &Op) -> Option<&PutDevice> {
+    match op {
+        Op::PutDevice(put) => Some(put),
+        Op::ImportDevice(import) => Some(&import.put),
+        _ => None,
+    }
+}
+
+fn identity(op: &Op) -> Option<&DeviceKey> {
+    match op {
+        Op::PatchReported(patch) => Some(&patch.key),
+        Op::OpenSession(open) => Some(&open.key),
+        Op::CloseSession(close) => Some(&close.key),
+        Op::Subscribe(subscribe) => Some(&subscribe.key),
+        Op::SendCommand(send) => Some(&send.key),
+        Op::LockCommand(lock) => Some(&lock.key),
+        Op::SettleCommand(settle) => Some(&settle.key),
+        Op::PurgeCommands(purge) => Some(&purge.key),
+        Op::BeginUpload(begin) => Some(&begin.key),
+        Op::FinishUpload(finish) => Some(&finish.key),
+        _ => op.job_key(),
+    }
+}
+
+/// What the operation changes, in the operator's words.
+fn subject(op: &Op) -> String {
+    match (identity(op), op) {
+        (Some(key), _) => format!("device {:?}", key.text()),
+        (None, Op::PutDocument(put)) => format!("document {:?}", put.name),
+        (None, _) => "the feedback, events and jobs of this partition".to_owned(),
+    }
+}

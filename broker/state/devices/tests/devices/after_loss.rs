@@ -1,0 +1,83 @@
+//! Changes that a recovery applies after a lost change: none is dropped silently, and none reopens an identity.
+
+use fleetline_devices::*;
+use fleetline_iothub::errors::ErrorCode;
+use fleetline_types::LogIndex;
+
+use crate::integration::kit::*;
+
+fn d() -> DeviceKey {
+    DeviceKey::device("d")
+}
+
+fn lose_a_change(hub: &mut Hub) {
+    hub.index += 1;
+    hub.state.entries_lost(LogIndex(hub.index)..LogIndex(hub.index + 1));
+}
+
+fn doubts(hub: &mut Hub, subject: &str) -> Vec<Doubt> {
+    hub.state
+        .take_doubts()
+        .into_iter()
+        .filter(|(_, about)| about == subject)
+        .map(|(doubt, _)| doubt)
+        .collect()
+}
+
+#[test]
+fn an_identity_whose_access_is_unknown_is_disabled_and_named() {
+    let keys = || DeviceSpec { auth: auth("bmV3", "bmV3Mg=="), ..DeviceSpec::default() };
+    let cases = [
+        // The lost change has created it.
+        (None, disable(d(), true), Doubt::Dropped),
+        // It has deleted it.
+        (Some(false), put_spec(d(), keys(), Condition::absent()), Doubt::Dropped),
+        (Some(false), put_spec(d(), keys(), Condition::any()), Doubt::Kept),
+        (Some(true), disable(d(), false), Doubt::Kept),
+        // It has deleted it and created it again.
+        (Some(false), delete(d(), Condition::tag(0)), Doubt::Dropped),
+    ];
+    for (is_disabled, op, doubt) in cases {
+        let mut hub = Hub::new();
+        if let Some(disabled) = is_disabled {
+            hub.ok(put_spec(d(), DeviceSpec { disabled, ..DeviceSpec::default() }, Condition::absent()));
+        }
+        lose_a_change(&mut hub);
+        hub.ok(op.clone());
+        assert!(hub.device(&d()).spec.disabled, "{op:?}");
+        assert_eq!(doubts(&mut hub, "device \"d\""), [doubt, Doubt::Disabled], "{op:?}");
+    }
+}
+
+#[test]
+fn a_dropped_change_is_named() {
+    for op in [desired(&d(), "{}", Condition::any()), send(&d(), command("a")), put(d(), Condition::any())] {
+        let mut hub = Hub::new();
+        hub.refused(op.clone(), ErrorCode::DeviceNotFound);
+        assert!(hub.state.take_doubts().is_empty());
+        lose_a_change(&mut hub);
+        hub.refused(op, ErrorCode::DeviceNotFound);
+        assert_eq!(doubts(&mut hub, "device \"d\""), [Doubt::Dropped]);
+    }
+}
+
+#[test]
+fn a_repeated_creation_after_the_loss_disables_nothing() {
+    let mut hub = Hub::new();
+    lose_a_change(&mut hub);
+    hub.ok(put(d(), Condition::absent()));
+    hub.refused(put(d(), Condition::absent()), ErrorCode::DeviceAlreadyExists);
+    assert_eq!(doubts(&mut hub, "device \"d\""), [Doubt::Kept, Doubt::Dropped]);
+}
+
+/// The lost change has deleted the document, so its second creation was accepted.
+#[test]
+fn a_change_that_expects_the_version_of_a_dropped_change_is_kept() {
+    let mut hub = Hub::new();
+    hub.ok(guard(0));
+    lose_a_change(&mut hub);
+    hub.refused(guard(0), ErrorCode::PreconditionFailed);
+    let version = hub.index << 8;
+    hub.ok(guard(version));
+    assert_eq!(doubts(&mut hub, "document \"pass\""), [Doubt::Kept, Doubt::Dropped]);
+}
