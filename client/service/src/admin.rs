@@ -8,7 +8,7 @@ use fleetline_native::model::{
     GroupDescription, JoinReply, JoinRequest, Metadata, NodeInfo, PartitionInfo, ReadFrom, Release, Report,
 };
 use fleetline_native::{HubError, Reply, Request, stream_catalog};
-use fleetline_types::streams::{NamedStream, STREAMS_LEVEL};
+use fleetline_types::streams::{NamedStream, STREAMS_LEVEL, StreamCatalog};
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use futures::future::join_all;
 
@@ -83,16 +83,18 @@ impl Admin {
     /// # Errors
     /// [`ClientError`] when no node answers.
     pub async fn streams(&self) -> Result<Vec<NamedStream>, ClientError> {
+        Ok(self.catalog().await?.iter().cloned().collect())
+    }
+
+    pub(crate) async fn catalog(&self) -> Result<StreamCatalog, ClientError> {
         // A node of an earlier release would close the connection. A cluster with such a node has no streams.
         let Release { level, known, .. } = self.metadata().await?.release;
         if level < STREAMS_LEVEL
             && (known.is_empty() || known.iter().any(|(_, known)| *known < STREAMS_LEVEL))
         {
-            return Ok(Vec::new());
+            return Ok(StreamCatalog::default());
         }
-        let catalog =
-            stream_catalog::from_report(&self.report(Report::Streams).await?).ok_or_else(wrong_reply)?;
-        Ok(catalog.iter().cloned().collect())
+        Ok(stream_catalog::from_report(&self.report(Report::Streams).await?).ok_or_else(wrong_reply)?)
     }
 
     /// Queries all nodes concurrently for their partitions. A node that does not respond is listed with its error.

@@ -23,10 +23,11 @@ use crate::batching::BATCH_BYTES_MAX;
 use crate::error::ClientError;
 use crate::first_success::first_success;
 use crate::frames::StreamEnd;
-use crate::node_connection::{CallError, Entry, Link, NodeConnection, Unreachable};
+use crate::node_connection::{CallError, Entry, Link, NodeConnection};
 use crate::obstacle::{Obstacle, is_certificate_refusal};
 use crate::options::ClientOptions;
 use crate::read_window::LargeWindows;
+use crate::stream_identity::KnownStreams;
 
 /// The least time between two fetches of metadata.
 const REFRESH_PAUSE: Duration = Duration::from_millis(100);
@@ -59,6 +60,7 @@ pub(crate) enum Target {
 pub(crate) struct Cluster {
     pub options: Arc<ClientOptions>,
     pub large_windows: Arc<LargeWindows>,
+    pub streams: KnownStreams,
     config: quinn::ClientConfig,
     /// The id of the cluster, once known.
     id: Arc<OnceLock<String>>,
@@ -142,6 +144,7 @@ impl Cluster {
         Ok(Arc::new_cyclic(|this| Cluster {
             options: Arc::new(options),
             large_windows: Arc::default(),
+            streams: KnownStreams::default(),
             config,
             id: Arc::new(id),
             links: Mutex::new(BTreeMap::new()),
@@ -386,7 +389,7 @@ impl Cluster {
             let left = deadline.saturating_duration_since(Instant::now());
             let result = match route.connection(self).await {
                 Ok(connection) => connection.call(request.clone(), left).await,
-                Err(error) => Err(error.into()),
+                Err(error) => Err(error),
             };
             let error = match result {
                 Ok(reply) => return Ok(reply),
@@ -443,10 +446,16 @@ impl Route {
         Route { target, backoff: cluster.backoff(), skip: 0, hops: 0 }
     }
 
-    /// A connection to the node that is to be asked next.
-    pub(crate) async fn connection(&self, cluster: &Cluster) -> Result<Arc<NodeConnection>, Unreachable> {
+    /// A connection to the node that is to be asked next. Fails with `NotFound` if the target's stream is lost.
+    pub(crate) async fn connection(&self, cluster: &Cluster) -> Result<Arc<NodeConnection>, CallError> {
         let candidates = cluster.candidates(self.target);
-        candidates[self.skip % candidates.len()].connection().await
+        let connection = candidates[self.skip % candidates.len()].connection().await?;
+        if let Target::Leader(partition) = self.target
+            && let Some(number) = partition.stream_number()
+        {
+            cluster.streams.check(&connection, number).await?;
+        }
+        Ok(connection)
     }
 
     /// The node that was asked last is of no use now: ask the next one.

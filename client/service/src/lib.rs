@@ -46,6 +46,7 @@ mod read_window;
 mod record;
 mod scope;
 mod stall_detection;
+mod stream_identity;
 
 use std::sync::Arc;
 
@@ -95,9 +96,10 @@ impl Client {
     /// # Errors
     /// [`HubError::NotFound`] if there is no such stream, or another [`ClientError`] if no node answers.
     pub async fn stream(&self, name: &str) -> Result<Client, ClientError> {
-        let streams = self.admin().streams().await?;
-        let stream = streams.into_iter().find(|stream| stream.name.eq_ignore_ascii_case(name));
-        let stream = stream.ok_or_else(|| HubError::NotFound(format!("stream {name:?}")))?;
+        let catalog = self.admin().catalog().await?;
+        let stream =
+            catalog.get(name).cloned().ok_or_else(|| HubError::NotFound(format!("stream {name:?}")))?;
+        self.cluster.streams.add(&stream, &catalog)?;
         // The cached metadata may be older than the stream.
         self.cluster.refresh().await;
         Ok(Client { cluster: self.cluster.clone(), scope: Scope::Named(Arc::new(stream)) })

@@ -15,6 +15,7 @@
 //! The UDP socket is connected to the node's address, so the kernel reports a closed port and a dead process is
 //! noticed at the next packet. quinn ignores that report, so [`Refusals`] watches the socket.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
@@ -129,6 +130,8 @@ pub(crate) struct NodeConnection {
     overflow: Option<Link>,
     /// The ways to the same node for read streams. Only a connection for requests has them.
     reads: Vec<Link>,
+    /// The numbers of the named streams that `stream_identity` has confirmed on this connection.
+    pub checked_streams: Mutex<BTreeSet<u32>>,
 }
 
 /// The way to one node.
@@ -363,6 +366,7 @@ impl Connector {
             batch_bytes_max,
             overflow: None,
             reads: Vec::new(),
+            checked_streams: Mutex::default(),
         })
     }
 

@@ -4,15 +4,19 @@
 //!
 //! ```text
 //! catalog = version u8 = 1 | next number u32 | streams, by number
+//!         | version u8 = 2 | next number u32 | count u16 | origins, by number | streams, by number
+//! origin  = first number u32 | time u64
 //! stream  = number u32 | partitions u8 | keep all u8 | time u64 | bytes u64 | name length u8 | name
 //! ```
 //!
-//! Integers are little-endian. A time or size of 0 means the hub's retention.
+//! Integers are little-endian. A time or size of 0 means the hub's retention. Version 2 is written only with origins,
+//! which need feature level 4.
 //!
 //! Invariants:
 //! 1. A number is never reused. So a number below the next number that the catalog doesn't list belongs to a deleted stream.
 //!    A restore and a recovery lose the newest numbers, so they continue at [`number_after_loss`].
-//! 2. The name and the partition count of a stream never change.
+//!    Two restores of the same data can still choose the same numbers, but not the same [origin](StreamCatalog::origin_of).
+//! 2. The name, the partition count and the origin of a stream never change.
 //!
 //! Not here: names that other features reserve, and storing a change (`broker/hub`).
 
@@ -50,6 +54,7 @@ const NUMBERS_PER_SECOND: u64 = 64;
 /// The length of that cycle, which the clock passes in 68 minutes.
 const CYCLE_MAX: u32 = 1 << 18;
 const VERSION: u8 = 1;
+const VERSION_WITH_ORIGINS: u8 = 2;
 const GROUP_PREFIX: &str = "$stream/";
 
 /// Why the catalog can't be changed. Each text is a complete explanation.
@@ -229,6 +234,8 @@ pub struct StreamCatalog {
     next_number: u32,
     /// By number.
     streams: Vec<NamedStream>,
+    /// The first number after a restore or a recovery, with the time of that event. Oldest first.
+    origins: Vec<(u32, u64)>,
 }
 
 impl StreamCatalog {
@@ -342,10 +349,39 @@ impl StreamCatalog {
         self.next_number = self.next_number.max(number.min(NUMBERS_END));
     }
 
+    /// Makes the restore or recovery at `now_ms` the origin of all streams that are created from now on.
+    pub fn begin_origin(&mut self, now_ms: u64) {
+        let in_use: Vec<u64> = self.streams.iter().map(|stream| self.origin_of(stream.number)).collect();
+        self.origins.retain(|(_, time)| in_use.contains(time));
+        self.origins.push((self.next_number, now_ms));
+    }
+
+    /// The time of the restore or recovery after which the hub has issued this number, or will issue it. 0 if there is none.
+    ///
+    /// The number and the origin together identify a stream among all hubs that descend from the same data.
+    pub fn origin_of(&self, number: u32) -> u64 {
+        self.origins.iter().rfind(|(first, _)| *first <= number).map_or(0, |(_, time)| *time)
+    }
+
+    /// Whether the stored form needs feature level 4.
+    pub fn has_origins(&self) -> bool {
+        !self.origins.is_empty()
+    }
+
+    /// The catalog in the form that release 0.3.0 can read.
+    #[must_use]
+    pub fn without_origins(self) -> StreamCatalog {
+        StreamCatalog { origins: Vec::new(), ..self }
+    }
+
     /// Whether this catalog can replace `earlier` without breaking the invariants.
     pub fn may_follow(&self, earlier: &StreamCatalog) -> bool {
         let is_consistent = |stream: &NamedStream| match earlier.by_number(stream.number) {
-            Some(before) => before.name == stream.name && before.partitions == stream.partitions,
+            Some(before) => {
+                before.name == stream.name
+                    && before.partitions == stream.partitions
+                    && earlier.origin_of(stream.number) == self.origin_of(stream.number)
+            }
             None => stream.number >= earlier.next_number,
         };
         self.next_number >= earlier.next_number && self.streams.iter().all(is_consistent)
@@ -353,8 +389,15 @@ impl StreamCatalog {
 
     /// The stored form.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = vec![VERSION];
+        let mut out = vec![if self.has_origins() { VERSION_WITH_ORIGINS } else { VERSION }];
         out.extend(self.next_number.to_le_bytes());
+        if self.has_origins() {
+            out.extend((self.origins.len() as u16).to_le_bytes());
+        }
+        for (first, time) in &self.origins {
+            out.extend(first.to_le_bytes());
+            out.extend(time.to_le_bytes());
+        }
         for NamedStream { number, name, partitions, retention } in &self.streams {
             out.extend(number.to_le_bytes());
             out.extend([*partitions as u8, u8::from(retention.keep_all)]);
@@ -370,7 +413,12 @@ impl StreamCatalog {
     pub fn decode(bytes: &[u8]) -> Option<StreamCatalog> {
         let Some((version, mut rest)) = bytes.split_first() else { return Some(StreamCatalog::default()) };
         let next_number = u32::from_le_bytes(take(&mut rest)?);
-        if *version != VERSION || next_number > NUMBERS_END {
+        let origins = match *version {
+            VERSION => Vec::new(),
+            VERSION_WITH_ORIGINS => decode_origins(&mut rest)?,
+            _ => return None,
+        };
+        if next_number > NUMBERS_END || origins.iter().any(|(first, _)| *first > next_number) {
             return None;
         }
         let mut streams: Vec<NamedStream> = Vec::new();
@@ -382,7 +430,7 @@ impl StreamCatalog {
             }
             streams.push(stream);
         }
-        Some(StreamCatalog { next_number, streams })
+        Some(StreamCatalog { next_number, streams, origins })
     }
 }
 
@@ -390,6 +438,15 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     let (taken, after) = rest.split_first_chunk::<N>()?;
     *rest = after;
     Some(*taken)
+}
+
+fn decode_origins(rest: &mut &[u8]) -> Option<Vec<(u32, u64)>> {
+    let count = u16::from_le_bytes(take(rest)?);
+    let mut origins = Vec::new();
+    for _ in 0..count {
+        origins.push((u32::from_le_bytes(take(rest)?), u64::from_le_bytes(take(rest)?)));
+    }
+    (count > 0).then_some(origins)
 }
 
 fn decode_stream(rest: &mut &[u8]) -> Option<NamedStream> {

@@ -9,7 +9,8 @@ use fleetline_access::audit::{AuditEvent, Kind, Outcome};
 use fleetline_access::decision::{AuditTrail, Denied};
 use fleetline_hub::stream::Hub;
 use fleetline_native::frame::{Frame, FrameKind, frame_bytes};
-use fleetline_native::{HubError, Reply, Request, proto};
+use fleetline_native::model::Report;
+use fleetline_native::{HubError, Reply, Request, proto, stream_catalog};
 use quinn::{SendStream, StreamId};
 
 use super::context::StreamContext;
@@ -29,6 +30,8 @@ pub(super) async fn run(
         return finish_with(&mut send, error_frame(&error)).await;
     }
     let name = request.name();
+    let wants_old_catalog =
+        context.safeguards.is_some() && matches!(request, Request::Report(Report::Streams));
     let mut trail = audit_trail(context, &request, send.id());
     let (action, resource) = operation(&request);
     let result = match trail.decide(Ok(context.caller.principal()), action, resource).await {
@@ -43,6 +46,7 @@ pub(super) async fn run(
         Err(Denied::Unaudited(error)) => Err(error),
     };
     trail.finish(now_ms(), result.as_ref().err().map_or(Outcome::Done, Outcome::of)).await;
+    let result = if wants_old_catalog { result.map(without_origins) } else { result };
     let bytes = match result {
         Ok(reply) => frame_bytes(FrameKind::Answer, &reply.into_wire(), 0),
         Err(error) => {
@@ -51,6 +55,13 @@ pub(super) async fn run(
         }
     };
     finish_with(&mut send, bytes).await
+}
+
+/// Clients up to release 0.3.0 can't read a catalog that has origins.
+fn without_origins(reply: Reply) -> Reply {
+    let Reply::Report(report) = &reply else { return reply };
+    let Some(catalog) = stream_catalog::from_report(report) else { return reply };
+    Reply::Report(stream_catalog::to_report(&catalog.without_origins()))
 }
 
 async fn call_here(context: &StreamContext, request: Request) -> Result<Reply, HubError> {

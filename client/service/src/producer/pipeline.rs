@@ -149,6 +149,10 @@ impl Pipeline {
             };
             let end = match tokio::time::timeout_at(deadline, self.connect()).await {
                 Ok(Ok((node, stream))) => self.pump(node, stream).await,
+                Ok(Err(CallError::Hub(lost @ HubError::NotFound(_)))) => {
+                    self.give_up(&lost.to_string());
+                    continue;
+                }
                 Ok(Err(error)) => End::Retry(error),
                 Err(_) => End::Expired,
             };

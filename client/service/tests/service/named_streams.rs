@@ -11,6 +11,7 @@ use fleetline_client::{
 use fleetline_hub::memory::{MemoryHub, MemoryNode, MemoryOptions};
 use fleetline_hub::named_streams;
 use fleetline_hub::stream::{Appended, Hub, Metadata, ReadFrom, ReadReply, Reply, Request};
+use fleetline_types::streams::{CATALOG_SETTING, StreamCatalog};
 
 use crate::integration::nodes::Nodes;
 
@@ -80,4 +81,38 @@ async fn a_scoped_client_produces_and_consumes_on_its_stream() {
     assert_eq!((described.group.as_str(), described.members[0].2.len()), ("pager", 4));
     assert!(client.admin().groups().await.unwrap().is_empty());
     member.leave().await.unwrap();
+}
+
+/// A hub that was restored at `time` from a backup with the stream `kept`, and has then created the stream `weather`.
+pub fn restored(time: u64) -> Arc<dyn Hub> {
+    let mut catalog = StreamCatalog::default();
+    catalog.add("kept", 1, StreamRetention::default()).unwrap();
+    catalog.begin_origin(time);
+    catalog.add("weather", 1, StreamRetention::default()).unwrap();
+    let hub = MemoryHub::new(MemoryOptions::default());
+    hub.raise_level(4);
+    hub.put(CATALOG_SETTING, catalog.encode());
+    Arc::new(Unlisted(hub.node(1)))
+}
+
+#[tokio::test]
+async fn a_stream_of_another_restore_is_refused_despite_its_number_and_name() {
+    let mut nodes = Nodes::in_front_of(restored(1));
+    let client = nodes.client().await;
+    let (kept, lost) = (client.stream("kept").await.unwrap(), client.stream("weather").await.unwrap());
+    let producer = lost.producer(Default::default()).unwrap();
+    producer.send_wait(Record::new("d", "before")).await.unwrap();
+    let nodes = tokio::task::spawn_blocking(move || {
+        nodes.replace(restored(2));
+        nodes
+    });
+    let nodes = nodes.await.unwrap();
+
+    assert!(producer.send_wait(Record::new("d", "after")).await.is_err());
+    let refused = lost.admin().checkpoint(PartitionId(0), "g").await;
+    assert!(matches!(refused, Err(ClientError::Hub(HubError::NotFound(_)))), "{refused:?}");
+    assert!(client.stream("weather").await.is_err());
+    kept.admin().checkpoint(PartitionId(0), "g").await.unwrap();
+    let new = nodes.client().await.stream("weather").await.unwrap().producer(Default::default()).unwrap();
+    assert_eq!(new.send_wait(Record::new("d", "first")).await.unwrap().offset, Offset(0));
 }

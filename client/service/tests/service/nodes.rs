@@ -219,6 +219,13 @@ impl Nodes {
         self.store.set_alive(NodeId(id), false);
     }
 
+    /// Kills the only node, and starts a node in front of `hub` at its address. Blocks until that is done.
+    pub fn replace(&mut self, hub: Arc<dyn Hub>) {
+        self.kill(1);
+        let old = self.nodes.remove(0);
+        self.launch_with(old.id, old.address, hub);
+    }
+
     /// Starts a killed node again, at the same address and with the same secret.
     pub fn restart(&mut self, id: u64) {
         let at = self.nodes.iter().position(|node| node.id == NodeId(id)).unwrap();

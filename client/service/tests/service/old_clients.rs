@@ -4,17 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_client::model::ReadFrom;
+use fleetline_client::model::{ReadFrom, Report};
 use fleetline_client::{MemberId, Offset, PartitionId};
 use fleetline_native::connection::ALPN;
 use fleetline_native::frame::{FrameDecoder, FrameKind};
-use fleetline_native::{Request, proto};
+use fleetline_native::{Reply, Request, proto, stream_catalog};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, Endpoint, RecvStream, SendStream, TransportConfig};
 use tokio::time::{sleep, timeout};
 
 use crate::integration::backlog::{NEVER, RECORD_BYTES};
 use crate::integration::members::until_stored;
+use crate::integration::named_streams::restored;
 use crate::integration::nodes::Nodes;
 use crate::integration::wire::{frame, greet, next};
 
@@ -42,13 +43,14 @@ async fn read(connection: &Connection, from: ReadFrom, credit_bytes: u64) -> (Se
     (send, recv)
 }
 
-async fn call(connection: &Connection, request: Request) {
+async fn call(connection: &Connection, request: Request) -> Reply {
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
     send.write_all(&frame(FrameKind::Call, &request.into_wire(), &[])).await.unwrap();
     let (mut decoder, mut pending) = (FrameDecoder::new(1 << 20), Bytes::new());
     let answer =
         timeout(NEVER, next(&mut recv, &mut decoder, &mut pending)).await.expect("no answer arrives");
     assert_eq!(answer.kind, FrameKind::Answer);
+    Reply::from_wire(answer.decode_head().unwrap()).unwrap()
 }
 
 /// The credit of the paused readers is more than the connection's window.
@@ -91,4 +93,15 @@ async fn the_node_stores_where_a_member_starts() {
         () = member => {}
         () = until_stored(&client, Offset(3)) => {}
     }
+}
+
+#[tokio::test]
+async fn the_catalog_of_streams_has_no_origins() {
+    let nodes = Nodes::in_front_of(restored(1));
+    let (connection, _) = connect(&nodes).await;
+    let Reply::Report(report) = call(&connection, Request::Report(Report::Streams)).await else {
+        panic!("the reply is not a report")
+    };
+    let catalog = stream_catalog::from_report(&report).unwrap();
+    assert!(catalog.get("weather").is_some() && !catalog.has_origins());
 }

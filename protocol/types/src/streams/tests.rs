@@ -32,7 +32,7 @@ fn the_stored_form_is_pinned() {
     assert_eq!(StreamCatalog::decode(b""), Some(StreamCatalog::default()));
     assert_eq!(StreamCatalog::decode(&stored[..stored.len() - 1]), None);
     // A later version, a number that wasn't issued, numbers out of order, and impossible partition counts.
-    for (position, value) in [(0, 2), (1, 2), (5, 2), (9, 0), (9, 65)] {
+    for (position, value) in [(0, 3), (1, 2), (5, 2), (9, 0), (9, 65)] {
         let mut changed = stored.clone();
         changed[position] = value;
         assert_eq!(StreamCatalog::decode(&changed), None, "byte {position}");
@@ -127,4 +127,27 @@ fn repeated_recoveries_leave_numbers_for_new_streams() {
     }
     assert!(NUMBERS_END - next > 50_000, "{next}");
     assert_eq!(number_after_loss(NUMBERS_END, u64::MAX), NUMBERS_END);
+}
+
+#[test]
+fn the_stored_form_with_origins_is_pinned() {
+    let mut restored = catalog();
+    restored.begin_origin(0x1234);
+    let head = [2, 3, 0, 0, 0, 1, 0, 3, 0, 0, 0, 0x34, 0x12, 0, 0, 0, 0, 0, 0];
+    let stored = [&head[..], &catalog().encode()[5..]].concat();
+    assert_eq!(restored.encode(), stored);
+    assert_eq!(StreamCatalog::decode(&stored).as_ref(), Some(&restored));
+    assert_eq!(restored.without_origins(), catalog());
+}
+
+#[test]
+fn streams_keep_their_origins_and_unused_origins_are_forgotten() {
+    let mut catalog = catalog();
+    catalog.begin_origin(10);
+    let number = catalog.add("d", 1, DEFAULT).unwrap().number;
+    let before = catalog.clone();
+    (11..20).for_each(|time| catalog.begin_origin(time));
+    assert_eq!([number - 1, number, number + 1].map(|number| catalog.origin_of(number)), [0, 10, 19]);
+    assert_eq!(catalog.origins.len(), 2);
+    assert!(catalog.may_follow(&before) && !catalog.without_origins().may_follow(&before));
 }

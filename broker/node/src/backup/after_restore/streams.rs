@@ -1,8 +1,8 @@
 //! The named streams of a restored hub: those that the restored control state lists, and whose partitions the backups have.
 
 use bytes::Bytes;
-use fleetline_cluster::ControlState;
 use fleetline_cluster::after_restore::replace_setting;
+use fleetline_cluster::{ControlState, OPERATIONS_LEVEL};
 use fleetline_types::PartitionId;
 use fleetline_types::streams::{CATALOG_SETTING, StreamCatalog, number_after_loss};
 
@@ -31,6 +31,9 @@ pub(crate) fn renew_streams(
     }
     // Running clients, and documents in other partitions, can refer to lost streams by number.
     catalog.skip_to(number_after_loss(before.next_number().max(later.next_number()), now_ms));
+    if state.settings.feature_level >= OPERATIONS_LEVEL {
+        catalog.begin_origin(now_ms);
+    }
     (replace_setting(state, CATALOG_SETTING, catalog.encode().into()), notes)
 }
 
@@ -59,6 +62,19 @@ mod tests {
         assert!(catalog.iter().map(|stream| stream.name.as_str()).eq(["whole"]));
         assert_eq!((catalog.next_number(), notes.len()), (number_after_loss(3, 0), 2));
         assert!(notes[0].starts_with("stream partial:") && notes[1].starts_with("stream new:"), "{notes:?}");
+    }
+
+    #[test]
+    fn two_restores_that_choose_the_same_number_have_different_origins() {
+        let restore = |now_ms| {
+            let mut state = ControlState::default();
+            state.settings.feature_level = OPERATIONS_LEVEL;
+            renew_streams(&mut state, None, |_| false, now_ms);
+            let catalog = state.streams();
+            (catalog.next_number(), catalog.origin_of(catalog.next_number()))
+        };
+        let (first, second) = (restore(1000), restore(4_097_000));
+        assert!(first.0 == second.0 && first.1 != second.1, "{first:?} and {second:?}");
     }
 
     #[test]

@@ -24,7 +24,8 @@ impl ControlState {
 
     /// Refuses a new catalog that would reuse a stream's number or change a stream's partitions.
     pub(super) fn check_catalog(&self, value: &Bytes) -> Result<(), ControlError> {
-        match StreamCatalog::decode(value) {
+        let knows_origins = self.settings.feature_level >= crate::OPERATIONS_LEVEL;
+        match StreamCatalog::decode(value).filter(|catalog| knows_origins || !catalog.has_origins()) {
             Some(catalog) if catalog.may_follow(&self.streams()) => Ok(()),
             _ => {
                 Err(refused("the catalog of named streams is malformed, or contradicts the current catalog"))
@@ -110,6 +111,15 @@ mod tests {
         let mut catalog = StreamCatalog::default();
         catalog.add("alarms", partitions, StreamRetention::default()).unwrap();
         catalog
+    }
+
+    #[test]
+    fn origins_need_feature_level_4() {
+        let (mut hub, mut catalog) = (Hub::new(), StreamCatalog::default());
+        catalog.begin_origin(7);
+        assert!(!hub.put(&catalog));
+        hub.state.settings.feature_level = crate::OPERATIONS_LEVEL;
+        assert!(hub.put(&catalog));
     }
 
     #[test]

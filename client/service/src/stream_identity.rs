@@ -1,0 +1,78 @@
+//! Keeps the requests for a named stream from reaching another stream with the same number.
+//!
+//! Requests address a stream only by its number, and two restores of the same data can issue the same number. A restore or
+//! a recovery ends all connections. So `Route` has each connection checked once per stream, against the node's catalog.
+//!
+//! Not here: deleted streams, which the nodes refuse by themselves.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use fleetline_native::model::Report;
+use fleetline_native::{HubError, Reply, Request, stream_catalog};
+use fleetline_types::streams::{NamedStream, StreamCatalog};
+use parking_lot::Mutex;
+
+use crate::frames::StreamEnd;
+use crate::node_connection::{CallError, NodeConnection};
+
+/// Longer than a node waits for a control group without a leader, before it answers with its own copy of the catalog.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone, PartialEq, Eq)]
+struct Identity {
+    name: String,
+    /// See [`StreamCatalog::origin_of`].
+    origin: u64,
+}
+
+impl Identity {
+    fn of(stream: &NamedStream, catalog: &StreamCatalog) -> Identity {
+        Identity { name: stream.name.clone(), origin: catalog.origin_of(stream.number) }
+    }
+}
+
+/// The streams that a client has looked up, by number.
+#[derive(Default)]
+pub(crate) struct KnownStreams(Mutex<BTreeMap<u32, Identity>>);
+
+impl KnownStreams {
+    /// Remembers a stream. Fails if the client knows its number as that of another stream.
+    pub(crate) fn add(&self, stream: &NamedStream, catalog: &StreamCatalog) -> Result<(), HubError> {
+        let identity = Identity::of(stream, catalog);
+        if *self.0.lock().entry(stream.number).or_insert_with(|| identity.clone()) == identity {
+            return Ok(());
+        }
+        Err(HubError::Invalid(format!(
+            "the stream {:?} has the number of a lost stream that this client has used: connect a new client",
+            stream.name
+        )))
+    }
+
+    /// Fails with `NotFound` if `number` means another stream to the node than to this client.
+    pub(crate) async fn check(&self, connection: &NodeConnection, number: u32) -> Result<(), CallError> {
+        if connection.checked_streams.lock().contains(&number) {
+            return Ok(());
+        }
+        let Some(known) = self.0.lock().get(&number).cloned() else { return Ok(()) };
+        let catalog = match connection.call(Request::Report(Report::Streams), CATALOG_TIMEOUT).await? {
+            Reply::Report(report) => stream_catalog::from_report(&report),
+            _ => None,
+        };
+        let malformed =
+            || CallError::Lost(StreamEnd::Lost("the catalog of streams can't be read".to_owned()));
+        let catalog = catalog.ok_or_else(malformed)?;
+        match catalog.by_number(number) {
+            Some(stream) if Identity::of(stream, &catalog) == known => {
+                connection.checked_streams.lock().insert(number);
+                Ok(())
+            }
+            // The stream is gone, or the node lags. The node's answer to the request tells which.
+            None if catalog.origin_of(number) <= known.origin => Ok(()),
+            _ => Err(CallError::Hub(HubError::NotFound(format!(
+                "the stream {:?}, which was deleted, or lost in a restore or a recovery,",
+                known.name
+            )))),
+        }
+    }
+}
