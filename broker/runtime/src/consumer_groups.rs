@@ -22,6 +22,7 @@ use fleetline_devices::{Commit, Request};
 use fleetline_hub::devices::hub::{DeviceHub, answered};
 use fleetline_hub::named_streams::{Source, is_hub_group};
 use fleetline_hub::stream::{CheckpointInfo, GroupAssignment, Hub, HubError, ReadFrom};
+use fleetline_types::streams::{group_coordinator, start_marker};
 use fleetline_types::{MemberId, Offset, PartitionId, TimestampMs};
 use futures::StreamExt;
 use serde::Deserialize;
@@ -310,12 +311,24 @@ impl ConsumerGroups {
             return Err(in_use(&group));
         }
         let (this, group) = (&self, group.as_str());
+        self.delete_start_marker(group).await?;
         let delete = |(id, info): (PartitionId, CheckpointInfo)| async move {
             (id, this.delete_checkpoint(id, group, info.epoch).await)
         };
         check_complete(each(snapshot.checkpoints, delete).await)?;
         if self.stream == Source::Devices {
             ownership::release(&*self.devices, CONSUMER_GROUPS.name, group).await;
+        }
+        Ok(())
+    }
+
+    /// A later group of the same name must not inherit the start of this group.
+    async fn delete_start_marker(&self, group: &str) -> Result<(), HubError> {
+        let coordinator = group_coordinator(&self.coordinated(group), self.devices.partitions());
+        let marker = start_marker(group);
+        let epoch = self.hub.checkpoint_read(coordinator, &marker).await?.epoch;
+        if epoch > 0 {
+            self.delete_checkpoint(coordinator, &marker, epoch).await?;
         }
         Ok(())
     }

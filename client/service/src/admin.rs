@@ -8,7 +8,7 @@ use fleetline_native::model::{
     GroupDescription, JoinReply, JoinRequest, Metadata, NodeInfo, PartitionInfo, ReadFrom, Release, Report,
 };
 use fleetline_native::{HubError, Reply, Request, stream_catalog};
-use fleetline_types::streams::{NamedStream, STREAMS_LEVEL, StreamCatalog};
+use fleetline_types::streams::{NamedStream, STREAMS_LEVEL, StreamCatalog, group_of_start_marker};
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use futures::future::join_all;
 
@@ -226,6 +226,7 @@ impl Admin {
                 _ => return Err(wrong_reply().into()),
             }
         }
+        names.retain(|name| group_of_start_marker(name).is_none());
         names.sort_unstable();
         names.dedup();
         Ok(names)

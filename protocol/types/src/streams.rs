@@ -56,6 +56,7 @@ const CYCLE_MAX: u32 = 1 << 18;
 const VERSION: u8 = 1;
 const VERSION_WITH_ORIGINS: u8 = 2;
 const GROUP_PREFIX: &str = "$stream/";
+const START_MARKER_PREFIX: &str = "$start/";
 
 /// Why the catalog can't be changed. Each text is a complete explanation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -190,6 +191,19 @@ pub fn group_coordinator(name: &str, device_partitions: u32) -> PartitionId {
 /// Replicas apply claims by this rule, so a change needs a new feature level.
 pub fn is_hub_group(group: &str) -> bool {
     group.starts_with('$') && !group.eq_ignore_ascii_case("$Default")
+}
+
+/// The name of the claim that records when a consumer group has started at the end of its stream.
+///
+/// The claim is in the group's coordinating partition, and its member ID is the time in milliseconds since 1970. It exists
+/// only if a join has returned before every partition had a checkpoint.
+pub fn start_marker(group: &str) -> String {
+    format!("{START_MARKER_PREFIX}{group}")
+}
+
+/// The group in a name from [`start_marker`].
+pub fn group_of_start_marker(name: &str) -> Option<&str> {
+    name.strip_prefix(START_MARKER_PREFIX)
 }
 
 /// The number at which a hub continues after a restore or a recovery, if `next` is the next number that it still knows.

@@ -13,7 +13,7 @@ use fleetline_access::{Action, Principal, Resource};
 use fleetline_hub::devices::hub::LeaseState;
 use fleetline_native::model::Report;
 use fleetline_native::{HubError, Request};
-use fleetline_types::streams::split_group;
+use fleetline_types::streams::{group_of_start_marker, split_group};
 use futures::future::BoxFuture;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
@@ -162,9 +162,10 @@ pub(crate) fn operation(request: &Request) -> (Action, Resource<'_>) {
         }
         Request::Claim { group, .. }
         | Request::Checkpoint { group, .. }
-        | Request::CheckpointRead { group, .. } => {
-            (Action::UseConsumerGroups, Resource::ConsumerGroup(group))
-        }
+        | Request::CheckpointRead { group, .. } => (
+            Action::UseConsumerGroups,
+            Resource::ConsumerGroup(group_of_start_marker(group).unwrap_or(group)),
+        ),
         Request::GroupList(_) => (Action::UseConsumerGroups, Resource::Hub),
         Request::LocalPartitions
         | Request::Change(_)
@@ -304,6 +305,8 @@ mod tests {
             epoch: 1,
         };
         assert_eq!(may(&claim("g")), [true, false, true, true]);
+        assert_eq!(may(&claim("$start/g")), [true, false, true, true]);
+        assert_eq!(may(&claim("$start/other")), [false, false, true, true]);
         assert_eq!(may(&claim("$route/db/1")), [false, false, false, true]);
         assert_eq!(may(&claim("$workflow/plant/alarm")), [false, false, false, true]);
         assert_eq!(may(&join), [true, false, true, true]);

@@ -41,7 +41,10 @@ async fn a_group_of_a_named_stream_is_reset_and_deleted_once_its_members_have_le
 
     hub.node(1).group_leave(&stream.group_name("g"), member).await.unwrap();
     assert_eq!(named.reset("g", request).await, Ok(json!({ "partitions": [{ "partition": 2, "next": 0 }] })));
+    let coordinator = stream.partition(0).unwrap();
+    hub.node(1).claim(coordinator, "$start/g", MemberId(1234), 1).await.unwrap();
     named.delete("g").await.unwrap();
+    assert!(hub.node(1).group_list(coordinator).await.unwrap().is_empty());
     assert!(names(&named).await.is_empty());
     assert_eq!(names(&devices).await, ["g"]);
 }

@@ -30,7 +30,7 @@ pub(super) struct Context {
     pub turns: Arc<Semaphore>,
     /// Limits the claims that are under way.
     pub claims: Semaphore,
-    /// Replaces the start of the options if `join` has returned before every partition had a start.
+    /// Replaces the start of the options if `join` has returned before every partition had a start. See `start`.
     pub late_start: OnceLock<ReadFrom>,
 }
 

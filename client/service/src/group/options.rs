@@ -53,8 +53,7 @@ pub struct MemberOptions {
     /// trying either way. Default: none.
     pub outage_timeout: Option<Duration>,
     /// With [`ReadFrom::Latest`], whether `join` fails if a partition has no stored start after `request_timeout`. Otherwise
-    /// it succeeds, and the member starts such a partition one minute before that moment. Records can then be skipped if a
-    /// member that joins later claims the partition first. Default: true.
+    /// it succeeds, and the group starts such a partition one minute before that moment. Default: true.
     pub require_start: bool,
 }
 

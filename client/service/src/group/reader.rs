@@ -104,7 +104,7 @@ impl Reader {
         if let Some(next) = found.next {
             return Ok((Some(next), next));
         }
-        let wanted = context.late_start.get().copied().unwrap_or(context.options.group.start);
+        let wanted = super::start::position(context).await?;
         let from = match (*start, wanted) {
             (Some(resolved), _) => resolved,
             // A checkpoint can't be beyond the end, and every owner finds this position again.

@@ -2,13 +2,17 @@
 //!
 //! Only a partition's owner can store its start, and owners change while members join or die. So every member waits for all
 //! partitions, whoever owns them. After that, no owner looks for the end again.
+//!
+//! If a join returns without that, it first stores the time in the coordinating partition, as a [`start_marker`]. Every later
+//! owner of a partition without a checkpoint starts at that time.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fleetline_native::model::{CheckpointInfo, ReadFrom};
-use fleetline_native::{Reply, Request};
-use fleetline_types::{PartitionId, TimestampMs};
+use fleetline_native::{HubError, Reply, Request};
+use fleetline_types::streams::start_marker;
+use fleetline_types::{MemberId, PartitionId, TimestampMs};
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
@@ -41,7 +45,49 @@ pub(super) async fn settle(context: &Context) -> Result<(), ClientError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let time = TimestampMs(now.saturating_sub(CLOCK_MARGIN).as_millis() as u64);
     let _ = context.late_start.set(ReadFrom::Time(time));
-    Ok(())
+    store_marker(context, time).await
+}
+
+async fn store_marker(context: &Context, time: TimestampMs) -> Result<(), ClientError> {
+    let partition = context.cluster.coordinator(&context.coordinated);
+    // A marker is deleted with its group, so a group that is refused must leave none behind.
+    if context.ownership.has_failed()
+        && !checkpoint(context, partition, &context.group).await.is_ok_and(|found| found.epoch > 0)
+    {
+        return Ok(());
+    }
+    let group = start_marker(&context.group);
+    let claim = Request::Claim { partition, group, member: MemberId(time.0), epoch: 1 };
+    match context.call(partition, claim).await {
+        // An earlier marker fences this one, and stays valid.
+        Ok(_) | Err(ClientError::Hub(HubError::Fenced { .. })) => Ok(()),
+        Err(error) if is_marker_refused(&error) => {
+            tracing::warn!(group = context.group, %error, "other members won't know the group's start");
+            Ok(())
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// The group's name is too long for a marker, or a node of release 0.3.0 limits the certificate to the plain name.
+fn is_marker_refused(error: &ClientError) -> bool {
+    matches!(error, ClientError::Hub(HubError::Invalid(_) | HubError::Forbidden(_)))
+}
+
+/// Where to start in a partition that has no checkpoint.
+///
+/// Call it after the claim. If there is no marker then, the end that the claim found precedes the return of every join.
+pub(super) async fn position(context: &Context) -> Result<ReadFrom, ClientError> {
+    let start = context.options.group.start;
+    if start != ReadFrom::Latest {
+        return Ok(start);
+    }
+    let coordinator = context.cluster.coordinator(&context.coordinated);
+    match checkpoint(context, coordinator, &start_marker(&context.group)).await {
+        Ok(marker) if marker.member.0 > 0 => Ok(ReadFrom::Time(TimestampMs(marker.member.0))),
+        Err(error) if !is_marker_refused(&error) => Err(error),
+        _ => Ok(context.late_start.get().copied().unwrap_or(start)),
+    }
 }
 
 /// Returns `false` if the member meets a permanent failure first. Removes from `unclaimed` the partitions that have a start
@@ -59,7 +105,8 @@ async fn wait_until_stored(
         }
         let asked = missing.split_off(missing.len().saturating_sub(CLAIMS));
         let unasked = missing.len();
-        let questions: Vec<_> = asked.iter().map(|partition| checkpoint(context, *partition)).collect();
+        let questions: Vec<_> =
+            asked.iter().map(|partition| checkpoint(context, *partition, &context.group)).collect();
         let answers = join_all(questions).await;
         let own = context.ownership.state.lock().member;
         for (partition, answer) in asked.into_iter().zip(answers) {
@@ -83,8 +130,12 @@ async fn wait_until_stored(
     true
 }
 
-async fn checkpoint(context: &Context, partition: PartitionId) -> Result<CheckpointInfo, ClientError> {
-    let request = Request::CheckpointRead { partition, group: context.group.clone() };
+async fn checkpoint(
+    context: &Context,
+    partition: PartitionId,
+    group: &str,
+) -> Result<CheckpointInfo, ClientError> {
+    let request = Request::CheckpointRead { partition, group: group.to_owned() };
     match context.call(partition, request).await? {
         Reply::Checkpoint(found) => Ok(found),
         _ => Err(wrong_reply().into()),

@@ -84,6 +84,8 @@ struct State {
     members: u64,
     changes: Vec<ClusterChange>,
     claim_refusal: Option<HubError>,
+    /// The partitions whose claims wait, and whether a claim has arrived.
+    held_claims: BTreeMap<PartitionId, bool>,
 }
 
 #[derive(Default)]
@@ -92,6 +94,7 @@ struct Partition {
     batches: Vec<(StoredBatch, u64)>,
     start: u64,
     end: u64,
+    clock_ms: u64,
     producers: BTreeMap<u64, Producer>,
     checkpoints: BTreeMap<String, CheckpointInfo>,
 }
@@ -133,6 +136,7 @@ impl Store {
             members: 0,
             changes: Vec::new(),
             claim_refusal: None,
+            held_claims: BTreeMap::new(),
         };
         Arc::new(Store { state: Mutex::new(state), changed: watch::channel(0).0 })
     }
@@ -220,6 +224,23 @@ impl Store {
         self.state.lock().claim_refusal = refusal;
     }
 
+    /// From now on, the claims of exactly these partitions get no answer and have no effect.
+    pub fn hold_claims(&self, partitions: impl IntoIterator<Item = PartitionId>) {
+        self.state.lock().held_claims = partitions.into_iter().map(|partition| (partition, false)).collect();
+    }
+
+    /// Waits until the claims of `count` partitions are held.
+    pub async fn wait_held_claims(&self, count: usize) {
+        let held = |state: &State| state.held_claims.values().filter(|has_arrived| **has_arrived).count();
+        self.wait(|state| (held(state) >= count).then_some(())).await
+    }
+
+    /// From now on, batches are enqueued at the time of the system's clock or later.
+    pub fn follow_clock(&self, partition: PartitionId) {
+        let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+        self.state.lock().partition(partition).unwrap().clock_ms = now;
+    }
+
     /// Appends `count` batches, each with one record of `bytes` bytes.
     pub fn fill(&self, partition: PartitionId, count: u64, bytes: usize) {
         let body = "x".repeat(bytes);
@@ -301,7 +322,7 @@ impl Partition {
             return Err(HubError::OutOfSequence { expected, given });
         }
         let base_offset = Offset(self.end);
-        let enqueued = TimestampMs(1_000 + self.end);
+        let enqueued = TimestampMs(self.clock_ms + 1_000 + self.end);
         let appended = Appended { base_offset, enqueued, duplicate: false };
         producer.next += header.count;
         producer.stored.insert(header.sequence, appended);
@@ -659,6 +680,16 @@ impl FakeNode {
         member: MemberId,
         epoch: u64,
     ) -> Result<CheckpointInfo, HubError> {
+        if self.store.state.lock().held_claims.contains_key(&partition) {
+            self.store
+                .state
+                .lock()
+                .held_claims
+                .entry(partition)
+                .and_modify(|has_arrived| *has_arrived = true);
+            self.store.bump();
+            std::future::pending::<()>().await;
+        }
         let mut state = self.store.state.lock();
         if let Some(refusal) = &state.claim_refusal {
             return Err(refusal.clone());

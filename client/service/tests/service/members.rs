@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use fleetline_client::model::ReadFrom;
 use fleetline_client::{
-    Client, ClientError, GroupError, GroupEvent, GroupMember, GroupOptions, HubError, MemberOptions, Offset,
-    PartitionId,
+    Client, ClientError, GroupError, GroupEvent, GroupMember, GroupOptions, HubError, MemberOptions, NodeId,
+    Offset, PartitionId, partition_of_key,
 };
+use fleetline_hub::stream::Hub;
 use futures::future::select;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::integration::backlog::NEVER;
+use crate::integration::fake::FakeNode;
 use crate::integration::nodes::Nodes;
 
 const P0: PartitionId = PartitionId(0);
@@ -89,6 +91,62 @@ async fn a_missing_start_fails_only_a_join_that_requires_it() {
     nodes.store.refuse_claims(Some(HubError::Invalid("too many groups".into())));
     assert!(GroupMember::join(&client, "readers", from_the_end()).await.is_err());
     assert!(client.group("others", from_the_end().group).await.is_ok());
+}
+
+/// Of two partitions, the partition that doesn't coordinate the group.
+fn other_partition() -> PartitionId {
+    PartitionId(1 - partition_of_key(b"readers", 2).0)
+}
+
+/// Joins with a shorter wait for the group's start.
+async fn join_impatiently(nodes: &Nodes, options: MemberOptions) -> GroupMember {
+    let mut client_options = nodes.options(Some(&nodes.authority.client));
+    client_options.request_timeout = Duration::from_secs(5);
+    join(&Client::connect(client_options).await.unwrap(), options).await
+}
+
+#[tokio::test]
+async fn a_successor_knows_the_start_of_a_partition_that_was_down_during_the_join() {
+    let (nodes, down) = (Nodes::start(1, 2), other_partition());
+    nodes.store.fill(down, 3, 1);
+    nodes.store.hold_claims([down]);
+    let first = join_impatiently(&nodes, MemberOptions { require_start: false, ..from_the_end() }).await;
+    first.leave().await.unwrap();
+    nodes.store.hold_claims([]);
+    nodes.store.follow_clock(down);
+    nodes.store.fill(down, 2, 1);
+
+    let client = nodes.client().await;
+    let _successor = join(&client, from_the_end()).await;
+    assert_eq!(client.admin().checkpoint(down, "readers").await.unwrap().next, Some(Offset(3)));
+    assert_eq!(client.admin().groups().await.unwrap(), ["readers"]);
+}
+
+#[tokio::test]
+async fn a_member_joins_beside_an_owner_that_stores_no_start() {
+    let nodes = Nodes::start(1, 1);
+    let node = FakeNode { node: NodeId(1), store: nodes.store.clone() };
+    let old = Hub::group_join(&node, "readers", None, "0.3.0", NEVER).await.unwrap();
+    Hub::claim(&node, P0, "readers", old.member, old.owned[0].1).await.unwrap();
+    let mut new = join_impatiently(&nodes, from_the_end()).await;
+    nodes.store.follow_clock(P0);
+    nodes.store.fill(P0, 1, 1);
+    Hub::group_leave(&node, "readers", old.member).await.unwrap();
+    assert_eq!(until(&mut new, first_offset).await, Offset(0));
+}
+
+/// No claim is answered, so the 33rd can begin only when the turn of another has ended.
+#[tokio::test]
+async fn claims_take_turns_and_unanswered_claims_give_up_their_turns() {
+    let nodes = Nodes::start(1, 33);
+    let mut options = nodes.options(Some(&nodes.authority.client));
+    options.request_timeout = NEVER * 2;
+    let client = Client::connect(options).await.unwrap();
+    nodes.store.hold_claims(client.partitions());
+    let began = Instant::now();
+    let _member = join(&client, MemberOptions::default()).await;
+    timeout(NEVER, nodes.store.wait_held_claims(33)).await.expect("unanswered claims block the last claim");
+    assert!(began.elapsed() >= Duration::from_secs(2), "more than 32 claims began at once");
 }
 
 #[tokio::test]

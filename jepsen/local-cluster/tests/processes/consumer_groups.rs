@@ -59,3 +59,25 @@ fn a_group_continues_after_its_printed_records_until_it_is_reset_or_deleted() {
         std::thread::sleep(std::time::Duration::from_millis(200));
     }
 }
+
+/// After a restore, a partition starts at a very high offset.
+#[test]
+fn the_lag_without_a_checkpoint_counts_from_the_first_retained_record() {
+    let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 1, partitions: 1 }).unwrap();
+    cluster.fleetline(&["stream", "create", "jobs", "--partitions", "1"]).unwrap();
+    on_jobs(&cluster, "produce --count 3").unwrap();
+    let place = cluster.root().join("backups").to_str().unwrap().to_owned();
+    cluster.fleetline(&["backup", "create", &place]).unwrap();
+    cluster.node(0).kill().unwrap();
+    let folder = cluster.node(0).folder().to_owned();
+    std::fs::remove_dir_all(&folder).unwrap();
+    cluster.fleetline(&["restore", &place, "--data", folder.to_str().unwrap()]).unwrap();
+    cluster.node(0).start(&[]).unwrap();
+    cluster.node(0).wait_ready().unwrap();
+
+    // A start beyond the end is not stored.
+    on_jobs(&cluster, "consume --group late --from offset:9000000000000000 --max 0").unwrap();
+    let shown = on_jobs(&cluster, "groups late").unwrap();
+    let row: Vec<&str> = shown.lines().last().unwrap().split_whitespace().collect();
+    assert_eq!((row[2], row[4]), ("-", "3"), "{shown}");
+}
