@@ -21,7 +21,7 @@ pub fn token(headers: &HeaderMap) -> Option<&str> {
 }
 
 /// Where a request comes from.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub struct Origin<'a> {
     /// The request's headers.
     pub headers: &'a HeaderMap,
@@ -32,6 +32,8 @@ pub struct Origin<'a> {
     /// The request's ID.
     pub request_id: &'a str,
 }
+
+fleetline_types::debug_without_secrets!(Origin<'_> { address, request_id });
 
 /// The audit trail that a request's route declares.
 pub fn audit_trail<H>(

@@ -42,7 +42,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(30);
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// A request.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Call {
     method: Method,
     path: String,
@@ -56,6 +56,8 @@ pub struct Call {
     /// Whether it may change something.
     changes: bool,
 }
+
+fleetline_types::debug_without_secrets!(Call { method, path });
 
 impl Call {
     /// A request for the place that these segments name; each is escaped.
@@ -164,13 +166,14 @@ impl Call {
 }
 
 /// An answer that is no refusal.
-#[derive(Debug)]
 pub struct Reply {
     /// Its headers.
     pub headers: HeaderMap,
     /// Its body, whole.
     pub body: Bytes,
 }
+
+fleetline_types::debug_without_secrets!(Reply {});
 
 impl Reply {
     /// Its body as JSON.

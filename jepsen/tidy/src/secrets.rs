@@ -11,7 +11,9 @@ const PRODUCT: &[&str] = &["broker/", "client/", "protocol/"];
 const NAMES: &[&str] = &[
     "access_key",
     "access_token",
+    "authentication_data",
     "connection_string",
+    "headers",
     "key_pem",
     "password",
     "primary_key",
@@ -20,7 +22,7 @@ const NAMES: &[&str] = &[
     "secret",
 ];
 /// Types that print their content.
-const PLAIN_TYPES: &[&str] = &["String", "str", "Bytes", "u8"];
+const PLAIN_TYPES: &[&str] = &["String", "str", "Bytes", "u8", "HeaderMap"];
 
 /// All fields in the Rust file at `path` that a derived `Debug` would reveal.
 pub fn check(path: &str, text: &str) -> Vec<Problem> {
@@ -72,6 +74,8 @@ mod tests {
             check("broker/a/src/a.rs", &text).len()
         };
         assert_eq!(found("#[derive(Clone, Debug)]", "pub client_secret: Option<String>"), 1);
+        assert_eq!(found("#[derive(Debug)]", "pub headers: HeaderMap"), 1);
+        assert_eq!(found("#[derive(Debug)]", "pub authentication_data: Option<&'a [u8]>"), 1);
         assert_eq!(found("#[derive(Message)]", "password: String"), 1);
         assert_eq!(found("#[derive(Message)]\n#[prost(skip_debug)]", "password: String"), 0);
         assert_eq!(found("#[derive(Clone)]", "password: String"), 0);

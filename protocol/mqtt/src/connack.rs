@@ -9,7 +9,7 @@ const SESSION_PRESENT: u8 = 0b0000_0001;
 
 /// The server's answer. Also what [`crate::encode::connack`] takes. All that is optional is absent on
 /// 3.1.1; on MQTT 5, absent means what its comment says.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ConnAck<'a> {
     /// The version of the CONNECT.
     pub version: Version,
@@ -51,6 +51,20 @@ pub struct ConnAck<'a> {
     pub authentication_data: Option<&'a [u8]>,
     /// The server's own.
     pub user_properties: UserProperties<'a>,
+}
+
+/// Omits the authentication data.
+impl std::fmt::Debug for ConnAck<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ConnAck")
+            .field("version", &self.version)
+            .field("session_present", &self.session_present)
+            .field("code", &self.code)
+            .field("assigned_client_id", &self.assigned_client_id)
+            .field("reason_string", &self.reason_string)
+            .field("authentication_method", &self.authentication_method)
+            .finish_non_exhaustive()
+    }
 }
 
 impl<'a> ConnAck<'a> {

@@ -10,8 +10,8 @@
 /// ```
 #[macro_export]
 macro_rules! debug_without_secrets {
-    (enum $name:ident { $($variant:ident $({ $($field:ident),* $(,)? })? $(($value:ident))?),+ $(,)? }) => {
-        impl ::std::fmt::Debug for $name {
+    (enum $name:ident $(<$lifetime:lifetime>)? { $($variant:ident $({ $($field:ident),* $(,)? })? $(($value:ident))?),+ $(,)? }) => {
+        impl ::std::fmt::Debug for $name $(<$lifetime>)? {
             fn fmt(&self, f: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result {
                 #[allow(unreachable_patterns)]
                 match self {

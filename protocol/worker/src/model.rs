@@ -73,7 +73,7 @@ impl Value {
 }
 
 /// An HTTP request as it goes to a function, or the response that comes back.
-#[derive(Debug, Clone, PartialEq, Default)]
+#[derive(Clone, PartialEq, Default)]
 pub struct HttpMessage {
     /// Method in upper case. Empty in a response.
     pub method: String,
@@ -94,6 +94,16 @@ pub struct HttpMessage {
     pub cookies: Vec<Cookie>,
 }
 
+/// Omits the URL, the headers and the body, which can hold credentials.
+impl std::fmt::Debug for HttpMessage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("HttpMessage")
+            .field("method", &self.method)
+            .field("status", &self.status)
+            .finish_non_exhaustive()
+    }
+}
+
 impl HttpMessage {
     /// Bytes that the message holds, for limits.
     #[must_use]
@@ -105,7 +115,7 @@ impl HttpMessage {
 }
 
 /// A cookie that a response sets.
-#[derive(Debug, Clone, PartialEq, Default)]
+#[derive(Clone, PartialEq, Default)]
 pub struct Cookie {
     /// Its name.
     pub name: String,
@@ -125,6 +135,17 @@ pub struct Cookie {
     pub same_site: SameSite,
     /// Seconds that it lives.
     pub max_age: Option<f64>,
+}
+
+/// Omits the value.
+impl std::fmt::Debug for Cookie {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Cookie")
+            .field("name", &self.name)
+            .field("domain", &self.domain)
+            .field("path", &self.path)
+            .finish_non_exhaustive()
+    }
 }
 
 /// The attribute `SameSite` of a cookie.

@@ -10,7 +10,7 @@ use http::{HeaderMap, Method, header};
 use crate::error::ConsoleError;
 
 /// A complete request.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Call {
     /// Its method.
     pub method: Method,
@@ -25,6 +25,8 @@ pub struct Call {
     /// The client's address.
     pub address: IpAddr,
 }
+
+fleetline_types::debug_without_secrets!(Call { method, path, address });
 
 impl Call {
     /// The first value of a parameter of the query, decoded.

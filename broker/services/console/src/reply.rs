@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::error::ConsoleError;
 
 /// A complete response.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Reply {
     /// Its status.
     pub status: StatusCode,
@@ -21,6 +21,8 @@ pub struct Reply {
     /// The caller for the audit log, if the request's headers don't identify it.
     pub caller: Option<CallerName>,
 }
+
+fleetline_types::debug_without_secrets!(Reply { status, caller });
 
 impl Reply {
     /// A response without a body.

@@ -28,7 +28,7 @@ pub const DURABLE_VALUE_BYTES_MAX: usize = 1 << 20;
 pub const ORCHESTRATOR_STATE_MARK: &str = "\n\n$OutOfProcData$:";
 
 /// An authorized request to the management API of an app.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct DurableRequest {
     /// The app.
     pub app: String,
@@ -45,6 +45,8 @@ pub struct DurableRequest {
     /// The body, of at most [`DURABLE_VALUE_BYTES_MAX`] bytes.
     pub body: Bytes,
 }
+
+fleetline_types::debug_without_secrets!(DurableRequest { app, method, path });
 
 /// Manages the orchestration instances of all apps.
 #[async_trait]

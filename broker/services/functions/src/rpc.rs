@@ -73,6 +73,7 @@ pub(crate) enum PeerAnswer {
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
+#[prost(skip_debug)]
 pub(crate) struct Header {
     #[prost(string, tag = "1")]
     pub(crate) name: String,
@@ -80,7 +81,10 @@ pub(crate) struct Header {
     pub(crate) value: Bytes,
 }
 
+fleetline_types::debug_without_secrets!(Header { name });
+
 #[derive(Clone, PartialEq, Eq, Message)]
+#[prost(skip_debug)]
 pub(crate) struct ForwardedRequest {
     #[prost(string, tag = "1")]
     pub(crate) app: String,
@@ -104,6 +108,8 @@ pub(crate) struct ForwardedRequest {
     #[prost(string, tag = "9")]
     pub(crate) function: String,
 }
+
+fleetline_types::debug_without_secrets!(ForwardedRequest { app, method, path, function });
 
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct ForwardedResponse {

@@ -86,7 +86,7 @@ pub trait RealtimeOut: Send + Sync + 'static {
 }
 
 /// An event of a SignalR client.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Default, PartialEq)]
 pub struct ClientEvent {
     /// The hub.
     pub hub: String,
@@ -109,6 +109,8 @@ pub struct ClientEvent {
     /// The headers of its first request.
     pub headers: Vec<(String, String)>,
 }
+
+fleetline_types::debug_without_secrets!(ClientEvent { hub, connection, user, category, event, error });
 
 /// What a function answered to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use crate::tunnel::{Route, Tunnel};
 pub(crate) type Headers = Box<[(String, Vec<String>)]>;
 
 /// What is known of a client from its token and its request. Kept for upstreams and functions.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct ClientInfo {
     /// Its user, if the token names one.
     pub(crate) user: Option<String>,
@@ -32,6 +32,8 @@ pub(crate) struct ClientInfo {
     /// The request's headers if the client is for an app server. `claims` is then in the app server's form too.
     pub(crate) app_headers: Option<Headers>,
 }
+
+fleetline_types::debug_without_secrets!(ClientInfo { user });
 
 /// Where a connection is a member.
 #[derive(Debug, Default)]

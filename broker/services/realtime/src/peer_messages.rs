@@ -266,6 +266,7 @@ pub(crate) struct Adopt {
 
 /// A request of a client whose connection is on another node.
 #[derive(Clone, PartialEq, Message)]
+#[prost(skip_debug)]
 pub(crate) struct ClientRequest {
     /// 1 poll, 2 post, 3 delete.
     #[prost(uint32, tag = "1")]
@@ -305,14 +306,19 @@ pub(crate) struct ClientRequest {
     pub(crate) app_headers: Vec<WireHeader>,
 }
 
+fleetline_types::debug_without_secrets!(ClientRequest { kind, connection, hub, user });
+
 /// A header of a client's request.
 #[derive(Clone, PartialEq, Eq, Message)]
+#[prost(skip_debug)]
 pub(crate) struct WireHeader {
     #[prost(string, tag = "1")]
     pub(crate) name: String,
     #[prost(string, repeated, tag = "2")]
     pub(crate) values: Vec<String>,
 }
+
+fleetline_types::debug_without_secrets!(WireHeader { name });
 
 impl ClientRequest {
     pub(crate) const POLL: u32 = 1;

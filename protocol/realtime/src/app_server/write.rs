@@ -24,7 +24,7 @@ pub enum AckStatus {
 }
 
 /// A message for an app server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ServiceMessage<'a> {
     /// The answer to the handshake: an error, or an empty text for success.
@@ -109,6 +109,21 @@ pub enum ServiceMessage<'a> {
         error: &'a str,
     },
 }
+
+fleetline_types::debug_without_secrets!(enum ServiceMessage<'_> {
+    Handshake(error),
+    Ping {},
+    OpenConnection { connection, protocol },
+    CloseConnection { connection, error },
+    Data { connection },
+    Error(error),
+    Ack { ack, status, message },
+    GroupPage { ack },
+    AccessKeyRefused { kind, error },
+    Invoke {},
+    Completion { protocol },
+    Failure { error },
+});
 
 impl ServiceMessage<'_> {
     /// Appends the message with its length prefix.

@@ -23,7 +23,7 @@ pub(crate) enum Initial {
 }
 
 /// What the app's owner has set.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct HostJson {
     pub(crate) function_timeout: Duration,
     /// Without slashes at its ends; may be empty.
@@ -45,6 +45,8 @@ pub(crate) struct HostJson {
     /// The activities of Durable Functions that run at a time on one node.
     pub(crate) activities: Option<usize>,
 }
+
+fleetline_types::debug_without_secrets!(HostJson { function_timeout, route_prefix, event_batch, initial });
 
 /// `extensions.queues`.
 #[derive(Clone, Debug, PartialEq, Eq)]

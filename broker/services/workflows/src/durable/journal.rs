@@ -155,7 +155,7 @@ impl Retry {
     }
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct HttpRequest {
     pub(super) method: String,
     pub(super) uri: String,
@@ -164,6 +164,8 @@ pub(super) struct HttpRequest {
     /// Whether a 202 response with a `Location` is polled.
     pub(super) polls: bool,
 }
+
+fleetline_types::debug_without_secrets!(HttpRequest { method, polls });
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
