@@ -326,8 +326,8 @@ impl ConsumerGroups {
     async fn delete_start_marker(&self, group: &str) -> Result<(), HubError> {
         let coordinator = group_coordinator(&self.coordinated(group), self.devices.partitions());
         let marker = start_marker(group);
-        let epoch = self.hub.checkpoint_read(coordinator, &marker).await?.epoch;
-        if epoch > 0 {
+        if self.hub.group_list(coordinator).await?.contains(&marker) {
+            let epoch = self.hub.checkpoint_read(coordinator, &marker).await?.epoch;
             self.delete_checkpoint(coordinator, &marker, epoch).await?;
         }
         Ok(())

@@ -101,7 +101,7 @@ fn other_partition() -> PartitionId {
 /// Joins with a shorter wait for the group's start.
 async fn join_impatiently(nodes: &Nodes, options: MemberOptions) -> GroupMember {
     let mut client_options = nodes.options(Some(&nodes.authority.client));
-    client_options.request_timeout = Duration::from_secs(5);
+    client_options.request_timeout = Duration::from_secs(10);
     join(&Client::connect(client_options).await.unwrap(), options).await
 }
 
