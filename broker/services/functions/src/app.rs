@@ -141,6 +141,8 @@ pub(crate) struct App {
     pub(crate) streams_http: bool,
     /// See [`StoredApp::named_streams`].
     pub(crate) named_streams: BTreeSet<String>,
+    /// See [`StoredApp::first_streams`].
+    pub(crate) first_streams: BTreeMap<String, u32>,
     pub(crate) functions: Vec<Arc<FunctionSpec>>,
     /// See [`crate::storage::manifest::Manifest::private_groups`].
     pub(crate) private_groups: BTreeSet<String>,
@@ -235,6 +237,7 @@ impl App {
             is_held: stored.is_held,
             streams_http: stored.streams_http,
             named_streams: stored.named_streams,
+            first_streams: stored.first_streams,
             revision,
             version,
             kind,

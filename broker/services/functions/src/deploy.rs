@@ -2,6 +2,7 @@
 
 pub(crate) mod consumer_groups;
 mod declared;
+mod first_streams;
 pub(crate) mod local;
 pub(crate) mod management;
 pub(crate) mod removal;

@@ -125,6 +125,7 @@ impl Functions {
         )?;
         admit_external(&mut stored, self.core.devices.feature_level());
         let is_durable = admit_durable(&mut stored, &worker, self.core.devices.feature_level());
+        self.note_first_streams(app, &mut stored, &settings).await?;
         let private_groups = self.private_groups(app, &stored, &settings).await?;
         let devices = self.core.devices.as_ref();
         let metadata = APP_BLOBS.put(devices, &stored.encode()?).await?;
@@ -231,6 +232,7 @@ impl Functions {
             admit_external(&mut stored, self.core.devices.feature_level());
         }
         let is_durable = admit_durable(&mut stored, &worker, self.core.devices.feature_level());
+        self.note_first_streams(app, &mut stored, used).await?;
         let private_groups = self.private_groups(app, &stored, used).await?;
         let metadata = APP_BLOBS.put(devices, &stored.encode()?).await?;
         let names: Vec<String> = stored.functions().into_iter().map(|(metadata, _)| metadata.name).collect();

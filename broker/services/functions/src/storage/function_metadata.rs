@@ -1,7 +1,7 @@
 //! The stored metadata of an app's functions, as its worker reported them. With it, every node knows the app's
 //! triggers and routes without starting a worker.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -61,6 +61,10 @@ pub(crate) struct StoredApp {
     /// feature level 3 on, so the field isn't written before.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) named_streams: BTreeSet<String>,
+    /// The number of the named stream that each trigger was first deployed on, by `GroupNames::on_stream`. Written from feature
+    /// level 4 on.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) first_streams: BTreeMap<String, u32>,
     functions: Vec<StoredFunction>,
 }
 
@@ -104,6 +108,7 @@ impl StoredApp {
             has_external_bindings: false,
             streams_http,
             named_streams: BTreeSet::new(),
+            first_streams: BTreeMap::new(),
             functions,
         })
     }

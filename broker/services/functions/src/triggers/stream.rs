@@ -55,7 +55,7 @@ pub(crate) struct StreamFunction {
     pub(crate) trigger: StreamTrigger,
     /// The trigger's named stream, while that stream exists.
     stream: Option<NamedStream>,
-    /// The stream was created while the function was waiting for it, so all of its records are new to the function.
+    /// The stream was created after the trigger was deployed, so all of its records are new to the function.
     is_stream_new: bool,
     /// The consumer group that it reads with: one of `names`.
     pub(crate) group: String,
@@ -75,6 +75,8 @@ impl StreamFunction {
         let is_named = |name: &String| trigger.kind == StreamKind::Events && app.named_streams.contains(name);
         let named_stream = trigger.event_hub.clone().filter(is_named);
         let stream = named_stream.as_deref().and_then(|name| app.core.stream(name));
+        let first = named_stream.as_deref().and_then(|name| app.first_streams.get(&names.on_stream(name)));
+        let is_stream_new = stream.as_ref().zip(first).is_some_and(|(stream, first)| stream.number != *first);
         trigger.named_stream = named_stream;
         Some(Arc::new(StreamFunction {
             core: app.core.clone(),
@@ -82,7 +84,7 @@ impl StreamFunction {
             spec: spec.clone(),
             trigger,
             stream,
-            is_stream_new: false,
+            is_stream_new,
             group,
             names,
             has_moved: Arc::default(),

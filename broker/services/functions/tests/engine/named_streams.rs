@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use fleetline_devices::EventRow;
 use fleetline_hub::named_streams::{self, NamedStream, StreamRetention};
+use fleetline_hub::stream::Hub;
+use fleetline_types::MemberId;
 use serde_json::{Value as Json, json};
 
 use super::external::status_with;
@@ -104,4 +106,40 @@ async fn a_deleted_stream_is_reported_and_its_successor_is_read_from_the_start()
     send(&rig, &input, 0, "first");
     rig.world.until(|| !stored(&rig, &output).is_empty()).await;
     assert_eq!(stored(&rig, &output)[0], "f:first");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_was_created_again_while_the_function_was_stopped_is_read_from_the_start() {
+    let rig = rig();
+    rig.world.hub.raise_level(4);
+    let (input, output) = (create(&rig, "input", 1).await, create(&rig, "output", 1).await);
+    send(&rig, &input, 0, "before the deployment");
+    let host = json!({ "extensions": { "eventHubs": { "initialOffsetOptions": { "type": "fromEnd" } } } });
+    rig.deploy_with("app", json!([function("f", "input", "output")]), host).await;
+    let partition = input.partition(0).unwrap();
+    rig.world.until(|| rig.world.checkpoint(partition.0, "$fn-app-f").is_some()).await;
+    let disabled = BTreeMap::from([("AzureWebJobs.f.Disabled".to_owned(), "true".to_owned())]);
+    rig.tiers[0].set_settings("app", disabled).await.unwrap();
+    status_with(&rig, "state", "disabled").await;
+
+    named_streams::delete(rig.world.node(1).as_ref(), "input").await.unwrap();
+    let input = create(&rig, "input", 1).await;
+    send(&rig, &input, 0, "first");
+    rig.tiers[0].set_settings("app", BTreeMap::new()).await.unwrap();
+    let partition = input.partition(0).unwrap();
+    rig.world.until(|| rig.world.checkpoint(partition.0, "$fn-app-f") == Some(1)).await;
+    assert_eq!(stored(&rig, &output).first().map(String::as_str), Some("f:first"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_without_room_for_the_group_is_reported() {
+    let rig = rig();
+    let input = create(&rig, "input", 1).await;
+    create(&rig, "output", 1).await;
+    let (node, partition) = (rig.world.node(1), input.partition(0).unwrap());
+    for number in 0..1000 {
+        Hub::claim(node.as_ref(), partition, &format!("$other-{number}"), MemberId(1), 1).await.unwrap();
+    }
+    rig.deploy("app", json!([function("f", "input", "output")])).await;
+    status_with(&rig, "lastError", "consumer groups").await;
 }

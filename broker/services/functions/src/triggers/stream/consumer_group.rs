@@ -69,6 +69,11 @@ impl GroupNames {
         Some(GroupNames { plain, private, is_named: trigger.group.is_some() })
     }
 
+    /// Identifies the trigger among those of all versions of its app, if it reads the named stream `stream`.
+    pub(crate) fn on_stream(&self, stream: &str) -> String {
+        format!("{stream}/{}", self.private)
+    }
+
     /// Whether the binding names the group that templates and client libraries use by default.
     pub(crate) fn is_default(&self) -> bool {
         self.plain.eq_ignore_ascii_case("$Default")

@@ -25,7 +25,10 @@ impl StreamFunction {
 
     /// Reports an error that retries won't cure. Missing leaders, overload and disk faults have their own health issues.
     pub(super) fn report_if_permanent(&self, part: impl Display, error: &HubError) {
-        if matches!(error, HubError::Invalid(_) | HubError::Internal(_)) {
+        // A limit on consumer groups is `Busy` like an overload, so only the text tells the two apart.
+        let is_group_limit =
+            matches!(error, HubError::Busy { reason, .. } if reason.contains("consumer group"));
+        if is_group_limit || matches!(error, HubError::Invalid(_) | HubError::Internal(_)) {
             self.report_stall(part, &format!("the trigger can't read: {error}"));
         }
     }
