@@ -68,7 +68,8 @@ fn read_small_file(core: &Core) -> io::Result<()> {
     })
 }
 
-/// Creates an empty file and makes it durable. It needs no data block, so neither a full disk nor a bad block prevents that.
+/// Creates an empty file and makes it durable. It needs no data block, so a bad block doesn't prevent that. A completely full
+/// disk can: XFS, Btrfs and ZFS reserve space for the metadata, and ext4 may need another block for the directory.
 fn sync_new_file(core: &Core) -> io::Result<()> {
     let file = with_any(NAMES, |name| {
         let path = core.dir().join(name);
