@@ -230,6 +230,11 @@ pub trait NodeLog: Send + Sync + Debug + 'static {
     /// works as for an append.
     fn repair(&self, group: GroupId, entry: LogEntry, done: Done) -> Result<(), LogError>;
 
+    /// Like [`NodeLog::repair`], but also replaces bytes that have a valid checksum. For damage that only the caller can detect.
+    fn replace(&self, group: GroupId, entry: LogEntry, done: Done) -> Result<(), LogError> {
+        self.repair(group, entry, done)
+    }
+
     /// Begins to replace everything up to and including `prefix.snapshot_last` by the entries that
     /// follow through [`NodeLog::install_entries`]. The group's vote is kept, and so are entries
     /// behind the snapshot when the log holds `snapshot_last` itself with equal term; otherwise

@@ -5,6 +5,8 @@
 //!
 //! Not here: finding damage (`reader.rs`, `recovery.rs`), fetching from peers (`raft/driver`).
 
+use std::sync::atomic::AtomicU64;
+
 use fleetline_types::situation;
 
 use crate::entry_locations::Loc;
@@ -34,6 +36,21 @@ pub(crate) fn repair(state: &mut CellState, entry: LogEntry) -> Result<Option<Wo
         state.overlay(&entry);
     }
     Ok(Some(Work::Entries(FrameKind::Repair, vec![entry])))
+}
+
+/// Like [`repair`], but gives up the stored bytes even if they are intact. Their segment can be deleted only after the new
+/// bytes are durable, because the announcement of a deletion is queued after them.
+pub(crate) fn replace(
+    state: &mut CellState,
+    entry: LogEntry,
+    cache_bytes: &AtomicU64,
+) -> Result<Option<Work>, LogError> {
+    let index = entry.id.index.0;
+    if state.index.meta.id_at(index) == Some(entry.id) && state.index.loc(index).is_some_and(Loc::on_disk) {
+        state.evict(index, cache_bytes);
+        state.index.set_loc(entry.id, Loc::MISSING);
+    }
+    repair(state, entry)
 }
 
 /// Takes in entries below the purge point, between what `install_begin` announced.

@@ -437,6 +437,11 @@ impl NodeLog for SegLog {
         self.submit(group, bytes, Some(done), |state| repair::repair(state, entry))
     }
 
+    fn replace(&self, group: GroupId, entry: LogEntry, done: Done) -> Result<(), LogError> {
+        let bytes = check_sizes(std::slice::from_ref(&entry))?;
+        self.submit(group, bytes, Some(done), |state| repair::replace(state, entry, &self.core.cache_bytes))
+    }
+
     fn install_begin(&self, group: GroupId, prefix: InstallPrefix, done: Done) -> Result<(), LogError> {
         let last = prefix.snapshot_last;
         let frame = note(FrameKind::InstallBegin, group, last.index.0, last.term.0);

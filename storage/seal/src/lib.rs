@@ -32,8 +32,10 @@ mod disk;
 mod log;
 mod sealer;
 mod state;
+mod wrong_secret;
 
 pub use disk::SealedDisk;
 pub use log::SealedLog;
 pub use sealer::Sealer;
 pub use state::{SealedState, reseal};
+pub use wrong_secret::is_wrong_secret;

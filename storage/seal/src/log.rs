@@ -4,7 +4,11 @@
 //! are served directly from it. An encrypted entry has the highest bit of its kind set, no head, and the body
 //! `seal(length of the head u16 BE | head | body)`. The log's frames, checksums and repairs work below this layer and
 //! are not affected.
+//!
+//! An entry that has a valid checksum but can't be decrypted counts as damaged. Only this layer remembers that, so the log
+//! below keeps its bytes until a repair replaces them or retention passes them.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -13,11 +17,14 @@ use fleetline_log::{
     Done, GroupLogState, InstallPrefix, LogEntry, LogError, LogStats, NodeLog, Payload, Purpose, VoteRecord,
 };
 use fleetline_types::{GroupId, LogId, LogIndex, Term};
+use parking_lot::Mutex;
 
 use crate::Sealer;
 
 /// Marks the kind of a sealed entry. Kinds are small numbers (`raft/group/src/convert.rs`).
 const SEALED: u8 = 0x80;
+/// The number of entries that [`try_newest`] looks at.
+const TRIED_ENTRIES: usize = 64;
 
 /// A log whose commands can't be read on the disk.
 #[derive(Debug)]
@@ -25,6 +32,8 @@ pub struct SealedLog {
     log: Arc<dyn NodeLog>,
     sealer: Arc<Sealer>,
     stays_open: fn(GroupId, &LogEntry) -> bool,
+    /// The entries whose last read couldn't decrypt them. Some may have left the log since.
+    undecryptable: Mutex<BTreeMap<(GroupId, LogIndex), LogId>>,
 }
 
 /// Group, index and term of an entry, and its kind.
@@ -37,6 +46,27 @@ fn place(group: GroupId, id: LogId, kind: u8) -> [u8; 22] {
     place
 }
 
+/// Decrypts a sealed entry.
+fn decrypt(sealer: &Sealer, group: GroupId, entry: &LogEntry) -> Option<LogEntry> {
+    let id = entry.id;
+    let kind = entry.kind & !SEALED;
+    let mut body = sealer.open(&place(group, id, kind), &entry.payload.body)?;
+    let head_len = u16::from_be_bytes([*body.first()?, *body.get(1)?]);
+    let mut head = body.split_to(2 + usize::from(head_len).min(body.len() - 2));
+    Some(LogEntry { id, kind, payload: Payload { head: head.split_off(2), body } })
+}
+
+/// Whether each of the control group's newest sealed entries can be decrypted. `log` is the log below the encryption.
+pub(crate) fn try_newest(sealer: &Sealer, log: &dyn NodeLog) -> impl Iterator<Item = bool> {
+    let group = GroupId::CONTROL;
+    let end = log.state(group).last.map_or(0, |last| last.index.0 + 1);
+    let read = move |index| log.read(group, LogIndex(index)..LogIndex(index + 1), 1).unwrap_or_default();
+    let entries = (0..end).rev().take(TRIED_ENTRIES).flat_map(read);
+    entries
+        .filter(|entry| entry.kind & SEALED != 0)
+        .map(move |entry| decrypt(sealer, group, &entry).is_some())
+}
+
 impl SealedLog {
     /// Seals what is appended from now on, but for entries that hold no secret: `stays_open` says so of each, and is asked
     /// for every batch.
@@ -45,7 +75,7 @@ impl SealedLog {
         sealer: Arc<Sealer>,
         stays_open: fn(GroupId, &LogEntry) -> bool,
     ) -> SealedLog {
-        SealedLog { log, sealer, stays_open }
+        SealedLog { log, sealer, stays_open, undecryptable: Mutex::default() }
     }
 
     fn seal(&self, group: GroupId, entry: LogEntry) -> LogEntry {
@@ -69,12 +99,14 @@ impl SealedLog {
         if entry.kind & SEALED == 0 {
             return Some(entry);
         }
-        let id = entry.id;
-        let kind = entry.kind & !SEALED;
-        let mut body = self.sealer.open(&place(group, id, kind), &entry.payload.body)?;
-        let head_len = u16::from_be_bytes([*body.first()?, *body.get(1)?]);
-        let mut head = body.split_to(2 + usize::from(head_len).min(body.len() - 2));
-        Some(LogEntry { id, kind, payload: Payload { head: head.split_off(2), body } })
+        let opened = decrypt(&self.sealer, group, &entry);
+        let key = (group, entry.id.index);
+        if opened.is_some() {
+            self.undecryptable.lock().remove(&key);
+        } else if self.undecryptable.lock().insert(key, entry.id).is_none() {
+            tracing::error!(%group, index = %entry.id.index, "entry is damaged on this disk: it can't be decrypted");
+        }
+        opened
     }
 }
 
@@ -101,7 +133,38 @@ impl NodeLog for SealedLog {
     }
 
     fn repair(&self, group: GroupId, entry: LogEntry, done: Done) -> Result<(), LogError> {
-        self.log.repair(group, self.seal(group, entry), done)
+        let key = (group, entry.id.index);
+        if self.undecryptable.lock().get(&key) != Some(&entry.id) {
+            return self.log.repair(group, self.seal(group, entry), done);
+        }
+        self.replace(group, entry, done)
+    }
+
+    fn replace(&self, group: GroupId, entry: LogEntry, done: Done) -> Result<(), LogError> {
+        let key = (group, entry.id.index);
+        self.log.replace(group, self.seal(group, entry), done)?;
+        self.undecryptable.lock().remove(&key);
+        Ok(())
+    }
+
+    fn damaged(&self, group: GroupId, limit: usize) -> Vec<LogId> {
+        let mut damaged = self.log.damaged(group, limit);
+        let mut undecryptable = self.undecryptable.lock();
+        let of_group = (group, LogIndex(0))..=(group, LogIndex(u64::MAX));
+        let known: Vec<LogId> = undecryptable.range(of_group).map(|(_, id)| *id).collect();
+        for id in known {
+            if id.index >= self.log.state(group).first_retained
+                && self.log.log_id(group, id.index) == Some(id)
+            {
+                damaged.push(id);
+            } else {
+                undecryptable.remove(&(group, id.index));
+            }
+        }
+        damaged.sort_by_key(|id| id.index);
+        damaged.dedup_by_key(|id| id.index);
+        damaged.truncate(limit);
+        damaged
     }
 
     fn install_entries(&self, group: GroupId, entries: Vec<LogEntry>, done: Done) -> Result<(), LogError> {
@@ -164,10 +227,6 @@ impl NodeLog for SealedLog {
 
     fn term_starts(&self, group: GroupId) -> Vec<LogId> {
         self.log.term_starts(group)
-    }
-
-    fn damaged(&self, group: GroupId, limit: usize) -> Vec<LogId> {
-        self.log.damaged(group, limit)
     }
 
     fn confirm_damage(&self, group: GroupId, index: LogIndex) -> bool {
@@ -283,5 +342,11 @@ mod tests {
         assert_eq!(confirmed, [false, true, false, false, false]);
         below.set_outage(false);
         assert!(log.confirm_damage(G, LogIndex(3)));
+
+        let damaged = |limit| log.damaged(G, limit).iter().map(|id| id.index.0).collect::<Vec<_>>();
+        assert_eq!((damaged(9), damaged(1)), (vec![1, 3], vec![1]));
+        assert_eq!(below.damaged(G, 9), [LogId::new(1, 3)], "the inner log keeps the undecryptable entry");
+        log.truncate_after(G, Some(LogIndex(0)), Box::new(|done| done.unwrap())).unwrap();
+        assert!(damaged(9).is_empty());
     }
 }

@@ -13,6 +13,8 @@ use crate::Sealer;
 
 /// Rows that are sealed at a time.
 const RESEALED_AT_ONCE: usize = 1000;
+/// The number of rows that [`try_settings`] looks at.
+const TRIED_ROWS: usize = 8;
 
 /// Whether rows of this kind are encrypted: credentials and confidential user data. The other rows hold positions and
 /// counters, which change with every batch, or data that the stream's records reveal anyway.
@@ -82,6 +84,14 @@ fn open(
     }
     let text = || format!("could not decrypt a row of kind {} in group {group}", kind as u8);
     sealer.open(&place(group, kind, key), &value).ok_or_else(|| StateError::Damaged(text()))
+}
+
+/// Whether each of the control group's first sealed settings can be decrypted. `rows` is the store below the encryption.
+pub(crate) fn try_settings(sealer: &Sealer, rows: &dyn StateStore) -> impl Iterator<Item = bool> {
+    let (group, kind) = (GroupId::CONTROL, KeyKind::Setting);
+    let settings = rows.scan(group, kind, &[], TRIED_ROWS).unwrap_or_default().into_iter();
+    let encrypted = settings.filter(|(_, value)| Sealer::is_sealed(value));
+    encrypted.map(move |(key, value)| open(sealer, group, kind, &key, value).is_ok())
 }
 
 impl SealedState {

@@ -7,7 +7,7 @@ use fleetline_cluster::TOPIC_PARTITIONS_MAX;
 use fleetline_devices::GuardedAppend;
 use fleetline_env::Disk;
 use fleetline_log::{LogEntry, NodeLog};
-use fleetline_seal::{SealedDisk, SealedLog, SealedState, reseal};
+use fleetline_seal::{SealedDisk, SealedLog, SealedState, is_wrong_secret, reseal};
 use fleetline_state::rocks::RocksState;
 use fleetline_state::{StateError, StateStore};
 use fleetline_streams::StreamCommand;
@@ -31,7 +31,7 @@ pub(crate) type Stores = (Arc<dyn NodeLog>, Arc<dyn StateStore>, Arc<dyn Disk>);
 /// Wraps the stores in encryption if the directory has a data key. Existing state and snapshots are encrypted first.
 ///
 /// # Errors
-/// The errors of the state store.
+/// If the stores were encrypted with another secret, and the errors of the state store.
 pub(crate) fn encrypt_stores(
     data: &DataDir,
     partitions: u32,
@@ -40,6 +40,11 @@ pub(crate) fn encrypt_stores(
     disk: Arc<dyn Disk>,
 ) -> Result<Stores, NodeError> {
     let Some(sealer) = data.sealer() else { return Ok((log, rows, disk)) };
+    if is_wrong_secret(sealer, log.as_ref(), &*rows) {
+        let text = "it is not the secret that this directory was encrypted with; put back the original files data-key and \
+             data-key.copy";
+        return Err(NodeError::data(&data.path("data-key"), text));
+    }
     let state = SealedState::new(rows.clone(), sealer.clone());
     let disk = SealedDisk::new(disk, sealer.clone());
     if !data.path(WHOLE).exists()

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use fleetline_env::real::RealClock;
-use fleetline_log::{LogEntry, Payload};
+use fleetline_log::{LogEntry, NodeLog, Payload};
 use fleetline_snapshot::SnapshotMeta;
 use fleetline_state::{KeyKind, StateBatch};
 use fleetline_streams::StreamCommand;
@@ -182,6 +182,60 @@ fn nothing_can_be_read_in_the_folder() {
     }
     assert!(folder.open(1, 0).is_err(), "the former key opens nothing");
     assert_eq!(folder.found(), [""; 0]);
+}
+
+#[test]
+fn an_undecryptable_entry_is_reported_and_repaired() {
+    let folder = Folder::new();
+    let (data, storage) = folder.open(1, 0).unwrap();
+    write(&data, &storage);
+    let payload = Payload { head: Bytes::new(), body: Bytes::from_static(b"change") };
+    let entry = LogEntry { id: LogId::new(1, 2), kind: 2, payload };
+    let read = |storage: &Storage| storage.log.read(G, LogIndex(2)..LogIndex(3), u64::MAX);
+    let (sender, results) = std::sync::mpsc::channel();
+    let done = || -> fleetline_log::Done {
+        let sender = sender.clone();
+        Box::new(move |result| sender.send(result).unwrap())
+    };
+    // Its kind says that it is encrypted.
+    storage.segments.append(G, vec![LogEntry { kind: 0x82, ..entry.clone() }], done()).unwrap();
+    results.recv().unwrap().unwrap();
+    assert!(read(&storage).is_err());
+    assert_eq!(storage.log.damaged(G, 9), [entry.id]);
+
+    storage.log.repair(G, entry.clone(), done()).unwrap();
+    results.recv().unwrap().unwrap();
+    assert!(storage.log.damaged(G, 9).is_empty());
+    let repaired = Ok(vec![entry]);
+    assert_eq!(read(&storage), repaired);
+    drop(storage);
+    assert_eq!(read(&folder.open(1, 0).unwrap().1), repaired);
+}
+
+/// Otherwise everything would count as damaged, and a recovery would give it up.
+#[test]
+fn a_directory_with_another_secret_is_refused() {
+    let folder = Folder::new();
+    let (data, storage) = folder.open(1, 0).unwrap();
+    write(&data, &storage);
+    let mut batch = StateBatch::default();
+    batch.put(GroupId::CONTROL, KeyKind::Setting, "d", SECRET);
+    storage.store.write(batch).unwrap();
+    storage.store.flush().unwrap();
+    drop(storage);
+    // A private key that can't be decrypted would prevent the start earlier.
+    let names = [FILES[0], FILES[1], WHOLE, "certs/node.pem"];
+    let moved = |name: &str| folder.root.path().join(name.replace('/', "-"));
+    for name in names {
+        fs::rename(data.path(name), moved(name)).unwrap();
+    }
+    let error = folder.open(1, 0).map(drop).unwrap_err().to_string();
+    assert!(error.contains("put back the original files"), "{error}");
+    for name in names {
+        fs::rename(moved(name), data.path(name)).unwrap();
+    }
+    let (data, storage) = folder.open(1, 0).unwrap();
+    check(&data, &storage);
 }
 
 /// An unencrypted directory opens without a key. With a key it is encrypted, except for the existing log.
