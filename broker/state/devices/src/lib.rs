@@ -21,6 +21,7 @@ pub mod after_restore;
 mod apply;
 mod command;
 mod credential_check;
+mod credential_documents;
 mod document;
 mod edge_scopes;
 mod effect;

@@ -38,7 +38,7 @@ pub enum Doubt {
     Kept,
     /// A change is refused, although it may have been accepted at its time.
     Dropped,
-    /// The identity is disabled, because its status or its credentials are unknown.
+    /// The identity, MQTT client or enrollment is disabled, because its status or its credentials are unknown.
     Disabled,
 }
 

@@ -12,13 +12,14 @@ use prost::Message;
 use serde_json::Value;
 
 use crate::command::{Configure, DeviceCommand, ImportDevice, Op, PutDevice};
+use crate::credential_documents::{ENROLLMENTS, MQTT_CLIENTS};
 use crate::document::PutDocument;
 use crate::query::DeviceQuery;
 use crate::rows::{AuthKind, AuthRow, DeviceSpec};
 
 /// The documents that grant access or keep work running. A change of an existing document can revoke or stop that.
 const CONTROLS: [&str; 6] =
-    ["mqtt/client/", "dps/e/", "fleet/config/", "fleet/job/", "fleet/rollout/", "fleet/transfer/"];
+    [MQTT_CLIENTS, ENROLLMENTS, "fleet/config/", "fleet/job/", "fleet/rollout/", "fleet/transfer/"];
 /// The bytes by which such a document may grow, for an outcome, a new password or a deny rule.
 const GROWTH_MAX: usize = 512;
 /// The small documents that are written along with a change of a credential or of a control.

@@ -138,6 +138,12 @@ mod tests {
         );
     }
 
+    /// `fleetline recover` disables a client by appending these bytes.
+    #[test]
+    fn an_appended_field_disables_a_client() {
+        assert!(Client::decode(b"\x1a\x01#\x4a\x01a\x10\x01").unwrap().row.disabled);
+    }
+
     /// A client without deny rules has the bytes of release 0.2.0.
     #[test]
     fn stored_form() {

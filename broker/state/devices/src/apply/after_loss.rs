@@ -6,12 +6,17 @@
 //! 1. The subject of each operation that is refused, and of each conditional operation that is applied, is noted for the operator.
 //! 2. If a refused operation would have revoked an identity's access, the identity is disabled. `registry.rs` disables an
 //!    identity whose change would grant access.
+//! 3. If a change of an MQTT client or an enrollment is refused, or might undo its deletion, it is disabled. Deleting it wouldn't
+//!    be safe, because a device without an enrollment can register through its group.
 
+use bytes::Bytes;
 use fleetline_state::StateBatch;
 
 use super::Applied;
 use super::registry::DISABLED_BY_RECOVERY;
 use crate::command::{BulkItem, Condition, DeviceReply, Op, PutDevice};
+use crate::credential_documents::disabled;
+use crate::document::PutDocument;
 use crate::error::DeviceError;
 use crate::lost_entries::{Doubt, is_conditional};
 use crate::rows::{AuthRow, DeviceKey, DeviceSpec};
@@ -19,6 +24,16 @@ use crate::state::{DeviceState, Fail};
 
 impl DeviceState {
     pub(super) fn one_after_loss(&mut self, op: &Op, out: &mut StateBatch) -> Applied {
+        // The lost change may have created the document. Or this change has lost a race with its deletion.
+        if let Op::PutDocument(put) = op
+            && !put.delete
+            && put.condition.kind == Condition::TAG
+            && put.condition.tag != 0
+            && self.document(&put.name)?.is_none()
+            && let Some(value) = disabled(&put.name, &put.value)
+        {
+            return self.put_disabled(put, value, out);
+        }
         let result = match self.one(op, out) {
             Err(Fail::Refused(error)) => {
                 self.lost.note_doubt(Doubt::Dropped, subject(op));
@@ -46,9 +61,18 @@ impl DeviceState {
 
     /// Limits the harm in case the operation was accepted at its time.
     fn contain_refusal(&mut self, op: &Op, error: DeviceError, out: &mut StateBatch) -> Applied {
-        if matches!(op, Op::PutDocument(_)) {
+        if let Op::PutDocument(put) = op {
             // If a later change expects this change's version, that proves that this change was accepted.
             self.lost.add_dropped(self.at >> 8);
+            let value = match self.document(&put.name)? {
+                stored if put.delete => stored.map(|row| row.value),
+                // A caller repeats a change whose answer was lost.
+                Some(stored) if stored.value == put.value => None,
+                _ => Some(put.value.clone()),
+            };
+            if let Some(value) = value.and_then(|value| disabled(&put.name, &value)) {
+                return self.put_disabled(put, value, out);
+            }
         }
         let Some(key) = identity(op) else { return Err(error.into()) };
         let stored = self.device(key)?.map(|row| row.spec);
@@ -75,6 +99,14 @@ impl DeviceState {
         let spec = DeviceSpec { disabled: true, status_reason, ..stored.unwrap_or_else(|| put.spec.clone()) };
         self.put_device(&PutDevice { key: key.clone(), spec, condition: Condition::upsert(), ..put }, out)?;
         Ok(DeviceReply::default())
+    }
+
+    /// Stores the disabled `value` instead of applying `put`. It gets the version that `put` would have set, so a later change
+    /// that expects this version, and thereby proves that `put` was accepted, still applies.
+    fn put_disabled(&mut self, put: &PutDocument, value: Bytes, out: &mut StateBatch) -> Applied {
+        self.lost.note_doubt(Doubt::Disabled, document_subject(put));
+        let name = put.name.clone();
+        self.put_document(&PutDocument { name, value, condition: Condition::upsert(), delete: false }, out)
     }
 
     /// Notes the changes of a bulk whose guard was refused.
@@ -121,7 +153,11 @@ fn identity(op: &Op) -> Option<&DeviceKey> {
 fn subject(op: &Op) -> String {
     match (identity(op), op) {
         (Some(key), _) => format!("device {:?}", key.text()),
-        (None, Op::PutDocument(put)) => format!("document {:?}", put.name),
+        (None, Op::PutDocument(put)) => document_subject(put),
         (None, _) => "the feedback, events and jobs of this partition".to_owned(),
     }
+}
+
+fn document_subject(put: &PutDocument) -> String {
+    format!("document {:?}", put.name)
 }

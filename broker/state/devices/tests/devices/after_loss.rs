@@ -81,3 +81,49 @@ fn a_change_that_expects_the_version_of_a_dropped_change_is_kept() {
     hub.ok(guard(version));
     assert_eq!(doubts(&mut hub, "document \"pass\""), [Doubt::Kept, Doubt::Dropped]);
 }
+
+#[test]
+fn a_credential_document_whose_access_is_unknown_is_disabled_and_named() {
+    let kinds = [
+        ("mqtt/client/c", ["\n\x01a", "\n\x01b"], ["\n\x01a\x10\x01", "\n\x01b\x10\x01"]),
+        (
+            "dps/e/d",
+            [r#"{"etag":"a","provisioningStatus":"enabled"}"#, r#"{"etag":"b"}"#],
+            [
+                r#"{"etag":"a","provisioningStatus":"disabled"}"#,
+                r#"{"etag":"b","provisioningStatus":"disabled"}"#,
+            ],
+        ),
+    ];
+    for (name, [old, new], [old_disabled, new_disabled]) in kinds {
+        let write = |value: Option<&'static str>, condition| {
+            let (delete, value) = (value.is_none(), value.unwrap_or_default().into());
+            Op::PutDocument(PutDocument { name: name.to_owned(), value, condition, delete })
+        };
+        // The version that the lost change, which is entry 2, has set.
+        let lost = || Condition::tag(2 << 8);
+        let cases = [
+            // The lost change has deleted it.
+            (vec![write(Some(new), Condition::absent())], new_disabled, true),
+            // The first change has lost a race with the lost change.
+            (vec![write(Some(new), Condition::tag(1 << 8)), write(None, lost())], new_disabled, true),
+            (vec![write(Some(new), Condition::tag(1 << 8)), write(Some(old), lost())], old_disabled, true),
+            // The second change has lost a race with the deletion.
+            (vec![write(None, lost()), write(Some(new), lost())], new_disabled, true),
+            // These are certain.
+            (vec![write(Some(new), lost())], new, false),
+            (vec![write(Some(new), lost()), write(Some(new), lost())], new, false),
+        ];
+        for (ops, expected, is_disabled) in cases {
+            let mut hub = Hub::new();
+            hub.ok(write(Some(old), Condition::absent()));
+            lose_a_change(&mut hub);
+            for op in &ops {
+                hub.apply(op.clone());
+            }
+            assert_eq!(hub.query().document(name).unwrap().unwrap().value, expected, "{ops:?}");
+            let doubts = doubts(&mut hub, &format!("document {name:?}"));
+            assert_eq!(doubts.contains(&Doubt::Disabled), is_disabled, "{ops:?}");
+        }
+    }
+}
