@@ -71,12 +71,14 @@ impl GroupConsumer {
         let context = Arc::new(context);
         let (sender, batches) = mpsc::channel(context.options.group.batches_waiting.max(1));
         let mut member = member::Member::new(context.clone(), sender);
+        let starts_at_end = context.options.group.start == ReadFrom::Latest;
+        if starts_at_end {
+            start::note_earlier_start(&context).await?;
+        }
         member.join().await?;
         let consumer =
             GroupConsumer { context: context.clone(), batches, member: tokio::spawn(member.run()) };
-        if context.options.group.start == ReadFrom::Latest
-            && let Err(error) = start::settle(&context).await
-        {
+        if starts_at_end && let Err(error) = start::settle(&context).await {
             // If this fails too, the session expires.
             let _ = consumer.leave().await;
             return Err(error.into());

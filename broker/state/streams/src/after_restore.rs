@@ -17,6 +17,7 @@ mod shift;
 use bytes::Bytes;
 use fleetline_codec::{DecodeError, Reader};
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
+use fleetline_types::streams::group_of_start_marker;
 use fleetline_types::{GroupId, MemberId, Offset, PartitionId, ProducerId, mutant};
 
 pub use self::shift::Shift;
@@ -168,6 +169,10 @@ fn renew_by(
         KeyKind::ConsumerGroup => {
             Some((key.clone(), ConsumerGroup::decode(row)?.without_members(STEP).encode()))
         }
+        // The member ID of a start marker is a time, which stays valid.
+        KeyKind::Checkpoint if std::str::from_utf8(key).ok().and_then(group_of_start_marker).is_some() => {
+            Some((key.clone(), row.clone()))
+        }
         KeyKind::Checkpoint => {
             let CheckpointRow { next, .. } = decode_checkpoint(row)?;
             let freed = CheckpointRow { epoch: 0, member: MemberId::default(), next: next.map(later) };
@@ -242,6 +247,22 @@ mod tests {
             let count = |kind| store.scan(GroupId::of_partition(P), kind, b"", 9).unwrap().len();
             assert_eq!((count(KeyKind::StreamIndex), count(KeyKind::Producer)), (3, 2));
         }
+    }
+
+    #[test]
+    fn a_start_marker_keeps_its_time_and_other_claims_are_released() {
+        let store = MemState::new();
+        let mut state = StreamState::load(&store, P, 1, StreamLimits::default()).unwrap();
+        for (index, group) in [(1, "g"), (2, "$start/g")] {
+            let claim = StreamCommand::Claim { group: group.into(), member: MemberId(77), epoch: 1 };
+            command(&mut state, &store, index, &claim);
+        }
+        move_stream(&store, P, Shift::at(Offset(0), Offset(0), 1_800_000_000_000), |_| false).unwrap();
+        let claim = |group: &str| {
+            let found = StreamQuery::new(&store, P).checkpoint(group).unwrap();
+            (found.epoch, found.member)
+        };
+        assert_eq!([claim("g"), claim("$start/g")], [(0, MemberId(0)), (1, MemberId(77))]);
     }
 
     /// The partition may have got its first records after the backup.

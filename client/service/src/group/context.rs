@@ -1,8 +1,8 @@
 //! What the application's handle and all tasks of one member share, and the calls that several of them make.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
-use fleetline_native::model::ReadFrom;
 use fleetline_native::{HubError, Reply, Request};
 use fleetline_types::{Offset, PartitionId};
 use tokio::sync::Semaphore;
@@ -30,8 +30,8 @@ pub(super) struct Context {
     pub turns: Arc<Semaphore>,
     /// Limits the claims that are under way.
     pub claims: Semaphore,
-    /// Replaces the start of the options if `join` has returned before every partition had a start. See `start`.
-    pub late_start: OnceLock<ReadFrom>,
+    /// The group had started before this member joined, or this member has stored a start marker. See `start`.
+    pub may_have_marker: AtomicBool,
 }
 
 impl Context {
@@ -47,7 +47,7 @@ impl Context {
             ownership: Ownership::default(),
             turns,
             claims: Semaphore::new(CLAIMS),
-            late_start: OnceLock::new(),
+            may_have_marker: AtomicBool::new(false),
         }
     }
 

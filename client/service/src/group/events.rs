@@ -24,7 +24,7 @@ pub enum GroupEvent {
     Gap {
         /// The partition.
         partition: PartitionId,
-        /// The first record that is gone.
+        /// The first record that is gone. It is 0 if the group's start in the partition can't be determined.
         asked: Offset,
         /// The offset at which reading continues.
         start: Offset,

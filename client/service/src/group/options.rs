@@ -53,8 +53,12 @@ pub struct MemberOptions {
     /// trying either way. Default: none.
     pub outage_timeout: Option<Duration>,
     /// With [`ReadFrom::Latest`], whether `join` fails if a partition has no stored start after `request_timeout`. Otherwise
-    /// it succeeds, and the group starts such a partition one minute before that moment. Default: true.
+    /// it succeeds, and the group starts such a partition one minute before that moment. It fails either way if that time
+    /// can't be stored. Default: true.
     pub require_start: bool,
+    /// Shortens the wait of `join` for the starts that it doesn't require: those of partitions that another member has
+    /// claimed, and all starts without [`MemberOptions::require_start`]. Default: none.
+    pub start_wait: Option<Duration>,
 }
 
 impl Default for MemberOptions {
@@ -65,6 +69,7 @@ impl Default for MemberOptions {
             handler_timeout: Some(Duration::from_secs(300)),
             outage_timeout: None,
             require_start: true,
+            start_wait: None,
         }
     }
 }

@@ -104,13 +104,12 @@ impl Reader {
         if let Some(next) = found.next {
             return Ok((Some(next), next));
         }
-        let wanted = super::start::position(context).await?;
+        let wanted = super::start::position(context, partition, found.high_watermark).await?;
         let from = match (*start, wanted) {
             (Some(resolved), _) => resolved,
             // A checkpoint can't be beyond the end, and every owner finds this position again.
             (None, ReadFrom::Offset(offset)) if offset > found.high_watermark => return Ok((None, offset)),
             (None, ReadFrom::Offset(offset)) => offset,
-            (None, ReadFrom::Latest) => found.high_watermark,
             (None, from) => match context.call(partition, Request::Resolve { partition, from }).await? {
                 Reply::Offset(offset) => offset,
                 _ => return Err(wrong_reply().into()),

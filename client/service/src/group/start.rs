@@ -4,17 +4,18 @@
 //! partitions, whoever owns them. After that, no owner looks for the end again.
 //!
 //! If a join returns without that, it first stores the time in the coordinating partition, as a [`start_marker`]. Every later
-//! owner of a partition without a checkpoint starts at that time.
+//! owner of a partition without a checkpoint starts at that time. A join that can't store the time fails.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fleetline_native::model::{CheckpointInfo, ReadFrom};
 use fleetline_native::{HubError, Reply, Request};
 use fleetline_types::streams::start_marker;
-use fleetline_types::{MemberId, PartitionId, TimestampMs};
+use fleetline_types::{MemberId, Offset, PartitionId, TimestampMs};
 use futures::future::join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::context::{CLAIMS, Context};
 use crate::cluster::wrong_reply;
@@ -22,6 +23,14 @@ use crate::error::ClientError;
 
 /// How far the clock of a node may be behind the clock of the client.
 const CLOCK_MARGIN: Duration = Duration::from_secs(60);
+
+/// Notes whether the group has started earlier. Call it before the member joins and stores checkpoints itself.
+pub(super) async fn note_earlier_start(context: &Context) -> Result<(), ClientError> {
+    let coordinator = context.cluster.coordinator(&context.coordinated);
+    let found = checkpoint(context, coordinator, &context.group).await?;
+    context.may_have_marker.store(found.next.is_some(), Ordering::Relaxed);
+    Ok(())
+}
 
 /// Waits for up to `request_timeout`. `MemberOptions::require_start` decides what happens if a start is still missing.
 pub(super) async fn settle(context: &Context) -> Result<(), ClientError> {
@@ -44,8 +53,9 @@ pub(super) async fn settle(context: &Context) -> Result<(), ClientError> {
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let time = TimestampMs(now.saturating_sub(CLOCK_MARGIN).as_millis() as u64);
-    let _ = context.late_start.set(ReadFrom::Time(time));
-    store_marker(context, time).await
+    store_marker(context, time).await?;
+    context.may_have_marker.store(true, Ordering::Relaxed);
+    Ok(())
 }
 
 async fn store_marker(context: &Context, time: TimestampMs) -> Result<(), ClientError> {
@@ -53,45 +63,73 @@ async fn store_marker(context: &Context, time: TimestampMs) -> Result<(), Client
     // A marker is deleted with its group, so a group that is refused must leave none behind.
     if context.ownership.has_failed()
         && !checkpoint(context, partition, &context.group).await.is_ok_and(|found| found.epoch > 0)
+        && let Some(failure) = context.ownership.take_failure()
     {
-        return Ok(());
+        return Err(failure);
     }
     let group = start_marker(&context.group);
     let claim = Request::Claim { partition, group, member: MemberId(time.0), epoch: 1 };
     match context.call(partition, claim).await {
         // An earlier marker fences this one, and stays valid.
         Ok(_) | Err(ClientError::Hub(HubError::Fenced { .. })) => Ok(()),
-        Err(error) if is_marker_refused(&error) => {
-            tracing::warn!(group = context.group, %error, "other members won't know the group's start");
-            Ok(())
+        // The group's name is too long for a marker, or a node of release 0.3.0 limits the certificate to the plain name.
+        Err(ClientError::Hub(error @ (HubError::Invalid(_) | HubError::Forbidden(_)))) => {
+            let reason =
+                format!("a partition has no start yet, and the time of the join can't be stored: {error}");
+            Err(ClientError::Unreachable { what: "joining", reason })
         }
         Err(error) => Err(error),
     }
 }
 
-/// The group's name is too long for a marker, or a node of release 0.3.0 limits the certificate to the plain name.
-fn is_marker_refused(error: &ClientError) -> bool {
-    matches!(error, ClientError::Hub(HubError::Invalid(_) | HubError::Forbidden(_)))
-}
-
-/// Where to start in a partition that has no checkpoint.
+/// Where to start in a partition that has no checkpoint. `end` is the end that the claim has found.
 ///
-/// Call it after the claim. If there is no marker then, the end that the claim found precedes the return of every join.
-pub(super) async fn position(context: &Context) -> Result<ReadFrom, ClientError> {
+/// Call it after the claim. If there is no marker then, `end` precedes the return of every join.
+pub(super) async fn position(
+    context: &Context,
+    partition: PartitionId,
+    end: Offset,
+) -> Result<ReadFrom, ClientError> {
     let start = context.options.group.start;
     if start != ReadFrom::Latest {
         return Ok(start);
     }
     let coordinator = context.cluster.coordinator(&context.coordinated);
-    match checkpoint(context, coordinator, &start_marker(&context.group)).await {
-        Ok(marker) if marker.member.0 > 0 => Ok(ReadFrom::Time(TimestampMs(marker.member.0))),
-        Err(error) if !is_marker_refused(&error) => Err(error),
-        _ => Ok(context.late_start.get().copied().unwrap_or(start)),
-    }
+    let offset = match checkpoint(context, coordinator, &start_marker(&context.group)).await {
+        Ok(marker) if marker.member.0 > 0 => {
+            first_since(context, partition, TimestampMs(marker.member.0)).await?
+        }
+        // A node of release 0.3.0 hides the marker from a certificate that is limited to the group.
+        Err(ClientError::Hub(HubError::Forbidden(_))) if context.may_have_marker.load(Ordering::Relaxed) => {
+            Offset(0)
+        }
+        // A name that is too long has no marker.
+        Ok(_) | Err(ClientError::Hub(HubError::Invalid(_) | HubError::Forbidden(_))) => end,
+        Err(error) => return Err(error),
+    };
+    Ok(ReadFrom::Offset(offset.min(end)))
 }
 
-/// Returns `false` if the member meets a permanent failure first. Removes from `unclaimed` the partitions that have a start
-/// or another owner.
+/// The first record at or after `time`. If retention may have deleted it, the result is offset 0, which causes a `Gap`.
+async fn first_since(
+    context: &Context,
+    partition: PartitionId,
+    time: TimestampMs,
+) -> Result<Offset, ClientError> {
+    let resolve = Request::Resolve { partition, from: ReadFrom::Time(time) };
+    let Reply::Offset(first) = context.call(partition, resolve).await? else {
+        return Err(wrong_reply().into());
+    };
+    let Reply::PartitionInfo(info) = context.call(partition, Request::PartitionInfo(partition)).await? else {
+        return Err(wrong_reply().into());
+    };
+    // Times grow with offsets, so an older record that is still retained proves that only older records are gone.
+    let is_complete = first > info.start || info.last_enqueued < time;
+    Ok(if is_complete { first } else { Offset(0) })
+}
+
+/// Returns `false` if the member meets a permanent failure first, or `MemberOptions::start_wait` ends the wait. Removes from
+/// `unclaimed` the partitions that have a start or another owner.
 async fn wait_until_stored(
     context: &Context,
     unclaimed: &mut BTreeSet<PartitionId>,
@@ -99,6 +137,7 @@ async fn wait_until_stored(
 ) -> bool {
     let mut missing = context.scope.partitions(&context.cluster);
     let mut backoff = context.cluster.backoff();
+    let began = Instant::now();
     while !missing.is_empty() {
         if context.ownership.has_failed() {
             return false;
@@ -124,6 +163,10 @@ async fn wait_until_stored(
             missing.push(partition);
         }
         if missing.len() > unasked {
+            let may_return = !context.options.require_start || unclaimed.is_empty();
+            if may_return && context.options.start_wait.is_some_and(|wait| began.elapsed() >= wait) {
+                return false;
+            }
             sleep(backoff.next()).await;
         }
     }

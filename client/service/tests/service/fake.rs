@@ -84,6 +84,7 @@ struct State {
     members: u64,
     changes: Vec<ClusterChange>,
     claim_refusal: Option<HubError>,
+    hides_markers: bool,
     /// The partitions whose claims wait, and whether a claim has arrived.
     held_claims: BTreeMap<PartitionId, bool>,
 }
@@ -95,6 +96,7 @@ struct Partition {
     start: u64,
     end: u64,
     clock_ms: u64,
+    last_enqueued: TimestampMs,
     producers: BTreeMap<u64, Producer>,
     checkpoints: BTreeMap<String, CheckpointInfo>,
 }
@@ -136,6 +138,7 @@ impl Store {
             members: 0,
             changes: Vec::new(),
             claim_refusal: None,
+            hides_markers: false,
             held_claims: BTreeMap::new(),
         };
         Arc::new(Store { state: Mutex::new(state), changed: watch::channel(0).0 })
@@ -222,6 +225,11 @@ impl Store {
     /// From now on, claims get this answer.
     pub fn refuse_claims(&self, refusal: Option<HubError>) {
         self.state.lock().claim_refusal = refusal;
+    }
+
+    /// From now on, start markers are forbidden, as on a node of release 0.3.0 for a certificate that is limited to a group.
+    pub fn hide_markers(&self) {
+        self.state.lock().hides_markers = true;
     }
 
     /// From now on, the claims of exactly these partitions get no answer and have no effect.
@@ -327,6 +335,7 @@ impl Partition {
         producer.next += header.count;
         producer.stored.insert(header.sequence, appended);
         self.end += header.count;
+        self.last_enqueued = enqueued;
         self.batches.push((StoredBatch { base_offset, enqueued, batch }, header.count));
         Ok(appended)
     }
@@ -544,6 +553,11 @@ impl Hub for FakeNode {
             }
             Request::GroupDescribe { group } => Reply::Group(self.group_describe(&group).await?),
             Request::GroupList(partition) => Reply::GroupNames(self.group_list(partition).await?),
+            Request::Claim { group, .. } | Request::CheckpointRead { group, .. }
+                if group.starts_with("$start/") && self.store.state.lock().hides_markers =>
+            {
+                return Err(HubError::Forbidden(group));
+            }
             Request::Claim { partition, group, member, epoch } => {
                 Reply::Checkpoint(self.claim(partition, &group, member, epoch).await?)
             }
@@ -595,7 +609,7 @@ impl FakeNode {
             learners: Vec::new(),
             start: Offset(found.start),
             high_watermark: Offset(found.end),
-            last_enqueued: TimestampMs(0),
+            last_enqueued: found.last_enqueued,
             bytes: 0,
             replication_lag: 0,
             apply_lag: 0,

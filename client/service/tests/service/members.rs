@@ -85,12 +85,12 @@ async fn no_join_returns_before_every_partition_has_its_start() {
 }
 
 #[tokio::test]
-async fn a_missing_start_fails_only_a_join_that_requires_it() {
+async fn a_refused_group_cannot_join_at_the_end() {
     let nodes = Nodes::start(1, 1);
     let client = nodes.client().await;
     nodes.store.refuse_claims(Some(HubError::Invalid("too many groups".into())));
     assert!(GroupMember::join(&client, "readers", from_the_end()).await.is_err());
-    assert!(client.group("others", from_the_end().group).await.is_ok());
+    assert!(client.group("others", from_the_end().group).await.is_err());
 }
 
 /// Of two partitions, the partition that doesn't coordinate the group.
@@ -98,28 +98,86 @@ fn other_partition() -> PartitionId {
     PartitionId(1 - partition_of_key(b"readers", 2).0)
 }
 
-/// Joins with a shorter wait for the group's start.
-async fn join_impatiently(nodes: &Nodes, options: MemberOptions) -> GroupMember {
+/// Joins without waiting for the starts that `options` don't require.
+async fn join_impatiently(nodes: &Nodes, options: MemberOptions) -> Result<GroupMember, GroupError> {
     let mut client_options = nodes.options(Some(&nodes.authority.client));
-    client_options.request_timeout = Duration::from_secs(10);
-    join(&Client::connect(client_options).await.unwrap(), options).await
+    client_options.request_timeout = NEVER;
+    let client = Client::connect(client_options).await.unwrap();
+    GroupMember::join(&client, "readers", MemberOptions { start_wait: Some(Duration::ZERO), ..options }).await
+}
+
+/// A member has joined and left while a partition with 3 old records was down. Returns that partition.
+async fn after_a_late_start() -> (Nodes, PartitionId) {
+    let (nodes, down) = (Nodes::start(1, 2), other_partition());
+    nodes.store.fill(down, 3, 1);
+    nodes.store.hold_claims([down]);
+    let options = MemberOptions { require_start: false, ..from_the_end() };
+    let mut first = join_impatiently(&nodes, options).await.unwrap();
+    until(&mut first, assigned).await;
+    first.leave().await.unwrap();
+    nodes.store.hold_claims([]);
+    nodes.store.follow_clock(down);
+    (nodes, down)
+}
+
+/// Lets another member join, and returns the start that it stores.
+async fn start_of_successor(nodes: &Nodes, partition: PartitionId) -> Option<Offset> {
+    let client = nodes.client().await;
+    let _successor = join(&client, from_the_end()).await;
+    client.admin().checkpoint(partition, "readers").await.unwrap().next
 }
 
 #[tokio::test]
 async fn a_successor_knows_the_start_of_a_partition_that_was_down_during_the_join() {
-    let (nodes, down) = (Nodes::start(1, 2), other_partition());
-    nodes.store.fill(down, 3, 1);
-    nodes.store.hold_claims([down]);
-    let first = join_impatiently(&nodes, MemberOptions { require_start: false, ..from_the_end() }).await;
-    first.leave().await.unwrap();
-    nodes.store.hold_claims([]);
-    nodes.store.follow_clock(down);
+    let (nodes, down) = after_a_late_start().await;
     nodes.store.fill(down, 2, 1);
+    nodes.store.trim(down, 2);
+    assert_eq!(start_of_successor(&nodes, down).await, Some(Offset(3)));
+    assert_eq!(nodes.client().await.admin().groups().await.unwrap(), ["readers"]);
+}
 
-    let client = nodes.client().await;
-    let _successor = join(&client, from_the_end()).await;
-    assert_eq!(client.admin().checkpoint(down, "readers").await.unwrap().next, Some(Offset(3)));
-    assert_eq!(client.admin().groups().await.unwrap(), ["readers"]);
+#[tokio::test]
+async fn records_that_are_deleted_after_a_late_start_cause_a_gap() {
+    let (nodes, down) = after_a_late_start().await;
+    nodes.store.fill(down, 2, 1);
+    nodes.store.trim(down, 4);
+    let mut successor = join(&nodes.client().await, from_the_end()).await;
+    let read = |event| matches!(event, GroupEvent::Gap { .. } | GroupEvent::Batch(_)).then_some(event);
+    let event = until(&mut successor, read).await;
+    assert!(matches!(event, GroupEvent::Gap { asked: Offset(0), start: Offset(4), .. }), "{event:?}");
+}
+
+#[tokio::test]
+async fn a_partition_without_new_records_has_no_gap_after_a_late_start() {
+    let (nodes, down) = after_a_late_start().await;
+    nodes.store.trim(down, 3);
+    assert_eq!(start_of_successor(&nodes, down).await, Some(Offset(3)));
+}
+
+#[tokio::test]
+async fn a_successor_that_may_not_read_the_late_start_skips_nothing() {
+    let (nodes, down) = after_a_late_start().await;
+    nodes.store.fill(down, 2, 1);
+    nodes.store.hide_markers();
+    assert_eq!(start_of_successor(&nodes, down).await, Some(Offset(0)));
+}
+
+#[tokio::test]
+async fn a_new_group_that_may_not_read_markers_starts_at_the_end() {
+    let nodes = Nodes::start(1, 1);
+    nodes.store.fill(P0, 3, 1);
+    nodes.store.hide_markers();
+    assert_eq!(start_of_successor(&nodes, P0).await, Some(Offset(3)));
+}
+
+#[tokio::test]
+async fn a_join_fails_if_its_late_start_cannot_be_stored() {
+    let nodes = Nodes::start(1, 2);
+    nodes.store.hold_claims([other_partition()]);
+    nodes.store.hide_markers();
+    let options = MemberOptions { require_start: false, ..from_the_end() };
+    let Err(error) = join_impatiently(&nodes, options).await else { panic!("the member has joined") };
+    assert!(error.to_string().contains("can't be stored"), "{error}");
 }
 
 #[tokio::test]
@@ -128,7 +186,7 @@ async fn a_member_joins_beside_an_owner_that_stores_no_start() {
     let node = FakeNode { node: NodeId(1), store: nodes.store.clone() };
     let old = Hub::group_join(&node, "readers", None, "0.3.0", NEVER).await.unwrap();
     Hub::claim(&node, P0, "readers", old.member, old.owned[0].1).await.unwrap();
-    let mut new = join_impatiently(&nodes, from_the_end()).await;
+    let mut new = join_impatiently(&nodes, from_the_end()).await.unwrap();
     nodes.store.follow_clock(P0);
     nodes.store.fill(P0, 1, 1);
     Hub::group_leave(&node, "readers", old.member).await.unwrap();
