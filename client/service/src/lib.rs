@@ -99,9 +99,9 @@ impl Client {
         let catalog = self.admin().catalog().await?;
         let stream =
             catalog.get(name).cloned().ok_or_else(|| HubError::NotFound(format!("stream {name:?}")))?;
-        self.cluster.streams.add(&stream, &catalog)?;
         // The cached metadata may be older than the stream.
         self.cluster.refresh().await;
+        self.cluster.streams.add(&stream, &catalog, self.cluster.metadata().era)?;
         Ok(Client { cluster: self.cluster.clone(), scope: Scope::Named(Arc::new(stream)) })
     }
 

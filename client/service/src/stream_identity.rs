@@ -2,6 +2,8 @@
 //!
 //! Requests address a stream only by its number, and two restores of the same data can issue the same number. A restore or
 //! a recovery ends all connections. So `Route` has each connection checked once per stream, against the node's catalog.
+//! A node waits for the control group before it sends that. So a hub that was never restored or recovered is recognized by its
+//! metadata instead.
 //!
 //! Not here: deleted streams, which the nodes refuse by themselves.
 
@@ -16,7 +18,7 @@ use parking_lot::Mutex;
 use crate::frames::StreamEnd;
 use crate::node_connection::{CallError, NodeConnection};
 
-/// Longer than a node waits for a control group without a leader, before it answers with its own copy of the catalog.
+/// Longer than a node waits for the control group, before it answers with its own copy of the catalog.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, PartialEq, Eq)]
@@ -32,15 +34,28 @@ impl Identity {
     }
 }
 
+#[derive(Clone)]
+struct Known {
+    identity: Identity,
+    /// The hub had never been restored or recovered when the client looked the stream up.
+    is_of_first_era: bool,
+}
+
 /// The streams that a client has looked up, by number.
 #[derive(Default)]
-pub(crate) struct KnownStreams(Mutex<BTreeMap<u32, Identity>>);
+pub(crate) struct KnownStreams(Mutex<BTreeMap<u32, Known>>);
 
 impl KnownStreams {
-    /// Remembers a stream. Fails if the client knows its number as that of another stream.
-    pub(crate) fn add(&self, stream: &NamedStream, catalog: &StreamCatalog) -> Result<(), HubError> {
+    /// Remembers a stream of a hub in `era`. Fails if the client knows its number as that of another stream.
+    pub(crate) fn add(
+        &self,
+        stream: &NamedStream,
+        catalog: &StreamCatalog,
+        era: u32,
+    ) -> Result<(), HubError> {
         let identity = Identity::of(stream, catalog);
-        if *self.0.lock().entry(stream.number).or_insert_with(|| identity.clone()) == identity {
+        let known = Known { identity: identity.clone(), is_of_first_era: era == 0 && !catalog.has_origins() };
+        if self.0.lock().entry(stream.number).or_insert(known).identity == identity {
             return Ok(());
         }
         Err(HubError::Invalid(format!(
@@ -54,7 +69,16 @@ impl KnownStreams {
         if connection.checked_streams.lock().contains(&number) {
             return Ok(());
         }
-        let Some(known) = self.0.lock().get(&number).cloned() else { return Ok(()) };
+        let Some(Known { identity: known, is_of_first_era }) = self.0.lock().get(&number).cloned() else {
+            return Ok(());
+        };
+        if is_of_first_era {
+            let reply = connection.call(Request::Metadata, CATALOG_TIMEOUT).await?;
+            if matches!(reply, Reply::Metadata(metadata) if metadata.era == 0) {
+                connection.checked_streams.lock().insert(number);
+                return Ok(());
+            }
+        }
         let catalog = match connection.call(Request::Report(Report::Streams), CATALOG_TIMEOUT).await? {
             Reply::Report(report) => stream_catalog::from_report(&report),
             _ => None,

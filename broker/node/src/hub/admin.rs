@@ -3,6 +3,7 @@
 //! This file only dispatches each request to the part of the node that handles it.
 
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use fleetline_access::audit::Audit;
 use fleetline_cluster::ControlCommand;
@@ -25,6 +26,10 @@ use crate::placement::leader_commands;
 use crate::placement::moves::Moves;
 use crate::repair::replica_comparison::ReplicaComparison;
 use crate::settings_lease::SettingsLease;
+
+/// How long the catalog of streams waits for the control group's leader, which may be known but out of reach. Clients check
+/// new connections against the catalog, and give up after 5 seconds.
+const CATALOG_WAIT: Duration = Duration::from_secs(3);
 
 /// The parts of the node that handle administration requests.
 pub(crate) struct Admin {
@@ -114,7 +119,7 @@ impl Admin {
             Report::Authority => ca_rotation::report(&state)?,
             Report::Streams => {
                 // Another node may have just created a stream. Without a control leader, this node's view has to do.
-                drop(self.control.refresh().await);
+                drop(tokio::time::timeout(CATALOG_WAIT, self.control.refresh()).await);
                 return Ok(fleetline_native::stream_catalog::to_report(&hub.streams()));
             }
             Report::Moves => self.moves.report(),

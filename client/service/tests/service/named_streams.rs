@@ -1,6 +1,7 @@
 //! Named streams, on the in-memory hub.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -16,12 +17,19 @@ use fleetline_types::streams::{CATALOG_SETTING, StreamCatalog};
 use crate::integration::nodes::Nodes;
 
 /// Lists no nodes, because those of the in-memory hub have no addresses. The client then keeps using its endpoint.
-struct Unlisted(Arc<MemoryNode>);
+struct Unlisted {
+    node: Arc<MemoryNode>,
+    refuses_reports: AtomicBool,
+}
+
+fn unlisted(node: Arc<MemoryNode>) -> Arc<Unlisted> {
+    Arc::new(Unlisted { node, refuses_reports: AtomicBool::new(false) })
+}
 
 #[async_trait]
 impl Hub for Unlisted {
     async fn append(&self, partition: PartitionId, batch: Bytes) -> Result<Appended, HubError> {
-        self.0.append(partition, batch).await
+        self.node.append(partition, batch).await
     }
 
     async fn read(
@@ -31,17 +39,20 @@ impl Hub for Unlisted {
         max_bytes: u64,
         wait: Duration,
     ) -> Result<ReadReply, HubError> {
-        self.0.read(partition, from, max_bytes, wait).await
+        self.node.read(partition, from, max_bytes, wait).await
     }
 
     fn metadata(&self) -> Metadata {
-        Metadata { nodes: Vec::new(), ..self.0.metadata() }
+        Metadata { nodes: Vec::new(), ..self.node.metadata() }
     }
 
     async fn call(&self, request: Request) -> Result<Reply, HubError> {
         match request {
             Request::Metadata => Ok(Reply::Metadata(self.metadata())),
-            request => self.0.call(request).await,
+            Request::Report(_) if self.refuses_reports.load(Ordering::Relaxed) => {
+                Err(HubError::Invalid("scripted".into()))
+            }
+            request => self.node.call(request).await,
         }
     }
 }
@@ -49,7 +60,7 @@ impl Hub for Unlisted {
 #[tokio::test]
 async fn a_scoped_client_produces_and_consumes_on_its_stream() {
     let hub = MemoryHub::new(MemoryOptions { partitions: 2, ..MemoryOptions::default() });
-    let nodes = Nodes::in_front_of(Arc::new(Unlisted(hub.node(1))));
+    let nodes = Nodes::in_front_of(unlisted(hub.node(1)));
     let client = nodes.client().await;
     assert!(matches!(client.stream("alarms").await, Err(ClientError::Hub(HubError::NotFound(_)))));
     hub.raise_level(3);
@@ -83,6 +94,19 @@ async fn a_scoped_client_produces_and_consumes_on_its_stream() {
     member.leave().await.unwrap();
 }
 
+/// The catalog is slow while the control group has no leader.
+#[tokio::test]
+async fn a_hub_that_was_never_restored_is_asked_for_its_catalog_only_at_the_lookup() {
+    let hub = MemoryHub::new(MemoryOptions::default());
+    hub.raise_level(3);
+    named_streams::create(hub.node(1).as_ref(), "alarms", 1, StreamRetention::default()).await.unwrap();
+    let node = unlisted(hub.node(1));
+    let nodes = Nodes::in_front_of(node.clone());
+    let alarms = nodes.client().await.stream("alarms").await.unwrap();
+    node.refuses_reports.store(true, Ordering::Relaxed);
+    alarms.admin().checkpoint(PartitionId(0), "g").await.unwrap();
+}
+
 /// A hub that was restored at `time` from a backup with the stream `kept`, and has then created the stream `weather`.
 pub fn restored(time: u64) -> Arc<dyn Hub> {
     let mut catalog = StreamCatalog::default();
@@ -92,7 +116,7 @@ pub fn restored(time: u64) -> Arc<dyn Hub> {
     let hub = MemoryHub::new(MemoryOptions::default());
     hub.raise_level(4);
     hub.put(CATALOG_SETTING, catalog.encode());
-    Arc::new(Unlisted(hub.node(1)))
+    unlisted(hub.node(1))
 }
 
 #[tokio::test]
