@@ -11,6 +11,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // The launchers build their message classes from this at startup, so no generated code for other languages is
     // needed.
     std::fs::write(out.join("worker.descriptor"), files.encode_to_vec())?;
-    prost_build::Config::new().bytes(["."]).btree_map(["."]).compile_fds(files)?;
+    // These hold credentials, so `rpc` implements their `Debug`. A name without a leading dot doesn't match nested types.
+    let secret = ["RpcHttp", "RpcHttpCookie", "FunctionEnvironmentReloadRequest"];
+    prost_build::Config::new().bytes(["."]).btree_map(["."]).skip_debug(secret).compile_fds(files)?;
     Ok(())
 }

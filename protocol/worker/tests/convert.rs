@@ -19,6 +19,16 @@ fn pairs(list: &[(&str, &str)]) -> Vec<(String, String)> {
     list.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
 }
 
+#[test]
+fn debug_omits_headers_cookies_and_settings() {
+    let map = || BTreeMap::from([("name".to_owned(), "hidden".to_owned())]);
+    let http = rpc::RpcHttp { method: "GET".into(), headers: map(), ..Default::default() };
+    let cookie = rpc::RpcHttpCookie { value: "hidden".into(), ..Default::default() };
+    let reload = rpc::FunctionEnvironmentReloadRequest { environment_variables: map(), ..Default::default() };
+    let shown = format!("{http:?} {cookie:?} {reload:?}");
+    assert!(shown.contains("GET") && !shown.contains("hidden"), "{shown}");
+}
+
 fn modern() -> Capabilities {
     Capabilities {
         collections: true,
