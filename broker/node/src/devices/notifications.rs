@@ -2,6 +2,7 @@
 //!
 //! - It wakes a connection when its session has ended, its desired properties have changed, or commands are pending.
 //! - It moves events from the outbox into the stream.
+//! - It logs and counts dead-lettered messages and dropped feedback.
 //!
 //! This module also triggers the periodic checks in `expiry`.
 
@@ -9,9 +10,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_devices::{Effect, Wake};
+use fleetline_devices::{DeviceKey, Effect, Wake};
 use fleetline_hub::devices::hub::{DeviceHub, GatewayCall, WakeCall};
 use fleetline_hub::devices::outbox::events_batch;
+use fleetline_hub::log_limit::LogLimit;
 use fleetline_partition::Partition;
 use fleetline_types::{NodeId, PartitionId};
 use parking_lot::Mutex;
@@ -72,6 +74,33 @@ impl DeferredWakes {
 
 fn wakes_dropped() -> WakeCall {
     WakeCall { wake: WAKES_DROPPED, ..WakeCall::default() }
+}
+
+fn report_dead_letter(key: &DeviceKey, message_id: &str) {
+    static LOG: LogLimit = LogLimit::new();
+    metrics::counter!("fleetline_commands_dead_lettered_total").increment(1);
+    if let Some(suppressed) = LOG.allow(key) {
+        tracing::warn!(
+            device = ?key.text(),
+            ?message_id,
+            suppressed,
+            "dropped a cloud-to-device message that the device did not complete in any of its deliveries"
+        );
+    }
+}
+
+fn report_dropped_feedback(partition: PartitionId, reason: &'static str, records: u64) {
+    static LOG: LogLimit = LogLimit::new();
+    metrics::counter!("fleetline_feedback_dropped_total", "reason" => reason).increment(records);
+    if let Some(suppressed) = LOG.allow((partition.0, reason)) {
+        tracing::warn!(
+            partition = partition.0,
+            reason,
+            records,
+            suppressed,
+            "dropped feedback records that no service has completed"
+        );
+    }
 }
 
 /// Whether a wake-up is repeated until it arrives. A gateway learns of a fence with its next append anyway.
@@ -156,6 +185,10 @@ impl NodeDevices {
                     by_node.entry(node).or_default().push(call);
                 }
                 Effect::Outbox => outbox = true,
+                Effect::DeadLettered { key, message_id } => report_dead_letter(&key, &message_id),
+                Effect::FeedbackDropped { reason, records } => {
+                    report_dropped_feedback(partition.id(), reason, records);
+                }
             }
         }
         let near = |node: NodeId| node == self.driver.node() || self.driver.transport().is_up(node);

@@ -264,6 +264,31 @@ pub struct SettleCommand {
     pub auth_version: u64,
 }
 
+/// Records a delivery whose session can't settle it if another connection takes the session over.
+///
+/// A first delivery is not recorded in advance, because that would cost every message another entry. A fenced gateway reports
+/// it afterward. That report can arrive after the next delivery, so gateways record a redelivery before they send it.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct NoteDelivery {
+    /// The receiving identity.
+    #[prost(message, required, tag = "1")]
+    pub key: DeviceKey,
+    /// The receiving session.
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    /// The message's sequence number.
+    #[prost(uint64, tag = "3")]
+    pub sequence: u64,
+    /// The session has ended without settling the message. Otherwise the session is about to get the message.
+    #[prost(bool, tag = "4")]
+    pub session_ended: bool,
+}
+
+impl NoteDelivery {
+    /// The feature level that has this operation. From this level on, an expired lock counts as a delivery too.
+    pub const LEVEL: u32 = 4;
+}
+
 /// How a receiver settles a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
@@ -359,7 +384,7 @@ pub struct BulkItem {
     /// The operation.
     #[prost(
         oneof = "Op",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29"
     )]
     pub op: Option<Op>,
 }
@@ -422,6 +447,8 @@ pub enum Op {
     Reindex(Reindex),
     #[prost(message, tag = "28")]
     ImportDevice(Box<ImportDevice>),
+    #[prost(message, tag = "29")]
+    NoteDelivery(NoteDelivery),
 }
 
 impl Op {
@@ -438,6 +465,7 @@ impl Op {
         match self {
             Op::OpenSession(open) if open.expiry_secs > 0 => 2,
             Op::CloseSession(close) if close.expiry_secs.is_some() => 2,
+            Op::NoteDelivery(_) => NoteDelivery::LEVEL,
             Op::Bulk(bulk) => bulk.level(),
             Op::GuardedBulk(_)
             | Op::NoteResult(_)
@@ -505,7 +533,7 @@ pub struct DeviceCommand {
     /// The operation.
     #[prost(
         oneof = "Op",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29"
     )]
     pub op: Option<Op>,
 }
@@ -712,7 +740,7 @@ pub struct DeviceReply {
     /// The opened session.
     #[prost(message, optional, tag = "6")]
     pub opened: Option<SessionOpened>,
-    /// The command (lock), or that which was stored (send).
+    /// The message to deliver (lock, noted delivery), or the stored message (send).
     #[prost(message, optional, tag = "7")]
     pub command: Option<CommandRow>,
     /// Locked feedback.

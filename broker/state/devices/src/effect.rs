@@ -1,7 +1,7 @@
 //! Effects: notifications that the leader sends once a round is committed and visible.
 //!
 //! Every replica computes effects, but only the leader performs them. A leader change can lose or repeat an effect,
-//! so an effect carries no data. It only prompts the gateway to fetch what it has missed.
+//! so nothing depends on an effect's data. It prompts the gateway to fetch what it has missed, or informs the operator.
 
 use crate::rows::{ConnectionPlace, DeviceKey};
 
@@ -32,4 +32,18 @@ pub enum Effect {
     },
     /// There are events that should become records of the stream.
     Outbox,
+    /// A cloud-to-device message has ended because it was delivered too often.
+    DeadLettered {
+        /// The identity that the message was sent to.
+        key: DeviceKey,
+        /// The sender's ID of the message.
+        message_id: String,
+    },
+    /// Feedback records were deleted although no service had completed them.
+    FeedbackDropped {
+        /// The limit that they reached: `full`, `expired` or `deliveries`.
+        reason: &'static str,
+        /// How many records.
+        records: u64,
+    },
 }

@@ -61,7 +61,7 @@ limits! {
     bulk_max, BULK_MAX: usize = 256;
     /// Commands that wait for one device.
     queue_max, QUEUE_MAX: u32 = limits::C2D_QUEUE_MAX as u32;
-    /// How often a command may be given back before it ends.
+    /// How often a command is delivered before it ends.
     deliveries_max, DELIVERIES_MAX: u32 = limits::C2D_DELIVERIES_DEFAULT;
     /// How long a command waits when its sender doesn't say.
     command_ttl_ms, COMMAND_TTL_MS: u64 = limits::C2D_TTL_MS_DEFAULT;

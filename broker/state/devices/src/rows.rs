@@ -403,10 +403,10 @@ pub struct CommandRow {
     /// When it is too old.
     #[prost(uint64, tag = "6")]
     pub expires_ms: u64,
-    /// How often it was given back on purpose.
+    /// Its earlier deliveries. The delivery that `lock_token` names is counted when it is abandoned or repeated.
     #[prost(uint32, tag = "7")]
     pub deliveries: u32,
-    /// The token of its lock; empty when it has none.
+    /// The token of its last lock, or the session of a [`crate::NoteDelivery`], which locks nothing. Otherwise empty.
     #[prost(string, tag = "8")]
     pub lock_token: String,
     /// When the lock ends.
@@ -439,7 +439,7 @@ pub enum Outcome {
     Success = 0,
     /// It was too old.
     Expired = 1,
-    /// It was given back too often.
+    /// It was delivered too often.
     DeliveryCountExceeded = 2,
     /// The device rejected it.
     Rejected = 3,

@@ -165,6 +165,22 @@ pub(super) async fn of_level_2(script: &mut Script<'_>) {
     script.device(Op::CloseSession(close), true).await;
 }
 
+/// A delivery that is reported after its session, and one that is recorded in advance. They need feature level 4.
+pub(super) async fn redelivery(script: &mut Script<'_>) {
+    let auth_version = script.auth_version("d1");
+    let open = OpenSession { key: key("d1"), auth_version, place: place(3, 2), ..OpenSession::default() };
+    let epoch = script.device(Op::OpenSession(open), true).await.opened.unwrap().session.epoch;
+    let send = SendCommand { key: key("d1"), command: command(AckMode::None, "again", 0) };
+    let sequence = script.device(Op::SendCommand(send), true).await.command.unwrap().sequence;
+    let note = |epoch, session_ended| {
+        Op::NoteDelivery(NoteDelivery { key: key("d1"), epoch, sequence, session_ended })
+    };
+    script.device(note(epoch - 1, true), true).await;
+    assert_eq!(script.device(note(epoch, false), true).await.command.unwrap().deliveries, 1);
+    let close = CloseSession { key: key("d1"), epoch, graceful: true, expiry_secs: Some(90) };
+    script.device(Op::CloseSession(close), true).await;
+}
+
 async fn commands(script: &mut Script<'_>) {
     let send = |name: &str, command| Op::SendCommand(SendCommand { key: key(name), command });
     let version = script.auth_version("d2");

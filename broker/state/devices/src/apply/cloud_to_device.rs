@@ -4,14 +4,17 @@
 //! ```text
 //! stored --lock--> locked --complete / reject--> ended          stored --too old, purge--> ended
 //!    ^               |
-//!    +-- abandon, lock over --+        abandoned too often --> ended
+//!    +-- abandon, lock over --+        delivered too often --> ended
 //! ```
+//!
+//! A delivery is counted when it is abandoned. A delivery that nobody settles leaves its token in the row, and is counted
+//! before the next delivery.
 
 use fleetline_state::{KeyKind, StateBatch, StateError};
 use fleetline_types::{mutant, situation};
 
 use super::Applied;
-use crate::command::{DeviceReply, LockCommand, SendCommand, Settle, SettleCommand};
+use crate::command::{DeviceReply, LockCommand, NoteDelivery, SendCommand, Settle, SettleCommand};
 use crate::effect::{Effect, Wake};
 use crate::error::DeviceError;
 use crate::rows::{CommandRow, DeviceKey, Outcome, QueueRow};
@@ -147,16 +150,70 @@ impl DeviceState {
         let now = self.now;
         let rows = self.commands_of(key)?;
         let free = |row: &CommandRow| !is_locked(row, now) || mutant("a command is given to two at a time");
-        let Some(row) = rows.into_iter().find(|row| free(row) && row.expires_ms > now) else {
+        for row in rows.into_iter().filter(|row| free(row) && row.expires_ms > now) {
+            if !row.lock_token.is_empty() {
+                situation("the lock of a command runs out, and it is given anew");
+            }
+            let command = self.deliver(key, row, &lock.token, now.saturating_add(lock.lock_ms), out)?;
+            if command.is_some() {
+                return Ok(DeviceReply { command, ..DeviceReply::default() });
+            }
+        }
+        Ok(DeviceReply::default())
+    }
+
+    /// Replies with the message if the session may deliver it.
+    pub(super) fn note_delivery(&mut self, note: &NoteDelivery, out: &mut StateBatch) -> Applied {
+        let key = &note.key;
+        if !note.session_ended {
+            self.live_session(key, note.epoch)?;
+        }
+        let Some(row) = self.row::<CommandRow>(KeyKind::Command, &key.numbered(note.sequence))? else {
             return Ok(DeviceReply::default());
         };
-        if !row.lock_token.is_empty() {
-            situation("the lock of a command runs out, and it is given anew");
+        let token = format!("session-{}", note.epoch);
+        let command = if note.session_ended {
+            // Another receiver may have the message, so only the next delivery can end it.
+            self.put_command(key, &CommandRow { deliveries: row.deliveries.saturating_add(1), ..row }, out);
+            None
+        } else if row.lock_token == token || is_locked(&row, self.now) {
+            Some(row)
+        } else {
+            self.deliver(key, row, &token, 0, out)?
+        };
+        Ok(DeviceReply { command, ..DeviceReply::default() })
+    }
+
+    /// Begins a delivery of an unlocked message. Ends the message instead if it has had all its deliveries.
+    fn deliver(
+        &mut self,
+        key: &DeviceKey,
+        mut row: CommandRow,
+        token: &str,
+        locked_until_ms: u64,
+        out: &mut StateBatch,
+    ) -> Result<Option<CommandRow>, StateError> {
+        if self.level >= NoteDelivery::LEVEL {
+            row.deliveries = row.deliveries.saturating_add(u32::from(!row.lock_token.is_empty()));
+            if row.deliveries >= self.limits.deliveries_max {
+                self.dead_letter(key, &row, out)?;
+                self.queue_changed(key, out)?;
+                return Ok(None);
+            }
         }
-        let locked_until_ms = now.saturating_add(lock.lock_ms);
-        let locked = CommandRow { lock_token: lock.token.clone(), locked_until_ms, ..row };
-        self.put_command(key, &locked, out);
-        Ok(DeviceReply { command: Some(locked), ..DeviceReply::default() })
+        let row = CommandRow { lock_token: token.to_owned(), locked_until_ms, ..row };
+        self.put_command(key, &row, out);
+        Ok(Some(row))
+    }
+
+    fn dead_letter(
+        &mut self,
+        key: &DeviceKey,
+        row: &CommandRow,
+        out: &mut StateBatch,
+    ) -> Result<(), StateError> {
+        self.effects.push(Effect::DeadLettered { key: key.clone(), message_id: row.message_id.clone() });
+        self.end_command(key, row, Outcome::DeliveryCountExceeded, out)
     }
 
     pub(super) fn settle_command(&mut self, settle: &SettleCommand, out: &mut StateBatch) -> Applied {
@@ -201,7 +258,7 @@ impl DeviceState {
         situation("a command is given back");
         if deliveries >= self.limits.deliveries_max {
             situation("a command was given back too often");
-            return self.end_command(key, &row, Outcome::DeliveryCountExceeded, out);
+            return self.dead_letter(key, &row, out);
         }
         let free = CommandRow { deliveries, lock_token: String::new(), locked_until_ms: 0, ..row };
         self.put_command(key, &free, out);

@@ -7,6 +7,7 @@ use fleetline_types::mutant;
 
 use super::Applied;
 use crate::command::{DeviceReply, LockFeedback, Settle, SettleFeedback};
+use crate::effect::Effect;
 use crate::error::DeviceError;
 use crate::rows::{AckMode, CommandRow, DeviceKey, FeedbackRow, Outcome};
 use crate::state::DeviceState;
@@ -31,6 +32,7 @@ impl DeviceState {
         if self.head.feedback >= self.limits.feedback_max {
             for (row_key, _) in self.scan::<FeedbackRow>(KeyKind::Feedback, b"", 1)? {
                 self.drop_feedback(row_key, out);
+                self.report_dropped("full", 1);
             }
         }
         let always = mutant("feedback tells of success whatever became of the command");
@@ -82,11 +84,18 @@ impl DeviceState {
         self.change_head(|head| head.feedback = head.feedback.saturating_sub(1));
     }
 
+    fn report_dropped(&mut self, reason: &'static str, records: u64) {
+        if records > 0 {
+            self.effects.push(Effect::FeedbackDropped { reason, records });
+        }
+    }
+
     pub(super) fn lock_feedback(&mut self, lock: &LockFeedback, out: &mut StateBatch) -> Applied {
         if self.lost.any() {
             return Ok(DeviceReply::default());
         }
         let mut locked = Vec::new();
+        let (mut expired, mut exhausted) = (0, 0);
         for (row_key, row) in self.scan::<FeedbackRow>(KeyKind::Feedback, b"", usize::MAX)? {
             if !row.lock_token.is_empty() && row.locked_until_ms > self.now {
                 continue;
@@ -94,6 +103,8 @@ impl DeviceState {
             let too_old = row.time_ms.saturating_add(self.limits.feedback_ttl_ms) <= self.now;
             if too_old || row.deliveries >= self.limits.feedback_deliveries_max {
                 self.drop_feedback(row_key, out);
+                expired += u64::from(too_old);
+                exhausted += u64::from(!too_old);
                 continue;
             }
             if locked.len() == self.limits.feedback_lock_max {
@@ -108,6 +119,8 @@ impl DeviceState {
             self.put(out, KeyKind::Feedback, row_key, &row);
             locked.push(row);
         }
+        self.report_dropped("expired", expired);
+        self.report_dropped("deliveries", exhausted);
         Ok(DeviceReply { feedback: locked, ..DeviceReply::default() })
     }
 

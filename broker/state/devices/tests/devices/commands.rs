@@ -373,3 +373,62 @@ fn a_long_queue_is_seen_completely_only_from_level_4() {
         assert_eq!(hub.ok(Op::PurgeCommands(PurgeCommands { key: d() })).number, u64::from(seen));
     }
 }
+
+fn at_level_4(messages: &[&str]) -> (Hub, Vec<u64>) {
+    let mut hub = Hub::with(&["d"]);
+    hub.state.set_level(NoteDelivery::LEVEL);
+    let sequences =
+        messages.iter().map(|text| hub.ok(send(&d(), command(text))).command.unwrap().sequence).collect();
+    (hub, sequences)
+}
+
+fn note(epoch: u64, sequence: u64, session_ended: bool) -> Op {
+    Op::NoteDelivery(NoteDelivery { key: d(), epoch, sequence, session_ended })
+}
+
+#[test]
+fn expired_locks_count_as_deliveries_from_level_4() {
+    let (mut hub, _) = at_level_4(&["poison", "next"]);
+    for count in 0..DELIVERIES_MAX {
+        let row = locked(&mut hub, &format!("t{count}")).unwrap();
+        assert_eq!((row.message_id.as_str(), row.deliveries), ("poison", count));
+        hub.now += 60_000;
+    }
+    let row = locked(&mut hub, "t").unwrap();
+    assert_eq!((row.message_id.as_str(), row.deliveries), ("next", 0));
+    assert_eq!(hub.effects, [Effect::DeadLettered { key: d(), message_id: "poison".into() }]);
+    assert_eq!(outcomes(&mut hub), [("poison".to_owned(), Outcome::DeliveryCountExceeded)]);
+}
+
+/// The first session is reported late. Each later session records its delivery in advance, and repeats that request.
+#[test]
+fn each_session_that_gets_a_message_counts_once() {
+    let (mut hub, sequences) = at_level_4(&["poison", "next"]);
+    let first = hub.open(&d(), place(1, 0)).session.epoch;
+    for count in 1..=DELIVERIES_MAX {
+        let epoch = hub.open(&d(), place(1, count.into())).session.epoch;
+        if count == 1 {
+            hub.refused(note(first, sequences[0], false), ErrorCode::DeviceConnectionClosedRemotely);
+            hub.ok(note(first, sequences[0], true));
+        }
+        for _ in 0..2 {
+            let deliveries = hub.ok(note(epoch, sequences[0], false)).command.map(|row| row.deliveries);
+            assert_eq!(deliveries, (count < DELIVERIES_MAX).then_some(count));
+        }
+    }
+    assert_eq!(waiting(&hub), ["next"]);
+    assert_eq!(outcomes(&mut hub), [("poison".to_owned(), Outcome::DeliveryCountExceeded)]);
+}
+
+#[test]
+fn a_noted_delivery_is_no_lock_and_needs_level_4() {
+    let (mut hub, sequences) = at_level_4(&["a"]);
+    let epoch = hub.open(&d(), place(1, 1)).session.epoch;
+    let token = hub.ok(note(epoch, sequences[0], false)).command.unwrap().lock_token;
+    let auth = hub.auth(&d());
+    hub.refused(settle(&d(), auth, &token, Settle::Complete), ErrorCode::DeviceMessageLockLost);
+    hub.ok(settle_in_session(&d(), epoch, sequences[0], Settle::Abandon));
+    assert_eq!(locked(&mut hub, "t").unwrap().deliveries, 1);
+    hub.state.set_level(3);
+    hub.refused(note(epoch, sequences[0], true), ErrorCode::ArgumentInvalid);
+}
