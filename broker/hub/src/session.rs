@@ -26,6 +26,7 @@
 //! [`crate::devices::connections`].
 
 mod cursors;
+mod deliveries;
 mod lifecycle;
 mod requests;
 

@@ -209,12 +209,7 @@ impl Device {
         let Some(at) = self.links.iter().position(|link| link.id == id) else { return };
         let link = self.links.swap_remove(at);
         match link.node {
-            DeviceNode::Commands => {
-                // Its messages are fetched again for the next link. Messages that are being settled stay locked.
-                let Commands { fetched, open } = *self.commands.take().unwrap_or_default();
-                let dropped = fetched.into_iter().map(|row| row.sequence);
-                self.conversation.commands.restart(dropped.chain(open.into_values()));
-            }
+            DeviceNode::Commands => self.release_commands(),
             DeviceNode::Twin if link.to_device => {
                 self.twin.replies.clear();
                 self.twin.notifies = false;
@@ -295,13 +290,35 @@ impl Device {
         self.is_open && self.conversation.commands.is_expected()
     }
 
-    /// Commands were fetched.
-    pub(crate) fn on_commands(&mut self, rows: Vec<CommandRow>) {
+    /// The link for commands has ended. The next link gets its messages again, except those that are being settled. The
+    /// oldest unsettled message is abandoned, so that its delivery counts.
+    pub(crate) fn release_commands(&mut self) {
+        let Commands { fetched, open } = *self.commands.take().unwrap_or_default();
+        let oldest = open.values().copied().min();
+        let others = open.into_values().filter(|sequence| Some(*sequence) != oldest);
+        self.conversation.commands.restart(fetched.into_iter().map(|row| row.sequence).chain(others));
+        if let Some(sequence) = oldest {
+            self.conversation.push(Work::Settle { request: None, sequence, settle: Settle::Abandon });
+        }
+    }
+
+    /// Commands were fetched. Returns the unsettled deliveries whose commands have left the queue.
+    pub(crate) fn on_commands(&mut self, rows: Vec<CommandRow>) -> Vec<SentId> {
+        let ended = self.conversation.commands.take_ended(&rows);
+        let mut obsolete = Vec::new();
+        if let Some(commands) = &mut self.commands {
+            commands.open.retain(|sent, sequence| {
+                let has_ended = ended.contains(sequence);
+                obsolete.extend(has_ended.then_some(*sent));
+                !has_ended
+            });
+        }
         let listens = self.receiver(DeviceNode::Commands).is_some();
         let rows = self.conversation.commands.take_new(rows, listens);
         if !rows.is_empty() {
             self.commands.get_or_insert_default().fetched.extend(rows);
         }
+        obsolete
     }
 
     pub(crate) fn next_command(&self) -> Option<&CommandRow> {

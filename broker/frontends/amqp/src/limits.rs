@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use fleetline_amqp::Limits;
+use fleetline_hub::session::CommandCursor;
 
 /// The limits of the AMQP front end. They apply per connection unless stated otherwise.
 #[derive(Clone, Debug)]
@@ -51,7 +52,8 @@ pub struct AmqpLimits {
 impl Default for AmqpLimits {
     fn default() -> AmqpLimits {
         AmqpLimits {
-            engine: Limits::default(),
+            // One SDK pools 995 devices, and those that settle nothing must not block the others.
+            engine: Limits { unsettled_max: 1024 * CommandCursor::WINDOW, ..Limits::default() },
             connections_max: 100_000,
             login_timeout: Duration::from_secs(10),
             token_timeout: Duration::from_secs(60),
@@ -62,7 +64,7 @@ impl Default for AmqpLimits {
             requests_window: 16,
             commands_window: 32,
             events_window: 64,
-            deliveries_max: 16,
+            deliveries_max: CommandCursor::WINDOW,
             readers_max: 64,
             read_bytes: 256 << 10,
             services_max: 64,

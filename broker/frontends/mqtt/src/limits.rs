@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use fleetline_hub::session::CommandCursor;
 use fleetline_mqtt::Limits;
 
 /// Bytes of an MQTT client's CONNECT: room for the largest will and the largest password that the protocol allows.
@@ -47,7 +48,7 @@ impl Default for MqttLimits {
             connections_max: 1_000_000,
             silence_max: Duration::from_secs(1767),
             in_flight_max: 4096,
-            deliveries_max: 16,
+            deliveries_max: CommandCursor::WINDOW,
             output_bytes_max: 512 << 10,
             expiry_grace: Duration::ZERO,
         }

@@ -67,6 +67,8 @@ pub struct Link {
     fetched: AtomicU8,
     /// The session needs no changes of the desired properties up to this version.
     desired_version: AtomicU64,
+    /// The command whose current delivery the leader has recorded, or 0.
+    pub(crate) noted_command: AtomicU64,
     /// `None` after [`Link::refuse_methods`].
     methods: Mutex<Option<Vec<MethodJob>>>,
     waker: AtomicWaker,
@@ -115,6 +117,7 @@ impl Link {
             notified: AtomicU8::new(0),
             fetched: AtomicU8::new(0),
             desired_version: AtomicU64::new(0),
+            noted_command: AtomicU64::new(0),
             methods: Mutex::new(Some(Vec::new())),
             waker: AtomicWaker::new(),
             ground: Mutex::default(),

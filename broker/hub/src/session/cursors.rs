@@ -2,13 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use fleetline_devices::limits::QUEUE_MAX;
 use fleetline_devices::{CommandRow, DesiredChange};
 use serde_json::Value;
+
+/// The most new commands that one fetch asks for.
+const FETCH_MAX: usize = 16;
 
 /// Tracks the commands in flight to a device, and where the next fetch starts.
 ///
 /// A command is held from its fetch until the leader has answered its settlement. A held command is never delivered
-/// twice, wherever the next fetch starts.
+/// twice, wherever the next fetch starts. A command that ends in another way is held until a fetch shows that it is gone.
 #[derive(Debug, Default)]
 pub struct CommandCursor {
     /// The next fetch starts after this sequence number.
@@ -21,6 +25,10 @@ pub struct CommandCursor {
 }
 
 impl CommandCursor {
+    /// The default limit of unsettled messages. It exceeds a full queue and one more fetch, so the commands that a device
+    /// leaves unsettled never keep a new command from it.
+    pub const WINDOW: usize = 80;
+
     /// Notes that there may be new commands. `listens` says whether the device is subscribed to them.
     pub fn want(&mut self, listens: bool) {
         self.wanted = listens;
@@ -43,8 +51,24 @@ impl CommandCursor {
         }
         self.wanted = false;
         self.looking = true;
+        if self.held.len() > QUEUE_MAX as usize {
+            // Some held commands have expired or were purged. A fetch of the whole queue shows which.
+            self.after = 0;
+        }
         let in_front = self.held.range(self.after.saturating_add(1)..).count();
-        Some((self.after, room + in_front))
+        Some((self.after, room.min(FETCH_MAX) + in_front))
+    }
+
+    /// Releases the held commands that the fetch of `rows` has passed without finding them, and returns them. Call it before
+    /// [`CommandCursor::take_new`].
+    pub fn take_ended(&mut self, rows: &[CommandRow]) -> Vec<u64> {
+        let Some(last) = rows.last().filter(|_| !self.void) else { return Vec::new() };
+        let is_gone = |held: &u64| *held > self.after && rows.iter().all(|row| row.sequence != *held);
+        let ended: Vec<u64> = self.held.range(..last.sequence).copied().filter(is_gone).collect();
+        for sequence in &ended {
+            self.held.remove(sequence);
+        }
+        ended
     }
 
     /// Ends a fetch. Returns the rows that aren't held yet, and holds them. Returns none if the device has
@@ -200,6 +224,22 @@ mod tests {
         assert!(cursor.take_new(rows(&[5]), false).is_empty());
         cursor.want(true);
         assert_eq!(cursor.look(3), Some((4, 3)));
+    }
+
+    /// One early command stays in the queue, and all others are purged without being settled.
+    #[test]
+    fn ended_commands_never_fill_the_window() {
+        let mut cursor = CommandCursor::default();
+        let mut ended = Vec::new();
+        for sequence in 1..=200 {
+            cursor.want(true);
+            let (after, _) = cursor.look(CommandCursor::WINDOW - cursor.held()).unwrap();
+            let found = if after == 0 && sequence > 1 { vec![1, sequence] } else { vec![sequence] };
+            ended.extend(cursor.take_ended(&rows(&found)));
+            assert_eq!(new(&mut cursor, &found), [sequence]);
+        }
+        assert_eq!(ended, (2..=151).collect::<Vec<u64>>());
+        assert_eq!(cursor.held(), 50);
     }
 
     fn change(version: u64) -> DesiredChange {

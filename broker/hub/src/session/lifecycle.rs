@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use fleetline_devices::{
     Ask, CloseSession, Connect, ConnectionPlace, DeviceKey, Op, OpenSession, Proof, Request, SessionOpened,
+    Settle,
 };
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_types::{Backoff, PartitionId};
@@ -99,13 +100,18 @@ pub async fn close_keeping<T, S, C>(
     hub: Arc<dyn DeviceHub>,
     partition: PartitionId,
     link: &Arc<Link>,
-    ending: Ending<T, S, C>,
+    mut ending: Ending<T, S, C>,
     expiry_secs: Option<u32>,
 ) {
     // Callers of direct methods get their error now.
     drop(link.take_methods());
-    if link.is_over() || link.epoch() == 0 {
+    if link.epoch() == 0 {
         return;
+    }
+    if link.is_over() {
+        // The leader accepts no settlement, but an abandoned command still counts as delivered.
+        ending.running = None;
+        ending.duties.retain(|duty| matches!(duty, Work::Settle { settle: Settle::Abandon, .. }));
     }
     let duties = async {
         if let Some(running) = ending.running {

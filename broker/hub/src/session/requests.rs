@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use fleetline_devices::{
-    Ask, DeviceAnswer, DeviceCommand, ErrorReply, Op, PatchReported, Request, SettleCommand, Subscribe,
-    TwinRow,
+    Ask, DeviceAnswer, DeviceCommand, ErrorReply, Op, PatchReported, Request, Settle, SettleCommand,
+    Subscribe, TwinRow,
 };
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::json_text;
@@ -15,7 +15,7 @@ use fleetline_iothub::topics::error_body;
 use fleetline_twins::Section;
 use fleetline_types::{Backoff, PartitionId};
 
-use super::{Done, End, TwinAnswer, Work, with_version_last};
+use super::{Done, End, TwinAnswer, Work, deliveries, with_version_last};
 use crate::devices::connections::Link;
 use crate::devices::hub::{AskError, DeviceHub, answered};
 
@@ -72,6 +72,7 @@ pub async fn perform<T, S, C>(
             Ok(Done::Subscribed { request, add, remove })
         }
         Work::Settle { request, sequence, settle } => {
+            let is_uncounted = settle == Settle::Abandon && !deliveries::take_noted(&link, sequence);
             let op = Op::SettleCommand(SettleCommand {
                 key: link.key.clone(),
                 token: String::new(),
@@ -87,16 +88,27 @@ pub async fn perform<T, S, C>(
                     // too high.
                     (Err(error), true) if is_lock_lost(&error) => None,
                     (Err(error), false) if is_lock_lost(&error) => Some(error),
-                    (Err(error), _) => return Err(ended(error)),
+                    (Err(error), may_be_done) => {
+                        let end = ended(error);
+                        if end == End::Over && is_uncounted && !may_be_done {
+                            deliveries::count_late(hub.as_ref(), partition, &link, sequence).await;
+                        }
+                        return Err(end);
+                    }
                 };
             Ok(Done::Settled { request, sequence, settle, lost })
         }
         Work::Commands { .. } if link.skips_fetch(Link::COMMANDS) => Ok(Done::Commands(Vec::new())),
         Work::Desired { .. } if link.skips_fetch(Link::DESIRED) => Ok(Done::Desired(Vec::new())),
-        Work::Commands { after, limit } => {
+        Work::Commands { after, limit } => loop {
             let answer = ask_until_answered(&hub, partition, Request::Commands(ask(after, limit))).await.0;
-            Ok(Done::Commands(answer.map_err(ended)?.commands))
-        }
+            let mut rows = answer.map_err(ended)?.commands;
+            // A later fetch may be behind a command that the device has not settled.
+            let Some(first) = rows.first_mut().filter(|_| after == 0) else { break Ok(Done::Commands(rows)) };
+            if deliveries::may_deliver(hub.as_ref(), partition, &link, first).await {
+                break Ok(Done::Commands(rows));
+            }
+        },
         Work::Desired { after } => {
             let answer = ask_until_answered(&hub, partition, Request::Desired(ask(after, 0)))
                 .await

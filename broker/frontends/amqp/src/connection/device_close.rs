@@ -46,7 +46,8 @@ impl Front {
         let per_partition = u64::from(QUEUES.div_ceil(self.context.gateway.hub.partitions().max(1)));
         let mut queues: BTreeMap<(PartitionId, u64), Queue> = BTreeMap::new();
         for id in open {
-            let Some(device) = self.forget_device(id) else { continue };
+            let Some(mut device) = self.forget_device(id) else { continue };
+            device.release_commands();
             if device.has_duties() {
                 // Its settlements would be lost if it reconnected while it waits.
                 self.close_in_order(Queue::from([device]));

@@ -187,7 +187,11 @@ impl Front {
             Ok(Worked::Settled { sequence, settle, lost, .. }) => {
                 device.on_settled(sequence, settle == Settle::Abandon || lost.is_some());
             }
-            Ok(Worked::Commands(rows)) => device.on_commands(rows),
+            Ok(Worked::Commands(rows)) => {
+                for sent in device.on_commands(rows) {
+                    self.settle_sent(sent, &Outcome::Released);
+                }
+            }
             Ok(Worked::Desired(changes)) => device.on_desired(&changes),
             Ok(Worked::Subscribed { request: LinkChange::Attach(link), .. }) => {
                 self.confirm_device_link(link)

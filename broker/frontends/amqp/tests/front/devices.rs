@@ -306,7 +306,7 @@ async fn batch_with_a_bad_message() {
     assert_eq!(world.bodies(), ["3"]);
 }
 
-/// What a link had and didn't settle comes again, in order, without a higher count.
+/// What a link had and didn't settle comes again, in order. Only the oldest message has a higher count.
 #[tokio::test(start_paused = true)]
 async fn commands_of_a_lost_link() {
     let world = World::new().await;
@@ -321,8 +321,57 @@ async fn commands_of_a_lost_link() {
         let (_, _, payload) = client.delivery(commands).await;
         assert_eq!(body(&payload), at.to_string());
         let count = Message::parse(&payload).unwrap().message_annotations.get("iothub-deliverycount");
-        assert_eq!(count, Some(Value::Ubyte(0)));
+        assert_eq!(count, Some(Value::Ubyte(u8::from(at == 1))));
     }
+}
+
+/// The device gets both messages at each start. Its old connection either ends, or stays open until it is taken over.
+#[tokio::test(start_paused = true)]
+async fn a_command_that_crashes_its_device_ends_alone() {
+    for stays_open in [false, true] {
+        let world = World::new().await;
+        world.hub.raise_level(4);
+        world.command("a", command("poison"));
+        world.command("a", command("next"));
+        let mut crashed = Vec::new();
+        for start in 0..=10 {
+            let mut client = world.device("a").await;
+            let commands = client.receiver(COMMANDS, 10).await;
+            if start < 10 {
+                assert_eq!(body(&client.delivery(commands).await.2), "poison", "start {start}");
+            }
+            let (_, _, payload) = client.delivery(commands).await;
+            assert_eq!(body(&payload), "next", "start {start}");
+            let count = Message::parse(&payload).unwrap().message_annotations.get("iothub-deliverycount");
+            assert_eq!(count, Some(Value::Ubyte(0)));
+            crashed.extend(stays_open.then_some(client));
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        assert_eq!(world.hub.view(&DeviceKey::device("a")).commands, 1);
+        drop(crashed);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unsettled_commands_do_not_block_later_commands() {
+    let world = World::new().await;
+    let key = DeviceKey::device("a");
+    let mut client = world.device("a").await;
+    let commands = client.receiver(COMMANDS, 200).await;
+    let mut ids = Vec::new();
+    for number in 1..=120 {
+        world.command("a", command(&number.to_string()));
+        let (id, _, payload) = client.delivery(commands).await;
+        assert_eq!(body(&payload), number.to_string());
+        ids.push(id);
+        if number % 50 == 0 {
+            let purge = fleetline_devices::PurgeCommands { key: key.clone() };
+            world.hub.apply_to(&key, fleetline_devices::Op::PurgeCommands(purge));
+        }
+    }
+    // A delivery whose command is still queued can be settled.
+    client.dispose(ids[100], true, DeliveryState::Accepted).await;
+    wait_for(&world, 19).await;
 }
 
 /// Credit that is drained comes back when there is nothing, and not before what there is.

@@ -14,7 +14,7 @@ use fleetline_hub::devices::connections::MethodJob;
 use fleetline_hub::devices::hub::MethodAnswer;
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::session;
-use fleetline_hub::session::{DeviceSession, TwinAnswer};
+use fleetline_hub::session::{CommandCursor, DeviceSession, TwinAnswer};
 use fleetline_iothub::bag::{SystemProperty, format_time};
 use fleetline_iothub::names::Identity;
 use fleetline_iothub::topics;
@@ -131,7 +131,7 @@ impl Session {
             open_requests: Vec::new(),
             acks: VecDeque::new(),
             sent: 0,
-            last_id: 0,
+            last_id: packet_id_base(opened.session.epoch),
             deliveries: Vec::new(),
             conversation: DeviceSession::default(),
             methods: BTreeMap::new(),
@@ -400,8 +400,12 @@ impl Session {
         self.conversation.next(room, listens)
     }
 
-    /// The requests that must be completed after the connection has ended.
+    /// The requests that must be completed after the connection has ended. The oldest unacknowledged command is abandoned, so
+    /// that its delivery counts.
     pub(crate) fn take_duties(&mut self) -> Vec<Work> {
+        if let Some(sequence) = self.deliveries.drain(..).filter_map(|delivery| delivery.sequence).min() {
+            self.conversation.push(Work::Settle { request: (), sequence, settle: Settle::Abandon });
+        }
         self.conversation.take_duties()
     }
 
@@ -425,6 +429,7 @@ impl Session {
                 self.want_commands();
             }
             Done::Commands(rows) => {
+                self.forget_ended(&rows);
                 let qos = self.commands_qos();
                 let new = self.conversation.commands.take_new(rows, qos.is_some());
                 for command in new {
@@ -439,6 +444,16 @@ impl Session {
             }
         }
         Ok(())
+    }
+
+    /// Stops waiting for the PUBACKs of commands that have left the queue.
+    fn forget_ended(&mut self, rows: &[CommandRow]) {
+        let ended = self.conversation.commands.take_ended(rows);
+        // [MQTT5-3.3.4-9]: a client that has set a low Receive Maximum still counts them.
+        if self.limits.deliveries_max >= CommandCursor::WINDOW {
+            self.deliveries
+                .retain(|delivery| delivery.sequence.is_none_or(|sequence| !ended.contains(&sequence)));
+        }
     }
 
     fn answer_twin_request(&mut self, rid: &str, answer: &TwinAnswer, out: &mut Vec<u8>) {
@@ -571,6 +586,13 @@ impl Session {
             }
         }
     }
+}
+
+/// The number after which a connection's packet IDs begin. A packet ID serves as a command's lock token, and a client can send
+/// the PUBACK for an earlier connection on this one. So each log entry since that connection moves the IDs on by a prime that is
+/// larger than a queue of commands.
+fn packet_id_base(epoch: u64) -> u16 {
+    ((epoch >> 8) as u16).wrapping_mul(251)
 }
 
 /// The identity of a key.

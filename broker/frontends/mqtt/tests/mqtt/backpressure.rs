@@ -150,21 +150,21 @@ async fn answers_that_are_never_acknowledged() {
     let answers = "$iothub/twin/res/#";
     assert_eq!(a.subscribe(1, &[(answers, QoS::AtLeastOnce)]).await, "suback 1 [01]");
     let get = publish(Version::V5, "$iothub/twin/GET/?$rid=7", b"", 0);
-    let mut open = 0;
+    let mut open = Vec::new();
     for number in 0..1000 {
         a.send(&get).await;
         let line = a.next().await;
         let id: u16 = line.split(' ').nth(1).unwrap().parse().unwrap();
         assert!(line.contains("$iothub/twin/res/200/?$rid=7"), "{number}: {line}");
-        open += usize::from(id != 0);
-        assert!(open <= 3, "{number}");
+        open.extend((id != 0).then_some(id));
+        assert!(open.len() <= 3, "{number}");
     }
     // An acknowledgement makes room for one.
-    a.puback(2).await;
+    a.puback(open[1]).await;
     a.send(&[get.clone(), get].concat()).await;
     let ids: Vec<String> =
         a.take(2).await.iter().map(|line| line.split(' ').nth(1).unwrap().to_owned()).collect();
-    assert_eq!(ids, ["4", "0"]);
+    assert_eq!(ids, [open[2] + 1, 0].map(|id| id.to_string()));
 }
 
 /// All 65,535 packet ids are open at once: each is answered, in order, and the same ids again.

@@ -1,6 +1,6 @@
 //! Commands: delivered at least once, until they are acknowledged.
 
-use fleetline_devices::Wake;
+use fleetline_devices::{DeviceKey, Op, PurgeCommands, Wake};
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::{QoS, Version};
 
@@ -155,5 +155,63 @@ async fn packets_too_large_for_the_client() {
     world.command("a", "x".repeat(1000).as_bytes());
     world.command("a", b"fits");
     assert_eq!(bodies(&arrived(&mut client).await), ["fits"]);
+    assert_eq!(world.view("a").commands, 1);
+}
+
+/// The device gets both messages at each start. Its old connection either ends, or stays open until it is taken over.
+#[tokio::test(start_paused = true)]
+async fn a_command_that_crashes_its_device_ends_alone() {
+    for stays_open in [false, true] {
+        let world = World::new().await;
+        world.hub.raise_level(4);
+        let mut client = world.connect("a").await;
+        client.subscribe(1, &[(COMMANDS, QoS::AtLeastOnce)]).await;
+        world.command("a", b"poison");
+        world.command("a", b"next");
+        for start in 0..10 {
+            assert_eq!(bodies(&arrived(&mut client).await), ["poison", "next"], "start {start}");
+            let crashed = stays_open.then_some(client);
+            settle().await;
+            client = world.connect("a").await;
+            settle().await;
+            drop(crashed);
+        }
+        assert_eq!(bodies(&arrived(&mut client).await), ["next"]);
+        assert_eq!(world.view("a").commands, 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unacknowledged_commands_do_not_block_later_commands() {
+    let world = World::new().await;
+    let key = DeviceKey::device("a");
+    let mut client = world.connect("a").await;
+    client.subscribe(1, &[(COMMANDS, QoS::AtLeastOnce)]).await;
+    for number in 1..=120 {
+        let body = number.to_string();
+        world.command("a", body.as_bytes());
+        assert_eq!(bodies(&arrived(&mut client).await), [body.as_str()]);
+        if number % 50 == 0 {
+            world.hub.apply_to(&key, Op::PurgeCommands(PurgeCommands { key: key.clone() }));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_acknowledgement_for_an_earlier_connection_completes_no_other_command() {
+    let world = World::new().await;
+    let key = DeviceKey::device("a");
+    let mut client = world.connect("a").await;
+    client.subscribe(1, &[(COMMANDS, QoS::AtLeastOnce)]).await;
+    world.command("a", b"old");
+    let old = arrived(&mut client).await;
+    drop(client);
+    settle().await;
+    world.hub.apply_to(&key, Op::PurgeCommands(PurgeCommands { key: key.clone() }));
+    world.command("a", b"new");
+    let mut client = world.connect("a").await;
+    assert_eq!(bodies(&arrived(&mut client).await), ["new"]);
+    client.puback(old[0].0).await;
+    settle().await;
     assert_eq!(world.view("a").commands, 1);
 }

@@ -23,6 +23,8 @@ struct Play {
     /// Whom the client speaks for.
     key: DeviceKey,
     calls: VecDeque<JoinHandle<MethodAnswer>>,
+    /// The number before the hub's first packet ID on this connection. Transcripts count the hub's IDs from 1.
+    id_base: Option<u16>,
 }
 
 fn key_of(id: &str) -> DeviceKey {
@@ -63,7 +65,7 @@ impl Play {
             PutDevice { key: key.clone(), spec, condition: Condition::absent(), ..PutDevice::default() };
         world.hub.apply_to(&key, Op::PutDevice(put));
         let client = world.open();
-        Play { world, client, key, calls: VecDeque::new() }
+        Play { world, client, key, calls: VecDeque::new(), id_base: None }
     }
 
     async fn connect(&mut self, line: &str) {
@@ -80,6 +82,7 @@ impl Play {
         self.client = self.world.open();
         self.client.connect(&connect).await;
         self.key = key_of(id);
+        self.id_base = None;
     }
 
     async fn say(&mut self, what: &str, rest: &str) {
@@ -105,7 +108,7 @@ impl Play {
                     publish_with(Version::V311, topic, body, id.parse().unwrap(), |packet| packet.dup = dup);
                 self.client.send(&packet).await;
             }
-            "puback" => self.client.puback(rest.parse().unwrap()).await,
+            "puback" => self.client.puback(self.id_base.unwrap_or(0) + rest.parse::<u16>().unwrap()).await,
             "ping" => self.client.send(&[0xc0, 0]).await,
             "disconnect" => self.client.disconnect(0).await,
             _ => panic!("{what}"),
@@ -179,6 +182,13 @@ impl Play {
         }
     }
 
+    fn renumbered(&mut self, line: String) -> String {
+        let publish = line.strip_prefix("publish ").and_then(|rest| rest.split_once(' '));
+        let Some((id, rest)) = publish.filter(|(id, _)| *id != "0") else { return line };
+        let id: u16 = id.parse().unwrap();
+        format!("publish {} {rest}", id - *self.id_base.get_or_insert(id - 1))
+    }
+
     async fn line(&mut self, line: &str) {
         let (side, rest) = line.split_once(' ').unwrap();
         let (what, said) = rest.split_once(' ').unwrap_or((rest, ""));
@@ -188,6 +198,7 @@ impl Play {
             "=" => self.serve(what, said).await,
             "<" => {
                 let came = self.client.next().await;
+                let came = self.renumbered(came);
                 assert!(fits(rest, &came), "expected: {rest}\n    came: {came}");
             }
             _ => panic!("{line}"),
