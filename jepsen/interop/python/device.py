@@ -271,7 +271,7 @@ def refuses_bad_reports(options):
 
 @both("desired_changes")
 def hears_desired_changes(options):
-    """on_twin_desired_properties_patch_received: each change once, in order, with $version; a replacement is whole."""
+    """on_twin_desired_properties_patch_received: each change once, in order, with $version and removals."""
     identity, device = connected("py-desired", options)
     device_id, inbox = identity["deviceId"], Inbox()
     device.on_twin_desired_properties_patch_received = inbox.put
@@ -284,7 +284,7 @@ def hears_desired_changes(options):
         body={"properties": {"desired": {"whole": 1}}},
         headers={"If-Match": "*"},
     )
-    equal(inbox.next("replacement"), {"whole": 1, "$version": version + 1}, "replacement")
+    equal(inbox.next("replacement"), {"whole": 1, "n": None, "$version": version + 1}, "replacement")
     # Tags are no business of the device.
     expect("PATCH", f"/twins/{device_id}", body={"tags": {"floor": 1}}, headers={"If-Match": "*"})
     last = patch_desired(device_id, {"n": "last"})

@@ -201,7 +201,8 @@ pub struct DesiredChange {
     /// The version that it led to.
     #[prost(uint64, tag = "1")]
     pub version: u64,
-    /// The patch, or the whole document after a replacement: JSON text of an object.
+    /// A merge patch: JSON text of an object. After a replacement it is the whole document, and from feature level 4 on
+    /// it also has a null for each removed property.
     #[prost(bytes = "bytes", tag = "2")]
     pub patch: Bytes,
 }

@@ -20,6 +20,7 @@ mod limits;
 mod merge;
 mod metadata;
 mod parse;
+mod removals;
 mod section;
 mod tags;
 #[cfg(test)]
@@ -31,5 +32,6 @@ pub use fleetline_types::utc::format_time;
 pub use limits::{DocumentLimits, INTEGER_MAX, INTEGER_MIN, counted_size};
 pub use metadata::Metadata;
 pub use parse::{TEXT_DEPTH_MAX, check_patch, parse_object, parse_patch};
+pub use removals::{PropertyNames, add_removals};
 pub use section::{SECTION_BYTES_MAX, Section};
 pub use tags::{merge_tags, replace_tags};

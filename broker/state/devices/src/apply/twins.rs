@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use fleetline_iothub::model::twin_etag;
 use fleetline_state::{KeyKind, StateBatch, StateError};
-use fleetline_twins::{Section, TwinError, merge_tags, parse_patch, replace_tags};
+use fleetline_twins::{Section, TwinError, add_removals, merge_tags, parse_patch, replace_tags};
 use fleetline_types::mutant;
 use serde_json::{Map, Value, json};
 
@@ -14,6 +14,10 @@ use crate::effect::{Effect, Wake};
 use crate::error::DeviceError;
 use crate::rows::{DesiredChange, DeviceKey, TwinRow};
 use crate::state::{DeviceState, Fail, missing};
+
+/// From this feature level on, the patch of a replacement has its removals, a new session gets the names of the desired
+/// properties, and reported changes count in the twin's version.
+pub(super) const EXACT_TWINS_LEVEL: u32 = 4;
 
 impl DeviceState {
     pub(super) fn patch_twin(&mut self, patch: &PatchTwin, out: &mut StateBatch) -> Applied {
@@ -40,10 +44,15 @@ impl DeviceState {
         let mut changes = Map::new();
         if !patch.desired.is_empty() {
             let mut section = section(&twin.desired)?;
+            let replaced =
+                (patch.replace && self.level >= EXACT_TWINS_LEVEL).then(|| section.document.clone());
             self.change_desired(&mut section, &patch.desired, patch.replace)?;
             twin.desired = section.encode().into();
-            let change = own_members(&patch.desired)?;
+            let mut change = own_members(&patch.desired)?;
             changes.insert("properties".to_owned(), json!({ "desired": with_metadata(&change, &section) }));
+            if let Some(replaced) = replaced {
+                add_removals(&mut change, &replaced);
+            }
             self.remember(&mut twin, section.version, change);
         }
         if !patch.tags.is_empty() {

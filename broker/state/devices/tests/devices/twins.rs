@@ -147,6 +147,22 @@ fn recent_changes() {
     assert_eq!(twin(&hub).recent.len(), 2, "of 13 KiB each");
 }
 
+/// Replicas of release 0.3.0 store the new document alone.
+#[test]
+fn a_replacement_has_its_removals_from_level_4() {
+    let new = json!({"a": 1, "c": {"d": 3}, "f": 4});
+    for (level, expected) in
+        [(3, new.clone()), (4, json!({"a": 1, "b": null, "c": {"d": 3, "e": null}, "f": 4}))]
+    {
+        let mut hub = Hub::with(&["d"]);
+        hub.state.set_level(level);
+        hub.ok(patch("", r#"{"a":1,"b":2,"c":{"d":1,"e":{"x":2}},"f":{"g":1}}"#, false));
+        hub.ok(patch("", &new.to_string(), true));
+        assert_eq!(json(&twin(&hub).recent[1].patch), expected);
+        assert_eq!(document(&twin(&hub).desired), (3, new.clone()));
+    }
+}
+
 /// Who is connected is woken for desired, not for tags or reported, and not when gone.
 #[test]
 fn wakes() {
