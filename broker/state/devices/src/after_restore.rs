@@ -174,8 +174,10 @@ impl Renewal {
                 let raised = |version| versions::raised(version, created_ms, self.wishes.now_ms);
                 let desired = section(&twin.desired, raised)?;
                 let reported = section(&twin.reported, raised)?;
+                let version = raised(twin.version);
+                let reports = raised(twin.shown_version()).saturating_sub(version);
                 // A gateway that has missed changes reads the whole twin.
-                TwinRow { desired, reported, version: raised(twin.version), recent: Vec::new(), ..twin }
+                TwinRow { desired, reported, version, reports, recent: Vec::new(), ..twin }
                     .encode_to_vec()
                     .into()
             }
@@ -449,5 +451,24 @@ mod tests {
             assert_eq!(owner(&key.numbered(u64::MAX)), key);
             assert_eq!(owner(&key.numbered(0)), key);
         }
+    }
+
+    #[test]
+    fn the_shown_version_of_a_twin_with_many_reports_rises() {
+        let section = Bytes::from(Section::new(1).encode());
+        let twin = TwinRow {
+            desired: section.clone(),
+            reported: section,
+            version: 7,
+            reports: 900 * STEP,
+            ..TwinRow::default()
+        };
+        let rows = [
+            (KeyKind::Device, b"d".to_vec(), device("d", "k").encode_to_vec()),
+            (KeyKind::Twin, b"d".to_vec(), twin.encode_to_vec()),
+        ];
+        let (store, _) = renewed(&rows, Wishes::default());
+        let found: TwinRow = read(&store, KeyKind::Twin, b"d").unwrap();
+        assert_eq!(found.shown_version(), twin.shown_version() + STEP);
     }
 }

@@ -148,7 +148,7 @@ pub(crate) fn twin_field(parts: &impl TwinParts, name: &str) -> Result<Option<Va
         "deviceId" => parts.key().device.as_str().into(),
         "moduleId" => return Ok(some(&parts.key().module).map(Value::from)),
         "etag" => twin_etag(twin.version).into(),
-        "version" => twin.version.into(),
+        "version" => twin.shown_version().into(),
         "modelId" => twin.model_id.as_str().into(),
         "tags" if twin.tags.is_empty() => Map::new().into(),
         "tags" => serde_json::from_slice(&twin.tags).map_err(malformed)?,

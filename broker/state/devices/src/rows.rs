@@ -181,7 +181,7 @@ pub struct TwinRow {
     /// A `fleetline_twins::Section`.
     #[prost(bytes = "bytes", tag = "3")]
     pub reported: Bytes,
-    /// Counts changes of tags and desired; from 1 on. Its etag is of this number.
+    /// Counts changes of tags and desired; from 1 on. Its etag is of this number. See also [`TwinRow::shown_version`].
     #[prost(uint64, tag = "4")]
     pub version: u64,
     /// The last desired changes, oldest first, so that a gateway can hand on what it missed.
@@ -193,6 +193,16 @@ pub struct TwinRow {
     /// The configurations and rollouts that target the twin, sorted by number. Written from feature level 3 on.
     #[prost(message, repeated, tag = "7")]
     pub assignments: Vec<Assignment>,
+    /// Counts the device's changes of reported properties. Written from feature level 4 on.
+    #[prost(uint64, tag = "8")]
+    pub reports: u64,
+}
+
+impl TwinRow {
+    /// The `version` that services and events show. Unlike the etag, it also counts changes of reported properties.
+    pub fn shown_version(&self) -> u64 {
+        self.version.saturating_add(self.reports)
+    }
 }
 
 /// A change of a twin's desired properties.

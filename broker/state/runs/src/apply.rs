@@ -385,7 +385,7 @@ fn shortened(replies: impl Iterator<Item = DeviceReply>) -> Vec<DeviceReply> {
             if twin_bytes <= TWIN_BYTES_MAX {
                 twin
             } else {
-                TwinRow { version: twin.version, ..TwinRow::default() }
+                TwinRow { version: twin.version, reports: twin.reports, ..TwinRow::default() }
             }
         });
         let number = reply.command.map_or(reply.number, |command| command.sequence);

@@ -225,6 +225,7 @@ pub(crate) fn twin(view: &DeviceView) -> Result<Value, ConsoleError> {
         serde_json::from_slice(&twin.tags).map_err(|error| ConsoleError::stored("tags", error))?
     };
     Ok(json!({
+        // The number of the ETag, which an edit sends back as its condition. Reports must not make an edit fail.
         "version": twin.version,
         "tags": tags,
         "desired": section(&twin.desired, "desired properties")?.service_json(),

@@ -160,7 +160,7 @@ pub fn twin_json(view: &DeviceView) -> Result<Json, String> {
     let mut twin = json!({
         "deviceId": view.device.key.device,
         "etag": twin_etag(view.twin.version),
-        "version": view.twin.version,
+        "version": view.twin.shown_version(),
         "status": if view.device.spec.disabled { "disabled" } else { "enabled" },
         "connectionState":
             if view.session.as_ref().is_some_and(|session| session.connected) { "Connected" } else { "Disconnected" },

@@ -113,7 +113,7 @@ impl DeviceState {
             self.make_edge_modules(&row.key.device, out)?;
         }
         if self.has_fleet_level() && self.head.outbox_next == events {
-            let version = self.twin(&row.key)?.map_or(0, |twin| twin.version);
+            let version = self.twin(&row.key)?.map_or(0, |twin| twin.shown_version());
             let body = json!({ "version": version, "capabilities": { "iotEdge": row.spec.edge } });
             self.emit_about(&row.key, &EventKind::twin("updateTwin"), &body, out);
         }
@@ -274,6 +274,7 @@ impl DeviceState {
             recent: Vec::new(),
             model_id: String::new(),
             assignments: Vec::new(),
+            reports: 0,
         })
     }
 

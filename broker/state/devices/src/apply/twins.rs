@@ -59,7 +59,7 @@ impl DeviceState {
             changes.insert("tags".to_owned(), Value::Object(object(&patch.tags)?));
         }
         twin.version += u64::from(!mutant("a change doesn't raise the twin's version"));
-        changes.insert("version".to_owned(), twin.version.into());
+        changes.insert("version".to_owned(), twin.shown_version().into());
         let (operation, body) = if patch.replace {
             ("replaceTwin", twin_body(key, &twin)?)
         } else {
@@ -115,9 +115,10 @@ impl DeviceState {
         let limits = self.limits.reported;
         let change = parse_patch(patch, &limits).map_err(refused)?;
         section.merge(&change, self.now, &limits, false).map_err(refused)?;
-        let twin = TwinRow { reported: section.encode().into(), ..old.clone() };
+        let reports = old.reports + u64::from(self.level >= EXACT_TWINS_LEVEL);
+        let twin = TwinRow { reported: section.encode().into(), reports, ..old.clone() };
         let reported = with_metadata(&own_members(patch)?, &section);
-        let body = json!({ "version": twin.version, "properties": { "reported": reported } });
+        let body = json!({ "version": twin.shown_version(), "properties": { "reported": reported } });
         self.put_twin(key, Some(&old), Some(&twin), out)?;
         self.emit_about(key, &EventKind::twin("updateTwin"), &body, out);
         Ok(DeviceReply { number: section.version, ..DeviceReply::default() })
@@ -205,7 +206,7 @@ pub(super) fn twin_body(key: &DeviceKey, twin: &TwinRow) -> Result<Value, Fail> 
     let mut body = json!({
         "deviceId": key.device,
         "etag": twin_etag(twin.version),
-        "version": twin.version,
+        "version": twin.shown_version(),
         "tags": object(&twin.tags)?,
         "properties": {
             "desired": section(&twin.desired)?.service_json(),

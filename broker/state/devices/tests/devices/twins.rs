@@ -122,6 +122,29 @@ fn reported_properties() {
     hub.refused(reported(&d(), epoch, "{}", 0), ErrorCode::DeviceConnectionClosedRemotely);
 }
 
+/// Each event has a version of its own, and a report doesn't invalidate the ETag that a service has read.
+#[test]
+fn reports_raise_the_version_but_not_the_etag_from_level_4() {
+    for (level, versions) in [(3, [1, 1, 2, 3]), (4, [2, 3, 4, 5])] {
+        let mut hub = Hub::with(&["d"]);
+        hub.state.set_level(level);
+        let epoch = hub.open(&d(), place(1, 1)).session.epoch;
+        hub.events();
+        hub.ok(reported(&d(), epoch, r#"{"t":20}"#, 0));
+        hub.ok(report(&d(), None, r#"{"t":21}"#));
+        hub.ok(desired(&d(), "{}", Condition::tag(1)));
+        hub.ok(patch("", "{}", true));
+        let found: Vec<Value> =
+            hub.events().iter().map(|event| json(&event.body)["version"].clone()).collect();
+        assert_eq!(found, versions.map(|version: u64| json!(version)));
+        let view = DeviceView { twin: twin(&hub), ..DeviceView::default() };
+        let shown = fleetline_devices::json::twin(&view).unwrap();
+        assert_eq!((&shown["version"], &shown["etag"]), (&found[3], &json!("AAAAAAAAAAM=")));
+    }
+    let stored = prost::Message::encode_to_vec(&TwinRow { reports: 5, ..TwinRow::default() });
+    assert_eq!(hex(&stored), "4005");
+}
+
 /// The last eight desired changes are kept, each with the version that it led to, without what only the hub
 /// sets; large ones make room earlier. A subscriber at version v goes on with v+1, v+2 without a hole, or is
 /// told nothing at all.
