@@ -19,8 +19,8 @@
 //!    its protocol can. Such a command isn't treated as settled, and is delivered again after its release, at the
 //!    latest in the next session (P13).
 //! 4. After a device has read its twin or received a change, it receives each later change once and in order while it
-//!    is subscribed. If the leader no longer has some changes, the connection is closed, so that the device reads its
-//!    twin again (P9).
+//!    is subscribed. If the leader no longer has some changes, the device receives one patch in their place, with all
+//!    desired properties and a null for each property that it must remove (P9, P37).
 //!
 //! Telemetry goes through [`crate::devices::ingest`] instead, and direct methods go through
 //! [`crate::devices::connections`].
@@ -129,11 +129,12 @@ pub enum Done<T, S, C> {
     },
     /// Commands, for [`CommandCursor::take_new`].
     Commands(Vec<CommandRow>),
-    /// Desired changes, for [`DesiredCursor::text_of`].
+    /// Desired changes, for [`DesiredCursor::text_of`]. If the leader no longer has all of them, there is one change that
+    /// skips versions and holds the whole document.
     Desired(Vec<DesiredChange>),
-    /// The leader no longer has some changes; see [`DesiredCursor::forgotten`].
+    /// The leader no longer has some changes, and its twin can't be read; see [`DesiredCursor::forgotten`].
     Forgotten {
-        /// The version of the desired properties now.
+        /// The version from which delivery can continue.
         version: u64,
     },
 }

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use fleetline_amqp::{LinkId, PeerOutcome, Receipt, SentId};
-use fleetline_devices::{CommandRow, DeviceKey, Settle, SubscriptionRow};
+use fleetline_devices::{CommandRow, DeviceKey, SessionOpened, Settle, SubscriptionRow};
 use fleetline_hub::devices::connections::{Link, Registered};
 use fleetline_hub::devices::record_origin::Stamps;
 use fleetline_hub::session::{self, DeviceSession};
@@ -124,10 +124,10 @@ impl Device {
     }
 
     /// The session is open.
-    pub(crate) fn opened(&mut self, epoch: u64, desired_version: u64, generation: String) {
-        self.registered.link.opened(epoch);
+    pub(crate) fn opened(&mut self, opened: &SessionOpened, generation: String) {
+        self.registered.link.opened(opened.session.epoch);
         self.stamps.generation = generation;
-        self.conversation.desired.opened(desired_version, false);
+        self.conversation.desired.start(opened, false);
         self.is_open = true;
     }
 
@@ -194,7 +194,7 @@ impl Device {
 
     /// Whether something that the device has sent, or a method call that it has received, still waits for its answer.
     pub(crate) fn owes_answers(&self) -> bool {
-        let has_replies = !self.twin.replies.is_empty() && self.receiver(DeviceNode::Twin).is_some();
+        let has_replies = self.next_reply().is_some() && self.receiver(DeviceNode::Twin).is_some();
         !self.is_open
             || !self.acks.is_empty()
             || self.running.is_some()
@@ -210,10 +210,7 @@ impl Device {
         let link = self.links.swap_remove(at);
         match link.node {
             DeviceNode::Commands => self.release_commands(),
-            DeviceNode::Twin if link.to_device => {
-                self.twin.replies.clear();
-                self.twin.notifies = false;
-            }
+            DeviceNode::Twin if link.to_device => self.twin.detached(),
             DeviceNode::Methods if link.to_device => self.drop_methods(),
             _ => {}
         }

@@ -3,8 +3,11 @@
 use std::collections::BTreeSet;
 
 use fleetline_devices::limits::QUEUE_MAX;
-use fleetline_devices::{CommandRow, DesiredChange};
+use fleetline_devices::{CommandRow, DesiredChange, SessionOpened};
+use fleetline_twins::PropertyNames;
 use serde_json::Value;
+
+use super::TwinAnswer;
 
 /// The most new commands that one fetch asks for.
 const FETCH_MAX: usize = 16;
@@ -107,7 +110,10 @@ impl CommandCursor {
     }
 }
 
-/// The last version of the desired properties that a device knows.
+/// The last version of the desired properties that a device knows, and the names of the properties in that version.
+///
+/// The leader keeps only a few changes. With the names, the session can still tell a device what to remove after any
+/// number of changes (P37).
 #[derive(Debug, Default)]
 pub struct DesiredCursor {
     /// Changes up to this version were delivered, or are part of the twin that the device has read.
@@ -115,6 +121,10 @@ pub struct DesiredCursor {
     wanted: bool,
     /// The device has read its twin or is subscribed, so it relies on receiving every later change.
     counts_on_it: bool,
+    /// The names in the version `told`.
+    names: PropertyNames,
+    /// The version and the names of the last twin that the device has read, while that version is above `told`.
+    read_ahead: Option<Box<(u64, PropertyNames)>>,
 }
 
 impl DesiredCursor {
@@ -123,6 +133,12 @@ impl DesiredCursor {
     pub fn opened(&mut self, version: u64, listens: bool) {
         self.told = version;
         self.counts_on_it = listens;
+    }
+
+    /// Like [`DesiredCursor::opened`], and also notes the names of the properties.
+    pub fn start(&mut self, opened: &SessionOpened, listens: bool) {
+        self.opened(opened.desired_version, listens);
+        self.names = PropertyNames::from_text(&opened.desired_names);
     }
 
     /// Notes that there may be new changes, or that the device has subscribed.
@@ -144,22 +160,55 @@ impl DesiredCursor {
         }
     }
 
+    /// The device gets this response. If it holds the twin, this is like [`DesiredCursor::read`], and also notes the names
+    /// of the properties.
+    pub fn answered(&mut self, answer: &TwinAnswer, listens: bool) {
+        let Some(version) = answer.desired else { return };
+        self.read(version, listens);
+        let twin: Value = serde_json::from_str(&answer.body).unwrap_or_default();
+        let names = twin["desired"].as_object().map(PropertyNames::of).unwrap_or_default();
+        self.read_ahead = Some(Box::new((version, names)));
+        self.pass_read();
+    }
+
+    /// Forgets the twin that the device has read, once delivery has reached its version.
+    fn pass_read(&mut self) {
+        let told = self.told;
+        if let Some(read) = self.read_ahead.take_if(|read| read.0 <= told)
+            && read.0 == told
+        {
+            self.names = read.1;
+        }
+    }
+
     /// A fetch has returned all changes.
     pub fn looked(&mut self) {
         self.counts_on_it = true;
     }
 
     /// The JSON text of a change with its version. Returns `None` if the device already knows the change.
+    ///
+    /// A change that skips versions must hold the whole document. Its text gets a null for each other property that the
+    /// device may have.
     pub fn text_of(&mut self, change: &DesiredChange) -> Option<String> {
         if change.version <= self.told {
             return None;
         }
+        let skips_versions = change.version - self.told > 1;
         self.told = change.version;
-        let Ok(Value::Object(patch)) = serde_json::from_slice(&change.patch) else { return None };
+        let Ok(Value::Object(mut patch)) = serde_json::from_slice(&change.patch) else { return None };
+        if skips_versions {
+            self.names.add_removals_to(&mut patch);
+            if let Some(read) = &self.read_ahead {
+                read.1.add_removals_to(&mut patch);
+            }
+        }
+        self.names.merge(&patch);
+        self.pass_read();
         Some(super::with_version_last(patch, change.version))
     }
 
-    /// The leader no longer has some changes. Returns `true` if the device relies on them and must read its twin
+    /// Some changes can't be delivered. Returns `true` if the device relies on them and must read its twin
     /// again. Otherwise delivery continues from `version`.
     #[must_use]
     pub fn forgotten(&mut self, version: u64) -> bool {

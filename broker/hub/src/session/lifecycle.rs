@@ -10,6 +10,7 @@ use fleetline_devices::{
     Settle,
 };
 use fleetline_iothub::errors::ErrorCode;
+use fleetline_twins::{PropertyNames, Section};
 use fleetline_types::{Backoff, PartitionId};
 use futures::future::BoxFuture;
 
@@ -43,6 +44,21 @@ pub async fn open(
     open: OpenSession,
     proof: Proof,
 ) -> Result<(SessionOpened, String), OpenError> {
+    let (mut opened, generation) = log_in(hub, partition, &open, &proof).await?;
+    if opened.names_omitted {
+        // Boxed, so that this rare read doesn't enlarge the task of every connection.
+        let names = Box::pin(desired_names(hub, partition, &open.key)).await;
+        opened.desired_names = names.ok_or(OpenError::Unavailable)?;
+    }
+    Ok((opened, generation))
+}
+
+async fn log_in(
+    hub: &dyn DeviceHub,
+    partition: PartitionId,
+    open: &OpenSession,
+    proof: &Proof,
+) -> Result<(SessionOpened, String), OpenError> {
     let device = open.key.text();
     for _ in 0..LOGIN_ATTEMPTS {
         let request = Request::Connect(Connect { open: open.clone(), proof: proof.clone() });
@@ -68,6 +84,14 @@ pub async fn open(
         }
     }
     Err(OpenError::Unavailable)
+}
+
+/// Reads the text of the names of an identity's desired properties.
+async fn desired_names(hub: &dyn DeviceHub, partition: PartitionId, key: &DeviceKey) -> Option<String> {
+    let ask = Ask { key: key.clone(), epoch: 0, after: 0, limit: 1 };
+    let answer = hub.ask(partition, Request::Get(ask)).await.ok()?;
+    let desired = Section::decode(&answer.views.first()?.twin.desired).ok()?;
+    Some(PropertyNames::of(&desired.document).text().to_owned())
 }
 
 /// The unfinished state of a session whose connection has closed.

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use fleetline_devices::{
-    Ask, DeviceAnswer, DeviceCommand, ErrorReply, Op, PatchReported, Request, Settle, SettleCommand,
-    Subscribe, TwinRow,
+    Ask, DesiredChange, DeviceAnswer, DeviceCommand, ErrorReply, Op, PatchReported, Request, Settle,
+    SettleCommand, Subscribe, TwinRow,
 };
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::json_text;
@@ -14,6 +14,7 @@ use fleetline_iothub::time::format_time;
 use fleetline_iothub::topics::error_body;
 use fleetline_twins::Section;
 use fleetline_types::{Backoff, PartitionId};
+use serde_json::Value;
 
 use super::{Done, End, TwinAnswer, Work, deliveries, with_version_last};
 use crate::devices::connections::Link;
@@ -114,14 +115,20 @@ pub async fn perform<T, S, C>(
                 .await
                 .0
                 .map_err(ended)?;
-            link.fetched_desired(answer.changes.last().map_or(after, |change| change.version));
             // If some changes are missing, the leader returns the twin instead.
-            Ok(match answer.views.first().map(|view| Section::decode(&view.twin.desired)) {
-                None => Done::Desired(answer.changes),
-                Some(desired) => {
-                    Done::Forgotten { version: desired.map_or(after, |desired| desired.version) }
+            let changes = match answer.views.first().map(|view| Section::decode(&view.twin.desired)) {
+                None => answer.changes,
+                Some(Ok(Section { document, version, .. })) => {
+                    let patch = Value::Object(document).to_string().into();
+                    vec![DesiredChange { version, patch }]
                 }
-            })
+                Some(Err(error)) => {
+                    tracing::warn!(device = link.key.text(), %error, "the desired properties can't be read");
+                    return Ok(Done::Forgotten { version: after });
+                }
+            };
+            link.fetched_desired(changes.last().map_or(after, |change| change.version));
+            Ok(Done::Desired(changes))
         }
     }
 }

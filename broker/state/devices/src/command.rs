@@ -717,6 +717,12 @@ pub struct SessionOpened {
     /// The desired properties' version, from which on changes are pushed.
     #[prost(uint64, tag = "3")]
     pub desired_version: u64,
+    /// The names of the desired properties, as the text of `fleetline_twins::PropertyNames`. Set from feature level 4 on.
+    #[prost(string, tag = "4")]
+    pub desired_names: String,
+    /// The names are too long for a reply, so the gateway must read them from the twin.
+    #[prost(bool, tag = "5")]
+    pub names_omitted: bool,
 }
 
 /// The reply to a device command. The command determines which fields are set. A refusal sets only `error`.

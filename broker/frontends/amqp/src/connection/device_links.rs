@@ -48,7 +48,7 @@ impl Front {
         let Some(device) = self.devices.get_mut(&id) else { return };
         match result {
             Ok((opened, generation)) => {
-                device.opened(opened.session.epoch, opened.desired_version, generation);
+                device.opened(&opened, generation);
                 let waiting = std::mem::take(&mut device.waiting);
                 self.become_known();
                 waiting.into_iter().for_each(|waiting| self.accept_device_link(id, waiting));

@@ -8,10 +8,12 @@ use fleetline_amqp::{Receipt, Writer};
 use fleetline_devices::DesiredChange;
 use fleetline_hub::session::TwinAnswer;
 
-use super::{Device, Work, pop_and_free};
+use super::{Device, Work};
 
-/// Answers and changes that wait for a twin's link.
-const REPLIES_MAX: usize = 64;
+/// The maximum number of responses that wait for a twin's link.
+const RESPONSES_MAX: usize = 64;
+/// The maximum number of updates that wait for it. Later changes are fetched when there is room.
+const UPDATES_MAX: usize = 64;
 
 /// A request on the twin link: its correlation id, and the receipt that settles it.
 #[derive(Clone, Debug, PartialEq)]
@@ -32,11 +34,39 @@ pub(crate) enum TwinAsk {
     Bad(TwinRequest, &'static str),
 }
 
-/// The messages that wait for the twin's receiver link.
+/// The state of the twin's receiver link.
 #[derive(Debug, Default)]
 pub(super) struct Twin {
-    pub(super) replies: VecDeque<Vec<u8>>,
-    pub(super) notifies: bool,
+    /// Allocated while messages wait.
+    queues: Option<Box<Queues>>,
+    notifies: bool,
+}
+
+/// The messages that wait for the twin's receiver link. Responses are sent first.
+#[derive(Debug, Default)]
+struct Queues {
+    responses: VecDeque<Vec<u8>>,
+    /// The session counts these as delivered, so they wait for the next subscription if the link is lost (P37).
+    updates: VecDeque<Vec<u8>>,
+}
+
+impl Twin {
+    fn updates(&self) -> usize {
+        self.queues.as_ref().map_or(0, |queues| queues.updates.len())
+    }
+
+    /// The receiver link is gone, and with it the subscription and the responses.
+    pub(super) fn detached(&mut self) {
+        self.notifies = false;
+        if let Some(queues) = &mut self.queues {
+            queues.responses.clear();
+        }
+        self.free_if_empty();
+    }
+
+    fn free_if_empty(&mut self) {
+        self.queues.take_if(|queues| queues.responses.is_empty() && queues.updates.is_empty());
+    }
 }
 
 impl Device {
@@ -84,14 +114,12 @@ impl Device {
 
     /// Whether changes of desired properties have somewhere to go.
     pub(super) fn takes_changes(&self) -> bool {
-        self.twin.notifies && self.twin.replies.len() < REPLIES_MAX
+        self.twin.notifies && self.twin.updates() < UPDATES_MAX
     }
 
     /// Queues a response for the twin's receiver link. A full queue drops its oldest response.
     pub(crate) fn twin_reply(&mut self, request: &TwinRequest, answer: &TwinAnswer) {
-        if let Some(version) = answer.desired {
-            self.conversation.desired.read(version, self.twin.notifies);
-        }
+        self.conversation.desired.answered(answer, self.twin.notifies);
         let mut out = Vec::new();
         let mut raw = request.id.as_slice();
         let correlation_id = Value::read(&mut raw).unwrap_or(Value::Null);
@@ -106,15 +134,16 @@ impl Device {
             })
             .properties(&Properties { correlation_id, ..Properties::default() })
             .data(answer.body.as_bytes());
-        self.push_reply(out);
-    }
-
-    fn push_reply(&mut self, reply: Vec<u8>) {
-        if self.twin.replies.len() >= REPLIES_MAX {
-            metrics::counter!("fleetline_amqp_undeliverable_total").increment(1);
-            self.twin.replies.pop_front();
+        let queues = self.twin.queues.get_or_insert_default();
+        if answer.desired.is_some() && !self.twin.notifies {
+            // Delivery continues after this twin, which includes the waiting updates.
+            queues.updates.clear();
         }
-        self.twin.replies.push_back(reply);
+        if queues.responses.len() >= RESPONSES_MAX {
+            metrics::counter!("fleetline_amqp_undeliverable_total").increment(1);
+            queues.responses.pop_front();
+        }
+        queues.responses.push_back(out);
     }
 
     /// Desired properties have changed.
@@ -137,7 +166,7 @@ impl Device {
                     w.string("/notifications/twin/properties/desired");
                 })
                 .data(body.as_bytes());
-            self.push_reply(out);
+            self.twin.queues.get_or_insert_default().updates.push_back(out);
         }
     }
 
@@ -147,13 +176,17 @@ impl Device {
     }
 
     pub(crate) fn next_reply(&self) -> Option<&[u8]> {
-        self.twin.replies.front().map(Vec::as_slice)
+        let queues = self.twin.queues.as_ref()?;
+        let update = queues.updates.front().filter(|_| self.twin.notifies);
+        queues.responses.front().or(update).map(Vec::as_slice)
     }
 
+    /// The message of [`Device::next_reply`] was sent.
     pub(crate) fn reply_sent(&mut self) {
-        pop_and_free(&mut self.twin.replies);
-        if self.twin.notifies && self.twin.replies.len() + 1 == REPLIES_MAX {
-            self.want_desired();
+        let Some(queues) = &mut self.twin.queues else { return };
+        if queues.responses.pop_front().is_none() {
+            queues.updates.pop_front();
         }
+        self.twin.free_if_empty();
     }
 }

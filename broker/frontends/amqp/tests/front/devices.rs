@@ -486,6 +486,71 @@ async fn twins() {
     assert_eq!(reply(&mut client, &links).await.0.as_deref(), Some("g2"));
 }
 
+/// A subscribed device whose receiver has no credit, and `count` changes that its node has heard of one by one.
+async fn behind_by(world: &World, count: u64) -> (Client, TwinLinks) {
+    let mut client = world.device("a").await;
+    let requests = client.sender("/devices/a/twin").await;
+    let links = TwinLinks { requests, replies: client.receiver("/devices/a/twin", 1).await };
+    ask(&mut client, &links, "PUT").await;
+    reply(&mut client, &links).await;
+    for at in 0..count {
+        world.desire("a", &format!(r#"{{"k{at}":1,"k{}":null}}"#, at.wrapping_sub(1)));
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    (client, links)
+}
+
+/// Reads the twin with `GET`, or subscribes with `PUT`.
+async fn ask(client: &mut Client, links: &TwinLinks, operation: &str) {
+    let resource = if operation == "PUT" { "/notifications/twin/properties/desired" } else { "" };
+    let request = twin_request(operation, resource, operation, None, " ");
+    assert_eq!(client.deliver(links.requests, &request).await, "accepted");
+}
+
+async fn next_body(client: &mut Client, links: &TwinLinks) -> serde_json::Value {
+    serde_json::from_str(&reply(client, links).await.3).unwrap()
+}
+
+/// Responses push out no update, and the changes that had no room come as one patch. [P37]
+#[tokio::test(start_paused = true)]
+async fn a_device_without_credit_loses_no_change() {
+    let world = World::new().await;
+    let (mut client, links) = behind_by(&world, 80).await;
+    for _ in 0..3 {
+        ask(&mut client, &links, "GET").await;
+    }
+    client.credit(0, links.replies, 1, 1000).await;
+    for _ in 0..3 {
+        assert_eq!(next_body(&mut client, &links).await["desired"]["$version"], 81);
+    }
+    for version in 2..=65 {
+        assert_eq!(next_body(&mut client, &links).await["$version"], version);
+    }
+    let rest = serde_json::json!({"k63": null, "k79": 1, "$version": 81});
+    assert_eq!(next_body(&mut client, &links).await, rest);
+}
+
+/// The next link gets the waiting updates, unless the device reads its twin before it subscribes. [P37]
+#[tokio::test(start_paused = true)]
+async fn updates_outlast_their_link() {
+    for (reads, versions) in [(false, 2..=5), (true, 5..=5)] {
+        let world = World::new().await;
+        let (mut client, mut links) = behind_by(&world, 3).await;
+        client.detach(links.replies).await;
+        links.replies = client.receiver("/devices/a/twin", 100).await;
+        if reads {
+            ask(&mut client, &links, "GET").await;
+            assert_eq!(next_body(&mut client, &links).await["desired"]["$version"], 4);
+        }
+        ask(&mut client, &links, "PUT").await;
+        assert_eq!(reply(&mut client, &links).await.1, Some(Value::Int(204)));
+        world.desire("a", "{}");
+        for version in versions {
+            assert_eq!(next_body(&mut client, &links).await["$version"], version);
+        }
+    }
+}
+
 pub fn call(world: &World, name: &str, timeout_ms: u64) -> MethodCall {
     let session = world.hub.view(&DeviceKey::device("a")).session.unwrap();
     MethodCall {

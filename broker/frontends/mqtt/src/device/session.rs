@@ -138,7 +138,7 @@ impl Session {
             last_rid: 0,
         };
         let listens = session.changes_qos().is_some();
-        session.conversation.desired.opened(opened.desired_version, listens);
+        session.conversation.desired.start(opened, listens);
         session.want_commands();
         session
     }
@@ -414,10 +414,8 @@ impl Session {
         match done {
             Done::Twin { request, answer } => {
                 self.work_acked(request.ack);
-                if let Some(version) = answer.desired {
-                    let listens = self.changes_qos().is_some();
-                    self.conversation.desired.read(version, listens);
-                }
+                let listens = self.changes_qos().is_some();
+                self.conversation.desired.answered(&answer, listens);
                 if let Some(at) = self.open_requests.iter().position(|rid| *rid == request.rid) {
                     self.open_requests.remove(at);
                 }

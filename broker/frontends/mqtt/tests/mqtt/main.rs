@@ -10,6 +10,7 @@ mod client;
 mod commands;
 mod connecting;
 mod counts;
+mod desired_copy;
 mod exchanges;
 mod fences;
 mod flushing;

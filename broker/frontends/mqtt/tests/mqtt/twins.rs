@@ -55,26 +55,24 @@ async fn desired_changes() {
     assert_eq!(client.next().await, change(22));
 }
 
-/// Changes that the leader has forgotten can't be pushed: the connection ends, so that the device reads
-/// its twin again.
+/// Changes that the leader has forgotten come as one patch, and the connection goes on.
 #[tokio::test(start_paused = true)]
 async fn forgotten_changes() {
-    let world = World::new().await;
     for version in [Version::V311, Version::V5] {
+        let world = World::new().await;
         let mut client = world.connected("a", version, |_| {}).await;
         client.subscribe(1, &[(DESIRED, QoS::AtMostOnce)]).await;
         world.hub.silent.store(true, Ordering::SeqCst);
-        for number in 0..=fleetline_devices::limits::DESIRED_CHANGES_KEPT {
-            world.desire("a", &format!("{{\"x\":{}}}", 100 + number));
+        let count = fleetline_devices::limits::DESIRED_CHANGES_KEPT as u64 + 1;
+        for number in 1..=count {
+            world.desire("a", &format!("{{\"x\":{number}}}"));
         }
         assert_eq!(client.now().await, None);
         world.hub.silent.store(false, Ordering::SeqCst);
         world.hub.wake_again("a", Wake::Desired);
-        let said = client.until_end().await;
-        let expected = if version == Version::V5 { vec!["disconnect 0x89"] } else { vec![] };
-        assert_eq!(said, expected);
-        settle().await;
-        assert!(!world.view("a").session.unwrap().connected);
+        assert_eq!(client.next().await, change(count));
+        world.desire("a", &format!("{{\"x\":{}}}", count + 1));
+        assert_eq!(client.next().await, change(count + 1));
     }
 }
 

@@ -2,11 +2,12 @@
 
 use fleetline_iothub::bag::{Bag, SystemProperty, parse_into};
 use fleetline_state::{KeyKind, StateBatch, StateError};
+use fleetline_twins::PropertyNames;
 use fleetline_types::{mutant, situation};
 
 use super::Applied;
 use super::events::system;
-use super::twins::section;
+use super::twins::{EXACT_TWINS_LEVEL, section};
 use crate::command::{CloseSession, DeviceReply, OpenSession, SessionOpened, Subscribe};
 use crate::endpoints;
 use crate::error::DeviceError;
@@ -14,6 +15,9 @@ use crate::rows::{
     ConnectionPlace, DeviceKey, EventRow, Property, SessionRow, SystemPropertyRow, TwinRow, WillRow,
 };
 use crate::state::{DeviceState, missing};
+
+/// The maximum bytes of property names in a reply. The replies to hundreds of logins share one frame between nodes.
+const REPLY_NAMES_BYTES_MAX: usize = 4 << 10;
 
 impl DeviceState {
     pub(super) fn open_session(&mut self, open: &OpenSession, out: &mut StateBatch) -> Applied {
@@ -47,7 +51,19 @@ impl DeviceState {
             self.put_twin(key, Some(&twin), Some(&announced), out)?;
         }
         self.emit_connection(key, "deviceConnected", out);
-        let opened = SessionOpened { session, present: old.is_some(), desired_version: desired.version };
+        let names = if self.level >= EXACT_TWINS_LEVEL {
+            PropertyNames::of(&desired.document)
+        } else {
+            PropertyNames::default()
+        };
+        let names_omitted = names.text().len() > REPLY_NAMES_BYTES_MAX;
+        let opened = SessionOpened {
+            session,
+            present: old.is_some(),
+            desired_version: desired.version,
+            desired_names: if names_omitted { String::new() } else { names.text().to_owned() },
+            names_omitted,
+        };
         Ok(DeviceReply { opened: Some(opened), ..DeviceReply::default() })
     }
 

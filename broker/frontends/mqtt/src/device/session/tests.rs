@@ -16,7 +16,8 @@ fn session(filters: &[(&str, u32)]) -> Session {
     let subscriptions =
         filters.iter().map(|(filter, qos)| SubscriptionRow { filter: (*filter).into(), qos: *qos }).collect();
     let row = SessionRow { epoch: 7, connected: true, subscriptions, ..SessionRow::default() };
-    let opened = SessionOpened { session: row, present: true, desired_version: 3 };
+    let opened =
+        SessionOpened { session: row, present: true, desired_version: 3, ..SessionOpened::default() };
     let limits = SessionLimits { in_flight_max: 8, deliveries_max: 2, packet_bytes_max: None };
     Session::new(Version::V311, DeviceKey::device("d"), limits, &opened)
 }
