@@ -275,6 +275,15 @@ mod tests {
         assert_eq!((b.last_updated_ms(), b.last_updated_version()), (7, Some(2)));
     }
 
+    /// The examples of the manual.
+    #[test]
+    fn numbers_keep_their_value_but_not_their_spelling() {
+        let patch = crate::parse_patch(br#"{"a":1.10,"b":1e2,"c":-0}"#, &LIMITS).unwrap();
+        let stored = merged(&Section::new(1), &Value::Object(patch), 2, true).encode();
+        let document = Section::decode(&stored).unwrap().document;
+        assert_eq!(Value::Object(document).to_string(), r#"{"a":1.1,"b":100.0,"c":-0.0}"#);
+    }
+
     /// The bytes of format 1, numbers included: state on disk that must stay readable.
     #[test]
     fn stored_form_is_pinned() {
