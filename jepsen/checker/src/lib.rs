@@ -17,7 +17,7 @@
 //!
 //! The binary `fleetline-checker` does the same for a file; `docs/history-format.md` describes it.
 //! For runs whose history is too long to keep, [`streaming`] checks a partition while it is written.
-//! [`operations`] checks availability, health, revocations and copies on what a campaign's probes have observed.
+//! [`operations`] checks availability, health, revocations, copies and connected devices on what a campaign's probes have observed.
 //! [`groups`] accounts for every record that a consumer group is owed.
 //!
 //! Invariants:

@@ -6,6 +6,7 @@
 mod checkpoints;
 mod commands;
 mod connections;
+mod devices;
 mod format;
 mod functions;
 mod groups;
