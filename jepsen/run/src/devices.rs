@@ -11,6 +11,7 @@ mod commands;
 mod connected;
 pub mod fleet;
 pub mod functions;
+mod long_lived;
 mod registry;
 pub mod relay;
 mod rights;
@@ -36,6 +37,7 @@ use crate::load::{JOURNALLED, Shared, device_of};
 use crate::random::Random;
 
 pub use commands::drain;
+pub use long_lived::LongLived;
 pub use registry::Registry;
 pub use topics::Topics;
 
@@ -191,6 +193,15 @@ async fn create(asker: &mut Asker, id: &str) {
     }
 }
 
+/// How a device logs in over MQTT or AMQP.
+fn login(hub: &str, device: &str) -> Result<connected::Login, String> {
+    Ok(connected::Login {
+        user: format!("{hub}/{device}/?api-version=2021-04-12"),
+        password: rights::token(hub, device)?,
+        device: device.to_owned(),
+    })
+}
+
 /// A new process, and the time before it asks for something.
 fn begin(shared: &Shared) -> (u32, u64) {
     let mut journal = shared.journal.lock();
@@ -262,12 +273,7 @@ async fn connect(
     let mut devices: Vec<String> = (0..all).map(name).collect();
     for (number, device) in devices.iter().enumerate() {
         create(service, device).await;
-        let login = connected::Login {
-            user: format!("{hub}/{device}/?api-version=2021-04-12"),
-            password: rights::token(&hub, device)?,
-            device: device.clone(),
-        };
-        let device = connected::Device::new(shared, login, every);
+        let device = connected::Device::new(shared, login(&hub, device)?, every);
         let random = Random::new(number as u64);
         work.push(match number {
             CONNECTED.. => tokio::spawn(amqp::live(device, hub.clone(), amqps.clone(), random)),

@@ -3,6 +3,7 @@
 //! ```text
 //!   episodes ─┬─ scripts: disk and clock faults, a second fault during the repair ── segments, intercept
 //!             ├─ operations: nodes that half work, membership and zones
+//!             ├─ connections: bursts, freezes and cut links ── long-lived devices: are they reachable and up to date?
 //!             └─ testbed: nodes, disks, operator ─┬─ clients ── ledger: is anything lost?
 //!                                                 └─ observer: are devices served, is health truthful?
 //! ```
@@ -11,6 +12,7 @@
 //! episodes, so each meets what the earlier ones have left. After a violation the campaign continues with a new cluster.
 
 mod clients;
+mod connections;
 mod intercept;
 mod ledger;
 mod operations;
@@ -95,6 +97,12 @@ pub enum Episode {
     ReplicationFactor,
     /// A leader is put into maintenance, and restarted.
     Maintenance,
+    /// Devices stay connected over MQTT and AMQP, and get patches, replacements, bursts and method calls. No fault is injected.
+    TwinBursts,
+    /// The same, and then nodes are frozen for one second to two minutes.
+    FrozenConnections,
+    /// The same, and then links between nodes are cut for one second to two minutes.
+    CutConnections,
 }
 
 impl Episode {
@@ -103,7 +111,7 @@ impl Episode {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
-    /// Whether its script is in `operations.rs`. Those run on all of the campaign's nodes, and the others on at most three.
+    /// Whether its script is in `operations.rs` or `connections.rs`. Those run on all of the campaign's nodes, and the others on at most three.
     fn is_about_operations(self) -> bool {
         self >= Episode::StalledDisk
     }
@@ -118,10 +126,12 @@ impl Episode {
         matches!(self, Episode::FrozenNode | Episode::SlowSyncsAll | Episode::DistantNodes)
     }
 
-    /// Whether the observer can run. The others need a log without small writes, lose acknowledged changes or expire tokens.
+    /// Whether the observer can run. The others need a log without small writes, lose acknowledged changes, expire tokens,
+    /// or have long-lived devices instead.
     fn can_be_observed(self) -> bool {
         use Episode::*;
         !matches!(self, FailedSync | FailedSyncAll | UnsyncedKill | SlowSnapshot | Survivor | ClockStep)
+            && !matches!(self, TwinBursts | FrozenConnections | CutConnections)
     }
 
     /// Whether it changes the hub's retention, members or time for good.
@@ -273,7 +283,7 @@ impl Episodes {
                     Some("release 0.3.0 doesn't survive it")
                 }
                 Episode::ClockStep => no_clocks.as_deref(),
-                Episode::CutLink => network.no_filter.as_deref(),
+                Episode::CutLink | Episode::CutConnections => network.no_filter.as_deref(),
                 Episode::DistantNodes => network.no_switch.as_deref(),
                 _ => None,
             };
@@ -343,6 +353,7 @@ impl Played {
             }
         });
         let observed = bed.observer.take().map(|observer| observer.finish(observations)).unwrap_or_default();
+        let connected = bed.devices.take().map(|devices| devices.finish(observations)).unwrap_or_default();
         let result = result.and_then(|()| bed.check());
         *self.episodes.entry(episode.name()).or_default() += u64::from(!bed.effects.is_empty());
         for effect in bed.effects.drain(..) {
@@ -358,7 +369,9 @@ impl Played {
         self.findings.reordered += found.reordered;
         self.findings.missing_offsets += found.missing_offsets;
         let error = result.err().map(|error| error.to_string());
-        observed.invalid.into_iter().chain(observed.unknown).chain(error).chain(found.texts).collect()
+        let checks =
+            [observed.invalid, observed.unknown, connected.invalid, connected.unknown, connected.vacuous];
+        checks.into_iter().flatten().chain(error).chain(found.texts).collect()
     }
 }
 

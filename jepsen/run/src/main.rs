@@ -172,6 +172,7 @@ struct RunArgs {
     #[arg(long, value_name = "PATH")]
     old_binary: Option<PathBuf>,
     /// Skips the checks of availability, health and steady leaders, whose time limits an overloaded machine can't meet.
+    /// The checks of connected devices get longer limits.
     #[arg(long)]
     no_time_limits: bool,
     /// Where report.html, summary.json, the history and the nodes' logs go.

@@ -191,11 +191,7 @@ impl Observer {
         self.tasks.abort_all();
         let mut reasons = Reasons::default();
         for (check, result) in self.results() {
-            match result {
-                Ok(()) => {}
-                Err(Failure::Violated(text)) => reasons.invalid.push(format!("{check}: {text}")),
-                Err(Failure::Vacuous(text)) => reasons.vacuous.push(format!("{check}: {text}")),
-            }
+            reasons.add_check(check, result);
         }
         let observed = self.shared.observed.lock();
         eprintln!(

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use fleetline_checker::operations::Failure;
 use serde::Serialize;
 
 /// Fewer acknowledged records than this show nothing.
@@ -66,6 +67,15 @@ pub struct Reasons {
 }
 
 impl Reasons {
+    /// Adds the result of a check of observations.
+    pub fn add_check(&mut self, check: &str, result: std::result::Result<(), Failure>) {
+        match result {
+            Ok(()) => {}
+            Err(Failure::Violated(text)) => self.invalid.push(format!("{check}: {text}")),
+            Err(Failure::Vacuous(text)) => self.vacuous.push(format!("{check}: {text}")),
+        }
+    }
+
     /// Notes what has to have happened, or nothing was shown. A single node has no `leader_changes`.
     pub fn need(&mut self, acked: u64, faults: u64, leader_changes: Option<u64>) {
         let mut need = |holds: bool, text: String| {

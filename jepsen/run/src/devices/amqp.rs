@@ -1,9 +1,9 @@
 //! Devices over AMQP: telemetry, one message after the other, each once the one before was answered. What had no
 //! answer is sent again over the next connection.
 //!
-//! The client is as small as that needs: one session, one link.
+//! The client is as small as that needs: one session, one link. The long-lived devices use its [`Session`] too.
 //!
-//! Not here: TLS (`tls.rs`); commands and methods, which the public SDKs have in `jepsen/interop`.
+//! Not here: TLS (`tls.rs`); twins and methods (`long_lived.rs`); commands, which the public SDKs have in `jepsen/interop`.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use super::connected::{Device, USED};
+use super::connected::{Device, Login, USED};
 use super::{ANSWER_WITHIN, RETRY_DELAY, begin};
 use crate::load::JOURNALLED;
 use crate::random::Random;
@@ -32,7 +32,7 @@ const FRAME_BYTES_MAX: u32 = 64 * 1024;
 /// Transfers that a session takes.
 const WINDOW: u32 = 1000;
 
-type Done<T> = Result<T, Box<dyn Error + Send + Sync>>;
+pub(super) type Done<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 /// Connects and sends as a device until told to stop: now to this node, now to that.
 pub(super) async fn live(device: Device, hub: String, nodes: Vec<SocketAddr>, mut random: Random) {
@@ -78,78 +78,29 @@ async fn send(device: &Device, process: u32, link: &mut Link, text: &str) -> boo
 
 /// A connection with one link to a device's telemetry.
 struct Link {
-    stream: TcpStream,
-    input: Vec<u8>,
-    out: Vec<u8>,
-    /// Number of the next delivery.
-    next: u32,
+    session: Session,
     /// Deliveries that link and session take, counted from the first.
     until: u32,
 }
 
 impl Link {
     async fn open(device: &Device, hub: &str, node: SocketAddr) -> Done<Link> {
-        let stream = TcpStream::connect(node).await?;
-        let mut link = Link { stream, input: Vec::new(), out: Vec::new(), next: 0, until: 0 };
-        link.out.extend(Protocol::Sasl.header());
-        let response = format!("\0{}\0{}", device.login.device, device.login.password).into_bytes();
-        let init = SaslInit { mechanism: "PLAIN", initial_response: Some(&response), hostname: Some(hub) };
-        write_init(&mut link.out, &init);
-        link.expect(Protocol::Sasl).await?;
-        let code = link.wait(|frame| match Sasl::read(frame.body)? {
-            Sasl::Outcome(code) => Ok(Some(code)),
-            _ => Ok(None),
-        });
-        if code.await? != 0 {
-            return Err("the login was refused".into());
-        }
-        link.out.extend(Protocol::Amqp.header());
-        let container_id = device.login.device.as_str();
-        let max_frame_size = Some(FRAME_BYTES_MAX);
-        link.put(
-            &Performative::Open(Open {
-                container_id,
-                hostname: Some(hub),
-                max_frame_size,
-                ..Open::default()
-            }),
-            &[],
-        );
-        let begin = Begin { incoming_window: WINDOW, outgoing_window: WINDOW, ..Begin::default() };
-        link.put(&Performative::Begin(begin), &[]);
-        let mut source = Vec::new();
-        let mut target = Vec::new();
-        let address = format!("devices/{}/messages/events", device.login.device);
-        Source::default().write(&mut source);
-        Target { address: Some(&address), ..Target::default() }.write(&mut target);
-        let mut attach = Attach::new("telemetry", 0, Role::Sender);
-        (attach.source_raw, attach.target_raw) = (&source, &target);
-        link.put(&Performative::Attach(Box::new(attach)), &[]);
-        link.expect(Protocol::Amqp).await?;
-        link.until = link.wait(credit).await?;
-        Ok(link)
+        let mut session = Session::open(&device.login, hub, node).await?;
+        session.attach(0, Role::Sender, &format!("devices/{}/messages/events", device.login.device));
+        let until = session.wait(credit).await?;
+        Ok(Link { session, until })
     }
 
     /// Sends a message, and returns once it was accepted.
     async fn send(&mut self, text: &str) -> Done<()> {
-        while self.next >= self.until {
-            self.until = self.wait(credit).await?;
+        while self.session.next >= self.until {
+            self.until = self.session.wait(credit).await?;
         }
         let mut payload = Vec::new();
-        let id = self.next;
         MessageWriter::new(&mut payload).data(text.as_bytes());
-        let transfer = Transfer {
-            handle: 0,
-            delivery_id: Some(id),
-            delivery_tag: Some(&id.to_be_bytes()),
-            message_format: Some(0),
-            settled: Some(false),
-            ..Transfer::default()
-        };
-        self.put(&Performative::Transfer(transfer), &payload);
-        self.next += 1;
+        let id = self.session.transfer(0, &payload);
         let mut until = self.until;
-        let accepted = self.wait(|frame| match performative(frame)? {
+        let accepted = self.session.wait(|frame| match performative(frame)?.0 {
             Performative::Disposition(said) if said.first <= id && id <= said.last.unwrap_or(said.first) => {
                 Ok(Some(matches!(said.state, Some(DeliveryState::Accepted))))
             }
@@ -163,8 +114,81 @@ impl Link {
         self.until = until;
         if is_accepted { Ok(()) } else { Err("the message was not accepted".into()) }
     }
+}
 
-    fn put(&mut self, performative: &Performative<'_>, payload: &[u8]) {
+/// A device's connection with one session. Frames are written when it next waits for input.
+pub(super) struct Session {
+    stream: TcpStream,
+    input: Vec<u8>,
+    out: Vec<u8>,
+    /// Number of the next delivery.
+    next: u32,
+}
+
+impl Session {
+    pub(super) async fn open(login: &Login, hub: &str, node: SocketAddr) -> Done<Session> {
+        let stream = TcpStream::connect(node).await?;
+        let mut session = Session { stream, input: Vec::new(), out: Vec::new(), next: 0 };
+        session.out.extend(Protocol::Sasl.header());
+        let response = format!("\0{}\0{}", login.device, login.password).into_bytes();
+        let init = SaslInit { mechanism: "PLAIN", initial_response: Some(&response), hostname: Some(hub) };
+        write_init(&mut session.out, &init);
+        session.expect(Protocol::Sasl).await?;
+        let code = session.wait(|frame| match Sasl::read(frame.body)? {
+            Sasl::Outcome(code) => Ok(Some(code)),
+            _ => Ok(None),
+        });
+        if code.await? != 0 {
+            return Err("the login was refused".into());
+        }
+        session.out.extend(Protocol::Amqp.header());
+        let container_id = login.device.as_str();
+        let max_frame_size = Some(FRAME_BYTES_MAX);
+        session.put(
+            &Performative::Open(Open {
+                container_id,
+                hostname: Some(hub),
+                max_frame_size,
+                ..Open::default()
+            }),
+            &[],
+        );
+        let begin = Begin { incoming_window: WINDOW, outgoing_window: WINDOW, ..Begin::default() };
+        session.put(&Performative::Begin(begin), &[]);
+        session.expect(Protocol::Amqp).await?;
+        Ok(session)
+    }
+
+    /// Attaches a link that sends to this address, or receives from it.
+    pub(super) fn attach(&mut self, handle: u32, role: Role, address: &str) {
+        let address_if = |wanted: Role| (role == wanted).then_some(address);
+        let mut source = Vec::new();
+        let mut target = Vec::new();
+        Source { address: address_if(Role::Receiver), ..Source::default() }.write(&mut source);
+        Target { address: address_if(Role::Sender), ..Target::default() }.write(&mut target);
+        let name = format!("link-{handle}");
+        let mut attach = Attach::new(&name, handle, role);
+        (attach.source_raw, attach.target_raw) = (&source, &target);
+        self.put(&Performative::Attach(Box::new(attach)), &[]);
+    }
+
+    /// Sends a message in one frame. Returns the number of its delivery.
+    pub(super) fn transfer(&mut self, handle: u32, message: &[u8]) -> u32 {
+        let id = self.next;
+        let transfer = Transfer {
+            handle,
+            delivery_id: Some(id),
+            delivery_tag: Some(&id.to_be_bytes()),
+            message_format: Some(0),
+            settled: Some(false),
+            ..Transfer::default()
+        };
+        self.put(&Performative::Transfer(transfer), message);
+        self.next += 1;
+        id
+    }
+
+    pub(super) fn put(&mut self, performative: &Performative<'_>, payload: &[u8]) {
         let start = begin_frame(&mut self.out, FrameType::Amqp, 0);
         performative.write(&mut self.out);
         self.out.extend_from_slice(payload);
@@ -194,7 +218,7 @@ impl Link {
     }
 
     /// Reads until something was found.
-    async fn wait<T>(&mut self, mut on: impl FnMut(&Frame<'_>) -> Done<Option<T>>) -> Done<T> {
+    pub(super) async fn wait<T>(&mut self, mut on: impl FnMut(&Frame<'_>) -> Done<Option<T>>) -> Done<T> {
         loop {
             while let Some(length) = frame_len(&self.input, FRAME_BYTES_MAX)?
                 && self.input.len() >= length
@@ -212,19 +236,20 @@ impl Link {
     }
 }
 
-/// A frame's performative, unless it is the end of something.
-fn performative<'a>(frame: &Frame<'a>) -> Done<Performative<'a>> {
-    match Performative::read(&mut { frame.body })? {
-        Performative::Detach(_) | Performative::End(_) | Performative::Close(_) => {
-            Err("the node ended it".into())
+/// A frame's performative and payload, unless it is the end of something.
+pub(super) fn performative<'a>(frame: &Frame<'a>) -> Done<(Performative<'a>, &'a [u8])> {
+    let mut payload = frame.body;
+    match Performative::read(&mut payload)? {
+        end @ (Performative::Detach(_) | Performative::End(_) | Performative::Close(_)) => {
+            Err(format!("the node sent {end:?}").into())
         }
-        found => Ok(found),
+        found => Ok((found, payload)),
     }
 }
 
 /// Up to which delivery the link may send, once its peer says so.
 fn credit(frame: &Frame<'_>) -> Done<Option<u32>> {
-    match performative(frame)? {
+    match performative(frame)?.0 {
         Performative::Flow(flow) => Ok(room(&flow)),
         _ => Ok(None),
     }

@@ -70,7 +70,7 @@ impl Testbed<'_> {
     }
 
     /// The place of the leader of a random partition.
-    fn any_leader(&mut self) -> io::Result<usize> {
+    pub(super) fn any_leader(&mut self) -> io::Result<usize> {
         let partition = self.random.below(PARTITIONS.into()) as u32;
         let mut found = None;
         self.require("the partition has a leader", |bed| {
@@ -148,6 +148,13 @@ impl Testbed<'_> {
         self.cluster.node(place).resume()
     }
 
+    /// Drops all packets between the nodes at these places.
+    pub(super) fn cut_between(&mut self, one: usize, other: usize) -> io::Result<()> {
+        let [one, other] = [one, other].map(|place| self.cluster.node(place).host());
+        self.machine.network.borrow().deafen(one, &[address(other)])?;
+        self.machine.network.borrow().deafen(other, &[address(one)])
+    }
+
     /// Separates the control group's leader from the leader of a partition, or else from the next node.
     pub(super) fn cut_one_link(&mut self) -> io::Result<()> {
         let control = self.page(0, "/status")["control_leader"].as_u64();
@@ -156,9 +163,7 @@ impl Testbed<'_> {
         let other = leaders.map(|(place, _)| place).find(|place| *place != one);
         let other = other.unwrap_or((one + 1) % self.cluster.len());
         let name = format!("the link between {} and {} is cut", self.name(one), self.name(other));
-        let [one, other] = [one, other].map(|place| self.cluster.node(place).host());
-        self.machine.network.borrow().deafen(one, &[address(other)])?;
-        self.machine.network.borrow().deafen(other, &[address(one)])?;
+        self.cut_between(one, other)?;
         self.announce("a single link is cut", reported(name, &["link-cut"]));
         self.hold(LASTS, 1)?;
         self.machine.network.borrow_mut().heal()

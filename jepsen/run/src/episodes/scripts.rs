@@ -72,6 +72,9 @@ impl Testbed<'_> {
             Episode::NewZone => self.add_zone(),
             Episode::ReplicationFactor => self.change_replicas(),
             Episode::Maintenance => self.maintain_node(),
+            Episode::TwinBursts => self.send_bursts(),
+            Episode::FrozenConnections => self.freeze_connected_nodes(turn),
+            Episode::CutConnections => self.cut_connected_nodes(turn),
         }
     }
 

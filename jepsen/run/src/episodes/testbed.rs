@@ -18,7 +18,7 @@ use super::clients::{Clients, SMALL, check_devices, check_records};
 use super::intercept::{Intercept, Strike};
 use super::ledger::PARTITIONS;
 use crate::clocks;
-use crate::devices::Doors;
+use crate::devices::{Doors, LongLived};
 use crate::disks::{self, Disk};
 use crate::mixed::Mixed;
 use crate::observer::{Demands, Observer};
@@ -64,6 +64,8 @@ pub fn zone_of(host: usize, nodes: usize) -> &'static str {
 pub struct Testbed<'a> {
     /// The probes of the current episode, if it has any.
     pub observer: Option<Observer>,
+    /// The long-lived devices of the current episode, if it has any.
+    pub devices: Option<LongLived>,
     /// The load and its ledger.
     pub clients: Clients,
     /// The processes.
@@ -133,6 +135,7 @@ impl<'a> Testbed<'a> {
         cluster.write_endpoints()?;
         Ok(Testbed {
             observer: None,
+            devices: None,
             clients: Handle::current().block_on(Clients::start(&Doors::of(&mut cluster)))?,
             cluster,
             disks,
