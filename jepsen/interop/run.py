@@ -34,8 +34,8 @@ from typing import IO
 sys.dont_write_bytecode = True
 sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), os.pardir, os.pardir, ".ci"))
 
-from harness import compatibility, namespace, tiers  # noqa: E402
-from harness.catalog import DOTNET, GO, HERE, HOME, PARTS, ROOT, Case, all_cases, first_tier_cases  # noqa: E402
+from harness import balancer, compatibility, namespace, tiers  # noqa: E402
+from harness.catalog import BALANCED, DOTNET, GO, HERE, HOME, PARTS, ROOT, Case, all_cases, first_tier_cases  # noqa: E402
 from harness.schedule import Load, Schedule  # noqa: E402
 from harness.site import Over, Ready, Result, environment  # noqa: E402
 from results import FAILED, PASSED, SKIPPED, Outcome, report  # noqa: E402
@@ -192,6 +192,7 @@ def main() -> int:
     if not options.no_setup:
         subprocess.run([os.path.join(HERE, "setup.sh"), last_tier], check=True)
     lacks_go, lacks_dotnet = why_missing(GO, "go"), why_missing(DOTNET, "dotnet")
+    lacks_haproxy = None if balancer.PROGRAM.exists() else reason_in("haproxy/missing") or "HAProxy is missing"
     incomplete = (lacks_go and f"no cases in Go: {lacks_go}") or (lacks_dotnet and f"no cases in C#: {lacks_dotnet}")
     if incomplete and options.write_page:
         sys.exit(f"the page needs all cases, but there are {incomplete}")
@@ -202,6 +203,7 @@ def main() -> int:
         "functions.custom.*": lacks_go,
         "events.rust.*": None if options.rust else "it runs only with --rust",
         "dotnet.*": lacks_dotnet,
+        f"{BALANCED}*": lacks_haproxy,
     }
     programs = [] if lacks_dotnet else [DOTNET]
     if last_tier == "test":
@@ -212,6 +214,7 @@ def main() -> int:
     else:
         programs += [*([] if lacks_go else [GO]), *([build_rust()] if options.rust else [])]
         every = all_cases(environment(), programs)
+        every += [] if lacks_haproxy else balancer.repeated(every)
         tiers.check([case.name for case in every], [name for name, reason in absent.items() if reason])
     ignores_page = only_dotnet or last_tier == "test"
     is_current = ignores_page or bool(incomplete) or page_is_current(every, options.write_page)

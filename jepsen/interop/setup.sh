@@ -253,6 +253,7 @@ install_all() {
   job python_packages file-readers "$file_reader_pins"
   job jepsen/interop/unpack.sh "$home/swupdate" swupdate
   job jepsen/interop/unpack.sh "$home/influxdb" influxdb
+  job jepsen/interop/unpack.sh "$home/haproxy" haproxy
   finish_jobs
   # What `fleetline demo` shows. It also checks the workers, so it must not run beside build_apps.sh.
   WASM=0 examples/flights/prepare.sh >&2

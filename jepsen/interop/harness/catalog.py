@@ -37,6 +37,8 @@ JAVA_OPTIONS = (
     "-Xmx1g",
     "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
 )
+# The prefix of a case that runs again behind a load balancer (`balancer.py`).
+BALANCED = "cluster.balanced."
 # A word at the beginning of a name may stand in several parts; the first that fits has the case.
 PARTS = {
     "dotnet": ("dotnet.", "functions.dotnet.", "functions.cluster.dotnet.", "functions.bindings.dotnet."),
@@ -62,6 +64,11 @@ class Case(NamedTuple):
     name: str
     kind: str
     file: str
+
+    @property
+    def name_in_file(self) -> str:
+        """The name under which its file has registered it."""
+        return self.name.removeprefix(BALANCED)
 
     @property
     def part(self) -> str:

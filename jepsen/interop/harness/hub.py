@@ -17,15 +17,17 @@ import subprocess
 import tempfile
 import time
 import urllib.request
+from pathlib import Path
 
+from .balancer import Balancer, configuration
 from .catalog import DOTNET
 from .proxy import Relay
 from .records import Reader
 from .rest import Rest
 from .store import STORES, Store
 
-# Nodes, and whether relays stand on 8883, 443 and 5671. What a case names behind a slash keeps those together that need
-# the same: `tiers/python` is a hub of the kind `tiers` for one function app.
+# Nodes, and whether relays or a load balancer stand on 8883, 443 and 5671. What a case names behind a slash keeps those
+# together that need the same: `tiers/python` is a hub of the kind `tiers` for one function app.
 KINDS = {
     "single": (1, False),
     "lone": (1, False),
@@ -33,6 +35,7 @@ KINDS = {
     "stored-azure": (1, False),
     "relayed": (1, True),
     "cluster": (3, True),
+    "balanced": (3, True),
     "five-nodes": (5, True),
     "tiers": (1, False),
     "tiers-cluster": (3, True),
@@ -148,6 +151,7 @@ class Hub:
         self.home = os.path.join(home, (name or kind).replace("/", "-"))
         self.deployed = {}
         self.nodes, self.relays, self.reader, self.rest, self.store = [], {}, None, None, None
+        self.balancer = None
 
     def start(self):
         count, relayed = KINDS[self.kind]
@@ -169,7 +173,9 @@ class Hub:
             self.nodes.append(node)
             node.start(*(["--join", self._token()] if number > 1 else ["--partitions", "4"]))
             node.wait_ready()
-        if relayed:
+        if self.kind == "balanced":
+            self._start_balancer()
+        elif relayed:
             self.relays = {
                 "mqtt": Relay(MQTT, self.nodes[0].mqtt),
                 "https": Relay(HTTPS, self.nodes[0].https),
@@ -184,6 +190,11 @@ class Hub:
         self.write_endpoints()
         self.reader = Reader(self.binary, self.context, os.path.join(self.home, "reader.log"))
 
+    def _start_balancer(self):
+        own = {"mqtt": MQTT, "https": HTTPS, "amqp": AMQP}
+        ports = {name: (address, [getattr(node, name) for node in self.nodes]) for name, address in own.items()}
+        self.balancer = Balancer(configuration(ports, Path(self.nodes[0].folder, "certs")), Path(self.home))
+
     @property
     def context(self):
         return os.path.join(self.nodes[0].folder, "client")
@@ -193,7 +204,12 @@ class Hub:
             return json.load(file)
 
     def wait_rest(self):
-        until("REST answers", lambda: self.rest.request("GET", "/devices?top=1")["status"] == 200)
+        def answers():
+            if self.balancer and (failure := self.balancer.failure()):
+                raise NodeEnded(failure)
+            return self.rest.request("GET", "/devices?top=1")["status"] == 200
+
+        until("REST answers", answers)
 
     def write_endpoints(self):
         """All nodes, so that the reader lives on when one is down."""
@@ -308,6 +324,8 @@ class Hub:
             self.reader.close()
         for relay in self.relays.values():
             relay.close()
+        if self.balancer:
+            self.balancer.close()
         for node in self.nodes:
             if node.process is not None and node.process.poll() is None:
                 node.kill()

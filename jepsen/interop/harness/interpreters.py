@@ -58,13 +58,13 @@ class Warm:
         """Runs a case and waits for its end."""
         told: queue.SimpleQueue[Ended] = queue.SimpleQueue()
         with self._lock:
-            self._waiting[case.name] = told
+            self._waiting[case.name_in_file] = told
         self.files.add(case.file)
-        self._ask(name=case.name, file=case.file, log=log_path)
+        self._ask(name=case.name_in_file, file=case.file, log=log_path)
         try:
             return told.get(timeout=CASE_S_MAX)
         except queue.Empty:
-            self._ask(name=case.name, end=True)
+            self._ask(name=case.name_in_file, end=True)
             return Ended(HUNG, 0, again=False)
 
     def close(self) -> None:
@@ -120,7 +120,7 @@ class Interpreters:
         """Runs a case and waits for its end."""
         program = program_of(case.file)
         if program is None or folder_of(case.file) in OWN_PROCESS:
-            return self._alone([*([program] if program else []), case.file, case.name], log_path)
+            return self._alone([*([program] if program else []), case.file, case.name_in_file], log_path)
         if program != "node":
             return self._of_all(program).run(case, log_path)
         node = self._node(case.file)

@@ -43,7 +43,7 @@ SECONDS_BY_END = {
     "hub_export": 20.0,
     "openapi": 20.0,
 }
-SECONDS = {"single": 2.0, "stored-s3": 5.0, "stored-azure": 5.0, "tiers/wasm": 20.0, "tiers": 6.0}
+SECONDS = {"single": 2.0, "balanced": 2.0, "stored-s3": 5.0, "stored-azure": 5.0, "tiers/wasm": 20.0, "tiers": 6.0}
 SECONDS_OTHERS = 12.0
 # A further hub of a kind pays when this much is left for each that stands.
 FURTHER_S = 45.0

@@ -60,6 +60,21 @@ RELEASE = {
         ),
         kept="cluster.topics.paho.failover",
     ),
+    "devices behind a load balancer": Feature(
+        tuple(
+            f"cluster.balanced.*{rest}"
+            for rest in (
+                # The same calls over WebSocket.
+                "ws.*",
+                # Cases that wait for time to pass.
+                *(".keep_alive", ".token_renewal", ".reachable", ".methods_absent"),
+                # Details that don't depend on the node.
+                *("refused", "_properties", "Batch", ".model*", ".x509"),
+                *(".too_large", ".gateway_hostname", ".async_client"),
+            )
+        ),
+        kept="cluster.balanced.python.mqtt.blob_upload",
+    ),
     "many devices on one AMQP connection": Feature(("raw.amqp.thousand_devices",), kept="java.*.many_devices"),
     "functions on a node that is killed": Feature(
         tuple(f"functions.cluster.{language}.node_killed" for language in ("node_v3", "java", "dotnet", "custom")),
