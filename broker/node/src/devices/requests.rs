@@ -12,8 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_devices::search::{self, Search};
 use fleetline_devices::{
-    Answers, Bulk, Connect, ConnectionPlace, DeviceAnswer, DeviceCommand, DeviceKey, ErrorReply, FLEET_LEVEL,
-    GuardedAppend, Op, Proof, Request, Verified, Verify, missed_fences,
+    Answers, Bulk, Condition, Connect, ConnectionPlace, DeviceAnswer, DeviceCommand, DeviceKey, ErrorReply,
+    FLEET_LEVEL, GuardedAppend, IDENTITIES_LEVEL, Op, Proof, Request, Verified, Verify, missed_fences,
 };
 use fleetline_env::Clock;
 use fleetline_hub::stream::HubError;
@@ -76,6 +76,8 @@ impl NodeDevices {
     /// A partition reaches the cluster's feature level a moment after the cluster. A change that needs the level raises it now.
     async fn follow_level(&self, hosted: &Partition, request: &Request) -> Result<(), HubError> {
         let needed = match request {
+            // An identity that is created below the level gets ETags that its predecessor may have had.
+            Request::Change(command) if command.op.as_ref().is_some_and(may_create) => IDENTITIES_LEVEL,
             Request::Change(command) => command.level(),
             Request::Commit(commit) => commit.changes.level(),
             Request::GuardedAppend(_) => GuardedAppend::LEVEL,
@@ -209,6 +211,14 @@ async fn change(hosted: &Arc<Partition>, command: DeviceCommand) -> Result<Devic
         drop(tokio::time::timeout(FENCE_NOTIFY_TIMEOUT, effects.settled()).await);
     }
     Ok(DeviceAnswer::changed(reply))
+}
+
+/// Whether a change may create an identity.
+fn may_create(op: &Op) -> bool {
+    match op {
+        Op::PutDevice(put) => matches!(put.condition.kind, Condition::ABSENT | Condition::UPSERT),
+        _ => op.items().iter().filter_map(|item| item.op.as_ref()).any(may_create),
+    }
 }
 
 /// Whether a change may revoke access.

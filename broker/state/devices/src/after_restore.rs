@@ -23,6 +23,7 @@ use fleetline_twins::Section;
 use fleetline_types::{GroupId, mutant};
 use prost::Message;
 
+use crate::identity_etags::by_clock;
 use crate::limits::DeviceLimits;
 use crate::rows::{
     AckMode, CommandRow, DeviceHead, DeviceKey, DeviceRow, DeviceSpec, FeedbackRow, Outcome, SessionRow,
@@ -208,7 +209,8 @@ impl Renewal {
     }
 
     fn device(&mut self, key: &Bytes, mut row: DeviceRow) -> DeviceRow {
-        row.etag = versions::raised(row.etag, row.created_ms, self.wishes.now_ms);
+        let now_ms = self.wishes.now_ms;
+        row.etag = versions::raised(row.etag, row.created_ms, now_ms).max(by_clock(now_ms));
         self.created_ms.insert(Bytes::copy_from_slice(key), row.created_ms);
         let was_disabled = row.spec.disabled;
         if let Some(newer) = &mut self.wishes.newer {
@@ -254,7 +256,7 @@ impl Renewal {
                 key,
                 spec: DeviceSpec { disabled: true, status_reason, auth: spec.auth, ..DeviceSpec::default() },
                 generation: format!("{now_ms}{last_entry:05}"),
-                etag: version,
+                etag: version.max(by_clock(now_ms)),
                 status_changed_ms: now_ms,
                 auth_version: last_entry << 8,
                 created_ms: now_ms,
@@ -401,6 +403,21 @@ mod tests {
 
         let (store, renewal) = renewed(&rows, Wishes { keep_commands: true, ..Wishes::default() });
         assert_eq!((store.scan(GROUP, KeyKind::Command, b"", 9).unwrap().len(), renewal.dropped), (2, 0));
+    }
+
+    /// The second restore takes the same backup, and knows nothing of the changes after the first.
+    #[test]
+    fn each_restore_issues_new_etags() {
+        const CREATED_MS: u64 = 1_800_000_000_000;
+        for etag in [3, by_clock(CREATED_MS)] {
+            let row = DeviceRow { etag, created_ms: CREATED_MS, ..device("d", "k") };
+            let rows = [(KeyKind::Device, b"d".to_vec(), row.encode_to_vec())];
+            let [first, second] = [CREATED_MS + 60_000, CREATED_MS + 61_000].map(|now_ms| {
+                let (store, _) = renewed(&rows, Wishes { now_ms, ..Wishes::default() });
+                read::<DeviceRow>(&store, KeyKind::Device, b"d").unwrap().etag
+            });
+            assert!(first > by_clock(CREATED_MS + 59_000) && second > first + 100_000, "{first}, {second}");
+        }
     }
 
     /// Who was locked out after the restored backup stays so.

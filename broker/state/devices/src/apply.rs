@@ -137,7 +137,12 @@ impl DeviceState {
     }
 
     /// Checks a condition on the etag of what exists. Returns the etag from which the change continues.
-    fn check_tag(&self, what: &'static str, condition: &Condition, current: u64) -> Result<u64, DeviceError> {
+    pub(crate) fn check_tag(
+        &self,
+        what: &'static str,
+        condition: &Condition,
+        current: u64,
+    ) -> Result<u64, DeviceError> {
         match condition.kind {
             Condition::ANY | Condition::UPSERT => Ok(current),
             Condition::TAG if condition.tag == current || mutant("conditions aren't looked at") => {

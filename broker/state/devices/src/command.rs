@@ -28,6 +28,9 @@ pub use fleet::*;
 /// The first byte of the head of an entry that holds a command for devices.
 pub const HEAD_KIND: u8 = 0x40;
 const VERSION: u8 = 1;
+/// The first feature level at which ETags never repeat, sessions record their credential, and an update of an identity can leave
+/// fields unchanged.
+pub const IDENTITIES_LEVEL: u32 = 4;
 
 /// The precondition of a change.
 #[derive(Clone, PartialEq, Eq, Message)]

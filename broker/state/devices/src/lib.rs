@@ -29,6 +29,7 @@ mod error;
 mod fence_numbers;
 mod function_commit;
 mod guarded_append;
+mod identity_etags;
 mod index;
 pub mod json;
 pub mod limits;

@@ -154,7 +154,7 @@ pub struct DeviceRow {
     /// Differs between an identity and a later one of the same name.
     #[prost(string, tag = "3")]
     pub generation: String,
-    /// Grows by one with each change.
+    /// Grows by one with each change. `identity_etags` chooses where it starts.
     #[prost(uint64, tag = "4")]
     pub etag: u64,
     /// When the status changed last; 0: never.
@@ -341,6 +341,9 @@ pub struct DeviceHead {
     /// Documents.
     #[prost(uint64, tag = "9")]
     pub documents: u64,
+    /// The highest ETag of a deleted identity. Written from feature level 4 on.
+    #[prost(uint64, tag = "10")]
+    pub deleted_etag: u64,
 }
 
 /// A document.

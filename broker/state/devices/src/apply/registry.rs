@@ -50,10 +50,11 @@ impl DeviceState {
                 }
                 .into());
             }
-            (Some(row), _) => etag = self.check_tag("etag of the identity", &put.condition, row.etag)?,
+            (Some(row), _) => etag = self.check_etag(&put.condition, row)?,
         }
         let mut spec = put.spec.clone();
         fill_keys(&mut spec.auth, old.as_ref().map(|row| &row.spec.auth), put)?;
+        let created = old.is_none();
         let row = match old {
             Some(old) => {
                 // After lost entries, nobody knows whether a conditional change was accepted. So it must not grant access.
@@ -69,7 +70,6 @@ impl DeviceState {
             }
             None => self.make_device(put, spec, twin, out)?,
         };
-        let created = row.etag == 1;
         Ok(DeviceReply { device: Some(row), created, ..DeviceReply::default() })
     }
 
@@ -140,7 +140,7 @@ impl DeviceState {
         let row = DeviceRow {
             key: key.clone(),
             generation: self.generation(),
-            etag: 1,
+            etag: self.first_etag(),
             status_changed_ms: 0,
             auth_version: self.at,
             created_ms: self.now,
@@ -178,7 +178,7 @@ impl DeviceState {
         let row = DeviceRow {
             key: key.clone(),
             generation: self.generation(),
-            etag: 1,
+            etag: self.first_etag(),
             status_changed_ms: 0,
             auth_version: self.at,
             created_ms: self.now,
@@ -204,7 +204,7 @@ impl DeviceState {
         if is_hub_module(key) {
             return Err(DeviceError::HubModule(key.text()).into());
         }
-        let etag = self.check_tag("etag of the identity", &delete.condition, row.etag)?;
+        let etag = self.check_etag(&delete.condition, &row)?;
         if etag != row.etag {
             // After lost entries, nobody knows whether this deletion was accepted. Disabling is safe in both cases.
             let spec = DeviceSpec {
@@ -235,6 +235,9 @@ impl DeviceState {
 
     fn delete_rows(&mut self, key: &DeviceKey, out: &mut StateBatch) -> Result<(), StateError> {
         let (identity, twin) = (self.device(key)?, self.twin(key)?);
+        if let Some(identity) = &identity {
+            self.retire_etags(identity);
+        }
         self.put_identity(key, identity.as_ref(), None, out);
         self.put_twin(key, twin.as_ref(), None, out)?;
         for kind in [KeyKind::Session, KeyKind::CommandQueue] {

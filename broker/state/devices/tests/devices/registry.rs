@@ -358,3 +358,54 @@ fn conditional_changes_after_a_lost_entry_never_grant_access() {
         assert!(hub.device(&key).spec.disabled, "{key:?}");
     }
 }
+
+/// Creates a device with a module and the system modules, and returns the ETags of the device and two of its modules.
+fn create_all(hub: &mut Hub) -> [u64; 3] {
+    assert!(hub.ok(put_spec(d(), spec(true), Condition::absent())).created);
+    let put = PutDevice { key: m(), condition: Condition::upsert(), ..PutDevice::default() };
+    assert!(hub.ok(Op::ImportDevice(Box::new(ImportDevice { put, ..ImportDevice::default() }))).created);
+    [d(), m(), DeviceKey::module("d", "$edgeHub")].map(|key| hub.device(&key).etag)
+}
+
+#[test]
+fn a_successor_has_no_etag_of_a_deleted_identity() {
+    for created_again_ms in [START + 5, START, START - 60_000] {
+        let mut hub = Hub::new();
+        hub.state.set_level(IDENTITIES_LEVEL);
+        let old = create_all(&mut hub);
+        let changed = hub.ok(put(m(), Condition::any()));
+        assert!(!changed.created);
+        hub.ok(delete(d(), Condition::any()));
+        hub.state = load_at(&hub.store, IDENTITIES_LEVEL);
+        hub.now = created_again_ms;
+        let highest = changed.device.unwrap().etag;
+        assert!(create_all(&mut hub).iter().all(|etag| *etag > highest));
+        hub.refused(put(d(), Condition::tag(old[0])), ErrorCode::PreconditionFailed);
+        hub.refused(delete(m(), Condition::tag(old[1])), ErrorCode::PreconditionFailed);
+    }
+}
+
+/// A restored hub doesn't know the identities that were created after its backup.
+#[test]
+fn a_later_history_issues_other_etags() {
+    let [lost, restored] = [START, START + 1].map(|now| {
+        let mut hub = Hub::new();
+        hub.state.set_level(IDENTITIES_LEVEL);
+        hub.now = now;
+        create_all(&mut hub)[0]
+    });
+    assert!(restored > lost + 100);
+}
+
+#[test]
+fn a_revocation_of_a_lost_successor_is_kept() {
+    let mut hub = Hub::new();
+    hub.state.set_level(IDENTITIES_LEVEL);
+    let etag = create_all(&mut hub)[0];
+    let of_successor = Condition::tag(etag + 5_000_000);
+    hub.refused(delete(d(), of_successor.clone()), ErrorCode::PreconditionFailed);
+    hub.state.entries_lost(fleetline_types::LogIndex(100)..fleetline_types::LogIndex(102));
+    hub.refused(delete(d(), Condition::tag(etag - 1)), ErrorCode::PreconditionFailed);
+    hub.ok(delete(d(), of_successor));
+    assert!(hub.device(&d()).spec.disabled);
+}

@@ -6,6 +6,7 @@ use fleetline_cli::Call;
 use fleetline_dps::keys::{GroupKey, registration_token};
 use fleetline_dps::names::Address;
 use fleetline_iothub::limits::SAS_EXPIRY_SECS_MAX;
+use fleetline_iothub::model::parse_etag;
 use fleetline_iothub::sas::SasKey;
 use futures::future::try_join_all;
 use http::Method;
@@ -71,8 +72,11 @@ pub(super) async fn run(stage: &Stage) -> Outcome<Findings> {
     let mut asker = stage.asker()?;
     for id in ids {
         let device = devices.get(id).unwrap_or(&Value::Null);
-        // The first ETag of an identity and of a twin shows that a repeated registration wrote nothing.
-        let is_written_once = device["eTag"] == "MQ==" && device["twinETag"] == "AAAAAAAAAAE=";
+        // The first ETag of an identity and of a twin shows that a repeated registration wrote nothing. An identity's
+        // first ETag is a multiple of 1,000.
+        let etag = device["eTag"].as_str().and_then(parse_etag);
+        let is_written_once =
+            etag.is_some_and(|etag| etag.is_multiple_of(1000)) && device["twinETag"] == "AAAAAAAAAAE=";
         let has_key = device["authentication"]["symmetricKey"]["primaryKey"] == key.derive(id);
         findings.require(is_written_once && has_key && device["tags"]["group"] == GROUP, || {
             format!("{id} is {device}")
