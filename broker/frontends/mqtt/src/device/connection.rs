@@ -93,8 +93,10 @@ where
         let expires =
             opened.expires.and_then(|until| TokenExpiry::new(&context, until, context.limits.expiry_grace));
         let first = expires.map_or(now + idle_timeout, |expires| expires.deadline.min(now + idle_timeout));
+        let mut random = [0; 4];
+        context.gateway.hub.random(&mut random);
         DeviceConnection {
-            session: Session::new(opened.version, key, limits, &opened.session),
+            session: Session::new(opened.version, key, limits, &opened.session, u32::from_be_bytes(random)),
             registered: opened.registered,
             stamps: opened.stamps,
             partition,

@@ -31,6 +31,8 @@ use crate::close::Close;
 const WORK_MAX: usize = 32;
 /// The most unanswered direct method calls.
 const METHODS_MAX: usize = 64;
+/// The highest request ID of a direct method call. Some clients parse it as a signed 32-bit integer.
+const RID_MAX: u32 = i32::MAX.unsigned_abs();
 
 /// A twin request: its request ID, and the packet ID of its PUBLISH if that needs a PUBACK.
 #[derive(Clone, Debug, PartialEq)]
@@ -110,16 +112,20 @@ pub(crate) struct Session {
     last_id: u16,
     deliveries: Vec<Delivery>,
     conversation: DeviceSession<TwinRequest, Ack, ()>,
-    methods: BTreeMap<u64, oneshot::Sender<MethodAnswer>>,
-    last_rid: u64,
+    methods: BTreeMap<u32, oneshot::Sender<MethodAnswer>>,
+    /// The request ID of the last direct method call.
+    last_rid: u32,
 }
 
 impl Session {
+    /// `random` chooses where the request IDs of direct methods start. A device's handlers outlive its connections, so a
+    /// response can belong to a call of any earlier connection, at any node (P38).
     pub(crate) fn new(
         version: Version,
         key: DeviceKey,
         limits: SessionLimits,
         opened: &SessionOpened,
+        random: u32,
     ) -> Session {
         let mut session = Session {
             version,
@@ -135,7 +141,7 @@ impl Session {
             deliveries: Vec::new(),
             conversation: DeviceSession::default(),
             methods: BTreeMap::new(),
-            last_rid: 0,
+            last_rid: random,
         };
         let listens = session.changes_qos().is_some();
         session.conversation.desired.start(opened, listens);
@@ -351,7 +357,7 @@ impl Session {
     }
 
     fn on_method_response(&mut self, status: i32, rid: &str, payload: &[u8]) {
-        let answer = rid.parse().ok().and_then(|rid: u64| self.methods.remove(&rid));
+        let answer = rid.parse().ok().and_then(|rid: u32| self.methods.remove(&rid));
         if let Some(answer) = answer {
             let payload = Bytes::copy_from_slice(payload);
             // The caller may have given up.
@@ -363,14 +369,15 @@ impl Session {
     pub(crate) fn on_method(&mut self, job: MethodJob, out: &mut Vec<u8>) {
         self.methods.retain(|_, answer| !answer.is_closed());
         let mut topic = String::new();
-        topics::method_request_topic(&mut topic, &job.call.name, &(self.last_rid + 1).to_string());
+        let rid = self.last_rid % RID_MAX + 1;
+        topics::method_request_topic(&mut topic, &job.call.name, &rid.to_string());
         let refused = match self.subscriptions.qos_for(Subscription::Methods, &topic) {
             None => MethodAnswer::NOT_ONLINE,
             Some(_) if self.methods.len() >= METHODS_MAX => MethodAnswer::BUSY,
             Some(_) => {
-                self.last_rid += 1;
+                self.last_rid = rid;
                 self.publish(&topic, &job.call.payload, QoS::AtMostOnce, None, out);
-                self.methods.insert(self.last_rid, job.answer);
+                self.methods.insert(rid, job.answer);
                 return;
             }
         };

@@ -23,6 +23,8 @@ struct Play {
     /// Whom the client speaks for.
     key: DeviceKey,
     calls: VecDeque<JoinHandle<MethodAnswer>>,
+    /// The request IDs of all method calls so far.
+    rids: Vec<i32>,
     /// The number before the hub's first packet ID on this connection. Transcripts count the hub's IDs from 1.
     id_base: Option<u16>,
 }
@@ -65,7 +67,7 @@ impl Play {
             PutDevice { key: key.clone(), spec, condition: Condition::absent(), ..PutDevice::default() };
         world.hub.apply_to(&key, Op::PutDevice(put));
         let client = world.open();
-        Play { world, client, key, calls: VecDeque::new(), id_base: None }
+        Play { world, client, key, calls: VecDeque::new(), rids: Vec::new(), id_base: None }
     }
 
     async fn connect(&mut self, line: &str) {
@@ -194,12 +196,20 @@ impl Play {
         let (what, said) = rest.split_once(' ').unwrap_or((rest, ""));
         match side {
             "#" => {}
-            ">" => self.say(what, said).await,
+            ">" => {
+                let rid = self.rids.last().map(i32::to_string).unwrap_or_default();
+                self.say(what, &said.replace("{rid}", &rid)).await;
+            }
             "=" => self.serve(what, said).await,
             "<" => {
                 let came = self.client.next().await;
                 let came = self.renumbered(came);
-                assert!(fits(rest, &came), "expected: {rest}\n    came: {came}");
+                assert!(fits(&rest.replace("{rid}", "…"), &came), "expected: {rest}\n    came: {came}");
+                if let Some((before, _)) = rest.split_once("{rid}") {
+                    let rid: i32 = came[before.len()..].split(' ').next().unwrap().parse().unwrap();
+                    assert!(!self.rids.contains(&rid), "the request ID {rid} is used twice");
+                    self.rids.push(rid);
+                }
             }
             _ => panic!("{line}"),
         }

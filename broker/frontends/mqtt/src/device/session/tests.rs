@@ -19,7 +19,7 @@ fn session(filters: &[(&str, u32)]) -> Session {
     let opened =
         SessionOpened { session: row, present: true, desired_version: 3, ..SessionOpened::default() };
     let limits = SessionLimits { in_flight_max: 8, deliveries_max: 2, packet_bytes_max: None };
-    Session::new(Version::V311, DeviceKey::device("d"), limits, &opened)
+    Session::new(Version::V311, DeviceKey::device("d"), limits, &opened, 0)
 }
 
 fn id(value: u16) -> PacketId {
@@ -257,6 +257,18 @@ fn methods() {
     let (job, mut answered) = method("reboot");
     deaf.on_method(job, &mut Vec::new());
     assert_eq!(answered.try_recv().unwrap().outcome, MethodAnswer::NOT_ONLINE);
+}
+
+#[test]
+fn request_ids_stay_positive_31_bit_numbers() {
+    let mut s = session(&[(METHODS, 0)]);
+    s.last_rid = RID_MAX - 1;
+    let mut out = Vec::new();
+    for _ in 0..2 {
+        s.on_method(method("m").0, &mut out);
+    }
+    let call = |rid: i32| format!("publish 0 $iothub/methods/POST/m/?$rid={rid} null");
+    assert_eq!(read(&out), [call(i32::MAX), call(1)]);
 }
 
 /// What may not come ends the connection, with the reason that MQTT 5 has for it.
