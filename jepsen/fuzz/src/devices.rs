@@ -236,6 +236,7 @@ fn single(input: &mut Input<'_>, kind: usize, index: u64) -> Op {
             new_secondary_key: "a2V5".into(),
             tags: document(input),
             desired: document(input),
+            ..PutDevice::default()
         }),
         7 => Op::DeleteDevice(DeleteDevice { key, condition: condition(input) }),
         8..=10 => Op::PatchTwin(PatchTwin {

@@ -97,6 +97,11 @@ pub fn auth_row(given: &Authentication, new_key: impl Fn() -> String) -> Result<
     Ok(row)
 }
 
+/// Whether a request says nothing about credentials, so that an existing identity keeps its own.
+pub fn is_omitted(authentication: &Authentication) -> bool {
+    *authentication == Authentication::default()
+}
+
 /// SHA-1 (40 hex digits) or SHA-256 (64), compared in any case and without `:` and spaces.
 fn thumbprint(text: Option<&str>) -> Result<String, InvalidField> {
     let digits = text.unwrap_or_default().chars().filter(|c| *c != ':' && !c.is_whitespace());
@@ -156,6 +161,7 @@ pub fn operation(item: ExportImportDevice, new_key: impl Fn() -> String) -> Resu
                 new_secondary_key,
                 tags,
                 desired,
+                ..PutDevice::default()
             })
         }
     })

@@ -124,6 +124,9 @@ impl Partition {
     /// Changes devices; a refusal is in the reply.
     pub(super) fn change(&self, command: DeviceCommand, now_ms: u64) -> Result<DeviceReply, HubError> {
         let mut command = DeviceCommand { now_ms, ..command };
+        if self.streams().level().map_err(broken)? < fleetline_devices::IDENTITIES_LEVEL {
+            command.leave_out_level_4();
+        }
         // Fields of level 2 are applied even at level 1, so that tests of sessions don't need to raise the level.
         if command.level() >= FLEET_LEVEL
             && let Err(error) = command.fit_level(self.streams().level().map_err(broken)?)

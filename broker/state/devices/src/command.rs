@@ -99,9 +99,40 @@ pub struct PutDevice {
     /// For a new identity's twin: desired properties, JSON text; empty for none.
     #[prost(bytes = "bytes", tag = "7")]
     pub desired: Bytes,
+    /// Whether an existing identity keeps its status, and its status reason unless one is given. From feature level 4 on.
+    #[prost(bool, tag = "8")]
+    pub keeps_status: bool,
+    /// Whether an existing identity keeps its authentication type and its credentials. From feature level 4 on.
+    #[prost(bool, tag = "9")]
+    pub keeps_auth: bool,
 }
 
-fleetline_types::debug_without_secrets!(PutDevice { key, spec, condition, tags, desired });
+fleetline_types::debug_without_secrets!(PutDevice {
+    key,
+    spec,
+    condition,
+    tags,
+    desired,
+    keeps_status,
+    keeps_auth
+});
+
+impl PutDevice {
+    /// The new fields of an identity that has the fields `stored`.
+    pub(crate) fn spec_after(&self, stored: &DeviceSpec) -> DeviceSpec {
+        let mut spec = self.spec.clone();
+        if self.keeps_status {
+            spec.disabled = stored.disabled;
+            if spec.status_reason.is_empty() {
+                spec.status_reason.clone_from(&stored.status_reason);
+            }
+        }
+        if self.keeps_auth {
+            spec.auth.clone_from(&stored.auth);
+        }
+        spec
+    }
+}
 
 /// Removes a device with its modules, or a module.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -466,6 +497,7 @@ impl Op {
     /// The lowest feature level that knows the operation and all of its fields.
     fn level(&self) -> u32 {
         match self {
+            Op::PutDevice(put) if put.keeps_status || put.keeps_auth => IDENTITIES_LEVEL,
             Op::OpenSession(open) if open.expiry_secs > 0 => 2,
             Op::CloseSession(close) if close.expiry_secs.is_some() => 2,
             Op::NoteDelivery(_) => NoteDelivery::LEVEL,
@@ -487,6 +519,16 @@ impl Op {
             Op::OpenSession(open) => open.expiry_secs = 0,
             Op::CloseSession(close) => close.expiry_secs = None,
             Op::Bulk(bulk) => bulk.leave_out_level_2(),
+            _ => {}
+        }
+    }
+
+    fn leave_out_level_4(&mut self) {
+        match self {
+            Op::PutDevice(put) => (put.keeps_status, put.keeps_auth) = (false, false),
+            Op::Bulk(bulk) => {
+                bulk.ops.iter_mut().filter_map(|item| item.op.as_mut()).for_each(Op::leave_out_level_4);
+            }
             _ => {}
         }
     }
@@ -557,6 +599,11 @@ impl DeviceCommand {
         self.op.iter_mut().for_each(Op::leave_out_level_2);
     }
 
+    /// Clears the optional fields of level 4. Without them, an update replaces all fields of an identity.
+    pub fn leave_out_level_4(&mut self) {
+        self.op.iter_mut().for_each(Op::leave_out_level_4);
+    }
+
     /// Prepares the command for a partition at this feature level, before a proposal.
     ///
     /// # Errors
@@ -564,6 +611,9 @@ impl DeviceCommand {
     pub fn fit_level(&mut self, level: u32) -> Result<(), DeviceError> {
         if level == 1 {
             self.leave_out_level_2();
+        }
+        if level < IDENTITIES_LEVEL {
+            self.leave_out_level_4();
         }
         check_level(self.level(), level)
     }

@@ -11,11 +11,11 @@ use fleetline_state::StateError;
 use prost::Message;
 use serde_json::Value;
 
-use crate::command::{Configure, DeviceCommand, ImportDevice, Op, PutDevice};
+use crate::command::{Configure, DeviceCommand, Op, PutDevice};
 use crate::credential_documents::{ENROLLMENTS, MQTT_CLIENTS};
 use crate::document::PutDocument;
 use crate::query::DeviceQuery;
-use crate::rows::{AuthKind, AuthRow, DeviceSpec};
+use crate::rows::{AuthKind, AuthRow};
 
 /// The documents that grant access or keep work running. A change of an existing document can revoke or stop that.
 const CONTROLS: [&str; 6] =
@@ -57,10 +57,8 @@ impl DeviceCommand {
 
 fn of_op(op: &Op, query: DeviceQuery<'_>) -> Result<Urgency, StateError> {
     Ok(match op {
-        Op::PutDevice(put) => of_identity(put, query, |_| put.spec.clone())?,
-        Op::ImportDevice(import) if import.reported.is_empty() => {
-            of_identity(&import.put, query, |stored| imported(import, stored))?
-        }
+        Op::PutDevice(put) => of_identity(put, query)?,
+        Op::ImportDevice(import) if import.reported.is_empty() => of_identity(&import.update(), query)?,
         Op::DeleteDevice(delete) if query.device(&delete.key)?.is_some() => Urgency::Revocation,
         Op::PurgeCommands(purge) if query.command_count(&purge.key)? > 0 => Urgency::Revocation,
         Op::DeleteDevice(_) | Op::PurgeCommands(_) => Urgency::FollowUp,
@@ -75,14 +73,10 @@ fn of_op(op: &Op, query: DeviceQuery<'_>) -> Result<Urgency, StateError> {
     })
 }
 
-fn of_identity(
-    put: &PutDevice,
-    query: DeviceQuery<'_>,
-    wanted: impl FnOnce(&DeviceSpec) -> DeviceSpec,
-) -> Result<Urgency, StateError> {
+fn of_identity(put: &PutDevice, query: DeviceQuery<'_>) -> Result<Urgency, StateError> {
     let has_twin = [&put.tags, &put.desired].iter().any(|part| part.len() > "{}".len());
     let Some(stored) = query.device(&put.key)?.filter(|_| !has_twin) else { return Ok(Urgency::Data) };
-    let (old, new) = (&stored.spec, wanted(&stored.spec));
+    let (old, new) = (&stored.spec, put.spec_after(&stored.spec));
     let leaves_gateway = old.parent_scopes.iter().any(|scope| !new.parent_scopes.contains(scope))
         || (!old.edge && !old.device_scope.is_empty() && old.device_scope != new.device_scope);
     let revokes = (new.disabled && !old.disabled)
@@ -97,15 +91,6 @@ fn of_identity(
         (false, _) if new.disabled => Urgency::FollowUp,
         (false, _) => Urgency::Data,
     })
-}
-
-fn imported(import: &ImportDevice, stored: &DeviceSpec) -> DeviceSpec {
-    let spec = &import.put.spec;
-    DeviceSpec {
-        disabled: if import.keeps_status { stored.disabled } else { spec.disabled },
-        auth: if import.keeps_auth { stored.auth.clone() } else { spec.auth.clone() },
-        ..spec.clone()
-    }
 }
 
 fn replaces_credentials(old: &AuthRow, new: &AuthRow) -> bool {

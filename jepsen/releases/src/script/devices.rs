@@ -26,6 +26,7 @@ fn put(key: DeviceKey, condition: Condition, spec: DeviceSpec) -> Op {
         new_secondary_key: "ZHJhd24y".to_owned(),
         tags: json("{\"site\":\"a\",\"floor\":{\"n\":3}}"),
         desired: json("{\"interval\":10,\"units\":{\"t\":\"c\"}}"),
+        ..PutDevice::default()
     })
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use fleetline_access::{Action, LoginError, Resource};
 use fleetline_devices::{Bulk, BulkItem, Condition, DeviceKey, DeviceReply, Op, PutDevice};
 use fleetline_hub::devices::hub::AskError;
-use fleetline_hub::devices::identities::{key_of, operation};
+use fleetline_hub::devices::identities::{is_omitted, key_of, operation};
 use fleetline_iothub::errors::{ERROR_CODE_HEADER, ErrorCode};
 use fleetline_iothub::model::{
     BulkRegistryOperationResult, DeviceRegistryOperationError, ExportImportDevice, ImportMode,
@@ -105,7 +105,11 @@ fn failure(item: &Item, error: HttpError) -> DeviceRegistryOperationError {
 fn item(call: &Call, device: ExportImportDevice) -> Item {
     let key = key_of(&device);
     let mode = device.import_mode.unwrap_or(ImportMode::CreateOrUpdate);
-    let op = operation(device, || new_key(call)).map_err(HttpError::from);
+    let keeps = (device.status.is_none(), device.authentication.as_ref().is_none_or(is_omitted));
+    let mut op = operation(device, || new_key(call)).map_err(HttpError::from);
+    if let Ok(Op::PutDevice(put)) = &mut op {
+        (put.keeps_status, put.keeps_auth) = keeps;
+    }
     Item { key, mode, op }
 }
 

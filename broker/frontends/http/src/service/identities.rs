@@ -6,11 +6,11 @@ use fleetline_devices::{
     said_scopes,
 };
 use fleetline_hub::devices::hub::answered;
-use fleetline_hub::devices::identities::auth_row;
+use fleetline_hub::devices::identities::{auth_row, is_omitted};
 use fleetline_iothub::errors::ErrorCode;
-use fleetline_iothub::model::{Device, Module, from_object, parse_etag};
+use fleetline_iothub::model::{Device, DeviceStatus, Module, from_object, parse_etag};
 use http::{Response, StatusCode};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::identity_scan::Walk;
 use super::{condition, new_key, of_identity};
@@ -102,15 +102,13 @@ pub(super) async fn put(call: &mut Call) -> Answer {
     }
     let condition = condition(call, parse_etag)?.unwrap_or_else(Condition::absent);
     let body = call.service_body().await?;
-    let spec =
-        if key.is_module() { module_spec(call, &key, &body)? } else { device_spec(call, &key, &body)? };
+    let given = if key.is_module() { module_put(call, &key, &body)? } else { device_put(call, &key, &body)? };
     let put = PutDevice {
         key: key.clone(),
-        spec,
         condition,
         new_primary_key: new_key(call),
         new_secondary_key: new_key(call),
-        ..PutDevice::default()
+        ..given
     };
     let partition = call.gateway().partition_of(&key.device);
     let reply = call.hub().change(partition, Op::PutDevice(put)).await;
@@ -146,32 +144,44 @@ fn check_id(what: &str, given: &str, path: &str) -> Result<(), HttpError> {
     }
 }
 
-fn device_spec(call: &Call, key: &DeviceKey, body: &[u8]) -> Result<DeviceSpec, HttpError> {
-    let device: Device = from_object(body).map_err(|error| HttpError::malformed("device", &error))?;
+/// The status in a request's body. [`Device`] reads a missing status as `enabled`.
+#[derive(Deserialize)]
+struct GivenStatus {
+    status: Option<DeviceStatus>,
+}
+
+/// The fields that the body sets, and those that it leaves unchanged.
+fn device_put(call: &Call, key: &DeviceKey, body: &[u8]) -> Result<PutDevice, HttpError> {
+    let malformed = |error: serde_json::Error| HttpError::malformed("device", &error);
+    let device: Device = from_object(body).map_err(malformed)?;
+    let GivenStatus { status } = from_object::<GivenStatus>(body).map_err(malformed)?;
     check_id("deviceId", &device.device_id, &key.device)?;
     let edge = device.capabilities.iot_edge;
     let (device_scope, parent_scopes) =
         said_scopes(&key.device, edge, device.device_scope, device.parent_scopes);
-    Ok(DeviceSpec {
-        disabled: device.status == fleetline_iothub::model::DeviceStatus::Disabled,
+    let spec = DeviceSpec {
+        disabled: status == Some(DeviceStatus::Disabled),
         status_reason: device.status_reason.unwrap_or_default(),
         auth: auth_row(&device.authentication, || new_key(call))?,
         edge,
         device_scope,
         parent_scopes,
         managed_by: String::new(),
-    })
+    };
+    let keeps_auth = is_omitted(&device.authentication);
+    Ok(PutDevice { spec, keeps_status: status.is_none(), keeps_auth, ..PutDevice::default() })
 }
 
-fn module_spec(call: &Call, key: &DeviceKey, body: &[u8]) -> Result<DeviceSpec, HttpError> {
+fn module_put(call: &Call, key: &DeviceKey, body: &[u8]) -> Result<PutDevice, HttpError> {
     let module: Module = from_object(body).map_err(|error| HttpError::malformed("module", &error))?;
     check_id("deviceId", &module.device_id, &key.device)?;
     check_id("moduleId", &module.module_id, &key.module)?;
-    Ok(DeviceSpec {
+    let spec = DeviceSpec {
         auth: auth_row(&module.authentication, || new_key(call))?,
         managed_by: module.managed_by.unwrap_or_default(),
         ..DeviceSpec::default()
-    })
+    };
+    Ok(PutDevice { spec, keeps_auth: is_omitted(&module.authentication), ..PutDevice::default() })
 }
 
 /// Deletes an identity. Every SDK sends `If-Match`, and a missing header counts as `*`.

@@ -53,6 +53,37 @@ async fn identities() {
     assert_eq!(world.owner("GET", "/devices/a%23b", &[], "").await.status, 404);
 }
 
+#[tokio::test]
+async fn an_update_keeps_an_omitted_status_and_omitted_credentials() {
+    let world = World::new();
+    world.hub.raise_level(4);
+    let authentication = json!({"type": "certificateAuthority"});
+    let body = json!({"status": "disabled", "statusReason": "lost", "authentication": authentication});
+    for path in ["/devices/d", "/devices/d/modules/m"] {
+        assert_eq!(world.owner("PUT", path, &[], &body.to_string()).await.status, 200);
+    }
+    for (method, path, body) in [
+        ("PUT", "/devices/d", "{}"),
+        ("PUT", "/devices/d", r#"{"status":null,"authentication":{"symmetricKey":{"primaryKey":null}}}"#),
+        ("PUT", "/devices/d/modules/m", "{}"),
+        ("POST", "/devices", r#"[{"id":"d","importMode":"update"},{"id":"d","moduleId":"m"},{"id":"new"}]"#),
+    ] {
+        assert_eq!(world.owner(method, path, &["If-Match: *"], body).await.status, 200, "{body}");
+        let device = world.owner("GET", "/devices/d", &[], "").await.json();
+        let module = world.owner("GET", "/devices/d/modules/m", &[], "").await.json();
+        assert_eq!([&device["status"], &device["statusReason"]], ["disabled", "lost"], "{body}");
+        for identity in [device, module] {
+            assert_eq!(identity["authentication"]["type"], "certificateAuthority", "{body}");
+        }
+    }
+    let created = world.owner("GET", "/devices/new", &[], "").await.json();
+    let body = r#"{"status":"enabled","authentication":{"type":"sas"}}"#;
+    let changed = world.owner("PUT", "/devices/d", &["If-Match: *"], body).await.json();
+    for device in [created, changed] {
+        assert_eq!([&device["status"], &device["authentication"]["type"]], ["enabled", "sas"]);
+    }
+}
+
 /// What a body may not say.
 #[tokio::test]
 async fn wrong_bodies() {

@@ -146,6 +146,7 @@ impl World {
             tags: Bytes::from_static(br#"{"region":"alps"}"#),
             desired: Bytes::from_static(br#"{"interval":5,"units":"metric"}"#),
             key: key.clone(),
+            ..PutDevice::default()
         };
         self.hub.apply_to(&key, Op::PutDevice(put));
     }

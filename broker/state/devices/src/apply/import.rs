@@ -6,7 +6,7 @@ use fleetline_twins::{DocumentLimits, Section, parse_patch};
 
 use super::Applied;
 use super::twins::{refused, section};
-use crate::command::{Condition, ImportDevice, PatchTwin, PutDevice};
+use crate::command::{Condition, ImportDevice, PatchTwin};
 use crate::rows::TwinRow;
 use crate::state::{DeviceState, Fail};
 
@@ -46,27 +46,11 @@ impl DeviceState {
             replace: true,
             condition: Condition::any(),
         };
-        let reply = self.put_device(&self.with_kept_fields(import)?, out)?;
+        let reply = self.put_device(&import.update(), out)?;
         if twin != old || !patch.tags.is_empty() || !patch.desired.is_empty() {
             self.write_patch(&patch, &old, twin, out)?;
         }
         Ok(reply)
-    }
-
-    /// The change of an existing identity, with the stored values of the fields that the import leaves alone.
-    fn with_kept_fields(&self, import: &ImportDevice) -> Result<PutDevice, Fail> {
-        let mut put = import.put.clone();
-        let stored = self.existing(&put.key)?.spec;
-        if import.keeps_status {
-            put.spec.disabled = stored.disabled;
-            if put.spec.status_reason.is_empty() {
-                put.spec.status_reason = stored.status_reason;
-            }
-        }
-        if import.keeps_auth {
-            put.spec.auth = stored.auth;
-        }
-        Ok(put)
     }
 
     /// The section of a new twin. Without a given version, its version is 1.

@@ -52,7 +52,7 @@ impl DeviceState {
             }
             (Some(row), _) => etag = self.check_etag(&put.condition, row)?,
         }
-        let mut spec = put.spec.clone();
+        let mut spec = old.as_ref().map_or_else(|| put.spec.clone(), |row| put.spec_after(&row.spec));
         fill_keys(&mut spec.auth, old.as_ref().map(|row| &row.spec.auth), put)?;
         let created = old.is_none();
         let row = match old {

@@ -215,6 +215,13 @@ pub struct ImportDevice {
     pub keeps_auth: bool,
 }
 
+impl ImportDevice {
+    /// The change of an identity that exists.
+    pub(crate) fn update(&self) -> PutDevice {
+        PutDevice { keeps_status: self.keeps_status, keeps_auth: self.keeps_auth, ..self.put.clone() }
+    }
+}
+
 /// The path of a desired or reported property.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct IndexPath {

@@ -273,6 +273,7 @@ fn put_op(hub: &Hub, key: DeviceKey, a: u8, b: u8) -> Op {
         new_secondary_key: "ZHJhd24y".into(),
         tags: text(["", "{}", r#"{"t":1}"#, "1"][usize::from(b / 64)]),
         desired: text(["", r#"{"x":{"y":1}}"#, "{}", "{"][usize::from(a / 64)]),
+        ..PutDevice::default()
     })
 }
 
