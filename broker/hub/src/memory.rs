@@ -29,7 +29,7 @@ use fleetline_batch::{BatchBuilder, BatchReader, Compression, Producer, RecordVi
 use fleetline_cluster::{ControlCommand, ControlError, ControlReply, ControlState};
 use fleetline_devices::{
     Answers, Ask, Bulk, Commit, Connect, DeviceAnswer, DeviceCommand, DeviceKey, DeviceQuery, DeviceReply,
-    DeviceView, Effect, EventRow, Op, OpenSession, PublishOnce, Request, Verify, Wake, endpoints,
+    DeviceView, Effect, EventRow, Op, PublishOnce, Request, Verify, Wake, endpoints,
 };
 use fleetline_native::model::Release;
 use fleetline_settings::definitions::{access, authorities, limits, oidc, policies, signalr};
@@ -477,8 +477,7 @@ impl MemoryHub {
             Request::Connect(Connect { open, proof }) => {
                 match answers.judge(applied, &open.key, &proof).map_err(state)? {
                     Ok(verified) => {
-                        let open = OpenSession { auth_version: verified.auth_version, ..open };
-                        let command = DeviceCommand::new(Op::OpenSession(open));
+                        let command = DeviceCommand::new(Op::OpenSession(verified.admit(open)));
                         DeviceAnswer::connected(verified, partition.change(command, self.now_ms())?)
                     }
                     Err(refusal) => DeviceAnswer::refused(refusal),

@@ -261,6 +261,7 @@ fn single(input: &mut Input<'_>, kind: usize, index: u64) -> Op {
             model_id: String::new(),
             fresh: input.flag(),
             expiry_secs: input.below(3) as u32,
+            ..OpenSession::default()
         }),
         17 | 18 => Op::CloseSession(CloseSession {
             key,

@@ -319,7 +319,7 @@ def thousand_devices():
     equal(connection.end_of(links[10]), "com.microsoft:link-creation-conflict", "the former link")
     disabled = {"deviceId": names[21], "status": "disabled", "authentication": both_keys}
     expect("PUT", f"/devices/{names[21]}", body=disabled, headers={"If-Match": '"*"'})
-    equal(connection.end_of(links[21]), "com.microsoft:link-creation-conflict", "a disabled device's link")
+    equal(connection.end_of(links[21]), "amqp:not-found", "a disabled device's link")
     connection.give(links[32], "x" * (2 << 20))
     equal(connection.end_of(links[32]), "amqp:link:message-size-exceeded", "a message beyond the link's bound")
     # These lose a message, and keep their link.

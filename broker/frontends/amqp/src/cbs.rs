@@ -21,7 +21,7 @@ use fleetline_types::partition_of_key;
 
 use crate::management::answer_head;
 use crate::refusal_log;
-use crate::tokens::{Judged, is_event_hubs, judge};
+use crate::tokens::{Judged, Signer, is_event_hubs, judge};
 
 /// A parsed put-token request that owns its data.
 #[derive(Clone, PartialEq, Eq)]
@@ -101,7 +101,7 @@ pub(crate) async fn verify(
     gateway: Arc<DeviceGateway>,
     client: SocketAddr,
     token: String,
-) -> Result<Option<DeviceKey>, Refusal> {
+) -> Result<Option<Signer>, Refusal> {
     let hub = &gateway.hub;
     // Record the reason for operators, because the device is not told it.
     let note = |key: &DeviceKey, reason: &dyn std::fmt::Display| {
@@ -145,8 +145,13 @@ pub(crate) async fn verify(
         let partition = partition_of_key(key.device.as_bytes(), hub.partitions());
         let verify = Verify { key: key.clone(), proof: presented.proof };
         match hub.ask(partition, Request::Verify(verify)).await.map_err(AskError::Hub).and_then(answered) {
-            Ok(answer) if answer.verified.is_some() => return Ok(Some(key)),
-            Ok(_) => return Err(Refusal::Later),
+            Ok(answer) => {
+                let verified = answer.verified.ok_or(Refusal::Later)?;
+                return Ok(Some(Signer {
+                    identity: key,
+                    key_id: (verified.auth_version, verified.credential),
+                }));
+            }
             Err(AskError::Refused(error)) => match ErrorCode::from_number(error.code) {
                 Some(ErrorCode::ServerBusy) | None => return Err(Refusal::Later),
                 Some(_) => reasons.push((key, error.text)),

@@ -6,6 +6,7 @@
 
 mod attach;
 mod device_close;
+mod device_credentials;
 mod device_links;
 mod graceful_close;
 mod login_pacing;
@@ -25,7 +26,7 @@ use fleetline_devices::{DeviceKey, SessionOpened};
 use fleetline_dps::names::Address;
 use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::http::mount::PeerInfo;
-use fleetline_hub::session::End;
+use fleetline_hub::session::{End, OpenError};
 use fleetline_types::{Offset, TimestampMs};
 use foldhash::fast::RandomState;
 use futures::future::BoxFuture;
@@ -40,7 +41,7 @@ use crate::event_sender::EventSender;
 use crate::file_notifications::{Files, Scanned};
 use crate::management;
 use crate::permissions::{MANAGEMENT, Permission};
-use crate::tokens::{Auth, Tokens, covers, of_password};
+use crate::tokens::{Auth, Signer, Tokens, covers, of_password};
 use crate::wakers::{WakeQueue, WakeTarget};
 use crate::{AmqpContext, entity, errors, refusal_log};
 pub(crate) use graceful_close::CONFIRM_WITHIN;
@@ -101,15 +102,19 @@ struct Grant {
 /// The end of a request.
 pub(crate) enum Done {
     /// A SASL password was verified.
-    Sasl(String, Result<Option<DeviceKey>, Refusal>),
+    Sasl(String, Result<Option<Signer>, Refusal>),
     /// A token was verified.
-    Token { link: LinkId, receipt: Receipt, put: PutToken, outcome: Result<Option<DeviceKey>, Refusal> },
+    Token { link: LinkId, receipt: Receipt, put: PutToken, outcome: Result<Option<Signer>, Refusal> },
     /// `$management` has an answer.
     Managed { link: LinkId, receipt: Receipt, reply_to: Option<String>, message: Vec<u8> },
     /// A device's session is open, or not.
     Opened { device: u64, result: Result<(SessionOpened, String), Error> },
     /// A device's work is done.
     Worked { device: u64, done: Result<Worked, End> },
+    /// The leader has recorded or refused a device's new credential.
+    Reauthenticated { device: u64, result: Result<(), OpenError> },
+    /// The reason for which a device's session has ended.
+    SessionEnded { device: u64, error: Error },
     /// A command of a service has an outcome.
     Sent { link: LinkId, receipt: Receipt, bytes: usize, outcome: Outcome },
     /// Feedback was fetched.
@@ -390,7 +395,7 @@ impl Front {
         match done {
             Done::Sasl(token, outcome) => {
                 let code = match outcome {
-                    Ok(signer) if self.tokens.put(&token, signer.clone()) => {
+                    Ok(signer) if self.tokens.put(&token, signer.as_ref()) => {
                         self.become_known();
                         SaslCode::Ok
                     }
@@ -413,6 +418,8 @@ impl Front {
                 self.opening_ended();
             }
             Done::Worked { device, done } => self.on_worked(device, done),
+            Done::Reauthenticated { device, result } => self.on_reauthenticated(device, result),
+            Done::SessionEnded { device, error } => self.end_device(device, &error),
             Done::Sent { link, receipt, bytes, outcome } => {
                 self.waiting_bytes -= bytes;
                 self.engine.settle(receipt, &outcome);
@@ -492,12 +499,10 @@ impl Front {
         link: LinkId,
         receipt: Receipt,
         put: PutToken,
-        outcome: Result<Option<DeviceKey>, Refusal>,
+        outcome: Result<Option<Signer>, Refusal>,
     ) {
-        let must_wait = matches!(&outcome, Ok(Some(signer)) if self.must_delay_token(signer));
-        let outcome = outcome.and_then(|signer| {
-            if self.tokens.put(&put.token, signer) { Ok(()) } else { Err(Refusal::TooMany) }
-        });
+        let must_wait = matches!(&outcome, Ok(Some(signer)) if self.must_delay_token(&signer.identity));
+        let outcome = outcome.and_then(|signer| self.store_token(&put.token, signer.as_ref()));
         if outcome.is_ok() {
             self.become_known();
             if must_wait {
@@ -642,9 +647,9 @@ impl Front {
         let devices: Vec<u64> =
             self.devices.values().filter(|device| is_over(device.auth)).map(|device| device.id).collect();
         for id in devices {
-            let Some(device) = self.devices.get_mut(&id) else { continue };
+            let Some(device) = self.devices.get(&id) else { continue };
             match self.tokens.device(&settings, now_secs, device.key()) {
-                Ok((_, auth)) => device.auth = auth,
+                Ok((_, auth)) => self.rely_on(id, auth),
                 Err(_) => self.end_device(id, &lapsed),
             }
         }

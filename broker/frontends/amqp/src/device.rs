@@ -65,6 +65,12 @@ pub(crate) struct Device {
     pub(crate) flag: Arc<Flag>,
     pub(crate) stamps: Stamps,
     pub(crate) is_open: bool,
+    /// The leader has recorded the session's credential, which it does from feature level 4 on.
+    pub(crate) records_credential: bool,
+    /// The device relies on another credential than the leader has recorded.
+    pub(crate) has_new_credential: bool,
+    /// The session is over, and the links stay attached until the reason is known.
+    pub(crate) is_ending: bool,
     /// Links whose attach waits for the session.
     pub(crate) waiting: Vec<DeviceLink>,
     pub(crate) links: Vec<DeviceLink>,
@@ -110,6 +116,9 @@ impl Device {
             flag,
             stamps,
             is_open: false,
+            records_credential: false,
+            has_new_credential: false,
+            is_ending: false,
             waiting: Vec::new(),
             links: Vec::new(),
             detaching: Vec::new(),
@@ -129,6 +138,7 @@ impl Device {
         self.stamps.generation = generation;
         self.conversation.desired.start(opened, false);
         self.is_open = true;
+        self.records_credential = opened.session.credential != 0;
     }
 
     pub(crate) fn link(&self) -> &Arc<Link> {

@@ -33,6 +33,8 @@ struct Token {
     /// Until when it is accepted, in seconds since 1970.
     taken_until: u64,
     slot: Slot,
+    /// See [`Signer::key_id`].
+    key_id: Option<(u64, i32)>,
     /// The parsed token. It isn't kept for a single device, because a device's login needs only the text.
     shown: Option<Box<Shown>>,
 }
@@ -76,6 +78,17 @@ enum Slot {
 }
 
 impl Slot {
+    /// The order in which tokens are tried for an identity, from 0 to 2. The token of another identity is last: a device's token
+    /// covers the paths of its modules, but it is valid only for a system module without keys.
+    fn rank(&self, key: &DeviceKey) -> Option<u8> {
+        match self {
+            Slot::Device(signer, None) => Some(if signer == key { 0 } else { 2 }),
+            Slot::Device(..) | Slot::Other(..) => Some(1),
+            // The issuer vouches for no device.
+            Slot::Issued(_) => None,
+        }
+    }
+
     fn of(shown: &Shown, device: Option<&DeviceKey>) -> Slot {
         let sas = match shown {
             Shown::Signed(sas) => sas,
@@ -99,6 +112,14 @@ pub(crate) enum Judged {
     Policy,
     /// A device's own key may have signed it. The leaders of these candidates must verify it.
     Device(Vec<DeviceKey>),
+}
+
+/// The identity whose own key has signed a token.
+#[derive(Clone, Debug)]
+pub(crate) struct Signer {
+    pub(crate) identity: DeviceKey,
+    /// The version of the identity's credentials, and the key's slot in them. Equal values mean the same key.
+    pub(crate) key_id: (u64, i32),
 }
 
 /// The credential that authorizes a link.
@@ -142,12 +163,13 @@ impl Tokens {
         Tokens { general_max: GENERAL_MAX + 2 * partitions as usize, ..self }
     }
 
-    /// Stores a verified token. Returns `false` if there are too many. `signer` is the identity whose own key has
-    /// signed it.
-    pub(crate) fn put(&mut self, text: &str, signer: Option<DeviceKey>) -> bool {
+    /// Stores a verified token. Returns `false` if there are too many.
+    pub(crate) fn put(&mut self, text: &str, signer: Option<&Signer>) -> bool {
         let Some(shown) = Shown::read(text) else { return false };
         let device = match &shown {
-            Shown::Signed(sas) => signer.or_else(|| device_of(&sas.resource, as_written)),
+            Shown::Signed(sas) => {
+                signer.map(|signer| signer.identity.clone()).or_else(|| device_of(&sas.resource, as_written))
+            }
             Shown::Issued(_) => None,
         };
         let slot = Slot::of(&shown, device.as_ref());
@@ -156,7 +178,8 @@ impl Tokens {
         let replaced = candidates.iter().copied().find(has_slot);
         let taken_until = shown.taken_until();
         let shown = device.is_none().then(|| Box::new(shown));
-        let token = Box::new(Token { text: text.into(), taken_until, slot, shown });
+        let key_id = signer.map(|signer| signer.key_id);
+        let token = Box::new(Token { text: text.into(), taken_until, slot, key_id, shown });
         if let Some(id) = replaced {
             self.store(id, token);
             return true;
@@ -173,6 +196,13 @@ impl Tokens {
             None => self.general.push(self.last),
         }
         true
+    }
+
+    /// Whether a token of this signer would replace a token that another key may have signed.
+    pub(crate) fn changes_key(&self, signer: &Signer) -> bool {
+        let mut tokens = self.of_device(&signer.identity).iter().filter_map(|id| self.by_id.get(id));
+        tokens
+            .any(|token| token.slot.rank(&signer.identity) == Some(0) && token.key_id != Some(signer.key_id))
     }
 
     fn store(&mut self, id: u64, token: Box<Token>) {
@@ -228,15 +258,16 @@ impl Tokens {
         key: &DeviceKey,
     ) -> Result<(Presented, Auth), LoginError> {
         let mut error = LoginError::Missing;
-        for id in self.of_device(key).iter().chain(&self.general) {
-            let Some(token) = self.by_id.get(id) else { continue };
-            // The issuer vouches for no device.
-            if matches!(token.slot, Slot::Issued(_)) {
-                continue;
-            }
-            match device_login(settings, now_secs, key, Some(&token.text), None, |_| false) {
-                Ok(presented) => return Ok((presented, Auth::Token(*id))),
-                Err(found) => error = found,
+        for rank in 0..=2 {
+            for id in self.of_device(key).iter().chain(&self.general) {
+                let Some(token) = self.by_id.get(id).filter(|token| token.slot.rank(key) == Some(rank))
+                else {
+                    continue;
+                };
+                match device_login(settings, now_secs, key, Some(&token.text), None, |_| false) {
+                    Ok(presented) => return Ok((presented, Auth::Token(*id))),
+                    Err(found) => error = found,
+                }
             }
         }
         Err(error)
@@ -497,7 +528,9 @@ mod tests {
         let device = |key: &DeviceKey| tokens.device(&settings, 900, key).map(|(_, auth)| auth);
         assert_eq!(device(&DeviceKey::device("d")), Ok(Auth::Token(1)));
         assert_eq!(device(&DeviceKey::device("D")), Ok(Auth::Token(2)));
-        assert_eq!(device(&DeviceKey::module("d", "m")), Ok(Auth::Token(1)));
+        assert_eq!(device(&DeviceKey::module("d", "m")), Ok(Auth::Token(3)));
+        assert_eq!(device(&DeviceKey::module("d", "M")), Ok(Auth::Token(4)));
+        assert_eq!(device(&DeviceKey::module("d", "$edgeHub")), Ok(Auth::Token(1)));
         for (resource, count) in
             [("hub/H/x", 5), ("sb://Hub:5671/h/X", 5), ("hub/devices/d/x", 6), ("hub/devices/D/x", 7)]
         {

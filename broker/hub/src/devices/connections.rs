@@ -541,7 +541,7 @@ impl Connections {
         let by_device = self.by_device.read();
         let links = by_device.get(&fence.key.device).map(Vec::as_slice).unwrap_or_default();
         let hit = |link: &&Arc<Link>| fence.with_modules && !fence.key.is_module() || link.key == fence.key;
-        for link in links.iter().filter(hit) {
+        for link in links.iter().filter(hit).filter(|link| !fence.spared.contains(&link.epoch())) {
             link.end_up_to(fence.index.saturating_sub(1));
         }
     }
@@ -591,7 +591,13 @@ mod tests {
         connections.wake(&wake(old.link.id, 7, 100));
         assert!(old.link.is_over());
         new.link.opened(200);
-        let fence = FenceRow { key: DeviceKey::device("d"), with_modules: false, index: 200, number: 1 };
+        let fence = FenceRow {
+            key: DeviceKey::device("d"),
+            with_modules: false,
+            index: 200,
+            number: 1,
+            ..FenceRow::default()
+        };
         connections.fence(&fence);
         assert!(!new.link.is_over());
         connections.fence(&FenceRow { index: 201, ..fence });
@@ -646,13 +652,37 @@ mod tests {
         }
     }
 
+    /// The second link is that of an HTTP request, whose key may be the removed key.
+    #[test]
+    fn a_fence_ends_all_links_except_those_that_it_spares() {
+        let connections = Connections::new(7);
+        let [session, request] = [5, 6].map(|epoch| {
+            let registered = connections.register(DeviceKey::device("d"));
+            registered.link.opened(epoch);
+            registered
+        });
+        connections.fence(&FenceRow {
+            key: DeviceKey::device("d"),
+            index: 9,
+            spared: vec![5],
+            ..FenceRow::default()
+        });
+        assert!(!session.link.is_over() && request.link.is_over());
+    }
+
     /// A device's fence reaches its modules only if it says so.
     #[test]
     fn modules() {
         let connections = Connections::new(7);
         let module = connections.register(DeviceKey::module("d", "m"));
         module.link.opened(5);
-        let fence = FenceRow { key: DeviceKey::device("d"), with_modules: false, index: 9, number: 1 };
+        let fence = FenceRow {
+            key: DeviceKey::device("d"),
+            with_modules: false,
+            index: 9,
+            number: 1,
+            ..FenceRow::default()
+        };
         connections.fence(&fence);
         assert!(!module.link.is_over());
         connections.fence(&FenceRow { with_modules: true, ..fence });

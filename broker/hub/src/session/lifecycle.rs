@@ -94,6 +94,30 @@ async fn desired_names(hub: &dyn DeviceHub, partition: PartitionId, key: &Device
     Some(PropertyNames::of(&desired.document).text().to_owned())
 }
 
+/// Tells the leader that an open session relies on another credential, so that a removal of that credential ends the session.
+/// Retries until the leader answers or the session is over. The session must have recorded a credential when it was opened.
+///
+/// # Errors
+/// The leader has refused the credential, or the session has ended.
+pub async fn reauthenticate(
+    hub: &dyn DeviceHub,
+    partition: PartitionId,
+    link: &Link,
+    proof: Proof,
+) -> Result<(), OpenError> {
+    link.may_ask().await;
+    link.has_asked();
+    let request = OpenSession { key: link.key.clone(), continues: link.epoch(), ..OpenSession::default() };
+    let mut backoff = RETRY_BACKOFF;
+    loop {
+        match log_in(hub, partition, &request, &proof).await.map(drop) {
+            Err(OpenError::Unavailable) if !link.is_over() => {}
+            result => return result,
+        }
+        tokio::time::sleep(backoff.pause()).await;
+    }
+}
+
 /// The unfinished state of a session whose connection has closed.
 pub struct Ending<T, S, C> {
     /// Completes when the request in flight has finished.

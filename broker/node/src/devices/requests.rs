@@ -132,8 +132,7 @@ impl NodeDevices {
             Ok(verified) => verified,
             Err(refusal) => return Ok(DeviceAnswer::refused(refusal)),
         };
-        let mut open = connect.open;
-        open.auth_version = verified.auth_version;
+        let open = verified.admit(connect.open);
         let reply = hosted.change_devices(DeviceCommand::new(Op::OpenSession(open))).await?;
         Ok(DeviceAnswer::connected(verified, reply))
     }
@@ -224,7 +223,7 @@ fn may_create(op: &Op) -> bool {
 /// Whether a change may revoke access.
 fn may_fence(op: &Op) -> bool {
     match op {
-        Op::PutDevice(_) | Op::DeleteDevice(_) | Op::OpenSession(_) => true,
+        Op::PutDevice(_) | Op::ImportDevice(_) | Op::DeleteDevice(_) | Op::OpenSession(_) => true,
         _ => op.items().iter().filter_map(|item| item.op.as_ref()).any(may_fence),
     }
 }

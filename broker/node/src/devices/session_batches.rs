@@ -166,11 +166,10 @@ fn prepare(state: &Answers<'_>, applied: u64, requests: Vec<DeviceRequest>) -> (
                 let verified = Some(state.judge(applied, &verify.key, &verify.proof).ok()?.ok()?);
                 Some(Step::Answered(Box::new(DeviceAnswer { verified, ..DeviceAnswer::default() })))
             }
-            Request::Connect(Connect { mut open, proof }) => {
+            Request::Connect(Connect { open, proof }) => {
                 let verified = state.judge(applied, &open.key, &proof).ok()?.ok()?;
-                open.auth_version = verified.auth_version;
                 let key = open.key.clone();
-                propose(DeviceCommand::new(Op::OpenSession(open)))?;
+                propose(DeviceCommand::new(Op::OpenSession(verified.admit(open))))?;
                 Some(Step::Opening(key, verified))
             }
             Request::Change(command) if changes_session(&command) => {

@@ -19,6 +19,7 @@ mod twins;
 mod uploads;
 
 pub(crate) use cloud_to_device::is_locked;
+pub use registry::EDGE_MODULES;
 pub(crate) use registry::is_hub_module;
 
 use fleetline_state::{StateBatch, StateError};

@@ -18,8 +18,8 @@ use crate::document::{Emit, PutDocument};
 use crate::error::{DeviceError, at_most};
 use crate::limits::DeviceLimits;
 use crate::rows::{
-    CommandRow, ConnectionPlace, DeviceKey, DeviceSpec, EventRow, SessionRow, SubscriptionRow, UploadRow,
-    WillRow,
+    CommandRow, ConnectionPlace, CredentialSlot, DeviceKey, DeviceSpec, EventRow, SessionRow,
+    SubscriptionRow, UploadRow, WillRow,
 };
 use crate::strict_decode;
 
@@ -209,6 +209,12 @@ pub struct OpenSession {
     /// Seconds for which the session persists after the connection ends, or 0 for no expiry. From feature level 2 on.
     #[prost(uint32, tag = "8")]
     pub expiry_secs: u32,
+    /// The credential that the proof has matched, filled in by the leader. From feature level 4 on.
+    #[prost(enumeration = "CredentialSlot", tag = "9")]
+    pub credential: i32,
+    /// The epoch of a live session that only changes its credential, or 0 for a new connection. From feature level 4 on.
+    #[prost(uint64, tag = "10")]
+    pub continues: u64,
 }
 
 /// A connection has ended.
@@ -498,6 +504,7 @@ impl Op {
     fn level(&self) -> u32 {
         match self {
             Op::PutDevice(put) if put.keeps_status || put.keeps_auth => IDENTITIES_LEVEL,
+            Op::OpenSession(open) if open.credential != 0 || open.continues != 0 => IDENTITIES_LEVEL,
             Op::OpenSession(open) if open.expiry_secs > 0 => 2,
             Op::CloseSession(close) if close.expiry_secs.is_some() => 2,
             Op::NoteDelivery(_) => NoteDelivery::LEVEL,
@@ -526,6 +533,7 @@ impl Op {
     fn leave_out_level_4(&mut self) {
         match self {
             Op::PutDevice(put) => (put.keeps_status, put.keeps_auth) = (false, false),
+            Op::OpenSession(open) => open.credential = 0,
             Op::Bulk(bulk) => {
                 bulk.ops.iter_mut().filter_map(|item| item.op.as_mut()).for_each(Op::leave_out_level_4);
             }
@@ -599,7 +607,8 @@ impl DeviceCommand {
         self.op.iter_mut().for_each(Op::leave_out_level_2);
     }
 
-    /// Clears the optional fields of level 4. Without them, an update replaces all fields of an identity.
+    /// Clears the optional fields of level 4. Without them, an update replaces all fields of an identity, and any change of
+    /// credentials ends its session.
     pub fn leave_out_level_4(&mut self) {
         self.op.iter_mut().for_each(Op::leave_out_level_4);
     }

@@ -4,8 +4,9 @@ use fleetline_iothub::sas::{SasKey, SasToken};
 use thiserror::Error;
 
 use crate::apply::is_hub_module;
+use crate::credential_slots::{OWN, find};
 use crate::request::{CertificateProof, Proof, Shown};
-use crate::rows::{AuthKind, DeviceRow};
+use crate::rows::{AuthKind, CredentialSlot, DeviceRow};
 
 /// Why a credential is refused. The reason is logged and counted, but not sent to the client.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -32,42 +33,50 @@ pub enum ProofError {
 /// # Errors
 /// [`ProofError`].
 pub fn check_proof(row: &DeviceRow, proof: &Proof) -> Result<(), ProofError> {
-    let kind = AuthKind::try_from(row.spec.auth.kind).map_err(|_| ProofError::OtherKind)?;
-    match (&proof.shown, kind) {
-        (None, _) | (Some(Shown::Policy(false)), _) => Err(ProofError::Missing),
-        (Some(Shown::Policy(true)), _) => Ok(()),
-        (Some(Shown::Token(token)), AuthKind::Sas) => check_token(row, token),
-        (Some(Shown::Certificate(shown)), AuthKind::SelfSigned) => check_thumbprint(row, shown),
-        (Some(Shown::Certificate(shown)), AuthKind::CertificateAuthority) => check_chain(row, shown),
-        _ => Err(ProofError::OtherKind),
+    matching_slot(row, proof).map(drop)
+}
+
+/// The credential that `proof` matches. `device` is the device of a module.
+///
+/// An Edge system module that has no credential yet may use a token of its device's key. The device gains no right by this,
+/// because it may set the keys of its modules.
+pub(crate) fn identify(
+    row: &DeviceRow,
+    device: Option<&DeviceRow>,
+    proof: &Proof,
+) -> Result<CredentialSlot, ProofError> {
+    let uses_device_key = is_hub_module(&row.key)
+        && row.spec.auth.kind == AuthKind::None as i32
+        && matches!(proof.shown, Some(Shown::Token(_)));
+    match device.filter(|_| uses_device_key) {
+        Some(device) if matching_slot(device, proof)? == CredentialSlot::Primary => {
+            Ok(CredentialSlot::DevicePrimary)
+        }
+        Some(_) => Ok(CredentialSlot::DeviceSecondary),
+        None => matching_slot(row, proof),
     }
 }
 
-/// Whether `proof` is checked against the keys of the module's device. That holds for a token of an Edge system module that has
-/// no credential yet. The device gains no right by this, because it may set the keys of its modules.
-pub(crate) fn uses_device_key(module: &DeviceRow, proof: &Proof) -> bool {
-    is_hub_module(&module.key)
-        && module.spec.auth.kind == AuthKind::None as i32
-        && matches!(proof.shown, Some(Shown::Token(_)))
-}
-
-fn check_token(row: &DeviceRow, token: &str) -> Result<(), ProofError> {
-    let token = SasToken::parse(token).map_err(|_| ProofError::Signature)?;
+fn matching_slot(row: &DeviceRow, proof: &Proof) -> Result<CredentialSlot, ProofError> {
     let auth = &row.spec.auth;
-    let keys = [&auth.primary_key, &auth.secondary_key];
-    // Anybody can sign with an empty key.
-    let valid = keys
-        .into_iter()
-        .filter(|key| !key.is_empty())
-        .any(|key| SasKey::from_base64(key).is_ok_and(|key| token.verify(&key)));
-    valid.then_some(()).ok_or(ProofError::Signature)
-}
-
-fn check_thumbprint(row: &DeviceRow, shown: &CertificateProof) -> Result<(), ProofError> {
-    let auth = &row.spec.auth;
-    let known = [&auth.primary_thumbprint, &auth.secondary_thumbprint];
-    let fits = |known: &&String| !known.is_empty() && (**known == shown.sha1 || **known == shown.sha256);
-    known.iter().any(fits).then_some(()).ok_or(ProofError::Certificate)
+    let kind = AuthKind::try_from(auth.kind).map_err(|_| ProofError::OtherKind)?;
+    match (&proof.shown, kind) {
+        (None, _) | (Some(Shown::Policy(false)), _) => Err(ProofError::Missing),
+        (Some(Shown::Policy(true)), _) => Ok(CredentialSlot::Policy),
+        (Some(Shown::Token(token)), AuthKind::Sas) => {
+            let token = SasToken::parse(token).map_err(|_| ProofError::Signature)?;
+            find(auth, OWN, |key| SasKey::from_base64(key).is_ok_and(|key| token.verify(&key)))
+                .ok_or(ProofError::Signature)
+        }
+        (Some(Shown::Certificate(shown)), AuthKind::SelfSigned) => {
+            find(auth, OWN, |known| known == shown.sha1 || known == shown.sha256)
+                .ok_or(ProofError::Certificate)
+        }
+        (Some(Shown::Certificate(shown)), AuthKind::CertificateAuthority) => {
+            check_chain(row, shown).map(|()| CredentialSlot::Authority)
+        }
+        _ => Err(ProofError::OtherKind),
+    }
 }
 
 fn check_chain(row: &DeviceRow, shown: &CertificateProof) -> Result<(), ProofError> {

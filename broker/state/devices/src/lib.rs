@@ -8,8 +8,8 @@
 //! Invariants:
 //! 1. All state of a device is in one partition. Every per-device guarantee therefore depends on a single log:
 //!    compare-and-set of identity and twin, no traffic after disabling, at most one session, and ordering.
-//! 2. Every revocation raises a fence. Sessions with a lower epoch end, and an earlier batch from a gateway is
-//!    refused if it names the device.
+//! 2. Every revocation raises a fence. Sessions with a lower epoch end unless their credential is still valid, and an
+//!    earlier batch from a gateway is refused if it names the device.
 //! 3. A refused command changes nothing. Apply uses no clock and no randomness: times, keys and tokens are part of
 //!    the command.
 //! 4. An event becomes a record of the stream exactly once, in order (`apply/events.rs`).
@@ -22,6 +22,7 @@ mod apply;
 mod command;
 mod credential_check;
 mod credential_documents;
+mod credential_slots;
 mod document;
 mod edge_scopes;
 mod effect;
@@ -46,6 +47,7 @@ mod state;
 pub mod strict_decode;
 mod urgency;
 
+pub use apply::EDGE_MODULES;
 pub use command::*;
 pub use credential_check::{ProofError, check_proof};
 pub use document::{Emit, PutDocument};

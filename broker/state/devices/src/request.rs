@@ -88,7 +88,7 @@ pub struct Ask {
 /// Opens a session.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Connect {
-    /// The session; `auth_version` is filled in by the leader.
+    /// The session; `auth_version` and `credential` are filled in by the leader.
     #[prost(message, required, tag = "1")]
     pub open: OpenSession,
     /// The identity's proof.
@@ -284,6 +284,16 @@ pub struct Verified {
     /// How it was proved this time ([`Proof::method`]).
     #[prost(string, tag = "6")]
     pub method: String,
+    /// The credential that the proof has matched ([`crate::CredentialSlot`]).
+    #[prost(int32, tag = "7")]
+    pub credential: i32,
+}
+
+impl Verified {
+    /// Adds the result of the check to the command that opens the session.
+    pub fn admit(&self, open: OpenSession) -> OpenSession {
+        OpenSession { auth_version: self.auth_version, credential: self.credential, ..open }
+    }
 }
 
 impl Proof {

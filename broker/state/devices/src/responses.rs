@@ -14,7 +14,7 @@ use fleetline_twins::Section;
 use prost::Message;
 
 use crate::command::{BulkItem, CloseSession, DeviceReply, ErrorReply, Op};
-use crate::credential_check::{check_proof, uses_device_key};
+use crate::credential_check::identify;
 use crate::limits;
 use crate::query::{Beside, DeviceQuery, Page};
 use crate::request::{
@@ -95,10 +95,10 @@ impl Answers<'_> {
             return refused(code, format!("{} is not registered", key.text()));
         };
         let device = if key.is_module() { self.query.device(&DeviceKey::device(&key.device))? } else { None };
-        let signer = device.as_ref().filter(|_| uses_device_key(&row, proof)).unwrap_or(&row);
-        if let Err(error) = check_proof(signer, proof) {
-            return refused(ErrorCode::IotHubUnauthorized, error.to_string());
-        }
+        let credential = match identify(&row, device.as_ref(), proof) {
+            Ok(slot) => slot as i32,
+            Err(error) => return refused(ErrorCode::IotHubUnauthorized, error.to_string()),
+        };
         let mut disabled = row.spec.disabled;
         if key.is_module() {
             disabled |= device.is_none_or(|device| device.spec.disabled);
@@ -113,6 +113,7 @@ impl Answers<'_> {
             epoch: (applied << 8) | 0xff,
             kind: row.spec.auth.kind,
             method: proof.method().to_owned(),
+            credential,
         }))
     }
 

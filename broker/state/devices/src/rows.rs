@@ -253,6 +253,26 @@ pub struct ConnectionPlace {
     pub connection: u64,
 }
 
+/// Which credential a session has presented. A key or thumbprint is named by its position in the current [`AuthRow`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum CredentialSlot {
+    /// Not recorded, so any change of credentials ends the session.
+    Unknown = 0,
+    /// The identity's primary key or thumbprint.
+    Primary = 1,
+    /// The identity's secondary key or thumbprint.
+    Secondary = 2,
+    /// The device's primary key, for a system module without credentials.
+    DevicePrimary = 3,
+    /// The device's secondary key, for such a module.
+    DeviceSecondary = 4,
+    /// A certificate from a trusted CA.
+    Authority = 5,
+    /// A policy's token.
+    Policy = 6,
+}
+
 /// The session of an identity.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SessionRow {
@@ -284,6 +304,9 @@ pub struct SessionRow {
     /// level 2 on.
     #[prost(uint32, tag = "9")]
     pub expiry_secs: u32,
+    /// The credential of its connection. Written from feature level 4 on.
+    #[prost(enumeration = "CredentialSlot", tag = "10")]
+    pub credential: i32,
 }
 
 impl SessionRow {
@@ -309,6 +332,9 @@ pub struct FenceRow {
     /// The fence's number; grows by one, see `fence_numbers`.
     #[prost(uint32, tag = "4")]
     pub number: u32,
+    /// The epochs of the sessions that continue, because their credentials are still valid. Written from feature level 4 on.
+    #[prost(uint64, repeated, tag = "5")]
+    pub spared: Vec<u64>,
 }
 
 /// The partition's counters.
@@ -556,7 +582,13 @@ mod tests {
     /// Rows are on disks: these bytes may not change.
     #[test]
     fn golden() {
-        let row = FenceRow { key: DeviceKey::module("d", "m"), with_modules: true, index: 300, number: 7 };
+        let row = FenceRow {
+            key: DeviceKey::module("d", "m"),
+            with_modules: true,
+            index: 300,
+            number: 7,
+            ..FenceRow::default()
+        };
         let hex: String = row.encode_to_vec().iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, "0a060a016412016d100118ac022007");
     }

@@ -116,6 +116,7 @@ async fn sessions(script: &mut Script<'_>) {
             model_id,
             fresh: false,
             expiry_secs: 0,
+            ..OpenSession::default()
         })
     };
     let version = script.auth_version("d0");
@@ -332,4 +333,37 @@ pub(super) async fn run(script: &mut Script<'_>) {
     sessions(script).await;
     commands(script).await;
     uploads_and_documents(script).await;
+}
+
+/// Updates that keep fields, a session that changes its key and outlasts a rotation, and the ETag of a deleted identity.
+pub(super) async fn identities_of_level_4(script: &mut Script<'_>) {
+    let with = |primary: &str| DeviceSpec { auth: sas(primary), ..DeviceSpec::default() };
+    script.device(put(key("rotated"), Condition::absent(), with("Zmlyc3Q=")), true).await;
+    let kept = PutDevice {
+        key: key("rotated"),
+        condition: Condition::any(),
+        keeps_status: true,
+        keeps_auth: true,
+        ..PutDevice::default()
+    };
+    script.device(Op::PutDevice(kept), true).await;
+    let auth_version = script.auth_version("rotated");
+    for slot in [CredentialSlot::Primary, CredentialSlot::Secondary] {
+        let continues = if slot == CredentialSlot::Primary { 0 } else { script.live("rotated") };
+        let open = OpenSession {
+            key: key("rotated"),
+            auth_version,
+            credential: slot as i32,
+            continues,
+            ..OpenSession::default()
+        };
+        script.device(Op::OpenSession(open), true).await;
+    }
+    let epoch = script.live("rotated");
+    script.device(put(key("rotated"), Condition::any(), with("dGhpcmQ=")), true).await;
+    assert_eq!(script.live("rotated"), epoch);
+    script.device(put(key("retired"), Condition::absent(), DeviceSpec::default()), true).await;
+    script
+        .device(Op::DeleteDevice(DeleteDevice { key: key("retired"), condition: Condition::any() }), true)
+        .await;
 }

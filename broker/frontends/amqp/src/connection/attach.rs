@@ -234,13 +234,13 @@ impl Front {
         let known = self.by_key.get(&key).copied().and_then(|id| self.devices.get_mut(&id));
         if let Some(device) = known {
             let id = device.id;
-            device.auth = auth;
             self.nodes.insert(link, Node::Device(id));
             if device.is_open {
                 self.accept_device_link(id, waiting)
             } else {
                 device.waiting.push(waiting)
             }
+            self.rely_on(id, auth);
             return Ok(());
         }
         if self.devices.len() >= self.context.limits.devices_max {
@@ -291,6 +291,7 @@ impl Front {
             will: None,
             model_id: model.clone(),
             expiry_secs: 0,
+            ..OpenSession::default()
         };
         let stamps = Stamps {
             generation: String::new(),

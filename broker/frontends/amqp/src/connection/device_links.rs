@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use fleetline_access::revocation::Grant;
 use fleetline_amqp::message::{FORMAT_BATCH, Message, batch_messages};
 use fleetline_amqp::{Error, LinkId, Outcome, Receipt, condition};
 use fleetline_batch::RecordRef;
@@ -22,7 +21,6 @@ use crate::cloud_to_device::invalid;
 use crate::device::{Device, LinkChange, TwinAsk, Work, Worked};
 use crate::errors;
 use crate::incoming::{Incoming, MessageError};
-use crate::tokens::Auth;
 
 /// The maximum number of messages in a device's batch. All are parsed before the first is stored, which costs a few
 /// hundred bytes each, however small they are. The Azure SDKs send a few hundred.
@@ -34,12 +32,6 @@ enum Given {
     /// There is no room for the message of this number.
     Full(usize),
     Over,
-}
-
-/// The device's session was taken, or ended by the hub.
-fn session_over() -> Error {
-    let text = "the device's session has ended: it has connected elsewhere, or may not connect any more";
-    Error::new(condition::LINK_CREATION_CONFLICT, text)
 }
 
 impl Front {
@@ -100,7 +92,7 @@ impl Front {
             let Some(device) = self.devices.get_mut(&id) else { return };
             let link = device.link().clone();
             if link.is_over() {
-                return self.end_device(id, &session_over());
+                return self.on_session_over(id);
             }
             let bits = link.take();
             if bits & Link::SHUTDOWN != 0 {
@@ -136,22 +128,9 @@ impl Front {
         }
     }
 
-    /// Whether another token of this connection authorizes a device whose credential is no longer valid. Clients put
-    /// new tokens before the old tokens expire.
-    fn stands_again(&mut self, id: u64) -> bool {
-        let Some(key) = self.devices.get(&id).map(|device| device.key().clone()) else { return false };
-        let (Ok((presented, auth @ Auth::Token(_))), Some(device)) =
-            (self.device_login(&key), self.devices.get_mut(&id))
-        else {
-            return false;
-        };
-        device.auth = auth;
-        device.link().rest_on(Grant::new(&self.peer, presented.basis));
-        self.context.gateway.hub.settings().admits(self.peer.address.ip())
-    }
-
     /// Begins the next piece of a device's work.
     pub(super) fn start_work(&mut self, id: u64) {
+        self.start_reauthentication(id);
         let deliveries_max = self.context.limits.deliveries_max;
         let Some(device) = self.devices.get_mut(&id) else { return };
         let credit = device.receiver(DeviceNode::Commands).map_or(0, |link| self.engine.credit(link));
@@ -206,7 +185,7 @@ impl Front {
                     return self.end_device(id, &Error::new(condition::DETACH_FORCED, text));
                 }
             }
-            Err(End::Over) => return self.end_device(id, &session_over()),
+            Err(End::Over) => return self.on_session_over(id),
             Err(End::Refused(error)) => return self.end_device(id, &errors::of_refusal(&error)),
         }
         let Some(device) = self.devices.get(&id) else { return };

@@ -6,6 +6,7 @@
 
 mod client;
 mod consumers;
+mod device_credentials;
 mod devices;
 mod epoch_receivers;
 mod graceful_close;

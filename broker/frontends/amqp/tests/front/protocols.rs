@@ -79,8 +79,8 @@ trait Device: Sized {
     async fn word(&mut self, world: &World, word: Word);
     /// The next call: its method and payload. Answers it.
     async fn answer(&mut self, status: i32, text: &str) -> (String, String);
-    /// Waits until the front has ended the device's session.
-    async fn ended(self);
+    /// Waits until the front has ended the device's session, with this condition if the protocol is AMQP.
+    async fn ended(self, condition: &str);
 }
 
 fn json_of(text: &str) -> Json {
@@ -138,11 +138,11 @@ async fn play<D: Device>() {
             }
             Step::TakeOver => {
                 let newer = D::log_in(&world).await.unwrap();
-                std::mem::replace(&mut device, newer).ended().await;
+                std::mem::replace(&mut device, newer).ended("com.microsoft:link-creation-conflict").await;
             }
             Step::Disable => {
                 world.disable("a");
-                device.ended().await;
+                device.ended("amqp:not-found").await;
                 assert!(D::log_in(&world).await.is_none());
                 assert!(!world.hub.view(&key).session.unwrap().connected);
                 return;
@@ -274,7 +274,7 @@ impl Device for OverMqtt {
         (name.to_owned(), payload.to_owned())
     }
 
-    async fn ended(mut self) {
+    async fn ended(mut self, _: &str) {
         self.client.until_end().await;
     }
 }
@@ -364,7 +364,7 @@ impl Device for OverAmqp {
         (name, body(&payload))
     }
 
-    async fn ended(mut self) {
-        assert_eq!(self.client.detached(self.events).await, "com.microsoft:link-creation-conflict");
+    async fn ended(mut self, condition: &str) {
+        assert_eq!(self.client.detached(self.events).await, condition);
     }
 }

@@ -47,7 +47,7 @@ async fn many_devices() {
     // One is disabled: its link ends, and no other.
     world.disable("d7");
     let (_, seventh) = handles[7];
-    assert_eq!(client.detached(seventh).await, "com.microsoft:link-creation-conflict");
+    assert_eq!(client.detached(seventh).await, "amqp:not-found");
     assert_eq!(world.connections.len(), usize::from(DEVICES) - 1);
     let (channel, handle) = handles[8];
     client.give(channel, handle, 0, true, &data("still here")).await;

@@ -330,6 +330,7 @@ fn request(context: &MqttContext, peer: &PeerInfo, connect: Received) -> Result<
         expiry_secs: connect.expiry_secs,
         will,
         model_id: login.model_id.map(|model| model.into_owned()).unwrap_or_default(),
+        ..OpenSession::default()
     };
     Ok(Asked { registered, open, proof: presented.proof, expires: presented.expires, connect })
 }

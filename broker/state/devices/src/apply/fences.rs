@@ -17,9 +17,10 @@ use fleetline_batch::BatchReader;
 use fleetline_state::{KeyKind, StateBatch, StateError};
 use fleetline_types::{mutant, situation};
 
+use crate::credential_slots::slot_after;
 use crate::effect::{Effect, Wake};
 use crate::fence_numbers::{missed, next};
-use crate::rows::{DeviceHead, DeviceKey, FenceRow, SessionRow};
+use crate::rows::{AuthRow, DeviceHead, DeviceKey, FenceRow, SessionRow};
 use crate::state::DeviceState;
 
 impl DeviceState {
@@ -31,10 +32,44 @@ impl DeviceState {
         with_modules: bool,
         out: &mut StateBatch,
     ) -> Result<(), StateError> {
+        self.fence_except(key, with_modules, Vec::new(), out)
+    }
+
+    /// Fences an identity whose credentials have changed, and its modules. Sessions whose credential is still valid continue.
+    /// The fence is needed even if all of them do, because HTTP requests and closed connections may have records in flight.
+    pub(super) fn fence_removed_credentials(
+        &mut self,
+        key: &DeviceKey,
+        old: &AuthRow,
+        new: &AuthRow,
+        out: &mut StateBatch,
+    ) -> Result<(), StateError> {
+        let modules = if key.is_module() { Vec::new() } else { self.modules_of(&key.device)? };
+        let mut spared = Vec::new();
+        for identity in std::iter::once(key).chain(&modules) {
+            if let Some(session) = self.session(identity)?.filter(|session| session.connected)
+                && let Some(slot) = slot_after(session.credential(), identity == key, old, new)
+            {
+                spared.push(session.epoch);
+                let session = SessionRow { credential: slot as i32, ..session };
+                self.put(out, KeyKind::Session, identity.row_key(), &session);
+            }
+        }
+        self.fence_except(key, true, spared, out)
+    }
+
+    /// Raises a fence that ends all sessions except those with the epochs `spared`.
+    fn fence_except(
+        &mut self,
+        key: &DeviceKey,
+        with_modules: bool,
+        spared: Vec<u64>,
+        out: &mut StateBatch,
+    ) -> Result<(), StateError> {
         // A module has no modules of its own, and its sibling modules are not affected.
         let with_modules = with_modules && !key.is_module();
         let number = next(self.head.fence);
-        let row = FenceRow { key: key.clone(), with_modules, index: self.at, number };
+        let row = FenceRow { key: key.clone(), with_modules, index: self.at, number, spared };
         self.put(out, KeyKind::FenceLog, number.to_be_bytes().to_vec(), &row);
         // By device: batches name devices, not modules.
         self.put(out, KeyKind::Fence, key.device.as_bytes().to_vec(), &row);
@@ -53,7 +88,7 @@ impl DeviceState {
             fenced.extend(self.modules_of(&key.device)?);
         }
         for key in fenced {
-            self.end_session(&key, out)?;
+            self.end_session(&key, &row.spared, out)?;
         }
         Ok(())
     }
@@ -76,8 +111,14 @@ impl DeviceState {
 
     /// Ends the session of a fenced identity. Its will isn't sent: it may not send any more (where
     /// another connection takes over, `open_session` has sent it).
-    fn end_session(&mut self, key: &DeviceKey, out: &mut StateBatch) -> Result<(), StateError> {
-        let Some(session) = self.session(key)?.filter(|session| session.connected) else {
+    fn end_session(
+        &mut self,
+        key: &DeviceKey,
+        spared: &[u64],
+        out: &mut StateBatch,
+    ) -> Result<(), StateError> {
+        let ends = |session: &SessionRow| session.connected && !spared.contains(&session.epoch);
+        let Some(session) = self.session(key)?.filter(ends) else {
             return Ok(());
         };
         situation("a fence ends a connection");

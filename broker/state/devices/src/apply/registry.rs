@@ -17,7 +17,7 @@ use crate::rows::{AuthKind, AuthRow, CommandRow, DeviceKey, DeviceRow, DeviceSpe
 use crate::state::{DeviceState, Fail, missing};
 
 /// Modules that every edge device has from the start.
-const EDGE_MODULES: [&str; 2] = ["$edgeAgent", "$edgeHub"];
+pub const EDGE_MODULES: [&str; 2] = ["$edgeAgent", "$edgeHub"];
 
 pub(super) const DISABLED_BY_RECOVERY: &str =
     "disabled by fleetline recover: check this device, because a change was lost";
@@ -97,7 +97,11 @@ impl DeviceState {
         }
         self.put_identity(&key, Some(&old), Some(&row), out);
         if ((status && row.spec.disabled) || proof) && !mutant("a disabled device isn't fenced") {
-            self.fence(&key, true, out)?;
+            if row.spec.disabled {
+                self.fence(&key, true, out)?;
+            } else {
+                self.fence_removed_credentials(&key, &old.spec.auth, &row.spec.auth, out)?;
+            }
         }
         if row.spec.edge != old.spec.edge && !key.is_module() {
             self.change_edge(&row, out)?;

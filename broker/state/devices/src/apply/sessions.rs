@@ -23,6 +23,13 @@ impl DeviceState {
     pub(super) fn open_session(&mut self, open: &OpenSession, out: &mut StateBatch) -> Applied {
         let key = &open.key;
         self.entitled(key, open.auth_version)?;
+        if open.continues != 0 {
+            let session =
+                SessionRow { credential: open.credential, ..self.live_session(key, open.continues)? };
+            self.put(out, KeyKind::Session, key.row_key(), &session);
+            let opened = SessionOpened { session, present: true, ..SessionOpened::default() };
+            return Ok(DeviceReply { opened: Some(opened), ..DeviceReply::default() });
+        }
         let twin = self.twin(key)?.ok_or_else(|| missing(key))?;
         let desired = section(&twin.desired)?;
         if let Some(last) = self.session(key)? {
@@ -43,6 +50,7 @@ impl DeviceState {
             active_ms: self.now,
             will: open.will.clone(),
             expiry_secs: open.expiry_secs,
+            credential: open.credential,
         };
         self.put(out, KeyKind::Session, key.row_key(), &session);
         self.count_connected(key, true);

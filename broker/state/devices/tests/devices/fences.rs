@@ -184,7 +184,13 @@ fn forgotten() {
     let mut rows = StateBatch::default();
     let last = FENCES_KEPT + 1;
     for number in 2..=last {
-        let row = FenceRow { key: DeviceKey::device("e"), with_modules: false, index: 1, number };
+        let row = FenceRow {
+            key: DeviceKey::device("e"),
+            with_modules: false,
+            index: 1,
+            number,
+            ..FenceRow::default()
+        };
         rows.put(group, KeyKind::FenceLog, number.to_be_bytes().to_vec(), row.encode_to_vec());
     }
     let head = DeviceHead { fence: last, fence_oldest: 2, ..DeviceHead::default() };
@@ -236,7 +242,13 @@ fn numbers_go_around() {
     let group = GroupId::of_partition(PARTITION);
     let mut rows = StateBatch::default();
     let last = u32::MAX - 1;
-    let row = FenceRow { key: DeviceKey::device("e"), with_modules: false, index: 1, number: last };
+    let row = FenceRow {
+        key: DeviceKey::device("e"),
+        with_modules: false,
+        index: 1,
+        number: last,
+        ..FenceRow::default()
+    };
     rows.put(group, KeyKind::FenceLog, last.to_be_bytes().to_vec(), row.encode_to_vec());
     rows.put(group, KeyKind::Fence, b"e".to_vec(), row.encode_to_vec());
     let head = DeviceHead { fence: last, fence_oldest: last, ..DeviceHead::default() };

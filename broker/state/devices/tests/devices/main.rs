@@ -26,6 +26,7 @@ mod outbox;
 mod reads;
 mod registry;
 mod replicas;
+mod rotation;
 
 mod search;
 mod sessions;

@@ -304,6 +304,7 @@ fn open_op(hub: &Hub, key: DeviceKey, a: u8, b: u8) -> Op {
         model_id: if a & 8 == 0 { String::new() } else { format!("m{}", b % 2) },
         fresh: a & 4 == 0,
         expiry_secs: 0,
+        ..OpenSession::default()
     })
 }
 

@@ -1,0 +1,128 @@
+//! Follows the credential on which each device of a connection relies.
+//!
+//! An AMQP client renews its token without a new session, and may sign it with another key. The leader ends a session when its
+//! recorded credential is removed, so it is told of each such change. A renewal with the same key costs no log entry.
+//!
+//! Not here: verifying tokens (`cbs`), and choosing among them (`tokens`).
+
+use std::time::Duration;
+
+use fleetline_access::revocation::Grant;
+use fleetline_amqp::{Error, condition};
+use fleetline_devices::{DeviceKey, EDGE_MODULES, Request, Verify};
+use fleetline_hub::session::{self, OpenError};
+use fleetline_iothub::errors::ErrorCode;
+use tokio::sync::oneshot;
+
+use super::{Done, Front};
+use crate::cbs::Refusal;
+use crate::errors;
+use crate::tokens::{Auth, Signer};
+
+/// How long the links of an ended session wait for the leader to say why it has ended.
+const REASON_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The error for an ended session whose credential isn't known to be refused.
+fn taken_over() -> Error {
+    let text = "the device's session has ended: it has connected elsewhere, or may not connect any more";
+    Error::new(condition::LINK_CREATION_CONFLICT, text)
+}
+
+impl Front {
+    /// Stores a verified token.
+    pub(super) fn store_token(&mut self, token: &str, signer: Option<&Signer>) -> Result<(), Refusal> {
+        let changed = signer.filter(|signer| self.tokens.changes_key(signer));
+        if !self.tokens.put(token, signer) {
+            return Err(Refusal::TooMany);
+        }
+        let Some(Signer { identity, .. }) = changed else { return Ok(()) };
+        // System modules may use the token of their device.
+        let modules = EDGE_MODULES.map(|module| DeviceKey::module(&identity.device, module));
+        for key in std::iter::once(identity).chain(&modules) {
+            if let Some(&id) = self.by_key.get(key) {
+                self.credential_changed(id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets a device rely on this credential.
+    pub(super) fn rely_on(&mut self, id: u64, auth: Auth) {
+        let Some(device) = self.devices.get_mut(&id) else { return };
+        if std::mem::replace(&mut device.auth, auth) != auth {
+            self.credential_changed(id);
+        }
+    }
+
+    /// Whether another token of this connection authorizes a device whose credential is no longer valid. Clients put
+    /// new tokens before the old tokens expire.
+    pub(super) fn stands_again(&mut self, id: u64) -> bool {
+        let Some(device) = self.devices.get(&id) else { return false };
+        let Ok((presented, auth @ Auth::Token(_))) = self.device_login(device.key()) else { return false };
+        device.link().rest_on(Grant::new(&self.peer, presented.basis));
+        self.rely_on(id, auth);
+        self.context.gateway.hub.settings().admits(self.peer.address.ip())
+    }
+
+    fn credential_changed(&mut self, id: u64) {
+        let Some(device) = self.devices.get_mut(&id) else { return };
+        device.has_new_credential = true;
+        self.start_reauthentication(id);
+    }
+
+    /// Sends a device's new credential to its leader, unless another request of the device is in flight.
+    pub(super) fn start_reauthentication(&mut self, id: u64) {
+        let Some(device) = self.devices.get(&id) else { return };
+        if !device.has_new_credential || !device.records_credential || device.running.is_some() {
+            return;
+        }
+        // A device without a valid token is ended by the token's expiry or revocation.
+        let Ok((presented, auth)) = self.device_login(device.key()) else { return };
+        let Some(device) = self.devices.get_mut(&id) else { return };
+        let (running, ended) = oneshot::channel();
+        (device.auth, device.has_new_credential, device.running) = (auth, false, Some(ended));
+        let (partition, link) = (device.partition, device.link().clone());
+        link.rest_on(Grant::new(&self.peer, presented.basis));
+        let (hub, proof) = (self.context.gateway.hub.clone(), presented.proof);
+        self.jobs.push(Box::pin(async move {
+            let result = session::reauthenticate(hub.as_ref(), partition, &link, proof).await;
+            drop(running);
+            Done::Reauthenticated { device: id, result }
+        }));
+    }
+
+    pub(super) fn on_reauthenticated(&mut self, id: u64, result: Result<(), OpenError>) {
+        let Some(device) = self.devices.get_mut(&id) else { return };
+        device.running = None;
+        match result {
+            Ok(()) => self.start_work(id),
+            Err(error) => self.end_device(id, &errors::of_opening(error)),
+        }
+    }
+
+    /// Ends the links of a device whose session is over, with the error that a new login would get. The session is fenced
+    /// already, so nothing is accepted on the links while the leader is asked.
+    pub(super) fn on_session_over(&mut self, id: u64) {
+        let Some(device) = self.devices.get_mut(&id).filter(|device| !device.is_ending) else { return };
+        device.is_ending = true;
+        device.drop_methods();
+        let (partition, key) = (device.partition, device.key().clone());
+        let Ok((presented, _)) = self.device_login(&key) else { return self.end_device(id, &taken_over()) };
+        let request = Request::Verify(Verify { key, proof: presented.proof });
+        let hub = self.context.gateway.hub.clone();
+        self.jobs.push(Box::pin(async move {
+            let answer = tokio::time::timeout(REASON_TIMEOUT, hub.ask(partition, request)).await;
+            let refusal = answer.ok().and_then(Result::ok).and_then(|answer| answer.error);
+            let error = match refusal {
+                // The leader's text would tell a stolen key's holder whether the device still exists.
+                Some(refusal) if refusal.code == ErrorCode::IotHubUnauthorized.number() => errors::of_code(
+                    ErrorCode::IotHubUnauthorized,
+                    "the device was deleted, or its credential was removed",
+                ),
+                Some(refusal) => errors::of_refusal(&refusal),
+                None => taken_over(),
+            };
+            Done::SessionEnded { device: id, error }
+        }));
+    }
+}
