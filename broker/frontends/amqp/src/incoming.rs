@@ -254,7 +254,7 @@ impl<'a> Incoming<'a> {
 }
 
 /// The payload: data as it is; a value that is a text or bytes, too, as some clients send.
-fn body_of<'a>(message: &Message<'a>) -> Result<Cow<'a, [u8]>, MessageError> {
+pub(crate) fn body_of<'a>(message: &Message<'a>) -> Result<Cow<'a, [u8]>, MessageError> {
     match &message.body {
         Body::None => Ok(Cow::Borrowed(&[])),
         Body::Data(data) => Ok(data.joined()),

@@ -10,6 +10,8 @@ use fleetline_amqp::{Error, Info, Writer, condition};
 use fleetline_dps::registration::{Operation, RegistrationRequest};
 use fleetline_dps::{DpsCode, DpsError};
 
+use crate::incoming::body_of;
+
 /// The Node and Java SDKs look for the first spelling, and the .NET SDK for the second.
 const RETRY_AFTER: [&str; 2] = ["retry-after", "Retry-After"];
 
@@ -24,7 +26,10 @@ impl Request {
     pub(crate) fn parse(message: &Message<'_>) -> Result<Request, DpsError> {
         let text = |name: &str| message.application_properties.get(name).and_then(|value| value.as_text());
         match text("iotdps-operation-type") {
-            Some("iotdps-register") => RegistrationRequest::parse(&message.data()).map(Request::Register),
+            Some("iotdps-register") => {
+                let body = body_of(message).map_err(|error| DpsError::invalid(error.to_string()))?;
+                RegistrationRequest::parse(&body).map(Request::Register)
+            }
             Some("iotdps-get-operationstatus") => text("iotdps-operation-id")
                 .map(|id| Request::Status(id.to_owned()))
                 .ok_or_else(|| DpsError::invalid("the application property iotdps-operation-id is missing")),

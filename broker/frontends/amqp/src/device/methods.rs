@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 
 use super::{Device, pop_and_free, remove_and_free};
 use crate::address::DeviceNode;
+use crate::incoming::body_of;
 
 /// Method calls that wait for the device, or for its answer.
 const METHODS_MAX: usize = 64;
@@ -74,7 +75,9 @@ impl Device {
         // The caller may have given up.
         let Some(methods) = &mut self.methods else { return true };
         let Some(answer) = remove_and_free(&mut methods.open, &id) else { return true };
-        let payload = message.data().into_owned().into();
+        // The text of an error is no JSON, so the caller learns at once that the response is invalid.
+        let payload =
+            body_of(message).map_or_else(|error| error.to_string().into(), |body| body.into_owned().into());
         drop(answer.send(MethodAnswer { outcome: MethodAnswer::DONE, status, payload }));
         true
     }

@@ -9,6 +9,7 @@ use fleetline_devices::DesiredChange;
 use fleetline_hub::session::TwinAnswer;
 
 use super::{Device, Work};
+use crate::incoming::body_of;
 
 /// The maximum number of responses that wait for a twin's link.
 const RESPONSES_MAX: usize = 64;
@@ -94,7 +95,10 @@ impl Device {
                         None => return TwinAsk::Bad(request, "version is not a number"),
                     },
                 };
-                let patch = message.data().into_owned().into();
+                let Ok(patch) = body_of(message) else {
+                    return TwinAsk::Bad(request, "the body is neither data nor a string");
+                };
+                let patch = patch.into_owned().into();
                 TwinAsk::Work(Work::Reported { request, if_version, patch })
             }
             "PUT" if desired => TwinAsk::Notify(request, true),

@@ -610,6 +610,31 @@ async fn methods() {
     assert_eq!(pending.await.unwrap().outcome, 3);
 }
 
+/// Qpid Proton sends strings in an `amqp-value` section.
+#[tokio::test(start_paused = true)]
+async fn a_method_response_can_be_a_string() {
+    let world = World::new().await;
+    let mut client = world.device("a").await;
+    let replies = client.sender("/devices/a/methods/devicebound").await;
+    let calls = client.receiver("/devices/a/methods/devicebound", 10).await;
+    let (connections, call) = (world.connections.clone(), call(&world, "reboot", 10_000));
+    let pending = tokio::spawn(async move { connections.call(call).await });
+    let (_, _, payload) = client.delivery(calls).await;
+    let Value::Uuid(id) = Message::parse(&payload).unwrap().properties().unwrap().correlation_id else {
+        panic!()
+    };
+    let answer = message(|w| {
+        w.properties(&Properties { correlation_id: Value::Uuid(id), ..Properties::default() })
+            .application_properties(|w| {
+                w.string("IoThub-status");
+                w.int(200);
+            })
+            .value(|w| w.string("[1]"));
+    });
+    assert_eq!(client.deliver(replies, &answer).await, "accepted");
+    assert_eq!(pending.await.unwrap().payload, "[1]");
+}
+
 /// Modules have nodes of their own.
 #[tokio::test(start_paused = true)]
 async fn modules() {
