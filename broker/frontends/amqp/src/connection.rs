@@ -38,7 +38,7 @@ use crate::device::{Device, Worked};
 use crate::epoch_receivers::{Claim, Held};
 use crate::event_receiver::{ReadDone, Reader};
 use crate::event_sender::EventSender;
-use crate::file_notifications::{Files, Scanned};
+use crate::file_notifications::{Files, Note};
 use crate::management;
 use crate::permissions::{MANAGEMENT, Permission};
 use crate::tokens::{Auth, Signer, Tokens, covers, of_password};
@@ -120,7 +120,7 @@ pub(crate) enum Done {
     /// Feedback was fetched.
     FeedbackBatch { link: LinkId, lot: Option<FeedbackBatch> },
     /// File notifications were looked for.
-    Scanned { link: LinkId, scanned: Scanned },
+    Scanned { link: LinkId, note: Option<Note> },
     /// Feedback or a file notification was settled.
     FeedbackSettled { link: LinkId, unsettled: Option<SentId>, outcome: Outcome },
     /// A receiver of events knows where to begin, or can't.
@@ -430,7 +430,7 @@ impl Front {
                 self.request_ended(link);
             }
             Done::FeedbackBatch { link, lot } => self.on_lot(link, lot),
-            Done::Scanned { link, scanned } => self.on_scanned(link, scanned),
+            Done::Scanned { link, note } => self.on_scanned(link, note),
             Done::FeedbackSettled { link, unsettled, outcome } => {
                 unsettled.into_iter().for_each(|sent| self.settle_sent(sent, &outcome));
                 self.request_ended(link);
@@ -706,9 +706,11 @@ impl Front {
     /// The connection ends: whatever must be brought to its end becomes a duty.
     pub(crate) fn finish(&mut self) {
         for (link, node) in std::mem::take(&mut self.nodes) {
-            // A receiver that is still opening is released when its claim completes.
-            if let Node::Reader(reader) = node {
-                self.release(link, reader.held.claim());
+            match node {
+                // A receiver that is still opening is released when its claim completes.
+                Node::Reader(reader) => self.release(link, reader.held.claim()),
+                Node::Files(files) => self.unlock_files(link, &files),
+                _ => {}
             }
         }
         self.grants.clear();

@@ -5,7 +5,7 @@ use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind, Of
 use fleetline_types::PartitionId;
 
 use crate::epoch_receivers::OWNERS;
-use crate::file_notifications::{CHECKPOINT, Checkpoint};
+use crate::file_notifications::queue::{CHECKPOINT, Checkpoint};
 
 /// All kinds of documents that this crate writes.
 pub const DOCUMENTS: &[DocumentKind] = &[
@@ -13,7 +13,8 @@ pub const DOCUMENTS: &[DocumentKind] = &[
     OWNERS.after_restore(AfterRestore::Delete),
 ];
 
+/// Drops the locks, so that all notifications from the first uncompleted one on are delivered again.
 fn file_notifications(value: &Bytes, partition: PartitionId, offsets: &dyn Offsets) -> Option<Bytes> {
-    let Checkpoint { next } = serde_json::from_slice(value).ok()?;
-    serde_json::to_vec(&Checkpoint { next: offsets.position(partition.0, next) }).ok().map(Bytes::from)
+    let stored: Checkpoint = serde_json::from_slice(value).ok()?;
+    serde_json::to_vec(&Checkpoint::at(offsets.position(partition.0, stored.next))).ok().map(Bytes::from)
 }

@@ -19,6 +19,7 @@ use crate::cloud_to_device::Commands;
 use crate::device::{Device, DeviceLink};
 use crate::entity::Entity;
 use crate::event_sender::{EVENT_BYTES_MAX, EventSender};
+use crate::file_notifications::Files;
 use crate::permissions::{
     Permission, READ_EVENTS, RECEIVE_FEEDBACK, RECEIVE_FILE_NOTIFICATIONS, SEND_EVENTS, SEND_TO_DEVICES,
 };
@@ -109,7 +110,7 @@ impl Front {
                 self.check_services()?;
                 let (needed, node) = match address {
                     Address::Feedback => (RECEIVE_FEEDBACK, Node::Feedback(Box::default())),
-                    _ => (RECEIVE_FILE_NOTIFICATIONS, Node::Files(Box::default())),
+                    _ => (RECEIVE_FILE_NOTIFICATIONS, Node::Files(Box::new(Files::new(&self.context)))),
                 };
                 self.grant(link, path, needed)?;
                 self.services += 1;

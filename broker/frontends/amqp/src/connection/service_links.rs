@@ -15,7 +15,7 @@ use crate::epoch_receivers::{self, Claim};
 use crate::errors;
 use crate::event_receiver::{self, ReadDone};
 use crate::event_sender;
-use crate::file_notifications::{self, Scanned};
+use crate::file_notifications::{Files, Note};
 use crate::permissions::{AUDITED_SEND, SEND_TO_DEVICES};
 use crate::tokens::Auth;
 
@@ -40,7 +40,11 @@ impl Front {
             Some(Node::Replies(_)) => {
                 self.reply_links.remove(&link);
             }
-            Some(Node::Feedback(_) | Node::Files(_)) => self.services -= 1,
+            Some(Node::Feedback(_)) => self.services -= 1,
+            Some(Node::Files(files)) => {
+                self.services -= 1;
+                self.unlock_files(link, &files);
+            }
             Some(Node::Commands(commands)) => {
                 self.services -= 1;
                 self.waiting_bytes -= commands.queued_bytes();
@@ -100,11 +104,10 @@ impl Front {
                 }));
             }
             Some(Node::Files(files)) => {
-                if let Some((partition, next)) = files.on_outcome(sent, outcome) {
-                    let devices = self.context.gateway.hub.clone();
+                if let Some(settlement) = files.on_outcome(sent, outcome) {
                     self.request_begun(link);
                     self.duties.push(Box::pin(async move {
-                        file_notifications::complete(devices, partition, next).await;
+                        settlement.await;
                         let unsettled = (!settled).then_some(sent);
                         Done::FeedbackSettled { link, unsettled, outcome: Outcome::Accepted }
                     }));
@@ -215,27 +218,30 @@ impl Front {
             Some(_) => return,
             None => {}
         }
-        let scan = file_notifications::Scan {
-            hub: self.context.hub.clone(),
-            devices: self.context.gateway.hub.clone(),
-            next: files.next.clone(),
-            read_bytes: self.context.limits.read_bytes,
-            interval: (!drains).then_some(self.context.limits.poll_interval),
-        };
-        let (scanned, abort) = abortable(file_notifications::scan(scan));
+        let (scanned, abort) = abortable(files.scan((!drains).then_some(self.context.limits.poll_interval)));
         files.fetching = Some((abort, !drains));
         self.jobs.push(Box::pin(async move {
-            scanned.await.map_or(Done::Nothing, |scanned| Done::Scanned { link, scanned })
+            scanned.await.map_or(Done::Nothing, |note| Done::Scanned { link, note })
         }));
     }
 
-    pub(super) fn on_scanned(&mut self, link: LinkId, scanned: Scanned) {
+    pub(super) fn on_scanned(&mut self, link: LinkId, note: Option<Note>) {
         let Some(Node::Files(files)) = self.nodes.get_mut(&link) else { return };
-        if scanned.note.is_none() {
+        if note.is_none() {
             self.engine.drained(link);
         }
-        files.on_scanned(scanned);
+        files.on_scanned(note);
         self.want_send(link);
+    }
+
+    /// Gives the unsettled notifications of an ended link to the other receivers.
+    pub(super) fn unlock_files(&mut self, link: LinkId, files: &Files) {
+        let unlock = files.unlock_all();
+        self.request_begun(link);
+        self.duties.push(Box::pin(async move {
+            unlock.await;
+            Done::Finished(vec![link])
+        }));
     }
 
     // ---- the stream

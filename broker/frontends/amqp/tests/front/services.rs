@@ -1,5 +1,6 @@
 //! Commands of services, feedback on them, the redirect.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fleetline_amqp::DeliveryState;
@@ -233,6 +234,80 @@ async fn file_notifications() {
         })
         .await;
     assert_eq!((flow.link_credit, flow.delivery_count), (Some(0), Some(10)));
+}
+
+const FILES: &str = "/messages/serviceBound/filenotifications";
+
+/// The next notification of a link: its delivery's number, and the file's name.
+async fn next_file(service: &mut Client, link: u32) -> (u32, String) {
+    let (id, _, payload) = service.delivery(link).await;
+    let json: serde_json::Value = serde_json::from_str(&body(&payload)).unwrap();
+    (id, json["blobName"].as_str().unwrap().to_owned())
+}
+
+/// Whether a link gets no notification for this many seconds.
+async fn gets_no_file(service: &mut Client, link: u32, seconds: u64) -> bool {
+    tokio::time::timeout(Duration::from_secs(seconds), service.delivery(link)).await.is_err()
+}
+
+/// A notification goes to another receiver only when its link ends, or when its lock expires.
+#[tokio::test(start_paused = true)]
+async fn receivers_share_the_file_notifications() {
+    let world = World::new().await;
+    world.hub.raise_level(4);
+    let other_node = world.on_node(2);
+    file(&world, 0, "one").await;
+    file(&world, 0, "two").await;
+    let mut first = world.service().await;
+    let first_link = first.receiver(FILES, 1).await;
+    assert_eq!(next_file(&mut first, first_link).await.1, "one");
+    let mut second = other_node.service().await;
+    let second_link = second.receiver(FILES, 10).await;
+    let (id, name) = next_file(&mut second, second_link).await;
+    assert_eq!(name, "two");
+    second.dispose(id, true, DeliveryState::Accepted).await;
+    assert!(gets_no_file(&mut second, second_link, 5).await);
+
+    let detached = tokio::time::Instant::now();
+    first.detach(first_link).await;
+    assert_eq!(next_file(&mut second, second_link).await.1, "one");
+    assert!(detached.elapsed() < Duration::from_secs(5), "it waited for the lock to expire");
+
+    let first_link = first.receiver(FILES, 10).await;
+    assert!(gets_no_file(&mut first, first_link, 5).await);
+    world.hub.advance(60_000);
+    assert_eq!(next_file(&mut first, first_link).await.1, "one");
+    assert!(gets_no_file(&mut first, first_link, 5).await);
+    assert!(gets_no_file(&mut second, second_link, 5).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_receiver_of_file_notifications_skips_scanned_telemetry() {
+    for level in [3, 4] {
+        let world = World::new().await;
+        world.hub.raise_level(level);
+        let telemetry = [EventRow {
+            device: "a".into(),
+            endpoints: endpoints::TELEMETRY,
+            body: vec![b'x'; 100 << 10].into(),
+            ..EventRow::default()
+        }];
+        for _ in 0..4 {
+            world.hub.store_records(PartitionId(0), &telemetry);
+        }
+        let mut service = world.service().await;
+        for scans in [true, false] {
+            world.hub.counts.bytes_read.store(0, Ordering::SeqCst);
+            let link = service.receiver(FILES, 1).await;
+            assert!(gets_no_file(&mut service, link, 3).await);
+            service.detach(link).await;
+            assert_eq!(
+                world.hub.counts.bytes_read.load(Ordering::SeqCst) > 100 << 10,
+                scans,
+                "level {level}"
+            );
+        }
+    }
 }
 
 /// The built-in endpoint by its old name: clients are told where it is.
