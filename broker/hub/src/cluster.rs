@@ -75,6 +75,8 @@ impl ServiceId {
     pub const WORKFLOWS: ServiceId = ServiceId(13);
     /// The replication of the audit log.
     pub const AUDIT: ServiceId = ServiceId(14);
+    /// The files that devices upload.
+    pub const UPLOADS: ServiceId = ServiceId(15);
 }
 
 /// A hub setting as it is stored.

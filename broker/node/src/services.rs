@@ -24,6 +24,7 @@ use fleetline_console::{Console, ConsoleParts, FeedScope};
 use fleetline_delivery::{Delivery, DeliveryOptions};
 use fleetline_fleet::{FirmwareOptions, UpdateStorage};
 use fleetline_functions::{Functions, FunctionsOptions};
+use fleetline_http_front::{ObjectFront, UploadService};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::http::mount::HttpMount;
@@ -64,6 +65,7 @@ pub(crate) struct ServiceParts<'a> {
     pub(crate) given: Arc<ReadTotals>,
     pub(crate) kinds: &'a Kinds,
     pub(crate) updates: UpdateStorage,
+    pub(crate) uploads: &'a Arc<ObjectFront>,
     pub(crate) ports: FrontPorts,
     pub(crate) driver: Arc<Driver>,
 }
@@ -71,8 +73,18 @@ pub(crate) struct ServiceParts<'a> {
 impl NodeServices {
     /// Constructs the services. They answer other nodes from now on.
     pub(crate) fn new(parts: ServiceParts<'_>) -> NodeServices {
-        let ServiceParts { config, scratch, cluster, connections, given, kinds, updates, ports, driver } =
-            parts;
+        let ServiceParts {
+            config,
+            scratch,
+            cluster,
+            connections,
+            given,
+            kinds,
+            updates,
+            uploads,
+            ports,
+            driver,
+        } = parts;
         let realtime = Realtime::new(
             cluster.clone(),
             Sizes::of(config).realtime(RealtimeOptions::new(endpoint(&config.hub_host(), ports))),
@@ -92,6 +104,7 @@ impl NodeServices {
         let validate_chain = fleetline_gateway::tls::validate_chain;
         let provisioning = Provisioning::new(cluster.clone(), connections.clone(), validate_chain);
         let origin = Box::new(move |host: &str| endpoint(host, ports));
+        let uploads = UploadService::new(cluster.clone(), uploads, updates.is_shared);
         let firmware = FirmwareOptions { storage: updates, origin, connections: connections.clone() };
         let console = Console::new(ConsoleParts {
             hub: cluster.hub(),
@@ -131,6 +144,7 @@ impl NodeServices {
         all.add(fleetline_http_front::StreamsApi::new(cluster.clone()));
         all.add(fleetline_http_front::ConsumerGroupsApi::new(cluster.clone()));
         all.add(fleetline_runtime::consumer_groups::GroupExpiry::new(cluster.clone()));
+        all.add(uploads);
         all.add(topics.clone());
         fleetline_fleet::services(cluster.clone(), Some(firmware))
             .into_iter()

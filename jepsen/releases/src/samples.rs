@@ -17,6 +17,8 @@ mod kafka;
 mod ownership;
 #[path = "../../../broker/services/provisioning/src/documents/samples.rs"]
 mod provisioning;
+#[path = "../../../broker/frontends/http/src/storage/documents/samples.rs"]
+mod uploads;
 #[path = "../../../broker/services/workflows/src/apps/samples.rs"]
 mod workflows;
 
@@ -38,6 +40,7 @@ pub(crate) fn documents() -> Vec<(&'static str, &'static str)> {
         kafka::DOCUMENTS,
         ownership::DOCUMENTS,
         provisioning::DOCUMENTS,
+        uploads::DOCUMENTS,
         workflows::DOCUMENTS,
     ]
     .concat()
@@ -52,7 +55,9 @@ pub(crate) fn settings() -> Vec<(&'static str, &'static str)> {
 pub(crate) fn check(store: &dyn StateStore) -> usize {
     let mut stored: Vec<(String, Bytes)> = Vec::new();
     for partition in (0..PARTITIONS).map(PartitionId) {
-        for prefix in ["apply/", "audit/", "dps/", "fleet/", "group-expiry/", "kafka/", "route/", "wf/"] {
+        for prefix in
+            ["apply/", "audit/", "dps/", "fleet/", "group-expiry/", "kafka/", "route/", "uploads/", "wf/"]
+        {
             let rows = DeviceQuery::new(store, partition).documents(prefix, "", 1000).unwrap();
             stored.extend(rows.into_iter().map(|(name, row)| (name, row.value)));
         }

@@ -71,7 +71,7 @@ pub use fleetline_hub::http::mount::{Body, Chained, HttpMount, PeerInfo};
 pub use hub_file::{HubFileApi, HubFileOptions};
 pub use node_queries::NodeQueries;
 pub use router::routes;
-pub use storage::{BytesLeft, ObjectFront, ObjectLimits};
+pub use storage::{BytesLeft, DOCUMENTS, ObjectFront, ObjectLimits, UploadService};
 pub use streams_api::StreamsApi;
 pub use websocket::WebSocketStream;
 

@@ -4,40 +4,54 @@
 //! ```text
 //! uploads/{device}/{name}            a file
 //! blocks/{device}/{name}/{block}     an uncommitted block of a file
-//! finished/{hash of device and name} the upload is finished, and its URL can no longer write
+//! finished/{hash of device and name} the upload is finished, for URLs that were signed below feature level 4
 //! properties/{the same hash}         its content type and metadata, if it has any
+//! store-id                           tells the stores of a cluster's nodes apart
 //! ```
+//!
+//! If the nodes don't share a store, `directory` finds the node that has a file or a block.
 //!
 //! Invariants:
 //! 1. A file is visible whole or not at all.
 //! 2. One request holds [`ObjectLimits::part_bytes`] of a file in memory, and only
 //!    [`ObjectLimits::writers_max`] requests do so at a time. One device cannot use all of them.
 //! 3. Bytes are counted before they are written: per file, per device, in total, and against free disk space.
-//! 4. A file doesn't change once its device has said that it is complete.
+//! 4. The URL of an upload can't write once its device has reported the result (`open_uploads`).
 //!
 //! Not here: starting an upload (`crate::device`), and checksums of files.
 
 pub(super) mod blob_api;
 mod block_list;
+mod directory;
 mod disk_space;
+mod documents;
 mod errors;
+pub(super) mod open_uploads;
+mod peers;
 mod properties;
 mod quotas;
+mod service;
 pub(super) mod signed_url;
 mod write;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
+use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 use crate::call::hex;
+use directory::Directory;
 pub use disk_space::BytesLeft;
 use disk_space::Room;
+pub use documents::DOCUMENTS;
+pub(crate) use documents::DOCUMENTS_LEVEL;
+use errors::StorageError;
 use quotas::Accounts;
+pub use service::UploadService;
 
 /// The Blob Storage container of all uploaded files.
 pub(crate) const CONTAINER: &str = "uploads";
@@ -102,10 +116,12 @@ pub struct ObjectFront {
     writers: Semaphore,
     accounts: Accounts,
     room: Option<Room>,
+    /// Set by [`UploadService`] if other nodes may have other stores.
+    directory: OnceLock<Weak<Directory>>,
 }
 
 /// A stored file.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Found {
     pub(super) size: u64,
     pub(super) modified_ms: u64,
@@ -143,7 +159,14 @@ impl ObjectFront {
         if limits.bytes_max < u64::MAX {
             metrics::gauge!("fleetline_upload_bytes_max").set(limits.bytes_max as f64);
         }
-        Arc::new(ObjectFront { store, limits, writers, accounts: Accounts::default(), room })
+        Arc::new(ObjectFront {
+            store,
+            limits,
+            writers,
+            accounts: Accounts::default(),
+            room,
+            directory: OnceLock::new(),
+        })
     }
 
     fn count_writers(&self) {
@@ -151,8 +174,30 @@ impl ObjectFront {
         metrics::gauge!("fleetline_upload_writers").set(writers as f64);
     }
 
-    /// A file; `None` when there is none.
-    pub(super) async fn find(&self, blob: &str) -> object_store::Result<Option<Found>> {
+    fn directory(&self) -> Option<Arc<Directory>> {
+        self.directory.get()?.upgrade().filter(|directory| directory.is_active())
+    }
+
+    /// The newest content of a file, on whichever node it is.
+    pub(super) async fn find_in_cluster(&self, blob: &str) -> Result<Option<Found>, StorageError> {
+        match self.directory() {
+            Some(directory) => Ok(directory.find(blob).await?.map(|located| located.found)),
+            None => Ok(self.find(blob).await?),
+        }
+    }
+
+    /// Removes a file's uncommitted blocks on all nodes.
+    pub(super) async fn forget_blocks_in_cluster(&self, blob: &str) {
+        self.forget_blocks(blob).await;
+        if let Some(directory) = self.directory()
+            && let Err(error) = directory.forget_blocks(blob).await
+        {
+            tracing::debug!(?error, "the blocks on other nodes stay until they expire");
+        }
+    }
+
+    /// A file in this node's store; `None` when there is none.
+    async fn find(&self, blob: &str) -> object_store::Result<Option<Found>> {
         match self.store.head(&file(blob)).await {
             Ok(meta) => Ok(Some(Found::from(&meta))),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
@@ -161,7 +206,7 @@ impl ObjectFront {
     }
 
     /// Removes a file, and returns whether it existed.
-    pub(super) async fn delete(&self, blob: &str) -> object_store::Result<bool> {
+    async fn delete(&self, blob: &str) -> object_store::Result<bool> {
         let Some(found) = self.find(blob).await? else { return Ok(false) };
         match self.store.delete(&file(blob)).await {
             Ok(()) => self.accounts.removed(blob, found.size),
@@ -173,12 +218,12 @@ impl ObjectFront {
     }
 
     /// Removes a file's uncommitted blocks. [`ObjectFront::sweep`] removes those that fail now.
-    pub(super) async fn forget_blocks(&self, blob: &str) {
+    async fn forget_blocks(&self, blob: &str) {
         self.remove(&blocks(blob), |_| true).await;
         self.accounts.forgot_blocks(blob);
     }
 
-    /// Finishes an upload, so that its URLs can no longer write. Returns whether they could until now.
+    /// Stops those of a file's URLs from writing that have no upload ID. Returns whether they could write until now.
     pub(super) async fn close(&self, blob: &str) -> object_store::Result<bool> {
         if self.is_finished(blob).await? {
             return Ok(false);
@@ -187,7 +232,7 @@ impl ObjectFront {
         Ok(true)
     }
 
-    /// Starts an upload, possibly of an existing file.
+    /// Lets those of a file's URLs write that have no upload ID.
     pub(super) async fn open(&self, blob: &str) -> object_store::Result<()> {
         self.delete_if_present(&hashed(FINISHED, blob)).await
     }
@@ -276,6 +321,10 @@ fn block(blob: &str, id: &[u8]) -> Path {
 /// The object about a file below `place`. The name is hashed, because it may be too long for a directory, or a prefix of
 /// another name.
 fn hashed(place: &str, blob: &str) -> Path {
-    let hash = ring::digest::digest(&ring::digest::SHA256, blob.as_bytes());
-    Path::from_iter([place, &hex(hash.as_ref())])
+    Path::from_iter([place, digest(blob).as_str()])
+}
+
+/// The hash of a file's name, in hex.
+fn digest(blob: &str) -> String {
+    hex(ring::digest::digest(&ring::digest::SHA256, blob.as_bytes()).as_ref())
 }

@@ -97,6 +97,7 @@ impl Node {
             given: given.clone(),
             kinds: &kinds,
             updates: node.objects.updates.clone(),
+            uploads: &node.objects.uploads,
             ports: public_ports,
             driver: driver.clone(),
         });

@@ -2,7 +2,7 @@
 //! result.
 //!
 //! The correlation ID contains the file's name, so finishing an upload needs no lookup. The leader checks that an upload was
-//! started with this ID.
+//! started with this ID. The rest of the ID is random, so it repeats neither for a re-created device nor after a restore.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -22,14 +22,16 @@ use super::change;
 use crate::call::Call;
 use crate::errors::HttpError;
 use crate::reply::{self, Answer};
-use crate::storage::CONTAINER;
-use crate::storage::{ObjectFront, signed_url};
+use crate::storage::{CONTAINER, DOCUMENTS_LEVEL, ObjectFront, open_uploads, signed_url};
 
 /// How long an upload may take.
 const UPLOAD_MS: u64 = 60 * 60 * 1000;
 
 /// Bytes of a file's name, including the device ID. In Base64, it must fit the registry's limit for a correlation ID.
 const BLOB_BYTES_MAX: usize = 700;
+
+/// Starts the ID of an upload that is tracked by its ID. Below [`DOCUMENTS_LEVEL`], uploads are tracked by the file's name.
+const TRACKED_BY_ID: char = 'u';
 
 /// Bytes of a body of these requests.
 const BODY_MAX: usize = 16 << 10;
@@ -62,11 +64,14 @@ pub(super) async fn begin(call: &mut Call) -> Answer {
     let body = call.read_json(BODY_MAX).await?;
     let body: BeginBody = from_object(&body).map_err(|error| HttpError::malformed("request", &error))?;
     let blob = blob_name(key, &body.blob_name)?;
-    let correlation_id = format!("{}.{}", call.guid(), URL_SAFE_NO_PAD.encode(&blob));
+    let level = call.hub().feature_level();
+    let prefix = if level >= DOCUMENTS_LEVEL { TRACKED_BY_ID.to_string() } else { String::new() };
+    let correlation_id = format!("{prefix}{}.{}", call.guid(), URL_SAFE_NO_PAD.encode(&blob));
+    let upload_id = upload_id_of(&correlation_id);
     let expires_ms = call.hub().now_ms() + UPLOAD_MS;
-    let auth_version =
-        (call.hub().feature_level() >= signed_url::AUTH_VERSION_LEVEL).then_some(verified.auth_version);
-    let token = signed_url::token(&call.settings, &blob, call.now_secs() + UPLOAD_MS / 1000, auth_version)?;
+    let auth_version = (level >= signed_url::AUTH_VERSION_LEVEL).then_some(verified.auth_version);
+    let expiry_secs = call.now_secs() + UPLOAD_MS / 1000;
+    let token = signed_url::token(&call.settings, &blob, expiry_secs, auth_version, upload_id)?;
     let begin = |auth_version| {
         let correlation_id = correlation_id.clone();
         let blob = blob.clone();
@@ -74,7 +79,10 @@ pub(super) async fn begin(call: &mut Call) -> Answer {
         Op::BeginUpload(BeginUpload { key: key.clone(), auth_version, upload })
     };
     change(call, key, verified, begin).await.map_err(too_many)?;
-    objects(call)?.open(&blob).await.map_err(|error| HttpError::internal(error.to_string()))?;
+    match upload_id {
+        Some(id) => open_uploads::open(&**call.hub(), &blob, id, expires_ms).await?,
+        None => objects(call)?.open(&blob).await.map_err(|error| HttpError::internal(error.to_string()))?,
+    }
     reply::json(&json!({
         "correlationId": correlation_id,
         "hostName": call.host(),
@@ -131,11 +139,15 @@ pub(super) async fn finish(call: &mut Call) -> Answer {
         event(call, key, &blob).await?;
     }
     // Close the upload first, so that the notification describes the final file.
-    let closed = match &call.context.objects {
-        Some(objects) => {
+    let closed_by_name = match (upload_id_of(&id), &call.context.objects) {
+        (Some(upload_id), _) => {
+            open_uploads::close(&**call.hub(), &blob, upload_id).await?;
+            false
+        }
+        (None, Some(objects)) => {
             objects.close(&blob).await.map_err(|error| HttpError::internal(error.to_string()))?
         }
-        None => false,
+        (None, None) => false,
     };
     let event = if body.is_success { event(call, key, &blob).await? } else { EventRow::default() };
     let finish = |auth_version| {
@@ -147,10 +159,16 @@ pub(super) async fn finish(call: &mut Call) -> Answer {
     let changed = change(call, key, verified, finish).await;
     if let Some(objects) = &call.context.objects {
         match &changed {
-            Ok(_) => objects.forget_blocks(&blob).await,
+            // Blocks belong to the file, as in Blob Storage, so another upload of it may still need them.
+            Ok(_) => {
+                let is_in_use = open_uploads::is_any_open(&**call.hub(), &blob).await.unwrap_or(true);
+                if !is_in_use {
+                    objects.forget_blocks_in_cluster(&blob).await;
+                }
+            }
             // This upload doesn't exist, but another upload of the same file may. After an unknown outcome the file stays
             // closed, because the device retries.
-            Err(error) if closed && error.code.http_status() < 500 => {
+            Err(error) if closed_by_name && error.code.http_status() < 500 => {
                 objects.open(&blob).await.map_err(|error| HttpError::internal(error.to_string()))?;
             }
             Err(_) => {}
@@ -158,6 +176,11 @@ pub(super) async fn finish(call: &mut Call) -> Answer {
     }
     changed?;
     Ok(reply::empty(StatusCode::NO_CONTENT))
+}
+
+/// The upload's ID in a correlation ID, if the upload is tracked by its ID.
+fn upload_id_of(correlation_id: &str) -> Option<&str> {
+    correlation_id.split('.').next().filter(|id| id.starts_with(TRACKED_BY_ID))
 }
 
 /// The file's name in a correlation id.
@@ -172,8 +195,7 @@ async fn event(call: &Call, key: &DeviceKey, blob: &str) -> Result<EventRow, Htt
         let text = "the upload was reported as successful, but the file does not exist";
         HttpError::new(ErrorCode::InvalidFileUploadCompletionStatus, text)
     };
-    let found = objects(call)?.find(blob).await.map_err(|error| HttpError::internal(error.to_string()))?;
-    let found = found.ok_or_else(missing)?;
+    let found = objects(call)?.find_in_cluster(blob).await?.ok_or_else(missing)?;
     let now_ms = call.hub().now_ms();
     let body = json!({
         "deviceId": key.device,

@@ -10,6 +10,8 @@
 //!
 //! Errors have the XML form of Blob Storage.
 
+use std::collections::HashMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,18 +25,21 @@ use fleetline_devices::{Ask, DeviceKey, Request};
 use fleetline_hub::devices::hub::answered;
 use fleetline_hub::http::range::ByteRange;
 use fleetline_iothub::errors::ErrorCode;
-use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
 use http::{Method, Response, StatusCode, header};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Body as _, Frame, Incoming};
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt};
 use tokio::time::Instant;
 
+use super::directory::{Directory, Located, READ_ATTEMPTS};
+use super::documents::Location;
 use super::errors::StorageError;
 use super::properties::Properties;
 use super::quotas::{Part, Writing, device_of};
 use super::write::Writer;
-use super::{Found, ObjectFront, block, block_list, file, signed_url};
+use super::{Found, ObjectFront, block, block_list, file, open_uploads, signed_url};
 use crate::call::{Call, Endpoint};
 use crate::errors::HttpError;
 use crate::reply::{self, Answer, Body};
@@ -130,7 +135,7 @@ fn forbidden(text: &str) -> StorageError {
 }
 
 fn unavailable(error: HttpError) -> StorageError {
-    StorageError::new(StatusCode::SERVICE_UNAVAILABLE, "ServerBusy", error.text)
+    StorageError::unavailable(error.text)
 }
 
 /// A signed URL stops working when its device is disabled or deleted, or gets new credentials.
@@ -157,7 +162,7 @@ async fn perform(call: &mut Call) -> Stored {
     let objects = context.objects.as_deref().ok_or_else(StorageError::missing)?;
     let blob = &call.params.get("file").to_owned();
     if call.method == Method::PUT {
-        check_unfinished(objects, blob).await?;
+        check_unfinished(call, objects, blob).await?;
     }
     let comp = call.query.get("comp").map(str::to_ascii_lowercase);
     match (call.method.clone(), comp.as_deref()) {
@@ -172,20 +177,20 @@ async fn perform(call: &mut Call) -> Stored {
 }
 
 /// A file must not change after services have been notified of it.
-async fn check_unfinished(objects: &ObjectFront, blob: &str) -> Result<(), StorageError> {
-    if objects.is_finished(blob).await? {
-        Err(forbidden("the upload is finished: start a new upload"))
-    } else {
-        Ok(())
-    }
+async fn check_unfinished(call: &Call, objects: &ObjectFront, blob: &str) -> Result<(), StorageError> {
+    let is_open = match signed_url::upload_id(&call.query) {
+        Some(id) => open_uploads::is_open(&**call.hub(), blob, id).await?,
+        None => !objects.is_finished(blob).await?,
+    };
+    if is_open { Ok(()) } else { Err(forbidden("the upload is finished: start a new upload")) }
 }
 
 async fn delete(objects: &ObjectFront, blob: &str) -> Stored {
-    if objects.delete(blob).await? {
-        Ok(reply::empty(StatusCode::ACCEPTED))
-    } else {
-        Err(StorageError::missing())
-    }
+    let existed = match objects.directory() {
+        Some(directory) => directory.delete(blob).await?,
+        None => objects.delete(blob).await?,
+    };
+    if existed { Ok(reply::empty(StatusCode::ACCEPTED)) } else { Err(StorageError::missing()) }
 }
 
 /// An answer that describes the file.
@@ -197,9 +202,15 @@ fn described(status: StatusCode, found: &Found) -> Response<Body> {
 }
 
 async fn head(objects: &ObjectFront, blob: &str) -> Stored {
-    let found = objects.find(blob).await?.ok_or_else(StorageError::missing)?;
+    let (found, properties) = if let Some(directory) = objects.directory() {
+        let located = directory.find(blob).await?.ok_or_else(StorageError::missing)?;
+        (located.found, located.properties)
+    } else {
+        let found = objects.find(blob).await?.ok_or_else(StorageError::missing)?;
+        (found, Properties::load(objects, blob).await?)
+    };
     let mut response = described(StatusCode::OK, &found);
-    put_kind(&mut response, &Properties::load(objects, blob).await?);
+    put_kind(&mut response, &properties);
     reply::put(&mut response, "content-length", &found.size.to_string());
     Ok(response)
 }
@@ -216,28 +227,81 @@ fn put_kind(response: &mut Response<Body>, properties: &Properties) {
 async fn read(call: &Call, objects: &ObjectFront, blob: &str) -> Stored {
     let asked = call.header("x-ms-range").or_else(|| call.header(header::RANGE.as_str()));
     let range = asked.and_then(byte_range);
+    let Some(directory) = objects.directory() else { return read_local(objects, blob, range).await };
+    let mut located = directory.find(blob).await?.ok_or_else(StorageError::missing)?;
+    for _ in 0..READ_ATTEMPTS {
+        let error = match read_located(objects, &directory, blob, &located, range.clone()).await {
+            Ok(response) => return Ok(response),
+            Err(error) => error,
+        };
+        // The file may have been replaced since it was found.
+        let current = directory.find(blob).await?.ok_or_else(StorageError::missing)?;
+        if current == located {
+            return Err(error);
+        }
+        located = current;
+    }
+    Err(StorageError::unavailable("the file keeps changing"))
+}
+
+async fn read_located(
+    objects: &ObjectFront,
+    directory: &Directory,
+    blob: &str,
+    located: &Located,
+    range: Option<GetRange>,
+) -> Stored {
+    if located.node == directory.node() {
+        return read_local(objects, blob, range).await;
+    }
+    let size = located.found.size;
+    let part = range.map(|range| range.as_range(size)).transpose().map_err(|_| invalid_range())?;
+    let mut pieces = directory.read_file(blob, located, part.clone().unwrap_or(0..size));
+    // The status depends on the first piece. After that, a failure can only close the connection.
+    let first = pieces.try_next().await?;
+    let rest = pieces.map_err(|error| std::io::Error::other(error.into_text()));
+    let chunks = stream::iter(first.map(Ok::<Bytes, std::io::Error>)).chain(rest).boxed();
+    Ok(content(&located.found, &located.properties, part, chunks))
+}
+
+async fn read_local(objects: &ObjectFront, blob: &str, range: Option<GetRange>) -> Stored {
     let options = GetOptions { range: range.clone(), ..GetOptions::default() };
     let result = match objects.store.get_opts(&file(blob), options).await {
         Ok(result) => result,
         // The range starts after the end of the file. Not every store has a specific error for that.
         Err(error) if range.is_some() && !matches!(error, object_store::Error::NotFound { .. }) => {
-            let text = "the range is not within the file";
-            return Err(StorageError::new(StatusCode::RANGE_NOT_SATISFIABLE, "InvalidRange", text));
+            return Err(invalid_range());
         }
         Err(error) => return Err(error.into()),
     };
-    let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
-    let mut response = described(status, &Found::from(&result.meta));
-    put_kind(&mut response, &Properties::load(objects, blob).await?);
-    let part = result.range.clone();
-    reply::put(&mut response, "content-length", &(part.end - part.start).to_string());
-    if range.is_some() {
-        let text = format!("bytes {}-{}/{}", part.start, part.end.saturating_sub(1), result.meta.size);
+    let found = Found::from(&result.meta);
+    let part = range.is_some().then(|| result.range.clone());
+    let properties = Properties::load(objects, blob).await?;
+    Ok(content(&found, &properties, part, result.into_stream().map_err(std::io::Error::other).boxed()))
+}
+
+fn invalid_range() -> StorageError {
+    StorageError::new(StatusCode::RANGE_NOT_SATISFIABLE, "InvalidRange", "the range is not within the file")
+}
+
+/// A response with a whole file, or with the requested part of it.
+fn content(
+    found: &Found,
+    properties: &Properties,
+    part: Option<Range<u64>>,
+    chunks: BoxStream<'static, std::io::Result<Bytes>>,
+) -> Response<Body> {
+    let status = if part.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
+    let mut response = described(status, found);
+    put_kind(&mut response, properties);
+    let length = part.as_ref().map_or(found.size, |part| part.end - part.start);
+    reply::put(&mut response, "content-length", &length.to_string());
+    if let Some(part) = part {
+        let text = format!("bytes {}-{}/{}", part.start, part.end.saturating_sub(1), found.size);
         reply::put(&mut response, "content-range", &text);
     }
-    let frames = result.into_stream().map(|chunk| chunk.map(Frame::data).map_err(std::io::Error::other));
-    *response.body_mut() = StreamBody::new(frames).boxed_unsync();
-    Ok(response)
+    *response.body_mut() = StreamBody::new(chunks.map_ok(Frame::data)).boxed_unsync();
+    response
 }
 
 /// Parses `bytes=a-b`, `bytes=a-` or `bytes=-n`. Other ranges are ignored (RFC 9110 §14.2).
@@ -256,25 +320,46 @@ async fn put_blob(call: &mut Call, objects: &ObjectFront, blob: &str) -> Stored 
     let properties = Properties::of(call, true)?;
     let replaced = replaced(call, objects, blob).await?;
     let writing = Writing::begin(objects, blob, Part::File(replaced)).await?;
-    write_body(call, objects, blob, Writer::new(objects, file(blob), writing)).await?;
-    properties.save(objects, blob).await?;
-    created(objects, blob).await
-}
-
-/// The size of the existing file. `If-None-Match: *` forbids overwriting it.
-async fn replaced(call: &Call, objects: &ObjectFront, blob: &str) -> Result<u64, StorageError> {
-    let asks = call.header(header::IF_NONE_MATCH.as_str()).is_some_and(|value| value.trim() == "*");
-    match objects.find(blob).await? {
-        Some(_) if asks => {
-            Err(StorageError::new(StatusCode::CONFLICT, "BlobAlreadyExists", "the file already exists"))
-        }
-        found => Ok(found.map_or(0, |found| found.size)),
-    }
-}
-
-async fn created(objects: &ObjectFront, blob: &str) -> Stored {
-    let found = objects.find(blob).await?.ok_or_else(|| StorageError::internal("the file is gone"))?;
+    let writer = write_body(call, objects, blob, Writer::new(objects, file(blob), writing)).await?;
+    let found = store_file(objects, blob, writer, &properties).await?;
     Ok(taken(described(StatusCode::CREATED, &found)))
+}
+
+/// The size of the existing file in this node's store. `If-None-Match: *` forbids overwriting the file on any node.
+async fn replaced(call: &Call, objects: &ObjectFront, blob: &str) -> Result<u64, StorageError> {
+    let local = objects.find(blob).await?;
+    if call.header(header::IF_NONE_MATCH.as_str()).is_some_and(|value| value.trim() == "*") {
+        let exists = match objects.directory() {
+            Some(directory) => directory.exists(blob).await?,
+            None => local.is_some(),
+        };
+        if exists {
+            return Err(StorageError::new(
+                StatusCode::CONFLICT,
+                "BlobAlreadyExists",
+                "the file already exists",
+            ));
+        }
+    }
+    Ok(local.map_or(0, |found| found.size))
+}
+
+/// Makes the written bytes the newest content of a file.
+async fn store_file(
+    objects: &ObjectFront,
+    blob: &str,
+    writer: Writer<'_>,
+    properties: &Properties,
+) -> Result<Found, StorageError> {
+    let write = async move {
+        writer.finish().await?;
+        properties.save(objects, blob).await?;
+        objects.find(blob).await?.ok_or_else(|| StorageError::internal("the file is gone"))
+    };
+    match objects.directory() {
+        Some(directory) => directory.store_file(blob, write).await,
+        None => write.await,
+    }
 }
 
 /// Java's client fails on a write response without this header.
@@ -288,7 +373,11 @@ async fn put_block(call: &mut Call, objects: &ObjectFront, blob: &str) -> Stored
     let id = id.ok_or_else(|| StorageError::bad("InvalidBlockId", "blockid is not a block's id"))?;
     let location = block(blob, &id);
     let writing = Writing::begin(objects, blob, objects.accounts.block(&location)).await?;
-    write_body(call, objects, blob, Writer::new(objects, location, writing)).await?;
+    let writer = write_body(call, objects, blob, Writer::new(objects, location, writing)).await?;
+    match objects.directory() {
+        Some(directory) => directory.store_block(blob, &id, writer.finish()).await?,
+        None => writer.finish().await?,
+    }
     Ok(taken(reply::empty(StatusCode::CREATED)))
 }
 
@@ -308,65 +397,85 @@ async fn put_block_list(call: &mut Call, objects: &ObjectFront, blob: &str) -> S
     if ids.len() > objects.limits.blocks_max {
         return Err(StorageError::bad("BlockListTooLong", "the list has too many blocks"));
     }
-    let writing = Writing::begin(objects, blob, Part::Joined(replaced)).await?;
+    let remote = match objects.directory() {
+        Some(directory) => directory.remote_blocks(blob, &ids).await?,
+        None => HashMap::new(),
+    };
+    // This node's quotas haven't counted the blocks of other nodes.
+    let part = if remote.is_empty() { Part::Joined(replaced) } else { Part::File(replaced) };
+    let writing = Writing::begin(objects, blob, part).await?;
     let mut writer = Writer::new(objects, file(blob), writing);
-    let outcome = join_blocks(objects, blob, &ids, &mut writer).await;
-    finish(call, objects, blob, writer, outcome).await?;
-    properties.save(objects, blob).await?;
-    objects.forget_blocks(blob).await;
-    created(objects, blob).await
+    let outcome = join_blocks(objects, blob, &ids, &remote, &mut writer).await;
+    let writer = check_written(call, objects, blob, writer, outcome).await?;
+    let found = store_file(objects, blob, writer, &properties).await?;
+    objects.forget_blocks_in_cluster(blob).await;
+    Ok(taken(described(StatusCode::CREATED, &found)))
 }
 
 async fn join_blocks(
     objects: &ObjectFront,
     blob: &str,
     ids: &[Vec<u8>],
+    remote: &HashMap<Vec<u8>, Location>,
     writer: &mut Writer<'_>,
 ) -> Result<(), StorageError> {
     for id in ids {
-        let found = objects.store.get(&block(blob, id)).await.map_err(|error| match error {
-            object_store::Error::NotFound { .. } => {
-                StorageError::bad("InvalidBlockList", "a block of the list was not sent")
-            }
-            error => StorageError::internal(error),
-        })?;
-        let mut chunks = found.into_stream();
-        while let Some(chunk) = chunks.next().await {
-            writer.push(&chunk?).await?;
+        let mut chunks = match remote.get(id).zip(objects.directory()) {
+            Some((location, directory)) => directory.read_block(id, location),
+            None => read_local_block(objects, blob, id).await?,
+        };
+        while let Some(chunk) = chunks.try_next().await? {
+            writer.push(&chunk).await?;
         }
     }
     Ok(())
 }
 
-async fn write_body(
+async fn read_local_block(
+    objects: &ObjectFront,
+    blob: &str,
+    id: &[u8],
+) -> Result<BoxStream<'static, Result<Bytes, StorageError>>, StorageError> {
+    let found = objects.store.get(&block(blob, id)).await.map_err(|error| match error {
+        object_store::Error::NotFound { .. } => {
+            StorageError::bad("InvalidBlockList", "a block of the list was not sent")
+        }
+        error => StorageError::internal(error),
+    })?;
+    Ok(found.into_stream().map_err(StorageError::from).boxed())
+}
+
+/// Writes the request's body, and returns the writer for the caller to finish.
+async fn write_body<'a>(
     call: &mut Call,
     objects: &ObjectFront,
     blob: &str,
-    mut writer: Writer<'_>,
-) -> Result<(), StorageError> {
+    mut writer: Writer<'a>,
+) -> Result<Writer<'a>, StorageError> {
     let body: Incoming =
         call.take_body().map_err(|error| StorageError::bad("InvalidHeaderValue", error.text))?;
     let outcome = copy_body(body, objects, &mut writer).await;
-    finish(call, objects, blob, writer, outcome).await
+    check_written(call, objects, blob, writer, outcome).await
 }
 
-async fn finish(
+/// Returns the writer if its bytes may be stored, and aborts it otherwise.
+async fn check_written<'a>(
     call: &Call,
     objects: &ObjectFront,
     blob: &str,
-    writer: Writer<'_>,
+    writer: Writer<'a>,
     mut outcome: Result<(), StorageError>,
-) -> Result<(), StorageError> {
+) -> Result<Writer<'a>, StorageError> {
     if outcome.is_ok() {
         // While the body was arriving, the device may have finished the upload,
-        outcome = check_unfinished(objects, blob).await;
+        outcome = check_unfinished(call, objects, blob).await;
     }
     if outcome.is_ok() {
         // or it may have been revoked.
         outcome = check_device(call, blob).await;
     }
     match outcome {
-        Ok(()) => writer.finish().await,
+        Ok(()) => Ok(writer),
         Err(error) => {
             writer.abort().await;
             Err(error)

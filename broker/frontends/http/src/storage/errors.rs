@@ -1,7 +1,11 @@
 //! Errors of the Blob Storage API, in the XML form that the storage SDKs parse.
 
+use fleetline_hub::devices::hub::AskError;
+use fleetline_hub::stream::HubError;
+use fleetline_iothub::errors::ErrorCode;
 use http::{Response, StatusCode};
 
+use crate::errors::HttpError;
 use crate::reply::{self, Body};
 
 /// An error response.
@@ -33,8 +37,17 @@ impl StorageError {
         StorageError::new(StatusCode::INSUFFICIENT_STORAGE, "InsufficientStorage", text)
     }
 
+    /// The request may succeed later. The SDKs retry this error.
+    pub(super) fn unavailable(text: impl Into<String>) -> StorageError {
+        StorageError::new(StatusCode::SERVICE_UNAVAILABLE, "ServerBusy", text)
+    }
+
     pub(super) fn missing() -> StorageError {
         StorageError::new(StatusCode::NOT_FOUND, "BlobNotFound", "there is no such file")
+    }
+
+    pub(super) fn into_text(self) -> String {
+        self.text
     }
 
     pub(super) fn into_response(self) -> Response<Body> {
@@ -49,6 +62,29 @@ impl StorageError {
             reply::put(&mut response, "retry-after", "2");
         }
         response
+    }
+}
+
+impl From<AskError> for StorageError {
+    fn from(error: AskError) -> StorageError {
+        StorageError::unavailable(HttpError::from(error).text)
+    }
+}
+
+impl From<HubError> for StorageError {
+    fn from(error: HubError) -> StorageError {
+        StorageError::unavailable(error.to_string())
+    }
+}
+
+/// For the requests with which a device starts and finishes an upload.
+impl From<StorageError> for HttpError {
+    fn from(error: StorageError) -> HttpError {
+        if error.status == StatusCode::SERVICE_UNAVAILABLE {
+            HttpError::busy(ErrorCode::ServiceUnavailable, error.text, 2)
+        } else {
+            HttpError::internal(error.text)
+        }
     }
 }
 

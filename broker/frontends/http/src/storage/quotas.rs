@@ -184,7 +184,7 @@ impl<'a> Writing<'a> {
             account.writers.fetch_sub(1, Ordering::Relaxed);
             refused("writers");
             let text = "too many files are being written, try again";
-            return Err(StorageError::new(StatusCode::SERVICE_UNAVAILABLE, "ServerBusy", text));
+            return Err(StorageError::unavailable(text));
         };
         front.count_writers();
         let mut writing = Writing {

@@ -1,7 +1,8 @@
 //! Signed URLs of uploads. The holder of a URL may write and read that file until the URL expires.
 //!
-//! The signature covers the file's name, the expiry time and the version of the device's credentials. Its keys are derived from
-//! the keys of the unrestricted policies: every node has them, and a key rotation in two steps invalidates no URL.
+//! The signature covers the file's name, the expiry time, the version of the device's credentials and the upload's ID. Its keys
+//! are derived from the keys of the unrestricted policies: every node has them, and a key rotation in two steps invalidates no
+//! URL.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -21,12 +22,13 @@ const LABEL: &[u8] = b"fleetline address of an uploaded file";
 /// The first feature level at which all nodes can verify a URL that has a credential version.
 pub(crate) const AUTH_VERSION_LEVEL: u32 = 3;
 
-/// The query of a file's URL, with its question mark.
+/// The query of a file's URL, with its question mark. `upload` is used only together with `auth_version`.
 pub(crate) fn token(
     settings: &HubSettings,
     blob: &str,
     expiry_secs: u64,
     auth_version: Option<u64>,
+    upload: Option<&str>,
 ) -> Result<String, HttpError> {
     let missing = || {
         let text = "upload URLs can't be signed, because no policy has registryWrite and serviceConnect without restrictions";
@@ -34,10 +36,14 @@ pub(crate) fn token(
     };
     let key = keys(settings).next().ok_or_else(missing)?;
     let expiry = expiry_text(expiry_secs);
-    let signature = STANDARD.encode(hmac::sign(&key, signed(blob, &expiry, auth_version).as_bytes()));
-    // The storage SDKs pass on only the parameters that they know, so the version is stored in `si`.
-    let version = auth_version.map(|version| format!("&si={version}")).unwrap_or_default();
-    Ok(format!("?sv=2021-12-02&sr=b&sp=rcw{version}&se={}&sig={}", escape(&expiry), escape(&signature)))
+    // The storage SDKs pass on only the parameters that they know, so the version and the ID are stored in `si`.
+    let scope = auth_version.map(|version| match upload {
+        Some(upload) => format!("{version}.{upload}"),
+        None => version.to_string(),
+    });
+    let signature = STANDARD.encode(hmac::sign(&key, signed(blob, &expiry, scope.as_deref()).as_bytes()));
+    let scope = scope.map(|scope| format!("&si={scope}")).unwrap_or_default();
+    Ok(format!("?sv=2021-12-02&sr=b&sp=rcw{scope}&se={}&sig={}", escape(&expiry), escape(&signature)))
 }
 
 /// Whether a request's parameters are such a token for this file, and not expired.
@@ -48,7 +54,7 @@ pub(super) fn check(settings: &HubSettings, blob: &str, query: &Query, now_ms: u
     let Ok(signature) = STANDARD.decode(signature) else {
         return false;
     };
-    let text = signed(blob, expiry, auth_version(query));
+    let text = signed(blob, expiry, query.get("si").filter(|scope| !scope.is_empty()));
     let is_signed = keys(settings).any(|key| hmac::verify(&key, text.as_bytes(), &signature).is_ok());
     is_signed && parse_time(expiry).is_some_and(|expires_ms| expires_ms > now_ms)
 }
@@ -74,13 +80,18 @@ fn keys(settings: &HubSettings) -> impl Iterator<Item = hmac::Key> + '_ {
 
 /// The version of the device's credentials for which a URL was signed.
 pub(super) fn auth_version(query: &Query) -> Option<u64> {
-    query.get("si")?.parse().ok()
+    query.get("si")?.split('.').next()?.parse().ok()
 }
 
-/// A file's name cannot start with a slash, so a text with a version never equals a text without one.
-fn signed(blob: &str, expiry: &str, auth_version: Option<u64>) -> String {
-    match auth_version {
-        Some(version) => format!("/{version}\n{blob}\n{expiry}"),
+/// The ID of the upload for which a URL was signed.
+pub(super) fn upload_id(query: &Query) -> Option<&str> {
+    Some(query.get("si")?.split_once('.')?.1)
+}
+
+/// A file's name cannot start with a slash, so a text with a scope never equals a text without one.
+fn signed(blob: &str, expiry: &str, scope: Option<&str>) -> String {
+    match scope {
+        Some(scope) => format!("/{scope}\n{blob}\n{expiry}"),
         None => format!("{blob}\n{expiry}"),
     }
 }
@@ -108,7 +119,7 @@ mod tests {
     #[test]
     fn addresses() {
         let hub = settings("AAECAwQFBgcICQoLDA0ODw==");
-        let token = token(&hub, "d/a b", 1_795_500_938, None).unwrap();
+        let token = token(&hub, "d/a b", 1_795_500_938, None, None).unwrap();
         assert!(token.starts_with("?sv=") && token.contains("se=2026-11-24T06%3A15%3A38Z"), "{token}");
         let query = Query::parse(&token[1..]);
         let before = 1_795_500_937_999;
@@ -119,14 +130,24 @@ mod tests {
         let later = Query::parse(&token[1..].replace("2026", "2036"));
         assert!(!check(&hub, "d/a b", &later, before));
         assert!(!check(&hub, "d/a b", &Query::parse("se=x"), before));
-        assert!(super::token(&HubSettings::default(), "d/a", 1, None).is_err());
+        assert!(super::token(&HubSettings::default(), "d/a", 1, None, None).is_err());
     }
 
     #[test]
     fn the_credential_version_cannot_be_changed_or_removed() {
         let hub = settings("AAECAwQFBgcICQoLDA0ODw==");
-        let token = token(&hub, "d/f", 1_795_500_938, Some(7)).unwrap();
+        let token = token(&hub, "d/f", 1_795_500_938, Some(7), None).unwrap();
         let is_valid = |version| check(&hub, "d/f", &Query::parse(&token[1..].replace("&si=7", version)), 0);
         assert_eq!(["&si=7", "&si=8", "&si=x", ""].map(is_valid), [true, false, false, false]);
+    }
+
+    #[test]
+    fn the_upload_id_cannot_be_changed_or_removed() {
+        let hub = settings("AAECAwQFBgcICQoLDA0ODw==");
+        let token = token(&hub, "d/f", 1_795_500_938, Some(7), Some("u1")).unwrap();
+        let query = Query::parse(&token[1..]);
+        assert_eq!((auth_version(&query), upload_id(&query)), (Some(7), Some("u1")));
+        let is_valid = |scope| check(&hub, "d/f", &Query::parse(&token[1..].replace("&si=7.u1", scope)), 0);
+        assert_eq!(["&si=7.u1", "&si=7.u2", "&si=7"].map(is_valid), [true, false, false]);
     }
 }

@@ -24,5 +24,6 @@ mod streams;
 mod twins;
 mod upload_bounds;
 mod uploads;
+mod uploads_in_cluster;
 mod websocket;
 mod world;

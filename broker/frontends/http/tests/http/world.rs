@@ -57,10 +57,14 @@ impl World {
             ..HubSettings::default()
         };
         let options = MemoryOptions { partitions: 3, settings, time_flows: false, ..Default::default() };
-        let hub = MemoryHub::new(options);
+        World::on_node(MemoryHub::new(options), 1, objects, limits)
+    }
+
+    /// The front end of one node of a hub.
+    pub fn on_node(hub: Arc<MemoryHub>, node: u64, objects: Arc<ObjectFront>, limits: HttpLimits) -> World {
         let connections = Connections::new(1);
-        hub.connect(1, connections.clone());
-        let node = hub.node(1);
+        hub.connect(node, connections.clone());
+        let node = hub.node(node);
         let shared: Arc<dyn DeviceHub> = node.clone();
         let (ingest, tasks) = Ingest::start(&shared, &connections, IngestOptions::default());
         let gateway = DeviceGateway { hub: shared, connections: connections.clone(), ingest };

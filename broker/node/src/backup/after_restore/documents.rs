@@ -8,6 +8,7 @@ pub(super) fn kinds() -> Vec<DocumentKind> {
         fleetline_delivery::DOCUMENTS,
         fleetline_fleet::DOCUMENTS,
         fleetline_functions::DOCUMENTS,
+        fleetline_http_front::DOCUMENTS,
         fleetline_kafka_front::DOCUMENTS,
         fleetline_provisioning::DOCUMENTS,
         fleetline_realtime::DOCUMENTS,

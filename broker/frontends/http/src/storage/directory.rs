@@ -1,0 +1,501 @@
+//! Makes the separate stores of a cluster's nodes act as one store.
+//!
+//! A file or block stays on the node that receives it, which then records its location in a replicated document. Readers
+//! follow the document. A file has no document if it was stored by a hub of one node, before feature level 4, or before a
+//! restore. Readers then ask all nodes, and take the copy that was modified last.
+//!
+//! Invariants:
+//! 1. A write is acknowledged only after its location is committed.
+//! 2. A reader gets the newest content or an error. No older copy stands in for a node that doesn't answer.
+//! 3. A node holds a file's lock from storing the file to recording it, and also while it removes a replaced copy.
+//! 4. The document of a deleted file stays until no node has an older copy.
+//!
+//! Not here: second copies of a file. A cloud store needs no directory, because all nodes share it.
+
+use std::collections::{BTreeSet, HashMap};
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use fleetline_hub::cluster::Cluster;
+use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_runtime::documents::{Entry, Versioned};
+use fleetline_runtime::rpc::{Router, ServiceId};
+use fleetline_types::{NodeId, PartitionId};
+use futures::TryStreamExt;
+use futures::stream::BoxStream;
+use object_store::path::Path;
+use object_store::{ObjectStore, ObjectStoreExt};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, OwnedMutexGuard};
+
+use super::documents::{
+    BLOCK_LOCATIONS, DOCUMENTS_LEVEL, FILE_LOCATIONS, Location, delete_all, partition_of,
+};
+use super::errors::StorageError;
+use super::peers::{
+    self, DELETE, DESCRIBE, DROP_BLOCKS, DROP_REPLACED, Description, Piece, READ, STORE_ID, node_failed,
+};
+use super::properties::Properties;
+use super::{CONTAINER, Found, ObjectFront, block, digest};
+use crate::call::hex;
+
+/// The object that holds the ID of a store.
+const STORE_ID_OBJECT: &str = "store-id";
+/// How long a request waits for a node that it depends on.
+const NEEDED_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a request waits for a node that it can do without.
+const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a reader follows a file that is replaced while it looks for the file.
+pub(super) const READ_ATTEMPTS: usize = 8;
+
+/// The newest content of a file.
+#[derive(PartialEq, Eq)]
+pub(super) struct Located {
+    pub(super) node: NodeId,
+    pub(super) found: Found,
+    pub(super) properties: Properties,
+}
+
+impl Located {
+    fn at(node: NodeId, description: Description) -> Option<Located> {
+        description.file.map(|(found, properties)| Located { node, found, properties })
+    }
+}
+
+/// One node's access to the files of all nodes.
+pub(super) struct Directory {
+    cluster: Arc<dyn Cluster>,
+    devices: Arc<dyn DeviceHub>,
+    objects: Arc<ObjectFront>,
+    /// One lock for each file or block that is being changed.
+    locks: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
+    /// Notified when this node has stored or removed a file.
+    pub(super) changed: Notify,
+}
+
+impl Directory {
+    /// Answers other nodes from now on.
+    pub(super) fn new(cluster: Arc<dyn Cluster>, objects: Arc<ObjectFront>) -> Arc<Directory> {
+        let devices = cluster.devices();
+        let directory = Arc::new(Directory {
+            cluster,
+            devices,
+            objects,
+            locks: Mutex::default(),
+            changed: Notify::new(),
+        });
+        Router::new(ServiceId::UPLOADS, Arc::downgrade(&directory))
+            .on(STORE_ID, |this, _, ()| async move { this.store_id().await.map_err(StorageError::into_text) })
+            .on(DESCRIBE, |this, _, blob: String| async move {
+                this.describe_here(&blob).await.map_err(StorageError::into_text)
+            })
+            .on(READ, |this, _, piece: Piece| async move {
+                peers::read_here(&this.objects, piece).await.map_err(StorageError::into_text)
+            })
+            .on(DELETE, |this, _, blob: String| async move {
+                this.delete_here(&blob).await.map_err(StorageError::into_text)
+            })
+            .on(DROP_REPLACED, |this, _, blob: String| async move {
+                this.drop_replaced(&blob).await.map_err(StorageError::into_text)
+            })
+            .on(DROP_BLOCKS, |this, _, blob: String| async move {
+                this.drop_unused_blocks(&blob).await.map_err(StorageError::into_text)
+            })
+            .serve(&*directory.cluster);
+        directory
+    }
+
+    /// Whether all nodes keep the directory current. Until then, each node serves only its own files.
+    pub(super) fn is_active(&self) -> bool {
+        self.devices.feature_level() >= DOCUMENTS_LEVEL
+    }
+
+    /// This node.
+    pub(super) fn node(&self) -> NodeId {
+        self.cluster.node()
+    }
+
+    // ---- reading
+
+    /// Finds the newest content of a file.
+    pub(super) async fn find(&self, blob: &str) -> Result<Option<Located>, StorageError> {
+        let mut stored = self.location(blob).await?;
+        for _ in 0..READ_ATTEMPTS {
+            let located = match &stored.value {
+                Some(location) => self.follow(location).await?,
+                None => self.newest_copy(blob).await?,
+            };
+            if located.is_some() {
+                return Ok(located);
+            }
+            // The file may have been replaced at another node in the meantime.
+            let current = self.location(blob).await?;
+            if current.value == stored.value {
+                return Ok(None);
+            }
+            stored = current;
+        }
+        Err(StorageError::unavailable("the file keeps changing"))
+    }
+
+    /// Whether a file exists. Nodes that don't answer are ignored for a file without a location, so that they don't block the
+    /// upload of new files.
+    pub(super) async fn exists(&self, blob: &str) -> Result<bool, StorageError> {
+        if self.location(blob).await?.value.is_some() {
+            return Ok(self.find(blob).await?.is_some());
+        }
+        let responses = DESCRIBE.call_others(&*self.cluster, &blob.to_owned(), OPTIONAL_TIMEOUT).await;
+        let is_elsewhere =
+            responses.into_iter().any(|(_, response)| response.is_ok_and(|of| of.file.is_some()));
+        Ok(is_elsewhere || self.objects.find(blob).await?.is_some())
+    }
+
+    /// Reads a range of a file.
+    pub(super) fn read_file(
+        &self,
+        blob: &str,
+        located: &Located,
+        range: Range<u64>,
+    ) -> BoxStream<'static, Result<Bytes, StorageError>> {
+        let etag = located.found.etag.clone();
+        let whole = Piece { blob: blob.to_owned(), block: None, etag, start: range.start, end: range.end };
+        peers::read(self.cluster.clone(), located.node, whole)
+    }
+
+    async fn location(&self, blob: &str) -> Result<Versioned<Location>, StorageError> {
+        Ok(FILE_LOCATIONS.get(&*self.devices, self.partition(blob), &digest(blob)).await?)
+    }
+
+    /// The file at a location.
+    async fn follow(&self, location: &Location) -> Result<Option<Located>, StorageError> {
+        let blob = &location.blob;
+        if self.store_id().await? == location.store {
+            return Ok(Located::at(self.node(), self.describe_here(blob).await?));
+        }
+        let node = NodeId(location.node);
+        match DESCRIBE.call(&*self.cluster, node, blob, NEEDED_TIMEOUT).await {
+            Ok(description) if description.store == location.store => {
+                return Ok(Located::at(node, description));
+            }
+            Err(error) if self.members().contains(&node) => return Err(node_failed(node, &error)),
+            _ => {}
+        }
+        // The node has left or has another store. Another node may have its volume, or a copy that an operator has made.
+        self.cluster.refresh_settings().await?;
+        for (node, description) in self.describe_everywhere(blob).await? {
+            let is_copy = description.file.as_ref().is_some_and(|(found, _)| {
+                found.size == location.size && found.modified_ms >= location.modified_ms
+            });
+            if is_copy || description.store == location.store {
+                return Ok(Located::at(node, description));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The copy that was modified last. Of equal copies, as in a shared directory, it is this node's.
+    async fn newest_copy(&self, blob: &str) -> Result<Option<Located>, StorageError> {
+        let descriptions = self.describe_everywhere(blob).await?;
+        let copies =
+            descriptions.into_iter().filter_map(|(node, description)| Located::at(node, description));
+        Ok(copies
+            .max_by_key(|copy| (copy.found.modified_ms, copy.found.etag.clone(), copy.node == self.node())))
+    }
+
+    /// Fails unless all nodes answer.
+    async fn describe_everywhere(&self, blob: &str) -> Result<Vec<(NodeId, Description)>, StorageError> {
+        let mut descriptions = vec![(self.node(), self.describe_here(blob).await?)];
+        let responses =
+            DESCRIBE.call_each(&*self.cluster, self.others(), &blob.to_owned(), NEEDED_TIMEOUT).await;
+        for (node, response) in responses {
+            descriptions.push((node, response.map_err(|error| node_failed(node, &error))?));
+        }
+        Ok(descriptions)
+    }
+
+    async fn describe_here(&self, blob: &str) -> Result<Description, StorageError> {
+        let file = match self.objects.find(blob).await? {
+            Some(found) => Some((found, Properties::load(&self.objects, blob).await?)),
+            None => None,
+        };
+        Ok(Description { store: self.store_id().await?, file })
+    }
+
+    // ---- writing and deleting
+
+    /// Runs `write`, which stores a file on this node, and makes that file the newest content.
+    pub(super) async fn store_file(
+        &self,
+        blob: &str,
+        write: impl Future<Output = Result<Found, StorageError>>,
+    ) -> Result<Found, StorageError> {
+        let lock = self.lock(digest(blob)).await;
+        let found = write.await?;
+        let replaced = self.record(blob, &found).await?;
+        drop(lock);
+        self.changed.notify_one();
+        if let Some(node) = replaced.filter(|node| self.cluster.alive().contains(node)) {
+            let dropped = DROP_REPLACED.call(&*self.cluster, node, &blob.to_owned(), OPTIONAL_TIMEOUT).await;
+            if let Err(error) = dropped {
+                tracing::debug!(%node, %error, "a replaced file stays until its node's next sweep");
+            }
+        }
+        Ok(found)
+    }
+
+    /// Records that this node has the newest content. Returns the node of the replaced content, if that is in another store.
+    async fn record(&self, blob: &str, found: &Found) -> Result<Option<NodeId>, StorageError> {
+        let location = self.location_here(blob, found).await?;
+        let is_alone = self.others().is_empty();
+        // A hub of one node needs no document for each file.
+        let change = |stored: Option<&Location>| {
+            Ok::<_, StorageError>((stored.is_some() || !is_alone).then(|| location.clone()))
+        };
+        let updated =
+            FILE_LOCATIONS.update(&*self.devices, self.partition(blob), &digest(blob), change).await?;
+        Ok(updated.before.filter(|before| before.store != location.store).map(|before| NodeId(before.node)))
+    }
+
+    /// Deletes a file, and returns whether it existed.
+    pub(super) async fn delete(&self, blob: &str) -> Result<bool, StorageError> {
+        let Some(Located { node, .. }) = self.find(blob).await? else { return Ok(false) };
+        let deleted = DELETE.call(&*self.cluster, node, &blob.to_owned(), 2 * NEEDED_TIMEOUT).await;
+        deleted.map_err(|error| node_failed(node, &error))
+    }
+
+    async fn delete_here(&self, blob: &str) -> Result<bool, StorageError> {
+        let lock = self.lock(digest(blob)).await;
+        let Some(found) = self.objects.find(blob).await? else { return Ok(false) };
+        // The location hides the older copies on other nodes.
+        self.record(blob, &found).await?;
+        self.objects.delete(blob).await?;
+        drop(lock);
+        self.changed.notify_one();
+        if let Err(error) = self.forget_location(blob).await {
+            tracing::debug!(?error, "the location of a deleted file stays until the next sweep");
+        }
+        Ok(true)
+    }
+
+    /// Removes the location of a file that is gone from this node's store, if all nodes have removed their older copies.
+    async fn forget_location(&self, blob: &str) -> Result<(), StorageError> {
+        let responses =
+            DROP_REPLACED.call_each(&*self.cluster, self.others(), &blob.to_owned(), OPTIONAL_TIMEOUT).await;
+        for (node, response) in responses {
+            response.map_err(|error| node_failed(node, &error))?;
+        }
+        let _lock = self.lock(digest(blob)).await;
+        let Versioned { version, value: Some(location) } = self.location(blob).await? else { return Ok(()) };
+        if location.store == self.store_id().await? && self.objects.find(blob).await?.is_none() {
+            FILE_LOCATIONS.put(&*self.devices, self.partition(blob), &digest(blob), version, None).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes this node's copy of a file, if the newest content is in another store.
+    async fn drop_replaced(&self, blob: &str) -> Result<(), StorageError> {
+        let key = digest(blob);
+        let _lock = self.lock(key.clone()).await;
+        if self.objects.find(blob).await?.is_none() {
+            return Ok(());
+        }
+        let Versioned { version, value: Some(location) } = self.location(blob).await? else { return Ok(()) };
+        if location.store == self.store_id().await? {
+            return Ok(());
+        }
+        // A write of this node that has timed out could still make this copy the newest. A new version makes that write fail.
+        let put =
+            FILE_LOCATIONS.put(&*self.devices, self.partition(blob), &key, version, Some(&location)).await?;
+        put.version().ok_or_else(|| StorageError::unavailable("the file has just changed"))?;
+        self.objects.delete(blob).await?;
+        self.changed.notify_one();
+        Ok(())
+    }
+
+    // ---- blocks
+
+    /// Runs `write`, which stores a block on this node, and makes that block the newest with its ID.
+    pub(super) async fn store_block(
+        &self,
+        blob: &str,
+        id: &[u8],
+        write: impl Future<Output = Result<(), StorageError>>,
+    ) -> Result<(), StorageError> {
+        if self.others().is_empty() {
+            return write.await;
+        }
+        let key = block_key(blob, id);
+        let _lock = self.lock(key.clone()).await;
+        write.await?;
+        let found = Found::from(&self.objects.store.head(&block(blob, id)).await?);
+        let location = self.location_here(blob, &found).await?;
+        Ok(BLOCK_LOCATIONS.upsert(&*self.devices, self.partition(blob), &key, &location).await?)
+    }
+
+    /// The locations of those of these blocks that are in other stores, by their IDs.
+    pub(super) async fn remote_blocks(
+        &self,
+        blob: &str,
+        ids: &[Vec<u8>],
+    ) -> Result<HashMap<Vec<u8>, Location>, StorageError> {
+        let store = self.store_id().await?;
+        let entries = self.block_locations(blob).await?;
+        let mut locations: HashMap<String, Location> =
+            entries.into_iter().map(|entry| (entry.key, entry.value)).collect();
+        locations.retain(|_, location| location.store != store);
+        Ok(ids.iter().filter_map(|id| Some((id.clone(), locations.remove(&block_key(blob, id))?))).collect())
+    }
+
+    /// Reads a block from another node.
+    pub(super) fn read_block(
+        &self,
+        id: &[u8],
+        location: &Location,
+    ) -> BoxStream<'static, Result<Bytes, StorageError>> {
+        let Location { blob, etag, node, size, .. } = location.clone();
+        let whole = Piece { blob, block: Some(id.to_vec()), etag, start: 0, end: size };
+        peers::read(self.cluster.clone(), NodeId(node), whole)
+    }
+
+    /// Forgets the locations of a file's blocks, and tells the other nodes to remove the blocks. Their sweeps remove what
+    /// remains.
+    pub(super) async fn forget_blocks(&self, blob: &str) -> Result<(), StorageError> {
+        let entries = self.block_locations(blob).await?;
+        delete_all(BLOCK_LOCATIONS, &*self.devices, self.partition(blob), &entries).await?;
+        let holders: BTreeSet<u64> = entries.into_iter().map(|entry| entry.value.node).collect();
+        let mut nodes = self.cluster.alive();
+        nodes.retain(|node| *node != self.node() && holders.contains(&node.0));
+        DROP_BLOCKS.call_each(&*self.cluster, nodes, &blob.to_owned(), OPTIONAL_TIMEOUT).await;
+        Ok(())
+    }
+
+    async fn drop_unused_blocks(&self, blob: &str) -> Result<(), StorageError> {
+        // The call may arrive late, after the next upload of the file has begun.
+        if self.block_locations(blob).await?.is_empty() {
+            self.objects.forget_blocks(blob).await;
+        }
+        Ok(())
+    }
+
+    /// Each node limits the number of a file's blocks, so the list has a limit too.
+    async fn block_locations(&self, blob: &str) -> Result<Vec<Entry<Location>>, StorageError> {
+        let scan = BLOCK_LOCATIONS.scan(&*self.devices, self.partition(blob), &block_key(blob, &[]));
+        Ok(scan.all().await?)
+    }
+
+    // ---- upkeep
+
+    /// Removes what this node has missed in a partition: its replaced copies, and the locations of its deleted and expired
+    /// files.
+    pub(super) async fn sweep(&self, partition: PartitionId) -> Result<(), StorageError> {
+        let store = self.store_id().await?;
+        let mut scan = FILE_LOCATIONS.scan(&*self.devices, partition, "");
+        while let Some(page) = scan.next_page().await? {
+            for entry in page {
+                if let Err(error) = self.sweep_file(&store, &entry.value).await {
+                    tracing::debug!(?error, "a file is left for the next sweep");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn sweep_file(&self, store: &str, location: &Location) -> Result<(), StorageError> {
+        let blob = &location.blob;
+        let is_here = self.objects.find(blob).await?.is_some();
+        if location.store == store {
+            return if is_here { Ok(()) } else { self.forget_location(blob).await };
+        }
+        if !is_here {
+            return Ok(());
+        }
+        // If the store of the location has left the cluster, this copy may be the only one.
+        let holder = STORE_ID.call(&*self.cluster, NodeId(location.node), &(), OPTIONAL_TIMEOUT).await?;
+        if holder == location.store { self.drop_replaced(blob).await } else { Ok(()) }
+    }
+
+    /// Whether this node has files in a store that other nodes don't share. `None` if no other node answers.
+    pub(super) async fn has_only_copies(&self) -> Result<Option<bool>, StorageError> {
+        if !self.is_active() || self.others().is_empty() {
+            return Ok(Some(false));
+        }
+        let mut files = self.objects.store.list(Some(&Path::from(CONTAINER)));
+        if files.try_next().await?.is_none() {
+            return Ok(Some(false));
+        }
+        let own = self.store_id().await?;
+        let responses = STORE_ID.call_others(&*self.cluster, &(), NEEDED_TIMEOUT).await;
+        let stores: Vec<String> = responses.into_iter().filter_map(|(_, response)| response.ok()).collect();
+        Ok((!stores.is_empty()).then(|| stores.iter().any(|store| *store != own)))
+    }
+
+    /// The ID of this node's store, which is created on first use. It is read each time, because nodes that share a directory
+    /// may create it at the same moment.
+    async fn store_id(&self) -> Result<String, StorageError> {
+        if let Some(id) = self.stored_id().await? {
+            return Ok(id);
+        }
+        let _lock = self.lock(STORE_ID_OBJECT.to_owned()).await;
+        if let Some(id) = self.stored_id().await? {
+            return Ok(id);
+        }
+        let mut random = [0; 16];
+        self.devices.random(&mut random);
+        let id = hex(&random);
+        // A directory syncs a multipart upload of any size.
+        let mut upload = self.objects.store.put_multipart(&Path::from(STORE_ID_OBJECT)).await?;
+        upload.put_part(id.clone().into_bytes().into()).await?;
+        upload.complete().await?;
+        Ok(id)
+    }
+
+    async fn stored_id(&self) -> Result<Option<String>, StorageError> {
+        match self.objects.store.get(&Path::from(STORE_ID_OBJECT)).await {
+            Ok(found) => Ok(Some(String::from_utf8_lossy(&found.bytes().await?).into_owned())),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    async fn location_here(&self, blob: &str, found: &Found) -> Result<Location, StorageError> {
+        Ok(Location {
+            blob: blob.to_owned(),
+            store: self.store_id().await?,
+            node: self.node().0,
+            size: found.size,
+            modified_ms: found.modified_ms,
+            etag: found.etag.clone(),
+        })
+    }
+
+    fn partition(&self, blob: &str) -> PartitionId {
+        partition_of(&*self.devices, blob)
+    }
+
+    fn members(&self) -> Vec<NodeId> {
+        self.cluster.hub().metadata().nodes.iter().map(|member| member.node).collect()
+    }
+
+    /// The other members, whether they are up or not.
+    fn others(&self) -> Vec<NodeId> {
+        self.members().into_iter().filter(|node| *node != self.node()).collect()
+    }
+
+    async fn lock(&self, key: String) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = self.locks.lock();
+            locks.retain(|_, lock| lock.strong_count() > 0);
+            let lock = locks.get(&key).and_then(Weak::upgrade).unwrap_or_default();
+            locks.insert(key, Arc::downgrade(&lock));
+            lock
+        };
+        lock.lock_owned().await
+    }
+}
+
+/// With an empty ID, this is the start of the keys of all blocks of the file.
+fn block_key(blob: &str, id: &[u8]) -> String {
+    [digest(blob), hex(id)].join("/")
+}

@@ -1,0 +1,58 @@
+//! Tracks which uploads of a file are unfinished, so that every node knows whether a signed URL may still write.
+//!
+//! Each upload has a random ID, which is part of its URL and of its correlation ID. Finishing an upload closes only its own
+//! URL, and no later upload opens that URL again.
+
+use std::collections::BTreeMap;
+
+use fleetline_hub::devices::hub::{AskError, DeviceHub};
+
+use super::digest;
+use super::documents::{DOCUMENTS_LEVEL, OPEN_UPLOADS, partition_of};
+
+/// Lets the URL of an upload write.
+pub(crate) async fn open(
+    devices: &dyn DeviceHub,
+    blob: &str,
+    id: &str,
+    expires_ms: u64,
+) -> Result<(), AskError> {
+    set(devices, blob, id, Some(expires_ms)).await
+}
+
+/// Stops the URL of an upload from writing.
+pub(crate) async fn close(devices: &dyn DeviceHub, blob: &str, id: &str) -> Result<(), AskError> {
+    set(devices, blob, id, None).await
+}
+
+/// Whether the URL of an upload may write.
+pub(super) async fn is_open(devices: &dyn DeviceHub, blob: &str, id: &str) -> Result<bool, AskError> {
+    Ok(read(devices, blob).await?.contains_key(id))
+}
+
+/// Whether any upload of a file is in progress.
+pub(crate) async fn is_any_open(devices: &dyn DeviceHub, blob: &str) -> Result<bool, AskError> {
+    if devices.feature_level() < DOCUMENTS_LEVEL {
+        return Ok(false);
+    }
+    let uploads = read(devices, blob).await?;
+    Ok(uploads.values().any(|expires_ms| *expires_ms > devices.now_ms()))
+}
+
+async fn read(devices: &dyn DeviceHub, blob: &str) -> Result<BTreeMap<String, u64>, AskError> {
+    let stored = OPEN_UPLOADS.get(devices, partition_of(devices, blob), &digest(blob)).await?;
+    Ok(stored.value.unwrap_or_default())
+}
+
+/// Adds or removes an upload, and forgets the expired uploads.
+async fn set(devices: &dyn DeviceHub, blob: &str, id: &str, expires_ms: Option<u64>) -> Result<(), AskError> {
+    let now_ms = devices.now_ms();
+    let change = |stored: Option<&BTreeMap<String, u64>>| {
+        let mut uploads = stored.cloned().unwrap_or_default();
+        uploads.retain(|other, until_ms| other != id && *until_ms > now_ms);
+        uploads.extend(expires_ms.map(|until_ms| (id.to_owned(), until_ms)));
+        Ok::<_, AskError>((!uploads.is_empty()).then_some(uploads))
+    };
+    OPEN_UPLOADS.update(devices, partition_of(devices, blob), &digest(blob), change).await?;
+    Ok(())
+}

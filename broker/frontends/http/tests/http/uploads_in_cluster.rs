@@ -1,0 +1,255 @@
+//! File uploads whose requests reach different nodes, each with a store of its own.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fleetline_http_front::{HttpLimits, ObjectFront, ObjectLimits, UploadService};
+use fleetline_runtime::Service;
+use object_store::memory::InMemory;
+use object_store::path::Path;
+use object_store::{ObjectStore, ObjectStoreExt};
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::integration::uploads::{BLOCK_BLOB, address, begin, storage};
+use crate::integration::world::World;
+
+const FILE: &str = "/uploads/d/f";
+/// Longer than the interval of the sweeps.
+const SWEPT: Duration = Duration::from_secs(2000);
+
+struct Node {
+    world: World,
+    store: Arc<InMemory>,
+    service: Arc<UploadService>,
+    _tasks: JoinSet<()>,
+}
+
+impl Node {
+    /// Adds a node to the hub of `first`, or starts a hub with the device `d`.
+    async fn start(first: Option<&Node>, number: u64, store: Arc<InMemory>) -> Node {
+        let objects = ObjectFront::new(store.clone(), ObjectLimits::default());
+        let world = if let Some(first) = first {
+            first.world.hub.start(number);
+            World::on_node(first.world.hub.clone(), number, objects.clone(), HttpLimits::default())
+        } else {
+            let world = World::with_files(objects.clone(), HttpLimits::default());
+            world.hub.raise_level(4);
+            world.add_device("d").await;
+            world
+        };
+        let service = UploadService::new(world.node.clone(), &objects, false);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(service.clone().run());
+        Node { world, store, service, _tasks: tasks }
+    }
+
+    async fn put(&self, upload: &Value, body: &[u8]) -> u16 {
+        storage(&self.world, "PUT", &address(upload, ""), &[BLOCK_BLOB], body).await.status
+    }
+
+    async fn block(&self, upload: &Value, id: &str, body: &[u8]) -> u16 {
+        let target = address(upload, &format!("&comp=block&blockid={id}"));
+        storage(&self.world, "PUT", &target, &[], body).await.status
+    }
+
+    /// Joins the blocks `AAAA` and `BBBB`.
+    async fn commit(&self, upload: &Value) -> u16 {
+        let list = b"<BlockList><Latest>AAAA</Latest><Latest>BBBB</Latest></BlockList>";
+        storage(&self.world, "PUT", &address(upload, "&comp=blocklist"), &[], list).await.status
+    }
+
+    async fn finish(&self, upload: &Value, is_success: bool) -> u16 {
+        let body = json!({"correlationId": upload["correlationId"], "isSuccess": is_success}).to_string();
+        self.world.device("d", "POST", "/devices/d/files/notifications", &[], body.as_bytes()).await.status
+    }
+
+    /// The file's content, or the status of the error.
+    async fn download(&self) -> Result<String, u16> {
+        let reply = storage(&self.world, "GET", FILE, &[&self.world.policy("service")], b"").await;
+        if reply.status == 200 { Ok(String::from_utf8(reply.body).unwrap()) } else { Err(reply.status) }
+    }
+
+    async fn delete(&self) -> u16 {
+        storage(&self.world, "DELETE", FILE, &[&self.world.policy("service")], b"").await.status
+    }
+
+    async fn count(&self, folder: &str) -> usize {
+        futures::StreamExt::count(self.store.list(Some(&Path::from(folder)))).await
+    }
+
+    /// The number of the hub's documents about uploads.
+    fn documents(&self) -> usize {
+        let hub = &self.world.hub;
+        hub.devices(hub.partition_of("d")).documents("uploads/", "", 100).unwrap().len()
+    }
+
+    /// Cuts or restores the links of a node.
+    fn set_reachable(&self, number: u64, is_up: bool) {
+        (1..=3).filter(|other| *other != number).for_each(|other| self.world.hub.link(number, other, is_up));
+    }
+}
+
+async fn cluster() -> [Node; 3] {
+    let one = Node::start(None, 1, Arc::default()).await;
+    let two = Node::start(Some(&one), 2, Arc::default()).await;
+    let three = Node::start(Some(&one), 3, Arc::default()).await;
+    [one, two, three]
+}
+
+#[tokio::test(start_paused = true)]
+async fn any_node_accepts_each_request_and_serves_the_newest_content() {
+    let nodes = cluster().await;
+    let [one, two, three] = &nodes;
+    let first = begin(&one.world, "f").await;
+    assert_eq!((two.put(&first, b"old").await, three.finish(&first, true).await), (201, 204));
+    assert_eq!(one.put(&first, b"late").await, 403);
+
+    let second = begin(&two.world, "f").await;
+    let target = address(&second, "");
+    assert_eq!(storage(&one.world, "PUT", &target, &[BLOCK_BLOB, "If-None-Match: *"], b"").await.status, 409);
+    // It has more than one piece.
+    let content = "0123456789".repeat(60_000);
+    let headers = [BLOCK_BLOB, "content-type: text/plain"];
+    assert_eq!(storage(&three.world, "PUT", &target, &headers, content.as_bytes()).await.status, 201);
+    for node in &nodes {
+        assert!(node.download().await == Ok(content.clone()));
+        let part = storage(&node.world, "GET", &target, &["range: bytes=2-4"], b"").await;
+        assert_eq!((part.status, part.header("content-range")), (206, Some("bytes 2-4/600000")));
+        assert_eq!(part.body, b"234");
+        assert_eq!(storage(&node.world, "GET", &target, &["range: bytes=600000-"], b"").await.status, 416);
+        let head = storage(&node.world, "HEAD", &target, &[], b"").await;
+        assert_eq!(head.header("content-type"), Some("text/plain"));
+    }
+    assert_eq!(two.count("uploads").await, 0, "the replaced copy is removed");
+
+    assert_eq!((one.finish(&second, true).await, one.delete().await), (204, 202));
+    for node in &nodes {
+        assert_eq!(node.download().await, Err(404));
+    }
+    assert_eq!(one.documents(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn blocks_arrive_at_different_nodes() {
+    let [one, two, three] = cluster().await;
+    let upload = begin(&one.world, "f").await;
+    assert_eq!(one.block(&upload, "AAAA", b"stale ").await, 201);
+    assert_eq!(two.block(&upload, "AAAA", b"first ").await, 201);
+    assert_eq!(three.block(&upload, "BBBB", b"second").await, 201);
+    one.set_reachable(2, false);
+    assert_eq!(one.commit(&upload).await, 503);
+    one.set_reachable(2, true);
+    assert_eq!(one.commit(&upload).await, 201);
+    assert_eq!(two.download().await.as_deref(), Ok("first second"));
+    for node in [&one, &two, &three] {
+        assert_eq!(node.count("blocks").await, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_old_copy_is_never_served() {
+    let [one, two, three] = cluster().await;
+    let upload = begin(&one.world, "f").await;
+    assert_eq!(two.put(&upload, b"old").await, 201);
+    one.set_reachable(2, false);
+    assert_eq!(one.download().await, Err(503));
+    assert_eq!(three.put(&upload, b"newer").await, 201);
+    assert_eq!(one.download().await.as_deref(), Ok("newer"));
+    assert_eq!(two.download().await, Err(503));
+
+    assert_eq!(one.delete().await, 202);
+    one.set_reachable(2, true);
+    assert_eq!((two.count("uploads").await, two.download().await), (1, Err(404)));
+    // The sweeps remove the old copy, the location, and the abandoned upload.
+    one.world.hub.advance(3 * 60 * 60 * 1000);
+    sleep(2 * SWEPT).await;
+    assert_eq!((two.count("uploads").await, one.documents()), (0, 0));
+}
+
+/// Release 0.3.0 and a hub of one node store files without a location.
+#[tokio::test(start_paused = true)]
+async fn files_without_a_location_are_found() {
+    let one = Node::start(None, 1, Arc::default()).await;
+    let upload = begin(&one.world, "f").await;
+    assert_eq!((one.put(&upload, b"old").await, one.finish(&upload, true).await), (201, 204));
+    assert_eq!(one.documents(), 0);
+    let two = Node::start(Some(&one), 2, Arc::default()).await;
+    let three = Node::start(Some(&one), 3, Arc::default()).await;
+    assert_eq!(two.download().await.as_deref(), Ok("old"));
+
+    let path = Path::from("uploads/d/f");
+    let old_ms = one.store.head(&path).await.unwrap().last_modified.timestamp_millis();
+    loop {
+        three.store.put(&path, b"newer".to_vec().into()).await.unwrap();
+        if three.store.head(&path).await.unwrap().last_modified.timestamp_millis() > old_ms {
+            break;
+        }
+    }
+    assert_eq!(one.download().await.as_deref(), Ok("newer"));
+    one.set_reachable(3, false);
+    assert_eq!(one.download().await, Err(503));
+    one.set_reachable(3, true);
+    assert_eq!(two.delete().await, 202);
+    assert_eq!(one.download().await, Err(404));
+}
+
+#[tokio::test(start_paused = true)]
+async fn ending_a_lost_upload_leaves_its_retry_alone() {
+    let [one, two, three] = cluster().await;
+    let lost = begin(&one.world, "f").await;
+    let retry = begin(&one.world, "f").await;
+    assert_eq!(two.block(&retry, "AAAA", b"first ").await, 201);
+    assert_eq!(two.finish(&lost, false).await, 204);
+    assert_eq!(two.put(&lost, b"late").await, 403);
+    assert_eq!(two.block(&retry, "BBBB", b"second").await, 201);
+    assert_eq!((three.commit(&retry).await, one.finish(&retry, true).await), (201, 204));
+    assert_eq!(one.download().await.as_deref(), Ok("first second"));
+
+    // A new upload doesn't open old URLs, and the last upload that ends removes the blocks.
+    let failed = begin(&one.world, "f").await;
+    assert_eq!(one.put(&retry, b"late").await, 403);
+    assert_eq!((two.block(&failed, "AAAA", b"x").await, one.finish(&failed, false).await), (201, 204));
+    assert_eq!(two.count("blocks").await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_correlation_id_of_a_deleted_device_ends_no_new_upload() {
+    let node = Node::start(None, 1, Arc::default()).await;
+    let old = begin(&node.world, "f").await;
+    node.world.owner("DELETE", "/devices/d", &["If-Match: *"], "").await;
+    node.world.add_device("d").await;
+    let new = begin(&node.world, "f").await;
+    assert_eq!(node.finish(&old, false).await, 400);
+    assert_eq!((node.put(&new, b"x").await, node.finish(&new, true).await), (201, 204));
+}
+
+#[tokio::test(start_paused = true)]
+async fn health_reports_files_with_one_copy() {
+    let [one, two, _three] = cluster().await;
+    let issues = async |node: &Node| {
+        sleep(Duration::from_secs(60)).await;
+        node.service.health_issues()
+    };
+    assert!(issues(&two).await.is_empty());
+    assert_eq!(two.put(&begin(&one.world, "f").await, b"x").await, 201);
+    let found = issues(&two).await;
+    assert_eq!((found[0].id.as_str(), found[0].node), ("uploads-one-copy", Some(2)));
+    assert!(found[0].todo.contains("`objects`"));
+    assert!(issues(&one).await.is_empty());
+    assert_eq!(one.delete().await, 202);
+    assert!(issues(&two).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_that_share_a_directory_keep_its_files() {
+    let one = Node::start(None, 1, Arc::default()).await;
+    let two = Node::start(Some(&one), 2, one.store.clone()).await;
+    let upload = begin(&one.world, "f").await;
+    assert_eq!((one.put(&upload, b"old").await, two.put(&upload, b"newer").await), (201, 201));
+    sleep(SWEPT).await;
+    assert!(one.service.health_issues().is_empty());
+    one.world.hub.lose(2);
+    assert_eq!(one.download().await.as_deref(), Ok("newer"));
+}
