@@ -202,9 +202,14 @@ impl NodeDevices {
 
     async fn follow_leaders(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(LEADER_POLL_INTERVAL);
+        let mut contacts = missed_wakes::Contacts::default();
         loop {
             ticks.tick().await;
             self.read_leaders();
+            for node in contacts.renew(self.gateways(), tokio::time::Instant::now()) {
+                let leads = |partition: &u32| self.leader_of(PartitionId(*partition)) == Some(node);
+                self.rechecks.request(Vec::from_iter((0..self.partitions).filter(leads)));
+            }
         }
     }
 

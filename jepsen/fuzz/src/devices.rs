@@ -268,6 +268,7 @@ fn single(input: &mut Input<'_>, kind: usize, index: u64) -> Op {
             epoch: epoch(input, index),
             graceful: input.flag(),
             expiry_secs: input.flag().then(|| input.below(3) as u32),
+            fence: false,
         }),
         19 => {
             let filter = |input: &mut Input<'_>| input.pick(&["x/#", "y", "z"]).to_owned();

@@ -51,6 +51,8 @@ pub struct Link {
     pub id: u64,
     /// Its device or module.
     pub key: DeviceKey,
+    /// Whether it opens a device session. HTTPS requests and standard MQTT clients don't.
+    has_device_session: bool,
     /// Its session's epoch; 0 until the session is open.
     epoch: AtomicU64,
     /// Sessions up to this epoch are over.
@@ -109,6 +111,7 @@ impl Link {
             key,
             pending_disconnects,
             account,
+            has_device_session: false,
             epoch: AtomicU64::new(0),
             over_up_to: AtomicU64::new(0),
             acked: AtomicU64::new(0),
@@ -128,6 +131,11 @@ impl Link {
     /// so notifications go to the first link.
     pub fn branch(&self) -> Arc<Link> {
         Arc::new(Link::new(self.id, self.key.clone(), self.pending_disconnects.clone(), self.account.clone()))
+    }
+
+    /// Whether it was registered by [`Connections::register_session`].
+    pub fn has_device_session(&self) -> bool {
+        self.has_device_session
     }
 
     /// Sets the credential and address that its login relies on.
@@ -377,8 +385,17 @@ impl Connections {
         self.incarnation
     }
 
-    /// Registers a connection of this identity.
+    /// Registers a connection of this identity that opens no device session.
     pub fn register(self: &Arc<Self>, key: DeviceKey) -> Registered {
+        self.insert(key, false)
+    }
+
+    /// Registers a connection that opens a device session. The node ends the connection if the leader ends that session.
+    pub fn register_session(self: &Arc<Self>, key: DeviceKey) -> Registered {
+        self.insert(key, true)
+    }
+
+    fn insert(self: &Arc<Self>, key: DeviceKey, has_device_session: bool) -> Registered {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let mut by_device = self.by_device.write();
         let links = by_device.entry(key.device.clone()).or_insert_with(|| Vec::with_capacity(1));
@@ -386,7 +403,8 @@ impl Connections {
             Some(other) => other.account.clone(),
             None => self.account(&key.device),
         };
-        let link = Arc::new(Link::new(id, key, self.pending_disconnects.clone(), account));
+        let link = Link::new(id, key, self.pending_disconnects.clone(), account);
+        let link = Arc::new(Link { has_device_session, ..link });
         links.push(link.clone());
         drop(by_device);
         self.shard(id).lock().insert(id, link.clone());

@@ -179,7 +179,7 @@ pub async fn close_keeping<T, S, C>(
     let key = link.key.clone();
     let epoch = link.epoch();
     let graceful = ending.graceful;
-    let close = CloseSession { key, epoch, graceful, expiry_secs };
+    let close = CloseSession { key, epoch, graceful, expiry_secs, fence: false };
     let told = async {
         let mut backoff = RETRY_BACKOFF;
         // A refusal means that the session has already ended.

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_devices::{ConnectionPlace, DeviceCommand, DeviceKey, ExpireCommands, Op, Page, limits};
+use fleetline_devices::{
+    CloseSession, ConnectionPlace, DeviceCommand, DeviceKey, ExpireCommands, Op, Page, limits,
+};
 use fleetline_env::Clock;
 use fleetline_hub::stream::HubError;
 use fleetline_partition::Partition;
@@ -138,6 +140,11 @@ impl NodeDevices {
         if lost.is_empty() {
             return Ok(());
         }
+        let level = members.settings.feature_level;
+        let fence = level >= CloseSession::FENCE_LEVEL;
+        if fence {
+            Box::pin(partition.follow_level(level)).await?;
+        }
         let mut ended = 0;
         let mut next = Some(Bytes::new());
         while let Some(from) = next {
@@ -147,7 +154,12 @@ impl NodeDevices {
             let gone = move |place: &ConnectionPlace| {
                 nodes.contains(&NodeId(place.node)) && !driver.transport().is_up(NodeId(place.node))
             };
-            let (count, rest) = self.end_sessions(partition, from, gone).await?;
+            let outcome = self.end_sessions(partition, from, fence, gone).await;
+            if !fence && !matches!(outcome, Ok((0, _))) {
+                // Without fences there are no wake-ups, so a node that returns must check all its connections.
+                lost.iter().for_each(|node| self.late.request_recheck(*node));
+            }
+            let (count, rest) = outcome?;
             ended += count;
             next = rest;
             if next.is_some() {

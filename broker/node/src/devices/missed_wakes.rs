@@ -1,22 +1,26 @@
-//! Finds the wake-ups that this node's connections may have missed, after a partition's leader has changed or a leader has
-//! dropped wake-ups.
+//! Finds the wake-ups that this node's connections may have missed: after a partition's leader has changed, has dropped
+//! wake-ups, or has been out of contact with this node (P36).
 //!
-//! One task per partition asks the leader about a page of connections at a time. It wakes a connection unless the leader
-//! confirms that the session is open and has nothing to fetch. So the work in flight doesn't grow with the connections.
+//! One task per partition asks the leader about a page of connections at a time. It ends a connection whose session has ended,
+//! and wakes a connection that has something to fetch. It asks until the leader has answered for each connection. So the work
+//! in flight doesn't grow with the connections.
 //!
-//! That check takes long on a full node. So a follower first repeats the latest wake-ups that its own replica has applied,
-//! which usually include those that the failed leader didn't send.
+//! That check takes long on a full node. So a follower ends connections as soon as its own replica applies their fences. It
+//! also repeats its replica's latest wake-ups first, which usually include those that the failed leader didn't send.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use fleetline_devices::{Ask, DeviceAnswer, Effect, Request, Wake};
 use fleetline_hub::devices::connections::{Connections, Link};
 use fleetline_hub::devices::hub::{DeviceHub, WakeCall};
+use fleetline_iothub::errors::ErrorCode;
 use fleetline_types::{NodeId, PartitionId, partition_of_key};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::NodeDevices;
 use super::batch_queue::BATCH_MAX;
@@ -26,6 +30,15 @@ use super::login_limit::LoginLimit;
 const PAGE_LINKS: usize = BATCH_MAX / 2;
 /// The wake-ups that a follower remembers for each partition.
 const RECENT_WAKES_MAX: usize = 256;
+/// How long one check may pause between its pages in total. Two checks in a row must fit into the 15 seconds of P36.
+const PAUSES_MAX: Duration = Duration::from_secs(5);
+/// A node with more connections uses [`HUGE_PAUSES_MAX`], because a fast check would starve its logins.
+const PROMPT_CONNECTIONS_MAX: usize = 150_000;
+const HUGE_PAUSES_MAX: Duration = Duration::from_secs(3600);
+/// The delay before connections without an answer are checked again.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The shortest loss of contact that causes a check. It is well below the time after which a leader ends sessions.
+const SILENCE_MIN: Duration = Duration::from_secs(8);
 
 /// The partitions whose connections must be checked.
 #[derive(Default)]
@@ -41,18 +54,30 @@ impl Rechecks {
         self.added.notify_one();
     }
 
-    /// Remembers the wake-ups for `this` node among the effects that it has applied as a follower.
-    pub(super) fn remember(&self, partition: PartitionId, this: NodeId, effects: Vec<Effect>) {
+    /// Handles the effects that `this` node has applied as a follower. It ends its fenced connections, and remembers its
+    /// other wake-ups.
+    pub(super) fn follow(
+        &self,
+        partition: PartitionId,
+        this: NodeId,
+        connections: &Connections,
+        effects: Vec<Effect>,
+    ) {
         let mut recent = self.recent.lock();
         let recent = recent.entry(partition).or_default();
         for effect in effects {
-            if let Effect::Wake { place, epoch, wake: wake @ (Wake::Desired | Wake::Commands), .. } = effect
+            if let Effect::Wake { place, epoch, wake, .. } = effect
                 && place.node == this.0
             {
+                let call = WakeCall { place, epoch, wake: WakeCall::number(wake) };
+                if call.reason() == Some(Wake::Fenced) {
+                    connections.wake(&call);
+                    continue;
+                }
                 if recent.len() == RECENT_WAKES_MAX {
                     recent.pop_front();
                 }
-                recent.push_back(WakeCall { place, epoch, wake: WakeCall::number(wake) });
+                recent.push_back(call);
             }
         }
     }
@@ -101,15 +126,41 @@ impl NodeDevices {
                 running.insert(partition);
                 let devices = self.clone();
                 checks.spawn(async move {
-                    recheck(&*devices, &devices.logins, partition, &links).await;
+                    devices.recheck_until_answered(partition, links).await;
                     partition
                 });
             }
         }
     }
+
+    /// Checks connections until the leader has answered for all of them, or another check of their partition is due.
+    async fn recheck_until_answered(&self, partition: PartitionId, mut links: Vec<Arc<Link>>) {
+        loop {
+            let is_huge = self.connections.len() > PROMPT_CONNECTIONS_MAX;
+            let pauses = if is_huge { HUGE_PAUSES_MAX } else { PAUSES_MAX };
+            links = recheck(self, &self.logins, partition, &links, pauses).await;
+            links.retain(|link| !link.is_over() && self.connections.find(link.id).is_some());
+            if links.is_empty() || self.rechecks.due.lock().contains(&partition) {
+                return;
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
 }
 
-/// The connections of the `wanted` partitions in the order of their devices, which is also the order of their rows.
+/// When this node last heard each node. A leader of release 0.3.0 ends the sessions of a silent node without telling it.
+#[derive(Default)]
+pub(super) struct Contacts(BTreeMap<NodeId, Instant>);
+
+impl Contacts {
+    /// Records the nodes that are heard now. Returns those that were out of contact, also through a pause of this process.
+    pub(super) fn renew(&mut self, mut heard: Vec<NodeId>, now: Instant) -> Vec<NodeId> {
+        heard.retain(|node| self.0.insert(*node, now).is_some_and(|last| now - last >= SILENCE_MIN));
+        heard
+    }
+}
+
+/// The device connections of the `wanted` partitions in the order of their devices, which is also the order of their rows.
 fn links_of(
     connections: &Connections,
     partitions: u32,
@@ -118,43 +169,79 @@ fn links_of(
     let mut found: BTreeMap<PartitionId, Vec<Arc<Link>>> = BTreeMap::new();
     for link in connections.matching(|_| true) {
         let partition = partition_of_key(link.key.device.as_bytes(), partitions);
-        if wanted.contains(&partition) {
+        if link.has_device_session() && !link.is_over() && wanted.contains(&partition) {
             found.entry(partition).or_default().push(link);
         }
     }
     found
 }
 
-async fn recheck(hub: &dyn DeviceHub, logins: &LoginLimit, partition: PartitionId, links: &[Arc<Link>]) {
+/// Checks connections once, and returns those without an answer. `pauses` limits the total time that it yields to logins.
+async fn recheck(
+    hub: &dyn DeviceHub,
+    logins: &LoginLimit,
+    partition: PartitionId,
+    links: &[Arc<Link>],
+    pauses: Duration,
+) -> Vec<Arc<Link>> {
+    let pause_max = pauses / links.len().div_ceil(PAGE_LINKS).max(1) as u32;
+    let mut unanswered = Vec::new();
     for page in links.chunks(PAGE_LINKS) {
         let checks: Vec<_> = page.iter().map(|link| recheck_link(hub, partition, link)).collect();
-        futures::future::join_all(checks).await;
-        logins.pause_scan().await;
+        for (link, is_answered) in page.iter().zip(futures::future::join_all(checks).await) {
+            if !is_answered {
+                unanswered.push(link.clone());
+            }
+        }
+        timeout(pause_max, logins.pause_scan()).await.unwrap_or_default();
     }
+    unanswered
 }
 
-async fn recheck_link(hub: &dyn DeviceHub, partition: PartitionId, link: &Link) {
-    let desired = Ask { key: link.key.clone(), epoch: link.epoch(), after: link.desired_version(), limit: 0 };
+/// Returns whether the leader has answered.
+async fn recheck_link(hub: &dyn DeviceHub, partition: PartitionId, link: &Link) -> bool {
+    let epoch = link.epoch();
+    if epoch == 0 {
+        // The answer to its login is in flight, and may be older than the end of its session.
+        return false;
+    }
     // One read is enough to check the session.
-    let epoch = if link.has_fetched(Link::DESIRED) { 0 } else { link.epoch() };
-    let commands = Ask { key: link.key.clone(), epoch, after: 0, limit: 1 };
-    let check = |bit: u32, read: Request| async move {
-        // Waking a device that isn't subscribed costs no read.
-        let is_current = link.has_fetched(bit)
-            && hub.ask(partition, read).await.is_ok_and(|answer| answer == DeviceAnswer::default());
-        if !is_current {
+    let desired_checks = link.has_fetched(Link::DESIRED);
+    let desired = Ask { key: link.key.clone(), epoch, after: link.desired_version(), limit: 0 };
+    let commands =
+        Ask { key: link.key.clone(), epoch: if desired_checks { 0 } else { epoch }, after: 0, limit: 1 };
+    let check = |bit: u32, checks_session: bool, read: Request| async move {
+        let has_fetched = link.has_fetched(bit);
+        if !has_fetched {
+            // Waking a device that isn't subscribed costs no read.
+            link.set(bit);
+            if !checks_session {
+                return true;
+            }
+        }
+        let Ok(answer) = hub.ask(partition, read).await else {
+            link.set(bit);
+            return false;
+        };
+        if answer != DeviceAnswer::default() {
             link.set(bit);
         }
+        if answer.error.is_some_and(|error| error.code == ErrorCode::DeviceConnectionClosedRemotely.number())
+        {
+            link.end_up_to(epoch);
+        }
+        true
     };
-    tokio::join!(
-        check(Link::DESIRED, Request::Desired(desired)),
-        check(Link::COMMANDS, Request::Commands(commands))
+    let answered = tokio::join!(
+        check(Link::DESIRED, desired_checks, Request::Desired(desired)),
+        check(Link::COMMANDS, !desired_checks, Request::Commands(commands))
     );
+    answered == (true, true)
 }
 
 #[cfg(test)]
 mod tests {
-    use fleetline_devices::{ConnectionPlace, DeviceKey};
+    use fleetline_devices::{CloseSession, ConnectionPlace, DeviceKey, Op};
     use fleetline_hub::memory::{MemoryHub, MemoryOptions};
     use fleetline_hub::session::{self, Work};
 
@@ -173,7 +260,7 @@ mod tests {
             let key = create(&hub, &format!("d{number}"));
             let connect = login(&key);
             let (opened, _) = session::open(&*node, partition, connect.open, connect.proof).await.unwrap();
-            let link = connections.register(key).link.clone();
+            let link = connections.register_session(key).link.clone();
             link.starts_from(opened.desired_version, true);
             link.opened(opened.session.epoch);
             let fetches: [Work<(), (), ()>; 2] =
@@ -189,12 +276,12 @@ mod tests {
         send_command(&hub, &links[3].key, 1);
         change_desired(&hub, &links[70].key);
         hub.answer(partition, Request::Connect(login(&links[149].key))).unwrap();
-        recheck(&*node, &LoginLimit::new(1), partition, &links).await;
+        recheck(&*node, &LoginLimit::new(1), partition, &links, PAUSES_MAX).await;
         let woken = || Vec::from_iter((0..links.len()).filter(|at| links[*at].take() != 0));
         assert_eq!(woken(), [0, 3, 70, 149]);
 
         hub.lose(1);
-        recheck(&*node, &LoginLimit::new(1), partition, &links).await;
+        recheck(&*node, &LoginLimit::new(1), partition, &links, PAUSES_MAX).await;
         assert_eq!(woken().len(), links.len(), "without an answer, each connection must fetch for itself");
     }
 
@@ -207,9 +294,10 @@ mod tests {
             Effect::Wake { place, key: device.link.key.clone(), epoch: 1, wake }
         };
         let rechecks = Rechecks::default();
-        rechecks.remember(
+        rechecks.follow(
             PartitionId(0),
             NodeId(1),
+            &connections,
             vec![effect(1, Wake::Commands), effect(2, Wake::Desired)],
         );
         rechecks.repeat_recent(&connections);
@@ -217,6 +305,10 @@ mod tests {
         rechecks.request([0]);
         rechecks.repeat_recent(&connections);
         assert_eq!(device.link.take(), Link::COMMANDS);
+
+        device.link.opened(1);
+        rechecks.follow(PartitionId(0), NodeId(1), &connections, vec![effect(1, Wake::Fenced)]);
+        assert!(device.link.is_over(), "a fence needs no call from the leader");
     }
 
     #[test]
@@ -227,5 +319,52 @@ mod tests {
         assert_eq!(rechecks.take(&only(1)), only(2));
         assert_eq!(rechecks.take(&only(2)), only(1));
         assert!(rechecks.take(&BTreeSet::new()).is_empty());
+    }
+
+    /// These devices have no subscriptions, so no fetch of their own would show that a session has ended.
+    #[tokio::test(start_paused = true)]
+    async fn connections_whose_sessions_have_ended_are_ended() {
+        let hub = MemoryHub::new(MemoryOptions::default());
+        let node = hub.node(1);
+        let partition = PartitionId(0);
+        let connections = Connections::new(7);
+        let mut registered = Vec::new();
+        for name in ["ended", "healthy", "logging-in"] {
+            let key = create(&hub, name);
+            let connect = login(&key);
+            let (opened, _) = session::open(&*node, partition, connect.open, connect.proof).await.unwrap();
+            let epoch = opened.session.epoch;
+            if name != "healthy" {
+                let close = CloseSession { key: key.clone(), epoch, ..CloseSession::default() };
+                hub.apply_to(&key, Op::CloseSession(close));
+            }
+            registered.push((connections.register_session(key), epoch));
+        }
+        registered[..2].iter().for_each(|(one, epoch)| one.link.opened(*epoch));
+        let request = connections.register(DeviceKey::device("healthy"));
+        request.link.opened(1);
+        let over = || Vec::from_iter(registered.iter().map(|(one, _)| one.link.is_over()));
+        let logins = LoginLimit::new(1);
+
+        let links = links_of(&connections, 1, &BTreeSet::from([partition])).remove(&partition).unwrap();
+        let unanswered = recheck(&*node, &logins, partition, &links, PAUSES_MAX).await;
+        assert_eq!(over(), [true, false, false]);
+        assert!(!request.link.is_over(), "an HTTPS request has no session");
+        registered[2].0.link.opened(registered[2].1);
+        assert!(recheck(&*node, &logins, partition, &unanswered, PAUSES_MAX).await.is_empty());
+        assert_eq!(over(), [true, false, true]);
+    }
+
+    #[test]
+    fn only_a_long_loss_of_contact_causes_a_check() {
+        let mut contacts = Contacts::default();
+        let start = Instant::now();
+        let mut renew = |heard: &[u64], secs| {
+            contacts.renew(heard.iter().copied().map(NodeId).collect(), start + Duration::from_secs(secs))
+        };
+        assert!(renew(&[2, 3], 0).is_empty() && renew(&[2], 5).is_empty());
+        assert_eq!(renew(&[2, 3], 10), [NodeId(3)], "a cut link");
+        assert_eq!(renew(&[2, 3], 30), [NodeId(2), NodeId(3)], "a pause");
+        assert!(renew(&[2, 3], 31).is_empty());
     }
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_devices::{DeviceKey, Effect, Wake};
+use fleetline_devices::{DeviceKey, Effect};
 use fleetline_hub::devices::hub::{DeviceHub, GatewayCall, WakeCall};
 use fleetline_hub::devices::outbox::events_batch;
 use fleetline_hub::log_limit::LogLimit;
@@ -48,16 +48,21 @@ impl DeferredWakes {
         let mut waiting = self.waiting.lock();
         let kept = waiting.entry(node).or_default();
         let room = DEFERRED_WAKES_MAX.saturating_sub(kept.len());
-        if wakes.len() > room {
+        let overflows = wakes.len() > room;
+        if overflows {
             metrics::counter!("fleetline_gateway_wakes_failed_total").increment(1);
         }
-        let needs_recheck = wakes.iter().skip(room).any(must_arrive);
         kept.extend(wakes.into_iter().take(room));
-        if needs_recheck && let Some(last) = kept.last_mut() {
+        if overflows && let Some(last) = kept.last_mut() {
             *last = wakes_dropped();
         }
         drop(waiting);
         self.filled.notify_one();
+    }
+
+    /// Makes a node check all its connections as soon as it answers.
+    pub(super) fn request_recheck(&self, node: NodeId) {
+        self.put(node, vec![wakes_dropped()]);
     }
 
     /// Waits for queued wake-ups, and takes all of them.
@@ -101,11 +106,6 @@ fn report_dropped_feedback(partition: PartitionId, reason: &'static str, records
             "dropped feedback records that no service has completed"
         );
     }
-}
-
-/// Whether a wake-up is repeated until it arrives. A gateway learns of a fence with its next append anyway.
-fn must_arrive(wake: &WakeCall) -> bool {
-    wake.reason() != Some(Wake::Fenced)
 }
 
 /// The tasks of one partition.
@@ -159,15 +159,11 @@ impl NodeDevices {
             let count = taken.len();
             if partition.group().is_leader() {
                 if count == effects.capacity() {
-                    self.control
-                        .view()
-                        .nodes
-                        .keys()
-                        .for_each(|node| self.late.put(*node, vec![wakes_dropped()]));
+                    self.control.view().nodes.keys().for_each(|node| self.late.request_recheck(*node));
                 }
                 self.perform(partition, taken).await;
             } else {
-                self.rechecks.remember(partition.id(), self.driver.node(), taken);
+                self.rechecks.follow(partition.id(), self.driver.node(), &self.connections, taken);
             }
             effects.performed(count);
         }
@@ -204,22 +200,29 @@ impl NodeDevices {
     pub(super) async fn send_deferred_wakes(self: Arc<Self>) {
         loop {
             let calls = self.late.take().await;
-            self.tell(calls).await;
+            // Calls to a frozen node would pile up in its connection.
+            let (now, later): (Vec<_>, Vec<_>) = calls.into_iter().partition(|(node, _)| self.hears(*node));
+            later.into_iter().for_each(|(node, wakes)| self.defer(node, wakes));
+            self.tell(now).await;
             tokio::time::sleep(DEFERRED_WAKES_PAUSE).await;
+        }
+    }
+
+    /// Queues wake-ups for another attempt, unless their node has left the cluster.
+    fn defer(&self, node: NodeId, wakes: Vec<WakeCall>) {
+        if self.control.view().nodes.contains_key(&node) {
+            self.late.put(node, wakes);
         }
     }
 
     async fn tell(&self, calls: impl IntoIterator<Item = (NodeId, Vec<WakeCall>)>) {
         let calls = calls.into_iter().map(|(node, wakes)| async move {
-            let again: Vec<WakeCall> = wakes.iter().filter(|wake| must_arrive(wake)).cloned().collect();
-            let fenced = again.len() < wakes.len();
+            let again = wakes.clone();
             if let Err(error) = self.call_gateway(node, GatewayCall { wakes, ..GatewayCall::default() }).await
             {
-                tracing::debug!(%node, fenced, %error, "a gateway could not be notified");
+                tracing::debug!(%node, %error, "a gateway could not be notified");
                 metrics::counter!("fleetline_gateway_wakes_failed_total").increment(1);
-                if !again.is_empty() && self.control.view().nodes.contains_key(&node) {
-                    self.late.put(node, again);
-                }
+                self.defer(node, again);
             }
         });
         futures::future::join_all(calls).await;
@@ -254,7 +257,7 @@ impl NodeDevices {
 
 #[cfg(test)]
 mod tests {
-    use fleetline_devices::ConnectionPlace;
+    use fleetline_devices::{ConnectionPlace, Wake};
 
     use super::*;
 
@@ -263,17 +266,16 @@ mod tests {
         (0..count).map(|at| WakeCall { place: place(at as u64), epoch: 1, wake: 1 }).collect()
     }
 
-    /// A gateway must check all its connections if a wake-up for commands was dropped, but not if only fences were.
+    /// A gateway must check all its connections if any wake-up was dropped. An idle gateway would never learn of a fence.
     #[tokio::test]
     async fn a_full_queue_requests_a_recheck() {
-        for (dropped, expected) in [(Wake::Fenced, 0), (Wake::Commands, 1), (Wake::Desired, 1)] {
+        for dropped in [Wake::Fenced, Wake::Commands, Wake::Desired] {
             let late = DeferredWakes::default();
             late.put(NodeId(2), wakes(DEFERRED_WAKES_MAX));
             late.put(NodeId(2), vec![WakeCall { wake: WakeCall::number(dropped), ..WakeCall::default() }; 3]);
             let taken = late.take().await.remove(&NodeId(2)).unwrap();
             assert_eq!(taken.len(), DEFERRED_WAKES_MAX);
-            let repeated: Vec<u32> = taken.into_iter().filter(must_arrive).map(|call| call.wake).collect();
-            assert_eq!(repeated, vec![WAKES_DROPPED; expected]);
+            assert_eq!(taken.last(), Some(&wakes_dropped()));
         }
     }
 

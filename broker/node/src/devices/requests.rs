@@ -165,23 +165,30 @@ impl NodeDevices {
         let gone = move |found: &ConnectionPlace| found.node == node && found.incarnation != incarnation;
         let mut next = Some(Bytes::new());
         while let Some(from) = next {
-            (_, next) = self.end_sessions(hosted, from, gone).await?;
+            (_, next) = self.end_sessions(hosted, from, false, gone).await?;
         }
         Ok(DeviceAnswer { head: Some(hosted.device_head()), ..DeviceAnswer::default() })
     }
 
     /// Ends the sessions of closed connections in one page of sessions. Returns their number, and the start of the next page.
+    /// With `fence`, the connections are fenced too, because they may still be open.
     pub(super) async fn end_sessions(
         &self,
         hosted: &Arc<Partition>,
         from: Bytes,
+        fence: bool,
         gone: impl Fn(&ConnectionPlace) -> bool + Send + 'static,
     ) -> Result<(usize, Option<Bytes>), HubError> {
         let partition = hosted.clone();
         let now_ms = self.clock.wall().0;
         // Reading may wait for the disk, and must not block this thread.
         let page = tokio::task::spawn_blocking(move || answers(&partition, now_ms).ends(&from, gone));
-        let page = page.await.map_err(|error| HubError::Internal(error.to_string()))?.map_err(state)?;
+        let mut page = page.await.map_err(|error| HubError::Internal(error.to_string()))?.map_err(state)?;
+        for item in &mut page.rows {
+            if let Some(Op::CloseSession(close)) = &mut item.op {
+                close.fence = fence;
+            }
+        }
         let ended = page.rows.len();
         if ended > 0 {
             hosted.change_devices(DeviceCommand::new(Op::Bulk(Bulk { ops: page.rows }))).await?;

@@ -233,6 +233,15 @@ pub struct CloseSession {
     /// means no expiry. From feature level 2 on.
     #[prost(uint32, optional, tag = "4")]
     pub expiry_secs: Option<u32>,
+    /// Also fences the identity, because its connection may still be open on an unreachable node. From
+    /// [`CloseSession::FENCE_LEVEL`] on.
+    #[prost(bool, tag = "5")]
+    pub fence: bool,
+}
+
+impl CloseSession {
+    /// The first feature level with [`CloseSession::fence`].
+    pub const FENCE_LEVEL: u32 = 4;
 }
 
 /// Changes a session's subscriptions.
@@ -506,6 +515,7 @@ impl Op {
             Op::PutDevice(put) if put.keeps_status || put.keeps_auth => IDENTITIES_LEVEL,
             Op::OpenSession(open) if open.credential != 0 || open.continues != 0 => IDENTITIES_LEVEL,
             Op::OpenSession(open) if open.expiry_secs > 0 => 2,
+            Op::CloseSession(close) if close.fence => CloseSession::FENCE_LEVEL,
             Op::CloseSession(close) if close.expiry_secs.is_some() => 2,
             Op::NoteDelivery(_) => NoteDelivery::LEVEL,
             Op::Bulk(bulk) => bulk.level(),

@@ -228,7 +228,13 @@ async fn sessions_expire_from_level_2_on() {
         world.partition().follow_level(level).await.unwrap();
         let session = change(Op::OpenSession(opening.clone())).await.opened.unwrap().session;
         assert_eq!(session.expiry_secs, kept);
-        let close = CloseSession { key: key(), epoch: session.epoch, graceful: true, expiry_secs: Some(90) };
+        let close = CloseSession {
+            key: key(),
+            epoch: session.epoch,
+            graceful: true,
+            expiry_secs: Some(90),
+            fence: false,
+        };
         change(Op::CloseSession(close)).await;
         let session = world.partition().devices().session(&key()).unwrap().unwrap();
         assert_eq!(session.expiry_secs, then, "level {level}");

@@ -144,7 +144,13 @@ async fn sessions(script: &mut Script<'_>) {
     assert!(opened.present);
     script.device(reported(epoch, "{}", 0), false).await;
     let close = |name: &str, epoch, graceful| {
-        Op::CloseSession(CloseSession { key: DeviceKey::device(name), epoch, graceful, expiry_secs: None })
+        Op::CloseSession(CloseSession {
+            key: DeviceKey::device(name),
+            epoch,
+            graceful,
+            expiry_secs: None,
+            fence: false,
+        })
     };
     script.device(close("d0", epoch, true), false).await;
     script.device(close("d0", opened.session.epoch, false), true).await;
@@ -163,7 +169,8 @@ pub(super) async fn of_level_2(script: &mut Script<'_>) {
         OpenSession { key: key.clone(), auth_version, place, expiry_secs: 60, ..OpenSession::default() };
     let session = script.device(Op::OpenSession(open), true).await.opened.unwrap().session;
     assert_eq!(session.expiry_secs, 60);
-    let close = CloseSession { key, epoch: session.epoch, graceful: true, expiry_secs: Some(90) };
+    let close =
+        CloseSession { key, epoch: session.epoch, graceful: true, expiry_secs: Some(90), fence: false };
     script.device(Op::CloseSession(close), true).await;
 }
 
@@ -179,7 +186,7 @@ pub(super) async fn redelivery(script: &mut Script<'_>) {
     };
     script.device(note(epoch - 1, true), true).await;
     assert_eq!(script.device(note(epoch, false), true).await.command.unwrap().deliveries, 1);
-    let close = CloseSession { key: key("d1"), epoch, graceful: true, expiry_secs: Some(90) };
+    let close = CloseSession { key: key("d1"), epoch, graceful: true, expiry_secs: Some(90), fence: false };
     script.device(Op::CloseSession(close), true).await;
 }
 

@@ -114,7 +114,13 @@ impl Gateway {
         let Some(key) = self.some_session() else { return };
         let Some(session) = self.sessions.remove(&key.device) else { return };
         let graceful = self.rng.below(2) == 0;
-        let close = CloseSession { key: key.clone(), epoch: session.epoch, graceful, expiry_secs: None };
+        let close = CloseSession {
+            key: key.clone(),
+            epoch: session.epoch,
+            graceful,
+            expiry_secs: None,
+            fence: false,
+        };
         if self.in_session(key, session.epoch, Op::CloseSession(close)).await {
             self.clients.history.borrow_mut().wills.insert(session.will, !graceful);
         }

@@ -279,7 +279,7 @@ impl Front {
         self.pacing.opening += 1;
         self.last_device += 1;
         let id = self.last_device;
-        let registered = gateway.connections.register(key.clone());
+        let registered = gateway.connections.register_session(key.clone());
         let link = registered.link.clone();
         registered.link.rest_on(revocation::Grant::new(&self.peer, presented.basis));
         let partition = gateway.partition_of(&key.device);

@@ -319,7 +319,7 @@ fn request(context: &MqttContext, peer: &PeerInfo, connect: Received) -> Result<
             note(context, &key.device, &error);
             NOT_AUTHORIZED
         })?;
-    let registered = gateway.connections.register(key.clone());
+    let registered = gateway.connections.register_session(key.clone());
     registered.link.rest_on(Grant::new(peer, presented.basis));
     let open = OpenSession {
         key,

@@ -9,6 +9,7 @@ use super::Applied;
 use super::events::system;
 use super::twins::{EXACT_TWINS_LEVEL, section};
 use crate::command::{CloseSession, DeviceReply, OpenSession, SessionOpened, Subscribe};
+use crate::effect::{Effect, Wake};
 use crate::endpoints;
 use crate::error::DeviceError;
 use crate::rows::{
@@ -133,6 +134,11 @@ impl DeviceState {
         self.put(out, KeyKind::Session, key.row_key(), &closed);
         self.count_connected(key, false);
         self.emit_connection(key, "deviceDisconnected", out);
+        if close.fence {
+            self.fence(key, false, out)?;
+            let (place, epoch) = (closed.place, closed.epoch);
+            self.effects.push(Effect::Wake { place, key: key.clone(), epoch, wake: Wake::Fenced });
+        }
         Ok(DeviceReply::default())
     }
 

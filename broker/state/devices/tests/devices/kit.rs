@@ -259,7 +259,7 @@ pub(crate) fn open(key: &DeviceKey, auth_version: u64, place: ConnectionPlace) -
 }
 
 pub(crate) fn close(key: &DeviceKey, epoch: u64, graceful: bool) -> Op {
-    Op::CloseSession(CloseSession { key: key.clone(), epoch, graceful, expiry_secs: None })
+    Op::CloseSession(CloseSession { key: key.clone(), epoch, graceful, expiry_secs: None, fence: false })
 }
 
 pub(crate) fn desired(key: &DeviceKey, patch: &str, condition: Condition) -> Op {

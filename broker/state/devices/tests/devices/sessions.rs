@@ -101,6 +101,27 @@ fn fences_what_a_closed_connection_left() {
     }
 }
 
+/// The connection of a lost node may still be open. Its records must be refused, also if the device returns to that node.
+#[test]
+fn closing_the_session_of_a_lost_node_fences_its_connection() {
+    let mut hub = Hub::for_fleet(&["d"]);
+    let epoch = hub.ok(opening(&hub, |open| open.will = will("gone"))).opened.unwrap().session.epoch;
+    hub.events();
+    let before = hub.state.head().fence.max(1);
+    let lost = Op::CloseSession(CloseSession { key: d(), epoch, fence: true, ..CloseSession::default() });
+    assert!(hub.apply(lost.clone()).error.is_some(), "release 0.3.0 doesn't know the field");
+
+    hub.state.set_level(CloseSession::FENCE_LEVEL);
+    hub.ok(lost);
+    let wake = Effect::Wake { place: place(1, 1), key: d(), epoch, wake: Wake::Fenced };
+    assert!(hub.effects.contains(&wake), "{:?}", hub.effects);
+    let fence = hub.query().fences(before, 9).unwrap().unwrap().pop().unwrap();
+    assert!(fence.key == d() && !fence.with_modules && fence.index > epoch);
+    assert_eq!(hub.event_names(), ["Will d", "deviceDisconnected d"]);
+    assert_eq!(hub.state.head().connected, 0);
+    assert!(hub.open(&d(), place(1, 2)).session.epoch > fence.index);
+}
+
 /// A will once for each end that isn't graceful: broken connection and takeover, not good-bye, nor when the
 /// right to send is gone, nor again.
 #[test]
@@ -237,7 +258,8 @@ fn expiry() {
         hub.ok(subscribe(opened.epoch, &[("f", 1)], &[]));
         hub.now += 1_000_000;
         let key = d();
-        let close = CloseSession { key, epoch: opened.epoch, graceful: true, expiry_secs: then };
+        let close =
+            CloseSession { key, epoch: opened.epoch, graceful: true, expiry_secs: then, fence: false };
         hub.ok(Op::CloseSession(close));
         hub.now += away;
         let opened = hub.open(&d(), place(1, 2));
