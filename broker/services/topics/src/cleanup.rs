@@ -20,6 +20,8 @@ use crate::shared_subscriptions::absent_members::delete_abandoned_shares;
 /// The interval between sweeps, and the number of sessions that add a second to it.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 const SESSIONS_PER_EXTRA_SECOND: u64 = 5000;
+/// An early sweep waits for this fraction of the added time, which limits the load while a link keeps failing.
+const EARLY_SWEEP_DIVISOR: u32 = 8;
 /// How often the topology is checked between sweeps.
 const TOPOLOGY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the leftovers of interrupted deletions are removed.
@@ -40,21 +42,27 @@ impl Topology {
     }
 }
 
-/// Waits for the next sweep. It starts early if the topology differs from `seen`, or if a node has been unreachable for too
-/// long, because wills wait for that sweep. The last sweep began at `swept`.
-async fn wait_for_sweep(broker: &Broker, nodes: &mut NodeWatch, swept: Instant, seen: &Topology) {
-    let end = Instant::now() + SWEEP_INTERVAL;
+/// Waits for the next sweep. It starts early if the topology differs from `seen`, if a node has been unreachable for too long,
+/// or if a node may have missed the end of a session. The last sweep began at `swept`, and found `session_count` sessions.
+async fn wait_for_sweep(
+    broker: &Broker,
+    nodes: &mut NodeWatch,
+    swept: Instant,
+    seen: &Topology,
+    session_count: u64,
+) {
+    let extra = Duration::from_secs(session_count / SESSIONS_PER_EXTRA_SECOND);
+    let end = Instant::now() + SWEEP_INTERVAL + extra;
+    sleep(extra / EARLY_SWEEP_DIVISOR).await;
     while Instant::now() < end {
         sleep(TOPOLOGY_CHECK_INTERVAL).await;
+        let away: Vec<NodeId> = nodes.away.keys().copied().collect();
+        nodes.probe(&*broker.cluster, |node| away.contains(node)).await;
+        let has_returned = nodes.away.len() < away.len();
         let is_pending = |since: &Instant| *since + NODE_LOST_AFTER > swept;
-        let pending: Vec<NodeId> =
-            nodes.away.iter().filter(|(_, since)| is_pending(since)).map(|(node, _)| *node).collect();
-        if !pending.is_empty() {
-            nodes.probe(&*broker.cluster, |node| pending.contains(node)).await;
-        }
         let is_lost =
             nodes.away.values().any(|since| is_pending(since) && since.elapsed() >= NODE_LOST_AFTER);
-        if is_lost || Topology::of(broker) != *seen {
+        if broker.sessions.take_sweep_request() || has_returned || is_lost || Topology::of(broker) != *seen {
             return;
         }
     }
@@ -68,8 +76,7 @@ pub(crate) async fn run_cleanup(broker: &Broker) {
     let mut seen = Topology::of(broker);
     let mut leftovers_deleted = Instant::now();
     loop {
-        sleep(Duration::from_secs(session_count / SESSIONS_PER_EXTRA_SECOND)).await;
-        wait_for_sweep(broker, &mut nodes, swept, &seen).await;
+        wait_for_sweep(broker, &mut nodes, swept, &seen, session_count).await;
         session_count = 0;
         swept = Instant::now();
         seen = Topology::of(broker);
@@ -209,5 +216,36 @@ mod tests {
         let owned: Vec<_> =
             sessions.iter().map(|stored| (stored.client.as_str(), stored.row.owner.is_some())).collect();
         assert_eq!(owned, [("new", true), ("old", false)]);
+    }
+
+    /// With this many sessions, the regular interval is 30 seconds.
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_may_have_missed_the_end_of_a_session_gets_an_early_sweep() {
+        for (event, is_early) in
+            [("link", true), ("thaw", true), ("request", true), ("request for a dead node", false)]
+        {
+            let options = MemoryOptions { partitions: 1, topics: 1, nodes: 2, ..MemoryOptions::default() };
+            let hub = MemoryHub::new(options);
+            hub.put(PARTITIONS_SETTING, "1".to_owned());
+            let [topics, _other] = [1, 2]
+                .map(|node| Topics::new(hub.node(node), Connections::new(node), TopicsOptions::default()));
+            let broker = topics.opened().unwrap();
+            match event {
+                "thaw" => hub.stall(2),
+                "request" => {}
+                _ => hub.link(1, 2, false),
+            }
+            let mut nodes = NodeWatch::default();
+            nodes.probe(&*broker.cluster, |_| true).await;
+            let seen = Topology::of(broker);
+            match event {
+                "link" => hub.link(1, 2, true),
+                "thaw" => hub.resume(2),
+                _ => broker.sessions.request_sweep(&[2]),
+            }
+            let swept = Instant::now();
+            wait_for_sweep(broker, &mut nodes, swept, &seen, 100_000).await;
+            assert_eq!(swept.elapsed() < Duration::from_secs(5), is_early, "{event}");
+        }
     }
 }

@@ -19,6 +19,7 @@ pub(crate) enum CallNumber {
     LastRefusal = 8,
     Disconnect = 16,
     SessionOwners = 17,
+    RequestSweep = 18,
     RuleChange = 24,
 }
 

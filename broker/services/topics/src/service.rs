@@ -33,7 +33,7 @@ use crate::partition_creation::{Creation, create_partitions};
 use crate::qos0::fast_path::PendingWakeups;
 use crate::qos0::forwarding::FORWARD;
 use crate::qos0::stored_filters::StoredFilters;
-use crate::sessions::fencing::SESSION_OWNERS;
+use crate::sessions::fencing::{REQUEST_SWEEP, SESSION_OWNERS};
 use crate::sessions::handover::{DISCONNECT, HAND_OVER};
 use crate::sessions::lost_nodes::{CLOSED_CONNECTIONS, INCARNATION};
 use crate::sessions::{fencing, handover};
@@ -349,6 +349,9 @@ fn router(topics: &Arc<Topics>) -> Router<Topics> {
             let checked =
                 fencing::on_call(sessions, &topics.connections, topics.cluster.node(), &numbers).await;
             checked.map_err(|error| error.to_string())
+        })
+        .on(REQUEST_SWEEP, |topics, _, nodes| async move {
+            topics.broker_for_call().map(|broker| broker.sessions.request_sweep(&nodes))
         })
         .on(CLIENT_CHANGED, |topics, _, name| async move {
             let Some(broker) = topics.opened() else { return Ok(()) };

@@ -2,13 +2,15 @@
 //!
 //! While a node is frozen or partitioned, its connections can lose their sessions: a sweep publishes their wills, their
 //! clients connect elsewhere, or an operator deletes the sessions. A connection that never saves wouldn't notice. So after
-//! each sweep of a partition, its leader tells every node which of its connections own a session there.
+//! each sweep of a partition, its leader tells every node which of its connections own a session there. The sweep starts
+//! early when a node returns, or when another node couldn't tell it of a takeover (P36).
 //!
 //! Invariant: the list only raises suspicion, because it is older than the newest connections. A connection ends only if the
 //! session's document, read afterwards, names another owner.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fleetline_devices::{ConnectionPlace, DeviceKey, Wake};
@@ -21,6 +23,7 @@ use fleetline_runtime::Codec;
 use fleetline_runtime::rpc::Method;
 use fleetline_types::{NodeId, PartitionId, mutant, situation};
 use futures::{StreamExt, TryStreamExt, stream};
+use tokio::time::sleep;
 
 use super::store::Sessions;
 use crate::rpc::{CallNumber, NUMBERS};
@@ -28,10 +31,17 @@ use crate::rpc::{CallNumber, NUMBERS};
 /// Tells a node a partition, followed by all its connections that own a session there.
 pub(crate) const SESSION_OWNERS: Method<Vec<u64>, ()> =
     CallNumber::SessionOwners.method(NUMBERS, Codec::EMPTY);
+/// Tells the leader of a partition the nodes that have missed the end of a session there. Release 0.3.0 refuses it.
+pub(crate) const REQUEST_SWEEP: Method<Vec<u64>, ()> = CallNumber::RequestSweep.method(NUMBERS, Codec::EMPTY);
+/// How long a login waits for [`REQUEST_SWEEP`].
+const REQUEST_SWEEP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The start of the keys of MQTT clients among a node's connections. No device id starts with it.
 const KEY_PREFIX: &str = "/";
-/// How long that call may take.
+/// How long [`SESSION_OWNERS`] may take.
 const SESSION_OWNERS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often that call is tried in one sweep, and the delay between two attempts.
+const SESSION_OWNERS_ATTEMPTS: u32 = 3;
+const SESSION_OWNERS_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Sessions that are read at the same time.
 const READS_AT_ONCE: usize = 64;
 
@@ -55,8 +65,14 @@ pub(super) async fn tell(
         return;
     }
     connections.insert(0, partition.0.into());
-    if let Err(error) = SESSION_OWNERS.call(&*cluster, node, &connections, SESSION_OWNERS_TIMEOUT).await {
-        tracing::debug!(%node, %partition, %error, "a node can't check its connections now");
+    for _ in 0..SESSION_OWNERS_ATTEMPTS {
+        match SESSION_OWNERS.call(&*cluster, node, &connections, SESSION_OWNERS_TIMEOUT).await {
+            Ok(()) => return,
+            Err(error) => {
+                tracing::debug!(%node, %partition, %error, "a node can't check its connections now")
+            }
+        }
+        sleep(SESSION_OWNERS_RETRY_DELAY).await;
     }
 }
 
@@ -108,9 +124,26 @@ impl Sessions {
         let node = NodeId(place.node);
         let wake = WakeCall { place, epoch: up_to, wake: WakeCall::number(Wake::Fenced) };
         let call = GatewayCall { wakes: vec![wake], ..GatewayCall::default() };
-        // If its node can't be told now, the next sweep tells it.
-        if let Err(error) = self.devices.call_gateway(node, call).await {
-            tracing::debug!(client, %error, "the previous connection of a session can't be closed now");
+        let Err(error) = self.devices.call_gateway(node, call).await else { return };
+        tracing::debug!(client, %error, "the previous connection of a session can't be closed now");
+        // The leader may reach that node. If this call fails too, the next regular sweep tells the node.
+        let (home, nodes) = (self.documents.home(client), vec![node.0]);
+        if let Err(error) =
+            REQUEST_SWEEP.call_leader(&*self.cluster, home, &nodes, REQUEST_SWEEP_TIMEOUT).await
+        {
+            tracing::debug!(client, %error, "an early sweep can't be requested");
         }
+    }
+
+    /// Handles [`REQUEST_SWEEP`]. An unreachable node needs no early sweep, because its return causes one.
+    pub(crate) fn request_sweep(&self, nodes: &[u64]) {
+        if self.cluster.alive().iter().any(|node| nodes.contains(&node.0)) {
+            self.is_sweep_requested.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether an early sweep was requested since the last call.
+    pub(crate) fn take_sweep_request(&self) -> bool {
+        self.is_sweep_requested.swap(false, Ordering::Relaxed)
     }
 }

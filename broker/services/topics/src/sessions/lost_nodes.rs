@@ -64,6 +64,8 @@ impl NodeWatch {
             {
                 self.now.insert(node, incarnation);
                 self.away.remove(&node);
+            } else {
+                self.away.entry(node).or_insert_with(Instant::now);
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Reads, writes and deletes the document of a session.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
@@ -43,6 +44,8 @@ pub struct Sessions {
     pub(super) cluster: Arc<dyn Cluster>,
     pub(super) devices: Arc<dyn DeviceHub>,
     pub(super) documents: DocumentStore,
+    /// Whether the next sweep must start early, because a reachable node has missed the end of a session.
+    pub(super) is_sweep_requested: Arc<AtomicBool>,
 }
 
 /// A listing of the sessions of a partition.
@@ -64,7 +67,7 @@ impl SessionScan<'_> {
 
 impl Sessions {
     pub(crate) fn new(cluster: Arc<dyn Cluster>, documents: DocumentStore) -> Sessions {
-        Sessions { devices: cluster.devices(), cluster, documents }
+        Sessions { devices: cluster.devices(), cluster, documents, is_sweep_requested: Arc::default() }
     }
 
     /// Whether all nodes know the stored forms of feature level 3.
