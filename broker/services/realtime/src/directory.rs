@@ -113,6 +113,11 @@ impl Directory {
         }
     }
 
+    /// The same for one partition.
+    pub(crate) fn keep_only_in(&self, partition: PartitionId, alive: &[NodeId]) {
+        self.shard(partition).lock().nodes.retain(|node, _| alive.contains(node));
+    }
+
     /// Keys of all nodes.
     pub(crate) fn keys(&self) -> usize {
         let keys =

@@ -9,7 +9,7 @@
 //! has no leader, the next leader assumes that all nodes are interested. If the leader is unreachable, it considers
 //! this node disconnected, and the publisher's node sends to this node directly.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,6 +36,8 @@ struct State {
     confirmed: u64,
     /// The leader and the term that have received all keys.
     told: Option<(NodeId, Term)>,
+    /// The term in which this node was last seen to lead the partition.
+    led: Option<Term>,
     next_number: u64,
     is_running: bool,
 }
@@ -52,6 +54,9 @@ pub(crate) struct Interest {
     registry: Arc<Registry>,
     shards: Vec<Shard>,
     keys_max: usize,
+    /// The partitions for [`Interest::take_rejoined`].
+    rejoined: Mutex<BTreeSet<PartitionId>>,
+    has_rejoined: Notify,
 }
 
 /// The leader wasn't updated in time.
@@ -71,7 +76,32 @@ enum Next {
 impl Interest {
     pub(crate) fn new(peers: Peers, registry: Arc<Registry>, keys_max: usize) -> Interest {
         let shards = (0..registry.partitions()).map(|_| Shard::default()).collect();
-        Interest { peers, registry, shards, keys_max: keys_max.max(1) }
+        Interest {
+            peers,
+            registry,
+            shards,
+            keys_max: keys_max.max(1),
+            rejoined: Mutex::default(),
+            has_rejoined: Notify::new(),
+        }
+    }
+
+    /// Waits for partitions whose directory has learned all keys of this node again. Before that, requests for the members of
+    /// such a partition may have left this node out.
+    pub(crate) async fn take_rejoined(&self) -> BTreeSet<PartitionId> {
+        loop {
+            let taken = std::mem::take(&mut *self.rejoined.lock());
+            if !taken.is_empty() {
+                return taken;
+            }
+            self.has_rejoined.notified().await;
+        }
+    }
+
+    /// Adds a partition to the next result of [`Interest::take_rejoined`].
+    pub(crate) fn mark_rejoined(&self, partition: PartitionId) {
+        self.rejoined.lock().insert(partition);
+        self.has_rejoined.notify_one();
     }
 
     /// A key has its first member here, or its last one has gone.
@@ -112,6 +142,10 @@ impl Interest {
         for (index, shard) in self.shards.iter().enumerate() {
             let partition = PartitionId(index as u32);
             let mut state = shard.state.lock();
+            let led = self.peers.leads(partition);
+            if std::mem::replace(&mut state.led, led) != led && led.is_some() {
+                self.mark_rejoined(partition);
+            }
             let is_new = match self.leader_to_tell(partition) {
                 Some(leader) => state.told != Some(leader),
                 None => state.told.is_some() || state.confirmed < state.counter,
@@ -238,6 +272,7 @@ impl Interest {
                 break;
             }
         }
+        self.mark_rejoined(partition);
         self.confirm(partition, (leader, term), counter);
         true
     }

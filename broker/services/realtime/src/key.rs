@@ -72,6 +72,11 @@ impl Key {
         self.0.starts_with("g/")
     }
 
+    /// Whether it is a user's.
+    pub(crate) fn is_user(&self) -> bool {
+        self.0.starts_with("u/")
+    }
+
     /// The hub that it is of.
     pub(crate) fn hub_name(&self) -> &str {
         let rest = &self.0[2..];

@@ -20,7 +20,7 @@
 //!   clients, invoke, bridge                           operations across all nodes
 //!   connection                                        a client's session, one task each
 //!   app_servers                                       default mode: server connections and tunnels
-//!   groups, group_listing                             groups across all nodes
+//!   groups, group_listing, group_repair               groups across all nodes
 //!   publish, presence                                 routing of messages; joins and leaves
 //!   lookup, interest, fanout, peer_backlog, events    finding members, and delivering to them
 //!   registry, directory, peers                        local members, remote members, calls
@@ -58,6 +58,7 @@ mod expiry;
 mod fanout;
 mod framed_message;
 mod group_listing;
+mod group_repair;
 mod groups;
 mod http;
 mod interest;

@@ -86,6 +86,8 @@ impl Lookup {
         let partition = key.partition(self.registry.partitions());
         let may_have = self.as_leader(partition, self.peers.leads(partition)?);
         let alive = self.peers.alive();
+        // A node that is left out may miss a change of groups. Having to register again tells it so (`group_repair.rs`).
+        self.directory.keep_only_in(partition, &alive);
         Some((alive.iter().copied().filter(|node| may_have(*node, key.as_str())).collect(), alive))
     }
 

@@ -5,6 +5,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use fleetline_signalr::connection_id::ConnectionId;
+use fleetline_signalr::limits::USER_GROUPS_MAX;
 use fleetline_signalr::names::HubName;
 use fleetline_signalr::negotiate::Transport;
 use fleetline_signalr::token::Claim;
@@ -42,6 +43,29 @@ pub(crate) struct Places {
     pub(crate) sets: Vec<Place>,
     /// It has left; it joins nothing any more.
     pub(crate) is_gone: bool,
+    /// It has been in more groups of its user than the user's document keeps.
+    pub(crate) exceeds_document: bool,
+    /// Boxed, because few connections have any.
+    pub(crate) left: Option<Box<LeftGroups>>,
+}
+
+/// The groups of its user that a connection has left by itself, oldest first, each with the end of the user's membership.
+#[derive(Debug, Default)]
+pub(crate) struct LeftGroups(Vec<(Key, u64)>);
+
+impl LeftGroups {
+    pub(crate) fn add(&mut self, key: Key, until: u64) {
+        self.0.retain(|(known, _)| *known != key);
+        if self.0.len() >= USER_GROUPS_MAX {
+            self.0.remove(0);
+        }
+        self.0.push((key, until));
+    }
+
+    /// Whether the connection has left this membership. A membership with another end was added later.
+    pub(crate) fn has(&self, key: &Key, until: u64) -> bool {
+        self.0.iter().any(|(known, end)| known == key && *end == until)
+    }
 }
 
 /// A place in a set of members.

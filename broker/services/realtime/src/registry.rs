@@ -14,6 +14,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use fleetline_signalr::limits::USER_GROUPS_MAX;
 use fleetline_types::PartitionId;
 use parking_lot::Mutex;
 use thiserror::Error;
@@ -276,6 +277,10 @@ impl Registry {
             places.sets.reserve_exact(1);
         }
         places.sets.push(place);
+        if matches!(cause, Cause::User { .. }) {
+            let by_user = places.sets.iter().filter(|place| place.by_user_until.is_some()).count();
+            places.exceeds_document |= by_user > USER_GROUPS_MAX;
+        }
         Ok(is_new)
     }
 
@@ -295,6 +300,9 @@ impl Registry {
             return None;
         }
         let place = places.sets.swap_remove(at);
+        if let Some(until) = place.by_user_until {
+            places.left.get_or_insert_default().add(place.key.clone(), until);
+        }
         self.leave_set(&place).then_some(place.key)
     }
 
@@ -501,5 +509,19 @@ mod tests {
         expected.sort();
         assert_eq!(listed, expected);
         assert_eq!(registry.groups_of(&a), [Key::group("chat", "g")]);
+    }
+
+    /// The repair of groups must not put such a connection back, unless its user is added again.
+    #[test]
+    fn leaving_a_group_of_the_user_is_remembered() {
+        let registry = Registry::new(1, 10);
+        let one = member("chat", 1);
+        let key = Key::group("chat", "g");
+        for (which, is_remembered) in [(Leave::User, false), (Leave::All, true)] {
+            registry.join(&one, key.clone(), Cause::User { until: 5 }).unwrap();
+            registry.leave(&one, &key, which);
+            let has = |until| one.places.lock().left.as_ref().is_some_and(|left| left.has(&key, until));
+            assert_eq!((has(5), has(6)), (is_remembered, false));
+        }
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_hub::cluster::ServiceCallHandler;
+use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::memory::Fate;
 use fleetline_realtime::{Destination, GroupAction, RealtimeLimits, RealtimeOptions};
 use fleetline_types::{NodeId, PartitionId};
@@ -240,6 +241,48 @@ async fn users_are_put_into_groups_on_all_nodes() {
     nodes[0].tier.publish("chat", &all(), message("m", 3)).expect("room");
     for client in &mut clients {
         assert_eq!(client.number().await, 3);
+    }
+}
+
+/// The link is back before either node's periodic check can notice the cut.
+#[tokio::test(start_paused = true)]
+async fn a_node_catches_up_with_the_groups_of_its_users() {
+    let (world, nodes) = World::cluster(2).await;
+    for partition in 0..PARTITIONS {
+        world.lead(PartitionId(partition), Some(1));
+    }
+    let mut client = Client::join(&world, &nodes[1], "chat", Some("u")).await;
+    let change = async |action| nodes[0].tier.group_action("chat", action).await.expect("changed");
+    let add = |name: &str, ttl| GroupAction::AddUser { user: "u".into(), group: name.into(), ttl };
+    change(add("removed", None)).await;
+    change(add("not stored", Some(Duration::ZERO))).await;
+    tokio::time::sleep(Duration::from_millis(1500)).await;
+
+    world.link(1, 2, false);
+    change(add("added", None)).await;
+    change(GroupAction::RemoveUser { user: "u".into(), group: "removed".into() }).await;
+    world.link(1, 2, true);
+    tokio::time::sleep(Duration::from_secs(10)).await;
+
+    for (number, name) in [(1, "removed"), (2, "added"), (3, "not stored")] {
+        nodes[0].tier.publish("chat", &group(name), message("m", number)).expect("room");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    assert_eq!([client.number().await, client.number().await], [2, 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_node_that_stays_cut_off_disconnects_its_clients() {
+    let (world, nodes) = World::cluster(1).await;
+    let node = &nodes[0];
+    let mut client = Client::join(&world, node, "chat", None).await;
+    for (secs, is_open) in [(5, true), (12, false)] {
+        client.say(&fleetline_signalr::Message::Ping).await;
+        node.cluster.set_lease(LeaseState::Lost);
+        tokio::time::sleep(Duration::from_secs(secs)).await;
+        node.cluster.set_lease(LeaseState::Held);
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert_eq!(node.tier.is_watched("chat").await, Ok(is_open), "{secs} s");
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
-use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+use fleetline_hub::memory::{MemoryHub, MemoryNode, MemoryOptions};
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_realtime::{Realtime, RealtimeOptions};
 use fleetline_types::{NodeId, Offset, PartitionId};
@@ -33,12 +33,13 @@ impl World {
     /// Starts a node and its tier.
     pub async fn start(&self, node: u64, options: RealtimeOptions) -> Node {
         self.hub.start(node);
-        let tier = Realtime::new(self.hub.node(node), options);
+        let cluster = self.hub.node(node);
+        let tier = Realtime::new(cluster.clone(), options);
         let running = tokio::spawn(tier.clone().run());
         while tier.connection_string().is_none() {
             tokio::task::yield_now().await;
         }
-        Node { tier, running }
+        Node { tier, cluster, running }
     }
 
     /// Starts nodes 1 to `count`; leaders go round.
@@ -129,6 +130,7 @@ impl World {
 /// A node of the world.
 pub struct Node {
     pub tier: Arc<Realtime>,
+    pub cluster: Arc<MemoryNode>,
     running: JoinHandle<()>,
 }
 
