@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use crate::Setting;
 use crate::form::join;
@@ -45,8 +45,9 @@ pub fn merge(section: &Setting, current: &Value, given: &Value, removed: &BTreeS
     fields.into()
 }
 
-/// Fields that keep their values if a file omits them. Their defaults would undo a revocation, or enable a route again.
-const KEPT_FIELDS: [&str; 2] = ["crl", "isEnabled"];
+/// Fields that keep their values if a file omits them. Their defaults would undo a revocation, enable a route again, or let
+/// SignalR clients bypass their app server.
+const KEPT_FIELDS: [&str; 3] = ["crl", "isEnabled", "mode"];
 
 /// `given`, with the [`KEPT_FIELDS`] of `current` that it omits.
 fn with_kept_fields(given: &Value, current: Option<&Value>) -> Value {
@@ -59,6 +60,11 @@ fn with_kept_fields(given: &Value, current: Option<&Value>) -> Value {
         }
     }
     value
+}
+
+/// What remains of a pruned member of a map. A SignalR hub stays in default mode, which its app server has set.
+fn after_pruning(member: &Value) -> Option<Value> {
+    (member["mode"] == "default").then(|| json!({ "mode": "default" }))
 }
 
 impl Schema {
@@ -90,8 +96,12 @@ impl Schema {
     fn merged(&self, current: &Value, given: &Value, path: &str, removed: &BTreeSet<String>) -> Value {
         match (self.kind, current, given) {
             (Kind::Map { .. }, Value::Object(current), Value::Object(_) | Value::Null) => {
-                let mut members = current.clone();
-                members.retain(|name, _| !removed.contains(&join(path, name)));
+                let mut members = Map::new();
+                for (name, member) in current {
+                    let is_pruned = removed.contains(&join(path, name));
+                    let rest = if is_pruned { after_pruning(member) } else { Some(member.clone()) };
+                    members.extend(rest.map(|rest| (name.clone(), rest)));
+                }
                 for (name, value) in given.as_object().into_iter().flatten() {
                     members.insert(name.clone(), with_kept_fields(value, current.get(name)));
                 }

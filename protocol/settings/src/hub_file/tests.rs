@@ -61,3 +61,23 @@ fn a_merge_keeps_omitted_revocation_lists_and_disabled_routes() {
     let current = json!({ "routes": [{ "name": "a", "isEnabled": false }] });
     assert_eq!(merged("routing", &current, json!({ "routes": [{ "name": "a" }] })), current);
 }
+
+#[test]
+fn a_signalr_hub_stays_in_default_mode_until_a_file_names_another_mode() {
+    let current = json!({ "hubs": {
+        "chat": { "mode": "default", "transports": ["LongPolling"] },
+        "news": { "mode": "serverless" },
+    } });
+    let hubs = |given: Value, removed: &[&str]| {
+        let removed: BTreeSet<String> = removed.iter().copied().map(str::to_owned).collect();
+        merge(section("signalr").unwrap(), &current, &json!({ "hubs": given }), &removed)["hubs"].take()
+    };
+    for (given, expected) in [
+        (json!({ "transports": ["WebSockets"] }), json!({ "mode": "default", "transports": ["WebSockets"] })),
+        (json!({}), json!({ "mode": "default" })),
+        (json!({ "mode": "serverless" }), json!({ "mode": "serverless" })),
+    ] {
+        assert_eq!(hubs(json!({ "chat": given }), &[])["chat"], expected);
+    }
+    assert_eq!(hubs(json!({}), &["hubs.chat", "hubs.news"]), json!({ "chat": { "mode": "default" } }));
+}
