@@ -27,7 +27,7 @@ pub use message::{ERROR_CODE_HEADER, Notice, RestMessage, ServiceResponse};
 pub enum ApiVersion {
     /// `/api/v1/…`.
     V1,
-    /// `/api/…?api-version=2022-06-01`.
+    /// `/api/…?api-version=2022-06-01`, and `2022-11-01`, which gets the same operations.
     V20220601,
     /// `/api/…?api-version=2024-12-01`: the one before, and calls that a client answers, lists, tokens.
     V20241201,
@@ -43,7 +43,9 @@ pub enum RestError {
     #[error("the resource does not support the method")]
     MethodNotAllowed,
     /// Neither `/api/v1/` nor a version that we have.
-    #[error("the api version is missing or not supported")]
+    #[error(
+        "the api version is missing or not supported: set api-version to 2022-06-01, 2022-11-01 or 2024-12-01"
+    )]
     ApiVersion,
     /// A name that can't be one.
     #[error(transparent)]

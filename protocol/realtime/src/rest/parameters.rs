@@ -50,7 +50,7 @@ impl Parameters {
 
     pub(super) fn api_version(&self) -> Result<ApiVersion, RestError> {
         match self.api_version.as_deref() {
-            Some("2022-06-01") => Ok(ApiVersion::V20220601),
+            Some("2022-06-01" | "2022-11-01") => Ok(ApiVersion::V20220601),
             Some("2024-12-01") => Ok(ApiVersion::V20241201),
             _ => Err(RestError::ApiVersion),
         }

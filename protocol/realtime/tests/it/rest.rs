@@ -182,6 +182,18 @@ fn health() {
 }
 
 #[test]
+fn every_version_that_the_error_names_can_send() {
+    let error = RestError::ApiVersion.to_string();
+    for version in ["2022-06-01", "2022-11-01", "2024-12-01"] {
+        assert!(error.contains(version), "{error}");
+        for path in ["/api/hubs/h/:send", "/api/hubs/h/groups/g/:send", "/api/hubs/h/users/u/:send"] {
+            let found = wish("POST", path, &format!("api-version={version}"));
+            assert!(matches!(found, Ok((Action::Send { .. }, 202))), "{path} {version}");
+        }
+    }
+}
+
+#[test]
 fn parameters() {
     let query = "api-version=2022-06-01&excluded=a&Excluded=b%2Bc&reason=too%20late+now&ttl=60&x=y";
     let expected = Action::CloseConnections {
