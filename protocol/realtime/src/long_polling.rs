@@ -192,6 +192,12 @@ impl PollQueue {
         Ok(())
     }
 
+    /// Whether a further message of `length` bytes would be accepted, and be part of the next answer.
+    pub fn fits_next_answer(&self, length: usize) -> bool {
+        self.messages.is_empty()
+            || self.bytes.saturating_add(length) <= self.bytes_max.min(POLL_BYTES_DEFAULT)
+    }
+
     /// Whether there is nothing to say.
     pub fn is_empty(&self) -> bool {
         self.messages.is_empty()

@@ -61,6 +61,14 @@ impl State {
         self.bytes = 0;
         self.waker.take()
     }
+
+    /// Frees the memory of an emptied queue, and registers `waker` for the next message.
+    fn finish_taking(&mut self, waker: &Waker) {
+        if self.messages.is_empty() && self.messages.capacity() > KEPT_CAPACITY {
+            self.messages = VecDeque::new();
+        }
+        remember(&mut self.waker, waker);
+    }
 }
 
 /// The messages of one client.
@@ -132,10 +140,16 @@ impl Outbox {
                 break;
             }
         }
-        if state.messages.is_empty() && state.messages.capacity() > KEPT_CAPACITY {
-            state.messages = VecDeque::new();
+        state.finish_taking(waker);
+    }
+
+    /// Takes messages as long as `pass` accepts them. `waker` is woken when another message comes, or an end.
+    pub(crate) fn take_while(&self, waker: &Waker, mut pass: impl FnMut(&Outgoing) -> bool) {
+        let mut state = self.state.lock();
+        while let Some(message) = state.messages.pop_front_if(|message| pass(message)) {
+            state.bytes -= message.weight();
         }
-        remember(&mut state.waker, waker);
+        state.finish_taking(waker);
     }
 
     /// Takes the first message only if `pass` has taken it.

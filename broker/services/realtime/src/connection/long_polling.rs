@@ -21,9 +21,6 @@ use tokio::time::{Sleep, sleep_until};
 use super::Core;
 use crate::mailbox::{Get, PollAnswer};
 
-/// Broadcasts that are taken at a time.
-const TAKEN_MAX: usize = 64;
-
 /// Where messages go.
 enum Reader {
     /// No request is waiting.
@@ -217,18 +214,16 @@ impl LongPollingTask {
         }
     }
 
+    /// Fills the next answer. The messages that don't fit stay in the outbox, where they count toward its limits.
     fn gather(&mut self, cx: &mut Context<'_>) {
         self.gather_own();
-        if self.core.takes_broadcasts() && self.queue.is_empty() {
+        if self.core.takes_broadcasts() {
             let queue = &mut self.queue;
             let protocol = self.core.protocol();
-            let mut lost = false;
-            self.core.member.outbox.take(TAKEN_MAX, cx.waker(), |message| {
-                lost |= queue.push(message.payload(protocol)).is_err();
+            self.core.member.outbox.take_while(cx.waker(), |message| {
+                let payload = message.payload(protocol);
+                queue.fits_next_answer(payload.len()) && queue.push(payload).is_ok()
             });
-            if lost {
-                self.core.member.outbox.end(crate::outbox::End::Slow);
-            }
         }
     }
 

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use fleetline_realtime::Destination;
 use fleetline_signalr::audience::client_audience;
+use fleetline_signalr::limits::POLL_BYTES_DEFAULT;
 use fleetline_signalr::{Decoder, Limits, Message, Protocol};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -114,6 +115,22 @@ async fn long_polling_at_the_owner() {
 #[tokio::test]
 async fn long_polling_at_another_node() {
     long_polling(1, 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_poll_is_filled_with_the_backlog() {
+    let (world, nodes) = World::cluster(1).await;
+    let poller = Poller::new(&world, &nodes[0], &nodes[0]).await;
+    poller.open().await;
+    for number in 0..2_000 {
+        nodes[0].tier.publish("chat", &all(), message("m", number)).expect("room");
+    }
+    // The paused clock advances only after all messages have reached the outbox.
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    let first = poller.ask("GET", "").await.body;
+    assert!((POLL_BYTES_DEFAULT - 100..=POLL_BYTES_DEFAULT).contains(&first.len()), "{}", first.len());
+    let second = poller.ask("GET", "").await.body;
+    assert_eq!([numbers(&first), numbers(&second)].concat(), (0..2_000).collect::<Vec<_>>());
 }
 
 /// The Java client sends DELETE after it has cancelled its poll.
