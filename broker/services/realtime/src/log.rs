@@ -39,6 +39,13 @@ pub(crate) fn server_failed(hub: &str, server: SocketAddr, reason: &str) {
     }
 }
 
+/// An app server has missed pings.
+pub(crate) fn server_silent(hub: &str, server: SocketAddr) {
+    if let Some(suppressed) = LIMIT.allow((hub, server.ip())) {
+        tracing::warn!(hub, %server, suppressed, "a SignalR app server doesn't respond, so new clients prefer other app servers");
+    }
+}
+
 /// A message of an app server wasn't executed, or its outcome is unknown.
 pub(crate) fn server_message_dropped(hub: &str, reason: &str) {
     if let Some(suppressed) = LIMIT.allow((hub, reason)) {

@@ -1,4 +1,4 @@
-//! Reports the hubs whose clients find no app server.
+//! Reports the hubs whose clients find no app server that responds.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use crate::settings::Settings;
 
-/// When each hub last refused a client. Only hubs that the settings name can appear. A refusal is reported until a
-/// later client finds an app server, or until it is forgotten.
+/// When each hub last refused a client, or had only a silent app server for it. Only hubs that the settings name can
+/// appear. A refusal is reported until a later client finds a responsive app server, or until it is forgotten.
 #[derive(Default)]
 pub(super) struct Refusals(Mutex<BTreeMap<String, Instant>>);
 
@@ -28,7 +28,7 @@ impl Refusals {
         hubs.retain(|hub, at| at.elapsed() < FORGOTTEN_AFTER && settings.is_default_mode(hub));
         let describe = |hub: &String| {
             let what = format!(
-                "clients of the SignalR hub {hub} are refused, because their app server is not connected"
+                "clients of the SignalR hub {hub} fail, because their app server is not connected or doesn't respond"
             );
             let todo = format!(
                 "start the app and check its connection string; if the hub no longer has an app, run \

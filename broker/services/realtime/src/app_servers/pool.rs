@@ -33,14 +33,16 @@ struct State {
 }
 
 impl State {
-    /// The connection with the fewest clients among those that the item allows.
+    /// The connection with the fewest clients among those that the item allows. Silent connections come last.
     fn choose(&self, item: &Item) -> Option<&Arc<ServerConnection>> {
         self.by_hub
             .get(&item.hub)?
             .iter()
             .filter(|server| !server.is_weak && !server.is_draining.load(Relaxed))
             .filter(|server| item.server.is_empty() || server.identity.server == item.server)
-            .min_by_key(|server| (server.is_busy(), server.clients.load(Relaxed)))
+            .min_by_key(|server| {
+                (server.is_silent.load(Relaxed), server.is_busy(), server.clients.load(Relaxed))
+            })
     }
 }
 
@@ -110,7 +112,10 @@ impl Pool {
     }
 
     pub(super) fn probe(&self, item: &Item) -> u32 {
-        self.0.read().choose(item).map_or(outcome::NONE, |server| server.clients.load(Relaxed) + 1)
+        self.0.read().choose(item).map_or(outcome::NONE, |server| {
+            let penalty = if server.is_silent.load(Relaxed) { outcome::SILENT } else { 0 };
+            penalty + server.clients.load(Relaxed) + 1
+        })
     }
 
     pub(super) fn open(&self, route: Route, item: &Item) -> u32 {

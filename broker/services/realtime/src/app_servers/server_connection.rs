@@ -54,6 +54,8 @@ pub(super) struct ServerConnection {
     pub(super) is_weak: bool,
     /// Its app server is shutting down, and gets no new clients.
     pub(super) is_draining: AtomicBool,
+    /// Its app server has missed pings. It gets new clients only if no other connection can take them.
+    pub(super) is_silent: AtomicBool,
     /// The number of its clients, which the pool maintains.
     pub(super) clients: AtomicU32,
     queue: Mutex<Queue>,
@@ -67,6 +69,7 @@ impl ServerConnection {
             identity,
             is_weak,
             is_draining: AtomicBool::new(false),
+            is_silent: AtomicBool::new(false),
             clients: AtomicU32::new(0),
             queue: Mutex::default(),
             filled: Notify::new(),

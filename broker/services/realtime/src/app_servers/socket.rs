@@ -3,6 +3,7 @@
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
@@ -24,6 +25,8 @@ use crate::websocket_frame::{FrameError, FrameReader, Opcode, Piece, close_code,
 const READ_BYTES: usize = 16 << 10;
 /// The SDK sends its own keep-alives only in reaction to received data.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
+/// After this time without data, an app server counts as silent. An idle SDK answers at least every second ping.
+const SILENT_AFTER: Duration = Duration::from_secs(12);
 /// How long an app server may send nothing, or accept nothing.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(15);
@@ -53,14 +56,32 @@ struct Reader {
 }
 
 impl Reader {
-    /// The next message; `None` once the app server has closed the WebSocket.
-    async fn next(&mut self, on_ping: impl Fn(Vec<u8>)) -> Result<Option<Bytes>, Failure> {
+    /// Reads into the buffer, and marks `server` as silent while its pings are overdue. Only the time in this function
+    /// counts, so an app server isn't blamed while the node doesn't read.
+    async fn read(&mut self, server: Option<&ServerConnection>) -> Result<usize, Failure> {
+        if let Ok(count) = timeout(SILENT_AFTER, self.socket.read(&mut self.buffer)).await {
+            return Ok(count?);
+        }
+        if let Some(server) = server {
+            server.is_silent.store(true, Relaxed);
+            log::server_silent(server.hub(), server.identity.address);
+        }
+        let rest = SILENCE_MAX.saturating_sub(SILENT_AFTER);
+        let count = timeout(rest, self.socket.read(&mut self.buffer)).await??;
+        if let Some(server) = server {
+            server.is_silent.store(false, Relaxed);
+        }
+        Ok(count)
+    }
+
+    /// The next message; `None` once the app server has closed the WebSocket. There is no `server` during the handshake.
+    async fn next(&mut self, server: Option<&ServerConnection>) -> Result<Option<Bytes>, Failure> {
         loop {
             let frame = self.frames.next_frame()?;
             if frame.is_some() || self.is_closed {
                 return Ok(frame);
             }
-            let count = timeout(SILENCE_MAX, self.socket.read(&mut self.buffer)).await??;
+            let count = self.read(server).await?;
             if count == 0 {
                 return Err(Failure::Io(io::ErrorKind::UnexpectedEof.into()));
             }
@@ -72,7 +93,11 @@ impl Reader {
             {
                 match piece {
                     Piece::Data(bytes) => data.extend_from_slice(bytes),
-                    Piece::Ping(payload) => on_ping(payload),
+                    Piece::Ping(payload) => {
+                        if let Some(server) = server {
+                            server.send_pong(payload);
+                        }
+                    }
                     Piece::Pong => {}
                     Piece::Close(_) => self.is_closed = true,
                 }
@@ -120,7 +145,7 @@ impl AppServers {
         identity: Identity,
         reader: &mut Reader,
     ) -> Result<Arc<ServerConnection>, Failure> {
-        let frame = timeout(HANDSHAKE_WAIT, reader.next(drop)).await??.unwrap_or_default();
+        let frame = timeout(HANDSHAKE_WAIT, reader.next(None)).await??.unwrap_or_default();
         let Ok(AppMessage::Handshake { version: VERSION, is_weak }) = AppMessage::decode(&frame) else {
             return Err(Failure::Refused(format!(
                 "the first message must be a handshake of version {VERSION}"
@@ -146,7 +171,7 @@ impl AppServers {
         let mut writing = pin!(write_queue(server, writer));
         let reading = async {
             let mut requests = Requests::new(self.clone(), server.clone());
-            while let Some(frame) = reader.next(|payload| server.send_pong(payload)).await? {
+            while let Some(frame) = reader.next(Some(server.as_ref())).await? {
                 requests.execute(&frame).await?;
             }
             Ok(())

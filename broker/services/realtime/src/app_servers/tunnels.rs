@@ -18,12 +18,29 @@ use crate::member::Member;
 use crate::peer_messages::relay::{Item, Kind, outcome};
 use crate::tunnel::Route;
 
-/// How long other nodes may take to offer a less loaded connection after the first offer.
+/// How long other nodes may take to offer a less loaded connection after the first responsive offer.
 const OFFER_WAIT: Duration = Duration::from_millis(100);
 /// The pause before an item is offered again to a busy server connection.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 /// How long a client waits for a busy server connection.
 const BUSY_WAIT: Duration = Duration::from_secs(60);
+
+/// A node's best server connection for a client. A lower offer is better.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Offer {
+    load: u32,
+    node: NodeId,
+}
+
+impl Offer {
+    fn from_probe(node: NodeId, load: u32) -> Option<Offer> {
+        (load != outcome::NONE).then_some(Offer { load, node })
+    }
+
+    fn is_responsive(self) -> bool {
+        self.load < outcome::SILENT
+    }
+}
 
 impl AppServers {
     /// Chooses a node with an app server for a client. The name is the app server that it must be, or empty for any.
@@ -38,14 +55,13 @@ impl AppServers {
         let (server, stickiness) = (claim("asrs.s.sn"), claim("asrs.s.ssticky"));
         let is_required = stickiness.eq_ignore_ascii_case("Required");
         if (is_required || stickiness.eq_ignore_ascii_case("Preferred"))
-            && let Some(node) = self.find(hub, server).await
+            && let Some(offer) = self.find(hub, server).await
+            && (is_required || offer.is_responsive())
         {
-            self.refusals.clear(hub);
-            return Ok((node, server));
+            return Ok((self.accept_offer(hub, offer), server));
         }
-        if !is_required && let Some(node) = self.find(hub, "").await {
-            self.refusals.clear(hub);
-            return Ok((node, ""));
+        if !is_required && let Some(offer) = self.find(hub, "").await {
+            return Ok((self.accept_offer(hub, offer), ""));
         }
         self.refusals.record(hub);
         metrics::counter!("fleetline_realtime_server_unavailable_total").increment(1);
@@ -56,26 +72,37 @@ impl AppServers {
         })
     }
 
-    /// This node if it has a suitable server connection, or else the node with the least loaded connection.
-    async fn find(&self, hub: &str, server: &str) -> Option<NodeId> {
+    /// Returns the offer's node. A silent app server may only be slow, so it gets the client, but health reports it.
+    fn accept_offer(&self, hub: &str, offer: Offer) -> NodeId {
+        if offer.is_responsive() {
+            self.refusals.clear(hub);
+        } else {
+            self.refusals.record(hub);
+        }
+        offer.node
+    }
+
+    /// This node's offer if it has a responsive server connection, or else the best offer of all nodes.
+    async fn find(&self, hub: &str, server: &str) -> Option<Offer> {
         let peers = &self.parts.peers;
         let probe = Item { server: server.to_owned(), ..Item::of_hub(Kind::Probe, hub) };
-        if self.pool.probe(&probe) != outcome::NONE {
-            return Some(peers.me);
+        let mut best = Offer::from_probe(peers.me, self.pool.probe(&probe));
+        if best.is_some_and(Offer::is_responsive) {
+            return best;
         }
         let mut offers = FuturesUnordered::new();
         for node in peers.alive() {
-            offers.push(self.ask(node, probe.clone()).map(move |load| (load.unwrap_or(outcome::NONE), node)));
+            offers.push(self.ask(node, probe.clone()).map(move |load| Offer::from_probe(node, load.ok()?)));
         }
         let mut deadline = Instant::now() + peers.call_wait;
-        let mut best = None;
         while let Ok(Some(offer)) = timeout_at(deadline, offers.next()).await {
-            if offer.0 != outcome::NONE {
-                best = Some(offer.min(best.unwrap_or(offer)));
+            let Some(offer) = offer else { continue };
+            best = Some(offer.min(best.unwrap_or(offer)));
+            if offer.is_responsive() {
                 deadline = deadline.min(Instant::now() + OFFER_WAIT);
             }
         }
-        best.map(|(_, node)| node)
+        best
     }
 
     /// Introduces a client to an app server.

@@ -41,6 +41,8 @@ pub(crate) mod outcome {
     pub(crate) const DONE: u32 = 1;
     /// A limit has prevented it.
     pub(crate) const FULL: u32 = 2;
+    /// Added to the outcome of a probe if the connection is silent, so that it ranks behind all others.
+    pub(crate) const SILENT: u32 = 1 << 31;
 }
 
 /// What an item asks for.
@@ -49,7 +51,7 @@ pub(crate) mod outcome {
 pub(crate) enum Kind {
     Unknown = 0,
     /// Is there a server connection for `hub`, of `server` unless that is empty? If so, the outcome is one more than
-    /// its number of clients.
+    /// its number of clients, plus [`outcome::SILENT`] if its app server has missed pings.
     Probe = 1,
     /// Assign the client to such a connection, and send `body` there.
     Open = 2,

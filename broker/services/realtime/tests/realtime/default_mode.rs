@@ -375,6 +375,43 @@ async fn an_app_server_that_shuts_down_gets_no_new_clients() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_clients_avoid_a_silent_app_server_on_every_node() {
+    for healthy_at in [0, 1] {
+        let (world, nodes) = cluster(2).await;
+        let mut frozen = AppServer::start(&world, &nodes[0], "frozen").await;
+        let mut healthy = AppServer::start(&world, &nodes[healthy_at], "healthy").await;
+        let mut clients = vec![healthy.client(&world, &nodes[0]).await.0];
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        healthy.send(items![3]).await;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        for node in &nodes {
+            for claims in [json!({}), json!({ "asrs.s.sn": "frozen", "asrs.s.ssticky": "Preferred" })] {
+                clients.push(knock(&world, node, claims).await);
+                healthy.opened().await;
+            }
+        }
+        // The app server responds again, and has the fewest clients.
+        assert_eq!(frozen.status(items![25, "nobody", 1]).await, 2);
+        clients.push(knock(&world, &nodes[0], json!({})).await);
+        frozen.opened().await;
+        drop(clients);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_app_server_is_the_last_resort_and_a_health_issue() {
+    let (world, nodes) = cluster(1).await;
+    let mut slow = AppServer::start(&world, &nodes[0], "a").await;
+    tokio::time::sleep(Duration::from_secs(13)).await;
+    let _first = knock(&world, &nodes[0], json!({})).await;
+    slow.opened().await;
+    assert_eq!(nodes[0].tier.health_issues()[0].subject, "chat");
+    assert_eq!(slow.status(items![25, "nobody", 1]).await, 2);
+    let _second = slow.client(&world, &nodes[0]).await;
+    assert_eq!(nodes[0].tier.health_issues(), []);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_malformed_message_or_silence_ends_a_server_connection() {
     let (world, nodes) = cluster(1).await;
     let mut silent = AppServer::start(&world, &nodes[0], "a").await;
