@@ -144,6 +144,8 @@ impl LastEnqueuedCache {
         // No new visible record, so the cached result applies. If that result is incomplete, the search continues.
         if last.is_none() && from <= known_to.max(start) {
             (from, last) = match known_last {
+                // Retention has deleted records that were never searched, and any of them may have been visible.
+                Some(_) if known_to < start => (start - 1, Some(before(start))),
                 Some(last) => (known_from, Some(last)),
                 None => search(hub, of, start, known_from.min(from), &mut budget).await?,
             };
@@ -269,16 +271,20 @@ mod tests {
     use crate::devices::outbox::events_batch;
     use crate::memory::{MemoryHub, MemoryOptions};
 
+    fn store_hub_event(hub: &MemoryHub) {
+        let event = EventRow { endpoints: endpoints::EVENTS, ..EventRow::default() };
+        let emit = DeviceCommand::new(Op::Emit(Emit { event }));
+        hub.answer(PartitionId(0), Request::Change(emit)).unwrap();
+        let (first, events) = hub.devices(PartitionId(0)).outbox(1).unwrap();
+        hub.store(PartitionId(0), events_batch(first, &events).unwrap()).unwrap();
+    }
+
     /// A long run of hub events is looked at over several questions; until then something is told to be before it.
     #[tokio::test]
     async fn bit_by_bit() {
         let hub = MemoryHub::new(MemoryOptions::default());
         for _ in 0..20 {
-            let event = EventRow { endpoints: endpoints::EVENTS, ..EventRow::default() };
-            let emit = DeviceCommand::new(Op::Emit(Emit { event }));
-            hub.answer(PartitionId(0), Request::Change(emit)).unwrap();
-            let (first, events) = hub.devices(PartitionId(0)).outbox(1).unwrap();
-            hub.store(PartitionId(0), events_batch(first, &events).unwrap()).unwrap();
+            store_hub_event(&hub);
         }
         let node: Arc<dyn Hub> = hub.node(1);
         let ends = LastEnqueuedCache { search_bytes: 1, ..LastEnqueuedCache::new(false) };
@@ -287,6 +293,24 @@ mod tests {
             told.push(last.offset);
         }
         assert_eq!(told, (0..19).rev().collect::<Vec<u64>>());
+    }
+
+    #[tokio::test]
+    async fn records_that_were_deleted_between_two_queries_count() {
+        let hub = MemoryHub::new(MemoryOptions::default());
+        let node: Arc<dyn Hub> = hub.node(1);
+        let ends = LastEnqueuedCache::new(false);
+        let record = || EventRow { endpoints: endpoints::TELEMETRY, ..EventRow::default() };
+        hub.store_records(PartitionId(0), &[record()]);
+        assert_eq!(ends.find(&node, PartitionId(0), None).await.unwrap().1.unwrap().offset, 0);
+        hub.store_records(PartitionId(0), &[record(), record()]);
+        store_hub_event(&hub);
+        hub.trim(0, 3);
+        // The second query gets the cached result.
+        for _ in 0..2 {
+            let (start, last) = ends.find(&node, PartitionId(0), None).await.unwrap();
+            assert_eq!((start, last.map(|last| last.offset)), (Offset(3), Some(2)));
+        }
     }
 
     #[tokio::test(start_paused = true)]
