@@ -50,6 +50,7 @@ pub const DEFINITIONS: &[Definition] = &[
     counter("fleetline_amqp_ended_total", Unit::Count, "Closed AMQP connections, by reason"),
     counter("fleetline_amqp_login_refused_total", Unit::Count, "Rejected AMQP tokens and logins, by reason"),
     counter("fleetline_amqp_refused_total", Unit::Count, "AMQP links and deliveries that were rejected or closed, by error condition"),
+    counter("fleetline_amqp_skipped_total", Unit::Count, "Offsets that Event Hubs receivers skipped, because retention or disk damage had removed their records"),
     counter("fleetline_amqp_stopped_total", Unit::Count, "Times that reading from an AMQP connection was paused at a limit, by limit"),
     counter("fleetline_amqp_undeliverable_total", Unit::Count, "Responses that could not be delivered on an AMQP link"),
     counter("fleetline_audit_lost_total", Unit::Count, "Audit log entries that were not written because the disk failed or was too slow"),

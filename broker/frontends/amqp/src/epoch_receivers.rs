@@ -158,6 +158,11 @@ impl Claim {
         self.place.0
     }
 
+    /// The consumer group.
+    pub(crate) fn group(&self) -> &str {
+        &self.place.1
+    }
+
     fn is_over(&self) -> bool {
         self.stolen.get().is_some()
     }

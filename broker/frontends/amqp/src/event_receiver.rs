@@ -30,7 +30,6 @@ const PARTITION_TIMEOUT: Duration = Duration::from_secs(15);
 /// A receiver.
 #[derive(Debug)]
 pub(crate) struct Reader {
-    pub(crate) partition: PartitionId,
     /// The next record that the client gets.
     pub(crate) next: u64,
     batches: VecDeque<StoredBatch>,
@@ -71,7 +70,6 @@ impl Drop for Reader {
 
 impl Reader {
     pub(crate) fn new(
-        partition: PartitionId,
         next: Offset,
         held: Held,
         metrics: bool,
@@ -79,7 +77,6 @@ impl Reader {
         event_hub: Option<Arc<str>>,
     ) -> Reader {
         Reader {
-            partition,
             next: next.0,
             batches: VecDeque::new(),
             current: None,
@@ -183,31 +180,37 @@ fn given_up(error: &HubError) -> Error {
     }
 }
 
-/// Reads from `next` on. With `ends`, it also finds the partition's last enqueued record.
+/// Counts and logs that a receiver continues at `next` instead of `from`. Its client is not told.
+fn report_skipped(claim: &Claim, from: u64, next: u64) {
+    static LOG: LogLimit = LogLimit::new();
+    metrics::counter!("fleetline_amqp_skipped_total").increment(next.saturating_sub(from));
+    let (partition, group) = (claim.partition(), claim.group());
+    if let Some(suppressed) = LOG.allow((partition, group)) {
+        tracing::warn!(%partition, ?group, from, next, suppressed, "an Event Hubs receiver continues after records that were deleted by retention or lost to disk damage");
+    }
+}
+
+/// Reads from the offset `from` on. With `ends`, it also finds the partition's last enqueued record.
 ///
 /// # Errors
 /// The error with which the link is detached.
 pub(crate) async fn read(
     hub: Arc<dyn Hub>,
     devices: Arc<dyn DeviceHub>,
-    partition: PartitionId,
-    mut next: u64,
+    claim: Arc<Claim>,
+    from: u64,
     bytes: u64,
     ends: Option<(Arc<LastEnqueuedCache>, Option<Arc<str>>)>,
     waits: bool,
 ) -> Result<ReadDone, Error> {
+    let partition = claim.partition();
+    let mut next = from;
     let wait = if waits { READ_WAIT } else { Duration::ZERO };
     let mut patience = RetryBudget::new();
     let reply = loop {
         match hub.read(partition, Offset(next), bytes, wait).await {
             Ok(reply) => break reply,
-            Err(HubError::OffsetGone { start, .. }) if start.0 > next => {
-                static LOG: LogLimit = LogLimit::new();
-                if let Some(suppressed) = LOG.allow(partition) {
-                    tracing::warn!(%partition, from = next, next = %start, suppressed, "an Event Hubs receiver continues after records that were deleted by retention or lost to disk damage");
-                }
-                next = start.0;
-            }
+            Err(HubError::OffsetGone { start, .. }) if start.0 > next => next = start.0,
             // This replica may lag behind the replica that the client read from before.
             Err(error) => patience.with(error).await?,
         }
@@ -221,6 +224,10 @@ pub(crate) async fn read(
         }
         None => None,
     };
+    // This comes last, because a cancelled read is repeated from the same offset.
+    if next > from {
+        report_skipped(&claim, from, next);
+    }
     Ok(ReadDone { reply, metric })
 }
 
@@ -247,7 +254,10 @@ pub(crate) async fn open(
     loop {
         match hub.resolve(partition, from).await {
             Ok(offset) => return Ok(offset),
-            Err(HubError::OffsetGone { start, .. }) => return Ok(start),
+            Err(HubError::OffsetGone { asked, start }) => {
+                report_skipped(&claim, asked.0, start.0);
+                return Ok(start);
+            }
             Err(HubError::OffsetBeyondEnd { asked, end }) if begun.elapsed() >= CATCH_UP => {
                 let text =
                     format!("The supplied offset '{asked}' is invalid. The partition ends before '{end}'.");

@@ -446,7 +446,7 @@ impl Front {
         };
         let partition = held.claim().partition();
         let shown = self.context.identity.shows_hub_events || !partition.is_of_devices();
-        let reader = event_receiver::Reader::new(partition, next, *held, metrics, shown, event_hub);
+        let reader = event_receiver::Reader::new(next, *held, metrics, shown, event_hub);
         self.nodes.insert(link, Node::Reader(Box::new(reader)));
         self.accept_outgoing(link, true, if metrics { &[RUNTIME_METRIC] } else { &[] });
         self.watch(link);

@@ -304,7 +304,7 @@ impl Front {
         let devices = self.context.gateway.hub.clone();
         let bytes = self.context.limits.read_bytes;
         let ends = reader.metrics.then(|| (self.context.ends.clone(), reader.event_hub.clone()));
-        let read = event_receiver::read(hub, devices, reader.partition, reader.next, bytes, ends, !drains);
+        let read = event_receiver::read(hub, devices, reader.held.claim(), reader.next, bytes, ends, !drains);
         let (read, abort) = abortable(read);
         reader.read = Some((abort, !drains));
         self.jobs.push(Box::pin(async move {

@@ -62,7 +62,7 @@ fn filter(text: &str, by_number: bool) -> Vec<u8> {
 }
 
 /// A receiver of partition 0 that begins there, with credit.
-async fn reader(client: &mut Client, start: &str, credit: u32) -> u32 {
+pub async fn reader(client: &mut Client, start: &str, credit: u32) -> u32 {
     let filter = filter(start, true);
     let wish = Wish { filter: &filter, second: true, ..Wish::default() };
     let handle = client.try_attach(0, Role::Receiver, &address(0), wish).await.unwrap();

@@ -26,4 +26,5 @@ mod sdk;
 mod senders;
 mod services;
 mod sharing;
+mod skipped_records;
 mod world;
