@@ -96,11 +96,20 @@ pub(crate) fn open(config: &NodeConfig) -> Result<Option<Arc<Sealer>>, NodeError
         secret
     };
     for path in FILES.map(|name| root.join(name)) {
-        if read(&path).and_then(|stored| open_key(&now, &stored)) != Some(secret) {
-            let key = STANDARD.encode(now.seal(FILES[0].as_bytes(), &[&secret]));
-            let text = serde_json::to_vec(&Stored { format: 1, key });
-            let text = text.map_err(|error| NodeError::data(&path, error))?;
-            write_atomically(&path, &text, 0o600)?;
+        match read(&path).and_then(|stored| open_key(&now, &stored)) {
+            Some(found) if found == secret => {}
+            // This may be the last copy of the secret that the data needs.
+            Some(_) => tracing::warn!(
+                directory = %root.display(),
+                "data-key and data-key.copy hold different secrets; if data-key is refused, move it out of the directory, \
+                 and otherwise move data-key.copy out"
+            ),
+            None => {
+                let key = STANDARD.encode(now.seal(FILES[0].as_bytes(), &[&secret]));
+                let text = serde_json::to_vec(&Stored { format: 1, key });
+                let text = text.map_err(|error| NodeError::data(&path, error))?;
+                write_atomically(&path, &text, 0o600)?;
+            }
         }
     }
     Ok(Some(Arc::new(Sealer::new(secret, Arc::new(RealEntropy)))))

@@ -287,6 +287,20 @@ fn one_copy_is_enough() {
     assert!(open(&folder.config(1, 0)).is_err(), "a new secret would open nothing of what is there");
 }
 
+/// Nodes often share a data key, so the file of another directory opens too.
+#[test]
+fn a_foreign_file_does_not_replace_the_copy() {
+    let (folder, other) = (Folder::new(), Folder::new());
+    let sealer = |folder: &Folder| open(&folder.config(1, 0)).unwrap().unwrap();
+    let value = sealer(&folder).seal(b"probe", &[SECRET.as_bytes()]);
+    sealer(&other);
+    let path = folder.data().join(FILES[0]);
+    fs::copy(other.data().join(FILES[0]), &path).unwrap();
+    assert_eq!(sealer(&folder).open(b"probe", &value), None);
+    fs::remove_file(path).unwrap();
+    assert_eq!(sealer(&folder).open(b"probe", &value).unwrap(), SECRET);
+}
+
 /// Only record batches stay unencrypted.
 #[test]
 fn what_is_sealed_in_the_log() {
