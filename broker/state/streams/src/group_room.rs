@@ -1,11 +1,11 @@
 //! The room for consumer groups in a partition, which holds a limited number of checkpoints and of coordinated groups.
 //!
 //! From feature level 4 on, applications and the hub's own services each have the whole limit. So abandoned groups of
-//! applications can't stop a new route, function or workflow.
+//! applications can't stop a new route, function or workflow. Neither can their start markers, which are counted apart from both.
 //!
 //! Called by `apply`, and by the leader through `query`. Not here: deleting groups (`broker/runtime`).
 
-use fleetline_types::streams::{is_hub_group, split_group};
+use fleetline_types::streams::{group_of_start_marker, is_hub_group, split_group};
 
 use crate::error::StreamError;
 
@@ -19,7 +19,8 @@ fn is_of_hub(name: &str) -> bool {
 
 /// Whether two groups count toward the same limit.
 pub(crate) fn share_room(level: u32, one: &str, other: &str) -> bool {
-    level < SEPARATE_ROOM_LEVEL || is_of_hub(one) == is_of_hub(other)
+    let room = |name: &str| (is_of_hub(name), group_of_start_marker(name).is_some());
+    level < SEPARATE_ROOM_LEVEL || room(one) == room(other)
 }
 
 /// The refusal of a new group in a partition that has `limit` checkpoints. It is final for an application, because only an
@@ -30,4 +31,18 @@ pub fn no_room_for(group: &str, limit: usize) -> StreamError {
          delete-group`"
     );
     if is_of_hub(group) { StreamError::Limit(text) } else { StreamError::Invalid(text) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn start_markers_take_no_room_from_groups() {
+        for group in ["pod-1", "$route/db/1"] {
+            assert!(!share_room(SEPARATE_ROOM_LEVEL, "$start/pod-1", group), "{group}");
+            assert!(share_room(SEPARATE_ROOM_LEVEL - 1, "$start/pod-1", group), "{group}");
+        }
+        assert!(share_room(SEPARATE_ROOM_LEVEL, "$start/pod-1", "$start/pod-2"));
+    }
 }
