@@ -11,6 +11,7 @@ use fleetline_hub::stream::Hub;
 use fleetline_native::frame::{Frame, FrameKind, frame_bytes};
 use fleetline_native::model::Report;
 use fleetline_native::{HubError, Reply, Request, proto, stream_catalog};
+use fleetline_types::streams::group_of_start_marker;
 use quinn::{SendStream, StreamId};
 
 use super::context::StreamContext;
@@ -30,8 +31,8 @@ pub(super) async fn run(
         return finish_with(&mut send, error_frame(&error)).await;
     }
     let name = request.name();
-    let wants_old_catalog =
-        context.safeguards.is_some() && matches!(request, Request::Report(Report::Streams));
+    let wants_old_reply = context.safeguards.is_some()
+        && matches!(request, Request::Report(Report::Streams) | Request::GroupList(_));
     let mut trail = audit_trail(context, &request, send.id());
     let (action, resource) = operation(&request);
     let result = match trail.decide(Ok(context.caller.principal()), action, resource).await {
@@ -46,7 +47,7 @@ pub(super) async fn run(
         Err(Denied::Unaudited(error)) => Err(error),
     };
     trail.finish(now_ms(), result.as_ref().err().map_or(Outcome::Done, Outcome::of)).await;
-    let result = if wants_old_catalog { result.map(without_origins) } else { result };
+    let result = if wants_old_reply { result.map(for_old_client) } else { result };
     let bytes = match result {
         Ok(reply) => frame_bytes(FrameKind::Answer, &reply.into_wire(), 0),
         Err(error) => {
@@ -57,8 +58,11 @@ pub(super) async fn run(
     finish_with(&mut send, bytes).await
 }
 
-/// Clients up to release 0.3.0 can't read a catalog that has origins.
-fn without_origins(reply: Reply) -> Reply {
+/// Clients up to release 0.3.0 can't read a catalog that has origins, and would list start markers as groups.
+fn for_old_client(mut reply: Reply) -> Reply {
+    if let Reply::GroupNames(names) = &mut reply {
+        names.retain(|name| group_of_start_marker(name).is_none());
+    }
     let Reply::Report(report) = &reply else { return reply };
     let Some(catalog) = stream_catalog::from_report(report) else { return reply };
     Reply::Report(stream_catalog::to_report(&catalog.without_origins()))

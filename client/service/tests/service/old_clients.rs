@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_client::model::{ReadFrom, Report};
-use fleetline_client::{MemberId, Offset, PartitionId};
+use fleetline_client::{MemberId, NodeId, Offset, PartitionId};
+use fleetline_hub::stream::Hub;
 use fleetline_native::connection::ALPN;
 use fleetline_native::frame::{FrameDecoder, FrameKind};
 use fleetline_native::{Reply, Request, proto, stream_catalog};
@@ -14,6 +15,7 @@ use quinn::{Connection, Endpoint, RecvStream, SendStream, TransportConfig};
 use tokio::time::{sleep, timeout};
 
 use crate::integration::backlog::{NEVER, RECORD_BYTES};
+use crate::integration::fake::FakeNode;
 use crate::integration::members::until_stored;
 use crate::integration::named_streams::restored;
 use crate::integration::nodes::Nodes;
@@ -104,4 +106,16 @@ async fn the_catalog_of_streams_has_no_origins() {
     };
     let catalog = stream_catalog::from_report(&report).unwrap();
     assert!(catalog.get("weather").is_some() && !catalog.has_origins());
+}
+
+#[tokio::test]
+async fn the_list_of_groups_has_no_start_markers() {
+    let nodes = Nodes::start(1, 1);
+    let node = FakeNode { node: NodeId(1), store: nodes.store.clone() };
+    for group in ["readers", "$start/readers"] {
+        Hub::claim(&node, P0, group, MemberId(1), 1).await.unwrap();
+    }
+    let (connection, _) = connect(&nodes).await;
+    let reply = call(&connection, Request::GroupList(P0)).await;
+    assert!(matches!(&reply, Reply::GroupNames(names) if *names == ["readers"]), "{reply:?}");
 }

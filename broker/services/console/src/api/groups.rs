@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fleetline_hub::stream::{CheckpointInfo, GroupDescription, ReadFrom};
 use fleetline_types::PartitionId;
-use fleetline_types::streams::is_hub_group;
+use fleetline_types::streams::{group_of_start_marker, is_hub_group};
 use serde_json::{Value, json};
 
 use super::concurrent::within;
@@ -22,7 +22,8 @@ const CHECKPOINTS_MAX: usize = 512;
 pub(crate) async fn get(console: &Console, call: &Call) -> Value {
     let partitions: Vec<PartitionId> = (0..console.devices.partitions()).map(PartitionId).collect();
     let names = within(partitions.clone(), COUNTS_WAIT, |id| async move { console.hub.group_list(id).await });
-    let all: BTreeSet<String> = names.await.into_iter().flatten().flatten().collect();
+    let mut all: BTreeSet<String> = names.await.into_iter().flatten().flatten().collect();
+    all.retain(|name| group_of_start_marker(name).is_none());
     let only = call.parameter("group");
     let names: Vec<&String> =
         all.iter().filter(|name| only.as_ref().is_none_or(|only| only == *name)).collect();

@@ -106,3 +106,11 @@ async fn an_unknown_group_is_not_created() {
     }
     assert_eq!(world.get("groups").await["names"], json!([]));
 }
+
+#[tokio::test]
+async fn a_start_marker_is_not_listed_as_a_group() {
+    let world = World::new();
+    consume(&world).await;
+    world.hub.node(1).claim(PartitionId(0), "$start/site/7", MemberId(1234), 1).await.unwrap();
+    assert_eq!(world.get("groups").await["names"], json!([GROUP]));
+}
