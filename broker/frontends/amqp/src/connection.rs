@@ -145,6 +145,9 @@ pub(crate) enum Done {
     Nothing,
 }
 
+/// The reason in [`Front::ended`] when the client has sent `close`.
+const CLOSED_BY_PEER: &str = "closed_by_peer";
+
 pub(crate) type Request = BoxFuture<'static, Done>;
 
 /// A delivery of telemetry that waits for room in its partition.
@@ -326,7 +329,7 @@ impl Front {
                     tracing::debug!(%error, by_peer, "amqp connection ends");
                 }
                 self.ended = Some(match (by_peer, error) {
-                    (true, _) => "closed_by_peer",
+                    (true, _) => CLOSED_BY_PEER,
                     (false, Some(_)) => "error",
                     (false, None) => "closed",
                 });

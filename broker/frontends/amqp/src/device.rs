@@ -219,7 +219,8 @@ impl Device {
         let Some(at) = self.links.iter().position(|link| link.id == id) else { return };
         let link = self.links.swap_remove(at);
         match link.node {
-            DeviceNode::Commands => self.release_commands(),
+            // A device that has crashed detaches nothing, but its next connection can take the session over.
+            DeviceNode::Commands => self.release_commands(self.is_ending),
             DeviceNode::Twin if link.to_device => self.twin.detached(),
             DeviceNode::Methods if link.to_device => self.drop_methods(),
             _ => {}
@@ -297,11 +298,11 @@ impl Device {
         self.is_open && self.conversation.commands.is_expected()
     }
 
-    /// The link for commands has ended. The next link gets its messages again, except those that are being settled. The
-    /// oldest unsettled message is abandoned, so that its delivery counts.
-    pub(crate) fn release_commands(&mut self) {
+    /// The link for commands has ended. The next link gets its messages again, except those that are being settled. If the
+    /// device may have crashed, the oldest unsettled message is abandoned, so that its delivery counts.
+    pub(crate) fn release_commands(&mut self, may_be_crash: bool) {
         let Commands { fetched, open } = *self.commands.take().unwrap_or_default();
-        let oldest = open.values().copied().min();
+        let oldest = open.values().copied().min().filter(|_| may_be_crash);
         let others = open.into_values().filter(|sequence| Some(*sequence) != oldest);
         self.conversation.commands.restart(fetched.into_iter().map(|row| row.sequence).chain(others));
         if let Some(sequence) = oldest {

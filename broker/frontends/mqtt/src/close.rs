@@ -31,6 +31,13 @@ impl Close {
         // [MQTT-3.14.4-3], [MQTT5-3.1.2-8]: only this reason code cancels the will.
         Close { reason: reason::SUCCESS, graceful: code == reason::SUCCESS, expiry_secs, why: "disconnect" }
     }
+
+    /// Whether the client may have crashed. It hasn't if it has disconnected normally, or if the hub ends the connection
+    /// because the node stops or the credential has lapsed.
+    pub(crate) fn may_be_crash(self) -> bool {
+        let by_hub = [reason::SERVER_SHUTTING_DOWN, reason::MAXIMUM_CONNECT_TIME, reason::NOT_AUTHORIZED];
+        !self.graceful && !by_hub.contains(&self.reason)
+    }
 }
 
 impl From<End> for Close {

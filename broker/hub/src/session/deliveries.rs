@@ -1,7 +1,8 @@
 //! Counts the deliveries of commands that a session never settles.
 //!
-//! When a connection or an AMQP link ends, its front end abandons the oldest command that the device has received and not
-//! settled. The later commands may only have waited behind that command, so their deliveries don't count.
+//! When a connection is lost or taken over, its front end abandons the oldest command that the device has received and not
+//! settled. The later commands may only have waited behind that command, so their deliveries don't count. Nothing counts
+//! when the device disconnects normally, its token expires, or the node stops.
 //!
 //! A device that has crashed often reconnects before its old connection ends, and the leader refuses the settlements of a
 //! fenced session. [`NoteDelivery`] covers that case. A command that is settled at its first delivery costs no further entry.

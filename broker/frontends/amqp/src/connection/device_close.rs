@@ -15,7 +15,7 @@ use fleetline_hub::session::{self, Ending};
 use fleetline_types::PartitionId;
 use futures::FutureExt;
 
-use super::{Done, Front};
+use super::{CLOSED_BY_PEER, Done, Front};
 use crate::device::Device;
 
 /// The queues of an ended connection. The number is rounded up to a multiple of the number of partitions.
@@ -45,9 +45,10 @@ impl Front {
         }
         let per_partition = u64::from(QUEUES.div_ceil(self.context.gateway.hub.partitions().max(1)));
         let mut queues: BTreeMap<(PartitionId, u64), Queue> = BTreeMap::new();
+        let may_be_crash = self.ended != Some(CLOSED_BY_PEER) && !self.is_stopping();
         for id in open {
             let Some(mut device) = self.forget_device(id) else { continue };
-            device.release_commands();
+            device.release_commands(may_be_crash);
             if device.has_duties() {
                 // Its settlements would be lost if it reconnected while it waits.
                 self.close_in_order(Queue::from([device]));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use fleetline_amqp::DeliveryState;
 use fleetline_amqp::message::{FORMAT_BATCH, Message, Properties};
-use fleetline_amqp::performative::Role;
+use fleetline_amqp::performative::{Close, Performative, Role};
 use fleetline_amqp::value::Value;
 use fleetline_devices::{AckMode, CommandRow, DeviceKey, Property};
 use fleetline_hub::devices::hub::MethodCall;
@@ -306,7 +306,7 @@ async fn batch_with_a_bad_message() {
     assert_eq!(world.bodies(), ["3"]);
 }
 
-/// What a link had and didn't settle comes again, in order. Only the oldest message has a higher count.
+/// What a link had and didn't settle comes again, in order, without a higher count.
 #[tokio::test(start_paused = true)]
 async fn commands_of_a_lost_link() {
     let world = World::new().await;
@@ -321,7 +321,23 @@ async fn commands_of_a_lost_link() {
         let (_, _, payload) = client.delivery(commands).await;
         assert_eq!(body(&payload), at.to_string());
         let count = Message::parse(&payload).unwrap().message_annotations.get("iothub-deliverycount");
-        assert_eq!(count, Some(Value::Ubyte(u8::from(at == 1))));
+        assert_eq!(count, Some(Value::Ubyte(0)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_normal_close_does_not_count_as_a_delivery() {
+    let world = World::new().await;
+    world.hub.raise_level(4);
+    world.command("a", command("waits"));
+    for _ in 0..2 {
+        let mut client = world.device("a").await;
+        let commands = client.receiver(COMMANDS, 10).await;
+        let (_, _, payload) = client.delivery(commands).await;
+        let count = Message::parse(&payload).unwrap().message_annotations.get("iothub-deliverycount");
+        assert_eq!(count, Some(Value::Ubyte(0)));
+        client.send(0, &Performative::Close(Close::default()), &[]).await;
+        assert_eq!(client.closed().await, "-");
     }
 }
 
@@ -385,9 +401,7 @@ async fn drained_commands() {
     assert_eq!(body(&client.delivery(commands).await.2), "one");
     let flow = client
         .find(|seen| match seen.performative {
-            fleetline_amqp::performative::Performative::Flow(flow) if flow.handle == Some(commands) => {
-                Some(flow)
-            }
+            Performative::Flow(flow) if flow.handle == Some(commands) => Some(flow),
             _ => None,
         })
         .await;

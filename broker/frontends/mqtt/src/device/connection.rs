@@ -347,7 +347,7 @@ where
         let running = self.work.take().filter(|running| running.must_finish);
         let ending = Ending {
             running: running.map(|running| running.future.map(drop).boxed()),
-            duties: self.session.take_duties(),
+            duties: self.session.take_duties(close.may_be_crash()),
             sent: self.session.sent(),
             graceful: close.graceful,
         };

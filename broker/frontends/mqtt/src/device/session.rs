@@ -407,10 +407,11 @@ impl Session {
         self.conversation.next(room, listens)
     }
 
-    /// The requests that must be completed after the connection has ended. The oldest unacknowledged command is abandoned, so
-    /// that its delivery counts.
-    pub(crate) fn take_duties(&mut self) -> Vec<Work> {
-        if let Some(sequence) = self.deliveries.drain(..).filter_map(|delivery| delivery.sequence).min() {
+    /// The requests that must be completed after the connection has ended. If the device may have crashed, its oldest
+    /// unacknowledged command is abandoned, so that the delivery counts.
+    pub(crate) fn take_duties(&mut self, may_be_crash: bool) -> Vec<Work> {
+        let oldest = self.deliveries.drain(..).filter_map(|delivery| delivery.sequence).min();
+        if may_be_crash && let Some(sequence) = oldest {
             self.conversation.push(Work::Settle { request: (), sequence, settle: Settle::Abandon });
         }
         self.conversation.take_duties()

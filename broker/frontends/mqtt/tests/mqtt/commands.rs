@@ -215,3 +215,23 @@ async fn an_acknowledgement_for_an_earlier_connection_completes_no_other_command
     settle().await;
     assert_eq!(world.view("a").commands, 1);
 }
+
+/// The first connection is lost, so the later ones record their deliveries in advance.
+#[tokio::test(start_paused = true)]
+async fn normal_disconnects_do_not_count_as_deliveries() {
+    let world = World::new().await;
+    world.hub.raise_level(4);
+    let mut client = world.connect("a").await;
+    client.subscribe(1, &[(COMMANDS, QoS::AtLeastOnce)]).await;
+    world.command("a", b"waits");
+    assert_eq!(bodies(&arrived(&mut client).await), ["waits"]);
+    drop(client);
+    settle().await;
+    for connection in 0..12 {
+        let mut client = world.connect("a").await;
+        assert_eq!(bodies(&arrived(&mut client).await), ["waits"], "connection {connection}");
+        client.disconnect(0).await;
+        settle().await;
+    }
+    assert_eq!(world.view("a").commands, 1);
+}

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! A delivery is counted when it is abandoned. A delivery that nobody settles leaves its token in the row, and is counted
-//! before the next delivery.
+//! before the next delivery. A session that is closed takes its token back.
 
 use fleetline_state::{KeyKind, StateBatch, StateError};
 use fleetline_types::{mutant, situation};
@@ -171,7 +171,7 @@ impl DeviceState {
         let Some(row) = self.row::<CommandRow>(KeyKind::Command, &key.numbered(note.sequence))? else {
             return Ok(DeviceReply::default());
         };
-        let token = format!("session-{}", note.epoch);
+        let token = session_token(note.epoch);
         let command = if note.session_ended {
             // Another receiver may have the message, so only the next delivery can end it.
             self.put_command(key, &CommandRow { deliveries: row.deliveries.saturating_add(1), ..row }, out);
@@ -182,6 +182,24 @@ impl DeviceState {
             self.deliver(key, row, &token, 0, out)?
         };
         Ok(DeviceReply { command, ..DeviceReply::default() })
+    }
+
+    /// Withdraws the [`NoteDelivery`] of a session that its gateway closes. The gateway has abandoned the message before, if
+    /// the delivery counts. Gateways note only the first message of a queue.
+    pub(super) fn withdraw_delivery(
+        &mut self,
+        key: &DeviceKey,
+        epoch: u64,
+        out: &mut StateBatch,
+    ) -> Result<(), StateError> {
+        if self.level < NoteDelivery::LEVEL || self.queue(key)?.count == 0 {
+            return Ok(());
+        }
+        let first = self.scan::<CommandRow>(KeyKind::Command, &key.numbered_prefix(), 1)?.pop();
+        if let Some((_, row)) = first.filter(|(_, row)| row.lock_token == session_token(epoch)) {
+            self.put_command(key, &CommandRow { lock_token: String::new(), ..row }, out);
+        }
+        Ok(())
     }
 
     /// Begins a delivery of an unlocked message. Ends the message instead if it has had all its deliveries.
@@ -281,6 +299,11 @@ impl DeviceState {
         }
         Ok(DeviceReply::default())
     }
+}
+
+/// The token that a [`NoteDelivery`] leaves in a message's row.
+fn session_token(epoch: u64) -> String {
+    format!("session-{epoch}")
 }
 
 /// Whether a receiver holds a lock on the message.

@@ -108,6 +108,7 @@ impl DeviceState {
     pub(super) fn close_session(&mut self, close: &CloseSession, out: &mut StateBatch) -> Applied {
         let key = &close.key;
         let session = self.live_session(key, close.epoch)?;
+        self.withdraw_delivery(key, close.epoch, out)?;
         let graceful = close.graceful && !mutant("a will is sent although its device said good-bye");
         if let (Some(will), false) = (&session.will, graceful) {
             situation("a device goes without a word, and leaves a will");

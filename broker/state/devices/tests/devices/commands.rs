@@ -432,3 +432,14 @@ fn a_noted_delivery_is_no_lock_and_needs_level_4() {
     hub.state.set_level(3);
     hub.refused(note(epoch, sequences[0], true), ErrorCode::ArgumentInvalid);
 }
+
+#[test]
+fn a_closed_session_withdraws_its_noted_delivery() {
+    let (mut hub, sequences) = at_level_4(&["a"]);
+    for number in 0..=DELIVERIES_MAX {
+        let epoch = hub.open(&d(), place(1, number.into())).session.epoch;
+        assert_eq!(hub.ok(note(epoch, sequences[0], false)).command.unwrap().deliveries, 0);
+        hub.ok(close(&d(), epoch, true));
+    }
+    assert_eq!(waiting(&hub), ["a"]);
+}
