@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use fleetline_amqp::{PeerOutcome, SentId};
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
+use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::{Hub, ReadFrom};
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_runtime::page::{Page, Record};
@@ -39,6 +40,8 @@ const SHARED_LEVEL: u32 = 4;
 const UNSAVED_PAGES_MAX: u64 = 256;
 /// How long an ended link tries to unlock its notifications. Otherwise their locks expire.
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(5);
+
+static STALL_LOG: LogLimit = LogLimit::new();
 
 /// A notification.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -209,6 +212,11 @@ impl Receiver {
             } else if page.next.0 > offset && self.complete(partition, is_shared, offset).await? {
                 tracing::warn!(%partition, offset, "a file notification was deleted before a service completed it");
             }
+        }
+        if queue.is_stalled(self.devices.now_ms())
+            && let Some(suppressed) = STALL_LOG.allow(partition.0)
+        {
+            tracing::warn!(%partition, suppressed, "new file notifications wait, because a service doesn't complete or abandon earlier notifications");
         }
         if queue.is_full() { Ok(None) } else { self.take_new(partition, cursor).await }
     }

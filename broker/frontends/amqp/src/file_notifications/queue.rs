@@ -76,6 +76,11 @@ impl Queue {
         self.pending.len() >= PENDING_MAX
     }
 
+    /// Whether the queue is full of notifications whose locks have expired.
+    pub(super) fn is_stalled(&self, now_ms: u64) -> bool {
+        self.is_full() && self.pending.values().all(|lock| lock.until_ms <= now_ms)
+    }
+
     /// The offsets of the pending notifications that no other receiver has locked.
     pub(super) fn available(&self, receiver: u64, now_ms: u64) -> Vec<u64> {
         let is_available = |lock: &Lock| lock.holder == receiver || lock.until_ms <= now_ms;
@@ -175,6 +180,7 @@ mod tests {
         let full = PENDING_MAX as u64;
         assert!((0..full).all(|offset| queue.lock(offset, 1, 0)));
         assert!(!queue.lock(full, 1, 0));
+        assert!(!queue.is_stalled(LOCK_MS - 1) && queue.is_stalled(LOCK_MS));
         for _ in 0..DELIVERIES_MAX {
             assert!(queue.lock(0, 1, 0) && queue.give_back(0, 1));
         }
