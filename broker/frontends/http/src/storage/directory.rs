@@ -185,9 +185,7 @@ impl Directory {
         // The node has left or has another store. Another node may have its volume, or a copy that an operator has made.
         self.cluster.refresh_settings().await?;
         for (node, description) in self.describe_everywhere(blob).await? {
-            let is_copy = description.file.as_ref().is_some_and(|(found, _)| {
-                found.size == location.size && found.modified_ms >= location.modified_ms
-            });
+            let is_copy = description.file.as_ref().is_some_and(|(found, _)| is_copy_of(location, found));
             if is_copy || description.store == location.store {
                 return Ok(Located::at(node, description));
             }
@@ -388,13 +386,13 @@ impl Directory {
     // ---- upkeep
 
     /// Removes what this node has missed in a partition: its replaced copies, and the locations of its deleted and expired
-    /// files.
+    /// files. It also records the files that an operator has copied into a shared directory.
     pub(super) async fn sweep(&self, partition: PartitionId) -> Result<(), StorageError> {
         let store = self.store_id().await?;
         let mut scan = FILE_LOCATIONS.scan(&*self.devices, partition, "");
         while let Some(page) = scan.next_page().await? {
             for entry in page {
-                if let Err(error) = self.sweep_file(&store, &entry.value).await {
+                if let Err(error) = self.sweep_file(partition, &store, &entry).await {
                     tracing::debug!(?error, "a file is left for the next sweep");
                 }
             }
@@ -402,18 +400,30 @@ impl Directory {
         Ok(())
     }
 
-    async fn sweep_file(&self, store: &str, location: &Location) -> Result<(), StorageError> {
+    async fn sweep_file(
+        &self,
+        partition: PartitionId,
+        store: &str,
+        entry: &Entry<Location>,
+    ) -> Result<(), StorageError> {
+        let location = &entry.value;
         let blob = &location.blob;
-        let is_here = self.objects.find(blob).await?.is_some();
+        let here = self.objects.find(blob).await?;
         if location.store == store {
-            return if is_here { Ok(()) } else { self.forget_location(blob).await };
+            return if here.is_some() { Ok(()) } else { self.forget_location(blob).await };
         }
-        if !is_here {
-            return Ok(());
-        }
-        // If the store of the location has left the cluster, this copy may be the only one.
+        let Some(found) = here else { return Ok(()) };
         let holder = STORE_ID.call(&*self.cluster, NodeId(location.node), &(), OPTIONAL_TIMEOUT).await?;
-        if holder == location.store { self.drop_replaced(blob).await } else { Ok(()) }
+        if !is_copy_of(location, &found) {
+            // If the store of the location has left the cluster, this older content may be all that remains.
+            return if holder == location.store { self.drop_replaced(blob).await } else { Ok(()) };
+        }
+        // A copy stays, because the operator may be about to give up the store of the original.
+        if holder == store {
+            let moved = self.location_here(blob, &found).await?;
+            FILE_LOCATIONS.put(&*self.devices, partition, &entry.key, entry.version, Some(&moved)).await?;
+        }
+        Ok(())
     }
 
     /// Whether this node has files in a store that other nodes don't share. `None` if no other node answers.
@@ -495,7 +505,36 @@ impl Directory {
     }
 }
 
+/// Whether a file in another store is a copy of the file at a location. Tools such as `tar` keep only whole seconds of its time.
+fn is_copy_of(location: &Location, found: &Found) -> bool {
+    let whole_seconds_ms = location.modified_ms - location.modified_ms % 1000;
+    found.size == location.size
+        && (found.modified_ms >= location.modified_ms || found.modified_ms == whole_seconds_ms)
+}
+
 /// With an empty ID, this is the start of the keys of all blocks of the file.
 fn block_key(blob: &str, id: &[u8]) -> String {
     [digest(blob), hex(id)].join("/")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_has_the_same_size_and_is_not_older() {
+        let location = Location {
+            blob: "d/f".to_owned(),
+            store: "a".to_owned(),
+            node: 1,
+            size: 3,
+            modified_ms: 5500,
+            etag: String::new(),
+        };
+        let is_copy = |(size, modified_ms)| {
+            is_copy_of(&location, &Found { size, modified_ms, modified: String::new(), etag: String::new() })
+        };
+        assert_eq!([(3, 5500), (3, 9000), (3, 5000)].map(is_copy), [true; 3]);
+        assert_eq!([(4, 5500), (3, 5499), (3, 4000)].map(is_copy), [false; 3]);
+    }
 }

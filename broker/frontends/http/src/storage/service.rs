@@ -119,7 +119,7 @@ impl Service for UploadService {
         let what = format!(
             "uploaded files have only one copy, on node {node}: they are unavailable while it is down, and lost with its disk"
         );
-        let todo = "set the option `objects` to a store that all nodes share, and move the files there";
+        let todo = "set the option `objects` to a store that all nodes share, and then copy the files there";
         vec![Finding { node: Some(node), ..issue("uploads-one-copy", "", what, todo) }]
     }
 }

@@ -243,6 +243,23 @@ async fn health_reports_files_with_one_copy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn files_that_an_operator_copies_to_another_store_are_kept_and_served() {
+    let [one, two, _three] = cluster().await;
+    assert_eq!(two.put(&begin(&one.world, "f").await, b"content").await, 201);
+    one.store.put(&Path::from("uploads/d/f"), b"content".to_vec().into()).await.unwrap();
+    sleep(SWEPT).await;
+    assert_eq!(one.count("uploads").await, 1, "the copy was taken for replaced content");
+
+    // Nodes that share a directory have the same store ID.
+    for node in [&one, &two] {
+        node.store.put(&Path::from("store-id"), b"shared".to_vec().into()).await.unwrap();
+    }
+    sleep(SWEPT).await;
+    one.set_reachable(2, false);
+    assert_eq!(one.download().await.as_deref(), Ok("content"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn nodes_that_share_a_directory_keep_its_files() {
     let one = Node::start(None, 1, Arc::default()).await;
     let two = Node::start(Some(&one), 2, one.store.clone()).await;
