@@ -19,7 +19,6 @@
 #[allow(missing_docs)]
 mod compat;
 pub mod connections;
-pub mod cut_off;
 pub mod drain;
 mod fair_queue;
 pub mod feedback;

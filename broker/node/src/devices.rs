@@ -34,8 +34,7 @@ use fleetline_cluster::{ControlCommand, ControlState};
 use fleetline_config::NodeConfig;
 use fleetline_devices::{ConnectionPlace, DeviceAnswer, Request};
 use fleetline_env::Clock as _;
-use fleetline_hub::devices::connections::{Connections, Link};
-use fleetline_hub::devices::cut_off::end_when_cut_off;
+use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::{DeviceHub, GatewayAnswer, GatewayCall, Leaders, LeaseState};
 use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::{Appended, HubError};
@@ -45,7 +44,7 @@ use fleetline_partition::HubTime;
 use fleetline_raft_driver::{CallError, Driver};
 use fleetline_raft_transport::Lane;
 use fleetline_runs::{Committed, RunAnswer, RunCommit, RunRequest};
-use fleetline_types::{GroupId, NodeId, PartitionId, Term, partition_of_key};
+use fleetline_types::{GroupId, NodeId, PartitionId, Term};
 use futures::FutureExt;
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
@@ -175,19 +174,9 @@ impl NodeDevices {
         tasks.spawn(self.clone().follow_settings());
         tasks.spawn(self.clone().follow_leaders());
         tasks.spawn(self.clone().recheck_connections());
-        tasks.spawn(self.clone().end_cut_off_connections());
         tasks.spawn(self.clone().lead());
         tasks.spawn(self.clone().send_deferred_wakes());
         tasks.spawn(self.clone().poll_clocks());
-    }
-
-    async fn end_cut_off_connections(self: Arc<Self>) {
-        let count = self.partitions;
-        let partition_of = move |link: &Link| {
-            link.has_device_session().then(|| partition_of_key(link.key.device.as_bytes(), count))
-        };
-        let partitions = Vec::from_iter((0..count).map(PartitionId));
-        end_when_cut_off(&*self, &self.connections, partitions, partition_of).await;
     }
 
     async fn follow_settings(self: Arc<Self>) {

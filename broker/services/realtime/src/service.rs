@@ -8,8 +8,6 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_hub::cluster::{Cluster, ServiceCallHandler, ServiceId};
-use fleetline_hub::devices::cut_off::CUT_OFF_AFTER;
-use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_runtime::Service;
 use fleetline_runtime::health::Finding;
@@ -193,35 +191,7 @@ impl Realtime {
 
     /// Follows the settings, maintains directories and memberships, and runs the bridges, until it is dropped.
     pub async fn run(self: Arc<Self>) {
-        tokio::join!(
-            self.maintain(),
-            self.group_repair.run(),
-            self.end_when_cut_off(),
-            self.bridges.run(&self.cluster)
-        );
-    }
-
-    /// Disconnects the clients of a node that stays without a settings lease, because the messages of other nodes don't reach
-    /// them (P36). Counting checks instead of time keeps a pause of this process from disconnecting anyone.
-    async fn end_when_cut_off(&self) {
-        let devices = self.cluster.devices();
-        let mut lost_for = Duration::ZERO;
-        loop {
-            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
-            let is_lost = self.registry.count() > 0 && devices.settings_lease() == LeaseState::Lost;
-            lost_for = if is_lost { lost_for + MAINTENANCE_INTERVAL } else { Duration::ZERO };
-            if lost_for >= CUT_OFF_AFTER {
-                lost_for = Duration::ZERO;
-                let count = self.registry.count();
-                tracing::warn!(
-                    count,
-                    "closing SignalR connections, because this node can't reach the cluster"
-                );
-                for member in self.registry.all() {
-                    member.outbox.end(End::Retry("this node can't reach the cluster"));
-                }
-            }
-        }
+        tokio::join!(self.maintain(), self.group_repair.run(), self.bridges.run(&self.cluster));
     }
 
     async fn maintain(&self) {

@@ -115,8 +115,7 @@ impl Topics {
             outages: self.bridge_outages.clone(),
         };
         let streams = run_topic_streams(self.cluster.clone(), broker.partitions().collect());
-        let cut_off = broker.sessions.end_cut_off_connections(&self.connections);
-        futures::future::join4(run_cleanup(broker), run_bridges(Arc::new(bridges)), streams, cut_off).await;
+        futures::future::join3(run_cleanup(broker), run_bridges(Arc::new(bridges)), streams).await;
     }
 
     /// Waits until the hub has topic partitions, and creates them for its first bridge. `None`: the node is stopping.

@@ -271,19 +271,18 @@ async fn a_node_catches_up_with_the_groups_of_its_users() {
     assert_eq!([client.number().await, client.number().await], [2, 3]);
 }
 
+/// The remaining nodes of a cluster without a majority have no lease either, and their clients have nowhere else to go.
 #[tokio::test(start_paused = true)]
-async fn only_a_node_that_stays_cut_off_disconnects_its_clients() {
+async fn a_node_without_a_lease_keeps_its_clients() {
     let (world, nodes) = World::cluster(1).await;
     let node = &nodes[0];
     let mut client = Client::join(&world, node, "chat", None).await;
-    for (secs, is_open) in [(5, true), (12, false)] {
+    node.cluster.set_lease(LeaseState::Lost);
+    for _ in 0..12 {
         client.say(&fleetline_signalr::Message::Ping).await;
-        node.cluster.set_lease(LeaseState::Lost);
-        tokio::time::sleep(Duration::from_secs(secs)).await;
-        node.cluster.set_lease(LeaseState::Held);
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        assert_eq!(node.tier.is_watched("chat").await, Ok(is_open), "{secs} s");
+        tokio::time::sleep(Duration::from_secs(5)).await;
     }
+    assert_eq!(node.tier.is_watched("chat").await, Ok(true));
 }
 
 /// A user is taken out of a group while a connection of it joins with what it has read before.

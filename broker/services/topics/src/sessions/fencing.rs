@@ -16,7 +16,6 @@ use std::time::Duration;
 use fleetline_devices::{ConnectionPlace, DeviceKey, Wake};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::connections::{Connections, Link};
-use fleetline_hub::devices::cut_off::end_when_cut_off;
 use fleetline_hub::devices::hub::{GatewayCall, WakeCall};
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::Codec;
@@ -111,14 +110,6 @@ async fn end_if_stale(sessions: &Sessions, link: Arc<Link>, place: ConnectionPla
 }
 
 impl Sessions {
-    /// Ends connections whenever this node is cut off from their sessions, until it is cancelled.
-    pub(crate) async fn end_cut_off_connections(&self, connections: &Connections) {
-        let home =
-            |link: &Link| link.key.device.strip_prefix(KEY_PREFIX).map(|client| self.documents.home(client));
-        let partitions = Vec::from_iter(self.documents.partitions());
-        end_when_cut_off(&*self.devices, connections, partitions, home).await;
-    }
-
     /// Closes the connection that has lost a session.
     pub(super) async fn end_connection(&self, client: &str, place: ConnectionPlace, up_to: u64) {
         let node = NodeId(place.node);
