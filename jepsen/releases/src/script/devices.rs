@@ -369,6 +369,9 @@ pub(super) async fn identities_of_level_4(script: &mut Script<'_>) {
     let epoch = script.live("rotated");
     script.device(put(key("rotated"), Condition::any(), with("dGhpcmQ=")), true).await;
     assert_eq!(script.live("rotated"), epoch);
+    // The end of a session on a silent node.
+    let lost = CloseSession { key: key("rotated"), epoch, fence: true, ..CloseSession::default() };
+    script.device(Op::CloseSession(lost), true).await;
     script.device(put(key("retired"), Condition::absent(), DeviceSpec::default()), true).await;
     script
         .device(Op::DeleteDevice(DeleteDevice { key: key("retired"), condition: Condition::any() }), true)
