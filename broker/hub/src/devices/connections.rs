@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -57,6 +57,8 @@ pub struct Link {
     epoch: AtomicU64,
     /// Sessions up to this epoch are over.
     over_up_to: AtomicU64,
+    /// Whether its session is known to have ended without a takeover.
+    is_interrupted: AtomicBool,
     /// Its records up to this number are stored.
     acked: AtomicU64,
     /// Bits of [`Link::DESIRED`] and its like.
@@ -114,6 +116,7 @@ impl Link {
             has_device_session: false,
             epoch: AtomicU64::new(0),
             over_up_to: AtomicU64::new(0),
+            is_interrupted: AtomicBool::new(false),
             acked: AtomicU64::new(0),
             bits: AtomicU32::new(0),
             opened_empty: AtomicU8::new(0),
@@ -197,6 +200,17 @@ impl Link {
     pub fn end_up_to(&self, epoch: u64) {
         self.over_up_to.fetch_max(epoch, Ordering::AcqRel);
         self.waker.wake();
+    }
+
+    /// Ends a session that no other connection has taken over, so its client should reconnect.
+    pub fn interrupt(&self) {
+        self.is_interrupted.store(true, Ordering::Release);
+        self.end_up_to(self.epoch());
+    }
+
+    /// Whether [`Link::interrupt`] has ended its session.
+    pub fn is_interrupted(&self) -> bool {
+        self.is_interrupted.load(Ordering::Acquire)
     }
 
     /// Its records up to this number are stored.

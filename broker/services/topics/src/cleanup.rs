@@ -218,6 +218,27 @@ mod tests {
         assert_eq!(owned, [("new", true), ("old", false)]);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn only_a_session_with_another_owner_counts_as_taken_over() {
+        let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
+        hub.put(PARTITIONS_SETTING, "1".to_owned());
+        let connections = Connections::new(1);
+        let topics = Topics::new(hub.node(1), connections.clone(), TopicsOptions::default());
+        let broker = topics.opened().unwrap();
+        let [taken, ended] = ["/taken", "/ended"].map(|key| connections.register(DeviceKey::device(key)));
+        taken.link.opened(1);
+        ended.link.opened(1);
+        let opening = OpenRequest { client: "taken".to_owned(), ..OpenRequest::default() };
+        let elsewhere = ConnectionPlace { node: 2, incarnation: 1, connection: 1 };
+        broker.sessions.open(&opening, &elsewhere, || true).await.unwrap();
+        let no_owners = [u64::from(PartitionId::of_topics(0).0)];
+        crate::sessions::fencing::on_call(&broker.sessions, &connections, NodeId(1), &no_owners)
+            .await
+            .unwrap();
+        assert!(taken.link.is_over() && !taken.link.is_interrupted());
+        assert!(ended.link.is_over() && ended.link.is_interrupted());
+    }
+
     /// With this many sessions, the regular interval is 30 seconds.
     #[tokio::test(start_paused = true)]
     async fn a_node_that_may_have_missed_the_end_of_a_session_gets_an_early_sweep() {

@@ -9,9 +9,11 @@ use std::time::Duration;
 
 use fleetline_access::revocation::Grant;
 use fleetline_amqp::{Error, condition};
-use fleetline_devices::{DeviceKey, EDGE_MODULES, Request, Verify};
+use fleetline_devices::{Ask, DeviceKey, EDGE_MODULES, Request, Verify};
+use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::session::{self, OpenError};
 use fleetline_iothub::errors::ErrorCode;
+use fleetline_types::PartitionId;
 use tokio::sync::oneshot;
 
 use super::{Done, Front};
@@ -22,10 +24,39 @@ use crate::tokens::{Auth, Signer};
 /// How long the links of an ended session wait for the leader to say why it has ended.
 const REASON_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The error for an ended session whose credential isn't known to be refused.
+/// The error for a session that a newer one has replaced, or whose connection has no valid token.
 fn taken_over() -> Error {
     let text = "the device's session has ended: it has connected elsewhere, or may not connect any more";
     Error::new(condition::LINK_CREATION_CONFLICT, text)
+}
+
+/// The error for a session that has ended for another reason, such as a silent node. SDKs reconnect after it.
+fn interrupted() -> Error {
+    errors::of_code(ErrorCode::ServiceUnavailable, "the device's session has ended; connect again")
+}
+
+/// Asks the leader why the session with this epoch has ended. `None` if it doesn't answer.
+async fn reason_of_end(
+    hub: &dyn DeviceHub,
+    partition: PartitionId,
+    verify: Verify,
+    epoch: u64,
+) -> Option<Error> {
+    let ask = Ask { key: verify.key.clone(), epoch: 0, after: 0, limit: 1 };
+    if let Some(refusal) = hub.ask(partition, Request::Verify(verify)).await.ok()?.error {
+        return Some(if refusal.code == ErrorCode::IotHubUnauthorized.number() {
+            // The leader's text would tell a stolen key's holder whether the device still exists.
+            errors::of_code(
+                ErrorCode::IotHubUnauthorized,
+                "the device was deleted, or its credential was removed",
+            )
+        } else {
+            errors::of_refusal(&refusal)
+        });
+    }
+    let views = hub.ask(partition, Request::Get(ask)).await.ok()?.views;
+    let session = views.into_iter().next().and_then(|view| view.session);
+    Some(if session.is_some_and(|session| session.epoch > epoch) { taken_over() } else { interrupted() })
 }
 
 impl Front {
@@ -106,22 +137,14 @@ impl Front {
         let Some(device) = self.devices.get_mut(&id).filter(|device| !device.is_ending) else { return };
         device.is_ending = true;
         device.drop_methods();
-        let (partition, key) = (device.partition, device.key().clone());
+        let (partition, key, epoch) = (device.partition, device.key().clone(), device.link().epoch());
         let Ok((presented, _)) = self.device_login(&key) else { return self.end_device(id, &taken_over()) };
-        let request = Request::Verify(Verify { key, proof: presented.proof });
+        let verify = Verify { key, proof: presented.proof };
         let hub = self.context.gateway.hub.clone();
         self.jobs.push(Box::pin(async move {
-            let answer = tokio::time::timeout(REASON_TIMEOUT, hub.ask(partition, request)).await;
-            let refusal = answer.ok().and_then(Result::ok).and_then(|answer| answer.error);
-            let error = match refusal {
-                // The leader's text would tell a stolen key's holder whether the device still exists.
-                Some(refusal) if refusal.code == ErrorCode::IotHubUnauthorized.number() => errors::of_code(
-                    ErrorCode::IotHubUnauthorized,
-                    "the device was deleted, or its credential was removed",
-                ),
-                Some(refusal) => errors::of_refusal(&refusal),
-                None => taken_over(),
-            };
+            let reason = reason_of_end(hub.as_ref(), partition, verify, epoch);
+            let error =
+                tokio::time::timeout(REASON_TIMEOUT, reason).await.ok().flatten().unwrap_or_else(interrupted);
             Done::SessionEnded { device: id, error }
         }));
     }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use fleetline_devices::{AuthRow, Condition, DeleteDevice, DeviceKey, DeviceSpec, Op, PutDevice};
+use fleetline_devices::{
+    AuthRow, CloseSession, Condition, DeleteDevice, DeviceKey, DeviceSpec, Op, PutDevice,
+};
 
 use crate::integration::client::{Client, data};
 use crate::integration::world::{DEVICE_KEY, POLICY_KEY, World};
@@ -66,4 +68,15 @@ async fn a_deleted_device_is_not_told_of_a_takeover() {
         .hub
         .apply_to(&key, Op::DeleteDevice(DeleteDevice { key: key.clone(), condition: Condition::any() }));
     assert_eq!(client.detached(events).await, "amqp:unauthorized-access");
+}
+
+/// A leader ends the sessions of a silent node like this.
+#[tokio::test(start_paused = true)]
+async fn a_device_whose_session_has_no_successor_is_told_to_retry() {
+    let (world, mut client, events) = connected().await;
+    let key = DeviceKey::device("a");
+    let epoch = world.hub.view(&key).session.unwrap().epoch;
+    let close = CloseSession { key: key.clone(), epoch, fence: true, ..CloseSession::default() };
+    world.hub.apply_to(&key, Op::CloseSession(close));
+    assert_eq!(client.detached(events).await, "amqp:internal-error");
 }

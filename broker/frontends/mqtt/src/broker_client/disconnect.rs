@@ -35,7 +35,9 @@ impl Connection {
         // Acknowledge the messages that are stored by now.
         self.inbound.flush(self.version, &mut output);
         if self.version == Version::V5 && close.reason != reason::SUCCESS {
-            encode::disconnect(&mut output, Version::V5, close.reason);
+            // Some clients never reconnect after a takeover.
+            let code = if self.registered.link.is_interrupted() { reason::SERVER_BUSY } else { close.reason };
+            encode::disconnect(&mut output, Version::V5, code);
         }
         let last = async {
             io.write_all(&output).await?;

@@ -102,9 +102,14 @@ pub(crate) async fn on_call(
 }
 
 async fn end_if_stale(sessions: &Sessions, link: Arc<Link>, place: ConnectionPlace) -> Result<(), HubError> {
-    if sessions.find(client_of(&link)).await?.and_then(|stored| stored.row.owner) != Some(place) {
+    let owner = sessions.find(client_of(&link)).await?.and_then(|stored| stored.row.owner);
+    if owner != Some(place) {
         situation("a connection has lost its session without hearing of it");
-        link.end_up_to(link.epoch());
+        if owner.is_some() {
+            link.end_up_to(link.epoch());
+        } else {
+            link.interrupt();
+        }
     }
     Ok(())
 }
