@@ -97,7 +97,9 @@ impl DeviceState {
         let put = put.cloned().unwrap_or_default();
         let status_reason = DISABLED_BY_RECOVERY.to_owned();
         let spec = DeviceSpec { disabled: true, status_reason, ..stored.unwrap_or_else(|| put.spec.clone()) };
-        self.put_device(&PutDevice { key: key.clone(), spec, condition: Condition::upsert(), ..put }, out)?;
+        let held =
+            PutDevice { key: key.clone(), spec, condition: Condition::upsert(), keeps_status: false, ..put };
+        self.put_device(&held, out)?;
         Ok(DeviceReply::default())
     }
 
@@ -122,7 +124,8 @@ impl DeviceState {
 /// Omitted keys stay as they are, except in a creation, which draws new keys.
 fn replaces_credentials(put: &PutDevice, stored: &DeviceSpec) -> bool {
     let omitted = AuthRow { kind: stored.auth.kind, ..AuthRow::default() };
-    put.spec.auth != stored.auth && (put.spec.auth != omitted || put.condition.kind == Condition::ABSENT)
+    let is_omitted = put.keeps_auth || put.spec.auth == omitted;
+    put.spec.auth != stored.auth && (!is_omitted || put.condition.kind == Condition::ABSENT)
 }
 
 fn as_put(op: &Op) -> Option<&PutDevice> {

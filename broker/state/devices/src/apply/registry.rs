@@ -59,7 +59,11 @@ impl DeviceState {
             Some(old) => {
                 // After lost entries, nobody knows whether a conditional change was accepted. So it must not grant access.
                 let is_unsure = self.lost.any() && put.condition.kind != Condition::UPSERT;
-                let grants = is_unsure && !spec.disabled && (old.spec.disabled || spec.auth != old.spec.auth);
+                // The ETag of a lost successor shows that this identity was deleted, so its credentials must not work.
+                let was_deleted = etag != old.etag && !self.lost.explain_counter(old.etag, etag);
+                let grants = is_unsure
+                    && !spec.disabled
+                    && (old.spec.disabled || was_deleted || spec.auth != old.spec.auth);
                 // Only the operator enables such a device again, because the log's later changes assumed another history.
                 let is_held = self.lost.any() && old.spec.status_reason == DISABLED_BY_RECOVERY;
                 if grants || is_held {

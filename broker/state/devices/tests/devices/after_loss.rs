@@ -127,3 +127,29 @@ fn a_credential_document_whose_access_is_unknown_is_disabled_and_named() {
         }
     }
 }
+
+#[test]
+fn a_change_that_omits_status_and_credentials_disables_only_a_deleted_identity() {
+    let cases = [
+        // The lost change has deleted it.
+        (Condition::absent(), true),
+        // It has created it again, five seconds after the first creation.
+        (Condition::tag((START + 5000) * 1000), true),
+        // It has updated it.
+        (Condition::tag(START * 1000 + 1), false),
+        // The update is stale, and would have revoked nothing.
+        (Condition::tag(1), false),
+    ];
+    for (condition, is_disabled) in cases {
+        let mut hub = Hub::new();
+        hub.state.set_level(IDENTITIES_LEVEL);
+        let by_ca = AuthRow { kind: AuthKind::CertificateAuthority as i32, ..AuthRow::default() };
+        hub.ok(put_spec(d(), DeviceSpec { auth: by_ca, ..DeviceSpec::default() }, Condition::absent()));
+        lose_a_change(&mut hub);
+        let change =
+            PutDevice { key: d(), condition, keeps_status: true, keeps_auth: true, ..PutDevice::default() };
+        hub.apply(Op::PutDevice(change.clone()));
+        assert_eq!(hub.device(&d()).spec.disabled, is_disabled, "{change:?}");
+        assert_eq!(doubts(&mut hub, "device \"d\"").contains(&Doubt::Disabled), is_disabled, "{change:?}");
+    }
+}
