@@ -31,8 +31,9 @@ use crate::close::Close;
 const WORK_MAX: usize = 32;
 /// The most unanswered direct method calls.
 const METHODS_MAX: usize = 64;
-/// The highest request ID of a direct method call. Some clients parse it as a signed 32-bit integer.
-const RID_MAX: u32 = i32::MAX.unsigned_abs();
+/// The highest request ID of a direct method call. Firmware that is based on the sample of the nRF Connect SDK keeps only seven
+/// characters of it.
+const RID_MAX: u32 = 9_999_999;
 
 /// A twin request: its request ID, and the packet ID of its PUBLISH if that needs a PUBACK.
 #[derive(Clone, Debug, PartialEq)]

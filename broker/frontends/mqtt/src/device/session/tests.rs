@@ -260,7 +260,7 @@ fn methods() {
 }
 
 #[test]
-fn request_ids_stay_positive_31_bit_numbers() {
+fn request_ids_are_positive_and_have_at_most_seven_digits() {
     let mut s = session(&[(METHODS, 0)]);
     s.last_rid = RID_MAX - 1;
     let mut out = Vec::new();
@@ -268,7 +268,7 @@ fn request_ids_stay_positive_31_bit_numbers() {
         s.on_method(method("m").0, &mut out);
     }
     let call = |rid: i32| format!("publish 0 $iothub/methods/POST/m/?$rid={rid} null");
-    assert_eq!(read(&out), [call(i32::MAX), call(1)]);
+    assert_eq!(read(&out), [call(9_999_999), call(1)]);
 }
 
 /// What may not come ends the connection, with the reason that MQTT 5 has for it.
