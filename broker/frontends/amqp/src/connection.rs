@@ -669,8 +669,8 @@ impl Front {
     }
 
     /// Rechecks the connection after the hub's settings have changed. Detaches the service links that are no longer
-    /// allowed, and closes the connection if its address is blocked. The hub rechecks devices itself, for all front
-    /// ends.
+    /// allowed, and closes the connection if its address is blocked. The hub rechecks the logins of devices itself, for
+    /// all front ends.
     pub(crate) fn review(&mut self) {
         if self.context.gateway.hub.settings_lease() == LeaseState::Lost && !self.grants.is_empty() {
             return self.close(errors::unconfirmed());
@@ -681,6 +681,7 @@ impl Front {
             return self
                 .close(Error::new(condition::UNAUTHORIZED_ACCESS, "this address may not connect any more"));
         }
+        self.review_policy_tokens();
         let lapsed = Error::new(condition::UNAUTHORIZED_ACCESS, "the policy doesn't allow this any more");
         let grants: Vec<LinkId> = self.grants.keys().copied().collect();
         for link in grants {

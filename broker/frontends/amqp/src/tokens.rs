@@ -205,6 +205,13 @@ impl Tokens {
             .any(|token| token.slot.rank(&signer.identity) == Some(0) && token.key_id != Some(signer.key_id))
     }
 
+    /// Whether this credential is a token that a policy has signed.
+    pub(crate) fn is_of_policy(&self, auth: Auth) -> bool {
+        let Auth::Token(id) = auth else { return false };
+        let slot = self.by_id.get(&id).map(|token| &token.slot);
+        matches!(slot, Some(Slot::Device(_, Some(_)) | Slot::Other(_, _, Some(_))))
+    }
+
     fn store(&mut self, id: u64, token: Box<Token>) {
         *self.expiries.entry(token.taken_until).or_default() += 1;
         if let Some(replaced) = self.by_id.insert(id, token)

@@ -10,6 +10,7 @@ use std::time::Duration;
 use fleetline_access::revocation::Grant;
 use fleetline_amqp::{Error, condition};
 use fleetline_devices::{Ask, DeviceKey, EDGE_MODULES, Request, Verify};
+use fleetline_hub::devices::connections::Link;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::session::{self, OpenError};
 use fleetline_iothub::errors::ErrorCode;
@@ -93,6 +94,14 @@ impl Front {
         device.link().rest_on(Grant::new(&self.peer, presented.basis));
         self.rely_on(id, auth);
         self.context.gateway.hub.settings().admits(self.peer.address.ip())
+    }
+
+    /// Makes the devices that rely on a policy's token check it again. The hub checks only the key of their last login, and a
+    /// renewed token may be signed with another key.
+    pub(super) fn review_policy_tokens(&self) {
+        for device in self.devices.values().filter(|device| self.tokens.is_of_policy(device.auth)) {
+            device.link().set(Link::LAPSED);
+        }
     }
 
     fn credential_changed(&mut self, id: u64) {

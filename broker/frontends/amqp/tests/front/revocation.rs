@@ -50,3 +50,24 @@ async fn what_let_them_in_is_gone() {
     assert_eq!(own.closed().await, "amqp:unauthorized-access");
     assert!(begun.elapsed() < REVOCATION_DELAY_MAX, "{:?}", begun.elapsed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_device_ends_with_the_policy_key_of_its_renewed_token() {
+    let world = World::new().await;
+    let set_secondary = |key: &'static str| {
+        world.hub.set(move |settings| {
+            key.clone_into(&mut settings.policies.get_mut("device").unwrap().secondary_key);
+        });
+    };
+    set_secondary(DEVICE_KEY);
+    tokio::spawn(revocation::follow(world.hub.node(1), world.connections.clone()));
+    let token = |key: &str| world.signed("hub.example/devices/a", key, 1_000_000, Some("device"));
+    let mut device = world.client_of(&[token(POLICY_KEY)]).await;
+    let events = device.sender("/devices/a/messages/events").await;
+    assert!(matches!(device.put_token(&token(DEVICE_KEY)).await, 200 | 202));
+
+    let begun = Instant::now();
+    set_secondary(POLICY_KEY);
+    assert_eq!(device.detached(events).await, "amqp:unauthorized-access");
+    assert!(begun.elapsed() < REVOCATION_DELAY_MAX, "{:?}", begun.elapsed());
+}
