@@ -22,7 +22,7 @@
 
 use std::fmt;
 
-use crate::PartitionId;
+use crate::{MemberId, PartitionId, TimestampMs};
 
 #[cfg(test)]
 mod tests;
@@ -199,6 +199,12 @@ pub fn is_hub_group(group: &str) -> bool {
 /// only if a join has returned before every partition had a checkpoint.
 pub fn start_marker(group: &str) -> String {
     format!("{START_MARKER_PREFIX}{group}")
+}
+
+/// The member ID of a [`start_marker`] that is stored at `now`. It is a minute earlier, because the clock of a partition's
+/// leader may be behind.
+pub fn start_marker_time(now: TimestampMs) -> MemberId {
+    MemberId(now.0.saturating_sub(60_000))
 }
 
 /// The group in a name from [`start_marker`].

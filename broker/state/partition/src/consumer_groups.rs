@@ -11,7 +11,7 @@ use fleetline_state::StateError;
 use fleetline_streams::{
     Assignment, Claimed, ConsumerGroup, StreamCommand, StreamLimits, StreamQuery, StreamReply, no_room_for,
 };
-use fleetline_types::streams::split_group;
+use fleetline_types::streams::{group_of_start_marker, split_group, start_marker_time};
 use fleetline_types::{MemberId, Offset, PartitionId};
 
 use crate::member_liveness::MemberSession;
@@ -240,6 +240,12 @@ impl Partition {
     /// # Errors
     /// `Fenced`, `Invalid` without room for a new group, `NotLeader`, `Unknown`.
     pub async fn claim(&self, group: &str, member: MemberId, epoch: u64) -> Result<CheckpointInfo, HubError> {
+        // A client whose clock is ahead must not make its group skip records.
+        let member = if group_of_start_marker(group).is_some() {
+            member.min(start_marker_time(self.parts.clock.wall()))
+        } else {
+            member
+        };
         match self.command(&StreamCommand::Claim { group: group.to_owned(), member, epoch }).await? {
             StreamReply::Claimed(reply) => Ok(claimed(reply)),
             reply => Err(unexpected(&reply)),

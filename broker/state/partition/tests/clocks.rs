@@ -23,7 +23,7 @@ use fleetline_snapshot::{SnapshotDir, SnapshotOptions};
 use fleetline_state::StateStore;
 use fleetline_state::memory::MemState;
 use fleetline_streams::StreamLimits;
-use fleetline_types::{GroupId, LogIndex, NodeId, Offset, PartitionId, TimestampMs};
+use fleetline_types::{GroupId, LogIndex, MemberId, NodeId, Offset, PartitionId, TimestampMs};
 
 const START: u64 = 1_800_000_000_000;
 const MINUTE: Duration = Duration::from_secs(60);
@@ -289,4 +289,16 @@ async fn the_newest_batch_goes_from_level_3_on() {
     assert!(kept <= 110, "{kept}");
     let head = world.partition().head();
     assert_eq!((head.start, head.next, head.bytes), (Offset(2), Offset(2), 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_whose_clock_is_ahead_cannot_move_the_start_of_its_group() {
+    let world = World::new().await;
+    let (ahead, behind) = (START + 3_600_000, START - 3_600_000);
+    for (group, asked, stored) in
+        [("$start/a", ahead, START - 60_000), ("$start/b", behind, behind), ("a", ahead, ahead)]
+    {
+        world.partition().claim(group, MemberId(asked), 1).await.unwrap();
+        assert_eq!(world.partition().checkpoint_read(group).await.unwrap().member, MemberId(stored));
+    }
 }

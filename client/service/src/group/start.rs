@@ -8,21 +8,18 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use fleetline_native::model::{CheckpointInfo, ReadFrom};
 use fleetline_native::{HubError, Reply, Request};
-use fleetline_types::streams::start_marker;
-use fleetline_types::{MemberId, Offset, PartitionId, TimestampMs};
+use fleetline_types::streams::{start_marker, start_marker_time};
+use fleetline_types::{Offset, PartitionId, TimestampMs};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::context::{CLAIMS, Context};
 use crate::cluster::wrong_reply;
 use crate::error::ClientError;
-
-/// How far the clock of a node may be behind the clock of the client.
-const CLOCK_MARGIN: Duration = Duration::from_secs(60);
 
 /// Notes whether the group has started earlier. Call it before the member joins and stores checkpoints itself.
 pub(super) async fn note_earlier_start(context: &Context) -> Result<(), ClientError> {
@@ -51,14 +48,12 @@ pub(super) async fn settle(context: &Context) -> Result<(), ClientError> {
         let late = ClientError::Unreachable { what: "joining", reason };
         return Err(context.ownership.take_failure().unwrap_or(late));
     }
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let time = TimestampMs(now.saturating_sub(CLOCK_MARGIN).as_millis() as u64);
-    store_marker(context, time).await?;
+    store_marker(context).await?;
     context.may_have_marker.store(true, Ordering::Relaxed);
     Ok(())
 }
 
-async fn store_marker(context: &Context, time: TimestampMs) -> Result<(), ClientError> {
+async fn store_marker(context: &Context) -> Result<(), ClientError> {
     let partition = context.cluster.coordinator(&context.coordinated);
     // A marker is deleted with its group, so a group that is refused must leave none behind.
     if context.ownership.has_failed()
@@ -68,7 +63,9 @@ async fn store_marker(context: &Context, time: TimestampMs) -> Result<(), Client
         return Err(failure);
     }
     let group = start_marker(&context.group);
-    let claim = Request::Claim { partition, group, member: MemberId(time.0), epoch: 1 };
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let member = start_marker_time(TimestampMs(now.as_millis() as u64));
+    let claim = Request::Claim { partition, group, member, epoch: 1 };
     match context.call(partition, claim).await {
         // An earlier marker fences this one, and stays valid.
         Ok(_) | Err(ClientError::Hub(HubError::Fenced { .. })) => Ok(()),
