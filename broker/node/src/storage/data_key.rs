@@ -79,6 +79,7 @@ pub(crate) fn open(config: &NodeConfig) -> Result<Option<Arc<Sealer>>, NodeError
         return Err(wrong(format!("data-key has format {}, upgrade this node", later.format)));
     }
     let opened = |sealer: &Sealer| stored.iter().find_map(|stored| open_key(sealer, stored));
+    let mut previous_key = None;
     let secret = if let Some(secret) = opened(&now) {
         secret
     } else if refuse_sealed(root).is_ok() {
@@ -89,7 +90,7 @@ pub(crate) fn open(config: &NodeConfig) -> Result<Option<Arc<Sealer>>, NodeError
              key in data_key_before";
         return Err(wrong(text.to_owned()));
     } else {
-        let before = opened(&outer("data_key_before", &config.data_key_before)?);
+        let before = opened(previous_key.insert(outer("data_key_before", &config.data_key_before)?));
         let text = "neither data_key nor data_key_before is the key that its secrets were encrypted with";
         let secret = before.ok_or_else(|| wrong(text.to_owned()))?;
         tracing::info!("the data directory now uses the new data key; data_key_before is no longer needed");
@@ -105,6 +106,9 @@ pub(crate) fn open(config: &NodeConfig) -> Result<Option<Arc<Sealer>>, NodeError
                  and otherwise move data-key.copy out"
             ),
             None => {
+                // Each file keeps its own secret when the data key changes.
+                let own = previous_key.as_ref().and_then(|key| open_key(key, &read(&path)?));
+                let secret = own.unwrap_or(secret);
                 let key = STANDARD.encode(now.seal(FILES[0].as_bytes(), &[&secret]));
                 let text = serde_json::to_vec(&Stored { format: 1, key });
                 let text = text.map_err(|error| NodeError::data(&path, error))?;

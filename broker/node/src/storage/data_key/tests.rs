@@ -297,8 +297,10 @@ fn a_foreign_file_does_not_replace_the_copy() {
     let path = folder.data().join(FILES[0]);
     fs::copy(other.data().join(FILES[0]), &path).unwrap();
     assert_eq!(sealer(&folder).open(b"probe", &value), None);
+    let with_new_key = || open(&folder.config(2, 1)).unwrap().unwrap();
+    assert_eq!(with_new_key().open(b"probe", &value), None);
     fs::remove_file(path).unwrap();
-    assert_eq!(sealer(&folder).open(b"probe", &value).unwrap(), SECRET);
+    assert_eq!(with_new_key().open(b"probe", &value).unwrap(), SECRET);
 }
 
 /// Only record batches stay unencrypted.
