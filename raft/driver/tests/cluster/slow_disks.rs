@@ -19,7 +19,7 @@ const fn ms(count: u64) -> Duration {
 }
 
 /// Three nodes whose syncs have just become slow, and their leader.
-async fn start() -> (TestCluster, NodeId) {
+async fn start(slow_sync: Duration) -> (TestCluster, NodeId) {
     fleetline_raft_group::seed_this_thread(Some(1));
     let network = MemNetwork::new(MemOptions { seed: 1, ..MemOptions::default() });
     let config = GroupConfig::of_node(ms(150), (ms(400), ms(600)));
@@ -42,7 +42,7 @@ async fn start() -> (TestCluster, NodeId) {
     let cluster = TestCluster { network, nodes };
     cluster.put("a", "1").await;
     sleep(ms(1000)).await;
-    sync_time.send_replace(SLOW_SYNC);
+    sync_time.send_replace(slow_sync);
     sleep(ms(10)).await;
     let leader = cluster.leader().await;
     (cluster, leader)
@@ -55,7 +55,7 @@ fn command() -> Command {
 #[test]
 fn a_leader_serves_while_its_followers_sync() {
     on_virtual_time(async {
-        let (cluster, leader) = start().await;
+        let (cluster, leader) = start(SLOW_SYNC).await;
         let group = cluster.nodes[&leader].group();
         let meanwhile = async {
             sleep(SLOW_SYNC / 2).await;
@@ -69,9 +69,21 @@ fn a_leader_serves_while_its_followers_sync() {
 }
 
 #[test]
+fn a_leader_loses_its_majority_to_stalled_disks() {
+    on_virtual_time(async {
+        let (cluster, leader) = start(Duration::from_secs(3600)).await;
+        let group = cluster.nodes[&leader].group();
+        assert!(timeout(ms(5000), group.propose(command())).await.is_err());
+        assert_eq!(group.without_majority_for(), None);
+        sleep(ms(25_000)).await;
+        assert!(group.without_majority_for().is_some());
+    });
+}
+
+#[test]
 fn only_the_current_leader_and_synced_entries_are_confirmed() {
     on_virtual_time(async {
-        let (cluster, leader) = start().await;
+        let (cluster, leader) = start(SLOW_SYNC).await;
         let follower = cluster.nodes.iter().find(|(id, _)| **id != leader).unwrap().1.group();
         let status = follower.status();
         let (term, synced) = (status.term, LogId { term: status.term, index: status.last.unwrap() });

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use fleetline_types::{LogId, NodeId, Term, situation};
+use fleetline_types::{LogId, LogIndex, NodeId, Term, situation};
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -19,6 +19,10 @@ use super::Group;
 use crate::clock::{GroupClock, real_now};
 use crate::convert::{vote_from_record, vote_parts};
 use crate::runtime::sleep_until_tick;
+
+/// A replica confirms no heartbeats before its sync once its log has been stuck for this long. Otherwise a leader whose majority
+/// needs a stalled disk would accept proposals without limit, and would not report that it can't commit them.
+const SYNC_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// The clock of a group, and what depends on real time.
 #[derive(Debug)]
@@ -29,12 +33,24 @@ pub(super) struct Timing {
     /// The term in which a leader has been waiting for confirmations, and since when. A quiescent leader requests
     /// none.
     awake: Mutex<(Term, Instant)>,
+    /// The term and the durable index at which heartbeats last waited for a sync, and since when.
+    syncing: Mutex<(Term, Option<LogIndex>, Instant)>,
 }
 
 impl Timing {
     pub(super) fn new(clock: Arc<GroupClock>) -> Arc<Timing> {
         let awake = Mutex::new((Term(0), real_now()));
-        Arc::new(Timing { clock, sends_heartbeats: AtomicBool::new(false), awake })
+        let syncing = Mutex::new((Term(0), None, real_now()));
+        Arc::new(Timing { clock, sends_heartbeats: AtomicBool::new(false), awake, syncing })
+    }
+
+    /// Notes that a heartbeat waits for a sync, and returns how long heartbeats have waited at this durable index.
+    fn note_sync_wait(&self, term: Term, durable: Option<LogIndex>) -> Duration {
+        let mut syncing = self.syncing.lock();
+        if (syncing.0, syncing.1) != (term, durable) {
+            *syncing = (term, durable, real_now());
+        }
+        syncing.2.elapsed()
     }
 }
 
@@ -59,6 +75,7 @@ impl Group {
     ///
     /// A confirmation says that this replica has voted for no later term, and that it has the entry that the heartbeat names.
     /// Every vote is in the log before it is sent, so neither statement depends on the sync.
+    /// It is false once the sync has stalled.
     pub fn may_confirm_before_sync(&self, leader: (Term, NodeId), named: Option<LogId>) -> bool {
         let state = self.log.state(self.group);
         let vote = state.vote.and_then(|record| vote_from_record(&record).ok());
@@ -69,6 +86,7 @@ impl Group {
         vote.is_some_and(|vote| vote_parts(&vote) == (leader.0, leader.1, true))
             && state.durable < state.last.map(|last| last.index)
             && named.is_none_or(is_durable)
+            && self.timing.note_sync_wait(leader.0, state.durable) < SYNC_WAIT_MAX
     }
 
     /// The real time that a timer of this length takes in this group now. It is longer while peers answer slowly.
