@@ -35,8 +35,8 @@ struct SyncAges {
     /// The log's pending round, and its age.
     round: Option<(u64, Duration)>,
     test_write: Option<Duration>,
-    /// The newest age comes first.
-    history: VecDeque<Duration>,
+    /// The ages of the round and of the test write. The newest come first.
+    history: VecDeque<[Duration; 2]>,
 }
 
 impl SyncAges {
@@ -45,16 +45,17 @@ impl SyncAges {
         self.round = round.map(|round| (round, same.map_or(Duration::ZERO, |(_, age)| age + TICK)));
         self.test_write = is_testing.then(|| self.test_write.map_or(Duration::ZERO, |age| age + TICK));
         self.history.truncate(RECOVERY_TICKS - 1);
-        self.history.push_front(self.round.map(|(_, age)| age).max(self.test_write).unwrap_or_default());
+        self.history
+            .push_front([self.round.map(|(_, age)| age), self.test_write].map(Option::unwrap_or_default));
     }
 
     fn longest(&self, ticks: usize) -> Duration {
-        self.history.iter().take(ticks).max().copied().unwrap_or_default()
+        self.history.iter().take(ticks).flatten().max().copied().unwrap_or_default()
     }
 
     fn is_persistently_slow(&self) -> bool {
         // A pending write passes each age once.
-        self.history.iter().filter(|age| **age == SLOW_SYNC).count() >= SLOW_SYNCS_MIN
+        self.history.iter().flatten().filter(|age| **age == SLOW_SYNC).count() >= SLOW_SYNCS_MIN
     }
 }
 
@@ -205,6 +206,18 @@ mod tests {
         assert!(!is_slow(2, 100), "half a second each");
         assert!(!is_slow(16, 1), "one sync of four seconds");
         assert!((4..=20).all(|ticks| is_slow(ticks, 100)), "one to five seconds each");
+    }
+
+    #[test]
+    fn test_writes_do_not_hide_slow_syncs() {
+        for ticks_per_sync in 8..=20 {
+            let mut ages = SyncAges::default();
+            for tick in 0..1000_u64 {
+                // Test writes are as slow as the log's syncs, and five seconds apart.
+                ages.tick(Some(tick / ticks_per_sync), (tick + 10) % (ticks_per_sync + 20) >= 20);
+                assert!(tick < 80 || ages.is_persistently_slow(), "{ticks_per_sync} ticks each, at {tick}");
+            }
+        }
     }
 
     #[test]
