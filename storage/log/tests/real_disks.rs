@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_env::Disk;
 use fleetline_env::memory::{FaultKind, FaultRule, ManualClock, MemDisk};
+use fleetline_env::{Clock, Disk, Monotonic};
 use fleetline_log::{
     LogEntry, LogError, LogOptions, NodeLog, OnlyCopies, Past, RecoveryReport, SegLog, VoteRecord,
 };
@@ -190,6 +190,44 @@ fn checkpoints_change_nothing_and_are_skipped_when_idle() {
         settle(&log);
         assert_eq!(collect(&*log), before);
     }
+}
+
+/// A second passes with each reading, so that a checkpoint takes a few seconds.
+#[derive(Debug)]
+struct SteppingClock(Arc<ManualClock>);
+
+impl Clock for SteppingClock {
+    fn monotonic(&self) -> Monotonic {
+        self.0.advance(Duration::from_secs(1));
+        self.0.monotonic()
+    }
+
+    fn wall(&self) -> TimestampMs {
+        self.0.wall()
+    }
+}
+
+#[test]
+fn a_slow_checkpoint_postpones_only_regular_checkpoints() {
+    let time = clock();
+    let stepping = Arc::new(SteppingClock(time.clone()));
+    let (log, _) = SegLog::open(Arc::new(MemDisk::new()), stepping, options("/log", 1 << 20)).unwrap();
+    let is_written = |index, forced| {
+        write(&log, G, entry_sized(1, index, 1000));
+        let before = log.stats().syncs;
+        if forced {
+            log.checkpoint(nobody());
+        } else {
+            log.checkpoint_if_due();
+        }
+        settle(&log);
+        log.stats().syncs > before
+    };
+    assert!(is_written(0, false));
+    assert!(!is_written(1, false), "too soon after a slow checkpoint");
+    assert!(is_written(2, true));
+    time.advance(Duration::from_secs(120));
+    assert!(is_written(3, false));
 }
 
 /// A damaged vote before a new term may hide a truncation. The earlier entries stay if a checkpoint confirms them, or if no
