@@ -11,10 +11,11 @@ use fleetline_state::{KeyKind, StateBatch, StateStore};
 use fleetline_types::{GroupId, LogId, LogIndex, Term};
 use openraft::EntryPayload;
 
+use crate::command::Command;
 use crate::convert::{EntryKind, end_of, entry_from_log, log_id_from_raft};
 use crate::error::GroupError;
 use crate::forced_recovery::read_patiently;
-use crate::machine::{Command, Machine};
+use crate::machine::Machine;
 use crate::spare_entries::GroupSpares;
 use crate::state_machine::{encode_applied, read_applied};
 use crate::types::StoredMembership;
