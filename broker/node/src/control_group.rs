@@ -210,6 +210,13 @@ impl Control {
         last
     }
 
+    /// Whether the hub has no other node. The applied state alone can't tell, because it may be from the hub's first days while
+    /// the node replays its log or gets it again from a peer.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.view().nodes.keys().eq([&self.driver.node()])
+            && self.driver.group(GroupId::CONTROL).is_some_and(|group| group.is_only_voter())
+    }
+
     pub(crate) fn node_infos(&self) -> Vec<NodeInfo> {
         let state = self.view();
         let info = |(node, member): (&NodeId, &fleetline_cluster::Member)| NodeInfo {

@@ -458,8 +458,7 @@ impl DeviceHub for NodeDevices {
 
     async fn sync_settings(&self) -> Result<(), HubError> {
         // The only node applies each change before it acknowledges the change.
-        let is_alone = self.control.view().nodes.len() == 1;
-        if !is_alone {
+        if !self.control.is_alone() {
             let control = self.control.clone();
             self.refreshes.clone().join(move || refresh_across_elections(control).boxed()).await?;
         }

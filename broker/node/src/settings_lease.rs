@@ -190,12 +190,9 @@ impl SettingsLease {
 
     fn grantor(&self) -> Grantor {
         let state = self.control.view();
-        let this = self.driver.node();
-        // After a restart, the log can know nodes that the applied state lacks.
-        let is_alone = state.nodes.keys().all(|node| *node == this) && self.voters() == Nodes::from([this]);
         let has_earlier_release = !state.nodes.is_empty()
             && state.level_known_by_all().max(state.settings.feature_level) < LEASE_LEVEL;
-        match (is_alone, has_earlier_release) {
+        match (self.control.is_alone(), has_earlier_release) {
             (true, _) => Grantor::Nobody,
             (false, true) => Grantor::Leader,
             (false, false) => Grantor::Witnesses,

@@ -36,7 +36,7 @@ use crate::proposals::Proposals;
 use crate::read_index::ReadRounds;
 use crate::snapshots::SnapshotStore;
 use crate::state_machine::{Raft, StateMachine, read_applied};
-use crate::types::{LogIdOf, Membership, SnapshotHandle, TypeConfig};
+use crate::types::{LogIdOf, Membership, SnapshotHandle, TypeConfig, Vote};
 
 pub use quiesce::Standing;
 
@@ -400,7 +400,21 @@ impl Group {
     pub fn is_only_replica(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        metrics.membership_config.nodes().map(|(node, _)| *node).eq([self.node.0])
+        self.is_only_one_of(metrics.membership_config.nodes().map(|(node, _)| *node), &metrics.vote)
+    }
+
+    /// Whether the group has no other voter.
+    pub fn is_only_voter(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        self.is_only_one_of(metrics.membership_config.voter_ids(), &metrics.vote)
+    }
+
+    /// A group's first member that has lost its log receives the entries again from the time when it was alone. Only the vote
+    /// then shows that another node leads.
+    fn is_only_one_of(&self, members: impl Iterator<Item = u64>, vote: &Vote) -> bool {
+        let (term, leader, _) = vote_parts(vote);
+        members.eq([self.node.0]) && (leader == self.node || term == Term(0))
     }
 
     /// Whether this node leads the group, as far as it knows.

@@ -69,8 +69,7 @@ fn waiting_for_recovery(driver: &Driver, state: &ControlState) -> BTreeSet<Group
     // The placement of a partition that is created while the log is in doubt says nothing about a loss.
     groups.retain(|group| log.state(*group).last.is_some() || !log.doubts_unknown());
     // With two nodes, the second node is only a learner.
-    if driver.group(GroupId::CONTROL).is_some_and(|control| control.status().voters == BTreeSet::from([this]))
-    {
+    if driver.group(GroupId::CONTROL).is_some_and(|control| control.is_only_voter()) {
         groups.insert(GroupId::CONTROL);
     }
     if driver.transport().peers().is_empty() {

@@ -375,7 +375,7 @@ impl Cluster for ForwardingHub {
 
     fn end_if_alone(&self, partition: PartitionId) -> Option<Offset> {
         // A joining node serves no clients before this node knows it.
-        let is_alone = self.hub.control.view().nodes.len() == 1;
+        let is_alone = self.hub.control.is_alone();
         self.hub.hosting.partition(partition).filter(|_| is_alone).map(|partition| partition.head().next)
     }
 

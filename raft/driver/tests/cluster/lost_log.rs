@@ -221,3 +221,32 @@ fn an_amnesiac_follows_no_earlier_leader() {
         assert!(node.value("stale").is_none() && node.log.state(GROUP).amnesia);
     });
 }
+
+/// Otherwise the node would trust its outdated settings, and advise a forced recovery.
+#[test]
+fn a_first_member_that_gets_its_log_again_is_not_alone() {
+    use fleetline_raft_group::{AppendRequest, entry_from_log, vote_from_parts};
+
+    on_virtual_time(async {
+        let only = std::collections::BTreeSet::from([NodeId(1)]);
+        let cluster = TestCluster::start(1).await;
+        cluster.put("a", "1").await;
+        let founder = &cluster.nodes[&NodeId(1)];
+        assert!(founder.group().is_only_voter() && founder.group().is_only_replica());
+
+        let log = MemLog::new();
+        log.set_amnesia(GROUP);
+        let network = MemNetwork::new(MemOptions::default());
+        let emptied = TestNode::start_on(&network, 1, log).await;
+        let group = emptied.start_group().await;
+        let first = founder.log.read(GROUP, LogIndex(0)..LogIndex(1), u64::MAX).unwrap();
+        let entries = first.into_iter().map(|entry| entry_from_log(entry).unwrap()).collect();
+        let vote = vote_from_parts(fleetline_types::Term(5), NodeId(2), true);
+        let append = AppendRequest { vote, prev_log_id: None, leader_commit: None, entries };
+        group.raft().append_entries(append).await.unwrap();
+        while group.status().voters != only {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        assert!(!group.is_only_voter() && !group.is_only_replica());
+    });
+}
