@@ -490,7 +490,7 @@ impl Front {
         self.request_begun(receipt.link);
         self.jobs.push(Box::pin(async move {
             let outcome = cbs::verify(context.gateway.clone(), client, token).await;
-            if outcome == Ok(None) {
+            if matches!(outcome, Ok(None)) {
                 entity::learn_audience(&context, &put.audience).await;
             }
             Done::Token { link: receipt.link, receipt, put, outcome }
