@@ -263,7 +263,8 @@ fn last_shown(stored: &StoredBatch, event_hub: Option<&str>, shows_hub_events: b
     Some(Last { offset: stored.base_offset.0 + index, enqueued_ms: stored.enqueued.0 })
 }
 
-#[cfg(all(test, feature = "testkit"))]
+#[cfg(test)]
+#[cfg(feature = "testkit")]
 mod tests {
     use fleetline_devices::{DeviceCommand, Emit, EventRow, Op, Request, endpoints};
 
