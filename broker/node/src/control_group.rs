@@ -105,6 +105,9 @@ pub(crate) struct Control {
     publisher: Weak<ControlView>,
     /// The decoded catalog of named streams, and its version.
     streams: Arc<Mutex<(u64, Arc<StreamCatalog>)>>,
+    applied: watch::Receiver<Option<LogId>>,
+    /// The last entry that the log had at the start.
+    replay_end: Option<LogId>,
 }
 
 impl Control {
@@ -119,10 +122,16 @@ impl Control {
             let publisher = Arc::downgrade(&machine.view);
             match hosting.start_group(GroupId::CONTROL, Box::new(machine)).await {
                 Ok(group) => {
-                    return Ok((
-                        Control { driver, view, publisher, clock: hosting.clock(), streams: Arc::default() },
-                        group,
-                    ));
+                    let control = Control {
+                        replay_end: driver.log().state(GroupId::CONTROL).last,
+                        driver,
+                        view,
+                        publisher,
+                        clock: hosting.clock(),
+                        streams: Arc::default(),
+                        applied: group.applied(),
+                    };
+                    return Ok((control, group));
                 }
                 Err(NodeError::Group(error))
                     if error.waits_for_peers() && !driver.transport().peers().is_empty() =>
@@ -186,6 +195,11 @@ impl Control {
         self.view.clone()
     }
 
+    /// A receiver that is notified when entries have been applied, after their state is published.
+    pub(crate) fn applied(&self) -> watch::Receiver<Option<LogId>> {
+        self.applied.clone()
+    }
+
     /// Whether this node leads the control group.
     pub(crate) fn is_leader(&self) -> bool {
         self.driver.group(GroupId::CONTROL).is_some_and(|group| group.is_leader())
@@ -210,10 +224,12 @@ impl Control {
         last
     }
 
-    /// Whether the hub has no other node. The applied state alone can't tell, because it may be from the hub's first days while
-    /// the node replays its log or gets it again from a peer.
+    /// Whether the hub has no other node, so that this node has applied every acknowledged change. The applied state alone
+    /// can't tell, because it is outdated while the node replays its log or gets it again from a peer.
     pub(crate) fn is_alone(&self) -> bool {
-        self.view().nodes.keys().eq([&self.driver.node()])
+        let has_replayed = self.replay_end.is_none_or(|end| covers(*self.applied.borrow(), end));
+        has_replayed
+            && self.view().nodes.keys().eq([&self.driver.node()])
             && self.driver.group(GroupId::CONTROL).is_some_and(|group| group.is_only_voter())
     }
 
@@ -328,4 +344,61 @@ pub(crate) async fn wait_until_fresh(driver: &Arc<Driver>, nodes: &BTreeSet<Node
     let waited =
         tokio::time::timeout(REFRESH_TIMEOUT, applied.wait_for(|applied| covers(*applied, said.last))).await;
     waited.map_err(|_| "control state is behind".to_owned())?.map(drop).map_err(|e| e.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetline_log::NodeLog;
+    use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
+
+    use super::*;
+    use crate::replicas::test_kit::{driver_of, start};
+
+    /// The entries that it hasn't applied yet may revoke a credential.
+    #[tokio::test]
+    async fn the_only_node_distrusts_its_state_until_it_has_replayed_its_log() {
+        let (hosting, log) = start(&MemNetwork::new(MemOptions::default()), 1).await;
+        let driver = driver_of(&hosting);
+        let (control, group) = Control::start(driver.clone(), &hosting).await.unwrap();
+        group.initialize(&BTreeSet::from([NodeId(1)])).await.unwrap();
+        let commands = [
+            ControlCommand::Bootstrap {
+                cluster: "c".to_owned(),
+                partitions: 2,
+                replicas: 1,
+                authority_pem: String::new(),
+                authority_key_pem: String::new(),
+            },
+            ControlCommand::AddNode {
+                disk_id: "d".to_owned(),
+                client_address: "c1".to_owned(),
+                peer_address: "p1".to_owned(),
+                zone: String::new(),
+                feature_level: 1,
+            },
+        ];
+        for command in &commands {
+            control.propose(command).await.unwrap();
+        }
+        assert!(control.is_alone());
+        driver.stop_group(GroupId::CONTROL).await;
+        group.ended().await;
+
+        // As after a kill, the log has an entry that the state lacks.
+        let last = log.state(GroupId::CONTROL).last.unwrap().index;
+        let mut entries = log.read(GroupId::CONTROL, last..last.next(), u64::MAX).unwrap();
+        entries[0].id.index = last.next();
+        let (done, written) = tokio::sync::oneshot::channel();
+        log.append(GroupId::CONTROL, entries, Box::new(move |result| drop(done.send(result)))).unwrap();
+        written.await.unwrap().unwrap();
+        // This delays the election, which the replay needs.
+        log.set_amnesia(GroupId::CONTROL);
+        let (control, group) = Control::start(driver, &hosting).await.unwrap();
+        control.watch().wait_for(|state| state.nodes.len() == 1).await.unwrap();
+        assert!(!control.is_alone());
+
+        group.may_campaign(true);
+        control.applied().wait_for(|applied| applied.is_some_and(|id| id.index > last)).await.unwrap();
+        assert!(control.is_alone());
+    }
 }

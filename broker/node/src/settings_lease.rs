@@ -72,7 +72,7 @@ enum Status {
 /// What confirms this node's settings.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Grantor {
-    /// The hub has no other node.
+    /// The hub has no other node, and this node has replayed its log.
     Nobody,
     /// The control group's leader, because some nodes run an earlier release.
     Leader,
@@ -200,9 +200,9 @@ impl SettingsLease {
     }
 
     async fn until_grantor_is_not(&self, grantor: Grantor) {
-        let mut views = self.control.watch();
+        let mut applied = self.control.applied();
         while self.grantor() == grantor {
-            if views.changed().await.is_err() {
+            if applied.changed().await.is_err() {
                 // The node is stopping.
                 std::future::pending::<()>().await;
             }

@@ -375,8 +375,12 @@ impl Cluster for ForwardingHub {
 
     fn end_if_alone(&self, partition: PartitionId) -> Option<Offset> {
         // A joining node serves no clients before this node knows it.
-        let is_alone = self.hub.control.is_alone();
-        self.hub.hosting.partition(partition).filter(|_| is_alone).map(|partition| partition.head().next)
+        if self.hub.control.view().nodes.len() != 1 {
+            return None;
+        }
+        // The control state may be outdated. Asking the partition is cheap enough for each message.
+        let partition = self.hub.hosting.partition(partition)?;
+        partition.group().is_only_replica().then(|| partition.head().next)
     }
 
     fn hub(&self) -> Arc<dyn Hub> {

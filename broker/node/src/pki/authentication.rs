@@ -181,8 +181,9 @@ impl Authenticator {
     /// Whether an administrator's certificate is from a node's data directory, and not from `fleetline client create`.
     fn belongs_to_node(&self, certificate: &CertificateDer<'_>) -> bool {
         let state = self.state().unwrap_or_default();
-        // Nodes store no administrator's certificate with an external PKI, and a node without a state has no list yet.
-        let has_list = Authorities::of(&state).is_ok_and(|found| !found.signing.key.is_empty());
+        // Nodes store no administrator's certificate with an external PKI, and the state of a new hub has no list yet.
+        let has_list = Authorities::of(&state).is_ok_and(|found| !found.signing.key.is_empty())
+            && state.hub.contains_key(credentials::SETTING);
         let is_node = identity_of(certificate).is_ok_and(|found| matches!(found.role, Role::Node(_)));
         let listed = self.credentials(&state).zip(serial_of(certificate).ok());
         let owner = listed.and_then(|(list, serial)| list.certificates.get(&serial)?.node);
