@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -108,6 +109,8 @@ pub(crate) struct Control {
     applied: watch::Receiver<Option<LogId>>,
     /// The last entry that the log had at the start.
     replay_end: Option<LogId>,
+    /// Set by the first successful [`Control::refresh`].
+    was_fresh: Arc<AtomicBool>,
 }
 
 impl Control {
@@ -130,6 +133,7 @@ impl Control {
                         clock: hosting.clock(),
                         streams: Arc::default(),
                         applied: group.applied(),
+                        was_fresh: Arc::default(),
                     };
                     return Ok((control, group));
                 }
@@ -221,7 +225,14 @@ impl Control {
             }
             tokio::time::sleep(REFRESH_INTERVAL).await;
         }
+        self.was_fresh.fetch_or(last.is_ok(), Ordering::Release);
         last
+    }
+
+    /// Whether the state has every change from before this node's start. Asks the leader until that is known. Until then the
+    /// state can be arbitrarily old, and must not decide anything that can't be undone.
+    pub(crate) async fn has_caught_up(&self) -> bool {
+        self.was_fresh.load(Ordering::Acquire) || self.refresh().await.is_ok()
     }
 
     /// Whether the hub has no other node, so that this node has applied every acknowledged change. The applied state alone
@@ -396,9 +407,13 @@ mod tests {
         let (control, group) = Control::start(driver, &hosting).await.unwrap();
         control.watch().wait_for(|state| state.nodes.len() == 1).await.unwrap();
         assert!(!control.is_alone());
+        assert!(!control.has_caught_up().await);
 
         group.may_campaign(true);
         control.applied().wait_for(|applied| applied.is_some_and(|id| id.index > last)).await.unwrap();
         assert!(control.is_alone());
+        while !control.has_caught_up().await {
+            tokio::time::sleep(REFRESH_INTERVAL).await;
+        }
     }
 }

@@ -52,6 +52,8 @@ pub(crate) async fn run(
     let mut ticks = ticks(Duration::from_secs(10));
     loop {
         ticks.tick().await;
+        // An outdated state may have a shorter retention than the hub.
+        let may_trim = control.has_caught_up().await;
         let settings = &control.view().settings;
         let policy = RetentionPolicy {
             time: Duration::from_millis(settings.retention_ms),
@@ -62,7 +64,8 @@ pub(crate) async fn run(
             if hosting.partition(partition.id()).is_none() {
                 continue;
             }
-            if let Some(policy) = policy_of(partition.id(), &control.streams(), policy)
+            if may_trim
+                && let Some(policy) = policy_of(partition.id(), &control.streams(), policy)
                 && let Err(error) = trim(cluster.as_ref(), &partition, policy).await
             {
                 tracing::warn!(partition = %partition.id(), %error, "stream was not trimmed");

@@ -237,6 +237,13 @@ impl Certificates {
         Ok(())
     }
 
+    /// Whether adopting `authorities` would change which CAs this node trusts, or which of them signs.
+    fn would_change_authorities(&self, authorities: &Authorities) -> bool {
+        self.files.own.is_none()
+            && !authorities.signing.key.is_empty()
+            && self.texts.lock().bundle.authority_pem.trim() != authorities.trusted.trim()
+    }
+
     /// Whether this node trusts and presents the certificates that `authorities` requires.
     fn follows(&self, authorities: &Authorities, now: SystemTime) -> bool {
         let bundle = &self.texts.lock().bundle;

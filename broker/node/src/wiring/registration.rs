@@ -23,8 +23,8 @@ use crate::control_group::Control;
 use crate::health::readiness::Readiness;
 use crate::hub_name::{self, HubName};
 use crate::membership::membership_check::MembershipCheck;
-use crate::pki::ca_rotation::Authorities;
 use crate::pki::certificates::Certificates;
+use crate::pki::certificates::refresh::authorities_to_adopt;
 use crate::storage::data_dir::{DataDir, Identity};
 use crate::storage::incarnation::HistoryFiles;
 use crate::wiring::client_context::ClientContext;
@@ -65,9 +65,10 @@ impl Registration {
     async fn certify(&self, state: &Arc<ControlState>) {
         let certificates = self.certificates.clone();
         let state = state.clone();
+        let authorities = authorities_to_adopt(&certificates, &self.control).await;
         let tended = move || {
             certificates.add_host_names(HubName::of(&state).into_iter().flat_map(HubName::all));
-            certificates.refresh(Authorities::of(&state).ok().as_ref(), SystemTime::now());
+            certificates.refresh(authorities.as_ref(), SystemTime::now());
         };
         Blocking::Pool.run(tended).await;
     }

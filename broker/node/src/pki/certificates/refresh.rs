@@ -18,6 +18,24 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 /// key costs a second of CPU, which is too much for a short-lived node.
 const RSA_AFTER: Duration = Duration::from_secs(300);
 
+/// The cluster's CAs. `None` if they differ from this node's and may be outdated: a node that went back to a replaced CA could
+/// never reach its peers again.
+pub(crate) async fn authorities_to_adopt(
+    certificates: &Certificates,
+    control: &Control,
+) -> Option<Authorities> {
+    let read = || {
+        Authorities::of(&control.view())
+            .inspect_err(|error| tracing::error!(%error, "the cluster's CA setting can't be applied"))
+            .ok()
+    };
+    let found = read()?;
+    if !certificates.would_change_authorities(&found) {
+        return Some(found);
+    }
+    if control.has_caught_up().await { read() } else { None }
+}
+
 /// Checks the files every 30 seconds, on SIGHUP and when the cluster's CA changes, until the node stops.
 pub(crate) async fn run(certificates: Arc<Certificates>, control: Control) {
     certificates.apps.follow(control.watch());
@@ -57,9 +75,7 @@ pub(crate) async fn run(certificates: Arc<Certificates>, control: Control) {
         certificates.add_host_names(HubName::of(&state).into_iter().flat_map(HubName::all));
         // A stored RSA certificate is served from the start, so its dates are checked from the start.
         let with_rsa = is_rsa_wanted || certificates.front.has_beside() || begun.elapsed() >= RSA_AFTER;
-        let authorities = Authorities::of(&state)
-            .inspect_err(|error| tracing::error!(%error, "the cluster's CA setting can't be applied"))
-            .ok();
+        let authorities = authorities_to_adopt(&certificates, &control).await;
         let looked = tokio::task::spawn_blocking(move || {
             let now = SystemTime::now();
             certificates.refresh(authorities.as_ref(), now);

@@ -245,6 +245,20 @@ fn renewal() {
     assert!(!certs.renew(&authority, due).unwrap());
 }
 
+/// Each step of a rotation needs a current control state. A renewal doesn't, because an expired certificate reaches no peer.
+#[test]
+fn only_a_rotation_changes_the_authorities() {
+    let pki = Pki::new();
+    let certs = pki.open().unwrap();
+    let first = certs.authority_for_new_cluster().unwrap();
+    let next = Authority::create("c0ffee").unwrap();
+    let before = authorities(first.clone(), &[]);
+    let begun = authorities(first, &[&next]);
+    assert!(!certs.would_change_authorities(&before) && certs.would_change_authorities(&begun));
+    assert!(certs.renew(&begun, SystemTime::now()).unwrap());
+    assert!(certs.would_change_authorities(&before) && !certs.would_change_authorities(&begun));
+}
+
 /// A new host name is added to the certificate at the next check, and the former names stay.
 #[test]
 fn another_name() {
