@@ -147,7 +147,8 @@ impl fmt::Debug for Group {
 
 impl Group {
     /// Starts a group from what is stored. A group that has never had a member waits until it is
-    /// initialised or a leader sends it something.
+    /// initialised or a leader sends it something. A replica whose disk may have lost entries doesn't campaign until
+    /// [`Group::may_campaign`] allows it.
     ///
     /// # Errors
     /// When its log or state can't be read, or a complete snapshot can't be installed. After
@@ -194,8 +195,16 @@ impl Group {
         let durable = log_store.durable.clone();
         let machine = StateMachine::open(group, machine, store, durable, snapshots.clone(), published)?;
         let clock = GroupClock::new(&config);
-        let raft =
-            Raft::new(node.0, config.to_openraft(group.to_string())?, network, log_store.clone(), machine);
+        let config = config.to_openraft(group.to_string())?;
+        let raft = async {
+            Raft::build(node.0, config, network, log_store.clone(), machine).await.inspect(|raft| {
+                // A first member that has regained only its earliest entries would elect itself at the first tick.
+                if log.state(group).amnesia {
+                    raft.runtime_config().elect(false);
+                }
+                raft.run();
+            })
+        };
         let raft = clock.clone().scope(raft).await.map_err(|error| unreadable(&read, error.to_string()))?;
         let read_rounds = ReadRounds::new();
         let proposals = Proposals::new(raft.clone());

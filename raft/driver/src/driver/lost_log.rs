@@ -28,6 +28,8 @@ const LEADER_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Keeps `group` from campaigning until it is refilled. Call right after it was started.
 pub(crate) fn watch(driver: &Arc<Driver>, group: Group) {
     let known = driver.log().state(group.id());
+    // The flag may have been cleared since `Group::start` has read it.
+    group.may_campaign(!known.amnesia);
     if !known.amnesia {
         return;
     }
@@ -40,7 +42,6 @@ pub(crate) fn watch(driver: &Arc<Driver>, group: Group) {
             "this disk no longer has entries that it may have acknowledged; the replica doesn't vote until it has caught up with a leader"
         )
     }
-    group.may_campaign(false);
     let driver = Arc::downgrade(driver);
     tokio::spawn(async move {
         if refill(&driver, &group).await.is_none() {
