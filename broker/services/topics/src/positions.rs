@@ -9,6 +9,9 @@ use prost::Message;
 /// Where a forwarder without a stored cursor starts. An operator may publish right after changing a setting, before this node
 /// has learned of the change.
 pub(crate) const FORWARDING_START: Start = Start::Within(Duration::from_secs(5));
+/// How long to wait for current settings before a forwarder starts or its cursor is deleted. It must be well below the span of
+/// [`FORWARDING_START`].
+pub(crate) const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A message's partition and offset.
 pub(crate) type Position = (PartitionId, Offset);

@@ -30,10 +30,11 @@ use fleetline_topics::matching::matches;
 use fleetline_topics::message::property;
 use fleetline_topics::{Message, message};
 use fleetline_types::{Offset, PartitionId};
+use tokio::time::timeout;
 
 use crate::batch_writer::BatchWriter;
 use crate::delivery::records::messages;
-use crate::positions::{CursorRow, FORWARDING_START};
+use crate::positions::{CursorRow, FORWARDING_START, SETTINGS_TIMEOUT};
 
 /// The name of the cursor's document in each partition.
 pub(crate) const CURSOR: &str = "mqtt/streams";
@@ -104,6 +105,9 @@ async fn forward_partition(cluster: Arc<dyn Cluster>, partition: PartitionId) {
         let initial = CursorRow::of_new_forwarder(partition);
         let store = DocumentCursor::new(devices.clone(), CURSORS, partition, "", initial);
         let wanted = devices.settings().topic_streams.clone();
+        // A node that was down may lack a new event hub, and would pass its messages. While the control group is unavailable,
+        // forwarding continues with the known setting.
+        drop(timeout(SETTINGS_TIMEOUT, devices.sync_settings()).await);
         let forwarder = StreamForwarder { cluster: cluster.clone(), wanted, writer: BatchWriter::default() };
         let stop = wait_for(&*cluster, || (forwarding_term() != Some(term)).then_some(()));
         FOLLOWER.run_until(cluster.clone(), store, forwarder, stop).await;
@@ -214,6 +218,22 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(10)).await;
             assert_eq!(stored().await, count);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_leader_with_outdated_settings_forwards_to_a_new_event_hub() {
+        let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
+        let node = hub.node(1);
+        let devices = node.devices();
+        let partition = PartitionId::of_topics(0);
+        hub.put("topic-streams", r#"{"old":["other"]}"#.to_owned());
+        node.fall_behind();
+        hub.put("topic-streams", r#"{"old":["other"],"new":["site/+"]}"#.to_owned());
+        let outgoing = Outgoing { topic: "site/1", payload: b"21", ..Outgoing::default() };
+        devices.append(partition, outgoing.batch(TimestampMs(devices.now_ms())).unwrap()).await.unwrap();
+        tokio::spawn(run_topic_streams(node, vec![partition]));
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        assert_eq!(hub.records_in(PartitionId(0)).len(), 1);
     }
 
     /// A record belongs to each matching event hub, has its topic as its key, and has no sending device.

@@ -13,13 +13,14 @@ use fleetline_runtime::{Codec, Table};
 use fleetline_settings::definitions::mqtt_bridges::{MqttBridge, Route};
 use fleetline_topics::matching::matches;
 use fleetline_types::{PartitionId, TimestampMs};
+use tokio::time::timeout;
 
 use super::connection::RemoteError;
 use crate::delivery::tails::Tails;
 use crate::document_store::DocumentStore;
 use crate::error::TopicsError;
 use crate::limits::MessageSizeLimit;
-use crate::positions::{CursorRow, FORWARDING_START};
+use crate::positions::{CursorRow, FORWARDING_START, SETTINGS_TIMEOUT};
 use crate::retained::reader::RetainedReader;
 use crate::topic_rules::placement::changing;
 
@@ -88,9 +89,15 @@ pub(crate) async fn delete_unused_cursors(
     devices: &dyn DeviceHub,
     partition: PartitionId,
 ) -> Result<(), TopicsError> {
-    let settings = devices.settings();
+    let is_used = |name: &str| devices.settings().mqtt_bridges.contains_key(name);
     for cursor in CURSORS.scan(devices, partition, "").all().await? {
-        if !settings.mqtt_bridges.contains_key(&cursor.key) {
+        if is_used(&cursor.key) {
+            continue;
+        }
+        // This node's settings may be older than the bridge, which would lose its backlog with its cursor.
+        let synced = timeout(SETTINGS_TIMEOUT, devices.sync_settings()).await;
+        synced.map_err(|_| HubError::Unavailable("the control group".to_owned()))??;
+        if !is_used(&cursor.key) {
             CURSORS.write(devices, partition, &cursor.key, Condition::tag(cursor.version), None).await?;
         }
     }
@@ -99,4 +106,27 @@ pub(crate) async fn delete_unused_cursors(
 
 pub(super) fn route<'a>(routes: &'a [Route], topic: &str) -> Option<&'a Route> {
     routes.iter().find(|route| matches(&route.filter, topic))
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+    use fleetline_settings::definitions::mqtt_bridges::MQTT_BRIDGES;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn outdated_settings_delete_no_cursor_of_a_new_bridge() {
+        let hub = MemoryHub::new(MemoryOptions { topics: 1, ..MemoryOptions::default() });
+        let node = hub.node(1);
+        let partition = PartitionId::of_topics(0);
+        node.fall_behind();
+        hub.put(MQTT_BRIDGES.name, r#"{"new":{"address":"mqtt://broker.example:1883"}}"#.to_owned());
+        for name in ["new", "removed"] {
+            CURSORS.upsert(&*node, partition, name, &CursorRow::of_new_forwarder(partition)).await.unwrap();
+        }
+        delete_unused_cursors(&*node, partition).await.unwrap();
+        let kept = CURSORS.scan(&*node, partition, "").all().await.unwrap();
+        assert_eq!(kept.into_iter().map(|cursor| cursor.key).collect::<Vec<_>>(), ["new"]);
+    }
 }
