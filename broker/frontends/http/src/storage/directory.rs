@@ -9,6 +9,8 @@
 //! 2. A reader gets the newest content or an error. No older copy stands in for a node that doesn't answer.
 //! 3. A node holds a file's lock from storing the file to recording it, and also while it removes a replaced copy.
 //! 4. The document of a deleted file stays until no node has an older copy.
+//! 5. Unless a service has deleted a file, only content that is older than its location is removed. Anything else may be an
+//!    operator's copy, and the only one that remains.
 //!
 //! Not here: second copies of a file. A cloud store needs no directory, because all nodes share it.
 
@@ -231,7 +233,7 @@ impl Directory {
     ) -> Result<Found, StorageError> {
         let lock = self.lock(digest(blob)).await;
         let found = write.await?;
-        let replaced = self.record(blob, &found).await?;
+        let replaced = self.record(self.location_here(blob, &found).await?).await?;
         drop(lock);
         self.changed.notify_one();
         if let Some(node) = replaced.filter(|node| self.cluster.alive().contains(node)) {
@@ -244,8 +246,8 @@ impl Directory {
     }
 
     /// Records that this node has the newest content. Returns the node of the replaced content, if that is in another store.
-    async fn record(&self, blob: &str, found: &Found) -> Result<Option<NodeId>, StorageError> {
-        let location = self.location_here(blob, found).await?;
+    async fn record(&self, location: Location) -> Result<Option<NodeId>, StorageError> {
+        let blob = &location.blob;
         let is_alone = self.others().is_empty();
         // A hub of one node needs no document for each file.
         let change = |stored: Option<&Location>| {
@@ -266,8 +268,14 @@ impl Directory {
     async fn delete_here(&self, blob: &str) -> Result<bool, StorageError> {
         let lock = self.lock(digest(blob)).await;
         let Some(found) = self.objects.find(blob).await? else { return Ok(false) };
+        let here = self.location_here(blob, &found).await?;
+        // The call may arrive late, after another node has replaced the file.
+        let stored = self.location(blob).await?.value;
+        if stored.is_some_and(|location| location.store != here.store && !is_copy_of(&location, &found)) {
+            return Err(StorageError::unavailable("the file has just changed"));
+        }
         // The location hides the older copies on other nodes.
-        self.record(blob, &found).await?;
+        self.record(Location { deleted: true, ..here }).await?;
         self.objects.delete(blob).await?;
         drop(lock);
         self.changed.notify_one();
@@ -296,11 +304,9 @@ impl Directory {
     async fn drop_replaced(&self, blob: &str) -> Result<(), StorageError> {
         let key = digest(blob);
         let _lock = self.lock(key.clone()).await;
-        if self.objects.find(blob).await?.is_none() {
-            return Ok(());
-        }
+        let Some(found) = self.objects.find(blob).await? else { return Ok(()) };
         let Versioned { version, value: Some(location) } = self.location(blob).await? else { return Ok(()) };
-        if location.store == self.store_id().await? {
+        if location.store == self.store_id().await? || !is_outdated(&location, &found) {
             return Ok(());
         }
         // A write of this node that has timed out could still make this copy the newest. A new version makes that write fail.
@@ -477,6 +483,7 @@ impl Directory {
             size: found.size,
             modified_ms: found.modified_ms,
             etag: found.etag.clone(),
+            deleted: false,
         })
     }
 
@@ -508,8 +515,14 @@ impl Directory {
 /// Whether a file in another store is a copy of the file at a location. Tools such as `tar` keep only whole seconds of its time.
 fn is_copy_of(location: &Location, found: &Found) -> bool {
     let whole_seconds_ms = location.modified_ms - location.modified_ms % 1000;
-    found.size == location.size
+    !location.deleted
+        && found.size == location.size
         && (found.modified_ms >= location.modified_ms || found.modified_ms == whole_seconds_ms)
+}
+
+/// Whether a file in another store may be removed. A later file of another size may be a copy that is still being written.
+fn is_outdated(location: &Location, found: &Found) -> bool {
+    location.deleted || (found.modified_ms <= location.modified_ms && !is_copy_of(location, found))
 }
 
 /// With an empty ID, this is the start of the keys of all blocks of the file.
@@ -530,6 +543,7 @@ mod tests {
             size: 3,
             modified_ms: 5500,
             etag: String::new(),
+            deleted: false,
         };
         let is_copy = |(size, modified_ms)| {
             is_copy_of(&location, &Found { size, modified_ms, modified: String::new(), etag: String::new() })

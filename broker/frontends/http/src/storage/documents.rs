@@ -49,6 +49,9 @@ pub(super) struct Location {
     pub(super) size: u64,
     pub(super) modified_ms: u64,
     pub(super) etag: String,
+    /// A service has deleted the file, so all of its copies must go.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) deleted: bool,
 }
 
 /// The partition of a file's documents.

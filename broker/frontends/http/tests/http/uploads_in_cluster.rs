@@ -79,6 +79,18 @@ impl Node {
         futures::StreamExt::count(self.store.list(Some(&Path::from(folder)))).await
     }
 
+    /// Writes the file into the store directly, with a later time than it has at `earlier`.
+    async fn write_later_than(&self, earlier: &Node, content: &[u8]) {
+        let path = Path::from("uploads/d/f");
+        let earlier_ms = earlier.store.head(&path).await.unwrap().last_modified.timestamp_millis();
+        loop {
+            self.store.put(&path, content.to_vec().into()).await.unwrap();
+            if self.store.head(&path).await.unwrap().last_modified.timestamp_millis() > earlier_ms {
+                break;
+            }
+        }
+    }
+
     /// The number of the hub's documents about uploads.
     fn documents(&self) -> usize {
         let hub = &self.world.hub;
@@ -179,14 +191,7 @@ async fn files_without_a_location_are_found() {
     let three = Node::start(Some(&one), 3, Arc::default()).await;
     assert_eq!(two.download().await.as_deref(), Ok("old"));
 
-    let path = Path::from("uploads/d/f");
-    let old_ms = one.store.head(&path).await.unwrap().last_modified.timestamp_millis();
-    loop {
-        three.store.put(&path, b"newer".to_vec().into()).await.unwrap();
-        if three.store.head(&path).await.unwrap().last_modified.timestamp_millis() > old_ms {
-            break;
-        }
-    }
+    three.write_later_than(&one, b"newer").await;
     assert_eq!(one.download().await.as_deref(), Ok("newer"));
     one.set_reachable(3, false);
     assert_eq!(one.download().await, Err(503));
@@ -269,4 +274,27 @@ async fn nodes_that_share_a_directory_keep_its_files() {
     assert!(one.service.health_issues().is_empty());
     one.world.hub.lose(2);
     assert_eq!(one.download().await.as_deref(), Ok("newer"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_that_an_operator_moves_to_another_store_is_kept() {
+    let [one, two, _three] = cluster().await;
+    assert_eq!(two.put(&begin(&one.world, "f").await, b"content").await, 201);
+    one.write_later_than(&two, b"cont").await;
+    sleep(SWEPT).await;
+    assert_eq!(one.count("uploads").await, 1, "an incomplete copy was taken for replaced content");
+
+    one.write_later_than(&two, b"content").await;
+    two.store.delete(&Path::from("uploads/d/f")).await.unwrap();
+    sleep(SWEPT).await;
+    assert_eq!(two.download().await.as_deref(), Ok("content"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleting_a_file_deletes_its_copies() {
+    let [one, two, _three] = cluster().await;
+    assert_eq!(two.put(&begin(&one.world, "f").await, b"content").await, 201);
+    one.write_later_than(&two, b"content").await;
+    assert_eq!(one.delete().await, 202);
+    assert_eq!((one.count("uploads").await, one.download().await), (0, Err(404)));
 }
