@@ -2,7 +2,8 @@
 //!
 //! A file or block stays on the node that receives it, which then records its location in a replicated document. Readers
 //! follow the document. A file has no document if it was stored by a hub of one node, before feature level 4, or before a
-//! restore. Readers then ask all nodes, and take the copy that was modified last.
+//! restore, or if its partition has too many newer documents (`service`). Readers then ask all nodes, and take the copy
+//! that was modified last.
 //!
 //! Invariants:
 //! 1. A write is acknowledged only after its location is committed.

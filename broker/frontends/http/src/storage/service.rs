@@ -14,14 +14,18 @@ use fleetline_runtime::health::{Finding, issue};
 use fleetline_runtime::leader::leader_of;
 use fleetline_runtime::{Service, Table};
 use fleetline_types::PartitionId;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::ObjectFront;
 use super::directory::Directory;
-use super::documents::{BLOCK_LOCATIONS, DOCUMENTS_LEVEL, OPEN_UPLOADS, delete_all};
+use super::documents::{BLOCK_LOCATIONS, DOCUMENTS_LEVEL, FILE_LOCATIONS, OPEN_UPLOADS, delete_all};
 use super::errors::StorageError;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1800);
+/// The file locations that a partition keeps. Other services need the rest of its 20 million documents.
+const LOCATIONS_MAX: usize = 1_000_000;
+/// How long a node with a cloud store leaves the file locations to nodes that haven't changed to that store yet.
+const STORE_CHANGE_TIME: Duration = Duration::from_secs(6 * 60 * 60);
 /// The shortest time between two health checks of the store.
 const HEALTH_PAUSE: Duration = Duration::from_secs(2);
 /// How long the next health check waits after that, unless a file changes.
@@ -61,7 +65,21 @@ impl UploadService {
         }
     }
 
-    async fn sweep_periodically(&self) {
+    async fn sweep_files(&self) {
+        let Some(directory) = &self.directory else { return };
+        self.sweep_periodically(|partition| directory.sweep(partition)).await;
+    }
+
+    /// Runs apart from the sweep of the files, which is slow while a node doesn't answer.
+    async fn sweep_documents(&self) {
+        let started = Instant::now();
+        self.sweep_periodically(|partition| self.expire_documents(partition, started)).await;
+    }
+
+    async fn sweep_periodically<F>(&self, sweep: impl Fn(PartitionId) -> F)
+    where
+        F: Future<Output = Result<(), StorageError>>,
+    {
         let devices = self.cluster.devices();
         loop {
             sleep(SWEEP_INTERVAL).await;
@@ -69,25 +87,48 @@ impl UploadService {
                 continue;
             }
             for number in 0..devices.partitions() {
-                if let Err(error) = self.sweep(&*devices, PartitionId(number)).await {
+                if let Err(error) = sweep(PartitionId(number)).await {
                     tracing::debug!(partition = number, ?error, "uploads are left for the next sweep");
                 }
             }
         }
     }
 
-    async fn sweep(&self, devices: &dyn DeviceHub, partition: PartitionId) -> Result<(), StorageError> {
-        if leader_of(devices, partition).is_some_and(|(node, _)| node == self.cluster.node()) {
-            let kept_ms = u64::try_from(self.blocks_kept.as_millis()).unwrap_or(u64::MAX);
-            let before_ms = devices.now_ms().saturating_sub(kept_ms);
-            expire(OPEN_UPLOADS, devices, partition, before_ms).await?;
-            expire(BLOCK_LOCATIONS, devices, partition, before_ms).await?;
+    async fn expire_documents(&self, partition: PartitionId, started: Instant) -> Result<(), StorageError> {
+        let devices = self.cluster.devices();
+        if leader_of(&*devices, partition).is_none_or(|(node, _)| node != self.cluster.node()) {
+            return Ok(());
         }
-        match &self.directory {
-            Some(directory) => directory.sweep(partition).await,
-            None => Ok(()),
-        }
+        let kept_ms = u64::try_from(self.blocks_kept.as_millis()).unwrap_or(u64::MAX);
+        let before_ms = devices.now_ms().saturating_sub(kept_ms);
+        expire(OPEN_UPLOADS, &*devices, partition, before_ms).await?;
+        expire(BLOCK_LOCATIONS, &*devices, partition, before_ms).await?;
+        let is_unused = self.directory.is_none() && started.elapsed() > STORE_CHANGE_TIME;
+        Ok(limit_locations(&*devices, partition, if is_unused { 0 } else { LOCATIONS_MAX }).await?)
     }
+}
+
+/// Deletes the oldest file locations beyond `count_max`. Readers find those files by asking all nodes.
+async fn limit_locations(
+    devices: &dyn DeviceHub,
+    partition: PartitionId,
+    count_max: usize,
+) -> Result<(), AskError> {
+    let mut times_ms = Vec::new();
+    let mut scan = FILE_LOCATIONS.scan(devices, partition, "");
+    while let Some(page) = scan.next_page().await? {
+        times_ms.extend(page.iter().map(|entry| entry.changed_ms));
+    }
+    match latest_excess(&mut times_ms, count_max) {
+        Some(time_ms) => expire(FILE_LOCATIONS, devices, partition, time_ms + 1).await,
+        None => Ok(()),
+    }
+}
+
+/// The latest time that isn't among the `count_max` latest times.
+fn latest_excess(times_ms: &mut [u64], count_max: usize) -> Option<u64> {
+    let index = times_ms.len().checked_sub(count_max + 1)?;
+    Some(*times_ms.select_nth_unstable(index).1)
 }
 
 /// Deletes the documents that were last written before a time.
@@ -108,7 +149,7 @@ async fn expire<T: Send + Sync>(
 #[async_trait]
 impl Service for UploadService {
     async fn run(self: Arc<Self>) {
-        futures::future::join(self.watch_copies(), self.sweep_periodically()).await;
+        futures::future::join3(self.watch_copies(), self.sweep_files(), self.sweep_documents()).await;
     }
 
     fn health_issues(&self) -> Vec<Finding> {
@@ -121,5 +162,16 @@ impl Service for UploadService {
         );
         let todo = "set the option `objects` to a store that all nodes share, and then copy the files there";
         vec![Finding { node: Some(node), ..issue("uploads-one-copy", "", what, todo) }]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_locations_exceed_the_limit() {
+        let excess = |count_max| latest_excess(&mut [30, 10, 20], count_max);
+        assert_eq!([0, 1, 2, 3].map(excess), [Some(30), Some(20), Some(10), None]);
     }
 }

@@ -23,7 +23,7 @@ struct Node {
     world: World,
     store: Arc<InMemory>,
     service: Arc<UploadService>,
-    _tasks: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
 impl Node {
@@ -42,7 +42,7 @@ impl Node {
         let service = UploadService::new(world.node.clone(), &objects, false);
         let mut tasks = JoinSet::new();
         tasks.spawn(service.clone().run());
-        Node { world, store, service, _tasks: tasks }
+        Node { world, store, service, tasks }
     }
 
     async fn put(&self, upload: &Value, body: &[u8]) -> u16 {
@@ -297,4 +297,20 @@ async fn deleting_a_file_deletes_its_copies() {
     one.write_later_than(&two, b"content").await;
     assert_eq!(one.delete().await, 202);
     assert_eq!((one.count("uploads").await, one.download().await), (0, Err(404)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn locations_are_deleted_after_a_change_to_a_cloud_store() {
+    let mut nodes = cluster().await;
+    let upload = begin(&nodes[0].world, "f").await;
+    assert_eq!((nodes[0].put(&upload, b"x").await, nodes[0].finish(&upload, true).await), (201, 204));
+    let cloud = ObjectFront::new(Arc::new(InMemory::new()), ObjectLimits::default());
+    for node in &mut nodes {
+        node.tasks.abort_all();
+        node.tasks.spawn(UploadService::new(node.world.node.clone(), &cloud, true).run());
+    }
+    sleep(SWEPT).await;
+    assert_eq!(nodes[0].documents(), 1);
+    sleep(12 * SWEPT).await;
+    assert_eq!(nodes[0].documents(), 0);
 }
