@@ -24,9 +24,8 @@ use crate::storage::data_dir::DataDir;
 /// The most free space that uploads must leave on a disk.
 const FREE_RESERVE_MAX: u64 = 10 << 30;
 
-/// Smaller files and blocks are not synced. The kernel writes them within 30 seconds, and a sync for each would slow the log
-/// down more than it helps.
-const SMALL_BYTES: usize = 1 << 20;
+/// Files and blocks of any size are synced before they are acknowledged, because the device then deletes its copy.
+const SYNCED_FROM_BYTES: usize = 0;
 
 /// The files in the location that the option `objects` names.
 pub(crate) struct Objects {
@@ -44,11 +43,12 @@ pub(crate) async fn open(config: &NodeConfig, data: &DataDir) -> Result<Objects,
     match place {
         ObjectPlace::Data => {
             let path = data.path("objects");
-            let store = open_directory(&path, SMALL_BYTES).map_err(|error| NodeError::data(&path, error))?;
+            let store =
+                open_directory(&path, SYNCED_FROM_BYTES).map_err(|error| NodeError::data(&path, error))?;
             Ok(on_disk(store, &path, config, data))
         }
         ObjectPlace::Folder(path) => {
-            let store = open_directory(path, SMALL_BYTES).map_err(|error| {
+            let store = open_directory(path, SYNCED_FROM_BYTES).map_err(|error| {
                 invalid(format!("{error}; name a directory that is writable or can be created"))
             })?;
             Ok(on_disk(store, path, config, data))
