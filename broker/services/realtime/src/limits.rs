@@ -164,6 +164,8 @@ pub(crate) const APP_MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// How many times larger a client's queue is in default mode. It also holds the results and streams of the app, which
 /// can't be slowed down for one client.
 pub(crate) const APP_QUEUE_FACTOR: usize = 16;
+/// The same for the number of messages. The items of a stream are small, and 100,000 of them must fit.
+pub(crate) const APP_QUEUE_MESSAGES_FACTOR: usize = 32;
 /// How many times a serverless client's limit all longer queues of a node may take together.
 pub(crate) const LONG_QUEUES_FACTOR: usize = 512;
 /// The request headers of a client in default mode, which are kept while it is connected.

@@ -219,9 +219,10 @@ fn wake(waker: Option<Waker>) {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use fleetline_signalr::Encoded;
+    use fleetline_signalr::{Encoded, Protocol};
 
     use super::*;
+    use crate::limits::{APP_QUEUE_FACTOR, APP_QUEUE_MESSAGES_FACTOR, RealtimeLimits};
 
     fn message(bytes: usize) -> Outgoing {
         let text = format!("[\"{}\"]", "x".repeat(bytes));
@@ -250,6 +251,17 @@ mod tests {
         let outbox = Outbox::new(1 << 20, 3);
         assert_eq!(outbox.push(&[message(1), message(1), message(1)]), Pushed::Taken);
         assert_eq!(outbox.push(&[message(1)]), Pushed::Overflowed);
+    }
+
+    #[test]
+    fn a_long_stream_of_an_app_fits() {
+        let limits = RealtimeLimits::default();
+        let outbox = Outbox::new(
+            limits.queue_bytes_max * APP_QUEUE_FACTOR,
+            limits.queue_messages_max * APP_QUEUE_MESSAGES_FACTOR,
+        );
+        let item = Outgoing::verbatim(Protocol::Json, &[b'x'; 100]);
+        assert_eq!(outbox.push(&vec![item; 100_000]), Pushed::Taken);
     }
 
     #[test]
