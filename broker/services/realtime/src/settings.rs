@@ -13,7 +13,7 @@
 //! still apply. An invalid list of origins allows none. Without a `connectionSecret`, the console's hub stays closed,
 //! because every back end knows the primary key that substitutes for it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -152,7 +152,15 @@ impl Settings {
         self.modes = hubs.iter().filter_map(mode).collect();
         self.modes.remove(CONSOLE_HUB);
         let hub = |(name, value): (String, Value)| Some((name.to_lowercase(), read_part(&name, value)?));
-        self.hubs = hubs.into_iter().filter_map(hub).collect();
+        let names: BTreeSet<String> = hubs.keys().map(|name| name.to_lowercase()).collect();
+        if names.len() < hubs.len() {
+            tracing::warn!(
+                "the setting `signalr` names a hub in several spellings: where they disagree, lower case wins"
+            );
+        }
+        // An entry with only a mode, which an app server has stored, must not hide the options under another spelling.
+        let has_options = |(_, options): &(String, HubOptions)| *options != HubOptions::default();
+        self.hubs = hubs.into_iter().filter_map(hub).filter(has_options).collect();
         self.upstreams = upstreams(stored.take("upstreams").unwrap_or_default());
         self.upstream_scope = crate::upstream::scope(stored.take("internalUpstreams").unwrap_or(Some(false)));
         self.bridges = bridges(stored.take("bridges").unwrap_or_default());
@@ -335,6 +343,13 @@ mod tests {
         assert_eq!(settings.bridges.len(), 1);
         assert_eq!(settings.transports("chat"), [Transport::LongPolling]);
         assert_eq!(settings.transports("other"), Transport::ALL);
+    }
+
+    #[test]
+    fn the_spellings_of_a_hub_are_combined() {
+        let settings = read(r#"{"hubs":{"Chat":{"transports":["LongPolling"]},"chat":{"mode":"default"}}}"#);
+        assert_eq!(settings.transports("chat"), [Transport::LongPolling]);
+        assert!(settings.is_default_mode("chat"));
     }
 
     /// One wrong field, or one wrong element, is all that is lost.
