@@ -193,6 +193,13 @@ impl Registration {
 
 /// Gives a new hub its initial settings, and its policies with new keys. The first node to try succeeds.
 async fn create_policies(control: &Control, config: &NodeConfig) -> Result<(), String> {
+    // A node that is getting the log again may lack the policies of an existing hub.
+    if !control.has_caught_up().await {
+        return Err("the control state has not arrived yet".to_owned());
+    }
+    if control.view().hub.contains_key(POLICIES.name) {
+        return Ok(());
+    }
     let key = || {
         let mut bytes = [0; 32];
         RealEntropy.fill(&mut bytes);
