@@ -127,6 +127,11 @@ impl StreamExpiry {
         if !is_unused || self.is_declared(group).await? {
             return Ok(SEEN.upsert(devices, self.first, group, &current).await.map_err(hub_error)?);
         }
+        // An operator may have raised the idle time, or turned the expiry off.
+        devices.sync_settings().await?;
+        if devices.settings().get(&GROUP_EXPIRY).idle_seconds != self.idle.as_secs() {
+            return Ok(());
+        }
         self.groups.clone().delete_as_of(group.to_owned(), snapshot).await?;
         tracing::info!(partition = %self.first, ?group, "an unused consumer group has expired");
         Ok(())
