@@ -5,6 +5,7 @@ use std::sync::Arc;
 use fleetline_devices::ConnectionPlace;
 use fleetline_devices::limits::DOCUMENT_BYTES_MAX;
 use fleetline_hub::devices::connections::Connections;
+use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::memory::{Fate, MemoryHub, MemoryOptions};
 use fleetline_hub::stream::HubError;
 use fleetline_topics::message::Outgoing;
@@ -220,6 +221,18 @@ async fn no_will_follows_a_revocation() {
             assert_eq!(world.wills(), wills, "{login:?}, level {level}, delay {delay_secs}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_due_will_waits_for_confirmed_settings() {
+    let world = World::new(3).await;
+    let node = world.hub.node(1);
+    node.set_lease(LeaseState::Lost);
+    let sessions = Sessions { devices: node, ..world.sessions.clone() };
+    let mut row = SessionRow { due: with_will("", 0).will.into_iter().collect(), ..SessionRow::default() };
+    let extension = Extension { anonymous_from: "192.0.2.1".to_owned(), ..Extension::default() };
+    assert!(sessions.discard_revoked_wills("pump", &mut row, &extension).await.is_err());
+    assert_eq!(row.due.len(), 1);
 }
 
 /// The connection hears nothing of the deletion, as on a frozen node.

@@ -6,6 +6,7 @@
 //! Invariants: a due will stays in the session's document until it is published. It is published once, by whichever node.
 
 use fleetline_devices::Once;
+use fleetline_hub::devices::settings_lease;
 use fleetline_hub::stream::HubError;
 use fleetline_topics::message;
 use fleetline_topics::message::{ONCE, of_document};
@@ -48,6 +49,11 @@ impl Sessions {
         row: &mut SessionRow,
         extension: &Extension,
     ) -> Result<(), HubError> {
+        if !row.due.is_empty() {
+            let has_groups = || !row.login.is_empty() && !self.devices.settings().mqtt_groups.is_empty();
+            let uses_settings = || !extension.anonymous_from.is_empty() || has_groups();
+            settings_lease::confirm_if(&*self.devices, uses_settings).await?;
+        }
         let is_allowed = |rights: &Rights, will: &WillRow| {
             of_document(&will.batch).is_some_and(|will| rights.may_publish(will.topic()))
         };
