@@ -33,10 +33,15 @@ const CREDENTIAL_SETTINGS: [&str; 10] = [
 /// Each app has a setting with its keys.
 const CREDENTIAL_PREFIXES: [&str; 2] =
     [fleetline_functions::APP_SETTING_PREFIX, fleetline_workflows::APP_SETTING_PREFIX];
+/// The settings that decide which messages are forwarded. They are leased like credentials, because a node that misses a
+/// change skips messages.
+const FORWARDING_SETTINGS: [&str; 3] = ["mqtt-bridges", "routing", "topic-streams"];
 
-/// Whether a change of this setting can revoke access.
+/// Whether the lease covers this setting: a change can revoke access, or add a destination for messages.
 pub(crate) fn holds_credentials(name: &str) -> bool {
-    CREDENTIAL_SETTINGS.contains(&name) || CREDENTIAL_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    CREDENTIAL_SETTINGS.contains(&name)
+        || FORWARDING_SETTINGS.contains(&name)
+        || CREDENTIAL_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// All settings that hold credentials, as of one index of the control group's log.
@@ -141,6 +146,12 @@ mod tests {
     #[test]
     fn the_certificates_of_the_cluster_are_credentials() {
         assert!([ca_rotation::SETTING, credentials::SETTING].into_iter().all(holds_credentials));
-        assert!(!holds_credentials("routing"));
+        assert!(!holds_credentials("limits"));
+    }
+
+    #[test]
+    fn the_lease_covers_the_destinations_of_messages() {
+        use fleetline_settings::definitions::{mqtt_bridges::MQTT_BRIDGES, topic_streams::TOPIC_STREAMS};
+        assert!([MQTT_BRIDGES.name, TOPIC_STREAMS.name, "routing"].into_iter().all(holds_credentials));
     }
 }

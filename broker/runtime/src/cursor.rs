@@ -186,6 +186,8 @@ pub struct Cursor<S> {
     pub next: Offset,
     /// Where the position is saved.
     pub store: S,
+    /// The first record that may have to be processed again, because the settings weren't confirmed. No later position is saved.
+    pub save_limit: Option<Offset>,
     saved: Offset,
     saved_at: Instant,
 }
@@ -193,7 +195,7 @@ pub struct Cursor<S> {
 impl<S: CursorStore> Cursor<S> {
     /// A cursor whose position isn't known until [`Cursor::load`] has succeeded.
     pub(crate) fn unloaded(store: S) -> Self {
-        Cursor { next: Offset(0), store, saved: Offset(0), saved_at: Instant::now() }
+        Cursor { next: Offset(0), store, save_limit: None, saved: Offset(0), saved_at: Instant::now() }
     }
 
     /// Continues at the stored position. If there is none, saves `start`, so that a successor starts there too.
@@ -224,9 +226,13 @@ impl<S: CursorStore> Cursor<S> {
         self.store.partition()
     }
 
-    /// Whether the store has the current position.
+    fn position_to_save(&self) -> Offset {
+        self.save_limit.map_or(self.next, |limit| limit.min(self.next))
+    }
+
+    /// Whether the store has the current position, as far as [`Cursor::save_limit`] allows.
     pub fn is_saved(&self) -> bool {
-        self.saved == self.next
+        self.saved == self.position_to_save()
     }
 
     /// Whether the cursor has moved, and was last saved at least `interval` ago.
@@ -239,8 +245,9 @@ impl<S: CursorStore> Cursor<S> {
     /// # Errors
     /// [`HubError::Fenced`] if another reader has taken over.
     pub async fn save(&mut self) -> Result<(), HubError> {
-        self.store.save(self.next).await?;
-        self.saved = self.next;
+        let position = self.position_to_save();
+        self.store.save(position).await?;
+        self.saved = position;
         self.saved_at = Instant::now();
         Ok(())
     }

@@ -29,6 +29,11 @@ pub trait Handler: Send {
     /// Counts records that will never be handled, because retention deleted them, they are lost to damage, or they
     /// exceed [`Follower::max_age`]. The follower logs them.
     fn on_gap(&mut self, _records: u64) {}
+
+    /// The value of [`Cursor::save_limit`] after a page.
+    fn save_limit(&self) -> Option<Offset> {
+        None
+    }
 }
 
 /// What the follower's loop calls: a [`Handler`], or a [`CommitHandler`](crate::commit::CommitHandler).
@@ -50,8 +55,10 @@ impl<S: Send, H: Handler> Stage<S> for H {
         Ok(())
     }
 
-    async fn page(&mut self, page: Page, _: &mut Cursor<S>) -> Result<Offset, HubError> {
-        self.handle(page).await
+    async fn page(&mut self, page: Page, cursor: &mut Cursor<S>) -> Result<Offset, HubError> {
+        let next = self.handle(page).await?;
+        cursor.save_limit = self.save_limit();
+        Ok(next)
     }
 }
 

@@ -15,6 +15,7 @@ use fleetline_hub::stream::{Hub, HubError};
 use fleetline_routes::{Origin, Output, Position};
 use fleetline_runtime::cursor::{Checkpoint, Cursor, Start};
 use fleetline_runtime::page::Page;
+use fleetline_runtime::settings::are_confirmed;
 use fleetline_types::{Backoff, Offset, PartitionId, Term, mutant};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -75,6 +76,7 @@ pub(crate) async fn run(endpoint: Arc<ActiveEndpoint>, partition: PartitionId, o
         outputs_max: SELECTION_OUTPUTS_MAX,
         has_delivered: false,
         pass: None,
+        unconfirmed_plan: None,
         streak: Streak::NONE,
     };
     tokio::join!(biased; follower.run(), resender.run());
@@ -135,6 +137,8 @@ struct Follower {
     has_delivered: bool,
     /// The pass that the follower has waited for.
     pass: Option<Pass>,
+    /// The plan for the records from the cursor's save limit on.
+    unconfirmed_plan: Option<Arc<Plan>>,
     streak: Streak,
 }
 
@@ -285,7 +289,18 @@ impl Follower {
             if self.has_delivered && !cursor.is_saved() { SAVE_INTERVAL } else { IDLE_READ_TIMEOUT };
         let page = Page::read(&*self.hub, self.partition, cursor.next, READ_BYTES, timeout).await?;
         // The setting may have changed during the read.
+        let is_confirmed = are_confirmed(&*self.devices).await;
         let Some(plan) = self.endpoint.usable_plan() else { return Ok(Wait::Nothing) };
+        let previous = std::mem::replace(&mut self.unconfirmed_plan, (!is_confirmed).then(|| plan.clone()));
+        if let Some(limit) = cursor.save_limit
+            && previous.is_some_and(|previous| !Arc::ptr_eq(&previous, &plan))
+        {
+            // This node may have learned of a route late, and passed its messages.
+            self.finished.clear();
+            self.move_cursor(cursor, limit);
+            return Ok(Wait::Nothing);
+        }
+        cursor.save_limit = (!is_confirmed).then_some(cursor.save_limit.unwrap_or(cursor.next));
         let Some(pipeline) = plan.pipeline.as_ref().ok().filter(|pipeline| pipeline.reads(&self.origin))
         else {
             self.move_cursor(cursor, page.next);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::devices::settings_lease;
 use fleetline_hub::stream::HubError;
 use fleetline_routes::{Origin, Output, Rules};
 use fleetline_runtime::cursor::Start;
@@ -36,7 +37,10 @@ impl Source {
     }
 
     /// Evaluates the page's records from `from` on. The selection can end before the page does.
+    ///
+    /// Fails without a settings lease: the routes may be outdated, and an endpoint with its own follower can't go back.
     pub(crate) async fn select(&self, page: &Page, from: Offset) -> Result<Selection, HubError> {
+        settings_lease::confirm(&*self.devices).await?;
         Selector::new(&*self.devices, &self.rules, &self.origin).select(page, from).await
     }
 

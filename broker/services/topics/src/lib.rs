@@ -38,6 +38,7 @@ mod delivery;
 mod document_store;
 mod documents;
 mod error;
+mod first_cursors;
 mod http;
 mod limits;
 mod listen;

@@ -6,9 +6,11 @@ use fleetline_runtime::cursor::{CursorDocument, Start};
 use fleetline_types::{Offset, PartitionId};
 use prost::Message;
 
-/// Where a forwarder without a stored cursor starts. An operator may publish right after changing a setting, before this node
-/// has learned of the change.
-pub(crate) const FORWARDING_START: Start = Start::Within(Duration::from_secs(5));
+/// The latest start of a new destination. An operator may publish right after changing a setting, before this node has acted
+/// on the change. `first_cursors` starts earlier if this node may have been late.
+pub(crate) const FORWARDING_START: Start = Start::Within(FORWARDING_SPAN);
+/// The span of [`FORWARDING_START`].
+pub(crate) const FORWARDING_SPAN: Duration = Duration::from_secs(5);
 /// How long to wait for current settings before a forwarder starts or its cursor is deleted. It must be well below the span of
 /// [`FORWARDING_START`].
 pub(crate) const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);

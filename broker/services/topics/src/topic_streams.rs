@@ -20,10 +20,11 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::record_origin::{EVENT_HUB_PROPERTY, TOPICS_SOURCE};
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::bag::SystemProperty;
-use fleetline_runtime::cursor::DocumentCursor;
+use fleetline_runtime::cursor::{Cursor, DocumentCursor, Start};
 use fleetline_runtime::follower::{Follower, Handler};
 use fleetline_runtime::leader::{leading_term, supervise, wait_for};
 use fleetline_runtime::page::Page;
+use fleetline_runtime::settings::are_confirmed;
 use fleetline_runtime::{Codec, Table};
 use fleetline_settings::definitions::event_hubs::EVENT_HUBS;
 use fleetline_topics::matching::matches;
@@ -34,12 +35,13 @@ use tokio::time::timeout;
 
 use crate::batch_writer::BatchWriter;
 use crate::delivery::records::messages;
+use crate::first_cursors::FirstCursors;
 use crate::positions::{CursorRow, FORWARDING_START, SETTINGS_TIMEOUT};
 
 /// The name of the cursor's document in each partition.
 pub(crate) const CURSOR: &str = "mqtt/streams";
 const CURSORS: Table<CursorRow> = Table::new(CURSOR, Codec::protobuf()).ignoring_undecodable();
-const FOLLOWER: Follower = Follower { start: FORWARDING_START, ..Follower::new("topic-streams") };
+const FOLLOWER: Follower = Follower::new("topic-streams");
 
 /// The topic filters of each event hub.
 type Wanted = BTreeMap<String, Vec<String>>;
@@ -91,26 +93,56 @@ fn push(
 /// Forwards the partitions that this node leads, until it is cancelled.
 pub(crate) async fn run_topic_streams(cluster: Arc<dyn Cluster>, partitions: Vec<PartitionId>) {
     let all = || partitions.iter().map(|partition| (*partition, ())).collect();
-    supervise(&*cluster, all, |partition, ()| forward_partition(cluster.clone(), *partition)).await;
+    let first = FirstCursors::new(cluster.devices());
+    let forwarding = supervise(&*cluster, all, |partition, ()| {
+        forward_partition(cluster.clone(), *partition, first.clone())
+    });
+    let wanted = || {
+        if cluster.devices().settings().topic_streams.is_empty() { Vec::new() } else { partitions.clone() }
+    };
+    let storing = first.run(wanted, |wanted, start| store_cursors(cluster.clone(), wanted, start));
+    tokio::join!(biased; forwarding, storing);
+}
+
+fn cursor_store(cluster: &dyn Cluster, partition: PartitionId) -> DocumentCursor<CursorRow> {
+    DocumentCursor::new(cluster.devices(), CURSORS, partition, "", CursorRow::of_new_forwarder(partition))
+}
+
+async fn store_cursors(
+    cluster: Arc<dyn Cluster>,
+    partitions: Vec<PartitionId>,
+    start: Start,
+) -> Result<(), HubError> {
+    let mut outcome = Ok(());
+    for partition in partitions {
+        let stored = Cursor::open(&*cluster, cursor_store(&*cluster, partition), start).await.map(drop);
+        outcome = outcome.and(stored);
+    }
+    outcome
 }
 
 /// Forwards a partition whenever this node leads it and the setting has an event hub. The follower is stopped instead of
 /// cancelled, so that it saves its cursor.
-async fn forward_partition(cluster: Arc<dyn Cluster>, partition: PartitionId) {
+async fn forward_partition(cluster: Arc<dyn Cluster>, partition: PartitionId, first: Arc<FirstCursors>) {
     let devices = cluster.devices();
     let forwarding_term =
         || leading_term(&*devices, partition).filter(|_| !devices.settings().topic_streams.is_empty());
     loop {
         let term = wait_for(&*cluster, forwarding_term).await;
-        let initial = CursorRow::of_new_forwarder(partition);
-        let store = DocumentCursor::new(devices.clone(), CURSORS, partition, "", initial);
+        let follower = Follower { start: first.start(), ..FOLLOWER };
+        let store = cursor_store(&*cluster, partition);
         let wanted = devices.settings().topic_streams.clone();
         // A node that was down may lack a new event hub, and would pass its messages. While the control group is unavailable,
         // forwarding continues with the known setting.
         drop(timeout(SETTINGS_TIMEOUT, devices.sync_settings()).await);
-        let forwarder = StreamForwarder { cluster: cluster.clone(), wanted, writer: BatchWriter::default() };
+        let forwarder = StreamForwarder {
+            cluster: cluster.clone(),
+            wanted,
+            unconfirmed_from: None,
+            writer: BatchWriter::default(),
+        };
         let stop = wait_for(&*cluster, || (forwarding_term() != Some(term)).then_some(()));
-        FOLLOWER.run_until(cluster.clone(), store, forwarder, stop).await;
+        follower.run_until(cluster.clone(), store, forwarder, stop).await;
     }
 }
 
@@ -119,6 +151,8 @@ struct StreamForwarder {
     cluster: Arc<dyn Cluster>,
     /// The setting that the last page was forwarded with.
     wanted: Wanted,
+    /// The first message that was forwarded with a setting that may be outdated.
+    unconfirmed_from: Option<Offset>,
     writer: BatchWriter,
 }
 
@@ -127,15 +161,24 @@ impl Handler for StreamForwarder {
     async fn handle(&mut self, page: Page) -> Result<Offset, HubError> {
         let Page { partition, first, next, lag, batches, .. } = page;
         metrics::gauge!("fleetline_topics_stream_lag", "partition" => partition.to_string()).set(lag as f64);
-        let settings = self.cluster.devices().settings();
+        let devices = self.cluster.devices();
+        let is_confirmed = are_confirmed(&*devices).await;
+        let settings = devices.settings();
+        let from = self.unconfirmed_from.map_or(first, |from| from.min(first));
         if self.wanted != settings.topic_streams {
-            // A new event hub gets the messages of the last seconds. The other event hubs get them again.
+            // A new event hub gets the messages of the last seconds, and those since the setting was last confirmed. The other
+            // event hubs get them again.
             let start = FORWARDING_START.resolve(&*self.cluster, partition).await?;
             self.wanted.clone_from(&settings.topic_streams);
-            return Ok(first.min(start));
+            return Ok(from.min(start));
         }
+        self.unconfirmed_from = (!is_confirmed).then_some(from);
         self.forward(partition, messages(partition, batches, first..next)).await?;
         Ok(next)
+    }
+
+    fn save_limit(&self) -> Option<Offset> {
+        self.unconfirmed_from
     }
 
     fn on_gap(&mut self, _records: u64) {
@@ -190,6 +233,7 @@ mod tests {
     use std::time::Duration;
 
     use fleetline_batch::{BatchReader, Compression, Producer};
+    use fleetline_hub::devices::hub::LeaseState;
     use fleetline_hub::devices::record_origin::{event_hubs as hubs_of, is_for, sender};
     use fleetline_hub::memory::{MemoryHub, MemoryOptions};
     use fleetline_topics::message::Outgoing;
@@ -234,6 +278,47 @@ mod tests {
         tokio::spawn(run_topic_streams(node, vec![partition]));
         tokio::time::sleep(Duration::from_secs(10)).await;
         assert_eq!(hub.records_in(PartitionId(0)).len(), 1);
+    }
+
+    /// The event hub is the first or an additional event hub, and the forwarder continues or is replaced by a successor.
+    #[tokio::test(start_paused = true)]
+    async fn an_event_hub_that_a_node_learns_of_late_misses_nothing() {
+        let other = r#"{"old":["other"]}"#;
+        for (before, is_replaced) in [("{}", false), (other, false), (other, true)] {
+            let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
+            let node = hub.node(1);
+            let devices = node.devices();
+            let partition = PartitionId::of_topics(0);
+            let wait = || tokio::time::sleep(Duration::from_secs(30));
+            hub.put("topic-streams", before.to_owned());
+            let mut running = tokio::spawn(run_topic_streams(node.clone(), vec![partition]));
+            wait().await;
+            node.set_lease(LeaseState::Lost);
+            let outgoing = Outgoing { topic: "site/1", payload: b"21", ..Outgoing::default() };
+            devices.append(partition, outgoing.batch(TimestampMs(devices.now_ms())).unwrap()).await.unwrap();
+            wait().await;
+            if is_replaced {
+                running.abort();
+                running = tokio::spawn(run_topic_streams(node.clone(), vec![partition]));
+            }
+            // To the node, a change that arrives late looks like a change that is made now.
+            hub.put("topic-streams", r#"{"old":["other"],"new":["site/+"]}"#.to_owned());
+            node.set_lease(LeaseState::Held);
+            wait().await;
+            assert_eq!(hub.records_in(PartitionId(0)).len(), 1, "{before}, replaced: {is_replaced}");
+            running.abort();
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_stores_the_first_cursor_of_a_partition_that_it_does_not_lead() {
+        let hub = MemoryHub::new(MemoryOptions { topics: 1, nodes: 2, ..MemoryOptions::default() });
+        let partition = PartitionId::of_topics(0);
+        let node = hub.node(2);
+        hub.put("topic-streams", r#"{"all":["site/+"]}"#.to_owned());
+        tokio::spawn(run_topic_streams(node.clone(), vec![partition]));
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert!(CURSORS.get(&*node, partition, "").await.unwrap().value.is_some());
     }
 
     /// A record belongs to each matching event hub, has its topic as its key, and has no sending device.

@@ -1,11 +1,14 @@
 //! Where an endpoint starts, replays, deleted endpoints, restores, and named streams as sources.
 
 use fleetline_hub::cluster::Cluster;
+use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::named_streams::{self, StreamRetention};
+use fleetline_runtime::Services;
 use fleetline_types::MemberId;
 use fleetline_types::utc::format_time;
 
 use super::*;
+use crate::service::Delivery;
 use crate::testkit::device_batch;
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
@@ -190,4 +193,31 @@ async fn a_stream_that_keeps_all_records_is_reported_before_it_is_full() {
     assert!(issues(&world).is_empty());
     append();
     until(async || issues(&world) == ["stream-full"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_route_that_a_node_learns_of_late_misses_nothing() {
+    let mock = Mock::new(Limits::default());
+    let world = World::on(memory_hub(1, 1), 0, DeliveryOptions::default());
+    let node = world.hub.node(1);
+    let sink = mock.clone();
+    let opener =
+        move |_: Context, _: &EndpointKind| -> Result<Sink, String> { Ok(Sink::Batches(sink.clone())) };
+    let delivery = Delivery::with_opener(node.clone(), DeliveryOptions::default(), Arc::new(opener));
+    let mut services = Services::default();
+    delivery.services().into_iter().for_each(|service| services.add(service));
+    let mut tasks = tokio::task::JoinSet::new();
+    services.start(&mut tasks);
+    world.configure(routing(json!({ "condition": "$body.t > 80" })));
+    let [before, passed, during] = [r#"{"t":91}"#, r#"{"t":1}"#, r#"{"t":92}"#];
+    send(&world.hub, "d", before);
+    mock.expect(&[before]).await;
+
+    node.set_lease(LeaseState::Lost);
+    send_all(&world.hub, "d", &[passed, during]);
+    mock.expect(&[before, during]).await;
+    sleep(Duration::from_secs(60)).await;
+    world.configure(routing(json!({})));
+    node.set_lease(LeaseState::Held);
+    mock.expect(&[before, during, passed, during]).await;
 }

@@ -7,7 +7,7 @@ use fleetline_devices::Condition;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
-use fleetline_runtime::cursor::{Cursor, DocumentCursor};
+use fleetline_runtime::cursor::{Cursor, DocumentCursor, Start};
 use fleetline_runtime::health::Outages;
 use fleetline_runtime::{Codec, Table};
 use fleetline_settings::definitions::mqtt_bridges::{MqttBridge, Route};
@@ -20,7 +20,7 @@ use crate::delivery::tails::Tails;
 use crate::document_store::DocumentStore;
 use crate::error::TopicsError;
 use crate::limits::MessageSizeLimit;
-use crate::positions::{CursorRow, FORWARDING_START, SETTINGS_TIMEOUT};
+use crate::positions::{CursorRow, SETTINGS_TIMEOUT};
 use crate::retained::reader::RetainedReader;
 use crate::topic_rules::placement::changing;
 
@@ -68,6 +68,7 @@ impl BridgeContext {
         &self,
         name: &str,
         setting: &MqttBridge,
+        start: Start,
     ) -> Result<Vec<BridgeCursor>, HubError> {
         if setting.to.iter().any(|route| self.tails.placement.moves_filter(&route.filter)) {
             return Err(changing());
@@ -78,7 +79,7 @@ impl BridgeContext {
         for partition in reached {
             let initial = CursorRow::of_new_forwarder(partition);
             let store = DocumentCursor::new(self.cluster.devices(), CURSORS, partition, name, initial);
-            cursors.push(Cursor::open(&*self.cluster, store, FORWARDING_START).await?);
+            cursors.push(Cursor::open(&*self.cluster, store, start).await?);
         }
         Ok(cursors)
     }

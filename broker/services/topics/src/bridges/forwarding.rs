@@ -8,6 +8,7 @@ use std::time::Duration;
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::{Packet, PacketId, QoS, encode, reason};
 use fleetline_runtime::page::Page;
+use fleetline_runtime::settings::are_confirmed;
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
 use fleetline_topics::Message;
 use fleetline_types::Offset;
@@ -20,6 +21,7 @@ use super::context::{BridgeContext, BridgeCursor, BridgeError, route};
 use super::inbound::{Batches, store};
 use crate::batch_writer::BatchWriter;
 use crate::delivery::records::messages;
+use crate::positions::FORWARDING_START;
 use crate::retained::cursor::RetainedCursor;
 use crate::wire;
 use crate::wire::PublishHeader;
@@ -91,7 +93,8 @@ impl<'a> Bridge<'a> {
         remote: RemoteConnection,
     ) -> Result<Bridge<'a>, BridgeError> {
         let feed = |cursor: BridgeCursor| Feed { left: 0, page_end: cursor.next, is_reading: false, cursor };
-        let feeds: Vec<Feed> = context.cursors(name, setting).await?.into_iter().map(feed).collect();
+        let feeds: Vec<Feed> =
+            context.cursors(name, setting, FORWARDING_START).await?.into_iter().map(feed).collect();
         let begins = feeds.iter().any(Feed::is_new);
         let filters =
             setting.to.iter().filter(|_| begins).map(|route| context.retained.cursor(&route.filter));
@@ -223,11 +226,17 @@ impl<'a> Bridge<'a> {
     /// Saves the cursors that are due, and reads the next page of each partition whose last page is acknowledged.
     async fn save_and_read(&mut self) -> Result<(), BridgeError> {
         let has_sent_retained = self.retained.is_empty() && self.sent.values().all(Option::is_some);
+        let is_due = |feed: &Feed| (feed.is_new() && has_sent_retained) || feed.cursor.is_due(SAVE_INTERVAL);
+        // An outdated setting may lack a filter. The changed bridge reads its messages again, from the saved cursors.
+        let devices = &*self.context.documents.devices;
+        let may_save = self.feeds.iter().any(is_due)
+            && are_confirmed(devices).await
+            && devices.settings().mqtt_bridges.get(self.name) == Some(self.setting);
         for (at, feed) in self.feeds.iter_mut().enumerate() {
-            if feed.is_new() && has_sent_retained {
+            if may_save && feed.is_new() && has_sent_retained {
                 feed.cursor.store.document.done.clear();
                 feed.cursor.save().await?;
-            } else if feed.cursor.is_due(SAVE_INTERVAL) {
+            } else if may_save && feed.cursor.is_due(SAVE_INTERVAL) {
                 feed.cursor.save().await?;
             }
             // Retained messages are sent first.

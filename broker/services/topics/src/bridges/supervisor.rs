@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::outbound;
+use fleetline_hub::stream::HubError;
+use fleetline_runtime::cursor::Start;
 use fleetline_runtime::health::{Finding, Outages, issue};
 use fleetline_runtime::leader::supervise;
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
@@ -16,6 +18,7 @@ use tokio::time::{Instant, sleep};
 use super::context::{BridgeContext, BridgeError};
 use super::filters;
 use super::forwarding::Bridge;
+use crate::first_cursors::FirstCursors;
 
 /// The delays between connection attempts. A bridge is back within a minute after its remote broker.
 const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
@@ -63,19 +66,37 @@ pub(crate) async fn run_bridges(context: Arc<BridgeContext>) {
         bridges.retain(|name, _| context.documents.leads_home_of(name));
         bridges
     };
-    supervise(&*context.cluster, wanted, |name, setting| {
-        keep_connected(context.clone(), name.clone(), setting.clone())
-    })
-    .await;
+    let first = FirstCursors::new(context.cluster.devices());
+    let connecting = supervise(&*context.cluster, wanted, |name, setting| {
+        keep_connected(context.clone(), name.clone(), setting.clone(), first.start())
+    });
+    let storing = first.run(
+        || enabled_bridges(&*context.cluster),
+        |bridges, start| store_cursors(context.clone(), bridges, start),
+    );
+    tokio::join!(biased; connecting, storing);
 }
 
-async fn keep_connected(context: Arc<BridgeContext>, name: String, setting: MqttBridge) {
+async fn store_cursors(
+    context: Arc<BridgeContext>,
+    bridges: BTreeMap<String, MqttBridge>,
+    start: Start,
+) -> Result<(), HubError> {
+    let mut outcome = Ok(());
+    for (name, setting) in &bridges {
+        let stored = context.cursors(name, setting, start).await.map(drop);
+        outcome = outcome.and(stored);
+    }
+    outcome
+}
+
+async fn keep_connected(context: Arc<BridgeContext>, name: String, setting: MqttBridge, start: Start) {
     let connected = metrics::gauge!("fleetline_mqtt_bridge_connected", "bridge" => name.clone());
     let running = Running { name: &name, connected, outages: &context.outages };
     // The outage ends when a connection has lasted for a moment (`forwarding`).
     context.outages.failed(&name, "it hasn't connected yet");
     // With stored cursors, all messages from now on are forwarded, however long the remote broker is unreachable.
-    while let Err(error) = context.cursors(&name, &setting).await {
+    while let Err(error) = context.cursors(&name, &setting, start).await {
         tracing::debug!(bridge = %name, %error, "the cursors of a bridge can't be stored yet");
         sleep(CURSOR_RETRY_DELAY).await;
     }
