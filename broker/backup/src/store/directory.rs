@@ -87,9 +87,24 @@ fn stage(target: &FilePath, is_private: bool) -> io::Result<(PathBuf, Arc<dyn Di
             Err(error) if error.kind() == ErrorKind::NotFound && is_private => {
                 backup_directory::create_folder(folder_of(target))?
             }
-            Err(error) if error.kind() == ErrorKind::NotFound => std::fs::create_dir_all(folder_of(target))?,
+            Err(error) if error.kind() == ErrorKind::NotFound => create_synced(folder_of(target))?,
             opened => return opened.map(|file| (name.into(), file)),
         }
+    }
+}
+
+/// Creates a directory and its missing parents. Their names are synced, because a power failure would otherwise lose their files.
+fn create_synced(folder: &FilePath) -> io::Result<()> {
+    let missing = folder.ancestors().take_while(|path| !path.exists()).count();
+    std::fs::create_dir_all(folder)?;
+    folder.ancestors().skip(1).take(missing).try_for_each(sync_folder)
+}
+
+fn sync_folder(folder: &FilePath) -> io::Result<()> {
+    match RealDisk.sync_dir(folder) {
+        // Some network file systems can't sync a directory.
+        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
+        synced => synced,
     }
 }
 
@@ -136,13 +151,7 @@ impl MultipartUpload for Upload {
             file.sync_data()?;
             let staged = staged.ok_or_else(|| io::Error::other("the upload was aborted"))?;
             RealDisk.rename(&staged, &target)?;
-            match RealDisk.sync_dir(folder_of(&target)) {
-                // Some network file systems can't sync a directory.
-                Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => {
-                    Ok(())
-                }
-                synced => synced,
-            }
+            sync_folder(folder_of(&target))
         })
         .await?;
         self.staged = None;
