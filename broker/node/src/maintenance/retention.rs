@@ -34,6 +34,11 @@ fn policy_of(
     (!own.keep_all).then_some(RetentionPolicy { time, bytes: own.bytes.unwrap_or(hub.bytes) })
 }
 
+/// Outdated settings may have a shorter retention than the hub, so they apply only when the disk is nearly full.
+fn may_trim(are_settings_current: bool, free_bytes: u64, reserve_bytes: u64) -> bool {
+    are_settings_current || free_bytes < reserve_bytes.saturating_mul(2)
+}
+
 async fn trim(cluster: &dyn Cluster, partition: &Partition, policy: RetentionPolicy) -> Result<(), HubError> {
     let Some(point) = partition.due_trim(policy).await? else { return Ok(()) };
     fleetline_kafka_front::before_trim(cluster, partition.id(), point.expected_start..point.first_kept).await;
@@ -46,14 +51,18 @@ pub(crate) async fn run(
     control: Control,
     hosting: Arc<LocalReplicas>,
     cluster: Arc<dyn Cluster>,
+    reserve_bytes: u64,
 ) {
     let mut control_log = LogRetention::default();
     let begun = Instant::now();
     let mut ticks = ticks(Duration::from_secs(10));
     loop {
         ticks.tick().await;
-        // An outdated state may have a shorter retention than the hub.
-        let may_trim = control.has_caught_up().await;
+        let reaches_leader = control
+            .leader()
+            .is_some_and(|leader| leader == driver.node() || driver.transport().is_up(leader));
+        let is_current = reaches_leader && control.has_caught_up().await;
+        let may_trim = may_trim(is_current, driver.log().stats().free_bytes, reserve_bytes);
         let settings = &control.view().settings;
         let policy = RetentionPolicy {
             time: Duration::from_millis(settings.retention_ms),
@@ -89,6 +98,13 @@ mod tests {
     use fleetline_types::streams::StreamRetention;
 
     use super::*;
+
+    #[test]
+    fn outdated_settings_trim_only_a_nearly_full_disk() {
+        assert!(may_trim(true, 1000, 100));
+        assert!(!may_trim(false, 1000, 100));
+        assert!(may_trim(false, 199, 100));
+    }
 
     #[test]
     fn each_stream_is_trimmed_by_its_own_retention() {

@@ -45,14 +45,15 @@ pub(super) fn start(
     let sizes = Sizes::of(config);
     tasks.spawn(crate::memory::pressure::watch(sizes));
     supervisor.start(config.flush_every.duration(), sizes.unflushed_log(), &mut tasks);
-    tasks.spawn(retention::run(driver.clone(), control.clone(), hosting.clone(), cluster.clone()));
+    let reserve = config.disk_reserve.0;
+    tasks.spawn(retention::run(driver.clone(), control.clone(), hosting.clone(), cluster.clone(), reserve));
     tasks.spawn(log_cache::run(node.segments.clone(), hosting.clone()));
     tasks.spawn(log_checkpoints::run(node.segments.clone(), config.flush_every.duration()));
     tasks.spawn(retained_messages::run(control.clone(), hosting.clone()));
 
     let conditions = &admin.readiness.conditions;
     let test_file = data.path("disk-test");
-    tasks.spawn(conditions.disk.clone().run(node.segments.clone(), config.disk_reserve.0, test_file));
+    tasks.spawn(conditions.disk.clone().run(node.segments.clone(), reserve, test_file));
     tasks.spawn(conditions.clone().run());
     tasks.spawn(step_down::run(driver.clone(), control.clone(), conditions.clone()));
     let reconciler = Arc::new(Reconciler::new(
