@@ -38,7 +38,7 @@ const CREDENTIAL_PREFIXES: [&str; 2] =
 const FORWARDING_SETTINGS: [&str; 3] = ["mqtt-bridges", "routing", "topic-streams"];
 
 /// Whether the lease covers this setting: a change can revoke access, or add a destination for messages.
-pub(crate) fn holds_credentials(name: &str) -> bool {
+pub(crate) fn is_leased(name: &str) -> bool {
     CREDENTIAL_SETTINGS.contains(&name)
         || FORWARDING_SETTINGS.contains(&name)
         || CREDENTIAL_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
@@ -92,7 +92,7 @@ impl ControlView {
 
     fn credential_settings(&self) -> BTreeMap<String, HubSetting> {
         let state = self.state.borrow();
-        let held = state.hub.iter().filter(|(name, _)| holds_credentials(name));
+        let held = state.hub.iter().filter(|(name, _)| is_leased(name));
         held.map(|(name, setting)| (name.clone(), setting.clone())).collect()
     }
 
@@ -109,7 +109,7 @@ impl ControlView {
 
 fn with_credentials(state: &ControlState, credentials: BTreeMap<String, HubSetting>) -> ControlState {
     let mut state = state.clone();
-    state.hub.retain(|name, _| !holds_credentials(name));
+    state.hub.retain(|name, _| !is_leased(name));
     state.hub.extend(credentials);
     state
 }
@@ -145,13 +145,13 @@ mod tests {
 
     #[test]
     fn the_certificates_of_the_cluster_are_credentials() {
-        assert!([ca_rotation::SETTING, credentials::SETTING].into_iter().all(holds_credentials));
-        assert!(!holds_credentials("limits"));
+        assert!([ca_rotation::SETTING, credentials::SETTING].into_iter().all(is_leased));
+        assert!(!is_leased("limits"));
     }
 
     #[test]
     fn the_lease_covers_the_destinations_of_messages() {
         use fleetline_settings::definitions::{mqtt_bridges::MQTT_BRIDGES, topic_streams::TOPIC_STREAMS};
-        assert!([MQTT_BRIDGES.name, TOPIC_STREAMS.name, "routing"].into_iter().all(holds_credentials));
+        assert!([MQTT_BRIDGES.name, TOPIC_STREAMS.name, "routing"].into_iter().all(is_leased));
     }
 }

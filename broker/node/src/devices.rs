@@ -52,7 +52,7 @@ use tokio::sync::watch;
 use tracing::{Instrument, Span};
 
 use crate::control_group::Control;
-use crate::control_view::holds_credentials;
+use crate::control_view::is_leased;
 use crate::memory::throttle::AppendWindow;
 use crate::replicas::LocalReplicas;
 use crate::settings_lease::SettingsLease;
@@ -493,7 +493,7 @@ impl DeviceHub for NodeDevices {
         }
         let command = ControlCommand::PutHubSetting { name: name.to_owned(), value, expected_version };
         self.control.propose_and_refresh(&command).await?;
-        if holds_credentials(name) {
+        if is_leased(name) {
             self.lease.complete_revocation().await?;
         }
         self.read_settings();
