@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_devices::{DeviceKey, Effect};
+use fleetline_devices::{DeviceKey, Discard, Effect};
 use fleetline_hub::devices::hub::{DeviceHub, GatewayCall, WakeCall};
 use fleetline_hub::devices::outbox::events_batch;
 use fleetline_hub::log_limit::LogLimit;
@@ -81,6 +81,25 @@ fn wakes_dropped() -> WakeCall {
     WakeCall { wake: WAKES_DROPPED, ..WakeCall::default() }
 }
 
+/// Every replica empties its queue, but only the leader reports.
+async fn report_discards(partition: &Partition) {
+    let effects = partition.effects();
+    loop {
+        let discards = effects.take_discards().await;
+        if !partition.group().is_leader() {
+            continue;
+        }
+        for discard in discards {
+            match discard {
+                Discard::DeadLettered { key, message_id } => report_dead_letter(&key, &message_id),
+                Discard::FeedbackDropped { reason, records } => {
+                    report_dropped_feedback(partition.id(), reason, records);
+                }
+            }
+        }
+    }
+}
+
 fn report_dead_letter(key: &DeviceKey, message_id: &str) {
     static LOG: LogLimit = LogLimit::new();
     metrics::counter!("fleetline_commands_dead_lettered_total").increment(1);
@@ -149,7 +168,7 @@ impl NodeDevices {
     }
 
     async fn of_partition(self: Arc<Self>, partition: Arc<Partition>, look: Arc<Notify>) {
-        tokio::join!(self.wakes(&partition), self.run_expiry(&partition, &look));
+        tokio::join!(self.wakes(&partition), self.run_expiry(&partition, &look), report_discards(&partition));
     }
 
     async fn wakes(&self, partition: &Arc<Partition>) {
@@ -181,10 +200,6 @@ impl NodeDevices {
                     by_node.entry(node).or_default().push(call);
                 }
                 Effect::Outbox => outbox = true,
-                Effect::DeadLettered { key, message_id } => report_dead_letter(&key, &message_id),
-                Effect::FeedbackDropped { reason, records } => {
-                    report_dropped_feedback(partition.id(), reason, records);
-                }
             }
         }
         let near = |node: NodeId| node == self.driver.node() || self.driver.transport().is_up(node);

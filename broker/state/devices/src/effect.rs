@@ -32,6 +32,11 @@ pub enum Effect {
     },
     /// There are events that should become records of the stream.
     Outbox,
+}
+
+/// Data that was dropped at a limit. The leader reports it to the operator after commit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Discard {
     /// A cloud-to-device message has ended because it was delivered too often.
     DeadLettered {
         /// The identity that the message was sent to.

@@ -52,7 +52,7 @@ pub use command::*;
 pub use credential_check::{ProofError, check_proof};
 pub use document::{Emit, PutDocument};
 pub use edge_scopes::{said_scopes, scope_owner};
-pub use effect::{Effect, Wake};
+pub use effect::{Discard, Effect, Wake};
 pub use error::DeviceError;
 pub use fence_numbers::missed as missed_fences;
 pub use function_commit::{COMMIT_HEAD_KIND, Commit, CommitReply};

@@ -13,7 +13,7 @@ use fleetline_types::{GroupId, PartitionId, mutant};
 use prost::Message;
 
 use crate::command::FLEET_LEVEL;
-use crate::effect::Effect;
+use crate::effect::{Discard, Effect};
 use crate::error::DeviceError;
 use crate::index::IndexesRow;
 use crate::limits::DeviceLimits;
@@ -59,6 +59,7 @@ pub struct DeviceState {
     /// The key prefixes whose rows this round has deleted. Rows in `overlay` are newer.
     deleted_prefixes: Vec<(KeyKind, Vec<u8>)>,
     pub(crate) effects: Vec<Effect>,
+    pub(crate) discards: Vec<Discard>,
     /// Number of the change that is being applied: grows, and is the same on every replica.
     pub(crate) at: u64,
     /// The proposer's time.
@@ -96,6 +97,7 @@ impl DeviceState {
             overlay: BTreeMap::new(),
             deleted_prefixes: Vec::new(),
             effects: Vec::new(),
+            discards: Vec::new(),
             at: 0,
             now: 0,
             expiries: Expiries::default(),
@@ -157,10 +159,16 @@ impl DeviceState {
         }
     }
 
+    /// Takes what the round has dropped. Call it before [`DeviceState::published`], which clears the list.
+    pub fn take_discards(&mut self) -> Vec<Discard> {
+        std::mem::take(&mut self.discards)
+    }
+
     /// The round is in the store. Gives what its leader has to do now.
     pub fn published(&mut self) -> Vec<Effect> {
         self.overlay.clear();
         self.deleted_prefixes.clear();
+        self.discards.clear();
         std::mem::take(&mut self.effects)
     }
 

@@ -430,10 +430,12 @@ impl Machine for PartitionMachine {
         let (streams, devices) = self.state();
         let head = streams.head();
         let devices_head = devices.head();
+        let discards = devices.take_discards();
         let effects = devices.published();
         self.head.send_if_modified(|seen| std::mem::replace(seen, head) != head);
         self.devices.send_if_modified(|seen| std::mem::replace(seen, devices_head) != devices_head);
         self.effects.put(effects);
+        self.effects.put_discards(discards);
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use fleetline_devices::{DeviceHead, Effect};
+use fleetline_devices::{DeviceHead, Discard, Effect};
 use fleetline_streams::Head;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -23,6 +23,8 @@ pub struct Effects {
     /// Effects that were put, and those of them that were performed, since the start.
     put: AtomicU64,
     performed: watch::Sender<u64>,
+    discards: Mutex<Vec<Discard>>,
+    discards_arrived: Notify,
 }
 
 impl Effects {
@@ -36,12 +38,7 @@ impl Effects {
             return;
         }
         let mut waiting = self.waiting.lock();
-        let taken = effects.len().min(EFFECTS_MAX.saturating_sub(waiting.len()));
-        let dropped = effects.len() - taken;
-        if dropped > 0 {
-            metrics::counter!("fleetline_device_effects_dropped_total").increment(dropped as u64);
-        }
-        waiting.extend(effects.into_iter().take(taken));
+        let taken = enqueue(&mut waiting, effects);
         self.put.fetch_add(taken as u64, Ordering::AcqRel);
         drop(waiting);
         self.arrived.notify_one();
@@ -50,13 +47,19 @@ impl Effects {
     /// Waits for effects and takes them all. When they are performed, say so with
     /// [`Effects::performed`].
     pub async fn take(&self) -> Vec<Effect> {
-        loop {
-            let taken = std::mem::take(&mut *self.waiting.lock());
-            if !taken.is_empty() {
-                return taken;
-            }
-            self.arrived.notified().await;
+        take_all(&self.waiting, &self.arrived).await
+    }
+
+    pub(crate) fn put_discards(&self, discards: Vec<Discard>) {
+        if !discards.is_empty() {
+            enqueue(&mut self.discards.lock(), discards);
+            self.discards_arrived.notify_one();
         }
+    }
+
+    /// Waits for reports of dropped data, and takes them all. They don't count for [`Effects::performed`].
+    pub async fn take_discards(&self) -> Vec<Discard> {
+        take_all(&self.discards, &self.discards_arrived).await
     }
 
     /// Reports that `count` of the taken effects have been performed.
@@ -70,6 +73,27 @@ impl Effects {
         let mut performed = self.performed.subscribe();
         // The sender lives as long as this does.
         drop(performed.wait_for(|performed| *performed >= put).await);
+    }
+}
+
+/// Appends the items that fit into the queue, and returns their number.
+fn enqueue<T>(queue: &mut Vec<T>, items: Vec<T>) -> usize {
+    let taken = items.len().min(EFFECTS_MAX.saturating_sub(queue.len()));
+    let dropped = items.len() - taken;
+    if dropped > 0 {
+        metrics::counter!("fleetline_device_effects_dropped_total").increment(dropped as u64);
+    }
+    queue.extend(items.into_iter().take(taken));
+    taken
+}
+
+async fn take_all<T>(queue: &Mutex<Vec<T>>, arrived: &Notify) -> Vec<T> {
+    loop {
+        let taken = std::mem::take(&mut *queue.lock());
+        if !taken.is_empty() {
+            return taken;
+        }
+        arrived.notified().await;
     }
 }
 

@@ -15,7 +15,7 @@ use fleetline_types::{mutant, situation};
 
 use super::Applied;
 use crate::command::{DeviceReply, LockCommand, NoteDelivery, SendCommand, Settle, SettleCommand};
-use crate::effect::{Effect, Wake};
+use crate::effect::{Discard, Effect, Wake};
 use crate::error::DeviceError;
 use crate::rows::{CommandRow, DeviceKey, Outcome, QueueRow};
 use crate::state::DeviceState;
@@ -230,7 +230,7 @@ impl DeviceState {
         row: &CommandRow,
         out: &mut StateBatch,
     ) -> Result<(), StateError> {
-        self.effects.push(Effect::DeadLettered { key: key.clone(), message_id: row.message_id.clone() });
+        self.discards.push(Discard::DeadLettered { key: key.clone(), message_id: row.message_id.clone() });
         self.end_command(key, row, Outcome::DeliveryCountExceeded, out)
     }
 

@@ -7,7 +7,7 @@ use fleetline_types::mutant;
 
 use super::Applied;
 use crate::command::{DeviceReply, LockFeedback, Settle, SettleFeedback};
-use crate::effect::Effect;
+use crate::effect::Discard;
 use crate::error::DeviceError;
 use crate::rows::{AckMode, CommandRow, DeviceKey, FeedbackRow, Outcome};
 use crate::state::DeviceState;
@@ -86,7 +86,7 @@ impl DeviceState {
 
     fn report_dropped(&mut self, reason: &'static str, records: u64) {
         if records > 0 {
-            self.effects.push(Effect::FeedbackDropped { reason, records });
+            self.discards.push(Discard::FeedbackDropped { reason, records });
         }
     }
 

@@ -396,7 +396,7 @@ fn expired_locks_count_as_deliveries_from_level_4() {
     }
     let row = locked(&mut hub, "t").unwrap();
     assert_eq!((row.message_id.as_str(), row.deliveries), ("next", 0));
-    assert_eq!(hub.effects, [Effect::DeadLettered { key: d(), message_id: "poison".into() }]);
+    assert_eq!(hub.discards, [Discard::DeadLettered { key: d(), message_id: "poison".into() }]);
     assert_eq!(outcomes(&mut hub), [("poison".to_owned(), Outcome::DeliveryCountExceeded)]);
 }
 

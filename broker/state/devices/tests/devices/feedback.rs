@@ -90,12 +90,12 @@ fn forgotten() {
         hub.ok(settle_feedback("t", Settle::Abandon));
     }
     assert_eq!(ids(&take(&mut hub, "t")), [""; 0]);
-    assert_eq!(hub.effects, [Effect::FeedbackDropped { reason: "deliveries", records: 1 }]);
+    assert_eq!(hub.discards, [Discard::FeedbackDropped { reason: "deliveries", records: 1 }]);
     assert_eq!(hub.state.head().feedback, 0);
     ended(&mut hub, "b", AckMode::Full, Settle::Complete);
     hub.now += FEEDBACK_TTL_MS;
     assert_eq!(ids(&take(&mut hub, "t")), [""; 0]);
-    assert_eq!(hub.effects, [Effect::FeedbackDropped { reason: "expired", records: 1 }]);
+    assert_eq!(hub.discards, [Discard::FeedbackDropped { reason: "expired", records: 1 }]);
     assert_eq!(hub.state.head().feedback, 0);
 }
 
@@ -132,7 +132,7 @@ fn bounded() {
     let mut ops: Vec<_> = (0..4).map(|n| item(send(&d(), command(&format!("new{n}"))))).collect();
     ops.push(item(Op::PurgeCommands(PurgeCommands { key: d() })));
     hub.ok(Op::Bulk(Bulk { ops }));
-    assert_eq!(hub.effects, vec![Effect::FeedbackDropped { reason: "full", records: 1 }; 4]);
+    assert_eq!(hub.discards, vec![Discard::FeedbackDropped { reason: "full", records: 1 }; 4]);
     assert_eq!(hub.state.head().feedback, FEEDBACK_MAX);
     let left: Vec<FeedbackRow> = crate::integration::steps::rows(&hub, KeyKind::Feedback, b"");
     let ids = ids(&left);

@@ -23,13 +23,15 @@ pub(crate) struct Hub {
     pub(crate) index: u64,
     /// Of the last entry.
     pub(crate) effects: Vec<Effect>,
+    /// What the last entry has dropped.
+    pub(crate) discards: Vec<Discard>,
 }
 
 impl Hub {
     pub(crate) fn new() -> Hub {
         let store = MemState::new();
         let state = load(&store);
-        Hub { store, state, now: START, index: 0, effects: Vec::new() }
+        Hub { store, state, now: START, index: 0, effects: Vec::new(), discards: Vec::new() }
     }
 
     /// A hub with these devices, which have keys.
@@ -71,6 +73,7 @@ impl Hub {
         if reply.error.is_some() {
             assert_eq!(self.store.rows(), before, "a refusal changed rows: {command:?}");
             assert_eq!(self.effects, [], "a refusal had effects: {command:?}");
+            assert_eq!(self.discards, [], "a refusal dropped data: {command:?}");
         }
         reply
     }
@@ -78,6 +81,7 @@ impl Hub {
     pub(crate) fn end_round(&mut self, mut out: StateBatch) {
         self.state.end_of_round(&mut out);
         self.store.write(out).unwrap();
+        self.discards = self.state.take_discards();
         self.effects = self.state.published();
         check_head(&self.store);
         assert_eq!(self.query().head().unwrap(), self.state.head());
