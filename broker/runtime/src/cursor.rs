@@ -186,8 +186,7 @@ pub struct Cursor<S> {
     pub next: Offset,
     /// Where the position is saved.
     pub store: S,
-    /// The first record that may have to be processed again, because the settings weren't confirmed. No later position is saved.
-    pub save_limit: Option<Offset>,
+    save_limit: Option<Offset>,
     saved: Offset,
     saved_at: Instant,
 }
@@ -224,6 +223,16 @@ impl<S: CursorStore> Cursor<S> {
     /// The partition that the cursor points into.
     pub fn partition(&self) -> PartitionId {
         self.store.partition()
+    }
+
+    /// The first record that may have to be processed again, because the settings weren't confirmed. No later position is saved.
+    pub fn save_limit(&self) -> Option<Offset> {
+        self.save_limit
+    }
+
+    /// Sets or removes the [`Cursor::save_limit`].
+    pub fn set_save_limit(&mut self, limit: Option<Offset>) {
+        self.save_limit = limit;
     }
 
     fn position_to_save(&self) -> Offset {

@@ -57,7 +57,7 @@ impl<S: Send, H: Handler> Stage<S> for H {
 
     async fn page(&mut self, page: Page, cursor: &mut Cursor<S>) -> Result<Offset, HubError> {
         let next = self.handle(page).await?;
-        cursor.save_limit = self.save_limit();
+        cursor.set_save_limit(self.save_limit());
         Ok(next)
     }
 }

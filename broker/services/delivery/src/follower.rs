@@ -292,7 +292,7 @@ impl Follower {
         let is_confirmed = are_confirmed(&*self.devices).await;
         let Some(plan) = self.endpoint.usable_plan() else { return Ok(Wait::Nothing) };
         let previous = std::mem::replace(&mut self.unconfirmed_plan, (!is_confirmed).then(|| plan.clone()));
-        if let Some(limit) = cursor.save_limit
+        if let Some(limit) = cursor.save_limit()
             && previous.is_some_and(|previous| !Arc::ptr_eq(&previous, &plan))
         {
             // This node may have learned of a route late, and passed its messages.
@@ -300,7 +300,8 @@ impl Follower {
             self.move_cursor(cursor, limit);
             return Ok(Wait::Nothing);
         }
-        cursor.save_limit = (!is_confirmed).then_some(cursor.save_limit.unwrap_or(cursor.next));
+        let limit = cursor.save_limit().unwrap_or(cursor.next);
+        cursor.set_save_limit((!is_confirmed).then_some(limit));
         let Some(pipeline) = plan.pipeline.as_ref().ok().filter(|pipeline| pipeline.reads(&self.origin))
         else {
             self.move_cursor(cursor, page.next);
