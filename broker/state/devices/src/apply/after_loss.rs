@@ -144,6 +144,7 @@ fn identity(op: &Op) -> Option<&DeviceKey> {
         Op::Subscribe(subscribe) => Some(&subscribe.key),
         Op::SendCommand(send) => Some(&send.key),
         Op::LockCommand(lock) => Some(&lock.key),
+        Op::NoteDelivery(note) => Some(&note.key),
         Op::SettleCommand(settle) => Some(&settle.key),
         Op::PurgeCommands(purge) => Some(&purge.key),
         Op::BeginUpload(begin) => Some(&begin.key),

@@ -62,6 +62,16 @@ fn a_dropped_change_is_named() {
 }
 
 #[test]
+fn a_dropped_delivery_note_names_its_device() {
+    let mut hub = Hub::with(&["d"]);
+    hub.state.set_level(NoteDelivery::LEVEL);
+    lose_a_change(&mut hub);
+    let note = NoteDelivery { key: d(), epoch: 1, sequence: 1, session_ended: false };
+    assert!(hub.apply(Op::NoteDelivery(note)).error.is_some());
+    assert_eq!(doubts(&mut hub, "device \"d\""), [Doubt::Dropped]);
+}
+
+#[test]
 fn a_repeated_creation_after_the_loss_disables_nothing() {
     let mut hub = Hub::new();
     lose_a_change(&mut hub);
