@@ -31,6 +31,7 @@ struct Replica {
     stored: usize,
     applied: usize,
     effects: Vec<Effect>,
+    discards: Vec<Discard>,
 }
 
 impl Replica {
@@ -38,7 +39,16 @@ impl Replica {
         let store = MemState::new();
         let state = load_at(&store, level);
         let pending = StateBatch::default();
-        Replica { level, store, state, pending, stored: 0, applied: 0, effects: Vec::new() }
+        Replica {
+            level,
+            store,
+            state,
+            pending,
+            stored: 0,
+            applied: 0,
+            effects: Vec::new(),
+            discards: Vec::new(),
+        }
     }
 
     fn apply(&mut self, index: u64, entry: &Entry) -> Option<DeviceReply> {
@@ -59,6 +69,7 @@ impl Replica {
         self.store.write(std::mem::take(&mut self.pending)).unwrap();
         self.stored = self.applied;
         // How often it is said that the outbox has something depends on the rounds.
+        self.discards.extend(self.state.take_discards());
         self.effects.extend(self.state.published().into_iter().filter(|effect| *effect != Effect::Outbox));
         check_head(&self.store);
     }
@@ -86,6 +97,7 @@ fn run(level: u32, steps: &[Step], rounds: &[u8]) {
     hub.state.set_level(level);
     let mut other = Replica::new(level);
     let mut effects = Vec::new();
+    let mut discards = Vec::new();
     let mut log = Vec::new();
     for (step, round) in steps.iter().zip(rounds) {
         let op = resolve(&mut hub, step);
@@ -93,6 +105,7 @@ fn run(level: u32, steps: &[Step], rounds: &[u8]) {
         let reply = Some(hub.apply(op));
         let index = hub.index;
         effects.extend(hub.effects.iter().filter(|effect| **effect != Effect::Outbox).cloned());
+        discards.extend(hub.discards.iter().cloned());
         assert_eq!(other.apply(index, &entry), reply, "{entry:?}");
         log.push((index, entry, reply));
         if round % 8 == 7 {
@@ -121,6 +134,7 @@ fn run(level: u32, steps: &[Step], rounds: &[u8]) {
     other.end_round();
     assert_eq!(other.store.rows(), hub.store.rows());
     assert_eq!(other.effects, effects);
+    assert_eq!(other.discards, discards);
 }
 
 proptest! {
