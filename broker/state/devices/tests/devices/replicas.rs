@@ -68,8 +68,8 @@ impl Replica {
         self.state.end_of_round(&mut self.pending);
         self.store.write(std::mem::take(&mut self.pending)).unwrap();
         self.stored = self.applied;
-        // How often it is said that the outbox has something depends on the rounds.
         self.discards.extend(self.state.take_discards());
+        // How often it is said that the outbox has something depends on the rounds.
         self.effects.extend(self.state.published().into_iter().filter(|effect| *effect != Effect::Outbox));
         check_head(&self.store);
     }
