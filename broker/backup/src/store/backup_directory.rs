@@ -15,8 +15,13 @@ use object_store::{ListResult, ObjectMeta};
 
 /// Creates a directory and its missing parents durably, for their owner only.
 pub(crate) fn create_folder(folder: &FilePath) -> io::Result<()> {
+    create_synced(folder, 0o700)
+}
+
+/// Creates a directory and its missing parents with this mode, less the umask, and makes their names durable.
+pub(super) fn create_synced(folder: &FilePath, mode: u32) -> io::Result<()> {
     let missing = folder.ancestors().take_while(|folder| !folder.exists()).count();
-    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    DirBuilder::new().recursive(true).mode(mode).create(folder)?;
     folder.ancestors().skip(1).take(missing).for_each(sync_folder);
     Ok(())
 }

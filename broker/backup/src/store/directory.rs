@@ -87,17 +87,12 @@ fn stage(target: &FilePath, is_private: bool) -> io::Result<(PathBuf, Arc<dyn Di
             Err(error) if error.kind() == ErrorKind::NotFound && is_private => {
                 backup_directory::create_folder(folder_of(target))?
             }
-            Err(error) if error.kind() == ErrorKind::NotFound => create_synced(folder_of(target))?,
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                backup_directory::create_synced(folder_of(target), 0o777)?
+            }
             opened => return opened.map(|file| (name.into(), file)),
         }
     }
-}
-
-/// Creates a directory and its missing parents. Their names are synced, because a power failure would otherwise lose their files.
-fn create_synced(folder: &FilePath) -> io::Result<()> {
-    let missing = folder.ancestors().take_while(|path| !path.exists()).count();
-    std::fs::create_dir_all(folder)?;
-    folder.ancestors().skip(1).take(missing).try_for_each(sync_folder)
 }
 
 fn sync_folder(folder: &FilePath) -> io::Result<()> {
