@@ -269,12 +269,14 @@ impl Follower {
     }
 
     /// The endpoint's own follower, if it has such a follower and a route reads this partition.
-    fn own_follower(&self, plan: &Plan) -> Option<(Arc<dyn OwnFollower>, Source)> {
+    fn own_follower(&self, plan: &Arc<Plan>) -> Option<(Arc<dyn OwnFollower>, Source)> {
         let pipeline = plan.pipeline.as_ref().ok().filter(|pipeline| pipeline.reads(&self.origin))?;
         let Target::Own(follower) = &pipeline.target else { return None };
+        let (endpoint, planned) = (self.endpoint.clone(), plan.clone());
         let source = Source {
             devices: self.devices.clone(),
             rules: pipeline.rules.clone(),
+            is_current: Arc::new(move || Arc::ptr_eq(&planned, &endpoint.plan())),
             origin: self.origin.clone(),
             start: self.endpoint.start,
             parking: self.parking.clone(),

@@ -20,6 +20,8 @@ use crate::selection::{Selection, Selector};
 pub(crate) struct Source {
     pub(crate) devices: Arc<dyn DeviceHub>,
     pub(crate) rules: Arc<Rules>,
+    /// Whether `rules` are still those of the setting.
+    pub(crate) is_current: Arc<dyn Fn() -> bool + Send + Sync>,
     pub(crate) origin: Origin,
     pub(crate) start: Start,
     pub(crate) parking: Arc<Parking>,
@@ -41,6 +43,10 @@ impl Source {
     /// Fails without a settings lease: the routes may be outdated, and an endpoint with its own follower can't go back.
     pub(crate) async fn select(&self, page: &Page, from: Offset) -> Result<Selection, HubError> {
         settings_lease::confirm(&*self.devices).await?;
+        // The lease may have brought new routes, and the follower is replaced only a moment later.
+        if !(self.is_current)() {
+            return Err(HubError::Unavailable("the follower for the changed routes".to_owned()));
+        }
         Selector::new(&*self.devices, &self.rules, &self.origin).select(page, from).await
     }
 

@@ -3,8 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use fleetline_hub::devices::hub::LeaseState;
 use fleetline_routes::Output;
 use fleetline_routes::setting::{Encoding, ROUTING};
+use fleetline_runtime::Services;
 use fleetline_types::PartitionId;
 use parquet::file::reader::{FileReader, SerializedFileReader};
 use parquet::record::RowAccessor;
@@ -14,8 +16,8 @@ use tempfile::TempDir;
 use super::encoding::encoder;
 use super::name::file_name;
 use super::*;
-use crate::DeliveryOptions;
 use crate::testkit::{World, memory_hub, output, send, until};
+use crate::{Delivery, DeliveryOptions};
 
 const PARTITION: PartitionId = PartitionId(0);
 const FORMAT: &str = "{iothub}-{partition}-{YYYY}{MM}{DD}{HH}{mm}.json";
@@ -30,11 +32,14 @@ struct Lake {
 
 impl Lake {
     fn new() -> Lake {
+        Lake::served_by(2)
+    }
+
+    /// Only the first `nodes` nodes run the service.
+    fn served_by(nodes: u64) -> Lake {
         let root = TempDir::new().unwrap();
         std::fs::create_dir(root.path().join("lake")).unwrap();
-        let options =
-            DeliveryOptions { files_folder: Some(root.path().to_owned()), ..DeliveryOptions::default() };
-        let world = World::on(memory_hub(2, 1), 2, options);
+        let world = World::on(memory_hub(2, 1), nodes, options_for(&root));
         let minute = world.hub.now_ms() / 60_000;
         Lake { world, root, minute }
     }
@@ -79,6 +84,10 @@ impl Lake {
     }
 }
 
+fn options_for(root: &TempDir) -> DeliveryOptions {
+    DeliveryOptions { files_folder: Some(root.path().to_owned()), ..DeliveryOptions::default() }
+}
+
 fn numbers_in(path: &Path) -> Vec<u64> {
     let number = |line: &str| serde_json::from_str::<Value>(line).unwrap()["Body"]["n"].as_u64().unwrap();
     std::fs::read_to_string(path).unwrap().lines().map(number).collect()
@@ -109,6 +118,32 @@ async fn a_file_holds_the_matches_of_one_period_also_in_a_backlog() {
     lake.send(&[5]);
     assert_eq!(lake.wait_for_files(3).await, [vec![1, 2], vec![3], vec![4, 5]]);
     until(async || lake.world.status("lake").await["delivered"] == 5).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_route_that_arrives_with_the_lease_misses_nothing() {
+    let lake = Lake::served_by(0);
+    let node = lake.world.hub.node(1);
+    let delivery = Delivery::new(node.clone(), options_for(&lake.root));
+    let mut services = Services::default();
+    delivery.services().into_iter().for_each(|service| services.add(service));
+    let mut tasks = tokio::task::JoinSet::new();
+    services.start(&mut tasks);
+    lake.world.configure(routing());
+    lake.send(&[1]);
+    lake.wait_for_files(1).await;
+
+    let mut wider = routing();
+    wider["routes"][0]["condition"] = json!("$body.n >= 0");
+    node.fall_behind();
+    lake.world.configure(wider.clone());
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    node.set_lease(LeaseState::Expired);
+    lake.send(&[0]);
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    // The service is notified only after the renewal.
+    lake.world.configure(wider);
+    assert_eq!(lake.wait_for_files(2).await, [vec![1], vec![0]]);
 }
 
 #[tokio::test(start_paused = true)]
