@@ -56,12 +56,14 @@ pub(crate) async fn run(
     let mut control_log = LogRetention::default();
     let begun = Instant::now();
     let mut ticks = ticks(Duration::from_secs(10));
+    let mut is_current = false;
     loop {
         ticks.tick().await;
         let reaches_leader = control
             .leader()
             .is_some_and(|leader| leader == driver.node() || driver.transport().is_up(leader));
-        let is_current = reaches_leader && control.has_caught_up().await;
+        // After a start or a cut link, the connection returns before the missed changes do.
+        is_current = reaches_leader && (is_current || control.refresh().await.is_ok());
         let may_trim = may_trim(is_current, driver.log().stats().free_bytes, reserve_bytes);
         let settings = &control.view().settings;
         let policy = RetentionPolicy {
