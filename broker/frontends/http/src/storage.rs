@@ -26,6 +26,7 @@ mod directory;
 mod disk_space;
 mod documents;
 mod errors;
+mod locks;
 pub(super) mod open_uploads;
 mod peers;
 mod properties;
@@ -50,6 +51,7 @@ use disk_space::Room;
 pub use documents::DOCUMENTS;
 pub(crate) use documents::DOCUMENTS_LEVEL;
 use errors::StorageError;
+use locks::Locks;
 use quotas::Accounts;
 pub use service::UploadService;
 
@@ -116,6 +118,8 @@ pub struct ObjectFront {
     writers: Semaphore,
     accounts: Accounts,
     room: Option<Room>,
+    /// Keeps an object from being replaced while it expires. The names are paths in the store.
+    replacing: Locks,
     /// Set by [`UploadService`] if other nodes may have other stores.
     directory: OnceLock<Weak<Directory>>,
 }
@@ -165,6 +169,7 @@ impl ObjectFront {
             writers,
             accounts: Accounts::default(),
             room,
+            replacing: Locks::default(),
             directory: OnceLock::new(),
         })
     }
@@ -219,7 +224,7 @@ impl ObjectFront {
 
     /// Removes a file's uncommitted blocks. [`ObjectFront::sweep`] removes those that fail now.
     async fn forget_blocks(&self, blob: &str) {
-        self.remove(&blocks(blob), |_| true).await;
+        self.remove(&blocks(blob), None).await;
         self.accounts.forgot_blocks(blob);
     }
 
@@ -257,13 +262,12 @@ impl ObjectFront {
     pub async fn sweep(&self, now_ms: u64) {
         let before =
             |kept: Duration| now_ms.saturating_sub(u64::try_from(kept.as_millis()).unwrap_or(u64::MAX));
-        let is_old = |limit: u64| move |meta: &ObjectMeta| Found::from(meta).modified_ms < limit;
         for place in [BLOCKS, FINISHED] {
-            self.remove(&Path::from(place), is_old(before(self.limits.blocks_kept))).await;
+            self.remove(&Path::from(place), Some(before(self.limits.blocks_kept))).await;
         }
         if let Some(kept) = self.limits.files_kept {
             for place in [CONTAINER, PROPERTIES] {
-                self.remove(&Path::from(place), is_old(before(kept))).await;
+                self.remove(&Path::from(place), Some(before(kept))).await;
             }
         }
         self.accounts.forget_idle();
@@ -285,13 +289,14 @@ impl ObjectFront {
         Ok(())
     }
 
-    async fn remove(&self, prefix: &Path, wanted: impl Fn(&ObjectMeta) -> bool) {
+    /// Removes the objects below `prefix`: all of them, or those that were last modified before a time.
+    async fn remove(&self, prefix: &Path, before_ms: Option<u64>) {
         let mut listed = self.store.list(Some(prefix));
         while let Some(meta) = listed.next().await {
-            let removed = match meta {
-                Ok(meta) if wanted(&meta) => self.store.delete(&meta.location).await,
-                Ok(_) => continue,
-                Err(error) => Err(error),
+            let removed = match (meta, before_ms) {
+                (Ok(meta), Some(before_ms)) => self.expire(&meta, before_ms).await,
+                (Ok(meta), None) => self.store.delete(&meta.location).await,
+                (Err(error), _) => Err(error),
             };
             match removed {
                 // Another node was quicker.
@@ -302,6 +307,19 @@ impl ObjectFront {
                 }
             }
         }
+    }
+
+    /// Removes a listed object if it is old. A listing is read in pages, so the object may have been replaced since.
+    async fn expire(&self, listed: &ObjectMeta, before_ms: u64) -> object_store::Result<()> {
+        if Found::from(listed).modified_ms >= before_ms {
+            return Ok(());
+        }
+        let _lock = self.replacing.lock(listed.location.to_string()).await;
+        let current = self.store.head(&listed.location).await?;
+        if Found::from(&current).modified_ms < before_ms {
+            self.store.delete(&listed.location).await?;
+        }
+        Ok(())
     }
 }
 

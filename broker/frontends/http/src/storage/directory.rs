@@ -17,7 +17,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,13 +30,13 @@ use futures::TryStreamExt;
 use futures::stream::BoxStream;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
-use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedMutexGuard};
+use tokio::sync::Notify;
 
 use super::documents::{
     BLOCK_LOCATIONS, DOCUMENTS_LEVEL, FILE_LOCATIONS, Location, delete_all, partition_of,
 };
 use super::errors::StorageError;
+use super::locks::Locks;
 use super::peers::{
     self, DELETE, DESCRIBE, DROP_BLOCKS, DROP_REPLACED, Description, Piece, READ, STORE_ID, node_failed,
 };
@@ -73,7 +73,7 @@ pub(super) struct Directory {
     devices: Arc<dyn DeviceHub>,
     objects: Arc<ObjectFront>,
     /// One lock for each file or block that is being changed.
-    locks: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
+    locks: Locks,
     /// Notified when this node has stored or removed a file.
     pub(super) changed: Notify,
 }
@@ -86,7 +86,7 @@ impl Directory {
             cluster,
             devices,
             objects,
-            locks: Mutex::default(),
+            locks: Locks::default(),
             changed: Notify::new(),
         });
         Router::new(ServiceId::UPLOADS, Arc::downgrade(&directory))
@@ -232,7 +232,7 @@ impl Directory {
         blob: &str,
         write: impl Future<Output = Result<Found, StorageError>>,
     ) -> Result<Found, StorageError> {
-        let lock = self.lock(digest(blob)).await;
+        let lock = self.locks.lock(digest(blob)).await;
         let found = write.await?;
         let replaced = self.record(self.location_here(blob, &found).await?).await?;
         drop(lock);
@@ -267,7 +267,7 @@ impl Directory {
     }
 
     async fn delete_here(&self, blob: &str) -> Result<bool, StorageError> {
-        let lock = self.lock(digest(blob)).await;
+        let lock = self.locks.lock(digest(blob)).await;
         let Some(found) = self.objects.find(blob).await? else { return Ok(false) };
         let here = self.location_here(blob, &found).await?;
         // The call may arrive late, after another node has replaced the file.
@@ -293,7 +293,7 @@ impl Directory {
         for (node, response) in responses {
             response.map_err(|error| node_failed(node, &error))?;
         }
-        let _lock = self.lock(digest(blob)).await;
+        let _lock = self.locks.lock(digest(blob)).await;
         let Versioned { version, value: Some(location) } = self.location(blob).await? else { return Ok(()) };
         if location.store == self.store_id().await? && self.objects.find(blob).await?.is_none() {
             FILE_LOCATIONS.put(&*self.devices, self.partition(blob), &digest(blob), version, None).await?;
@@ -304,7 +304,7 @@ impl Directory {
     /// Removes this node's copy of a file, if the newest content is in another store.
     async fn drop_replaced(&self, blob: &str) -> Result<(), StorageError> {
         let key = digest(blob);
-        let _lock = self.lock(key.clone()).await;
+        let _lock = self.locks.lock(key.clone()).await;
         let Some(found) = self.objects.find(blob).await? else { return Ok(()) };
         let Versioned { version, value: Some(location) } = self.location(blob).await? else { return Ok(()) };
         if location.store == self.store_id().await? || !is_outdated(&location, &found) {
@@ -332,7 +332,7 @@ impl Directory {
             return write.await;
         }
         let key = block_key(blob, id);
-        let _lock = self.lock(key.clone()).await;
+        let _lock = self.locks.lock(key.clone()).await;
         write.await?;
         let found = Found::from(&self.objects.store.head(&block(blob, id)).await?);
         let location = self.location_here(blob, &found).await?;
@@ -454,7 +454,7 @@ impl Directory {
         if let Some(id) = self.stored_id().await? {
             return Ok(id);
         }
-        let _lock = self.lock(STORE_ID_OBJECT.to_owned()).await;
+        let _lock = self.locks.lock(STORE_ID_OBJECT.to_owned()).await;
         if let Some(id) = self.stored_id().await? {
             return Ok(id);
         }
@@ -499,17 +499,6 @@ impl Directory {
     /// The other members, whether they are up or not.
     fn others(&self) -> Vec<NodeId> {
         self.members().into_iter().filter(|node| *node != self.node()).collect()
-    }
-
-    async fn lock(&self, key: String) -> OwnedMutexGuard<()> {
-        let lock = {
-            let mut locks = self.locks.lock();
-            locks.retain(|_, lock| lock.strong_count() > 0);
-            let lock = locks.get(&key).and_then(Weak::upgrade).unwrap_or_default();
-            locks.insert(key, Arc::downgrade(&lock));
-            lock
-        };
-        lock.lock_owned().await
     }
 }
 

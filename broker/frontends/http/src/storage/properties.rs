@@ -71,6 +71,7 @@ impl Properties {
             return Ok(objects.delete_if_present(&location).await?);
         }
         let text = serde_json::to_vec(self).map_err(StorageError::internal)?;
+        let _lock = objects.replacing.lock(location.to_string()).await;
         objects.store.put(&location, text.into()).await?;
         Ok(())
     }

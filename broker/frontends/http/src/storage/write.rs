@@ -64,6 +64,7 @@ impl<'a> Writer<'a> {
 
     /// Completes the file.
     pub(super) async fn finish(mut self) -> Result<(), StorageError> {
+        let _lock = self.front.replacing.lock(self.location.to_string()).await;
         match self.put().await {
             Ok(()) => {
                 self.writing.stored();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use fleetline_http_front::{HttpLimits, ObjectFront, ObjectLimits};
 use object_store::memory::InMemory;
 use object_store::path::Path;
+use object_store::throttle::{ThrottleConfig, ThrottledStore};
 use object_store::{ObjectStore, ObjectStoreExt};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -252,4 +253,25 @@ async fn files_are_kept_for_a_time() {
     assert_eq!(left().await, ["uploads/d/f"]);
     objects.sweep(modified + 8 * day.as_millis() as u64).await;
     assert!(left().await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_that_is_replaced_during_a_sweep_does_not_expire() {
+    let store = Arc::new(InMemory::new());
+    let slow = ThrottleConfig { wait_delete_per_call: Duration::from_secs(2), ..ThrottleConfig::default() };
+    let limits = ObjectLimits { files_kept: Some(Duration::ZERO), ..limits() };
+    let objects = ObjectFront::new(Arc::new(ThrottledStore::new(store.clone(), slow)), limits);
+    let [first, second] = ["uploads/d/a", "uploads/d/b"].map(Path::from);
+    let write = async |path: &Path| {
+        store.put(path, vec![1].into()).await.unwrap();
+        store.head(path).await.unwrap().last_modified.timestamp_millis() as u64
+    };
+    let old_ms = write(&first).await.max(write(&second).await);
+    let replace = async {
+        sleep(Duration::from_secs(1)).await;
+        while write(&second).await <= old_ms {}
+    };
+    tokio::join!(objects.sweep(old_ms + 1), replace);
+    assert!(store.head(&first).await.is_err());
+    assert!(store.head(&second).await.is_ok());
 }
