@@ -321,7 +321,7 @@ async fn put_blob(call: &mut Call, objects: &ObjectFront, blob: &str) -> Stored 
     let replaced = replaced(call, objects, blob).await?;
     let writing = Writing::begin(objects, blob, Part::File(replaced)).await?;
     let writer = write_body(call, objects, blob, Writer::new(objects, file(blob), writing)).await?;
-    let found = store_file(objects, blob, writer, &properties).await?;
+    let found = store_file(call, objects, blob, writer, &properties).await?;
     Ok(taken(described(StatusCode::CREATED, &found)))
 }
 
@@ -346,6 +346,7 @@ async fn replaced(call: &Call, objects: &ObjectFront, blob: &str) -> Result<u64,
 
 /// Makes the written bytes the newest content of a file.
 async fn store_file(
+    call: &Call,
     objects: &ObjectFront,
     blob: &str,
     writer: Writer<'_>,
@@ -356,10 +357,13 @@ async fn store_file(
         properties.save(objects, blob).await?;
         objects.find(blob).await?.ok_or_else(|| StorageError::internal("the file is gone"))
     };
-    match objects.directory() {
-        Some(directory) => directory.store_file(blob, write).await,
-        None => write.await,
-    }
+    let Some(directory) = objects.directory() else { return write.await };
+    let write_unfinished = async move {
+        let found = write.await?;
+        // While this node's disk was stalled, the device may have finished the upload elsewhere, and replaced the file.
+        check_unfinished(call, objects, blob).await.map(|()| found)
+    };
+    directory.store_file(blob, write_unfinished).await
 }
 
 /// Java's client fails on a write response without this header.
@@ -407,7 +411,7 @@ async fn put_block_list(call: &mut Call, objects: &ObjectFront, blob: &str) -> S
     let mut writer = Writer::new(objects, file(blob), writing);
     let outcome = join_blocks(objects, blob, &ids, &remote, &mut writer).await;
     let writer = check_written(call, objects, blob, writer, outcome).await?;
-    let found = store_file(objects, blob, writer, &properties).await?;
+    let found = store_file(call, objects, blob, writer, &properties).await?;
     objects.forget_blocks_in_cluster(blob).await;
     Ok(taken(described(StatusCode::CREATED, &found)))
 }
@@ -437,9 +441,7 @@ async fn read_local_block(
     id: &[u8],
 ) -> Result<BoxStream<'static, Result<Bytes, StorageError>>, StorageError> {
     let found = objects.store.get(&block(blob, id)).await.map_err(|error| match error {
-        object_store::Error::NotFound { .. } => {
-            StorageError::bad("InvalidBlockList", "a block of the list was not sent")
-        }
+        object_store::Error::NotFound { .. } => StorageError::missing_block(),
         error => StorageError::internal(error),
     })?;
     Ok(found.into_stream().map_err(StorageError::from).boxed())

@@ -349,6 +349,11 @@ impl Directory {
         let entries = self.block_locations(blob).await?;
         let mut locations: HashMap<String, Location> =
             entries.into_iter().map(|entry| (entry.key, entry.value)).collect();
+        // Once a cluster has stored the file, a block without a location is left from an earlier upload.
+        let are_all_located = ids.iter().all(|id| locations.contains_key(&block_key(blob, id)));
+        if !are_all_located && !self.others().is_empty() && self.location(blob).await?.value.is_some() {
+            return Err(StorageError::missing_block());
+        }
         locations.retain(|_, location| location.store != store);
         Ok(ids.iter().filter_map(|id| Some((id.clone(), locations.remove(&block_key(blob, id))?))).collect())
     }

@@ -46,6 +46,10 @@ impl StorageError {
         StorageError::new(StatusCode::NOT_FOUND, "BlobNotFound", "there is no such file")
     }
 
+    pub(super) fn missing_block() -> StorageError {
+        StorageError::bad("InvalidBlockList", "a block of the list was not sent")
+    }
+
     pub(super) fn into_text(self) -> String {
         self.text
     }

@@ -7,6 +7,7 @@ use fleetline_http_front::{HttpLimits, ObjectFront, ObjectLimits, UploadService}
 use fleetline_runtime::Service;
 use object_store::memory::InMemory;
 use object_store::path::Path;
+use object_store::throttle::{ThrottleConfig, ThrottledStore};
 use object_store::{ObjectStore, ObjectStoreExt};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -313,4 +314,37 @@ async fn locations_are_deleted_after_a_change_to_a_cloud_store() {
     assert_eq!(nodes[0].documents(), 1);
     sleep(12 * SWEPT).await;
     assert_eq!(nodes[0].documents(), 0);
+}
+
+/// The device repeats its block list, because the response was lost.
+#[tokio::test(start_paused = true)]
+async fn the_blocks_of_an_earlier_upload_do_not_replace_a_file() {
+    let [one, two, three] = cluster().await;
+    let lost = begin(&one.world, "f").await;
+    assert_eq!((one.block(&lost, "AAAA", b"old ").await, one.block(&lost, "BBBB", b"log").await), (201, 201));
+    let next = begin(&two.world, "f").await;
+    assert_eq!((two.block(&next, "AAAA", b"new ").await, two.block(&next, "BBBB", b"log").await), (201, 201));
+    assert_eq!((two.commit(&next).await, one.commit(&next).await), (201, 400));
+    assert_eq!(three.download().await.as_deref(), Ok("new log"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stalled_write_of_a_finished_upload_does_not_replace_a_file() {
+    let one = Node::start(None, 1, Arc::default()).await;
+    let slow = ThrottleConfig { wait_put_per_call: Duration::from_secs(5), ..ThrottleConfig::default() };
+    let objects =
+        ObjectFront::new(Arc::new(ThrottledStore::new(InMemory::new(), slow)), ObjectLimits::default());
+    one.world.hub.start(2);
+    let two = World::on_node(one.world.hub.clone(), 2, objects.clone(), HttpLimits::default());
+    let _service = UploadService::new(two.node.clone(), &objects, false);
+
+    let first = begin(&one.world, "f").await;
+    let stalled = async { storage(&two, "PUT", &address(&first, ""), &[BLOCK_BLOB], b"old").await.status };
+    let elsewhere = async {
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!((one.put(&first, b"old").await, one.finish(&first, true).await), (201, 204));
+        one.put(&begin(&one.world, "f").await, b"newer").await
+    };
+    assert_eq!(tokio::join!(stalled, elsewhere), (403, 201));
+    assert_eq!(one.download().await.as_deref(), Ok("newer"));
 }
