@@ -71,6 +71,8 @@ pub(crate) struct Device {
     pub(crate) has_new_credential: bool,
     /// The session is over, and the links stay attached until the reason is known.
     pub(crate) is_ending: bool,
+    /// The session is over because another connection has opened a newer one.
+    pub(crate) is_taken_over: bool,
     /// Links whose attach waits for the session.
     pub(crate) waiting: Vec<DeviceLink>,
     pub(crate) links: Vec<DeviceLink>,
@@ -119,6 +121,7 @@ impl Device {
             records_credential: false,
             has_new_credential: false,
             is_ending: false,
+            is_taken_over: false,
             waiting: Vec::new(),
             links: Vec::new(),
             detaching: Vec::new(),
@@ -220,7 +223,7 @@ impl Device {
         let link = self.links.swap_remove(at);
         match link.node {
             // A device that has crashed detaches nothing, but its next connection can take the session over.
-            DeviceNode::Commands => self.release_commands(self.is_ending),
+            DeviceNode::Commands => self.release_commands(self.is_taken_over),
             DeviceNode::Twin if link.to_device => self.twin.detached(),
             DeviceNode::Methods if link.to_device => self.drop_methods(),
             _ => {}

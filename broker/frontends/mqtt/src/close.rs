@@ -33,9 +33,14 @@ impl Close {
     }
 
     /// Whether the client may have crashed. It hasn't if it has disconnected normally, or if the hub ends the connection
-    /// because the node stops or the credential has lapsed.
+    /// because the node stops or was silent, or the credential has lapsed.
     pub(crate) fn may_be_crash(self) -> bool {
-        let by_hub = [reason::SERVER_SHUTTING_DOWN, reason::MAXIMUM_CONNECT_TIME, reason::NOT_AUTHORIZED];
+        let by_hub = [
+            reason::SERVER_SHUTTING_DOWN,
+            reason::SERVER_BUSY,
+            reason::MAXIMUM_CONNECT_TIME,
+            reason::NOT_AUTHORIZED,
+        ];
         !self.graceful && !by_hub.contains(&self.reason)
     }
 }
@@ -58,4 +63,15 @@ impl From<Broken> for Close {
 /// Counts a refusal by its reason.
 pub(crate) fn refused(reason: &'static str) {
     metrics::counter!("fleetline_mqtt_refused_total", "reason" => reason).increment(1);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_ended_session_suggests_a_crash_only_if_it_was_taken_over() {
+        let codes = [reason::SESSION_TAKEN_OVER, reason::SERVER_BUSY, reason::NOT_AUTHORIZED];
+        assert_eq!(codes.map(|code| Close::error(code, "session_over").may_be_crash()), [true, false, false]);
+    }
 }

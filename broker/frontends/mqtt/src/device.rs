@@ -11,5 +11,6 @@
 pub(crate) mod connection;
 pub(crate) mod login;
 mod session;
+mod session_end;
 mod subscriptions;
 mod telemetry;

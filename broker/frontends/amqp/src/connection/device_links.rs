@@ -74,6 +74,7 @@ impl Front {
     /// Ends a device's links, and with them its session here.
     pub(super) fn end_device(&mut self, id: u64, error: &Error) {
         let Some(device) = self.devices.get_mut(&id) else { return };
+        device.is_taken_over = error.condition == condition::LINK_CREATION_CONFLICT;
         let attached = device.links.iter().map(|link| link.id);
         let waiting = device.waiting.iter().map(|waiting| waiting.id);
         let links: Vec<LinkId> = attached.chain(waiting).collect();

@@ -6,7 +6,7 @@ use fleetline_amqp::DeliveryState;
 use fleetline_amqp::message::{FORMAT_BATCH, Message, Properties};
 use fleetline_amqp::performative::{Close, Performative, Role};
 use fleetline_amqp::value::Value;
-use fleetline_devices::{AckMode, CommandRow, DeviceKey, Property};
+use fleetline_devices::{AckMode, CloseSession, CommandRow, DeviceKey, Property};
 use fleetline_hub::devices::hub::MethodCall;
 use fleetline_hub::memory::Fate;
 use fleetline_iothub::bag::SystemProperty;
@@ -668,4 +668,25 @@ async fn modules() {
     assert_eq!(client.deliver(events, &data("y")).await, "accepted");
     let refused = client.try_attach(0, Role::Sender, EVENTS, Wish::default()).await;
     assert_eq!(refused.unwrap_err(), "amqp:unauthorized-access");
+}
+
+/// A leader ends the sessions of a silent node like this.
+#[tokio::test(start_paused = true)]
+async fn a_session_that_the_hub_ends_does_not_count_as_a_delivery() {
+    let world = World::new().await;
+    world.hub.raise_level(4);
+    world.command("a", command("waits"));
+    let key = DeviceKey::device("a");
+    for _ in 0..2 {
+        let mut client = world.device("a").await;
+        let commands = client.receiver(COMMANDS, 10).await;
+        let (_, _, payload) = client.delivery(commands).await;
+        let count = Message::parse(&payload).unwrap().message_annotations.get("iothub-deliverycount");
+        assert_eq!(count, Some(Value::Ubyte(0)));
+        let epoch = world.hub.view(&key).session.unwrap().epoch;
+        let close = CloseSession { key: key.clone(), epoch, fence: true, ..CloseSession::default() };
+        world.hub.apply_to(&key, fleetline_devices::Op::CloseSession(close));
+        assert_eq!(client.detached(commands).await, "amqp:internal-error");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }

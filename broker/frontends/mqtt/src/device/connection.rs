@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use fleetline_devices::Proof;
 use fleetline_hub::devices::connections::{Link, Registered};
 use fleetline_hub::devices::hub::MethodAnswer;
 use fleetline_hub::devices::record_origin::Stamps;
@@ -25,6 +26,7 @@ use tokio::time::{Instant, Sleep};
 
 use super::login::Opened;
 use super::session::{Done, Session, SessionLimits};
+use super::session_end;
 use super::telemetry::{Progress, Sink, handle};
 use crate::close::{Close, refused};
 use crate::context::MqttContext;
@@ -50,6 +52,7 @@ pub(crate) struct DeviceConnection<IO> {
     address: SocketAddr,
     registered: Registered,
     stamps: Stamps,
+    proof: Option<Box<Proof>>,
     session: Session,
     partition: PartitionId,
     /// The beginning of a packet, or packets that have to wait.
@@ -99,6 +102,7 @@ where
             session: Session::new(opened.version, key, limits, &opened.session, u32::from_be_bytes(random)),
             registered: opened.registered,
             stamps: opened.stamps,
+            proof: opened.proof,
             partition,
             waits: !opened.rest.is_empty(),
             input: opened.rest,
@@ -332,7 +336,7 @@ where
     }
 
     /// Tells the device why the connection ends, if its protocol version can, and ends the session.
-    pub(crate) async fn end(mut self: Box<Self>, close: Close) {
+    pub(crate) async fn end(mut self: Box<Self>, mut close: Close) {
         refused(close.why);
         if let Some(fault) = explain_device_fault(close.why) {
             self.context.report_device(&self.registered.link.key, self.address, &fault);
@@ -340,6 +344,13 @@ where
         self.session.drop_methods();
         drop(self.registered.link.take_methods());
         tracing::trace!(device = self.session.key.text(), why = close.why, "connection ends");
+        let hub = self.context.gateway.hub.clone();
+        let needs_reason = self.session.version == Version::V5 || self.session.has_unsettled_command();
+        if close.reason == reason::SESSION_TAKEN_OVER && needs_reason {
+            let proof = self.proof.take();
+            close.reason =
+                session_end::reason_code(hub.as_ref(), self.partition, &self.registered.link, proof).await;
+        }
         if self.session.version == Version::V5 && close.reason != reason::SUCCESS {
             encode::disconnect(&mut self.output, Version::V5, close.reason);
         }
@@ -351,7 +362,6 @@ where
             sent: self.session.sent(),
             graceful: close.graceful,
         };
-        let hub = self.context.gateway.hub.clone();
         let link = &self.registered.link;
         let kept = close.expiry_secs;
         session::close_keeping(hub, self.partition, link, ending, kept).await;

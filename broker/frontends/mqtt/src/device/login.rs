@@ -67,6 +67,8 @@ pub(crate) struct Opened {
     pub(crate) registered: Registered,
     pub(crate) session: SessionOpened,
     pub(crate) stamps: Stamps,
+    /// The credential of an MQTT 5 device, which is told if its session ends because of it.
+    pub(crate) proof: Option<Box<Proof>>,
     pub(crate) keep_alive: u16,
     pub(crate) expires: Option<u64>,
     pub(crate) receive_maximum: u16,
@@ -349,6 +351,7 @@ impl Asked {
         let Asked { registered, open, proof, expires, connect } = self;
         let gateway = &context.gateway;
         let method = proof.method();
+        let kept_proof = (connect.version == Version::V5).then(|| Box::new(proof.clone()));
         let model = open.model_id.clone();
         let partition = gateway.partition_of(&open.key.device);
         registered.link.may_ask().await;
@@ -363,6 +366,7 @@ impl Asked {
         Ok(Opened {
             version: connect.version,
             stamps: Stamps { generation, method, module, model },
+            proof: kept_proof,
             registered,
             session,
             keep_alive: connect.keep_alive,
@@ -378,15 +382,23 @@ impl Asked {
 fn refusal(error: OpenError) -> Refusal {
     let OpenError::Refused(code, _) = error else { return UNAVAILABLE };
     match code {
-        ErrorCode::DeviceNotFound
-        | ErrorCode::ModuleNotFound
-        | ErrorCode::DeviceDisabled
-        | ErrorCode::IotHubUnauthorizedAccess
-        | ErrorCode::IotHubUnauthorized => NOT_AUTHORIZED,
+        _ if is_rejection(code) => NOT_AUTHORIZED,
         // The CONNECT itself is invalid, so a retry would fail too.
         ErrorCode::ArgumentInvalid | ErrorCode::MessageTooLarge => BAD_LOGIN,
         _ => UNAVAILABLE,
     }
+}
+
+/// Whether the leader's error says that the identity may not connect with its credential.
+pub(super) fn is_rejection(code: ErrorCode) -> bool {
+    matches!(
+        code,
+        ErrorCode::DeviceNotFound
+            | ErrorCode::ModuleNotFound
+            | ErrorCode::DeviceDisabled
+            | ErrorCode::IotHubUnauthorizedAccess
+            | ErrorCode::IotHubUnauthorized
+    )
 }
 
 fn key_of(identity: Identity<'_>) -> DeviceKey {

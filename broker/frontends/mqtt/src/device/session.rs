@@ -408,6 +408,11 @@ impl Session {
         self.conversation.next(room, listens)
     }
 
+    /// Whether the device has received a command that it hasn't acknowledged.
+    pub(crate) fn has_unsettled_command(&self) -> bool {
+        self.deliveries.iter().any(|delivery| delivery.sequence.is_some())
+    }
+
     /// The requests that must be completed after the connection has ended. If the device may have crashed, its oldest
     /// unacknowledged command is abandoned, so that the delivery counts.
     pub(crate) fn take_duties(&mut self, may_be_crash: bool) -> Vec<Work> {

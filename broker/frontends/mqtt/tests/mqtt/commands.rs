@@ -1,6 +1,8 @@
 //! Commands: delivered at least once, until they are acknowledged.
 
-use fleetline_devices::{DeviceKey, Op, PurgeCommands, Wake};
+use fleetline_devices::{
+    AuthRow, CloseSession, Condition, DeviceKey, DeviceSpec, Op, PurgeCommands, PutDevice, Wake,
+};
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::{QoS, Version};
 
@@ -234,4 +236,38 @@ async fn normal_disconnects_do_not_count_as_deliveries() {
         settle().await;
     }
     assert_eq!(world.view("a").commands, 1);
+}
+
+/// The device's key is removed, or the leader ends its session as it does for a silent node.
+#[tokio::test(start_paused = true)]
+async fn a_session_that_the_hub_ends_is_no_takeover() {
+    const OTHER_KEY: &str = "CBECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+    for (removes_key, told) in [(true, "disconnect 0x87"), (false, "disconnect 0x89")] {
+        let world = World::new().await;
+        world.hub.raise_level(4);
+        let key = DeviceKey::device("a");
+        let mut client = world.connected("a", Version::V5, |_| {}).await;
+        client.subscribe(1, &[(COMMANDS, QoS::AtLeastOnce)]).await;
+        world.command("a", b"waits");
+        assert_eq!(arrived(&mut client).await.len(), 1);
+        let end = if removes_key {
+            let auth = AuthRow {
+                primary_key: OTHER_KEY.into(),
+                secondary_key: OTHER_KEY.into(),
+                ..AuthRow::default()
+            };
+            let spec = DeviceSpec { auth, ..DeviceSpec::default() };
+            Op::PutDevice(PutDevice {
+                key: key.clone(),
+                spec,
+                condition: Condition::any(),
+                ..PutDevice::default()
+            })
+        } else {
+            let epoch = world.view("a").session.unwrap().epoch;
+            Op::CloseSession(CloseSession { key: key.clone(), epoch, fence: true, ..CloseSession::default() })
+        };
+        world.hub.apply_to(&key, end);
+        assert_eq!(client.until_end().await, [told]);
+    }
 }

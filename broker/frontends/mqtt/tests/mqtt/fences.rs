@@ -41,7 +41,7 @@ async fn batches_are_formed_anew() {
     let acks: Vec<String> = (1..=30).map(|number| format!("puback {number}")).collect();
     assert_eq!((a.take(30).await, b.take(30).await), (acks.clone(), acks));
     let last = c.until_end().await;
-    assert_eq!(last.last().unwrap(), "disconnect 0x8e");
+    assert_eq!(last.last().unwrap(), "disconnect 0x87");
     // Nothing of c is stored, so nothing of it was acknowledged.
     assert_eq!(last.len(), 1, "{last:?}");
     let records = world.records();
