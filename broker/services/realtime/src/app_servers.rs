@@ -178,7 +178,10 @@ impl AppServers {
     }
 
     pub(crate) fn health_issues(&self) -> Vec<Finding> {
-        self.refusals.issues(self.parts.peers.me, &self.parts.settings.now())
+        let node = self.parts.peers.me;
+        let mut issues = self.refusals.issues(node, &self.parts.settings.now());
+        issues.extend(health::silent_servers(node, &self.pool.servers()));
+        issues
     }
 
     /// Ends the connections that new settings don't allow.

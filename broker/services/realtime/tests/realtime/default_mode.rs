@@ -390,8 +390,14 @@ async fn new_clients_avoid_a_silent_app_server_on_every_node() {
                 healthy.opened().await;
             }
         }
+        let issues = nodes[0].tier.health_issues();
+        assert_eq!(
+            Vec::from_iter(issues.iter().map(|issue| issue.id.as_str())),
+            ["signalr-app-server-silent"]
+        );
         // The app server responds again, and has the fewest clients.
         assert_eq!(frozen.status(items![25, "nobody", 1]).await, 2);
+        assert_eq!(nodes[0].tier.health_issues(), []);
         clients.push(knock(&world, &nodes[0], json!({})).await);
         frozen.opened().await;
         drop(clients);
@@ -406,6 +412,7 @@ async fn a_silent_app_server_is_the_last_resort_and_a_health_issue() {
     let _first = knock(&world, &nodes[0], json!({})).await;
     slow.opened().await;
     assert_eq!(nodes[0].tier.health_issues()[0].subject, "chat");
+    assert_eq!(nodes[0].tier.health_issues()[0].id, "signalr-no-app-server");
     assert_eq!(slow.status(items![25, "nobody", 1]).await, 2);
     let _second = slow.client(&world, &nodes[0]).await;
     assert_eq!(nodes[0].tier.health_issues(), []);
