@@ -191,6 +191,18 @@ pub struct Cursor<S> {
     saved_at: Instant,
 }
 
+impl<S> Cursor<S> {
+    /// The first record that may have to be processed again, because the settings weren't confirmed. No later position is saved.
+    pub fn save_limit(&self) -> Option<Offset> {
+        self.save_limit
+    }
+
+    /// Sets or removes the [`Cursor::save_limit`].
+    pub fn set_save_limit(&mut self, limit: Option<Offset>) {
+        self.save_limit = limit;
+    }
+}
+
 impl<S: CursorStore> Cursor<S> {
     /// A cursor whose position isn't known until [`Cursor::load`] has succeeded.
     pub(crate) fn unloaded(store: S) -> Self {
@@ -223,16 +235,6 @@ impl<S: CursorStore> Cursor<S> {
     /// The partition that the cursor points into.
     pub fn partition(&self) -> PartitionId {
         self.store.partition()
-    }
-
-    /// The first record that may have to be processed again, because the settings weren't confirmed. No later position is saved.
-    pub fn save_limit(&self) -> Option<Offset> {
-        self.save_limit
-    }
-
-    /// Sets or removes the [`Cursor::save_limit`].
-    pub fn set_save_limit(&mut self, limit: Option<Offset>) {
-        self.save_limit = limit;
     }
 
     fn position_to_save(&self) -> Offset {
