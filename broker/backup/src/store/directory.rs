@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! 1. A file gets its final name only when all of it is on disk. Small files are the exception.
-//! 2. An incomplete file is named `name#1`, as in `object_store`, so listings hide it. Only a directory of backups lists
+//! 2. An incomplete file is named `name#NUMBER`, as in `object_store`, so listings hide it. Only a directory of backups lists
 //!    such files (`backup_directory`).
 
 use std::fmt;
@@ -72,7 +72,8 @@ impl DirectoryStore {
 
 /// Creates a temporary file next to `target`.
 fn stage(target: &FilePath, is_private: bool) -> io::Result<(PathBuf, Arc<dyn DiskFile>)> {
-    let mut number = 1;
+    // A cancelled write may still rename its temporary file, so a retry must not get the same name.
+    let mut number = u64::from(rand::random::<u32>());
     loop {
         let mut name = target.as_os_str().to_owned();
         name.push(format!("#{number}"));
