@@ -8,8 +8,8 @@ use bytes::Bytes;
 use fleetline_env::{Disk, OpenMode};
 use fleetline_log::NodeLog;
 use fleetline_log::memory::MemLog;
-use fleetline_raft_group::{Command, GroupError, is_whole};
-use fleetline_raft_transport::memory::LinkFaults;
+use fleetline_raft_group::{AppendRequest, Command, GroupError, entry_from_log, is_whole, vote_from_parts};
+use fleetline_raft_transport::memory::{LinkFaults, MemNetwork, MemOptions};
 use fleetline_state::{StateBatch, StateStore};
 use fleetline_types::{LogIndex, NodeId};
 
@@ -225,8 +225,6 @@ fn an_amnesiac_follows_no_earlier_leader() {
 /// Otherwise the node would trust its outdated settings, and advise a forced recovery.
 #[test]
 fn a_first_member_that_gets_its_log_again_is_not_alone() {
-    use fleetline_raft_group::{AppendRequest, entry_from_log, vote_from_parts};
-
     on_virtual_time(async {
         let only = std::collections::BTreeSet::from([NodeId(1)]);
         let cluster = TestCluster::start(1).await;
