@@ -305,7 +305,8 @@ struct Load {
     others: Vec<JoinHandle<()>>,
     read: Arc<Progress>,
     group: Arc<Group>,
-    groups: GroupWorkload,
+    /// `None` beside release 0.3.0, where a new stream doesn't survive a lost disk during its creation.
+    groups: Option<GroupWorkload>,
     stop_sending: watch::Sender<bool>,
     stop_reading: watch::Sender<bool>,
 }
@@ -362,7 +363,10 @@ impl Load {
         others.push(tokio::spawn(follow(client.clone(), JOURNALLED, journal(), reading.clone())));
         let pause = Duration::from_millis(500);
         others.push(tokio::spawn(look_on(client.clone(), journal(), pause, reading)));
-        let groups = GroupWorkload::start(&shared, doors).await?;
+        let groups = match campaign.old_binary {
+            None => Some(GroupWorkload::start(&shared, doors).await?),
+            Some(_) => None,
+        };
         Ok(Load {
             shared,
             senders,
@@ -397,7 +401,9 @@ impl Load {
         }
         reasons.invalid.extend(self.topics.judge().await);
         reasons.unknown.extend(devices::drain(&self.shared, doors).await.err());
-        self.groups.finish(&campaign.report, &mut reasons).await?;
+        if let Some(groups) = self.groups {
+            groups.finish(&campaign.report, &mut reasons).await?;
+        }
         let client = &self.shared.client;
         let ends = ends(client).await?;
         let read = wait_read(|| self.read.reached(&ends), || self.read.total()).await;
