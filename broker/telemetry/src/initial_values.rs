@@ -34,6 +34,7 @@ const LABELED: &[(&str, &[Values])] = &[
     ("fleetline_amqp_login_refused_total", &[("reason", LOGIN_ERRORS)]),
     ("fleetline_amqp_refused_total", &[]),
     ("fleetline_amqp_stopped_total", &[("bound", "output_bytes partition waiting_bytes")]),
+    ("fleetline_feedback_dropped_total", &[("reason", "deliveries expired full")]),
     ("fleetline_front_refused_total", &[]),
     ("fleetline_function_cold_starts_total", &[]),
     ("fleetline_function_effects_refused_total", &[]),
