@@ -199,7 +199,7 @@ async fn rights_that_are_taken_away() {
     client.publish(&events("a"), b"too late", 5).await;
     quiet.publish(&events("b"), b"goes on", 6).await;
     assert_eq!(quiet.next().await, "puback 6");
-    assert_eq!(client.until_end().await, ["disconnect 0x8e"]);
+    assert_eq!(client.until_end().await, ["disconnect 0x87"]);
     assert_eq!(world.records(), ["b goes on"]);
     assert_eq!(world.login("a", Version::V5, |_| {}).await.1, "connack 0x87 present=false");
 }
