@@ -405,7 +405,8 @@ fn a_revocation_of_a_lost_successor_is_kept() {
     let of_successor = Condition::tag(etag + 5_000_000);
     hub.refused(delete(d(), of_successor.clone()), ErrorCode::PreconditionFailed);
     hub.state.entries_lost(fleetline_types::LogIndex(100)..fleetline_types::LogIndex(102));
-    hub.refused(delete(d(), Condition::tag(etag - 1)), ErrorCode::PreconditionFailed);
+    hub.refused(put(d(), Condition::tag(etag - 1)), ErrorCode::PreconditionFailed);
+    assert!(!hub.device(&d()).spec.disabled);
     hub.ok(delete(d(), of_successor));
     assert!(hub.device(&d()).spec.disabled);
 }
