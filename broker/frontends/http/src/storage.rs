@@ -38,6 +38,8 @@ mod write;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use fleetline_hub::cluster::Cluster;
+use fleetline_types::percent;
 use futures::{StreamExt, TryStreamExt};
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
@@ -63,6 +65,8 @@ const BLOCKS: &str = "blocks";
 const FINISHED: &str = "finished";
 /// Content types and metadata of files.
 const PROPERTIES: &str = "properties";
+/// Properties expire with their file. Those that are left behind are removed this much later.
+const PROPERTIES_GRACE: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Limits for uploaded files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -122,6 +126,8 @@ pub struct ObjectFront {
     replacing: Locks,
     /// Set by [`UploadService`] if other nodes may have other stores.
     directory: OnceLock<Weak<Directory>>,
+    /// Set by [`UploadService`]. It knows which files other nodes may be writing.
+    cluster: OnceLock<Weak<dyn Cluster>>,
 }
 
 /// A stored file.
@@ -171,6 +177,7 @@ impl ObjectFront {
             room,
             replacing: Locks::default(),
             directory: OnceLock::new(),
+            cluster: OnceLock::new(),
         })
     }
 
@@ -266,9 +273,8 @@ impl ObjectFront {
             self.remove(&Path::from(place), Some(before(self.limits.blocks_kept))).await;
         }
         if let Some(kept) = self.limits.files_kept {
-            for place in [CONTAINER, PROPERTIES] {
-                self.remove(&Path::from(place), Some(before(kept))).await;
-            }
+            self.remove(&Path::from(CONTAINER), Some(before(kept))).await;
+            self.remove(&Path::from(PROPERTIES), Some(before(kept.saturating_add(PROPERTIES_GRACE)))).await;
         }
         self.accounts.forget_idle();
         if self.limits.bytes_max < u64::MAX
@@ -314,17 +320,42 @@ impl ObjectFront {
         if Found::from(listed).modified_ms >= before_ms {
             return Ok(());
         }
+        let blob = blob_at(&listed.location);
+        // This comes before the time is read again, so that an upload that ends in between has left a new time.
+        if let Some(blob) = &blob
+            && self.may_be_written(blob).await
+        {
+            return Ok(());
+        }
         let _lock = self.replacing.lock(listed.location.to_string()).await;
         let current = self.store.head(&listed.location).await?;
         if Found::from(&current).modified_ms < before_ms {
             self.store.delete(&listed.location).await?;
+            if let Some(blob) = &blob {
+                self.delete_if_present(&hashed(PROPERTIES, blob)).await?;
+            }
         }
         Ok(())
+    }
+
+    /// Whether a file has an upload that can write, or the hub can't say. Other nodes that share the store don't take this
+    /// node's locks.
+    async fn may_be_written(&self, blob: &str) -> bool {
+        let Some(cluster) = self.cluster.get() else { return false };
+        let Some(devices) = cluster.upgrade().map(|cluster| cluster.devices()) else { return true };
+        open_uploads::can_any_write(&*devices, blob).await.unwrap_or(true)
     }
 }
 
 fn file(blob: &str) -> Path {
     std::iter::once(CONTAINER).chain(blob.split('/')).collect()
+}
+
+/// The name of the file at a location. `None` for other objects.
+fn blob_at(location: &Path) -> Option<String> {
+    let path: &str = location.as_ref();
+    let encoded = path.strip_prefix(CONTAINER)?.strip_prefix('/')?;
+    Some(percent::decode(encoded).ok()?.into_owned())
 }
 
 fn blocks(blob: &str) -> Path {

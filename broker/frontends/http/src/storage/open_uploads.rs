@@ -39,6 +39,14 @@ pub(crate) async fn is_any_open(devices: &dyn DeviceHub, blob: &str) -> Result<b
     Ok(uploads.values().any(|expires_ms| *expires_ms > devices.now_ms()))
 }
 
+/// Whether any upload of a file may write. That includes expired uploads, because a request can outlast its URL.
+pub(super) async fn can_any_write(devices: &dyn DeviceHub, blob: &str) -> Result<bool, AskError> {
+    if devices.feature_level() < DOCUMENTS_LEVEL {
+        return Ok(false);
+    }
+    Ok(!read(devices, blob).await?.is_empty())
+}
+
 async fn read(devices: &dyn DeviceHub, blob: &str) -> Result<BTreeMap<String, u64>, AskError> {
     let stored = OPEN_UPLOADS.get(devices, partition_of(devices, blob), &digest(blob)).await?;
     Ok(stored.value.unwrap_or_default())

@@ -48,6 +48,7 @@ impl UploadService {
         if let Some(directory) = &directory {
             objects.directory.get_or_init(|| Arc::downgrade(directory));
         }
+        objects.cluster.get_or_init(|| Arc::downgrade(&cluster));
         let blocks_kept = objects.limits.blocks_kept;
         Arc::new(UploadService { cluster, directory, blocks_kept, has_only_copies: AtomicBool::new(false) })
     }

@@ -348,3 +348,24 @@ async fn a_stalled_write_of_a_finished_upload_does_not_replace_a_file() {
     assert_eq!(tokio::join!(stalled, elsewhere), (403, 201));
     assert_eq!(one.download().await.as_deref(), Ok("newer"));
 }
+
+/// Another node that shares the store could replace the file just before it is deleted.
+#[tokio::test(start_paused = true)]
+async fn a_file_with_an_open_upload_does_not_expire() {
+    let one = Node::start(None, 1, Arc::default()).await;
+    let limits = ObjectLimits { files_kept: Some(Duration::ZERO), ..ObjectLimits::default() };
+    let objects = ObjectFront::new(one.store.clone(), limits);
+    let _service = UploadService::new(one.world.node.clone(), &objects, true);
+    // The store escapes the tilde.
+    let upload = begin(&one.world, "f~").await;
+    let headers = [BLOCK_BLOB, "content-type: text/plain"];
+    assert_eq!(storage(&one.world, "PUT", &address(&upload, ""), &headers, b"x").await.status, 201);
+    let stored = one.store.head(&Path::from_iter(["uploads", "d", "f~"])).await.unwrap();
+    let later_ms = stored.last_modified.timestamp_millis() as u64 + 60 * 60 * 1000;
+
+    objects.sweep(later_ms).await;
+    assert_eq!((one.count("uploads").await, one.count("properties").await), (1, 1));
+    assert_eq!(one.finish(&upload, true).await, 204);
+    objects.sweep(later_ms).await;
+    assert_eq!((one.count("uploads").await, one.count("properties").await), (0, 0));
+}
