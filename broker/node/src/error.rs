@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::path::Path;
 
-use fleetline_archive::ArchiveError;
+use fleetline_backup::ArchiveError;
 use thiserror::Error;
 
 /// Why a node can't start or had to stop.

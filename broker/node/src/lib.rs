@@ -58,7 +58,7 @@ const _: () =
 pub use backup::restore::{restore, restore_hub};
 pub use compat::open_backups;
 pub use error::NodeError;
-pub use fleetline_archive::RestoreOptions;
+pub use fleetline_backup::RestoreOptions;
 pub use local_api::LocalApi;
 pub use membership::join::{JoinPlan, fetch_authority, prepare_join};
 pub use membership::removed_node::RemovedNode;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use fleetline_access::policy::{Policy, Right};
-use fleetline_http_front::{HttpContext, PeerInfo};
+use fleetline_http_frontend::{HttpContext, PeerInfo};
 use tokio::io::DuplexStream;
 
 use crate::health::readiness::Readiness;
@@ -27,7 +27,7 @@ impl LocalApi {
         let (client, server) = tokio::io::duplex(BUFFER_BYTES);
         let peer =
             PeerInfo { address: PeerInfo::IN_PROCESS, certificate: None, chained: Arc::new(|_| false) };
-        tokio::spawn(fleetline_http_front::serve(self.http.clone(), server, peer));
+        tokio::spawn(fleetline_http_frontend::serve(self.http.clone(), server, peer));
         client
     }
 

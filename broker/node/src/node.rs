@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_gateway::ops::OpsServer;
-use fleetline_http_front::HttpContext;
-use fleetline_native_front::QuicFront;
+use fleetline_http_frontend::HttpContext;
+use fleetline_listener::ops::OpsServer;
+use fleetline_native_frontend::QuicFront;
 use fleetline_raft_driver::Driver;
 use fleetline_types::NodeId;
 use tokio::sync::watch;

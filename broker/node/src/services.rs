@@ -24,16 +24,16 @@ use fleetline_console::{Console, ConsoleParts, FeedScope};
 use fleetline_delivery::{Delivery, DeliveryOptions};
 use fleetline_fleet::{FirmwareOptions, UpdateStorage};
 use fleetline_functions::{Functions, FunctionsOptions};
-use fleetline_http_front::{ObjectFront, UploadService};
+use fleetline_http_frontend::{ObjectFront, UploadService};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_provisioning::Provisioning;
 use fleetline_raft_driver::Driver;
 use fleetline_realtime::{Realtime, RealtimeOptions};
+use fleetline_realtime_protocol::connection_string::ConnectionString;
 use fleetline_runtime::{Service, Services};
-use fleetline_signalr::connection_string::ConnectionString;
-use fleetline_topics_tier::{Topics, TopicsOptions};
+use fleetline_topics_service::{Topics, TopicsOptions};
 use fleetline_workflows::{Workflows, WorkflowsOptions};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -101,7 +101,7 @@ impl NodeServices {
         let options = TopicsOptions { open: config.mqtt_open || !config.mqtt_open_networks.is_empty() };
         let topics = Topics::new(cluster.clone(), connections.clone(), options);
         functions.publish_to(Arc::new(mqtt_output::Out(topics.clone())));
-        let validate_chain = fleetline_gateway::tls::validate_chain;
+        let validate_chain = fleetline_listener::tls::validate_chain;
         let provisioning = Provisioning::new(cluster.clone(), connections.clone(), validate_chain);
         let origin = Box::new(move |host: &str| endpoint(host, ports));
         let uploads = UploadService::new(cluster.clone(), uploads, updates.is_shared);
@@ -128,7 +128,7 @@ impl NodeServices {
         console_peers::serve(cluster.as_ref(), &console);
         let workflows = Workflows::new(cluster.clone(), functions.clone(), workflows_options(config, ports));
         topics.store_matching(workflows.topic_filters());
-        let mut hub_file = fleetline_http_front::HubFileOptions::default();
+        let mut hub_file = fleetline_http_frontend::HubFileOptions::default();
         if !config.functions {
             hub_file.turned_off = functions.clone().resources();
         }
@@ -140,9 +140,9 @@ impl NodeServices {
         all.add(console);
         all.add(provisioning.clone());
         all.add(fleetline_runtime::audit::AuditReplication::new(cluster.clone()));
-        all.add(fleetline_http_front::NodeQueries::new(cluster.clone()));
-        all.add(fleetline_http_front::StreamsApi::new(cluster.clone()));
-        all.add(fleetline_http_front::ConsumerGroupsApi::new(cluster.clone()));
+        all.add(fleetline_http_frontend::NodeQueries::new(cluster.clone()));
+        all.add(fleetline_http_frontend::StreamsApi::new(cluster.clone()));
+        all.add(fleetline_http_frontend::ConsumerGroupsApi::new(cluster.clone()));
         all.add(fleetline_runtime::consumer_groups::GroupExpiry::new(cluster.clone()));
         all.add(uploads);
         all.add(topics.clone());
@@ -161,7 +161,7 @@ impl NodeServices {
         }
         let mut resources = all.resources();
         resources.extend(functions.clone().into_iter().flat_map(Service::resources));
-        all.add(fleetline_http_front::HubFileApi::with_options(cluster.clone(), resources, hub_file));
+        all.add(fleetline_http_frontend::HubFileApi::with_options(cluster.clone(), resources, hub_file));
         // Function apps come last, because their routes can claim any path.
         if let Some(functions) = &functions {
             all.add(functions.clone());

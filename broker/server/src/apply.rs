@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use fleetline_cli::{ApplyError, ApplyOptions, CliError, LoadedFile, Rest};
 use fleetline_config::NodeConfig;
-use fleetline_hub_file::summary;
+use fleetline_hubfile::summary;
 use fleetline_node::{LocalApi, Node};
 use fleetline_settings::hub_file::LEVEL;
 use tokio::time::{Instant, sleep};

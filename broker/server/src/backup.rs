@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand, ValueEnum};
-use fleetline_archive::{
+use fleetline_backup::{
     ArchiveError, Backup, Catalog, Check, CreateOptions, Made, ORIGIN_LEVEL, Schedule, Sealer, Store,
     Throttle, create_with, open_backups, open_existing_backups, prune_with, verify,
 };

@@ -12,7 +12,7 @@ mod sources;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use fleetline_hub_file::{describe_change, entry_path, summary};
+use fleetline_hubfile::{describe_change, entry_path, summary};
 use fleetline_settings::hub_file::Report;
 use serde_json::json;
 

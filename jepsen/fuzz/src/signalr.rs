@@ -1,11 +1,11 @@
 //! SignalR: hub messages of both protocols, values, a client's session, and REST calls.
 
 use bytes::Bytes;
-use fleetline_signalr::handshake::HandshakeReader;
-use fleetline_signalr::negotiate::{NegotiateRequest, Transport};
-use fleetline_signalr::rest::{RestMessage, RestRequest};
-use fleetline_signalr::session::{Options, Output, Session, StatefulReconnect};
-use fleetline_signalr::{Decoder, Limits, Message, Protocol, Value, query, upstream};
+use fleetline_realtime_protocol::handshake::HandshakeReader;
+use fleetline_realtime_protocol::negotiate::{NegotiateRequest, Transport};
+use fleetline_realtime_protocol::rest::{RestMessage, RestRequest};
+use fleetline_realtime_protocol::session::{Options, Output, Session, StatefulReconnect};
+use fleetline_realtime_protocol::{Decoder, Limits, Message, Protocol, Value, query, upstream};
 
 use crate::{Seen, Target};
 

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use fleetline_local_cluster::{ClusterOptions, Layout, LocalCluster, fleetline_binary};
 use fleetline_mqtt::QoS;
-use fleetline_mqtt_session::{Event, Session};
+use fleetline_session::{Event, Session};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinSet;

@@ -80,7 +80,7 @@ pub(crate) async fn run(options: &Options, watch: &Watch) -> Result<Report, Stri
         sender.send(&cluster, DEVICES);
     }
     let restored = cluster
-        .restore(options, &[fleetline_delivery::DOCUMENTS, fleetline_kafka_front::DOCUMENTS].concat())?;
+        .restore(options, &[fleetline_delivery::DOCUMENTS, fleetline_kafka_frontend::DOCUMENTS].concat())?;
     sender.send(&restored, DEVICES);
     sleep(QUIET_TIME).await;
     check::permanent_endpoints(&restored, sender.sent).await?;

@@ -205,7 +205,7 @@ fn hub_file() -> Result<String, String> {
     for section in sections() {
         let name = section.documented_name();
         let example = section.example.parse().map_err(|error| format!("the example of {name}: {error}"))?;
-        let yaml = fleetline_hub_file::to_yaml(serde_json::Map::from_iter([(name.to_owned(), example)]));
+        let yaml = fleetline_hubfile::to_yaml(serde_json::Map::from_iter([(name.to_owned(), example)]));
         let schema = section.json_schema();
         let description = schema["description"].as_str().unwrap_or_default();
         _ = write!(out, "\n## {name}\n\n{description}\n\n```yaml\n{yaml}```\n\n{}", setting(section));

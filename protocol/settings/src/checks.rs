@@ -4,9 +4,9 @@ use std::net::IpAddr;
 
 use fleetline_iothub::names::check_device_id;
 use fleetline_iothub::sas::SasKey;
-use fleetline_signalr::names::HubName;
-use fleetline_signalr::negotiate::Transport;
-use fleetline_signalr::upstream::{UpstreamSettings, Upstreams};
+use fleetline_realtime_protocol::names::HubName;
+use fleetline_realtime_protocol::negotiate::Transport;
+use fleetline_realtime_protocol::upstream::{UpstreamSettings, Upstreams};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::pem::parse_x509_pem;
 use x509_parser::prelude::FromDer;

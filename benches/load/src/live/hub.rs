@@ -5,10 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use fleetline_cli::{Call, ContextArgs, HubArgs, Rest};
-use fleetline_signalr::access_key::{AccessKey, Algorithm};
-use fleetline_signalr::audience::client_audience;
-use fleetline_signalr::connection_string::ConnectionString;
-use fleetline_signalr::token::{Grant, mint};
+use fleetline_realtime_protocol::access_key::{AccessKey, Algorithm};
+use fleetline_realtime_protocol::audience::client_audience;
+use fleetline_realtime_protocol::connection_string::ConnectionString;
+use fleetline_realtime_protocol::token::{Grant, mint};
 use http::Method;
 use serde_json::{Value, json};
 

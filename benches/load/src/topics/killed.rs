@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use fleetline_mqtt::QoS;
-use fleetline_mqtt_session::{Door, Event, Session};
+use fleetline_session::{Door, Event, Session};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn rsa_keys() {
-        let pem = fleetline_auth::RsaPair::generate_key().unwrap();
+        let pem = fleetline_pki::RsaPair::generate_key().unwrap();
         let der: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
         let pair = RsaKeyPair::from_pkcs8(&STANDARD.decode(der).unwrap()).unwrap();
         let public: RsaPublicKeyComponents<Vec<u8>> = pair.public_key().into();

@@ -12,10 +12,10 @@ pub mod listen;
 pub mod ops;
 pub mod tls;
 
-pub use fleetline_http_front as http;
+pub use fleetline_http_frontend as http;
 pub use fleetline_hub::{devices, stream as hub, tiers};
-pub use fleetline_mqtt_front as mqtt;
-pub use fleetline_native_front::{self as quic, access, limits};
+pub use fleetline_mqtt_frontend as mqtt;
+pub use fleetline_native_frontend::{self as quic, access, limits};
 
 #[cfg(test)]
 extern crate self as fleetline_gateway;

@@ -9,7 +9,7 @@ use fleetline_access::networks::Networks;
 use fleetline_devices::DeviceKey;
 use fleetline_hub::devices::DeviceGateway;
 use fleetline_hub::provisioning::Registrar;
-use fleetline_topics_tier::Topics;
+use fleetline_topics_service::Topics;
 use tokio::sync::Semaphore;
 
 use crate::close::Close;

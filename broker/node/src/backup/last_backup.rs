@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use fleetline_archive::ORIGIN_LEVEL;
+use fleetline_backup::ORIGIN_LEVEL;
 use fleetline_cluster::{ControlCommand, ControlState};
 use fleetline_env::Clock;
 use fleetline_health::Finding;

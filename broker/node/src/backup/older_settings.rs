@@ -8,7 +8,7 @@ use bytes::Bytes;
 use fleetline_cluster::ControlState;
 use fleetline_cluster::after_restore::{controls_access, replace_setting};
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
-use fleetline_topics_tier::RULES_SETTING;
+use fleetline_topics_service::RULES_SETTING;
 use fleetline_types::streams::CATALOG_SETTING;
 use fleetline_types::utc::format_time;
 

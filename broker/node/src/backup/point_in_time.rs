@@ -18,7 +18,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use fleetline_archive::{Copy, Piece};
+use fleetline_backup::{Copy, Piece};
 use fleetline_cluster::{ControlCommand, ControlState, entry_time};
 use fleetline_devices::{Commit, DeviceCommand, GuardedAppend, Once};
 use fleetline_log::{LogEntry, Payload};

@@ -17,18 +17,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fleetline_archive::{Backup, Catalog, Piece, RestoreOptions, RestoreSource, Store};
-use fleetline_auth::{Authority, DataCerts, Role};
+use fleetline_backup::{Backup, Catalog, Piece, RestoreOptions, RestoreSource, Store};
 use fleetline_cluster::{ControlState, Member};
 use fleetline_config::NodeConfig;
 use fleetline_env::real::{RealClock, RealDisk};
 use fleetline_env::{Disk, OpenMode};
 use fleetline_log::Past;
 use fleetline_partition::FEATURE_LEVEL;
+use fleetline_pki::{Authority, DataCerts, Role};
 use fleetline_snapshot::{Chunk, Part, Renew, SnapshotReader, Until};
 use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, StateBatch, StateError};
-use fleetline_topics_tier::{RULES_SETTING, rules_at};
+use fleetline_topics_service::{RULES_SETTING, rules_at};
 use fleetline_types::utc::format_time;
 use fleetline_types::{GroupId, NodeId, PartitionId, TimestampMs};
 

@@ -41,7 +41,8 @@ fn may_trim(are_settings_current: bool, free_bytes: u64, reserve_bytes: u64) -> 
 
 async fn trim(cluster: &dyn Cluster, partition: &Partition, policy: RetentionPolicy) -> Result<(), HubError> {
     let Some(point) = partition.due_trim(policy).await? else { return Ok(()) };
-    fleetline_kafka_front::before_trim(cluster, partition.id(), point.expected_start..point.first_kept).await;
+    fleetline_kafka_frontend::before_trim(cluster, partition.id(), point.expected_start..point.first_kept)
+        .await;
     partition.trim_to(point).await
 }
 

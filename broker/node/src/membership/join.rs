@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use fleetline_auth::{CertificateRequest, DataCerts, Fingerprint, JoinToken, TlsBundle, join_client};
 use fleetline_config::NodeConfig;
 use fleetline_native::connection::ALPN;
 use fleetline_native::model::{JoinReply, JoinRequest};
 use fleetline_partition::FEATURE_LEVEL;
+use fleetline_pki::{CertificateRequest, DataCerts, Fingerprint, JoinToken, TlsBundle, join_client};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use rustls::pki_types::CertificateDer;

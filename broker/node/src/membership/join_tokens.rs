@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_auth::{JoinToken, Role, SecretHash, fingerprint_of};
 use fleetline_cluster::{ControlCommand, ControlReply, ControlState};
 use fleetline_env::Clock;
 use fleetline_hub::stream::{HubError, JoinReply, JoinRequest};
+use fleetline_pki::{JoinToken, Role, SecretHash, fingerprint_of};
 use fleetline_types::TimestampMs;
 use fleetline_types::utc::format_time;
 use serde_json::{Value, json};

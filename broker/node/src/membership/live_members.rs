@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use fleetline_native_front::forward::Members;
+use fleetline_native_frontend::forward::Members;
 use fleetline_raft_driver::Driver;
 use fleetline_types::NodeId;
 

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_config::NodeConfig;
-use fleetline_gateway::ops::{OpsOptions, OpsServer};
+use fleetline_listener::ops::{OpsOptions, OpsServer};
 use fleetline_raft_driver::Driver;
 use fleetline_raft_group::Blocking;
 use fleetline_types::{GroupId, NodeId};

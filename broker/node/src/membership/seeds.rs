@@ -19,15 +19,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_auth::{
-    Authority, ClientAuth, Fingerprint, Role, TlsBundle, fingerprint_of, join_client, read_pem,
-};
 use fleetline_cluster::ControlState;
 use fleetline_config::NodeConfig;
 use fleetline_env::Entropy;
 use fleetline_env::real::RealEntropy;
 use fleetline_native::HubError;
 use fleetline_native::connection::ALPN;
+use fleetline_pki::{
+    Authority, ClientAuth, Fingerprint, Role, TlsBundle, fingerprint_of, join_client, read_pem,
+};
 use fleetline_types::NodeId;
 use futures::future::join_all;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};

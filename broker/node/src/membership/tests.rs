@@ -136,7 +136,7 @@ async fn the_last_use_of_a_token() {
     let one = node(&network, 1).await;
     let two = node(&network, 2).await;
     one.group.initialize(&BTreeSet::from([NodeId(1)])).await.unwrap();
-    let authority = fleetline_auth::Authority::create("c").unwrap();
+    let authority = fleetline_pki::Authority::create("c").unwrap();
     let bootstrap = ControlCommand::Bootstrap {
         cluster: "c".to_owned(),
         partitions: 2,
@@ -161,7 +161,7 @@ async fn the_last_use_of_a_token() {
     assert!(ends <= one.join_tokens.clock.wall().plus_ms(24 * 3600 * 1000));
     drop(two.control.watch().wait_for(|state| !state.tokens.is_empty()).await);
 
-    let csr_pem = fleetline_auth::CertificateRequest::generate().unwrap().csr_pem;
+    let csr_pem = fleetline_pki::CertificateRequest::generate().unwrap().csr_pem;
     let join = |disk: &str| fleetline_hub::stream::JoinRequest {
         secret: token.clone(),
         csr_pem: csr_pem.clone(),

@@ -7,12 +7,12 @@
 //! 1. Without a limit, every size is its default.
 //! 2. No size limits a message or affects what a replica stores, so the nodes of a cluster may have different limits.
 
-use fleetline_amqp_front::AmqpLimits;
+use fleetline_amqp_frontend::AmqpLimits;
 use fleetline_config::{Given, NodeConfig};
 use fleetline_functions::FunctionsOptions;
 use fleetline_hub::budgets;
-use fleetline_mqtt_front::MqttLimits;
-use fleetline_native_front::limits::QuicLimits;
+use fleetline_mqtt_frontend::MqttLimits;
+use fleetline_native_frontend::limits::QuicLimits;
 use fleetline_raft_group::GroupConfig;
 use fleetline_realtime::RealtimeOptions;
 

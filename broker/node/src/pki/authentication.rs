@@ -17,13 +17,13 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
-use fleetline_auth::{Limits, Role, expiry_of, identity_of, is_trusted, limits_of, serial_of};
 use fleetline_cluster::ControlState;
 use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::outbound::PAUSED_SETTING;
 use fleetline_hub::settings::HubSettings;
 use fleetline_native::HubError;
-use fleetline_native_front::access::{Access, Authorizer, Caller, Rights as StreamRights};
+use fleetline_native_frontend::access::{Access, Authorizer, Caller, Rights as StreamRights};
+use fleetline_pki::{Limits, Role, expiry_of, identity_of, is_trusted, limits_of, serial_of};
 use fleetline_raft_driver::Driver;
 use fleetline_settings::definitions::access::ACCESS;
 use fleetline_types::NodeId;
@@ -268,8 +268,8 @@ impl Authorizer for Authenticator {
 
 #[cfg(test)]
 mod tests {
-    use fleetline_auth::{Authority, CertificateRequest, TlsBundle};
     use fleetline_cluster::{HubSetting, Member};
+    use fleetline_pki::{Authority, CertificateRequest, TlsBundle};
     use rustls::pki_types::pem::PemObject;
 
     use super::*;
@@ -294,7 +294,7 @@ mod tests {
 
     #[test]
     fn an_expired_certificate_has_no_access() {
-        let long_ago = SystemTime::now() - fleetline_auth::LIFETIME_LEAF * 2;
+        let long_ago = SystemTime::now() - fleetline_pki::LIFETIME_LEAF * 2;
         let authority = Authority::create_at("c", long_ago).unwrap();
         let csr = CertificateRequest::generate().unwrap().csr_pem;
         let old = certificate(&authority.sign_csr_at(&csr, &Role::Node(NodeId(1)), &[], long_ago).unwrap());

@@ -19,10 +19,10 @@
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
-use fleetline_auth::{AuthError, Authority, Lifetime, fingerprint_of};
 use fleetline_cluster::ControlState;
 use fleetline_hub::stream::HubError;
 use fleetline_native::model::RenewalStep;
+use fleetline_pki::{AuthError, Authority, Lifetime, fingerprint_of};
 use fleetline_types::NodeId;
 use fleetline_types::utc::format_time;
 use serde::{Deserialize, Serialize};
@@ -242,8 +242,8 @@ pub(crate) fn report(state: &ControlState) -> Result<serde_json::Value, HubError
 }
 
 /// Whether a certificate was issued by `signing` and is valid at this time.
-pub(crate) fn is_signed_by(signing: &Pair, bundle: &fleetline_auth::TlsBundle, now: SystemTime) -> bool {
-    let alone = fleetline_auth::TlsBundle { authority_pem: signing.certificate.clone(), ..bundle.clone() };
+pub(crate) fn is_signed_by(signing: &Pair, bundle: &fleetline_pki::TlsBundle, now: SystemTime) -> bool {
+    let alone = fleetline_pki::TlsBundle { authority_pem: signing.certificate.clone(), ..bundle.clone() };
     alone.verify(None, now).is_ok()
 }
 

@@ -23,11 +23,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use fleetline_auth::{
+use fleetline_config::NodeConfig;
+use fleetline_pki::{
     AuthError, Authority, CertFolder, DataCerts, Lifetime, LiveKey, LiveTls, Role, RsaPair, TlsBundle,
     hosts_of,
 };
-use fleetline_config::NodeConfig;
 use fleetline_types::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};

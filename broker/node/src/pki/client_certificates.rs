@@ -2,10 +2,10 @@
 //!
 //! The cluster records them in `credentials`, and `authentication` checks them.
 
-use fleetline_auth::{AuthError, Limits, Role};
 use fleetline_cluster::ControlState;
 use fleetline_hub::stream::HubError;
 use fleetline_native::model::{CertifyReply, CertifyRequest};
+use fleetline_pki::{AuthError, Limits, Role};
 use fleetline_types::TimestampMs;
 use fleetline_types::utc::format_time;
 use serde_json::{Value, json};
@@ -65,7 +65,7 @@ pub(crate) async fn revoke(control: &Control, now: TimestampMs, serial: &str) ->
         ));
     }
     // No certificate from the cluster's CA is valid for longer.
-    let longest = (now.0 / 1000 + fleetline_auth::LIFETIME_LEAF.as_secs()) as i64;
+    let longest = (now.0 / 1000 + fleetline_pki::LIFETIME_LEAF.as_secs()) as i64;
     let change = |_: &ControlState, list: &mut Credentials| {
         list.revoke(&serial, longest);
         Ok(())

@@ -11,9 +11,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use fleetline_auth::{AuthError, Lifetime, serial_of_pem};
 use fleetline_cluster::{ControlState, HUB_SETTING_BYTES_MAX};
 use fleetline_hub::stream::HubError;
+use fleetline_pki::{AuthError, Lifetime, serial_of_pem};
 use fleetline_types::{NodeId, TimestampMs};
 use serde::{Deserialize, Serialize};
 

@@ -7,7 +7,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::connections::Connections;
 use fleetline_raft_driver::Driver;
 use fleetline_realtime::{CONSOLE_HUB, Realtime};
-use fleetline_topics_tier::Topics;
+use fleetline_topics_service::Topics;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use fleetline_functions::{TopicMessage, TopicsOut};
 use fleetline_hub::stream::HubError;
 use fleetline_topics::message::{Outgoing, property};
-use fleetline_topics_tier::{Topics, TopicsError};
+use fleetline_topics_service::{Topics, TopicsError};
 
 /// MQTT topics, as functions see them.
 pub(super) struct Out(pub(super) Arc<Topics>);

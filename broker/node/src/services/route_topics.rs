@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use fleetline_delivery::TopicPartitions;
 use fleetline_hub::stream::HubError;
-use fleetline_topics_tier::{Topics, TopicsError};
+use fleetline_topics_service::{Topics, TopicsError};
 use fleetline_types::PartitionId;
 
 /// MQTT topics, as routes see them.

@@ -31,10 +31,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use fleetline_auth::CertFolder;
 use fleetline_config::NodeConfig;
 use fleetline_env::Entropy;
 use fleetline_env::real::RealEntropy;
+use fleetline_pki::CertFolder;
 use fleetline_seal::Sealer;
 use fleetline_types::NodeId;
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,7 @@
 //! log runs out of descriptors.
 
 use fleetline_env::descriptors;
-use fleetline_gateway::listen::keep_from_clients;
+use fleetline_listener::listen::keep_from_clients;
 
 /// How many descriptors each user may have open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,11 +12,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use fleetline_archive::Store;
-use fleetline_archive::store::{CloudStore, open_cloud, open_directory};
+use fleetline_backup::Store;
+use fleetline_backup::store::{CloudStore, open_cloud, open_directory};
 use fleetline_config::{NodeConfig, ObjectPlace};
 use fleetline_fleet::UpdateStorage;
-use fleetline_http_front::{BytesLeft, ObjectFront, ObjectLimits};
+use fleetline_http_frontend::{BytesLeft, ObjectFront, ObjectLimits};
 
 use crate::error::NodeError;
 use crate::storage::data_dir::DataDir;

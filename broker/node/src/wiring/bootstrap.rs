@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use fleetline_auth::{Authority, DataCerts, Role};
 use fleetline_cluster::ControlCommand;
 use fleetline_cluster::placement::replica_count;
 use fleetline_config::NodeConfig;
@@ -10,6 +9,7 @@ use fleetline_env::Entropy;
 use fleetline_env::real::RealEntropy;
 use fleetline_log::NodeLog;
 use fleetline_partition::FEATURE_LEVEL;
+use fleetline_pki::{Authority, DataCerts, Role};
 
 use crate::addresses::certificate_hosts;
 use crate::control_group::Control;

@@ -8,11 +8,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use fleetline_auth::{Lifetime, Role, TlsBundle, serial_of_pem};
 use fleetline_cluster::ControlState;
 use fleetline_config::NodeConfig;
 use fleetline_env::Clock;
 use fleetline_partition::HubTime;
+use fleetline_pki::{Lifetime, Role, TlsBundle, serial_of_pem};
 use fleetline_raft_group::Blocking;
 use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_types::NodeId;

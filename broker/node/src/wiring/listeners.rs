@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use fleetline_access::networks::Networks;
 use fleetline_config::{FrontListen, NodeConfig};
-use fleetline_gateway::listen::{self, ConnectionLimits};
+use fleetline_listener::listen::{self, ConnectionLimits};
 use tokio::net::TcpListener;
 
 use crate::error::NodeError;

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_auth::Authority;
 use fleetline_config::NodeConfig;
 use fleetline_env::Clock;
 use fleetline_env::real::{RealClock, RealEntropy};
 use fleetline_log::SegLog;
 use fleetline_partition::HubTime;
+use fleetline_pki::Authority;
 use fleetline_raft_driver::{Driver, DriverOptions};
 use fleetline_raft_group::{GroupConfig, align_ticks};
 use fleetline_raft_transport::tcp::{Listen, Silence, TcpOptions, TcpTransport};

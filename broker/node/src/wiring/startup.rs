@@ -8,17 +8,17 @@
 
 use std::sync::Arc;
 
-use fleetline_auth::{Authority, ClientAuth};
 use fleetline_config::NodeConfig;
 use fleetline_env::real::RealEntropy;
-use fleetline_gateway::ops::{OpsOptions, OpsServer};
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::stream::Hub;
-use fleetline_kafka_front::{Advertised, KafkaFront, KafkaParts};
+use fleetline_kafka_frontend::{Advertised, KafkaFront, KafkaParts};
+use fleetline_listener::ops::{OpsOptions, OpsServer};
 use fleetline_native::connection::ALPN;
-use fleetline_native_front::forward::Forwarding;
-use fleetline_native_front::{QuicFront, QuicOptions};
+use fleetline_native_frontend::forward::Forwarding;
+use fleetline_native_frontend::{QuicFront, QuicOptions};
 use fleetline_outbound::AddressRule;
+use fleetline_pki::{Authority, ClientAuth};
 use fleetline_telemetry::Metrics;
 
 use crate::development;

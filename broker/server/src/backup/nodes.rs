@@ -1,6 +1,6 @@
 //! Reads a backup from the running nodes, over the native client protocol.
 
-use fleetline_archive::{Nodes, ORIGIN_LEVEL, Refusal, Throttle};
+use fleetline_backup::{Nodes, ORIGIN_LEVEL, Refusal, Throttle};
 use fleetline_client::model::{ArchivePiece, ArchiveRequest, Metadata, NodeInfo, Report};
 use fleetline_client::{Admin, ClientError, HubError};
 

@@ -95,7 +95,7 @@ impl World {
             MemoryHub::new(MemoryOptions { nodes: 2, partitions: 4, settings, ..MemoryOptions::default() });
         hub.raise_level(level);
         let [first, second] = [1, 2].map(|node| {
-            Provisioning::new(hub.node(node), Connections::new(1), fleetline_gateway::tls::validate_chain)
+            Provisioning::new(hub.node(node), Connections::new(1), fleetline_listener::tls::validate_chain)
         });
         World { hub, first, second }
     }

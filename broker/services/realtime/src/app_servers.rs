@@ -15,7 +15,7 @@
 //! 3. Nothing here waits for a client.
 //! 4. In default mode, a client receives nothing until the app has accepted its handshake.
 //!
-//! Not here: the encoding (`fleetline_signalr::app_server`) and authentication (`http/server.rs`).
+//! Not here: the encoding (`fleetline_realtime_protocol::app_server`) and authentication (`http/server.rs`).
 
 use std::sync::Arc;
 

@@ -23,10 +23,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use fleetline_signalr::negotiate::Transport;
-use fleetline_signalr::session::{CloseReason, Event, Options, Output, Sent, Session, StatefulReconnect};
-use fleetline_signalr::upstream::UpstreamEvent;
-use fleetline_signalr::{Message, Protocol};
+use fleetline_realtime_protocol::negotiate::Transport;
+use fleetline_realtime_protocol::session::{
+    CloseReason, Event, Options, Output, Sent, Session, StatefulReconnect,
+};
+use fleetline_realtime_protocol::upstream::UpstreamEvent;
+use fleetline_realtime_protocol::{Message, Protocol};
 use futures::future::BoxFuture;
 
 use crate::app_servers::AppServers;

@@ -7,7 +7,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use fleetline_signalr::token::{Claim, Claims};
+use fleetline_realtime_protocol::token::{Claim, Claims};
 use ring::hmac;
 
 /// The hub that the console's page listens to.

@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use fleetline_realtime_protocol::names::HubName;
+use fleetline_realtime_protocol::token::Claim;
+use fleetline_realtime_protocol::upstream::{self, Caller, UpstreamEvent};
+use fleetline_realtime_protocol::{Invocation, Outcome, Protocol, Value};
 use fleetline_runtime::health::{Finding, Outages, issue};
-use fleetline_signalr::names::HubName;
-use fleetline_signalr::token::Claim;
-use fleetline_signalr::upstream::{self, Caller, UpstreamEvent};
-use fleetline_signalr::{Invocation, Outcome, Protocol, Value};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 
@@ -320,7 +320,7 @@ fn pair(claim: &Claim) -> (String, String) {
     (claim.kind.clone(), claim.value.clone())
 }
 
-fn client_event(told: &EventPayload) -> Result<ClientEvent, fleetline_signalr::ValueError> {
+fn client_event(told: &EventPayload) -> Result<ClientEvent, fleetline_realtime_protocol::ValueError> {
     let kind = match &told.event {
         UpstreamEvent::Connected => ClientEventKind::Connected,
         UpstreamEvent::Disconnected { error } => ClientEventKind::Disconnected { error: error.clone() },

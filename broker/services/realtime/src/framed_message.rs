@@ -6,7 +6,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use fleetline_signalr::{Encoded, Message, Protocol};
+use fleetline_realtime_protocol::{Encoded, Message, Protocol};
 
 use crate::websocket_frame::{Opcode, head_len, put_head};
 

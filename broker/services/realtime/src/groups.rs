@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_signalr::connection_id::ConnectionId;
+use fleetline_realtime_protocol::connection_id::ConnectionId;
 use futures::future::join_all;
 use thiserror::Error;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_hub::stream::HubError;
-use fleetline_signalr::{Arguments, Encoded, Invocation, Message, Outcome};
+use fleetline_realtime_protocol::{Arguments, Encoded, Invocation, Message, Outcome};
 use fleetline_types::NodeId;
 use thiserror::Error;
 
@@ -118,7 +118,7 @@ impl Invoker {
             NotAsked::Over => InvokeError::Gone,
             NotAsked::TooMany => InvokeError::Busy,
         })?;
-        let bad = |error: fleetline_signalr::ValueError| InvokeError::Arguments(error.to_string());
+        let bad = |error: fleetline_realtime_protocol::ValueError| InvokeError::Arguments(error.to_string());
         let arguments = Arguments::json(ask.arguments.clone()).map_err(bad)?;
         let call = Invocation {
             invocation_id: Some(waiting.id()),

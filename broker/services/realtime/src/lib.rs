@@ -93,7 +93,7 @@ mod websocket_frame;
 pub use console_hub::CONSOLE_HUB;
 pub use documents::DOCUMENTS;
 pub use events::{ClientEvent, ClientEventKind, ClientEvents, EventAnswer};
-pub use fleetline_signalr::Encoded;
+pub use fleetline_realtime_protocol::Encoded;
 pub use groups::{GroupAction, GroupError};
 pub use invoke::InvokeError;
 pub use key::Destination;

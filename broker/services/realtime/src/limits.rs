@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fleetline_signalr::session::Options as SessionOptions;
+use fleetline_realtime_protocol::session::Options as SessionOptions;
 
 /// The options of the service on one node.
 #[derive(Clone, Debug)]

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_hub::stream::HubError;
-use fleetline_signalr::connection_id::ConnectionId;
+use fleetline_realtime_protocol::connection_id::ConnectionId;
 use fleetline_types::{NodeId, PartitionId, Term};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;

@@ -4,11 +4,11 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use fleetline_signalr::connection_id::ConnectionId;
-use fleetline_signalr::limits::USER_GROUPS_MAX;
-use fleetline_signalr::names::HubName;
-use fleetline_signalr::negotiate::Transport;
-use fleetline_signalr::token::Claim;
+use fleetline_realtime_protocol::connection_id::ConnectionId;
+use fleetline_realtime_protocol::limits::USER_GROUPS_MAX;
+use fleetline_realtime_protocol::names::HubName;
+use fleetline_realtime_protocol::negotiate::Transport;
+use fleetline_realtime_protocol::token::Claim;
 use parking_lot::Mutex;
 
 use crate::key::Key;

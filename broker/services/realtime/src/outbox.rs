@@ -219,7 +219,7 @@ fn wake(waker: Option<Waker>) {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use fleetline_signalr::{Encoded, Protocol};
+    use fleetline_realtime_protocol::{Encoded, Protocol};
 
     use super::*;
     use crate::limits::{APP_QUEUE_FACTOR, APP_QUEUE_MESSAGES_FACTOR, RealtimeLimits};

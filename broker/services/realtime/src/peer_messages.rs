@@ -4,9 +4,9 @@
 //! encodes it once for each protocol that its clients use.
 
 use bytes::Bytes;
+use fleetline_realtime_protocol::{Encoded, Message as HubMessage};
 use fleetline_runtime::Codec;
 use fleetline_runtime::rpc::{Method, ServiceId};
-use fleetline_signalr::{Encoded, Message as HubMessage};
 use prost::{Message, Oneof};
 
 use crate::command::{Action, Command, Target};

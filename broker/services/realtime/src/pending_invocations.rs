@@ -7,7 +7,7 @@
 
 use std::collections::HashMap;
 
-use fleetline_signalr::{Completion, Outcome};
+use fleetline_realtime_protocol::{Completion, Outcome};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use fleetline_signalr::connection_id::ConnectionId;
+use fleetline_realtime_protocol::connection_id::ConnectionId;
 use fleetline_types::{NodeId, PartitionId, Term};
 use futures::future::join_all;
 use parking_lot::Mutex;

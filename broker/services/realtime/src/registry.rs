@@ -14,7 +14,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use fleetline_signalr::limits::USER_GROUPS_MAX;
+use fleetline_realtime_protocol::limits::USER_GROUPS_MAX;
 use fleetline_types::PartitionId;
 use parking_lot::Mutex;
 use thiserror::Error;

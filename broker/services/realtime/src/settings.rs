@@ -21,11 +21,11 @@ use base64::engine::general_purpose::STANDARD;
 use fleetline_hub::cluster::{Cluster, RawSetting};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_outbound::Scope;
-use fleetline_signalr::access_key::{AccessKey, AccessKeys};
-use fleetline_signalr::connection_id::ConnectionKey;
-use fleetline_signalr::limits::{MESSAGE_BYTES_MAX, MESSAGE_BYTES_MIN};
-use fleetline_signalr::negotiate::Transport;
-use fleetline_signalr::upstream::{UpstreamSettings, Upstreams};
+use fleetline_realtime_protocol::access_key::{AccessKey, AccessKeys};
+use fleetline_realtime_protocol::connection_id::ConnectionKey;
+use fleetline_realtime_protocol::limits::{MESSAGE_BYTES_MAX, MESSAGE_BYTES_MIN};
+use fleetline_realtime_protocol::negotiate::Transport;
+use fleetline_realtime_protocol::upstream::{UpstreamSettings, Upstreams};
 use parking_lot::{RwLock, RwLockUpgradableReadGuard};
 use ring::hmac;
 use serde::Deserialize;
@@ -310,8 +310,8 @@ fn fresh(hub: &dyn DeviceHub) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use fleetline_signalr::names::HubName;
-    use fleetline_signalr::upstream::Category;
+    use fleetline_realtime_protocol::names::HubName;
+    use fleetline_realtime_protocol::upstream::Category;
 
     use super::*;
 

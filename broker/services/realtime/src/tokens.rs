@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_hub::devices::hub::DeviceHub;
-use fleetline_signalr::access_key::{self, AccessKeys};
-use fleetline_signalr::audience::{self, Audience};
-use fleetline_signalr::connection_string::ConnectionString;
-use fleetline_signalr::token::{self, Claim, Claims, Grant, TokenError};
+use fleetline_realtime_protocol::access_key::{self, AccessKeys};
+use fleetline_realtime_protocol::audience::{self, Audience};
+use fleetline_realtime_protocol::connection_string::ConnectionString;
+use fleetline_realtime_protocol::token::{self, Claim, Claims, Grant, TokenError};
 
 use crate::console_hub::CONSOLE_HUB;
 use crate::settings::Live;

@@ -5,8 +5,8 @@
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use fleetline_signalr::RECORD_SEPARATOR;
-use fleetline_signalr::app_server::hub_stream;
+use fleetline_realtime_protocol::RECORD_SEPARATOR;
+use fleetline_realtime_protocol::app_server::hub_stream;
 use fleetline_types::NodeId;
 use parking_lot::Mutex;
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
+use fleetline_realtime_protocol::limits::{USER_GROUP_TTL_SECS_DEFAULT, USER_GROUPS_MAX};
 use fleetline_runtime::{Codec, Table};
-use fleetline_signalr::limits::{USER_GROUP_TTL_SECS_DEFAULT, USER_GROUPS_MAX};
 use fleetline_types::PartitionId;
 use prost::Message;
 use ring::digest::{SHA256, digest};

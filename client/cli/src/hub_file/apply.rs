@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use fleetline_hub_file::{Environment, HubFile, entry_path, read_text};
+use fleetline_hubfile::{Environment, HubFile, entry_path, read_text};
 use fleetline_saved::escape;
 use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_settings::hub_file::{EntryName, FileProblem, Report};

@@ -9,7 +9,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use fleetline_hub_file::{is_export, likely_secrets, read_text, to_json, to_yaml};
+use fleetline_hubfile::{is_export, likely_secrets, read_text, to_json, to_yaml};
 use fleetline_saved::escape;
 use fleetline_settings::hub_file::{ExportPage, SourceForm};
 use fleetline_workflow::project::File;

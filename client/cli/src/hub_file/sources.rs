@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Component, Path, PathBuf};
 
 use flate2::read::GzDecoder;
-use fleetline_hub_file::HubFile;
+use fleetline_hubfile::HubFile;
 use fleetline_settings::hub_file::{SourceForm, source_form};
 use fleetline_workflow::project::File;
 use http::Method;

@@ -9,10 +9,10 @@ use std::time::{Duration, SystemTime};
 
 use fleetline_client::{Client, ClientOptions, NodeId};
 use fleetline_hub::stream::Hub;
-use fleetline_native_front::access::{Access, Authorizer};
-use fleetline_native_front::forward::{Forwarding, Members};
-use fleetline_native_front::limits::QuicLimits;
-use fleetline_native_front::{QuicFront, QuicOptions};
+use fleetline_native_frontend::access::{Access, Authorizer};
+use fleetline_native_frontend::forward::{Forwarding, Members};
+use fleetline_native_frontend::limits::QuicLimits;
+use fleetline_native_frontend::{QuicFront, QuicOptions};
 use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::RootCertStore;

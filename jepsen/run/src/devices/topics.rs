@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use fleetline_checker::{History, Kind, Outcome, Record, topic_violations};
 use fleetline_cli::Call;
 use fleetline_mqtt::QoS;
-use fleetline_mqtt_session::{Event, Message, Session};
+use fleetline_session::{Event, Message, Session};
 use http::{Method, StatusCode};
 use parking_lot::Mutex;
 use serde_json::json;

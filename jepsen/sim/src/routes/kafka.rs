@@ -21,7 +21,7 @@ use fleetline_kafka::{
     SaslHandshakeRequest, SyncGroupAssignment, SyncGroupRequest, SyncGroupResponse, decode_response,
     encode_request, split_frame,
 };
-use fleetline_kafka_front::{Advertised, KafkaFront, KafkaParts, Listener, serve};
+use fleetline_kafka_frontend::{Advertised, KafkaFront, KafkaParts, Listener, serve};
 use fleetline_runtime::Service;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::{sleep, timeout};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use fleetline_checker::Outcome;
 use fleetline_mqtt::{QoS, split_shared};
-use fleetline_mqtt_session::{Event, Session};
+use fleetline_session::{Event, Session};
 use fleetline_topics::matching::matches;
 use fleetline_types::situation;
 use tokio::io::DuplexStream;

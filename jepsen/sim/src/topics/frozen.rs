@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use fleetline_mqtt_session::Door;
+use fleetline_session::Door;
 use fleetline_types::{NodeId, situation};
 use tokio::time::sleep;
 

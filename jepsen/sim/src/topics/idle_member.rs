@@ -7,7 +7,7 @@ use std::collections::HashSet;
 
 use fleetline_checker::{History, Kind, Outcome, hash_bytes};
 use fleetline_mqtt::QoS;
-use fleetline_mqtt_session::{Event, Message, Session};
+use fleetline_session::{Event, Message, Session};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 

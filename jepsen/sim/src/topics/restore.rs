@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_mqtt::QoS;
-use fleetline_mqtt_session::{Door, Event, Session};
+use fleetline_session::{Door, Event, Session};
 use parking_lot::Mutex;
 use tokio::io::DuplexStream;
 use tokio::sync::watch;
@@ -206,7 +206,7 @@ async fn back_up_and_restore(
     phase.send_replace(Phase::Paused);
     sleep(SAVE_TIME).await;
     (1..=cluster.nodes).for_each(|node| cluster.kill(node));
-    let hub = cluster.hub.restore(&backup, fleetline_topics_tier::DOCUMENTS);
+    let hub = cluster.hub.restore(&backup, fleetline_topics_service::DOCUMENTS);
     Ok(Cluster::of_hub(hub.map_err(|error| error.to_string())?, options))
 }
 

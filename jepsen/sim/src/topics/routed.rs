@@ -3,7 +3,7 @@
 //! This runs on a new hub of one node without faults, where a QoS 0 message would otherwise bypass the log.
 
 use fleetline_mqtt::QoS;
-use fleetline_mqtt_session::{Event, Session};
+use fleetline_session::{Event, Session};
 use fleetline_settings::definitions::routing::ROUTING;
 use serde_json::json;
 use tokio::time::timeout;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::QoS;
-use fleetline_mqtt_session::{Door, Event, Session};
+use fleetline_session::{Door, Event, Session};
 use fleetline_types::NodeId;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};

@@ -1,7 +1,7 @@
 //! What clients of topics have seen, as a history.
 
 use fleetline_checker::{History, Kind, Outcome, Record, Recorder, hash_bytes};
-use fleetline_mqtt_session::Message;
+use fleetline_session::Message;
 use fleetline_topics::matching::matches;
 use parking_lot::Mutex;
 use tokio::time::Instant;

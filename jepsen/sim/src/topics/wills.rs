@@ -9,7 +9,7 @@ use fleetline_mqtt::{
     Connect, ConnectProperties, Limits, Packet, PacketId, Publish, QoS, Version, Will, decode, encode,
     frame_len, reason,
 };
-use fleetline_mqtt_session::Door;
+use fleetline_session::Door;
 use fleetline_types::situation;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::task::JoinHandle;

@@ -2,7 +2,7 @@
 //!
 //! It has no Rust type here. `broker/services/realtime` parses each part separately, so that one invalid part doesn't disable the rest.
 
-use fleetline_signalr::limits::{MESSAGE_BYTES_MAX, MESSAGE_BYTES_MIN};
+use fleetline_realtime_protocol::limits::{MESSAGE_BYTES_MAX, MESSAGE_BYTES_MIN};
 use serde_json::Value;
 
 use crate::short_keys::is_short_text;

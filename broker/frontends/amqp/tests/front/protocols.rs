@@ -7,7 +7,7 @@ use fleetline_amqp::value::Value;
 use fleetline_devices::{CommandRow, DeviceKey};
 use fleetline_hub::devices::hub::MethodAnswer;
 use fleetline_mqtt::{Connect, QoS, Version};
-use fleetline_mqtt_front::{self as mqtt, MqttContext, MqttLimits};
+use fleetline_mqtt_frontend::{self as mqtt, MqttContext, MqttLimits};
 use serde_json::{Value as Json, json};
 
 use crate::integration::client::{Client as AmqpClient, body, data, message};

@@ -11,8 +11,8 @@ use fleetline_iothub::mqtt_login;
 use fleetline_mqtt::Connect;
 use fleetline_settings::definitions::mqtt_anonymous::MQTT_ANONYMOUS;
 use fleetline_settings::definitions::mqtt_groups::MQTT_GROUPS;
-use fleetline_topics_tier::clients::{Proof, Rights};
-use fleetline_topics_tier::{Topics, TopicsError};
+use fleetline_topics_service::clients::{Proof, Rights};
+use fleetline_topics_service::{Topics, TopicsError};
 
 use super::connect_refusals::{BAD_LOGIN, BAD_METHOD, Refused, unavailable};
 use super::token_auth;

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use fleetline_hub::devices::connections::{Link, Registered};
 use fleetline_mqtt::{Version, reason};
-use fleetline_topics_tier::clients::Rights;
-use fleetline_topics_tier::sessions::{Journal, Session};
-use fleetline_topics_tier::{Broker, Mailbox, Topics};
+use fleetline_topics_service::clients::Rights;
+use fleetline_topics_service::sessions::{Journal, Session};
+use fleetline_topics_service::{Broker, Mailbox, Topics};
 use fleetline_types::TimestampMs;
 use tokio::time::Instant;
 

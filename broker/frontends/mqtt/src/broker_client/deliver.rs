@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use fleetline_hub::stream::HubError;
 use fleetline_topics::Message;
-use fleetline_topics_tier::RetainedCursor;
-use fleetline_topics_tier::sessions::SubscriptionRow;
+use fleetline_topics_service::RetainedCursor;
+use fleetline_topics_service::sessions::SubscriptionRow;
 use fleetline_types::{Offset, PartitionId, mutant};
 use smallvec::SmallVec;
 use tokio::time::Instant;

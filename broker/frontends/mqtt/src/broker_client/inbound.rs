@@ -16,9 +16,9 @@ use fleetline_devices::limits::BULK_MAX;
 use fleetline_hub::devices::connections::Link;
 use fleetline_hub::devices::ingest::{Ingest, Pushed};
 use fleetline_mqtt::{PacketId, Publish, QoS, Version, encode, reason};
-use fleetline_topics_tier::sessions::{Session, Sessions};
-use fleetline_topics_tier::wire::IncomingMessage;
-use fleetline_topics_tier::{EarlierMessages, FastPath, PendingWakeups, Topics, TopicsError};
+use fleetline_topics_service::sessions::{Session, Sessions};
+use fleetline_topics_service::wire::IncomingMessage;
+use fleetline_topics_service::{EarlierMessages, FastPath, PendingWakeups, Topics, TopicsError};
 use fleetline_types::{Offset, PartitionId, TimestampMs, mutant};
 
 use super::limits::ALIASES_MAX;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use fleetline_mqtt::{Connect, Dialect, Limits, Sender, Version, reason};
 use fleetline_settings::definitions::mqtt::MqttSettings;
-use fleetline_topics_tier::Topics;
+use fleetline_topics_service::Topics;
 
 /// The longest session expiry interval, in seconds.
 pub(super) const SESSION_EXPIRY_MAX_SECS: u32 = 90 * 24 * 60 * 60;

@@ -5,9 +5,9 @@ use std::ops::Range;
 
 use fleetline_mqtt::{EncodeError, PacketId, QoS, Version, encode, reason};
 use fleetline_topics::Message;
-use fleetline_topics_tier::sessions::{InFlightRow, SessionRow, SubscriptionRow};
-use fleetline_topics_tier::wire;
-use fleetline_topics_tier::wire::PublishHeader;
+use fleetline_topics_service::sessions::{InFlightRow, SessionRow, SubscriptionRow};
+use fleetline_topics_service::wire;
+use fleetline_topics_service::wire::PublishHeader;
 use fleetline_types::{Offset, PartitionId, TimestampMs, mutant};
 use smallvec::SmallVec;
 
@@ -521,7 +521,7 @@ mod tests {
         assert!(first.received(id(4)) && first.done(id(4)) && !first.done(id(4)));
         let (next, done) = first.cursor(P, Offset(9));
         assert_eq!((next, done.as_slice()), (Offset(7), &[8][..]));
-        let cursor = fleetline_topics_tier::sessions::CursorRow { partition: P.0, next: next.0, done };
+        let cursor = fleetline_topics_service::sessions::CursorRow { partition: P.0, next: next.0, done };
         let pending = SessionRow { cursors: vec![cursor], open: first.rows(), ..SessionRow::default() };
 
         let mut second = Outbound::new(10, None, &pending);

@@ -12,7 +12,7 @@ use std::time::Duration;
 use fleetline_mqtt::{Packet, PacketId, Publish, QoS, Version, encode, reason};
 use fleetline_topics::message::TOPIC_BYTES_MAX;
 use fleetline_topics::sparkplug;
-use fleetline_topics_tier::wire::{IncomingMessage, NumericProperties};
+use fleetline_topics_service::wire::{IncomingMessage, NumericProperties};
 use fleetline_types::{PartitionId, TimestampMs};
 use tokio::time::{Instant, timeout, timeout_at};
 

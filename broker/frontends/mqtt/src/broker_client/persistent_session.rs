@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::mem::take;
 
 use fleetline_mqtt::reason;
-use fleetline_topics_tier::sessions::{CursorRow, SubscriptionRow};
-use fleetline_topics_tier::{RetainedCursor, TopicsError};
+use fleetline_topics_service::sessions::{CursorRow, SubscriptionRow};
+use fleetline_topics_service::{RetainedCursor, TopicsError};
 use fleetline_types::{Offset, PartitionId, mutant, situation};
 use tokio::time::Instant;
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use fleetline_hub::stream::HubError;
-use fleetline_topics_tier::{RetainedCursor, RetainedReader};
+use fleetline_topics_service::{RetainedCursor, RetainedReader};
 use fleetline_types::PartitionId;
 use futures::future::join_all;
 

@@ -3,8 +3,8 @@
 //! Earlier versions and QoS 0 have no such answer. Their messages are delivered, and the partition doesn't retain them.
 
 use fleetline_mqtt::{Publish, QoS, Version};
-use fleetline_topics_tier::RetainedQuota;
-use fleetline_topics_tier::wire::IncomingMessage;
+use fleetline_topics_service::RetainedQuota;
+use fleetline_topics_service::wire::IncomingMessage;
 use fleetline_types::{PartitionId, TimestampMs};
 
 /// What is known about the room for the first packet of the input.

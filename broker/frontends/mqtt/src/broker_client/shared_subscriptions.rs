@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use fleetline_mqtt::split_shared;
 use fleetline_topics::Message;
-use fleetline_topics_tier::sessions::{Session, SubscriptionRow};
-use fleetline_topics_tier::shares::{HEARTBEAT_INTERVAL, PositionRow, ShareCall};
-use fleetline_topics_tier::{Broker, TopicsError};
+use fleetline_topics_service::sessions::{Session, SubscriptionRow};
+use fleetline_topics_service::shares::{HEARTBEAT_INTERVAL, PositionRow, ShareCall};
+use fleetline_topics_service::{Broker, TopicsError};
 use fleetline_types::{Offset, PartitionId, mutant};
 use futures::future::join_all;
 use futures::{StreamExt, stream};

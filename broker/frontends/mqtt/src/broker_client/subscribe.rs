@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use fleetline_mqtt::{RetainHandling, Subscribe, SubscribeOptions, Unsubscribe, encode, reason};
 use fleetline_settings::definitions::mqtt::MQTT;
 use fleetline_topics::message::TOPIC_BYTES_MAX;
-use fleetline_topics_tier::clients::Rights;
-use fleetline_topics_tier::sessions::SubscriptionRow;
-use fleetline_topics_tier::{RetainedCursor, Subscriber};
+use fleetline_topics_service::clients::Rights;
+use fleetline_topics_service::sessions::SubscriptionRow;
+use fleetline_topics_service::{RetainedCursor, Subscriber};
 
 use super::connection::Connection;
 use super::shared_subscriptions::{expand_queue, is_malformed_share, share_of};

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use fleetline_topics::Message;
 use fleetline_topics::index::Index;
 use fleetline_topics::matching::matches;
-use fleetline_topics_tier::RetainedCursor;
-use fleetline_topics_tier::clients::Rights;
-use fleetline_topics_tier::sessions::SubscriptionRow;
+use fleetline_topics_service::RetainedCursor;
+use fleetline_topics_service::clients::Rights;
+use fleetline_topics_service::sessions::SubscriptionRow;
 use fleetline_types::{Offset, PartitionId};
 use smallvec::SmallVec;
 

@@ -1,7 +1,7 @@
 //! The `$SYS` topics. Their values are computed for each subscriber, and are never stored.
 
 use fleetline_mqtt::{Publish, encode};
-use fleetline_topics_tier::Counts;
+use fleetline_topics_service::Counts;
 
 use super::connection::Connection;
 

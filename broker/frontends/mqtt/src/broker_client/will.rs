@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use fleetline_mqtt::{Connect, Publish};
 use fleetline_topics::message::{TOPIC_BYTES_MAX, USER_PROPERTIES_MAX};
-use fleetline_topics_tier::clients::Rights;
-use fleetline_topics_tier::sessions::WillRow;
-use fleetline_topics_tier::wire::{IncomingMessage, NumericProperties};
-use fleetline_topics_tier::{Broker, Topics};
+use fleetline_topics_service::clients::Rights;
+use fleetline_topics_service::sessions::WillRow;
+use fleetline_topics_service::wire::{IncomingMessage, NumericProperties};
+use fleetline_topics_service::{Broker, Topics};
 use fleetline_types::TimestampMs;
 use tokio::time::{sleep, timeout};
 

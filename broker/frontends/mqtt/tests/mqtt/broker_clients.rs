@@ -5,8 +5,8 @@ use std::time::Duration;
 use fleetline_hub::memory::Fate;
 use fleetline_mqtt::{Connect, Publish, QoS, Version, Will, encode};
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
-use fleetline_topics_tier::clients::ClientRow;
-use fleetline_topics_tier::{Topics, TopicsOptions};
+use fleetline_topics_service::clients::ClientRow;
+use fleetline_topics_service::{Topics, TopicsOptions};
 use fleetline_types::PartitionId;
 
 use crate::integration::client::{Client, id, settle};

@@ -7,7 +7,7 @@ use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::{Connect, Publish, QoS, Version, Will, encode};
 use fleetline_settings::definitions::mqtt::MQTT;
-use fleetline_topics_tier::Topics;
+use fleetline_topics_service::Topics;
 use tokio::time::{Instant, sleep};
 
 use crate::integration::broker_clients::world_with_topics;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use fleetline_gateway::listen::{Listening, accept, bind};
-use fleetline_gateway::tls::server_config;
+use fleetline_listener::listen::{Listening, accept, bind};
+use fleetline_listener::tls::server_config;
 use fleetline_mqtt::{Connect, Version, encode};
 use fleetline_mqtt_front::serve;
 use rustls::pki_types::{CertificateDer, ServerName};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use fleetline_hub::devices::connections::Connections;
 use fleetline_mqtt::{Connect, Publish, QoS, Version, Will, encode};
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
-use fleetline_topics_tier::clients::ClientRow;
-use fleetline_topics_tier::{Topics, TopicsOptions};
+use fleetline_topics_service::clients::ClientRow;
+use fleetline_topics_service::{Topics, TopicsOptions};
 use serde_json::json;
 
 use crate::integration::client::{Client, id, settle};

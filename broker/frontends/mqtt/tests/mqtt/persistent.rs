@@ -7,7 +7,7 @@ use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_mqtt::{Connect, ConnectProperties, QoS, Version, Will, encode};
 use fleetline_settings::definitions::mqtt::MQTT;
 use fleetline_topics::message::Outgoing;
-use fleetline_topics_tier::Topics;
+use fleetline_topics_service::Topics;
 use fleetline_types::PartitionId;
 use tokio::time::Instant;
 

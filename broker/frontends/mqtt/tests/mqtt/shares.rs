@@ -6,8 +6,8 @@ use std::time::Duration;
 use fleetline_mqtt::{Connect, QoS, Version};
 use fleetline_settings::definitions::mqtt::MQTT;
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
-use fleetline_topics_tier::clients::ClientRow;
-use fleetline_topics_tier::{Topics, TopicsOptions};
+use fleetline_topics_service::clients::ClientRow;
+use fleetline_topics_service::{Topics, TopicsOptions};
 use tokio::time::sleep;
 
 use crate::integration::client::{Client, settle};

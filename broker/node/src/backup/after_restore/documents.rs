@@ -4,18 +4,18 @@ use fleetline_devices::after_restore::documents::DocumentKind;
 
 pub(super) fn kinds() -> Vec<DocumentKind> {
     [
-        fleetline_amqp_front::DOCUMENTS,
+        fleetline_amqp_frontend::DOCUMENTS,
         fleetline_delivery::DOCUMENTS,
         fleetline_fleet::DOCUMENTS,
         fleetline_functions::DOCUMENTS,
-        fleetline_http_front::DOCUMENTS,
-        fleetline_kafka_front::DOCUMENTS,
+        fleetline_http_frontend::DOCUMENTS,
+        fleetline_kafka_frontend::DOCUMENTS,
         fleetline_provisioning::DOCUMENTS,
         fleetline_realtime::DOCUMENTS,
         fleetline_runtime::audit::DOCUMENTS,
         fleetline_runtime::consumer_groups::DOCUMENTS,
         fleetline_runtime::ownership::DOCUMENTS,
-        fleetline_topics_tier::DOCUMENTS,
+        fleetline_topics_service::DOCUMENTS,
         fleetline_workflows::DOCUMENTS,
     ]
     .concat()

@@ -12,10 +12,10 @@ use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::SystemTime;
 
-use fleetline_auth::{Lifetime, LiveKey, Role, certified_key};
 use fleetline_cluster::ControlState;
 use fleetline_functions::APP_SETTING_PREFIX;
 use fleetline_hub::log_limit::LogLimit;
+use fleetline_pki::{Lifetime, LiveKey, Role, certified_key};
 use parking_lot::Mutex;
 use rustls::client::verify_server_name;
 use rustls::pki_types::ServerName;
@@ -153,7 +153,7 @@ impl fmt::Debug for AppCertificates {
 mod tests {
     use std::time::Duration;
 
-    use fleetline_auth::Authority;
+    use fleetline_pki::Authority;
     use fleetline_types::NodeId;
 
     use super::*;

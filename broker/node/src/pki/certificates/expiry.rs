@@ -4,9 +4,9 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use fleetline_auth::Lifetime;
 use fleetline_cluster::ControlState;
 use fleetline_health::{Certificate, Finding};
+use fleetline_pki::Lifetime;
 use fleetline_settings::definitions::authorities::AUTHORITIES;
 use fleetline_settings::trusted_ca;
 

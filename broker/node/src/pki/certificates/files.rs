@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use fleetline_auth::{
+use fleetline_config::NodeConfig;
+use fleetline_pki::{
     AuthError, CertFolder, LiveKey, Role, RsaPair, TlsBundle, certified_key, node_name, read_pem,
 };
-use fleetline_config::NodeConfig;
 use fleetline_types::NodeId;
 
 use crate::error::NodeError;

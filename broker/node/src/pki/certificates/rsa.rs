@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use fleetline_auth::{AuthError, Lifetime, RsaPair, certified_key, hosts_of, is_front_of};
-use fleetline_gateway::listen::WaitForRsa;
+use fleetline_listener::listen::WaitForRsa;
+use fleetline_pki::{AuthError, Lifetime, RsaPair, certified_key, hosts_of, is_front_of};
 
 use super::Certificates;
 use crate::error::NodeError;

@@ -81,7 +81,7 @@ fn bundle(cluster: &str, role: &Role) -> TlsBundle {
 
 /// The certificate that a client which trusts `authority` receives, if it accepts it.
 fn shown(config: &Arc<ServerConfig>, authority: &TlsBundle) -> Option<Vec<u8>> {
-    shown_to(config, fleetline_auth::front_client_anonymous(&authority.authority_pem, &[]).unwrap())
+    shown_to(config, fleetline_pki::front_client_anonymous(&authority.authority_pem, &[]).unwrap())
 }
 
 /// A client that accepts only RSA signatures.
@@ -129,7 +129,7 @@ fn authorities((certificate, key): (String, String), others: &[&Authority]) -> A
 /// The TLS configuration that `wiring/frontends.rs` builds.
 fn front_of(certs: &Certificates) -> Arc<ServerConfig> {
     let (chain, key) = certs.front_pem();
-    certs.of_front(&fleetline_gateway::tls::server_config(&chain, &key, &[]).unwrap())
+    certs.of_front(&fleetline_listener::tls::server_config(&chain, &key, &[]).unwrap())
 }
 
 /// Without options, the cluster's CA is created. With an external PKI the directory stays empty, and a new cluster has no CA
@@ -196,7 +196,7 @@ fn files_are_read_again() {
     let pki = Pki::new().own(&own).front(&front);
     let certs = pki.open().unwrap();
     let in_use = front_of(&certs);
-    let native = certs.live().front_server(&[], fleetline_auth::ClientAuth::Optional).unwrap();
+    let native = certs.live().front_server(&[], fleetline_pki::ClientAuth::Optional).unwrap();
     assert!(certs.has_own_front());
     let now = SystemTime::now();
     let seen =
@@ -230,7 +230,7 @@ fn renewal() {
     let trusted = certs.texts.lock().bundle.clone();
     let before = shown(&in_use, &trusted).unwrap();
     let now = SystemTime::now();
-    let due = now + fleetline_auth::LIFETIME_LEAF * 7 / 10;
+    let due = now + fleetline_pki::LIFETIME_LEAF * 7 / 10;
     assert!(!certs.renew(&authority, now).unwrap());
     assert_eq!(shown(&in_use, &trusted), Some(before.clone()));
     assert!(certs.renew(&authority, due).unwrap());
@@ -287,7 +287,7 @@ fn a_check_renews_and_warns_once() {
     let certs = pki.open().unwrap();
     let authorities = authorities(certs.authority_for_new_cluster().unwrap(), &[]);
     let former = certs.texts.lock().bundle.clone();
-    let late = SystemTime::now() + fleetline_auth::LIFETIME_LEAF * 19 / 20;
+    let late = SystemTime::now() + fleetline_pki::LIFETIME_LEAF * 19 / 20;
     certs.refresh(None, late);
     assert!(certs.warning.lock().contains("ends soon"));
     certs.refresh(Some(&authorities), SystemTime::now());
@@ -302,7 +302,7 @@ fn every_certificate_reports_its_expiry() {
     let pki = Pki::new().front(&bundle("public", &NODE));
     let certs = pki.open().unwrap();
     let now = SystemTime::now();
-    assert!(!certs.is_administrator_due(now + fleetline_auth::LIFETIME_LEAF), "there is none yet");
+    assert!(!certs.is_administrator_due(now + fleetline_pki::LIFETIME_LEAF), "there is none yet");
     std::fs::create_dir_all(pki.path("data/client")).unwrap();
     pki.write("data/client/client.pem", &bundle("c0ffee", &Role::Admin).certificate_pem);
     let names: Vec<_> = certs.expiries().iter().map(|(certificate, _)| certificate.name()).collect();
@@ -313,7 +313,7 @@ fn every_certificate_reports_its_expiry() {
         certs.findings(now_s).into_iter().map(|finding| finding.id).collect::<Vec<_>>()
     };
     let day = Duration::from_secs(24 * 60 * 60);
-    let last_week = now + fleetline_auth::LIFETIME_LEAF - 7 * day;
+    let last_week = now + fleetline_pki::LIFETIME_LEAF - 7 * day;
     assert!(ids(now).is_empty() && !certs.is_administrator_due(now));
     assert_eq!(
         ids(last_week),
@@ -343,7 +343,7 @@ fn an_administrator_certificate_from_the_future_is_due() {
 fn expired_device_authorities_are_reported() {
     let now = SystemTime::now();
     let valid = Authority::create("root").unwrap().certificate_pem().to_owned();
-    let expired = Authority::create_at("line", now - 6 * fleetline_auth::LIFETIME_LEAF).unwrap();
+    let expired = Authority::create_at("line", now - 6 * fleetline_pki::LIFETIME_LEAF).unwrap();
     let chain = format!("{valid}{}", expired.certificate_pem());
     let value = serde_json::json!({ "good": { "pem": valid }, "plant": { "pem": chain } });
     let setting = fleetline_cluster::HubSetting { version: 1, value: value.to_string().into_bytes().into() };
@@ -394,7 +394,7 @@ fn rsa_only_clients() {
     let [Some(first), other] = seen(&in_use) else { panic!("no certificate") };
     assert!(other.as_ref() == Some(&first) && usual.is_some() && shown(&in_use, &trusted) == usual);
     assert_ne!(usual.as_ref(), Some(&first));
-    fleetline_auth::identity_of(&CertificateDer::from(first.clone())).unwrap_err();
+    fleetline_pki::identity_of(&CertificateDer::from(first.clone())).unwrap_err();
     certs.maintain_rsa(&authorities, now).unwrap();
     let restarted = pki.open().unwrap();
     assert_eq!(
@@ -416,7 +416,7 @@ fn rsa_only_clients() {
 /// The lengths of the TLS records in which a front end sends this many bytes.
 fn records(certs: &Certificates, bytes: usize) -> Vec<usize> {
     let trusted = certs.texts.lock().bundle.clone();
-    let client = fleetline_auth::front_client_anonymous(&trusted.authority_pem, &[]).unwrap();
+    let client = fleetline_pki::front_client_anonymous(&trusted.authority_pem, &[]).unwrap();
     let mut client = ClientConnection::new(client, ServerName::try_from("hub.example").unwrap()).unwrap();
     let mut server = ServerConnection::new(front_of(certs)).unwrap();
     let mut all = Vec::new();

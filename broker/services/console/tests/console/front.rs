@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use fleetline_http_front::{HttpContext, HttpLimits, serve};
+use fleetline_http_frontend::{HttpContext, HttpLimits, serve};
 use fleetline_hub::devices::DeviceGateway;
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::DeviceHub;

@@ -211,7 +211,7 @@ pub(crate) fn amqp(
     records: &[StreamRecord],
 ) -> TriggerData {
     let encode = |record: &StreamRecord| {
-        Bytes::from(fleetline_amqp_front::encode_event(&record.view, record.offset, record.enqueued_ms))
+        Bytes::from(fleetline_amqp_frontend::encode_event(&record.view, record.offset, record.enqueued_ms))
     };
     let mut given = match records {
         [record] if !trigger.many => TriggerData {

@@ -36,7 +36,7 @@ fn ca(name: &str, issuer: Option<&Issuer>) -> Issuer {
 /// A device that presents this chain.
 fn presenting(id: &str, chain: &[&Issuer]) -> Registrant {
     let chain: Vec<_> = chain.iter().map(|certificate| certificate.der().clone()).collect();
-    let peer = PeerInfo { certificate: fleetline_gateway::tls::shown(Some(&chain)), ..peer() };
+    let peer = PeerInfo { certificate: fleetline_listener::tls::shown(Some(&chain)), ..peer() };
     let address = Address { scope: SCOPE.to_owned(), registration_id: id.to_owned() };
     Registrant { address, token: None, peer, protocol: "mqtt" }
 }

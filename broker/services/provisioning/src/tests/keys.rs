@@ -170,7 +170,8 @@ async fn an_individual_enrollment_wins_over_groups() {
 async fn a_node_that_has_missed_the_disabling_of_a_group_admits_no_device() {
     let world = World::new();
     let node = world.hub.node(2);
-    let behind = Provisioning::new(node.clone(), Connections::new(1), fleetline_gateway::tls::validate_chain);
+    let behind =
+        Provisioning::new(node.clone(), Connections::new(1), fleetline_listener::tls::validate_chain);
     world.ok("PUT /enrollmentGroups/plant", &with_keys(KEY)).await;
     node.fall_behind();
     let disabled = json!({ "provisioningStatus": "disabled" });

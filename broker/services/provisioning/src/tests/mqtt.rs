@@ -6,7 +6,7 @@ use fleetline_hub::devices::ingest::{Ingest, IngestOptions};
 use fleetline_mqtt::{
     Connect, Limits, Packet, PacketId, Publish, QoS, SubscribeOptions, Version, decode, encode, frame_len,
 };
-use fleetline_mqtt_front::{MqttContext, MqttLimits, serve};
+use fleetline_mqtt_frontend::{MqttContext, MqttLimits, serve};
 use tokio::io::DuplexStream;
 
 use super::*;

@@ -3,10 +3,10 @@
 use std::collections::HashSet;
 
 use bytes::Bytes;
-use fleetline_signalr::app_server::{
+use fleetline_realtime_protocol::app_server::{
     AppMessage, Payloads, Recipients, ResultId, Selection, ServiceMessage, hub_stream,
 };
-use fleetline_signalr::rest::RestMessage;
+use fleetline_realtime_protocol::rest::RestMessage;
 use fleetline_types::NodeId;
 use tokio::task::coop::consume_budget;
 

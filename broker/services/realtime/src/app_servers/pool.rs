@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use fleetline_signalr::app_server::ServiceMessage;
+use fleetline_realtime_protocol::app_server::ServiceMessage;
 use fleetline_types::NodeId;
 use parking_lot::RwLock;
 

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_signalr::DecodeError;
-use fleetline_signalr::app_server::{AckStatus, AppMessage, Check, Recipients, ResultId, ServiceMessage};
-use fleetline_signalr::limits::LISTED_MAX;
-use fleetline_signalr::names::{NameError, check_connection, check_group, check_user};
+use fleetline_realtime_protocol::DecodeError;
+use fleetline_realtime_protocol::app_server::{
+    AckStatus, AppMessage, Check, Recipients, ResultId, ServiceMessage,
+};
+use fleetline_realtime_protocol::limits::LISTED_MAX;
+use fleetline_realtime_protocol::names::{NameError, check_connection, check_group, check_user};
 use fleetline_types::NodeId;
 use futures::future::{Either, join_all, ready};
 use futures::stream::FuturesUnordered;

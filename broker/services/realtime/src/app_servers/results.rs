@@ -7,8 +7,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use fleetline_signalr::app_server::{ResultId, ServiceMessage};
-use fleetline_signalr::limits::INVOCATION_ID_BYTES_MAX;
+use fleetline_realtime_protocol::app_server::{ResultId, ServiceMessage};
+use fleetline_realtime_protocol::limits::INVOCATION_ID_BYTES_MAX;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -6,9 +6,9 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 
-use fleetline_signalr::app_server::ServiceMessage;
-use fleetline_signalr::names::HubName;
-use fleetline_signalr::token;
+use fleetline_realtime_protocol::app_server::ServiceMessage;
+use fleetline_realtime_protocol::names::HubName;
+use fleetline_realtime_protocol::token;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 

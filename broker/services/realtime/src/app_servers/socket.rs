@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use fleetline_signalr::DecodeError;
-use fleetline_signalr::app_server::{AppMessage, Frames, ServiceMessage, VERSION};
+use fleetline_realtime_protocol::DecodeError;
+use fleetline_realtime_protocol::app_server::{AppMessage, Frames, ServiceMessage, VERSION};
 use thiserror::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};

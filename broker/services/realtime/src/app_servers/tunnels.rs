@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_signalr::app_server::ServiceMessage;
-use fleetline_signalr::token::Claim;
+use fleetline_realtime_protocol::app_server::ServiceMessage;
+use fleetline_realtime_protocol::token::Claim;
 use fleetline_types::NodeId;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};

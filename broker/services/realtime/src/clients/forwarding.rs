@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fleetline_signalr::token::Claim;
+use fleetline_realtime_protocol::token::Claim;
 
 use super::{ClientCall, PollKind, Verb};
 use crate::member::{ClientInfo, Headers};

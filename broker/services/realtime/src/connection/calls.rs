@@ -5,9 +5,9 @@
 
 use std::collections::VecDeque;
 
-use fleetline_signalr::session::Sent;
-use fleetline_signalr::upstream::UpstreamEvent;
-use fleetline_signalr::{Completion, Invocation, StreamItem};
+use fleetline_realtime_protocol::session::Sent;
+use fleetline_realtime_protocol::upstream::UpstreamEvent;
+use fleetline_realtime_protocol::{Completion, Invocation, StreamItem};
 use futures::future::BoxFuture;
 
 use super::client_streams::{Ended, Uploads};

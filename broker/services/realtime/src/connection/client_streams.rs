@@ -6,7 +6,7 @@
 //! Limits: [`upload_bytes_max`](crate::RealtimeLimits::upload_bytes_max) for all bytes, and [`CALLS_MAX`] for the
 //! calls. A call that exceeds a limit fails, and its remaining items are dropped.
 
-use fleetline_signalr::{Completion, Invocation, List, Outcome, Protocol, StreamItem};
+use fleetline_realtime_protocol::{Completion, Invocation, List, Outcome, Protocol, StreamItem};
 
 /// Calls of one client that wait for their streams.
 const CALLS_MAX: usize = 16;
@@ -132,7 +132,7 @@ impl Uploads {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use fleetline_signalr::{Arguments, Value};
+    use fleetline_realtime_protocol::{Arguments, Value};
 
     use super::*;
 

@@ -12,8 +12,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use fleetline_signalr::long_polling::{OnDeadline, OnGet, PollOptions, PollQueue, Polls};
-use fleetline_signalr::sse;
+use fleetline_realtime_protocol::long_polling::{OnDeadline, OnGet, PollOptions, PollQueue, Polls};
+use fleetline_realtime_protocol::sse;
 use futures::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Sleep, sleep_until};
@@ -26,7 +26,7 @@ enum Reader {
     /// No request is waiting.
     None,
     /// A long poll is waiting.
-    Poll(fleetline_signalr::long_polling::Poll, oneshot::Sender<PollAnswer>),
+    Poll(fleetline_realtime_protocol::long_polling::Poll, oneshot::Sender<PollAnswer>),
     /// Server-sent events, with a signal that the reader has gone.
     Events(mpsc::Sender<Bytes>, BoxFuture<'static, ()>),
 }

@@ -9,10 +9,10 @@
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use fleetline_signalr::app_server::hub_stream;
-use fleetline_signalr::negotiate::Transport;
-use fleetline_signalr::session::CloseReason;
-use fleetline_signalr::{Message, Protocol};
+use fleetline_realtime_protocol::app_server::hub_stream;
+use fleetline_realtime_protocol::negotiate::Transport;
+use fleetline_realtime_protocol::session::CloseReason;
+use fleetline_realtime_protocol::{Message, Protocol};
 use futures::future::BoxFuture;
 
 use super::{Core, Phase};

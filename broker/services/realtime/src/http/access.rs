@@ -1,10 +1,10 @@
 //! Authenticates clients, app servers and back ends by tokens that are signed with the access keys.
 
 use fleetline_hub::http::mount::Body;
-use fleetline_signalr::access_key::AccessKeys;
-use fleetline_signalr::audience::Audience;
-use fleetline_signalr::names::HubName;
-use fleetline_signalr::token::{self, Claims, TokenError};
+use fleetline_realtime_protocol::access_key::AccessKeys;
+use fleetline_realtime_protocol::audience::Audience;
+use fleetline_realtime_protocol::names::HubName;
+use fleetline_realtime_protocol::token::{self, Claims, TokenError};
 use http::header::{AUTHORIZATION, HOST, HeaderMap, UPGRADE, WWW_AUTHENTICATE};
 use http::{Response, StatusCode, Uri};
 
@@ -29,7 +29,7 @@ pub(super) struct Caller {
 
 /// The value of a parameter, decoded. The first counts.
 pub(super) fn parameter(query: &str, wanted: &str) -> Option<String> {
-    fleetline_signalr::query::pairs(query)
+    fleetline_realtime_protocol::query::pairs(query)
         .find(|(name, _)| name == wanted)
         .map(|(_, value)| value.into_owned())
 }

@@ -42,6 +42,6 @@ pub(super) fn preflight(headers: &HeaderMap) -> Response<Body> {
 pub(super) fn allow(response: &mut Response<Body>, origin: HeaderValue) {
     response.headers_mut().insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     reply::put(response, ACCESS_CONTROL_ALLOW_CREDENTIALS, "true");
-    reply::put(response, ACCESS_CONTROL_EXPOSE_HEADERS, fleetline_signalr::rest::ERROR_CODE_HEADER);
+    reply::put(response, ACCESS_CONTROL_EXPOSE_HEADERS, fleetline_realtime_protocol::rest::ERROR_CODE_HEADER);
     response.headers_mut().append(VARY, HeaderValue::from_static("Origin"));
 }

@@ -1,7 +1,7 @@
 //! `GET …/groups/{group}/connections`: a page of a group's connections, and the address of the next one.
 
+use fleetline_realtime_protocol::rest::RestError;
 use fleetline_runtime::scheme;
-use fleetline_signalr::rest::RestError;
 use http::header::HOST;
 use http::request::Parts;
 use serde_json::json;

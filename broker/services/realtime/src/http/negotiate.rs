@@ -4,9 +4,9 @@
 //! again when it connects, at whichever node.
 
 use fleetline_hub::http::mount::Body;
-use fleetline_signalr::connection_id::ConnectionToken;
-use fleetline_signalr::negotiate::{self, NegotiateRequest, Transport};
-use fleetline_signalr::token::Claims;
+use fleetline_realtime_protocol::connection_id::ConnectionToken;
+use fleetline_realtime_protocol::negotiate::{self, NegotiateRequest, Transport};
+use fleetline_realtime_protocol::token::Claims;
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
 

@@ -1,7 +1,7 @@
 //! The error responses for requests of back ends.
 
 use fleetline_hub::http::mount::Body;
-use fleetline_signalr::rest::{ERROR_CODE_HEADER, Notice, RestError, ServiceResponse};
+use fleetline_realtime_protocol::rest::{ERROR_CODE_HEADER, Notice, RestError, ServiceResponse};
 use http::header::HeaderName;
 use http::{Response, StatusCode};
 use serde_json::json;

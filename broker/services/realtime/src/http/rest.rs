@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_hub::http::mount::Body;
-use fleetline_signalr::limits::REST_BODY_BYTES_MAX;
-use fleetline_signalr::rest::{
+use fleetline_realtime_protocol::limits::REST_BODY_BYTES_MAX;
+use fleetline_realtime_protocol::rest::{
     Action, Notice, RestCall, RestError, RestMessage, RestRequest, Scope, ServiceResponse,
 };
 use http::header::CONTENT_TYPE;

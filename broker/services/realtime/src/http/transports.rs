@@ -13,12 +13,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use fleetline_hub::http::mount::Body;
-use fleetline_signalr::connection_id::{ConnectionId, ConnectionToken};
-use fleetline_signalr::long_polling::NO_CACHE_HEADERS;
-use fleetline_signalr::negotiate::Transport;
-use fleetline_signalr::session::StatefulReconnect;
-use fleetline_signalr::sse;
-use fleetline_signalr::transport::{self, Wish};
+use fleetline_realtime_protocol::connection_id::{ConnectionId, ConnectionToken};
+use fleetline_realtime_protocol::long_polling::NO_CACHE_HEADERS;
+use fleetline_realtime_protocol::negotiate::Transport;
+use fleetline_realtime_protocol::session::StatefulReconnect;
+use fleetline_realtime_protocol::sse;
+use fleetline_realtime_protocol::transport::{self, Wish};
 use fleetline_types::NodeId;
 use futures::{Stream, StreamExt, stream};
 use http::header::{

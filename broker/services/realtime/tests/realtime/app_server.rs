@@ -1,7 +1,7 @@
 //! An app server in the tests: one server connection, with MessagePack of another implementation.
 
-use fleetline_signalr::Protocol;
-use fleetline_signalr::app_server::Frames;
+use fleetline_realtime_protocol::Protocol;
+use fleetline_realtime_protocol::app_server::Frames;
 use futures::{SinkExt, StreamExt};
 use rmpv::Value;
 use serde_json::json;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_realtime::{Realtime, RealtimeOptions, SETTING};
+use fleetline_realtime_protocol::{Message, Protocol};
 use fleetline_runtime::Service;
-use fleetline_signalr::{Message, Protocol};
 use rmpv::Value;
 use serde_json::json;
 use tokio::time::{Instant, timeout};

@@ -6,7 +6,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_hub::outbound::PAUSED_SETTING;
 use fleetline_realtime::{ClientEvent, ClientEventKind, ClientEvents, EventAnswer, RealtimeOptions, SETTING};
-use fleetline_signalr::{Arguments, Completion, Invocation, Message, Outcome, Protocol, StreamItem, Value};
+use fleetline_realtime_protocol::{
+    Arguments, Completion, Invocation, Message, Outcome, Protocol, StreamItem, Value,
+};
 use parking_lot::Mutex;
 use ring::hmac;
 use serde_json::json;
@@ -73,7 +75,8 @@ async fn functions_are_told_and_answer() {
     let (world, nodes) = World::cluster(1).await;
     let (functions, mut events) = functions();
     nodes[0].tier.on_client_event(functions);
-    let claims = vec![fleetline_signalr::token::Claim { kind: "role".into(), value: "driver".into() }];
+    let claims =
+        vec![fleetline_realtime_protocol::token::Claim { kind: "role".into(), value: "driver".into() }];
     let wants = Wants { user: Some("u"), claims, ..Wants::of("chat") };
     let mut client = Client::with(&world, &nodes[0], &wants).await;
     let event = events.recv().await.expect("event");

@@ -279,7 +279,7 @@ async fn a_node_without_a_lease_keeps_its_clients() {
     let mut client = Client::join(&world, node, "chat", None).await;
     node.cluster.set_lease(LeaseState::Lost);
     for _ in 0..12 {
-        client.say(&fleetline_signalr::Message::Ping).await;
+        client.say(&fleetline_realtime_protocol::Message::Ping).await;
         tokio::time::sleep(Duration::from_secs(5)).await;
     }
     assert_eq!(node.tier.is_watched("chat").await, Ok(true));
@@ -406,7 +406,7 @@ async fn registrations_are_refreshed() {
     let mut client = Client::join(&world, &nodes[1], "chat", Some("u")).await;
     for _ in 0..4 {
         tokio::time::sleep(Duration::from_secs(10)).await;
-        client.say(&fleetline_signalr::Message::Ping).await;
+        client.say(&fleetline_realtime_protocol::Message::Ping).await;
     }
     let known: usize = nodes.iter().map(|node| node.tier.stats().directory_keys).sum();
     assert!(known <= 2, "{known}");

@@ -3,9 +3,9 @@
 
 use bytes::Bytes;
 use fleetline_realtime::Destination;
-use fleetline_signalr::audience::client_audience;
-use fleetline_signalr::limits::POLL_BYTES_DEFAULT;
-use fleetline_signalr::{Decoder, Limits, Message, Protocol};
+use fleetline_realtime_protocol::audience::client_audience;
+use fleetline_realtime_protocol::limits::POLL_BYTES_DEFAULT;
+use fleetline_realtime_protocol::{Decoder, Limits, Message, Protocol};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinHandle;

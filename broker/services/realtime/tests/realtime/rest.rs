@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use fleetline_access::route::{ANY_METHOD, Auth};
-use fleetline_signalr::{Completion, Message, Outcome, Value};
+use fleetline_realtime_protocol::{Completion, Message, Outcome, Value};
 use serde_json::json;
 
 use crate::integration::client::{Client, Reply, Wants, negotiate, request, rest, send};
@@ -117,8 +117,10 @@ async fn closes(mut scene: Scene, path: &str, method: &str, status: u16) {
     }
     assert_eq!(scene.status(method, path).await, status, "{path}");
     let end = scene.client.message().await;
-    let expected =
-        fleetline_signalr::Message::Close { error: Some("gone".to_owned()), allow_reconnect: false };
+    let expected = fleetline_realtime_protocol::Message::Close {
+        error: Some("gone".to_owned()),
+        allow_reconnect: false,
+    };
     assert_eq!(end, Ok(expected), "{path}");
 }
 
@@ -163,7 +165,7 @@ async fn version_1(count: u64) {
         assert_eq!(scene.status(method, &format!("{hub}/{path}")).await, status, "{method} {path}");
     }
     let end = scene.client.message().await;
-    assert!(matches!(end, Ok(fleetline_signalr::Message::Close { .. })), "{end:?}");
+    assert!(matches!(end, Ok(fleetline_realtime_protocol::Message::Close { .. })), "{end:?}");
 }
 
 #[tokio::test]

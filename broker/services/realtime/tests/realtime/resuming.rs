@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fleetline_realtime::{Destination, Encoded, RealtimeOptions};
-use fleetline_signalr::{Message, Protocol};
+use fleetline_realtime_protocol::{Message, Protocol};
 
 use crate::integration::client::{Client, Wants, negotiate, open};
 use crate::integration::events::{call, functions};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_realtime::{Destination, Encoded, GroupAction, RealtimeLimits, RealtimeOptions};
-use fleetline_signalr::{Message, Protocol};
+use fleetline_realtime_protocol::{Message, Protocol};
 use futures::{SinkExt, StreamExt};
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};

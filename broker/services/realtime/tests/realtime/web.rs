@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use fleetline_realtime::SETTING;
-use fleetline_signalr::Message;
+use fleetline_realtime_protocol::Message;
 use serde_json::json;
 
 use crate::integration::client::{

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fleetline_archive::Store;
+use fleetline_backup::Store;
 use fleetline_batch::BatchHeader;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::documents::{Versioned, hub_error};

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fleetline_archive::Store;
-use fleetline_archive::store::{open_container, open_directory};
+use fleetline_backup::Store;
+use fleetline_backup::store::{open_container, open_directory};
 use fleetline_outbound::{HttpClient, HttpOptions, OutboundError, Scope, Url};
 use fleetline_routes::setting::Files;
 use http_body_util::BodyExt;

@@ -1,7 +1,7 @@
 //! Encodes one file and sends it to the storage. A large file goes in parts, so it is never in memory as a whole.
 
 use bytes::Bytes;
-use fleetline_archive::Store;
+use fleetline_backup::Store;
 use fleetline_routes::Output;
 use object_store::buffered::BufWriter;
 use object_store::{Attribute, Attributes};
