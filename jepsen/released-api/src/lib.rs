@@ -6,6 +6,19 @@
 // Nothing calls the checks, and the compiler may prove that some of their code can't run.
 #![allow(dead_code, unreachable_code, unused_imports, unused_variables, unused_must_use)]
 
+// The workspace imports these crates under their directory's name. Users import them under their package name.
+extern crate fleetline_amqp_frontend as fleetline_amqp_front;
+extern crate fleetline_backup as fleetline_archive;
+extern crate fleetline_http_frontend as fleetline_http_front;
+extern crate fleetline_hubfile as fleetline_hub_file;
+extern crate fleetline_kafka_frontend as fleetline_kafka_front;
+extern crate fleetline_listener as fleetline_gateway;
+extern crate fleetline_mqtt_frontend as fleetline_mqtt_front;
+extern crate fleetline_native_frontend as fleetline_native_front;
+extern crate fleetline_pki as fleetline_auth;
+extern crate fleetline_realtime_protocol as fleetline_signalr;
+extern crate fleetline_topics_service as fleetline_topics_tier;
+
 #[macro_use]
 mod support;
 
