@@ -23,6 +23,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use fleetline_bindings::blob_store::BlobRef;
+use fleetline_bindings::delivery::Appender;
 use fleetline_hub::named_streams::NamedStream;
 use fleetline_hub::traces;
 use fleetline_worker::{Events, Invocation, InvocationResult, LogLine};
@@ -33,13 +35,11 @@ use tokio::sync::Semaphore;
 use tracing::Instrument;
 
 use self::worker_slot::WorkerSlot;
-use crate::bindings::delivery::Appender;
 use crate::config::host_json::{HostJson, LogLevels};
 use crate::config::spec::FunctionSpec;
 use crate::context::Core;
 use crate::durable::is_client;
 use crate::error::FunctionsError;
-use crate::storage::blobs::BlobRef;
 use crate::storage::function_metadata::StoredApp;
 use crate::storage::manifest::Keys;
 

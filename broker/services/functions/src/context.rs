@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
+use fleetline_bindings::delivery::OutputSender;
+use fleetline_bindings::signalr_api::RealtimeOut;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::named_streams::NamedStream;
@@ -18,10 +20,8 @@ use crate::external::External;
 use crate::external::outages::Outages;
 use crate::ids::hex;
 use crate::logs::{AppLogs, KeptLine};
-use crate::mqtt_api::TopicsOut;
 use crate::options::FunctionsOptions;
 use crate::plain_groups::PlainGroups;
-use crate::signalr_api::RealtimeOut;
 use crate::stats::FunctionStats;
 
 /// Shows lines as they come, for local development.
@@ -32,8 +32,7 @@ pub(crate) struct Core {
     pub(crate) hub: Arc<dyn Hub>,
     pub(crate) devices: Arc<dyn DeviceHub>,
     pub(crate) realtime: Arc<dyn RealtimeOut>,
-    /// Where functions publish MQTT messages.
-    pub(crate) topics: OnceLock<Arc<dyn TopicsOut>>,
+    pub(crate) outputs: Arc<OutputSender>,
     pub(crate) kinds: Vec<Arc<dyn WorkerKind>>,
     pub(crate) options: FunctionsOptions,
     /// A random ID of this process, which distinguishes its work from the work of an earlier process on the node.
@@ -62,7 +61,7 @@ impl Core {
         devices.random(&mut random);
         let run = hex(&random);
         let printer = OnceLock::new();
-        let topics = OnceLock::new();
+        let outputs = Arc::new(OutputSender::new(cluster.as_ref(), realtime.clone()));
         let plain_groups = PlainGroups::default();
         let stats = Mutex::default();
         let logs = Mutex::default();
@@ -75,7 +74,7 @@ impl Core {
             hub,
             devices,
             realtime,
-            topics,
+            outputs,
             kinds,
             options,
             run,

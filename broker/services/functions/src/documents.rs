@@ -5,7 +5,7 @@
 use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
 
 use crate::bindings::state::STATE;
-use crate::storage::blobs::CHUNKS;
+use crate::storage::CHUNKS;
 use crate::triggers::timer::TIMERS;
 
 /// All kinds of documents that this crate writes.

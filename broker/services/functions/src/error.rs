@@ -1,5 +1,6 @@
 //! The errors of operations on function apps.
 
+use fleetline_bindings::blob_store::BlobError;
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::stream::HubError;
 use fleetline_workers::WorkerError;
@@ -41,6 +42,16 @@ pub enum FunctionsError {
 impl From<std::io::Error> for FunctionsError {
     fn from(error: std::io::Error) -> FunctionsError {
         FunctionsError::Disk(error.to_string())
+    }
+}
+
+impl From<BlobError> for FunctionsError {
+    fn from(error: BlobError) -> FunctionsError {
+        match error {
+            BlobError::Damaged { app, reason } => FunctionsError::Damaged { app, reason },
+            BlobError::Hub(error) => FunctionsError::Hub(error),
+            BlobError::Source(error) => error.into(),
+        }
     }
 }
 

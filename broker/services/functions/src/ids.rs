@@ -1,21 +1,9 @@
 //! Deterministic IDs, which stay the same when an operation is repeated.
 
 use data_encoding::HEXLOWER;
+pub(crate) use fleetline_bindings::hashes::{number_of, sha256_hex};
 pub(crate) use fleetline_hub::grid::guid_of;
 use ring::digest::{SHA256, digest};
-
-/// A number derived from these bytes.
-pub(crate) fn number_of(bytes: &[u8]) -> u64 {
-    let hash = digest(&SHA256, bytes);
-    let mut first = [0; 8];
-    first.copy_from_slice(&hash.as_ref()[..8]);
-    u64::from_le_bytes(first)
-}
-
-/// The hash of an archive, in lower-case hex.
-pub(crate) fn sha256_hex(bytes: &[u8]) -> String {
-    hex(digest(&SHA256, bytes).as_ref())
-}
 
 /// Lower-case hex.
 pub(crate) fn hex(bytes: &[u8]) -> String {

@@ -3,7 +3,7 @@
 //! A node constructs one [`Functions`] and runs it as a service. Apps are deployed (`deploy`) into the cluster
 //! (`storage`). Every node hosts all apps (`service`, `app`), and starts a worker (`broker/services/workers`,
 //! `broker/services/wasm`) only on demand. The stream, timers and SignalR clients invoke functions through `triggers`;
-//! HTTP requests and webhooks do so through `http`. `bindings` provides their inputs and delivers their outputs.
+//! HTTP requests and webhooks do so through `http`. `bindings` provides their inputs and reads their outputs.
 //! `external` has the clients for Azure Storage, Cosmos DB and Event Grid. The workflows service uses `workflow_api`.
 //!
 //! Invariants:
@@ -14,11 +14,13 @@
 //! 3. A timer's tick runs at least once in the cluster, and exactly once if nothing fails.
 //! 4. An app can't make a node exceed its limits (`options`).
 //!
-//! Not here: how workers run (`broker/services/workers`), leadership, and SignalR hubs.
+//! Not here: how workers run (`broker/services/workers`), blob storage and the delivery of outputs
+//! (`broker/bindings`), leadership, and SignalR hubs.
 #![deny(missing_docs)]
 
 mod app;
 mod bindings;
+mod compat;
 mod config;
 mod context;
 mod deploy;
@@ -29,7 +31,6 @@ mod external;
 mod http;
 mod ids;
 mod logs;
-mod mqtt_api;
 mod options;
 mod peer_handler;
 mod plain_groups;
@@ -46,13 +47,14 @@ pub use config::ncrontab::{Schedule, ScheduleError};
 pub use context::Printer;
 pub use documents::DOCUMENTS;
 pub use error::FunctionsError;
+pub use fleetline_bindings::mqtt_api::{TopicMessage, TopicsOut};
+pub use fleetline_bindings::signalr_api::{
+    ConnectionInfo, Destination, GroupAction, Member, RealtimeError, RealtimeOut,
+};
 pub use logs::KeptLine;
-pub use mqtt_api::{TopicMessage, TopicsOut};
 pub use options::FunctionsOptions;
 pub use service::Functions;
-pub use signalr_api::{
-    ClientEvent, ClientReply, ConnectionInfo, Destination, GroupAction, Member, RealtimeError, RealtimeOut,
-};
+pub use signalr_api::{ClientEvent, ClientReply};
 pub use stats::FunctionNumbers;
 pub use storage::archive::pack;
 pub use storage::manifest::PREFIX as APP_SETTING_PREFIX;

@@ -112,10 +112,6 @@ impl FunctionsOptions {
 /// Records of one invocation at the most, whatever `host.json` says: a batch is held in memory, and its
 /// metadata is an object per record.
 pub(crate) const EVENT_BATCH_MAX: usize = 5_000;
-/// Bytes of a blob's part: a document has at most 64 KiB.
-pub(crate) const CHUNK_BYTES: usize = 60 << 10;
-/// Parts of a blob that are read or written at a time: an answer between nodes has at most 4 MiB.
-pub(crate) const CHUNKS_AT_ONCE: usize = 32;
 /// How often an idempotent request is repeated, which lasts through a leader election.
 pub(crate) const REQUEST_RETRIES: u32 = 20;
 /// Keys of a function's state in one partition, as components see it (`broker/services/wasm`).
@@ -124,8 +120,6 @@ pub(crate) const STATE_KEYS_MAX: usize = 64;
 pub(crate) const STATE_KEY_BYTES_MAX: usize = 256;
 /// Bytes of such a value.
 pub(crate) const STATE_VALUE_BYTES_MAX: usize = 64 << 10;
-/// Effects of one invocation: a function that loops doesn't fill the memory.
-pub(crate) const EFFECTS_MAX: usize = 10_000;
 /// Settings of an app, and their bytes together: all of an app is one setting of the hub (48 KiB).
 pub(crate) const APP_SETTINGS_MAX: usize = 256;
 /// See [`APP_SETTINGS_MAX`].

@@ -17,6 +17,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use fleetline_bindings::delivery::OutputSender;
+use fleetline_bindings::mqtt_api::TopicsOut;
+use fleetline_bindings::signalr_api::RealtimeOut;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_runtime::health::Finding;
@@ -30,15 +33,12 @@ use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::app::{App, AppParts, Source};
-use crate::bindings::delivery::Appender;
 use crate::config::external_binding::service_of;
 use crate::config::spec::Trigger;
 use crate::context::Core;
 use crate::error::FunctionsError;
-use crate::mqtt_api::TopicsOut;
 use crate::options::FunctionsOptions;
-use crate::signalr_api::RealtimeOut;
-use crate::storage::blobs::APP_BLOBS;
+use crate::storage::APP_BLOBS;
 use crate::storage::function_metadata::StoredApp;
 use crate::storage::manifest::{self, Keys, Manifest};
 use crate::storage::unpacked;
@@ -167,8 +167,6 @@ pub struct Functions {
     /// An app that is developed on this machine.
     local: Mutex<Option<LocalApp>>,
     pub(crate) wake: Notify,
-    /// Idle appenders for the outputs of workflows. The pool grows to the peak concurrency.
-    pub(crate) appenders: Mutex<Vec<Appender>>,
     /// Held while something is deployed: folders that no app names yet are left alone.
     pub(crate) deploying: tokio::sync::Mutex<()>,
 }
@@ -211,7 +209,6 @@ impl Functions {
             hosted: RwLock::default(),
             local: Mutex::default(),
             wake: Notify::new(),
-            appenders: Mutex::default(),
             deploying: tokio::sync::Mutex::default(),
         });
         cluster.serve_service(ServiceId::FUNCTIONS, functions.clone());
@@ -220,7 +217,12 @@ impl Functions {
 
     /// Sets where functions publish MQTT messages. Only the first call has an effect.
     pub fn publish_to(&self, topics: Arc<dyn TopicsOut>) {
-        drop(self.core.topics.set(topics));
+        self.core.outputs.publish_to(topics);
+    }
+
+    /// The destinations of this node's outputs, which workflows use too.
+    pub fn output_sender(&self) -> Arc<OutputSender> {
+        self.core.outputs.clone()
     }
 
     /// Sets the URL under which clients reach this node, such as `https://hub.example:8443`. Only the first call has an

@@ -29,10 +29,11 @@ mod web;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_bindings::delivery::{OutputError, OutputSender};
+use fleetline_bindings::workflow_outputs::OutputOrigin;
 use fleetline_devices::DeviceReply;
 use fleetline_expression::Value;
 use fleetline_functions::Functions;
-use fleetline_functions::workflow_api::{OutputError, OutputOrigin};
 use fleetline_hub::cluster::Cluster;
 use fleetline_types::partition_of_key;
 use fleetline_workflow::connectors::{Connection, IDENTITY_CONNECTION};
@@ -54,6 +55,7 @@ const LEADER_PATIENCE: Duration = Duration::from_secs(30);
 pub(crate) struct Connectors {
     cluster: Arc<dyn Cluster>,
     functions: Arc<Functions>,
+    outputs: Arc<OutputSender>,
     web: Web,
 }
 
@@ -72,7 +74,12 @@ impl Caller for Connectors {
 impl Connectors {
     /// Opens no connection and starts no task.
     pub(crate) fn new(cluster: Arc<dyn Cluster>, functions: Arc<Functions>) -> Connectors {
-        Connectors { web: Web::new(cluster.address_rule()), cluster, functions }
+        Connectors {
+            web: Web::new(cluster.address_rule()),
+            outputs: functions.output_sender(),
+            cluster,
+            functions,
+        }
     }
 
     fn try_prepare(self: Arc<Self>, context: &CallContext, call: &Call) -> Result<Prepared, Failure> {
@@ -174,7 +181,7 @@ impl Connectors {
             _ => place(None)?.remote,
         };
         Ok(remote(format!("hub/outputs/{}", context.workflow), async move {
-            match self.functions.deliver_outputs(outputs, LEADER_PATIENCE).await {
+            match self.outputs.send(outputs, LEADER_PATIENCE).await {
                 Ok(()) => Ok(done()),
                 Err(OutputError::Refused(reason)) => Err(Failure::invalid(reason)),
                 Err(OutputError::Unavailable(reason)) => {

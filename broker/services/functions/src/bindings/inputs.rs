@@ -15,11 +15,11 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use fleetline_devices::{Ask, DeviceKey, DeviceView, Request};
+use fleetline_bindings::signalr_api::ConnectionInfo;
+use fleetline_bindings::twins::twin_json;
+use fleetline_devices::{Ask, DeviceKey, Request};
 use fleetline_hub::devices::hub::answered;
-use fleetline_iothub::model::twin_etag;
 use fleetline_runtime::retry::retry;
-use fleetline_twins::Section;
 use fleetline_types::partition_of_key;
 use fleetline_worker::{Binding, Value};
 use serde_json::{Map, Value as Json, json};
@@ -32,7 +32,6 @@ use crate::durable::{ManagementUrls, client_binding, is_client};
 use crate::external::ExternalError;
 use crate::external::input_budget::Reservation;
 use crate::options::REQUEST_RETRIES;
-use crate::signalr_api::ConnectionInfo;
 
 /// The lifetime of the access token in a connection info.
 const CONNECTION_TTL: Duration = Duration::from_secs(60 * 60);
@@ -138,39 +137,12 @@ async fn twin(core: &Core, binding: &Binding, scope: &Scope) -> Result<Value, In
         .map_err(|error| passing(error.to_string()))?;
     let answer = answered(answer).map_err(|error| wrong(binding, error.to_string()))?;
     match answer.views.first() {
-        Some(view) => twin_json(view).map(|json| Value::json(&json)).map_err(|reason| wrong(binding, reason)),
+        Some(view) => {
+            twin_json(view).map(|json| Value::json(&json)).map_err(|error| wrong(binding, error.to_string()))
+        }
         // A missing twin is passed as `null`.
         None => Ok(Value::Json("null".into())),
     }
-}
-
-/// A twin as the service API has it.
-///
-/// # Errors
-/// When the stored twin can't be decoded.
-pub fn twin_json(view: &DeviceView) -> Result<Json, String> {
-    let section = |bytes: &[u8]| Section::decode(bytes).map_err(|error| error.to_string());
-    let desired = section(&view.twin.desired)?;
-    let reported = section(&view.twin.reported)?;
-    let tags: Json = if view.twin.tags.is_empty() {
-        json!({})
-    } else {
-        serde_json::from_slice(&view.twin.tags).map_err(|error| error.to_string())?
-    };
-    let mut twin = json!({
-        "deviceId": view.device.key.device,
-        "etag": twin_etag(view.twin.version),
-        "version": view.twin.shown_version(),
-        "status": if view.device.spec.disabled { "disabled" } else { "enabled" },
-        "connectionState":
-            if view.session.as_ref().is_some_and(|session| session.connected) { "Connected" } else { "Disconnected" },
-        "tags": tags,
-        "properties": { "desired": desired.service_json(), "reported": reported.service_json() },
-    });
-    if view.device.key.is_module() {
-        twin["moduleId"] = view.device.key.module.clone().into();
-    }
-    Ok(twin)
 }
 
 fn connection_info(core: &Core, binding: &Binding, scope: &Scope) -> Result<ConnectionInfo, InputError> {

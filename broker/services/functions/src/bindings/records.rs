@@ -26,6 +26,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_batch::RecordView;
+use fleetline_bindings::records::{HUB_SOURCES, ORIGIN_PROPERTY, POISON_SOURCE, TWIN_SOURCE};
+use fleetline_bindings::twins::twin_change;
 use fleetline_hub::devices::record_origin::{OUTPUT_SOURCE, TOPICS_SOURCE, event_hubs, is_for, sender};
 use fleetline_hub::grid::{self, GridSource};
 use fleetline_hub::visible::is_hub_event;
@@ -40,13 +42,7 @@ use crate::bindings::record_metadata;
 use crate::config::expression::Fields;
 use crate::config::spec::{DataType, StreamKind, StreamTrigger};
 
-/// Message source of records that a function could not process.
-pub(crate) const POISON_SOURCE: &str = "functionPoison";
-/// Property of a record that a function has made: the app and the function that made it.
-pub(crate) const ORIGIN_PROPERTY: &str = "iothub-function";
 const TELEMETRY_TYPE: &str = "Microsoft.Devices.DeviceTelemetry";
-pub(crate) const TWIN_SOURCE: &str = "twinChangeEvents";
-pub(crate) const HUB_SOURCES: [&str; 2] = ["deviceLifecycleEvents", "deviceConnectionStateEvents"];
 
 /// A record with its offset and time.
 #[derive(Clone, Debug)]
@@ -292,21 +288,6 @@ fn trace_parent(record: &StreamRecord) -> Option<String> {
 fn body_of(record: &StreamRecord) -> Fields {
     let body = record.view.body.clone();
     Fields::later(move || serde_json::from_slice(&body).unwrap_or_default())
-}
-
-/// A twin change, with the device ID added for functions that don't read the trigger's metadata.
-pub fn twin_change(record: &RecordView) -> Json {
-    let text = |bytes: &[u8]| Json::from(String::from_utf8_lossy(bytes));
-    let mut change: Json = serde_json::from_slice(&record.body).unwrap_or_default();
-    if let Json::Object(change) = &mut change {
-        change.insert("deviceId".to_owned(), sender(record).map_or(Json::Null, |device| text(&device)));
-        if let Some((_, module)) =
-            record.system().find(|(id, _)| *id == SystemProperty::ConnectionModuleId.number())
-        {
-            change.insert("moduleId".to_owned(), text(&module));
-        }
-    }
-    change
 }
 
 /// The JSON unchanged, if it is valid.

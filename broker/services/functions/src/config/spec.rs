@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use fleetline_bindings::placement::event_hub;
 use fleetline_worker::{Binding, FunctionMetadata};
 use serde_json::Value as Json;
 
@@ -291,17 +292,6 @@ fn stream(binding: &Binding, kind: StreamKind) -> StreamTrigger {
         is_apart: false,
         named_stream: None,
     }
-}
-
-/// The event hub that a binding names, or `None` for the hub's own stream, whose name is `own`. Unless it is a named
-/// stream, its records are in the device stream, and the name only separates what functions write for each other.
-pub(crate) fn event_hub(name: &str, own: &str) -> Option<String> {
-    let name = name.trim().to_ascii_lowercase();
-    let is_stream = name.is_empty()
-        || name == "messages/events"
-        || name.starts_with("iothub-ehub-")
-        || name.eq_ignore_ascii_case(own);
-    (!is_stream).then_some(name)
 }
 
 /// Decides whether a stream trigger reads only the outputs of its app's functions. In a validated app

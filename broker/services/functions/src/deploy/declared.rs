@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use fleetline_access::Action;
+use fleetline_bindings::blob_store::BlobRef;
 use fleetline_hub::http::rest::RestError;
 use fleetline_runtime::resources::{
     Entry, Listing, Plan, ResourceError, ResourceKind, ResourceResult, Resources, Stored, parse,
@@ -26,7 +27,8 @@ use crate::error::FunctionsError;
 use crate::ids::sha256_hex;
 use crate::options::APP_KEYS_MAX;
 use crate::service::Functions;
-use crate::storage::blobs::{APP_BLOBS, BlobRef};
+use crate::storage::APP_BLOBS;
+use crate::storage::archive_file::ArchiveFile;
 use crate::storage::function_metadata::StoredApp;
 use crate::storage::manifest::{self, Keys, Manifest};
 use crate::storage::unpacked;
@@ -158,7 +160,7 @@ impl Declared {
         let conflict = || FunctionsError::Conflict(app.to_owned());
         if !is_deployed {
             let upload = wanted.upload().ok_or_else(conflict)?;
-            let archive = APP_BLOBS.get_file(&*core.devices, app, &upload, &core.options.scratch).await?;
+            let archive = ArchiveFile::download(&*core.devices, app, &upload, &core.options.scratch).await?;
             self.0.deploy_edited(app, archive, &|manifest| wanted.edit(manifest)).await?;
             if !manifest::all(&*core.cluster)
                 .values()

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::config::spec::{FunctionSpec, Trigger, event_hub};
+use fleetline_bindings::placement::event_hub;
+
+use crate::config::spec::{FunctionSpec, Trigger};
 use crate::error::FunctionsError;
 use crate::service::Functions;
 use crate::storage::function_metadata::StoredApp;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use fleetline_bindings::blob_store::BlobRef;
 use fleetline_worker::LogLevel;
 use serde_json::Value as Json;
 
@@ -17,7 +18,6 @@ use crate::error::FunctionsError;
 use crate::options::{CORS_CREDENTIALS, CORS_ORIGINS};
 use crate::service::{Functions, LocalApp};
 use crate::storage::archive::belongs;
-use crate::storage::blobs::BlobRef;
 use crate::storage::manifest::{Manifest, Version, check_name};
 
 /// How often the files are checked for changes.

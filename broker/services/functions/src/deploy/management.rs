@@ -9,6 +9,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use fleetline_bindings::blob_store::BlobRef;
 use futures::StreamExt;
 use serde_json::{Value as Json, json};
 
@@ -23,9 +24,9 @@ use crate::options::{APP_KEYS_MAX, APP_SETTINGS_BYTES_MAX, APP_SETTINGS_MAX};
 use crate::rpc::{AppNumbers, LogQuery, PeerAnswer, PeerCall};
 use crate::service::Functions;
 use crate::stats::FunctionNumbers;
+use crate::storage::APP_BLOBS;
 use crate::storage::archive::Limits;
 use crate::storage::archive_file::ArchiveFile;
-use crate::storage::blobs::{APP_BLOBS, BlobRef};
 use crate::storage::function_metadata::StoredApp;
 use crate::storage::manifest::{self, Keys, Manifest, Version, check_name};
 use crate::storage::unpacked;
@@ -129,7 +130,7 @@ impl Functions {
         let private_groups = self.private_groups(app, &stored, &settings).await?;
         let devices = self.core.devices.as_ref();
         let metadata = APP_BLOBS.put(devices, &stored.encode()?).await?;
-        let blob = match APP_BLOBS.put_file(devices, archive).await {
+        let blob = match archive.store(devices).await {
             Ok(blob) => blob,
             Err(error) => {
                 APP_BLOBS.remove(devices, &metadata).await;
@@ -262,7 +263,7 @@ impl Functions {
         version: &Version,
     ) -> Result<Option<StoredApp>, FunctionsError> {
         let bytes = APP_BLOBS.get(self.core.devices.as_ref(), app, &version.metadata).await;
-        match bytes.and_then(|bytes| StoredApp::decode(app, &bytes)) {
+        match bytes.map_err(FunctionsError::from).and_then(|bytes| StoredApp::decode(app, &bytes)) {
             Ok(stored) => Ok(Some(stored)),
             Err(FunctionsError::Damaged { .. }) => Ok(None),
             Err(error) => Err(error),

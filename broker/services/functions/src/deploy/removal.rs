@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_bindings::blob_store::remove_below;
 use fleetline_devices::{Commit, Request};
 use fleetline_hub::devices::hub::answered;
 use fleetline_hub::stream::HubError;
@@ -24,7 +25,7 @@ use crate::bindings::state::STATE;
 use crate::error::FunctionsError;
 use crate::rpc::{PeerAnswer, PeerCall};
 use crate::service::Functions;
-use crate::storage::blobs::{APP_BLOBS, remove_below};
+use crate::storage::APP_BLOBS;
 use crate::storage::function_metadata::StoredApp;
 use crate::storage::manifest::{self, Manifest};
 use crate::triggers::stream::{group_of, private_prefix};
@@ -123,7 +124,7 @@ impl Functions {
         let mut is_whole = true;
         for version in &manifest.versions {
             let bytes = APP_BLOBS.get(self.core.devices.as_ref(), app, &version.metadata).await;
-            match bytes.and_then(|bytes| StoredApp::decode(app, &bytes)) {
+            match bytes.map_err(FunctionsError::from).and_then(|bytes| StoredApp::decode(app, &bytes)) {
                 Ok(stored) => names.extend(stored.functions().into_iter().map(|(metadata, _)| metadata.name)),
                 Err(error) => {
                     is_whole = false;

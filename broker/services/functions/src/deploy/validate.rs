@@ -13,12 +13,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use fleetline_bindings::placement::event_hub;
 use fleetline_hub::http::reserved_paths::is_reserved;
 use fleetline_worker::Binding;
 
 use crate::config::external_binding::service_of;
 use crate::config::host_json::HostJson;
-use crate::config::spec::{FunctionSpec, event_hub};
+use crate::config::spec::FunctionSpec;
 use crate::durable::is_client;
 use crate::error::FunctionsError;
 use crate::external::connection::{field, setting};

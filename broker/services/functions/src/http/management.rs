@@ -26,7 +26,6 @@ use tokio::sync::Semaphore;
 use crate::error::FunctionsError;
 use crate::service::Functions;
 use crate::storage::archive_file::{ArchiveFile, check_size};
-use crate::storage::blobs::APP_BLOBS;
 
 /// The size limit of every request body except an archive.
 const JSON_BYTES_MAX: usize = 1 << 20;
@@ -206,7 +205,7 @@ impl Management {
         let version = manifest.active().ok_or_else(|| FunctionsError::NotFound(format!("app {app}")))?;
         let _permit = UPLOADS.acquire().await;
         let mut archive =
-            APP_BLOBS.get_file(&*core.devices, app, &version.archive, &core.options.scratch).await?;
+            ArchiveFile::download(&*core.devices, app, &version.archive, &core.options.scratch).await?;
         let file = archive.open().await.map_err(FunctionsError::from)?;
         let frames = futures::stream::try_unfold(file, |mut file| async move {
             let mut piece = Vec::with_capacity(DOWNLOAD_PIECE_BYTES);
@@ -226,7 +225,7 @@ impl Management {
         let mut archive = self.receive(body).await?;
         self.0.core.devices.sync_settings().await?;
         self.0.remove_left_archives().await;
-        let blob = APP_BLOBS.put_file(&*self.0.core.devices, &mut archive).await?;
+        let blob = archive.store(&*self.0.core.devices).await?;
         Ok(json_response(StatusCode::CREATED, &json!(blob)))
     }
 

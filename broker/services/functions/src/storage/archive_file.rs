@@ -6,12 +6,15 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
-use futures::TryStreamExt;
+use fleetline_bindings::blob_store::BlobRef;
+use fleetline_hub::devices::hub::DeviceHub;
 use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use ring::digest::{Context, SHA256};
 use tokio::fs::File;
 use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 
+use super::APP_BLOBS;
 use crate::error::FunctionsError;
 use crate::ids::hex;
 
@@ -41,6 +44,25 @@ impl ArchiveFile {
         }
         file.flush().await.map_err(FunctionsError::from)?;
         Ok(ArchiveFile { file, sha256: hex(hash.finish().as_ref()), size })
+    }
+
+    /// Downloads a stored archive into a file in `scratch`, and checks it.
+    pub(crate) async fn download(
+        devices: &dyn DeviceHub,
+        app: &str,
+        blob: &BlobRef,
+        scratch: &Path,
+    ) -> Result<ArchiveFile, FunctionsError> {
+        let pages = APP_BLOBS.read_pages(devices, app, blob).err_into::<FunctionsError>().boxed();
+        let file = ArchiveFile::receive(scratch, blob.size, pages).await?;
+        blob.verify(app, &file.sha256)?;
+        Ok(file)
+    }
+
+    /// Stores the archive in the cluster.
+    pub(crate) async fn store(&mut self, devices: &dyn DeviceHub) -> Result<BlobRef, FunctionsError> {
+        let content = self.open().await?;
+        Ok(APP_BLOBS.put_from(devices, self.sha256.clone(), self.size, content).await?)
     }
 
     /// A handle at the start of the file. All handles share one position, so use one at a time.

@@ -1,15 +1,15 @@
 //! An app's manifest: the hub setting `function-app/<app>`, in JSON.
 //!
-//! The manifest refers to archives by their blobs (`storage/blobs.rs`). It is changed by compare-and-set, so that two
+//! The manifest refers to archives by their blobs (`blob_store`). It is changed by compare-and-set, so that two
 //! operators don't undo each other's work. A deleted app leaves an empty setting.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use fleetline_bindings::blob_store::BlobRef;
 use fleetline_hub::cluster::{Cluster, RawSetting};
 use serde::{Deserialize, Serialize};
 
 use crate::error::FunctionsError;
-use crate::storage::blobs::BlobRef;
 
 /// What the names of apps' settings begin with.
 pub const PREFIX: &str = "function-app/";

@@ -3,9 +3,10 @@
 use std::io;
 use std::path::PathBuf;
 
+use fleetline_bindings::blob_store::BlobRef;
+
 use super::archive::{self, Limits};
 use super::archive_file::ArchiveFile;
-use super::blobs::{APP_BLOBS, BlobRef};
 use super::manifest::{self, Manifest};
 use crate::context::Core;
 use crate::error::FunctionsError;
@@ -20,7 +21,7 @@ pub(crate) async fn fetch(core: &Core, app: &str, blob: &BlobRef) -> Result<Path
     if tokio::fs::try_exists(&folder).await? {
         return Ok(folder);
     }
-    let mut file = APP_BLOBS.get_file(core.devices.as_ref(), app, blob, &core.options.scratch).await?;
+    let mut file = ArchiveFile::download(core.devices.as_ref(), app, blob, &core.options.scratch).await?;
     unpack(core, &mut file, Limits::new(&core.options)).await
 }
 

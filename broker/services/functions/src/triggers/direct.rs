@@ -6,14 +6,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use fleetline_bindings::delivery::Delivery;
+use fleetline_bindings::placement::Cause;
 use fleetline_settings::definitions::event_hubs::EVENT_HUBS;
 use fleetline_worker::{FunctionError, Invocation, LogLevel, Outcome, RetryContext, Value};
 use serde_json::{Map, Value as Json, json};
 
 use crate::app::{App, InvokeError, InvokeOptions};
-use crate::bindings::delivery::Delivery;
 use crate::bindings::outputs::{Produced, produced};
-use crate::bindings::placement::Cause;
 use crate::bindings::{dotnet, inputs, writes};
 use crate::config::expression::Scope;
 use crate::config::spec::{FunctionSpec, Trigger};
@@ -151,7 +151,7 @@ async fn invoke(app: &Arc<App>, spec: &FunctionSpec, call: Call) -> Result<Produ
         hub: &hub,
         now_ms: core.now_ms(),
     };
-    let placed = cause.place(std::mem::take(&mut all.effects)).map_err(wrong)?;
+    let placed = cause.place(std::mem::take(&mut all.effects)).map_err(|error| wrong(error.to_string()))?;
     let patience = match spec.trigger {
         Ok(Trigger::Queue(_) | Trigger::Blob(_) | Trigger::Activity(_)) => Duration::MAX,
         Ok(Trigger::Timer(_)) => app.host.function_timeout,
@@ -167,7 +167,7 @@ async fn invoke(app: &Arc<App>, spec: &FunctionSpec, call: Call) -> Result<Produ
     let deadline = Instant::now() + app.host.function_timeout;
     let appender = app.appenders.lock().pop().unwrap_or_default();
     let doer = Delivery {
-        core,
+        sender: &core.outputs,
         on_refused: &|reason| core.output_refused(&app.name, &spec.name, reason),
         appender: &appender,
         must_stop: &|| Instant::now() >= deadline,

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
+use fleetline_bindings::blob_store::BlobRef;
 use fleetline_expression::Object;
-use fleetline_functions::workflow_api::BlobRef;
 use fleetline_hub::cluster::RawSetting;
 use fleetline_hub::http::rest::RestError;
 use fleetline_workflow::connectors::{Connection, ConnectionKind};

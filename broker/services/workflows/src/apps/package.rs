@@ -5,10 +5,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use fleetline_bindings::blob_store::{BlobError, BlobRef, BlobStore};
 use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
 use fleetline_expression::{Object, Value};
-use fleetline_functions::FunctionsError;
-use fleetline_functions::workflow_api::{BlobRef, BlobStore};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::rest::RestError;
 use fleetline_runtime::{Codec, Table};
@@ -150,9 +149,9 @@ pub(super) fn is_listed<'a>(names: impl IntoIterator<Item = &'a String>, name: &
     names.into_iter().any(|listed| listed.eq_ignore_ascii_case(name))
 }
 
-fn blob_error(error: FunctionsError) -> RestError {
+fn blob_error(error: BlobError) -> RestError {
     match error {
-        FunctionsError::Hub(error) => error.into(),
+        BlobError::Hub(error) => error.into(),
         other => internal(other),
     }
 }

@@ -2,8 +2,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use fleetline_bindings::workflow_outputs::{OutputBinding, OutputOrigin, PlacedOutput, place_output};
 use fleetline_expression::Value;
-use fleetline_functions::workflow_api::{OutputBinding, OutputOrigin, PlacedOutput, place_output};
 use fleetline_hub::cluster::Cluster;
 
 use super::content;

@@ -2,9 +2,9 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use fleetline_bindings::twins::twin_json;
 use fleetline_devices::{Ask, DeviceKey, Request};
 use fleetline_expression::Value;
-use fleetline_functions::workflow_api::twin_json;
 use fleetline_hub::devices::hub::{AskError, DeviceHub, answered};
 use fleetline_hub::devices::methods::{Invocation, MethodError};
 use fleetline_hub::search::{self, PAGE_ROWS_MAX, PageOptions, Position};

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use fleetline_bindings::InvalidOutput;
+use fleetline_bindings::outputs::{EFFECTS_MAX, Item, body_of, items, json};
 use fleetline_worker::Value;
 use serde_json::value::{RawValue, to_raw_value};
 
-use super::{Item, body_of, items, json, parsed};
 use crate::bindings::writes::{Action, Write};
 use crate::config::expression::Scope;
 use crate::config::external_binding::ExternalBinding;
@@ -28,13 +29,14 @@ pub(super) fn writes(
         // A list is one blob.
         (Service::Blob, Value::Json(json)) if json != "null" => vec![Item::Bytes(json)],
         (Service::Blob, Value::Text(text)) => vec![Item::Text(text)],
-        (service, value) => items(value, matches!(service, Service::Blob | Service::Queue))?,
+        (service, value) => items(value, matches!(service, Service::Blob | Service::Queue))
+            .map_err(|error| error.to_string())?,
     };
     if output.connection.service == Service::Blob && items.len() > 1 {
         return Err("a blob takes one value".to_owned());
     }
     if items.len() > room {
-        return Err(super::too_many());
+        return Err(InvalidOutput::TooMany(EFFECTS_MAX).to_string());
     }
     let write = |(index, item): (usize, Item)| {
         let content = match &item {
@@ -49,6 +51,7 @@ pub(super) fn writes(
 }
 
 fn action(output: &ExternalBinding, scope: &Scope, item: Item) -> Result<Action, String> {
+    let json = |item: Item| json(item).map_err(|error| error.to_string());
     Ok(match output.connection.service {
         Service::Blob => {
             let path = Some(output.blob_path(scope)?).filter(|path| !path.name.is_empty());
@@ -56,7 +59,7 @@ fn action(output: &ExternalBinding, scope: &Scope, item: Item) -> Result<Action,
         }
         Service::Queue => Action::Message { queue: output.queue(scope)?, body: body(item) },
         Service::Table => {
-            let object = parsed(&json(item)?)?;
+            let object = serde_json::from_str(json(item)?.get()).map_err(|error| error.to_string())?;
             let row = Row::new(object, output.text(scope, "partitionKey")?, output.text(scope, "rowKey")?)?;
             Action::Row { table: output.table(scope)?, row }
         }

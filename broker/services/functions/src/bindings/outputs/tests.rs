@@ -1,5 +1,8 @@
 //! Outputs in all their forms.
 
+use fleetline_bindings::mqtt_api::TopicMessage;
+use fleetline_bindings::outputs::{CommandEffect, EventEffect, TwinEffect};
+use fleetline_bindings::signalr_api::{Destination, GroupAction, Member};
 use fleetline_worker::{FunctionMetadata, Outcome};
 use serde_json::json;
 

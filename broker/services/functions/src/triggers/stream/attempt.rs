@@ -12,6 +12,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use fleetline_bindings::placement::{Cause, Placed};
 use fleetline_settings::definitions::event_hubs::EVENT_HUBS;
 use fleetline_worker::{FunctionError, Invocation, InvocationResult, LogLevel, Outcome, RetryContext, Value};
 
@@ -20,7 +21,6 @@ use crate::app::{InvokeError, InvokeOptions};
 use crate::bindings::dotnet;
 use crate::bindings::inputs::{self, InputError};
 use crate::bindings::outputs::{Produced, STATE, produced};
-use crate::bindings::placement::{Cause, Placed};
 use crate::bindings::records::TriggerData;
 use crate::bindings::writes::Write;
 use crate::config::expression::Scope;
@@ -189,7 +189,7 @@ async fn once(
         hub: &hub,
         now_ms: core.now_ms(),
     };
-    let placed = cause.place(all.effects).map_err(|reason| Failed::Function(error_of(reason)))?;
+    let placed = cause.place(all.effects).map_err(|error| Failed::Function(error_of(error.to_string())))?;
     Ok((placed, all.writes, all.state))
 }
 

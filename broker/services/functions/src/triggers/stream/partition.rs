@@ -12,6 +12,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use fleetline_bindings::delivery::{Appender, Delivery};
+use fleetline_bindings::placement::{self, Outside, Placed};
 use fleetline_devices::Op;
 use fleetline_hub::stream::{HubError, ReadFrom};
 use fleetline_types::{MemberId, PartitionId, TimestampMs};
@@ -24,8 +26,6 @@ use super::batch::{Cursor, Filled, RecordBatch};
 use super::batch_size::BatchSize;
 use super::commit::{Committed, Owner};
 use super::{Stop, StreamFunction, poison};
-use crate::bindings::delivery::{Appender, Delivery};
-use crate::bindings::placement::{self, Outside, Placed};
 use crate::bindings::records::{self, Origin, StreamRecord, TriggerData};
 use crate::bindings::state::KeyedState;
 use crate::bindings::writes::{self, Write};
@@ -263,7 +263,7 @@ impl Run {
         let stop = self.stop.clone();
         let function = &self.function;
         let delivery = Delivery {
-            core: &function.core,
+            sender: &function.core.outputs,
             on_refused: &|reason| {
                 function.core.output_refused(&function.app.name, &function.spec.name, reason)
             },
@@ -356,8 +356,8 @@ impl Run {
         }
         let commit = self.owner().make(self.position, next, own);
         let share = placement::share(&commit);
-        if let Err(reason) = placement::check(&commit) {
-            return Ok(Err(GivenUp::TooLarge { reason, share }));
+        if let Err(error) = placement::check(&commit) {
+            return Ok(Err(GivenUp::TooLarge { reason: error.to_string(), share }));
         }
         let poisoned = self.write(&writes, records).await?;
         self.deliver(outside).await?;

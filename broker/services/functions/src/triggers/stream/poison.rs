@@ -11,11 +11,12 @@
 //! A batch with more records than [`RECORDS_MAX`] is one poison record that names their range: the
 //! records themselves stay readable at their offsets for as long as the stream keeps them.
 
+use fleetline_bindings::records::POISON_SOURCE;
 use fleetline_devices::{Emit, EventRow, Op, Property, SystemPropertyRow, endpoints};
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_types::PartitionId;
 
-use crate::bindings::records::{POISON_SOURCE, StreamRecord};
+use crate::bindings::records::StreamRecord;
 use crate::time_format::iso;
 
 /// Records of a batch that become a poison record each; all have to fit into one commit.

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use fleetline_bindings::workflow_outputs::{OutputBinding, OutputOrigin, place_output};
 use fleetline_devices::{DeviceReply, EventRow, SystemPropertyRow, endpoints};
 use fleetline_expression::Value;
-use fleetline_functions::workflow_api::{OutputBinding, OutputOrigin, place_output};
 use fleetline_hub::memory::{MemoryHub, MemoryOptions};
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_runs::{PAGE_MAX, RunFilter, RunHead, RunId, RunStatus};

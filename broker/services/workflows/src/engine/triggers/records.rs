@@ -4,9 +4,10 @@
 
 use std::sync::OnceLock;
 
+use fleetline_bindings::records::{RecordKind, is_sent_by_workflow, record_kind};
+use fleetline_bindings::twins::twin_change;
 use fleetline_expression::Value;
 use fleetline_expression::time::format_ms;
-use fleetline_functions::workflow_api::{RecordKind, is_sent_by_workflow, record_kind, twin_change};
 use fleetline_hub::grid::{GridSource, grid_event};
 use fleetline_routes::{Message, Origin};
 use fleetline_runtime::page::Record;

@@ -1,12 +1,20 @@
-//! Classifies records of the device stream as the triggers of functions do.
+//! Classifies records of the device stream for the triggers of functions and workflows.
 
 use fleetline_batch::RecordView;
 use fleetline_hub::devices::record_origin::{OUTPUT_SOURCE, event_hubs};
 use fleetline_hub::visible::is_hub_event;
 use fleetline_iothub::bag::SystemProperty;
 
-use super::outputs::ORIGIN_PREFIX;
-use crate::bindings::records::{HUB_SOURCES, ORIGIN_PROPERTY, POISON_SOURCE, TWIN_SOURCE};
+/// Takes the place of the app's name in the origin of a workflow's outputs. No function app can have this name.
+pub(crate) const ORIGIN_PREFIX: &str = "$workflow";
+/// The message source of records that a function could not process.
+pub const POISON_SOURCE: &str = "functionPoison";
+/// The property of an output's record that names the app and the function.
+pub const ORIGIN_PROPERTY: &str = "iothub-function";
+/// The message source of twin changes.
+pub const TWIN_SOURCE: &str = "twinChangeEvents";
+/// The message sources of the lifecycle and connection events of devices.
+pub const HUB_SOURCES: [&str; 2] = ["deviceLifecycleEvents", "deviceConnectionStateEvents"];
 
 /// The kind of trigger that gets a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

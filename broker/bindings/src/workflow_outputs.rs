@@ -1,24 +1,17 @@
-//! The output bindings of functions, for the hub actions of workflows. `bindings/outputs.rs` lists their values.
-
-use std::sync::OnceLock;
-use std::time::Duration;
+//! The output bindings of functions, for the hub actions of workflows. `outputs.rs` lists their values.
 
 use bytes::Bytes;
 use fleetline_devices::Op;
 use fleetline_hub::cluster::Cluster;
 use fleetline_settings::definitions::event_hubs::EVENT_HUBS;
 use fleetline_types::PartitionId;
-use tokio::time::Instant;
 
-use crate::bindings::delivery::Delivery;
-use crate::bindings::outputs::Reader;
-use crate::bindings::placement::{Cause, Outside};
-use crate::config::spec::event_hub;
-use crate::ids::number_of;
-use crate::service::Functions;
-
-/// Takes the place of the app's name in the origin of a workflow's outputs. No function app can have this name.
-pub(super) const ORIGIN_PREFIX: &str = "$workflow";
+use crate::InvalidOutput;
+use crate::delivery::RemoteOutputs;
+use crate::hashes::number_of;
+use crate::outputs::Reader;
+use crate::placement::{Cause, event_hub};
+use crate::records::ORIGIN_PREFIX;
 
 /// An output binding.
 #[derive(Clone, Copy, Debug)]
@@ -63,28 +56,6 @@ pub struct PlacedOutput {
     pub remote: RemoteOutputs,
 }
 
-/// Outputs for [`Functions::deliver_outputs`].
-#[derive(Clone, Debug)]
-pub struct RemoteOutputs(Vec<Outside>);
-
-impl RemoteOutputs {
-    /// Whether there is nothing to deliver.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-}
-
-/// Why an output wasn't delivered.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum OutputError {
-    /// The hub rejected an output. The other outputs were delivered.
-    #[error("{0}")]
-    Refused(String),
-    /// The hub didn't answer in time, so the outcome is unknown.
-    #[error("{0}")]
-    Unavailable(String),
-}
-
 /// Parses the JSON value of an output, which may be a list. This call does no I/O.
 ///
 /// # Errors
@@ -94,7 +65,7 @@ pub fn place_output(
     binding: OutputBinding<'_>,
     json: Bytes,
     origin: OutputOrigin<'_>,
-) -> Result<PlacedOutput, String> {
+) -> Result<PlacedOutput, InvalidOutput> {
     let devices = cluster.devices();
     let settings = devices.settings();
     let hub = settings.host_name.split('.').next().unwrap_or_default();
@@ -125,30 +96,4 @@ pub fn place_output(
     };
     let placed = cause.place(reader.read_json(json)?)?;
     Ok(PlacedOutput { changes: placed.own, remote: RemoteOutputs(placed.outside) })
-}
-
-impl Functions {
-    /// Delivers outputs in order, at least once each. Waits up to `patience` for a partition without a leader.
-    ///
-    /// # Errors
-    /// When the hub rejects an output or doesn't answer.
-    pub async fn deliver_outputs(
-        &self,
-        outputs: RemoteOutputs,
-        patience: Duration,
-    ) -> Result<(), OutputError> {
-        let started = Instant::now();
-        let refusal = OnceLock::new();
-        let appender = self.appenders.lock().pop().unwrap_or_default();
-        let delivery = Delivery {
-            core: &self.core,
-            on_refused: &|reason| drop(refusal.set(reason.to_owned())),
-            appender: &appender,
-            must_stop: &|| started.elapsed() >= patience,
-        };
-        let delivered = delivery.all(outputs.0).await;
-        self.appenders.lock().push(appender);
-        delivered.map_err(|error| OutputError::Unavailable(error.to_string()))?;
-        refusal.into_inner().map_or(Ok(()), |reason| Err(OutputError::Refused(reason)))
-    }
 }

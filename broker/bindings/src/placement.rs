@@ -1,4 +1,4 @@
-//! Decides whether an output is part of the commit in the function's own partition, or is delivered before that
+//! Decides whether an output is part of the commit in the caller's own partition, or is delivered before that
 //! commit.
 //!
 //! | effect | own partition's device | another partition's |
@@ -24,10 +24,10 @@ use fleetline_settings::definitions::event_hubs::KeyHash;
 use fleetline_types::key_hash::azure_partition;
 use fleetline_types::{PartitionId, partition_of_key};
 
-use crate::bindings::outputs::{CommandEffect, Effect, EventEffect, TwinEffect};
-use crate::bindings::records::ORIGIN_PROPERTY;
-use crate::config::spec::event_hub;
+use crate::InvalidOutput;
 use crate::mqtt_api::TopicMessage;
+use crate::outputs::{CommandEffect, Effect, EventEffect, TwinEffect};
+use crate::records::ORIGIN_PROPERTY;
 use crate::signalr_api::{Destination, GroupAction};
 
 /// The bytes that are reserved for a commit's own fields.
@@ -37,23 +37,36 @@ const SHARED_BATCH_BYTES: usize = 512 << 10;
 
 /// An output that is delivered outside the commit.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Outside {
+pub enum Outside {
+    /// A change of a twin or of a command queue.
     Change(PartitionId, Box<Op>),
+    /// A record for the device stream.
     Append(PartitionId, Box<EventRow>),
     /// Records for a partition of a named stream, which are appended as one batch.
     Batch {
+        /// The partition.
         partition: PartitionId,
+        /// The records.
         rows: Vec<EventRow>,
+        /// Their encoded size.
         bytes: usize,
     },
+    /// A call of a method of SignalR clients.
     Message {
+        /// The SignalR hub.
         hub: String,
+        /// The clients.
         destination: Destination,
+        /// The method.
         target: String,
+        /// A JSON array.
         arguments: bytes::Bytes,
     },
+    /// A change of SignalR groups.
     Group {
+        /// The SignalR hub.
         hub: String,
+        /// The change.
         action: GroupAction,
     },
     /// An MQTT message, deduplicated by this name.
@@ -62,30 +75,38 @@ pub(crate) enum Outside {
 
 /// The outputs by where they are applied. Each list keeps the function's order.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Placed {
-    pub(crate) own: Vec<Op>,
-    pub(crate) outside: Vec<Outside>,
+pub struct Placed {
+    /// The changes for the caller's commit.
+    pub own: Vec<Op>,
+    /// The outputs that are delivered before that commit.
+    pub outside: Vec<Outside>,
 }
 
 /// The invocation that produced the outputs.
 #[derive(Clone, Debug)]
-pub(crate) struct Cause<'a> {
-    pub(crate) partitions: u32,
-    pub(crate) key_hash: KeyHash,
+pub struct Cause<'a> {
+    /// The number of device partitions.
+    pub partitions: u32,
+    /// How partition keys are mapped to partitions.
+    pub key_hash: KeyHash,
     /// The device partition that will commit, if any.
-    pub(crate) own: Option<PartitionId>,
+    pub own: Option<PartitionId>,
     /// The app's named streams by their names in lower case. A deleted stream has no definition.
-    pub(crate) streams: &'a [(&'a str, Option<NamedStream>)],
+    pub streams: &'a [(&'a str, Option<NamedStream>)],
     /// Selects the partition of a named stream for records without a key.
-    pub(crate) spread: u32,
-    pub(crate) app: &'a str,
-    pub(crate) function: &'a str,
-    pub(crate) invocation: &'a str,
+    pub spread: u32,
+    /// The app's name.
+    pub app: &'a str,
+    /// The function's name.
+    pub function: &'a str,
+    /// The ID from which message IDs are derived.
+    pub invocation: &'a str,
     /// The device of all records of the invocation, if they have the same device.
-    pub(crate) device: Option<&'a str>,
+    pub device: Option<&'a str>,
     /// The hub's name.
-    pub(crate) hub: &'a str,
-    pub(crate) now_ms: u64,
+    pub hub: &'a str,
+    /// The time, in milliseconds since 1970.
+    pub now_ms: u64,
 }
 
 impl Cause<'_> {
@@ -93,7 +114,7 @@ impl Cause<'_> {
     ///
     /// # Errors
     /// This output can never be applied: it is too large, or the hub rejects its form.
-    pub(crate) fn place(&self, effects: Vec<Effect>) -> Result<Placed, String> {
+    pub fn place(&self, effects: Vec<Effect>) -> Result<Placed, InvalidOutput> {
         let mut placed = Placed::default();
         for (number, effect) in effects.into_iter().enumerate() {
             match effect {
@@ -124,9 +145,9 @@ impl Cause<'_> {
         partition_of_key(device.as_bytes(), self.partitions)
     }
 
-    fn put(&self, placed: &mut Placed, at: PartitionId, op: Op) -> Result<(), String> {
+    fn put(&self, placed: &mut Placed, at: PartitionId, op: Op) -> Result<(), InvalidOutput> {
         let command = DeviceCommand::new(op);
-        command.check().map_err(|error| error.to_string())?;
+        command.check()?;
         let Some(op) = command.op else { return Ok(()) };
         if self.own == Some(at) {
             placed.own.push(op)
@@ -136,11 +157,11 @@ impl Cause<'_> {
         Ok(())
     }
 
-    fn put_event(&self, placed: &mut Placed, event: EventEffect, number: usize) -> Result<(), String> {
+    fn put_event(&self, placed: &mut Placed, event: EventEffect, number: usize) -> Result<(), InvalidOutput> {
         if let Some((name, stream)) =
             self.streams.iter().find(|(name, _)| name.eq_ignore_ascii_case(event.hub.trim()))
         {
-            let stream = stream.as_ref().ok_or_else(|| format!("the stream {name:?} doesn't exist"))?;
+            let stream = stream.as_ref().ok_or_else(|| InvalidOutput::UnknownStream((*name).to_owned()))?;
             return self.put_in_stream(placed, stream, event, number);
         }
         let at = match (&event.device, &event.partition_key) {
@@ -152,7 +173,7 @@ impl Cause<'_> {
             event.device.as_deref().or(event.partition_key.as_deref()).or(self.device).map(str::to_owned);
         let row = self.event_row(event, named, number, false);
         let op = DeviceCommand::new(Op::Emit(Emit { event: row.clone() }));
-        op.check().map_err(|error| error.to_string())?;
+        op.check()?;
         let at = at.unwrap_or_else(|| self.of_device(&row.device));
         if self.own == Some(at) {
             placed.own.extend(op.op)
@@ -168,7 +189,7 @@ impl Cause<'_> {
         stream: &NamedStream,
         event: EventEffect,
         number: usize,
-    ) -> Result<(), String> {
+    ) -> Result<(), InvalidOutput> {
         let key =
             event.device.as_deref().or(event.partition_key.as_deref()).or(self.device).map(str::to_owned);
         let index = match &key {
@@ -177,9 +198,7 @@ impl Cause<'_> {
         };
         let at = PartitionId::of_stream(stream.number, index);
         let row = self.event_row(event, key, number, true);
-        DeviceCommand::new(Op::Emit(Emit { event: row.clone() }))
-            .check()
-            .map_err(|error| error.to_string())?;
+        DeviceCommand::new(Op::Emit(Emit { event: row.clone() })).check()?;
         let size = prost::Message::encoded_len(&row);
         // A record may overtake records for other partitions, but no other kind of output.
         for output in placed.outside.iter_mut().rev() {
@@ -243,13 +262,13 @@ impl Cause<'_> {
         }
     }
 
-    fn send_command(&self, command: CommandEffect, number: usize) -> Result<Op, String> {
+    fn send_command(&self, command: CommandEffect, number: usize) -> Result<Op, InvalidOutput> {
         let ack = match command.ack.unwrap_or_default().to_ascii_lowercase().as_str() {
             "" | "none" => AckMode::None,
             "positive" => AckMode::Positive,
             "negative" => AckMode::Negative,
             "full" => AckMode::Full,
-            other => return Err(format!("ack {other} must be none, positive, negative or full")),
+            other => return Err(InvalidOutput::UnknownAck(other.to_owned())),
         };
         let message_id = command.message_id.unwrap_or_else(|| format!("{}-{number}", self.invocation));
         let texts = [
@@ -277,6 +296,17 @@ impl Cause<'_> {
     }
 }
 
+/// The event hub that a binding names, or `None` for the hub's own stream, whose name is `own`. Unless it is a named
+/// stream, its records are in the device stream, and the name only separates what functions write for each other.
+pub fn event_hub(name: &str, own: &str) -> Option<String> {
+    let name = name.trim().to_ascii_lowercase();
+    let is_stream = name.is_empty()
+        || name == "messages/events"
+        || name.starts_with("iothub-ehub-")
+        || name.eq_ignore_ascii_case(own);
+    (!is_stream).then_some(name)
+}
+
 fn patch_twin(twin: TwinEffect) -> Op {
     Op::PatchTwin(PatchTwin {
         key: DeviceKey { device: twin.device, module: twin.module },
@@ -288,36 +318,31 @@ fn patch_twin(twin: TwinEffect) -> Op {
 }
 
 /// Whether this many changes with this many bytes fit into one commit.
-pub(crate) fn fits(count: usize, bytes: usize) -> bool {
+pub fn fits(count: usize, bytes: usize) -> bool {
     count <= limits::BULK_MAX && bytes + COMMIT_SPARE <= limits::COMMIT_BYTES_MAX
 }
 
 /// An upper limit for the size of a change in a commit.
-pub(crate) fn size(op: &Op) -> usize {
+pub fn size(op: &Op) -> usize {
     // The tag and length of two nested fields.
     prost::Message::encoded_len(&DeviceCommand::new(op.clone())) + 16
 }
 
 /// The fraction of a commit's limits that is used; more than 1 if it doesn't fit.
-pub(crate) fn share(commit: &Commit) -> f64 {
+pub fn share(commit: &Commit) -> f64 {
     let count = commit.changes.ops.len() as f64 / limits::BULK_MAX as f64;
     let bytes = prost::Message::encoded_len(commit) + COMMIT_SPARE;
     count.max(bytes as f64 / limits::COMMIT_BYTES_MAX as f64)
 }
 
 /// Checks a commit against its limits.
-pub(crate) fn check(commit: &Commit) -> Result<(), String> {
-    let ops = &commit.changes.ops;
-    if !fits(ops.len(), prost::Message::encoded_len(commit)) {
-        return Err(format!(
-            "the effects are {} changes of {} bytes, and at most {} of {} bytes fit into one commit",
-            ops.len(),
-            prost::Message::encoded_len(commit),
-            limits::BULK_MAX,
-            limits::COMMIT_BYTES_MAX
-        ));
+pub fn check(commit: &Commit) -> Result<(), InvalidOutput> {
+    let changes = commit.changes.ops.len();
+    let bytes = prost::Message::encoded_len(commit);
+    if !fits(changes, bytes) {
+        return Err(InvalidOutput::CommitTooLarge { changes, bytes });
     }
-    commit.check().map_err(|error| error.to_string())
+    Ok(commit.check()?)
 }
 
 #[cfg(test)]
@@ -446,7 +471,7 @@ mod tests {
         let names: Vec<&str> = rows[0].properties.iter().map(|property| property.name.as_str()).collect();
         assert_eq!(names, ["iothub-connection-device-id", ORIGIN_PROPERTY]);
         assert_eq!(
-            cause.place(vec![to("deleted", None)]).unwrap_err(),
+            cause.place(vec![to("deleted", None)]).unwrap_err().to_string(),
             "the stream \"deleted\" doesn't exist"
         );
     }

@@ -5,19 +5,22 @@
 //! and a busy SignalR hub must not block a partition.
 
 use std::collections::HashMap;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
 use fleetline_devices::EventRow;
-use fleetline_hub::devices::hub::AskError;
-use fleetline_hub::stream::HubError;
+use fleetline_hub::cluster::Cluster;
+use fleetline_hub::devices::hub::{AskError, DeviceHub};
+use fleetline_hub::stream::{Hub, HubError};
 use fleetline_runtime::retry::is_transient;
 use fleetline_types::{Backoff, PartitionId, ProducerId, TimestampMs};
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
-use crate::bindings::placement::Outside;
-use crate::context::Core;
-use crate::signalr_api::RealtimeError;
+use crate::mqtt_api::TopicsOut;
+use crate::placement::Outside;
+use crate::signalr_api::{RealtimeError, RealtimeOut};
 
 /// The delays between attempts.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -33,37 +36,109 @@ const EPOCH: u32 = 1;
 /// invocation at a time. A batch that is resent after a lost answer has the same sequence number, and is stored once.
 /// A repeated invocation uses a new producer, so its records are never discarded as duplicates.
 #[derive(Default)]
-pub(crate) struct Appender {
+pub struct Appender {
     /// The producer of each partition, with its next sequence number.
     producers: Mutex<HashMap<PartitionId, Producer>>,
 }
 
 /// Why not all outputs were delivered.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum DeliveryError {
+pub enum DeliveryError {
     /// The caller has to stop.
     #[error("stopped while the hub did not answer: {0}")]
     Stopped(String),
 }
 
+/// Outputs for [`OutputSender::send`].
+#[derive(Clone, Debug)]
+pub struct RemoteOutputs(pub(crate) Vec<Outside>);
+
+impl RemoteOutputs {
+    /// Whether there is nothing to deliver.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// Why an output wasn't delivered.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OutputError {
+    /// The hub rejected an output. The other outputs were delivered.
+    #[error("{0}")]
+    Refused(String),
+    /// The hub didn't answer in time, so the outcome is unknown.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+/// The destinations of outputs on one node.
+pub struct OutputSender {
+    hub: Arc<dyn Hub>,
+    devices: Arc<dyn DeviceHub>,
+    realtime: Arc<dyn RealtimeOut>,
+    topics: OnceLock<Arc<dyn TopicsOut>>,
+    /// Idle appenders for [`OutputSender::send`]. The pool grows to the peak concurrency.
+    appenders: parking_lot::Mutex<Vec<Appender>>,
+}
+
+impl OutputSender {
+    /// A sender that refuses MQTT messages until [`OutputSender::publish_to`] is called.
+    pub fn new(cluster: &dyn Cluster, realtime: Arc<dyn RealtimeOut>) -> OutputSender {
+        OutputSender {
+            hub: cluster.hub(),
+            devices: cluster.devices(),
+            realtime,
+            topics: OnceLock::new(),
+            appenders: parking_lot::Mutex::default(),
+        }
+    }
+
+    /// Sets where MQTT messages are published. Only the first call has an effect.
+    pub fn publish_to(&self, topics: Arc<dyn TopicsOut>) {
+        drop(self.topics.set(topics));
+    }
+
+    /// Delivers outputs in order, at least once each. Waits up to `timeout` for a partition without a leader.
+    ///
+    /// # Errors
+    /// When the hub rejects an output or doesn't answer.
+    pub async fn send(&self, outputs: RemoteOutputs, timeout: Duration) -> Result<(), OutputError> {
+        let started = Instant::now();
+        let refusal = OnceLock::new();
+        let appender = self.appenders.lock().pop().unwrap_or_default();
+        let delivery = Delivery {
+            sender: self,
+            on_refused: &|reason| drop(refusal.set(reason.to_owned())),
+            appender: &appender,
+            must_stop: &|| started.elapsed() >= timeout,
+        };
+        let delivered = delivery.all(outputs.0).await;
+        self.appenders.lock().push(appender);
+        delivered.map_err(|error| OutputError::Unavailable(error.to_string()))?;
+        refusal.into_inner().map_or(Ok(()), |reason| Err(OutputError::Refused(reason)))
+    }
+}
+
 /// Delivers outputs outside a commit.
-pub(crate) struct Delivery<'a> {
-    pub(crate) core: &'a Core,
+pub struct Delivery<'a> {
+    /// The destinations.
+    pub sender: &'a OutputSender,
     /// Gets the reason for each output that the hub rejects.
-    pub(crate) on_refused: &'a (dyn Fn(&str) + Send + Sync),
-    pub(crate) appender: &'a Appender,
+    pub on_refused: &'a (dyn Fn(&str) + Send + Sync),
+    /// The producer of the records.
+    pub appender: &'a Appender,
     /// Checked between attempts.
-    pub(crate) must_stop: &'a (dyn Fn() -> bool + Send + Sync),
+    pub must_stop: &'a (dyn Fn() -> bool + Send + Sync),
 }
 
 impl Delivery<'_> {
     /// Delivers the outputs in order.
-    pub(crate) async fn all(&self, effects: Vec<Outside>) -> Result<(), DeliveryError> {
+    pub async fn all(&self, effects: Vec<Outside>) -> Result<(), DeliveryError> {
         for effect in effects {
             match effect {
                 Outside::Change(partition, op) => {
                     let ask = || async {
-                        match self.core.devices.change(partition, (*op).clone()).await {
+                        match self.sender.devices.change(partition, (*op).clone()).await {
                             Ok(_) => Ok(()),
                             Err(AskError::Refused(reply)) => Err(HubError::Invalid(reply.text)),
                             Err(AskError::Hub(error)) => Err(error),
@@ -79,13 +154,13 @@ impl Delivery<'_> {
                 Outside::Batch { partition, rows, .. } => self.append(partition, &rows).await?,
                 Outside::Message { hub, destination, target, arguments } => {
                     self.realtime(|| {
-                        self.core.realtime.send(&hub, destination.clone(), &target, arguments.clone())
+                        self.sender.realtime.send(&hub, destination.clone(), &target, arguments.clone())
                     })
                     .await;
                 }
                 Outside::Publish(once, message) => {
                     let ask = || async {
-                        match self.core.topics.get() {
+                        match self.sender.topics.get() {
                             Some(topics) => topics.publish(&once, &message).await,
                             None => {
                                 Err(HubError::Invalid("MQTT topics aren't available on this node".to_owned()))
@@ -97,7 +172,7 @@ impl Delivery<'_> {
                     }
                 }
                 Outside::Group { hub, action } => {
-                    self.realtime(|| self.core.realtime.group(&hub, action.clone())).await;
+                    self.realtime(|| self.sender.realtime.group(&hub, action.clone())).await;
                 }
             }
         }
@@ -115,7 +190,7 @@ impl Delivery<'_> {
                 self.refused("the record is too large for a batch");
                 break;
             };
-            let ask = || async { self.core.hub.append(partition, batch.clone()).await.map(drop) };
+            let ask = || async { self.sender.hub.append(partition, batch.clone()).await.map(drop) };
             match self.until_answered(ask).await? {
                 Ok(()) => producer.first_sequence += rows.len() as u64,
                 // The partition forgets producers that have been idle for long.
@@ -132,8 +207,10 @@ impl Delivery<'_> {
     }
 
     fn new_producer(&self) -> Producer {
+        let mut random = [0; 8];
+        self.sender.devices.random(&mut random);
         // 0 and the highest number are reserved.
-        let id = self.core.random_number().clamp(1, u64::MAX - 1);
+        let id = u64::from_le_bytes(random).clamp(1, u64::MAX - 1);
         Producer { id: ProducerId(id), epoch: EPOCH, first_sequence: 0 }
     }
 

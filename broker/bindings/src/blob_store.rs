@@ -1,7 +1,7 @@
 //! Blobs, such as the archives of apps, stored in chunks as documents of a partition.
 //!
 //! ```text
-//! fn/a/<sha256>-<8 hex digits>/<number of the part, 4 digits>     at most 60 KiB each
+//! <table>/<sha256>-<8 hex digits>/<number of the part, 4 digits>     at most 60 KiB each
 //! ```
 //!
 //! A blob of more than 10,000 chunks, which needs feature level 3, has more digits in all its numbers, so that they sort.
@@ -10,25 +10,28 @@
 //! deleting it can't affect a concurrent deployment of the same bytes. Reads are verified against the hash. An
 //! interrupted deployment leaves unreferenced chunks, which [`BlobStore::remove_orphans`] deletes.
 
-use std::path::Path;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use fleetline_hub::devices::hub::DeviceHub;
+use data_encoding::HEXLOWER;
+use fleetline_hub::devices::hub::{AskError, DeviceHub};
 use fleetline_hub::stream::HubError;
+use fleetline_runtime::Table;
 use fleetline_runtime::retry::retry;
-use fleetline_runtime::{Codec, Table};
 use fleetline_types::{PartitionId, partition_of_key};
 use futures::stream::{self, BoxStream, FuturesUnordered};
 use futures::{StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use super::archive_file::ArchiveFile;
-use crate::error::FunctionsError;
-use crate::ids::{hex, sha256_hex};
-use crate::options::{CHUNK_BYTES, CHUNKS_AT_ONCE, REQUEST_RETRIES};
+use crate::hashes::sha256_hex;
 
+/// The size of a chunk. A document has at most 64 KiB.
+const CHUNK_BYTES: usize = 60 << 10;
+/// The chunks that are read at a time. An answer between nodes has at most 4 MiB.
+const CHUNKS_AT_ONCE: usize = 32;
+/// How often a request is repeated, which lasts through a leader election.
+const REQUEST_RETRIES: u32 = 20;
 /// The chunks that are written concurrently.
 const WRITES_AT_ONCE: usize = 16;
 /// The time limit for storing a blob. It is shorter than [`ORPHAN_AGE_MS`].
@@ -36,10 +39,33 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(45 * 60);
 /// The age at which an unreferenced archive is deleted. It exceeds the duration of any deployment.
 const ORPHAN_AGE_MS: u64 = 60 * 60 * 1000;
 
-/// The chunks of all blobs, by `<blob ID>/<chunk number>`.
-pub(crate) const CHUNKS: Table<Bytes> = Table::new("fn/a/", Codec::RAW);
-/// The archives and the metadata of function apps.
-pub(crate) const APP_BLOBS: BlobStore = BlobStore::new(CHUNKS);
+/// Why a blob can't be stored or read.
+#[derive(Debug, thiserror::Error)]
+pub enum BlobError {
+    /// The blob isn't what was stored.
+    #[error("the archive of app {app} is damaged: {reason}")]
+    Damaged {
+        /// The app that owns the blob.
+        app: String,
+        /// The damage.
+        reason: String,
+    },
+    /// The cluster did not do it, or its outcome is unknown.
+    #[error(transparent)]
+    Hub(#[from] HubError),
+    /// The content to store can't be read.
+    #[error("the content can't be read: {0}")]
+    Source(#[from] std::io::Error),
+}
+
+impl From<AskError> for BlobError {
+    fn from(error: AskError) -> BlobError {
+        match error {
+            AskError::Hub(error) => BlobError::Hub(error),
+            AskError::Refused(reply) => BlobError::Hub(HubError::Invalid(reply.text)),
+        }
+    }
+}
 
 /// A blob's ID, with its expected hash and size.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,11 +93,15 @@ impl BlobRef {
         format!("{}/{number:0digits$}", self.id)
     }
 
-    fn verify(&self, app: &str, sha256: &str) -> Result<(), FunctionsError> {
+    /// Compares the hash of the content that was read with the expected hash.
+    ///
+    /// # Errors
+    /// When they differ.
+    pub fn verify(&self, app: &str, sha256: &str) -> Result<(), BlobError> {
         if sha256 == self.sha256 {
             Ok(())
         } else {
-            Err(FunctionsError::Damaged { app: app.to_owned(), reason: "its hash doesn't match".to_owned() })
+            Err(BlobError::Damaged { app: app.to_owned(), reason: "its hash doesn't match".to_owned() })
         }
     }
 }
@@ -92,30 +122,25 @@ impl BlobStore {
     ///
     /// # Errors
     /// When the cluster doesn't answer.
-    pub async fn put(self, devices: &dyn DeviceHub, bytes: &Bytes) -> Result<BlobRef, FunctionsError> {
-        self.store(devices, sha256_hex(bytes), bytes.len() as u64, std::io::Cursor::new(bytes.clone())).await
+    pub async fn put(self, devices: &dyn DeviceHub, bytes: &Bytes) -> Result<BlobRef, BlobError> {
+        self.put_from(devices, sha256_hex(bytes), bytes.len() as u64, std::io::Cursor::new(bytes.clone()))
+            .await
     }
 
-    /// Stores an archive, with only a few chunks in memory.
-    pub(crate) async fn put_file(
-        self,
-        devices: &dyn DeviceHub,
-        file: &mut ArchiveFile,
-    ) -> Result<BlobRef, FunctionsError> {
-        let content = file.open().await?;
-        self.store(devices, file.sha256.clone(), file.size, content).await
-    }
-
-    async fn store(
+    /// Stores content with this hash and size, with only a few chunks in memory.
+    ///
+    /// # Errors
+    /// When the content can't be read, or the cluster doesn't answer.
+    pub async fn put_from(
         self,
         devices: &dyn DeviceHub,
         sha256: String,
         size: u64,
         content: impl AsyncRead + Unpin,
-    ) -> Result<BlobRef, FunctionsError> {
+    ) -> Result<BlobRef, BlobError> {
         let mut random = [0; 4];
         devices.random(&mut random);
-        let blob = BlobRef { id: format!("{sha256}-{}", hex(&random)), sha256, size };
+        let blob = BlobRef { id: format!("{sha256}-{}", HEXLOWER.encode(&random)), sha256, size };
         let error =
             match tokio::time::timeout(STORE_TIMEOUT, self.write_chunks(devices, &blob, content)).await {
                 Ok(Ok(())) => None,
@@ -134,7 +159,7 @@ impl BlobStore {
         devices: &dyn DeviceHub,
         blob: &BlobRef,
         mut content: impl AsyncRead + Unpin,
-    ) -> Result<(), FunctionsError> {
+    ) -> Result<(), BlobError> {
         let partition = blob.partition(devices);
         let mut writes = FuturesUnordered::new();
         for number in 0..blob.chunks() {
@@ -159,40 +184,22 @@ impl BlobStore {
     ///
     /// # Errors
     /// When the blob is missing or damaged, or the cluster doesn't answer.
-    pub async fn get(
-        self,
-        devices: &dyn DeviceHub,
-        app: &str,
-        blob: &BlobRef,
-    ) -> Result<Bytes, FunctionsError> {
+    pub async fn get(self, devices: &dyn DeviceHub, app: &str, blob: &BlobRef) -> Result<Bytes, BlobError> {
         let bytes: BytesMut = self.read_pages(devices, app, blob).try_collect().await?;
         blob.verify(app, &sha256_hex(&bytes))?;
         Ok(bytes.freeze())
     }
 
-    /// Downloads a blob into a temporary file in `scratch`, and checks it.
-    pub(crate) async fn get_file(
-        self,
-        devices: &dyn DeviceHub,
-        app: &str,
-        blob: &BlobRef,
-        scratch: &Path,
-    ) -> Result<ArchiveFile, FunctionsError> {
-        let file = ArchiveFile::receive(scratch, blob.size, self.read_pages(devices, app, blob)).await?;
-        blob.verify(app, &file.sha256)?;
-        Ok(file)
-    }
-
-    /// The unverified content of a blob, [`CHUNKS_AT_ONCE`] chunks at a time.
-    fn read_pages<'a>(
+    /// The unverified content of a blob, a few chunks at a time. Check it with [`BlobRef::verify`].
+    pub fn read_pages<'a>(
         self,
         devices: &'a dyn DeviceHub,
         app: &'a str,
         blob: &'a BlobRef,
-    ) -> BoxStream<'a, Result<Bytes, FunctionsError>> {
+    ) -> BoxStream<'a, Result<Bytes, BlobError>> {
         let scan = self.chunks.scan(devices, blob.partition(devices), &format!("{}/", blob.id));
         let scan = scan.page_size(CHUNKS_AT_ONCE as u32).retries(REQUEST_RETRIES);
-        let missing = move |number: u64| FunctionsError::Damaged {
+        let missing = move |number: u64| BlobError::Damaged {
             app: app.to_owned(),
             reason: format!("part {number} of {} is missing", blob.chunks()),
         };
@@ -255,7 +262,7 @@ impl BlobStore {
 }
 
 /// Deletes the documents whose keys start with `prefix`. Gives up if the partition doesn't answer.
-pub(crate) async fn remove_below(
+pub async fn remove_below(
     devices: &dyn DeviceHub,
     table: Table<Bytes>,
     partition: PartitionId,

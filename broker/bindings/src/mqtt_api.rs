@@ -1,4 +1,4 @@
-//! The interface through which functions publish MQTT messages. Functions read MQTT messages from the stream.
+//! The interface through which outputs publish MQTT messages. Triggers read MQTT messages from the stream.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -15,7 +15,7 @@ pub struct TopicMessage {
     pub payload: Bytes,
 }
 
-/// The MQTT broker, as function apps see it.
+/// The MQTT broker, as function apps and workflows see it.
 #[async_trait]
 pub trait TopicsOut: Send + Sync + 'static {
     /// Publishes a message. Messages with the same `once` are stored only once.
