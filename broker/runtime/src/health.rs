@@ -1,12 +1,11 @@
 //! Health issues of services. A service returns them from [`Service::health_issues`](crate::Service::health_issues), and the
-//! node adds them to its own.
+//! node adds them to its own. For work that keeps failing, use [`Outages`], which also writes the log line and the metric.
 
 mod outages;
 
 pub use fleetline_health::{Finding, State};
-use fleetline_types::NodeId;
 
-pub use self::outages::{FORGOTTEN_AFTER, Outages};
+pub use self::outages::{Attempts, Description, Outages};
 
 /// An issue that degrades the whole hub. `subject` tells issues with the same `id` apart, and `todo` is the remedy.
 pub fn issue(id: &str, subject: &str, what: impl Into<String>, todo: impl Into<String>) -> Finding {
@@ -21,11 +20,12 @@ pub fn issue(id: &str, subject: &str, what: impl Into<String>, todo: impl Into<S
     }
 }
 
-/// The issues of a node that tells clients to try their logins again. The subjects of `outages` are kinds of clients.
-pub fn logins_deferred(outages: &Outages, node: NodeId) -> Vec<Finding> {
-    outages.issues(|clients, reason| {
-        let what = format!("{clients} are told to try their logins again: {reason}");
-        let todo = "resolve the other health issues first; if there are none, add CPU, memory or nodes";
-        Finding { node: Some(node.0), ..issue("logins-deferred", clients, what, todo) }
+/// The outages of a node that tells clients to try their logins again. Their subjects are kinds of clients.
+pub const fn logins_deferred() -> Outages {
+    Outages::new("logins-deferred", |clients, reason| {
+        Description::new(
+            format!("{clients} are told to try their logins again: {reason}"),
+            "resolve the other health issues first; if there are none, add CPU, memory or nodes",
+        )
     })
 }

@@ -12,7 +12,7 @@
 //! | [`settings`] | follow a hub setting |
 //! | [`resources`] | offer a section of the hub file, whose entries [`ownership`] tracks |
 //! | [`scheme`] | write links with the scheme that an HTTP client has used |
-//! | [`health`] | report a health issue |
+//! | [`health`] | report a health issue, or work that keeps failing |
 //! | [`audit`] | read the replicated audit log |
 //! | [`outbound`] | call systems outside the hub |
 //!

@@ -255,6 +255,7 @@ pub const DEFINITIONS: &[Definition] = &[
     gauge("fleetline_routing_parked_messages", Unit::Count, "The most parked messages that one endpoint has in one partition that this node leads"),
     gauge("fleetline_routing_parked_messages_max", Unit::Count, "Limit on the parked messages of an endpoint in a partition; the endpoint stops in that partition"),
     counter("fleetline_routing_parked_total", Unit::Count, "Messages that were parked for a later attempt or as dead letters, by endpoint"),
+    counter("fleetline_service_failures_total", Unit::Count, "Failed attempts of work that causes a health issue if it keeps failing, by the ID of that issue"),
     counter("fleetline_sessions_left_open_total", Unit::Count, "Closed device sessions that could not be reported to the partition leader in time"),
     gauge("fleetline_state_bytes", Unit::Bytes, "Size of the state store on disk"),
     gauge("fleetline_state_unflushed_bytes", Unit::Bytes, "Bytes written to the state store since its last flush"),

@@ -84,6 +84,7 @@ const LABELED: &[(&str, &[Values])] = &[
     ("fleetline_routing_lost_total", &[]),
     ("fleetline_routing_matched_total", &[]),
     ("fleetline_routing_parked_total", &[]),
+    ("fleetline_service_failures_total", &[]),
     ("fleetline_topics_refused_total", &[("what", "publish subscribe")]),
     ("fleetline_upload_refused_total", &[("reason", "device total writers")]),
     ("fleetline_workflow_records_missed_total", &[]),

@@ -5,9 +5,8 @@
 
 use std::time::Duration;
 
-use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::HubError;
-use fleetline_runtime::health::Outages;
+use fleetline_runtime::health::{Outages, logins_deferred};
 use fleetline_types::PartitionId;
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -31,7 +30,7 @@ const SCAN_INTERVALS: (Duration, Duration) = (Duration::from_millis(5), Duration
 const RETRY_AFTER_MS: u64 = 1000;
 
 /// The deferred logins of this process, for the health report.
-pub(crate) static DEFERRED_LOGINS: Outages = Outages::new();
+pub(crate) static DEFERRED_LOGINS: Outages = logins_deferred();
 
 /// The limits of one node.
 pub(super) struct LoginLimit {
@@ -147,17 +146,13 @@ fn refuse(partition: PartitionId, reason: &'static str) -> HubError {
 
 /// Counts and logs a login that must be repeated.
 pub(super) fn report(partition: PartitionId, reason: &'static str) {
-    static LOG: LogLimit = LogLimit::new();
     metrics::counter!("fleetline_gateway_logins_deferred_total", "reason" => reason).increment(1);
     let cause = match reason {
         "memory" => "the node is close to its memory limit",
         "unavailable" => "their partition doesn't answer",
         _ => "too many devices are logging in",
     };
-    DEFERRED_LOGINS.failed("devices", cause);
-    if let Some(suppressed) = LOG.allow(reason) {
-        tracing::warn!(%partition, reason, suppressed, "a device was told to try its login again");
-    }
+    DEFERRED_LOGINS.failed("devices", format_args!("{cause} (partition {partition})"));
 }
 
 #[cfg(test)]
@@ -170,7 +165,7 @@ mod tests {
     async fn a_deferred_login_becomes_a_health_issue() {
         report(PartitionId(0), "memory");
         tokio::time::advance(Duration::from_secs(15)).await;
-        let issues = fleetline_runtime::health::logins_deferred(&DEFERRED_LOGINS, fleetline_types::NodeId(1));
+        let issues = DEFERRED_LOGINS.issues();
         assert_eq!(issues.iter().map(|issue| issue.id.as_str()).collect::<Vec<_>>(), ["logins-deferred"]);
     }
 

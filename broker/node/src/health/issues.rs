@@ -223,7 +223,7 @@ impl Health {
         found.extend(crate::health::snapshot_space::finding(&self.driver));
         found.extend(crate::memory::health_issue(self.sizes, this, partitions.len()));
         found.extend(budgets::is_under_pressure().then(|| fleetline_health::memory_pressure(this)));
-        found.extend(fleetline_runtime::health::logins_deferred(&DEFERRED_LOGINS, this));
+        found.extend(DEFERRED_LOGINS.issues_of_node(this));
         found.extend(retained_messages::findings(&self.hosting, this));
         found.extend(crate::health::consumer_groups::findings(&self.hosting, &self.control.streams(), this));
         found.extend(self.short_keys.findings(&self.control, this));

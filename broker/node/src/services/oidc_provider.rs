@@ -10,7 +10,7 @@ use fleetline_access::oidc::check_provider;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::outbound;
 use fleetline_runtime::Service;
-use fleetline_runtime::health::{Finding, Outages, issue};
+use fleetline_runtime::health::{Description, Finding, Outages};
 
 /// The pause between two checks. With the request's timeout and the grace period, an outage is reported within 30 seconds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -25,7 +25,15 @@ pub(super) struct OidcProvider {
 
 impl OidcProvider {
     pub(super) fn new(cluster: Arc<dyn Cluster>) -> Arc<OidcProvider> {
-        Arc::new(OidcProvider { cluster, outages: Outages::new() })
+        let outages = Outages::new("oidc-unreachable", |_, reason| {
+            Description::new(
+                format!(
+                    "the OIDC provider can't be reached, so sign-ins and new signing keys fail: {reason}"
+                ),
+                "repair the provider or the network, or correct the issuer in the setting oidc",
+            )
+        });
+        Arc::new(OidcProvider { cluster, outages })
     }
 
     async fn check(&self) -> Result<(), String> {
@@ -50,9 +58,7 @@ impl Service for OidcProvider {
                     CHECK_INTERVAL
                 }
                 Err(error) => {
-                    if self.outages.failed(SUBJECT, &error) {
-                        tracing::warn!(error, "the OIDC provider can't be reached");
-                    }
+                    self.outages.failed(SUBJECT, error);
                     RETRY_INTERVAL
                 }
             };
@@ -60,12 +66,6 @@ impl Service for OidcProvider {
     }
 
     fn health_issues(&self) -> Vec<Finding> {
-        self.outages.issues(|subject, reason| {
-            let what = format!(
-                "the OIDC provider can't be reached, so sign-ins and new signing keys fail: {reason}"
-            );
-            let todo = "repair the provider or the network, or correct the issuer in the setting oidc";
-            issue("oidc-unreachable", subject, what, todo)
-        })
+        self.outages.issues()
     }
 }

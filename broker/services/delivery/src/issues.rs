@@ -110,16 +110,9 @@ pub(crate) fn set_gauges(endpoint: &str, report: &Report, now_ms: u64) {
     gauge!("fleetline_routing_dead_letters", "endpoint" => endpoint.to_owned()).set(dead_letters as f64);
 }
 
-/// The issues of one endpoint.
+/// The issues of one endpoint, other than its outages.
 pub(crate) fn of_endpoint(name: &str, report: &Report, now_ms: u64) -> Vec<Finding> {
     let mut issues = Vec::new();
-    if let Some(outage) = report.outage(now_ms) {
-        let what = format!("deliveries to the endpoint {name} fail: {}", outage.reason);
-        let todo = format!(
-            "repair the destination or its definition; `fleetline endpoint show {name}` shows the backlog"
-        );
-        issues.push(issue("endpoint-failing", name, what, todo));
-    }
     if report.is_blocked() {
         let what =
             format!("the endpoint {name} has stopped in a partition with {PARKED_MAX} parked messages");

@@ -3,6 +3,7 @@
 //! Everything here is in memory. A [`Report`] is a snapshot that nodes exchange as JSON, so a new field needs a default.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_routes::Counts;
+use fleetline_runtime::health::{Description, Outages};
 use fleetline_types::{Offset, PartitionId, Term, TimestampMs};
 use metrics::{Counter, Histogram, counter, histogram};
 use parking_lot::Mutex;
@@ -21,6 +23,9 @@ use crate::failure::Failure;
 const UNHEALTHY_AFTER_MS: u64 = 10_000;
 /// An endpoint that has failed for this long is dead.
 const DEAD_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// The part of an endpoint's outage that isn't a partition.
+const SETUP: &str = "setup";
 
 static LOG: LogLimit = LogLimit::new();
 
@@ -35,7 +40,7 @@ pub(crate) enum Health {
     Dead,
 }
 
-/// Consecutive failures.
+/// Consecutive failures, as the status of an endpoint shows them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Outage {
@@ -176,6 +181,8 @@ pub(crate) struct Progress {
     /// Its `partitions` stay empty.
     totals: Mutex<Report>,
     partitions: Mutex<Vec<Weak<PartitionProgress>>>,
+    /// Its parts are the partitions and the setup.
+    pub(crate) outages: Outages,
     delivered: Counter,
     delivered_bytes: Counter,
     failures: Counter,
@@ -186,11 +193,18 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub(crate) fn new(name: &str, devices: Arc<dyn DeviceHub>) -> Arc<Progress> {
+        let outages = Outages::new("endpoint-failing", |name, reason| {
+            let todo = format!(
+                "repair the destination or its definition; `fleetline endpoint show {name}` shows the backlog"
+            );
+            Description::new(format!("deliveries to the endpoint {name} fail: {reason}"), todo)
+        });
         Arc::new(Progress {
             name: name.into(),
             devices,
             totals: Mutex::default(),
             partitions: Mutex::default(),
+            outages: outages.until_success(),
             delivered: counter!("fleetline_routing_delivered_total", "endpoint" => name.to_owned()),
             delivered_bytes: counter!("fleetline_routing_delivered_bytes_total", "endpoint" => name.to_owned()),
             failures: counter!("fleetline_routing_failures_total", "endpoint" => name.to_owned()),
@@ -248,17 +262,28 @@ impl Progress {
         self.latency.record(Duration::from_millis(self.devices.now_ms().saturating_sub(enqueued.0)));
     }
 
-    /// Counts and logs a failed attempt.
-    pub(crate) fn failed(&self, failure: &Failure) {
+    /// Reports a failed attempt of a partition or of the setup.
+    fn failed(&self, part: impl Display, failure: &Failure) {
         let reason = failure.reason();
-        if let Some(suppressed) = LOG.allow((&self.name, "failed")) {
+        self.outages.part_failed(&self.name, part, &reason);
+        self.count_failure(reason);
+    }
+
+    /// Counts and logs a dead letter that couldn't be sent again. New messages may still be delivered, so this is no outage.
+    pub(crate) fn resend_failed(&self, failure: &Failure) {
+        let reason = failure.reason();
+        if let Some(suppressed) = LOG.allow((&self.name, "resend")) {
             tracing::warn!(
                 endpoint = &*self.name,
                 reason,
                 suppressed,
-                "a delivery failed, and will be retried"
+                "a dead letter was not sent again yet"
             );
         }
+        self.count_failure(reason);
+    }
+
+    fn count_failure(&self, reason: String) {
         self.failures.increment(1);
         let now_ms = self.devices.now_ms();
         let mut totals = self.totals.lock();
@@ -284,9 +309,12 @@ impl Progress {
     /// Records the outcome of opening and preparing the endpoint.
     pub(crate) fn set_up(&self, outcome: &Result<(), Failure>) {
         match outcome {
-            Ok(()) => self.totals.lock().setup = None,
+            Ok(()) => {
+                self.outages.part_succeeded(&self.name, SETUP);
+                self.totals.lock().setup = None;
+            }
             Err(failure) => {
-                self.failed(failure);
+                self.failed(SETUP, failure);
                 Outage::extend(&mut self.totals.lock().setup, failure, self.devices.now_ms());
             }
         }
@@ -329,6 +357,12 @@ pub(crate) struct PartitionProgress {
     wants_skip: AtomicBool,
 }
 
+impl Drop for PartitionProgress {
+    fn drop(&mut self) {
+        self.endpoint.outages.part_succeeded(&self.endpoint.name, self.partition);
+    }
+}
+
 impl PartitionProgress {
     /// Records the follower's position, and returns whether it has changed.
     pub(crate) fn advanced(&self, next: Offset) -> bool {
@@ -341,12 +375,13 @@ impl PartitionProgress {
     }
 
     pub(crate) fn failed(&self, failure: &Failure) {
-        self.endpoint.failed(failure);
+        self.endpoint.failed(self.partition, failure);
         Outage::extend(&mut self.report.lock().outage, failure, self.endpoint.devices.now_ms());
     }
 
     /// The message that was failing has been dealt with.
     pub(crate) fn recovered(&self) {
+        self.endpoint.outages.part_succeeded(&self.endpoint.name, self.partition);
         let mut report = self.report.lock();
         report.outage = None;
         report.is_blocked = false;

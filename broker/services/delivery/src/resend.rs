@@ -95,7 +95,7 @@ impl Resender {
             Failure::Refused { .. } => Retry::Never,
             Failure::Suspect(_) => Retry::Later,
             Failure::Endpoint { .. } | Failure::Gone(_) => {
-                self.endpoint.progress.failed(&failure);
+                self.endpoint.progress.resend_failed(&failure);
                 return Err(failure);
             }
         };

@@ -243,6 +243,7 @@ impl Service for Delivery {
         let endpoints = self.active();
         let mut found = Vec::new();
         for endpoint in &endpoints {
+            found.extend(endpoint.progress.outages.issues());
             found.extend(issues::of_endpoint(&endpoint.name, &endpoint.progress.report(), now_ms));
         }
         let paused = endpoints.iter().filter(|endpoint| endpoint.is_paused());

@@ -29,9 +29,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::http::mount::HttpMount;
-use fleetline_runtime::health::Finding;
+use fleetline_runtime::health::{Finding, Outages};
 use fleetline_runtime::{Codec, Service, Table};
-use parking_lot::Mutex;
 
 use self::job::Job;
 use crate::catalog::{Catalog, Snapshot};
@@ -45,7 +44,7 @@ pub(crate) struct Jobs {
     fleet: Arc<Fleet>,
     catalog: Arc<Catalog<Job>>,
     /// The jobs that this node has found stalled while it led the catalog, by their IDs.
-    stalled: Mutex<BTreeMap<String, Finding>>,
+    stalled: Outages,
 }
 
 impl Jobs {
@@ -53,7 +52,7 @@ impl Jobs {
         Arc::new(Jobs {
             fleet: fleet.clone(),
             catalog: Catalog::new(fleet, "job", JOBS),
-            stalled: Mutex::default(),
+            stalled: progress::stalls(),
         })
     }
 
@@ -115,6 +114,6 @@ impl Service for Jobs {
     }
 
     fn health_issues(&self) -> Vec<Finding> {
-        self.stalled.lock().values().cloned().collect()
+        self.stalled.issues()
     }
 }

@@ -19,7 +19,7 @@
 
 use std::sync::Arc;
 
-use fleetline_runtime::health::Finding;
+use fleetline_runtime::health::{Finding, Outages};
 use fleetline_types::NodeId;
 use futures::future::{Either, Ready, ready};
 use tokio::sync::oneshot;
@@ -48,7 +48,6 @@ mod server_connection;
 mod socket;
 mod tunnels;
 
-use health::Refusals;
 use links::Links;
 use memory::QueueBudget;
 use pool::Pool;
@@ -82,7 +81,7 @@ pub(crate) struct AppServers {
     pool: Pool,
     results: Results,
     budget: QueueBudget,
-    refusals: Refusals,
+    refusals: Outages,
     /// Held while a hub's mode is stored, because an app opens all its connections at once.
     storing_mode: tokio::sync::Mutex<()>,
 }
@@ -95,7 +94,7 @@ impl AppServers {
             pool: Pool::default(),
             results: Results::default(),
             budget: QueueBudget::new(queue_bytes_max),
-            refusals: Refusals::default(),
+            refusals: health::refusals(),
             storing_mode: tokio::sync::Mutex::default(),
         }
     }
@@ -179,7 +178,9 @@ impl AppServers {
 
     pub(crate) fn health_issues(&self) -> Vec<Finding> {
         let node = self.parts.peers.me;
-        let mut issues = self.refusals.issues(node, &self.parts.settings.now());
+        let settings = self.parts.settings.now();
+        self.refusals.forget(|hub| !settings.is_default_mode(hub));
+        let mut issues = self.refusals.issues_of_node(node);
         issues.extend(health::silent_servers(node, &self.pool.servers()));
         issues
     }

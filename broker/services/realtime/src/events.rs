@@ -12,7 +12,7 @@ use fleetline_realtime_protocol::names::HubName;
 use fleetline_realtime_protocol::token::Claim;
 use fleetline_realtime_protocol::upstream::{self, Caller, UpstreamEvent};
 use fleetline_realtime_protocol::{Invocation, Outcome, Protocol, Value};
-use fleetline_runtime::health::{Finding, Outages, issue};
+use fleetline_runtime::health::{Description, Finding, Outages};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 
@@ -185,7 +185,12 @@ impl Events {
             settings,
             functions: RwLock::default(),
             upstream,
-            outages: Outages::new(),
+            outages: Outages::new("signalr-upstream-failing", |hub, reason| {
+                Description::new(
+                    format!("the upstream of the SignalR hub {hub} fails: {reason}"),
+                    "repair the upstream, or correct its URL in the setting signalr",
+                )
+            }),
             stats,
             turns: Mutex::default(),
             per_hub: limits.events_per_hub.max(1),
@@ -194,11 +199,7 @@ impl Events {
     }
 
     pub(crate) fn health_issues(&self) -> Vec<Finding> {
-        self.outages.issues(|hub, reason| {
-            let what = format!("the upstream of the SignalR hub {hub} fails: {reason}");
-            let todo = "repair the upstream, or correct its URL in the setting signalr";
-            issue("signalr-upstream-failing", hub, what, todo)
-        })
+        self.outages.issues()
     }
 
     pub(crate) fn set_functions(&self, functions: Arc<dyn ClientEvents>) {

@@ -86,9 +86,8 @@ impl Topics {
             broker: OnceLock::new(),
             creation: Creation::default(),
             refusals: Refusals::default(),
-            deferred_logins: Outages::new(),
-            // A bridge ends its outage itself, also when it is removed.
-            bridge_outages: Arc::new(Outages::forgotten_after(std::time::Duration::MAX)),
+            deferred_logins: logins_deferred(),
+            bridge_outages: Arc::new(supervisor::outages()),
             stored_filters: StoredFilters::default(),
             traffic: Traffic::default(),
             sys_counters: SysCounters::default(),
@@ -307,8 +306,8 @@ impl Service for Topics {
     }
 
     fn health_issues(&self) -> Vec<Finding> {
-        let mut issues = supervisor::health_issues(&self.bridge_outages);
-        issues.extend(logins_deferred(&self.deferred_logins, self.cluster.node()));
+        let mut issues = self.bridge_outages.issues();
+        issues.extend(self.deferred_logins.issues_of_node(self.cluster.node()));
         issues
     }
 

@@ -42,13 +42,12 @@ mod timers;
 mod triggers;
 mod turn;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fleetline_hub::cluster::Cluster;
+use fleetline_runtime::health::Finding;
 use fleetline_runtime::leader::while_leading;
 use fleetline_runtime::rpc::{Router, ServiceId};
-use fleetline_types::PartitionId;
 use tokio::sync::watch;
 
 pub(crate) use self::caller::{CallContext, Caller, Prepared};
@@ -120,18 +119,8 @@ impl Engine {
         }
     }
 
-    /// The partitions whose engine keeps restarting or can't read, each with the cause.
-    pub(crate) fn failing(&self) -> BTreeMap<PartitionId, String> {
-        self.resources.failures.by_partition()
-    }
-
-    /// The workflows whose runs or triggers fail.
-    pub(crate) fn outages(&self) -> &fleetline_runtime::health::Outages {
-        &self.resources.outages
-    }
-
-    /// The workflows that have hit a capacity limit or lost records in the last minute, each with the reason.
-    pub(crate) fn stalled(&self) -> Vec<(String, String)> {
-        self.resources.stalled()
+    /// The health issues of the workflows and partitions on this node.
+    pub(crate) fn health_issues(&self) -> Vec<Finding> {
+        self.resources.failures.issues()
     }
 }

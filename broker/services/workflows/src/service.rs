@@ -81,22 +81,7 @@ impl Service for Workflows {
                 "if all partitions are available, deploy the app again with `fleetline workflows deploy`";
             issues.push(issue("workflow-app-not-loaded", app, what, todo));
         }
-        for (workflow, cause) in self.engine.stalled() {
-            let what = format!("the workflow {workflow} can't start all of its runs: {cause}");
-            let todo = "see `fleetline workflows status`; cancel runs that you don't need, or add a condition to the trigger";
-            issues.push(issue("workflow-stalled", &workflow, what, todo));
-        }
-        issues.extend(self.engine.outages().issues(|workflow, cause| {
-            let what = format!("the workflow {workflow} doesn't work: {cause}");
-            let todo =
-                format!("`fleetline workflows runs {workflow}` and `fleetline workflows status` say why");
-            issue("workflow-failing", workflow, what, todo)
-        }));
-        for (partition, cause) in self.engine.failing() {
-            let what = format!("workflow runs in partition {partition} can't proceed: {cause}");
-            let todo = "resolve the other findings first; then read this node's log, and restart the node";
-            issues.push(issue("workflow-engine-failing", &partition.to_string(), what, todo));
-        }
+        issues.extend(self.engine.health_issues());
         issues
     }
 }

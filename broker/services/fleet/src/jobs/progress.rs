@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use fleetline_devices::{Counted, FleetAsk, job_state};
 use fleetline_hub::devices::hub::AskError;
-use fleetline_runtime::health::issue;
+use fleetline_runtime::health::{Description, Outages};
 use fleetline_types::{Backoff, mutant};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -111,23 +111,30 @@ impl Stall<'_> {
         }
         let id = self.id;
         if self.since.elapsed() < self.patience {
-            self.jobs.stalled.lock().remove(id);
+            self.jobs.stalled.succeeded(id);
             return;
         }
-        let what = format!(
-            "the job {id:?} has made no progress for {} minutes{cause}",
-            self.since.elapsed().as_secs() / 60
-        );
-        let todo = "resolve the other health issues, such as a full disk or a partition without a leader, or run \
-                    `fleetline job cancel`";
-        self.jobs.stalled.lock().insert(id.to_owned(), issue("job-stalled", id, what, todo));
+        let minutes = self.since.elapsed().as_secs() / 60;
+        self.jobs.stalled.failed(id, format_args!("{minutes} minutes{cause}"));
     }
 }
 
 impl Drop for Stall<'_> {
     fn drop(&mut self) {
-        self.jobs.stalled.lock().remove(self.id);
+        self.jobs.stalled.succeeded(self.id);
     }
+}
+
+/// The jobs that make no progress.
+pub(super) fn stalls() -> Outages {
+    let outages = Outages::new("job-stalled", |id, duration_and_cause| {
+        Description::new(
+            format!("the job {id:?} has made no progress for {duration_and_cause}"),
+            "resolve the other health issues, such as a full disk or a partition without a leader, or run \
+             `fleetline job cancel`",
+        )
+    });
+    outages.reported_at_once().until_success()
 }
 
 /// Runs until it is cancelled, because the job has changed or this node no longer leads the catalog.

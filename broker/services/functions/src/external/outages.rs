@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use fleetline_runtime::health::{self, Finding, issue};
+use fleetline_runtime::health::{self, Description, Finding};
 
 /// How long the loss of records is reported.
 const LOSS_REPORTED: Duration = Duration::from_secs(60 * 60);
@@ -12,13 +12,45 @@ const LOSS_REPORTED: Duration = Duration::from_secs(60 * 60);
 type Place<'a> = [&'a str; 3];
 
 /// The outages of the hosted apps.
-#[derive(Default)]
 pub(crate) struct Outages {
     bindings: health::Outages,
     functions: health::Outages,
-    /// By `app/function/part`, because the parts of a trigger fail and recover independently.
+    /// By `app/function`, with the parts of the trigger.
     triggers: health::Outages,
     losses: health::Outages,
+}
+
+impl Default for Outages {
+    fn default() -> Outages {
+        Outages {
+            bindings: health::Outages::new("binding-failing", |subject, reason| {
+                let (function, binding) = subject.rsplit_once('/').unwrap_or_default();
+                Description::new(
+                    format!("the binding {binding} of the function {function} fails: {reason}"),
+                    "repair the service, or the app setting with its connection string",
+                )
+            }),
+            functions: health::Outages::new("function-failing", |function, _| {
+                let app = function.split('/').next().unwrap_or_default();
+                Description::new(
+                    format!("invocations of the function {function} fail"),
+                    format!("`fleetline functions logs {app}` says why"),
+                )
+            }),
+            triggers: health::Outages::new("function-stalled", |function, reason| {
+                Description::new(
+                    format!("the function {function} gets no records: {reason}"),
+                    "remove the cause, or disable the function",
+                )
+            }),
+            losses: health::Outages::new("function-lost-records", |function, reason| {
+                Description::new(
+                    format!("the function {function} has missed records: {reason}"),
+                    "unless a disk was damaged, raise the retention; this issue ends an hour after the last loss",
+                )
+            }),
+        }
+    }
 }
 
 impl Outages {
@@ -47,11 +79,11 @@ impl Outages {
 
     /// Records that a part of a stream trigger can't continue, and returns whether that begins an outage.
     pub(crate) fn stalled(&self, app: &str, function: &str, part: impl Display, reason: &str) -> bool {
-        self.triggers.failed(format_args!("{app}/{function}/{part}"), reason)
+        self.triggers.part_failed(format_args!("{app}/{function}"), part, reason)
     }
 
     pub(crate) fn resumed(&self, app: &str, function: &str, part: impl Display) {
-        self.triggers.succeeded(format_args!("{app}/{function}/{part}"));
+        self.triggers.part_succeeded(format_args!("{app}/{function}"), part);
     }
 
     /// Records that a function will never get some records.
@@ -66,36 +98,16 @@ impl Outages {
     }
 
     pub(crate) fn issues(&self) -> Vec<Finding> {
-        let mut issues = self.bindings.issues(|subject, reason| {
-            let (function, binding) = subject.rsplit_once('/').unwrap_or_default();
-            let what = format!("the binding {binding} of the function {function} fails: {reason}");
-            let todo = "repair the service, or the app setting with its connection string";
-            issue("binding-failing", subject, what, todo)
-        });
-        let mut functions = self.functions.issues(|function, _| {
-            let app = function.split('/').next().unwrap_or_default();
-            let what = format!("invocations of the function {function} fail");
-            issue("function-failing", function, what, format!("`fleetline functions logs {app}` says why"))
-        });
+        let mut issues = self.bindings.issues();
+        let mut functions = self.functions.issues();
         // A failing binding is the cause, and says more.
         functions.retain(|function| {
             let of_function = format!("{}/", function.subject);
             !issues.iter().any(|binding| binding.subject.starts_with(&of_function))
         });
         issues.append(&mut functions);
-        let mut stalled = self.triggers.issues(|subject, reason| {
-            let (function, _) = subject.rsplit_once('/').unwrap_or_default();
-            let what = format!("the function {function} gets no records: {reason}");
-            issue("function-stalled", function, what, "remove the cause, or disable the function")
-        });
-        stalled.dedup_by(|one, other| one.subject == other.subject);
-        issues.append(&mut stalled);
-        issues.extend(self.losses.issues(|function, reason| {
-            let what = format!("the function {function} has missed records: {reason}");
-            let todo =
-                "unless a disk was damaged, raise the retention; this issue ends an hour after the last loss";
-            issue("function-lost-records", function, what, todo)
-        }));
+        issues.extend(self.triggers.issues());
+        issues.extend(self.losses.issues());
         issues
     }
 }

@@ -2,7 +2,6 @@
 //!
 //! A request is sent only while a device waits for it, and never while the hub is paused after a restore.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_dps::{DpsCode, DpsError};
 use fleetline_hub::cluster::Cluster;
-use fleetline_runtime::health::{FORGOTTEN_AFTER, Finding, issue};
+use fleetline_runtime::health::{Description, Finding, Outages};
 use fleetline_runtime::outbound::{HttpClient, HttpOptions, OutboundError, Scope, is_paused};
 use http::{Request, Response};
-use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::in_progress::InProgress;
@@ -25,10 +23,6 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 const IDLE_CONNECTIONS_MAX: usize = 32;
 /// After how many seconds a device should try again if a destination is unavailable.
 const RETRY_SECONDS: u64 = 10;
-/// For how long a failure is reported if nothing follows it.
-const FAILURE_LIFETIME_MS: u64 = FORGOTTEN_AFTER.as_secs() * 1000;
-/// The failing destinations that a node remembers.
-const FAILURES_MAX: usize = 100;
 
 /// Something that registrations depend on, with its host name or its name.
 #[derive(Clone, Copy)]
@@ -61,14 +55,19 @@ impl fmt::Display for Destination<'_> {
 pub(crate) struct Outbound {
     cluster: Arc<dyn Cluster>,
     calls: Semaphore,
-    /// The time and the text of the last failure of each destination that hasn't succeeded since.
-    failures: Mutex<BTreeMap<String, (u64, String)>>,
+    outages: Outages,
 }
 
 impl Outbound {
     pub(crate) fn new(cluster: Arc<dyn Cluster>) -> Outbound {
         metrics::gauge!("fleetline_provisioning_outbound_calls_max").set(CALLS_MAX as f64);
-        Outbound { cluster, calls: Semaphore::new(CALLS_MAX), failures: Mutex::default() }
+        let outages = Outages::new("provisioning-failing", |destination, problem| {
+            Description::new(
+                format!("devices can't register: {problem}"),
+                format!("repair {destination}, or change the enrollments that need it"),
+            )
+        });
+        Outbound { cluster, calls: Semaphore::new(CALLS_MAX), outages: outages.reported_at_once() }
     }
 
     pub(crate) fn now_ms(&self) -> u64 {
@@ -127,33 +126,17 @@ impl Outbound {
     ) -> DpsError {
         count(destination, "failed");
         let error = DpsError::new(code, format!("{destination} {problem}"));
-        let mut failures = self.failures.lock();
-        failures.insert(destination.to_string(), (self.now_ms(), error.message.clone()));
-        if failures.len() > FAILURES_MAX {
-            let oldest =
-                failures.iter().min_by_key(|(_, (at_ms, _))| *at_ms).map(|(subject, _)| subject.clone());
-            failures.remove(&oldest.unwrap_or_default());
-        }
+        self.outages.failed(destination, &error.message);
         DpsError { retry_after: error.is_transient().then_some(RETRY_SECONDS), ..error }
     }
 
     pub(crate) fn note_success(&self, destination: Destination<'_>) {
         count(destination, "ok");
-        let mut failures = self.failures.lock();
-        if !failures.is_empty() {
-            failures.remove(&destination.to_string());
-        }
+        self.outages.succeeded(destination);
     }
 
     pub(crate) fn health_issues(&self) -> Vec<Finding> {
-        let now_ms = self.now_ms();
-        let mut failures = self.failures.lock();
-        failures.retain(|_, (at_ms, _)| now_ms < *at_ms + FAILURE_LIFETIME_MS);
-        let describe = |(subject, (_, problem)): (&String, &(u64, String))| {
-            let remedy = format!("repair {subject}, or change the enrollments that need it");
-            issue("provisioning-failing", subject, format!("devices can't register: {problem}"), remedy)
-        };
-        failures.iter().map(describe).collect()
+        self.outages.issues()
     }
 }
 

@@ -149,6 +149,7 @@ async fn a_failure_that_no_device_repeats_is_forgotten_within_a_minute() {
     put_authority(&world, &params("ops"), &key, &json!({ "verified": false }));
     request(&world, csr("pump", &key)).await.unwrap();
     assert_eq!(world.second.health_issues().len(), 1);
-    world.hub.advance(50_000);
+    tokio::time::pause();
+    tokio::time::advance(std::time::Duration::from_secs(50)).await;
     assert!(world.second.health_issues().is_empty());
 }

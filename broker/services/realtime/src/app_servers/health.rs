@@ -4,43 +4,24 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use fleetline_runtime::health::{FORGOTTEN_AFTER, Finding, issue};
+use fleetline_runtime::health::{Description, Finding, Outages, issue};
 use fleetline_types::NodeId;
-use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use super::server_connection::ServerConnection;
-use crate::settings::Settings;
 
-/// When each hub last refused a client, or had only a silent app server for it. Only hubs that the settings name can
-/// appear. A refusal is reported until a later client finds a responsive app server, or until it is forgotten.
-#[derive(Default)]
-pub(super) struct Refusals(Mutex<BTreeMap<String, Instant>>);
-
-impl Refusals {
-    pub(super) fn record(&self, hub: &str) {
-        self.0.lock().insert(hub.to_owned(), Instant::now());
-    }
-
-    pub(super) fn clear(&self, hub: &str) {
-        self.0.lock().remove(hub);
-    }
-
-    pub(super) fn issues(&self, node: NodeId, settings: &Settings) -> Vec<Finding> {
-        let mut hubs = self.0.lock();
-        hubs.retain(|hub, at| at.elapsed() < FORGOTTEN_AFTER && settings.is_default_mode(hub));
-        let describe = |hub: &String| {
-            let what = format!(
-                "clients of the SignalR hub {hub} fail, because their app server is not connected or doesn't respond"
-            );
-            let todo = format!(
-                "start the app and check its connection string; if the hub no longer has an app, run \
-                 `fleetline hub settings set signalr hubs.{hub}.mode=serverless`"
-            );
-            Finding { node: Some(node.0), ..issue("signalr-no-app-server", hub, what, todo) }
-        };
-        hubs.keys().map(describe).collect()
-    }
+/// The hubs that have refused a client, or had only a silent app server for it. Only hubs that the settings name can appear.
+pub(super) fn refusals() -> Outages {
+    let outages = Outages::new("signalr-no-app-server", |hub, _| {
+        let what = format!(
+            "clients of the SignalR hub {hub} fail, because their app server is not connected or doesn't respond"
+        );
+        let todo = format!(
+            "start the app and check its connection string; if the hub no longer has an app, run \
+             `fleetline hub settings set signalr hubs.{hub}.mode=serverless`"
+        );
+        Description::new(what, todo)
+    });
+    outages.reported_at_once()
 }
 
 /// One issue for each hub that has a silent app server. Its clients wait, even if another app server takes the new clients.

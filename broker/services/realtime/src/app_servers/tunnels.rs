@@ -63,7 +63,7 @@ impl AppServers {
         if !is_required && let Some(offer) = self.find(hub, "").await {
             return Ok((self.accept_offer(hub, offer), ""));
         }
-        self.refusals.record(hub);
+        self.refusals.failed(hub, "");
         metrics::counter!("fleetline_realtime_server_unavailable_total").increment(1);
         Err(if is_required {
             "the app server that issued the token is not connected"
@@ -75,9 +75,9 @@ impl AppServers {
     /// Returns the offer's node. A silent app server may only be slow, so it gets the client, but health reports it.
     fn accept_offer(&self, hub: &str, offer: Offer) -> NodeId {
         if offer.is_responsive() {
-            self.refusals.clear(hub);
+            self.refusals.succeeded(hub);
         } else {
-            self.refusals.record(hub);
+            self.refusals.failed(hub, "");
         }
         offer.node
     }

@@ -9,7 +9,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::outbound;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::cursor::Start;
-use fleetline_runtime::health::{Finding, Outages, issue};
+use fleetline_runtime::health::{Description, Outages};
 use fleetline_runtime::leader::supervise;
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
 use fleetline_types::Backoff;
@@ -41,13 +41,15 @@ impl Drop for Running<'_> {
     }
 }
 
-/// The health issues of this node's bridges.
-pub(crate) fn health_issues(outages: &Outages) -> Vec<Finding> {
-    outages.issues(|bridge, reason| {
-        let what = format!("the MQTT bridge {bridge} is down: {reason}");
-        let todo = "repair the remote broker or the network, or correct the setting mqtt-bridges";
-        issue("bridge-down", bridge, what, todo)
-    })
+/// The outages of this node's bridges. A bridge ends its outage itself, also when it is removed.
+pub(crate) fn outages() -> Outages {
+    let outages = Outages::new("bridge-down", |bridge, reason| {
+        Description::new(
+            format!("the MQTT bridge {bridge} is down: {reason}"),
+            "repair the remote broker or the network, or correct the setting mqtt-bridges",
+        )
+    });
+    outages.until_success()
 }
 
 /// The bridges that should run somewhere in the cluster.
@@ -94,7 +96,7 @@ async fn keep_connected(context: Arc<BridgeContext>, name: String, setting: Mqtt
     let connected = metrics::gauge!("fleetline_mqtt_bridge_connected", "bridge" => name.clone());
     let running = Running { name: &name, connected, outages: &context.outages };
     // The outage ends when a connection has lasted for a moment (`forwarding`).
-    context.outages.failed(&name, "it hasn't connected yet");
+    context.outages.expect_success(&name, "it hasn't connected yet");
     // With stored cursors, all messages from now on are forwarded, however long the remote broker is unreachable.
     while let Err(error) = context.cursors(&name, &setting, start).await {
         tracing::debug!(bridge = %name, %error, "the cursors of a bridge can't be stored yet");
@@ -109,9 +111,7 @@ async fn keep_connected(context: Arc<BridgeContext>, name: String, setting: Mqtt
         if started.elapsed() >= STABLE_CONNECTION_AGE {
             backoff.reset();
         }
-        let pause = backoff.pause();
-        tracing::warn!(bridge = %name, address = %setting.address, %error, ?pause, "the MQTT bridge is down, and will reconnect");
-        sleep(pause).await;
+        sleep(backoff.pause()).await;
     }
 }
 

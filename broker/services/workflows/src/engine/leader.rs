@@ -107,14 +107,14 @@ impl Leaders {
             () = self.has_rows(id) => {}
         }
         let mut backoff = BACKOFF;
-        let mut restarts = self.resources.failures.track(id);
+        let mut restarts = self.resources.failures.partitions.attempts(id);
         loop {
             let mut epoch = Box::pin(self.run_epoch(id, term, &publish));
             let error = match timeout(STABLE_AFTER, &mut epoch).await {
                 Ok(error) => error,
                 Err(_) => {
                     backoff.reset();
-                    restarts = self.resources.failures.track(id);
+                    restarts = self.resources.failures.partitions.attempts(id);
                     epoch.await
                 }
             };
@@ -124,7 +124,7 @@ impl Leaders {
             } else if LOG.allow(id).is_some() {
                 tracing::warn!(partition = %id, %error, "the workflow engine restarts from the stored runs");
             }
-            restarts.note(format_args!("the engine keeps restarting: {error}"));
+            restarts.failed(format_args!("the engine keeps restarting: {error}"));
             sleep(backoff.pause()).await;
         }
     }
@@ -141,14 +141,14 @@ impl Leaders {
     async fn has_rows(&self, id: PartitionId) {
         let runs = self.resources.handle.runs(id);
         let mut backoff = BACKOFF;
-        let mut failure = self.resources.failures.track(id);
+        let mut failure = self.resources.failures.partitions.attempts(id);
         loop {
             match runs.summary("").await {
                 Ok((_, rows)) if rows.iter().any(|row| row.workflow != super::stored::CLOCK_ROW) => return,
                 Ok(_) => break,
                 // An unavailable partition has its own finding, and may have no runs.
                 Err(error) if error.is_retryable() && !matches!(error, HubError::Damaged(_)) => {}
-                Err(error) => failure.note(format_args!("the stored runs can't be read: {error}")),
+                Err(error) => failure.failed(format_args!("the stored runs can't be read: {error}")),
             }
             sleep(backoff.pause()).await;
         }

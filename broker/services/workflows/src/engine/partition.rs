@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_hub::devices::runs::Runs;
-use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::HubError;
 use fleetline_runs::{PAGE_MAX, RunFilter, RunId, RunStatus, TriggerState};
 use fleetline_types::{Backoff, Offset, PartitionId, Term};
@@ -230,11 +229,11 @@ impl Partition {
         mut read: impl FnMut() -> F,
     ) -> T {
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
-        let mut failure = self.resources.failures.track(self.id);
+        let mut failure = self.resources.failures.partitions.attempts(self.id);
         loop {
             match read().await {
                 Ok(value) => return value,
-                Err(error) => failure.note(format_args!("a read keeps failing: {error}")),
+                Err(error) => failure.failed(format_args!("a read keeps failing: {error}")),
             }
             tokio::time::sleep(backoff.pause()).await;
         }
@@ -330,12 +329,7 @@ impl Partition {
 
     /// Records that a trigger has started no run because of an error.
     pub(super) fn report_trigger_errors(&self, workflow: &str, count: u64, last_error: String) {
-        static LOG: LogLimit = LogLimit::new();
-        if LOG.allow(workflow).is_some() {
-            // The error can quote a message's content, so it stays out of the log.
-            tracing::warn!(workflow, "a trigger can't be evaluated; see `fleetline workflows status`");
-        }
-        self.resources.outages.failed(workflow, "its trigger can't be evaluated");
+        self.resources.failures.workflows.failed(workflow, "its trigger can't be evaluated");
         metrics::counter!("fleetline_workflow_trigger_errors_total", "workflow" => workflow.to_owned())
             .increment(count);
         let mut state = self.state.lock();

@@ -1,16 +1,10 @@
 //! The state that the partitions of one node's engine share.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
-use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::outbound;
-use fleetline_runtime::health::Outages;
-use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use super::caller::Caller;
 use super::compute::Compute;
@@ -22,9 +16,6 @@ use super::messages::EngineError;
 use super::plans::Plans;
 use super::planted::Bug;
 use crate::apps::{App, Apps, Workflow};
-
-/// How long a stall is reported after it was last seen.
-const STALL_REPORT_TIME: Duration = Duration::from_secs(60);
 
 pub(super) struct Resources {
     pub(super) cluster: Arc<dyn Cluster>,
@@ -39,9 +30,6 @@ pub(super) struct Resources {
     pub(super) calls: Arc<CallLimits>,
     pub(super) plans: Plans,
     pub(super) failures: Failures,
-    /// The workflows whose runs or triggers fail.
-    pub(super) outages: Outages,
-    stalls: Mutex<BTreeMap<String, (String, Instant)>>,
 }
 
 /// A deployed workflow with its app.
@@ -82,9 +70,7 @@ impl Resources {
             memory: Memory::new(limits.memory_bytes, metrics::gauge!("fleetline_workflow_memory_bytes")),
             calls: CallLimits::new(),
             plans: Plans::default(),
-            failures: Failures::default(),
-            outages: Outages::new(),
-            stalls: Mutex::default(),
+            failures: Failures::new(),
             cluster,
             apps,
             caller,
@@ -131,28 +117,5 @@ impl Resources {
         let mut bytes = [0; 8];
         self.devices.random(&mut bytes);
         u64::from_le_bytes(bytes)
-    }
-
-    /// Reports that a workflow can't keep up. The beginning of each stall is logged.
-    pub(super) fn report_stall(&self, workflow: &str, reason: &str) {
-        let previous = self.stalls.lock().insert(workflow.to_owned(), (reason.to_owned(), Instant::now()));
-        if previous.is_none_or(|(_, seen)| seen.elapsed() >= STALL_REPORT_TIME) {
-            tracing::warn!(workflow, reason, "a workflow can't start all of its runs");
-        }
-    }
-
-    /// Reports a failed run. Its error can quote a message's content, so it stays in the run's history.
-    pub(super) fn report_failed_run(&self, workflow: &str) {
-        static LOG: LogLimit = LogLimit::new();
-        self.outages.failed(workflow, "its runs fail");
-        if let Some(suppressed) = LOG.allow(workflow) {
-            tracing::warn!(workflow, suppressed, "a workflow run has failed; see `fleetline workflows runs`");
-        }
-    }
-
-    pub(super) fn stalled(&self) -> Vec<(String, String)> {
-        let mut stalls = self.stalls.lock();
-        stalls.retain(|_, (_, seen)| seen.elapsed() < STALL_REPORT_TIME);
-        stalls.iter().map(|(workflow, (reason, _))| (workflow.clone(), reason.clone())).collect()
     }
 }

@@ -520,12 +520,12 @@ impl RunTask {
     fn count_end(&self, head: &RunHead) {
         let status = match head.status() {
             RunStatus::Succeeded => {
-                self.partition.resources.outages.succeeded(&head.workflow);
+                self.partition.resources.failures.workflows.succeeded(&head.workflow);
                 "succeeded"
             }
             RunStatus::Cancelled => "cancelled",
             _ => {
-                self.partition.resources.report_failed_run(&head.workflow);
+                self.partition.resources.failures.workflows.failed(&head.workflow, "its runs fail");
                 "failed"
             }
         };

@@ -124,7 +124,7 @@ pub(super) fn capacity(
             partition.id,
             limit / 2
         );
-        partition.resources.report_stall(workflow, &reason);
+        partition.resources.failures.stalls.failed(workflow, &reason);
         return Err(EngineError::Busy(reason));
     }
     let Some(Concurrency { runs, waiting }) = concurrency else { return Ok(free) };

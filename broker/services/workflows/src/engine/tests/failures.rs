@@ -8,7 +8,9 @@ use serde_json::json;
 use super::kit::*;
 
 fn cause(world: &World) -> String {
-    world.first_engine().failing().remove(&FIRST).unwrap_or_default()
+    let reported = world.first_engine().resources.failures.partitions.reported();
+    let found = reported.into_iter().find(|(partition, _)| *partition == FIRST.to_string());
+    found.map(|(_, cause)| cause).unwrap_or_default()
 }
 
 fn broken() -> HubError {
@@ -76,11 +78,7 @@ async fn failing_runs_are_reported_until_a_run_succeeds() {
     let ending =
         |status: &str| chain(request(), [json!({"type": "Terminate", "inputs": {"runStatus": status}})]);
     let world = World::with(&[("w", ending("Failed"))]).await;
-    let reported = || {
-        let describe =
-            |workflow: &str, cause: &str| fleetline_runtime::health::issue("", workflow, cause, "");
-        world.first_engine().outages().issues(describe).len()
-    };
+    let reported = || world.first_engine().resources.failures.workflows.issues().len();
     world.start("w").await;
     pass(15).await;
     assert_eq!(reported(), 1);

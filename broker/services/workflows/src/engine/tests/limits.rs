@@ -39,7 +39,9 @@ async fn at_the_limit_of_live_runs_only_that_workflow_waits() {
     let status = world.status("w").await;
     assert_eq!((status.live, status.lag), (2, 3));
     assert_eq!(world.statuses("other").await, [Succeeded; 5]);
-    assert!(matches!(&world.first_engine().stalled()[..], [(workflow, _)] if workflow == "app/w"));
+    assert!(
+        matches!(&world.first_engine().resources.failures.stalls.reported()[..], [(workflow, _)] if workflow == "app/w")
+    );
     assert!(matches!(world.request("w", json!(0), None, 0).await, Err(EngineError::Busy(_))));
     world.hub.trim(0, 3);
     pass(200).await;
@@ -254,10 +256,13 @@ async fn a_trigger_at_its_concurrency_limit_reports_lost_records() {
     let world = World::with(&[("w", chain(limited(telemetry(), 1, 9), [wait(3600)]))]).await;
     (0..5).for_each(|number| world.send("dev-1", json!(number)));
     pass(20).await;
-    assert!(world.first_engine().stalled().is_empty());
+    assert!(world.first_engine().resources.failures.stalls.reported().is_empty());
     world.hub.trim(0, 4);
     pass(20).await;
-    assert_eq!((world.status("w").await.missed, world.first_engine().stalled().len()), (3, 1));
+    assert_eq!(
+        (world.status("w").await.missed, world.first_engine().resources.failures.stalls.reported().len()),
+        (3, 1)
+    );
 }
 
 #[tokio::test(start_paused = true)]

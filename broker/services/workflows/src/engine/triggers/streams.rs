@@ -288,7 +288,7 @@ impl Subscriber {
                 "{missed} records of partition {} were deleted by retention or lost to disk damage before the trigger read them",
                 partition.id
             );
-            partition.resources.report_stall(&self.workflow, &reason);
+            partition.resources.failures.stalls.failed(&self.workflow, &reason);
             self.next = first;
         }
     }
