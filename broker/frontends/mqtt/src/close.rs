@@ -4,6 +4,9 @@ use fleetline_hub::session::End;
 use fleetline_hub::socket_io::Broken;
 use fleetline_mqtt::reason;
 
+/// Why a connection ends whose login was changed or removed.
+pub(crate) const REVOKED: &str = "settings_changed";
+
 /// Why a connection ends, with an MQTT 5 reason code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Close {
@@ -48,7 +51,7 @@ impl Close {
 impl From<End> for Close {
     fn from(end: End) -> Close {
         match end {
-            End::Over => Close::error(reason::SESSION_TAKEN_OVER, "session_over"),
+            End::Over => taken_over(),
             End::Refused(_) => Close::error(reason::QUOTA_EXCEEDED, "refused"),
         }
     }
@@ -58,6 +61,16 @@ impl From<Broken> for Close {
     fn from(broken: Broken) -> Close {
         Close::error(reason::SUCCESS, broken.why())
     }
+}
+
+/// The socket has failed.
+pub(crate) fn broken(_: std::io::Error) -> Close {
+    Close::error(reason::SUCCESS, "broken")
+}
+
+/// Another connection has the session.
+pub(crate) fn taken_over() -> Close {
+    Close::error(reason::SESSION_TAKEN_OVER, "session_over")
 }
 
 /// Counts a refusal by its reason.

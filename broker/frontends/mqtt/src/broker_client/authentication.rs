@@ -101,7 +101,7 @@ pub(super) async fn rights(
         Some(token_auth::METHOD) => (true, connect.properties.authentication_data),
         Some(_) => return Err(BAD_METHOD.into()),
     };
-    let vouched = token_auth::judge(context, data.unwrap_or_default()).await?;
+    let vouched = token_auth::validate(context, data.unwrap_or_default()).await?;
     if by_method && vouched.is_none() {
         return Err(BAD_LOGIN.into());
     }

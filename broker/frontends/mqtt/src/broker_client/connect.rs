@@ -1,6 +1,5 @@
 //! Handles the CONNECT of an MQTT client: authenticates the client, opens its session, and sends CONNACK.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,22 +12,27 @@ use fleetline_mqtt::{ConnAck, Connect, Dialect, Limits, Packet, Sender, Version,
 use fleetline_settings::definitions::mqtt::MQTT;
 use fleetline_topics_service::clients::Rights;
 use fleetline_topics_service::sessions::{Identity, Journal, OpenRequest, Opened, Session};
-use fleetline_topics_service::{Broker, Mailbox, Topics, TopicsError, connection_key};
+use fleetline_topics_service::{Broker, Topics, TopicsError, connection_key};
 use fleetline_types::TimestampMs;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
+use super::client::Client;
 use super::connect_refusals::{
     BAD_CLIENT_ID, BUSY, OTHER_LOGIN, Refusal, Refused, TOO_LARGE, UNAVAILABLE, unavailable,
 };
-use super::connection::{CLOSE_TIMEOUT, Connection};
-use super::inbound::Inbound;
-use super::limits::{ALIASES_MAX, CLIENT_ID_BYTES_MAX, ConnectionLimits, SERVER_ALIASES_MAX, WINDOW_MAX};
+use super::connection::Connection;
+use super::delivery::Delivery;
+use super::lifetime::Lifetime;
+use super::limits::{
+    ALIASES_MAX, CLIENT_ID_BYTES_MAX, CLOSE_TIMEOUT, ConnectionLimits, SERVER_ALIASES_MAX, WINDOW_MAX,
+};
+use super::open_session::OpenSession;
 use super::outbound::Outbound;
-use super::shared_subscriptions::Memberships;
-use super::subscribe::may_subscribe;
-use super::subscriptions::Subscriptions;
-use super::{authentication, token_auth, will};
+use super::publisher::Publisher;
+use super::subscriber::{Subscriber, may_subscribe};
+use super::sys_topics::SysTopics;
+use super::{authentication, persistent_session, token_auth, will};
 use crate::close::{Close, refused};
 use crate::context::MqttContext;
 use crate::refusal_log::{Event, Subject, explain};
@@ -61,13 +65,13 @@ pub(crate) async fn open<IO: AsyncRead + AsyncWrite + Unpin>(
     let mut output = Vec::new();
     let connection = match opened {
         Ok((connection, present, assigned)) => {
-            let responses = responses(&connection.rights, &connect);
+            let responses = responses(&connection.client.rights, &connect);
             let accepted = accepted(terms, &connect, assigned.as_deref(), responses.as_deref());
             // In MQTT 3.1 the flag's byte is reserved.
             let connack = ConnAck { session_present: present && dialect != Dialect::V31, ..accepted };
             // The answer has no field that could be too long.
             encode::connack(&mut output, &connack).ok()?;
-            for id in connection.outbound.to_release() {
+            for id in connection.delivery.outbound.to_release() {
                 encode::pubrel(&mut output, connect.version, id, reason::SUCCESS);
             }
             Some(connection)
@@ -99,7 +103,7 @@ pub(crate) async fn open<IO: AsyncRead + AsyncWrite + Unpin>(
         (Ok(Ok(())), connection) => connection,
         (_, Some(mut connection)) => {
             // A client that never got its CONNACK leaves no will.
-            connection.session.row.will = None;
+            connection.session.stored.row.will = None;
             let close = Close::error(reason::SUCCESS, "broken");
             connection.end(io, close).await;
             None
@@ -166,9 +170,11 @@ async fn begin(
     tracing::debug!(client = ?session.client, number = session.number, ?place, present, "a session is open");
     let login = Login { registered, rights, session, journal };
     let mut connection = new_connection(context, topics, broker, peer, connect, terms, login);
-    if let Err(error) = connection.resume().await {
-        connection.shared.end(None).await;
-        connection.leave_all();
+    let resumed =
+        persistent_session::resume(&connection.client, &mut connection.session, &mut connection.delivery)
+            .await;
+    if let Err(error) = resumed {
+        connection.delivery.subscriber.stop_all(broker, &mut connection.session, None).await;
         return Err(unavailable("the session can't be resumed", &error));
     }
     Ok((connection, present, assigned))
@@ -193,45 +199,34 @@ fn new_connection(
 ) -> Box<Connection> {
     let Login { registered, rights, session, journal } = login;
     let window = connect.properties.receive_maximum.min(WINDOW_MAX);
-    let now = Instant::now();
-    let shared = Memberships::new(broker.clone(), &session);
-    let mut connection = Box::new(Connection {
+    let mut outbound = Outbound::new(window, connect.properties.maximum_packet_size, &session.row);
+    if connect.version == Version::V5 {
+        outbound.aliases_max = connect.properties.topic_alias_maximum.min(SERVER_ALIASES_MAX);
+    }
+    let token_expiry = rights.until_secs.and_then(|until| token_auth::expiry(context, until));
+    let client = Client {
         context: context.clone(),
         topics: topics.clone(),
         broker: broker.clone(),
         registered,
+        id: session.client.clone(),
         version: connect.version,
         terms,
         address: peer.address,
-        expires: rights.until_secs.and_then(|until| token_auth::ends(context, until)),
+        rights,
         has_method: connect.properties.authentication_method.is_some(),
         is_bridge: connect.properties.is_bridge,
-        rights,
-        is_persistent: terms.session_expiry > 0,
-        is_changed: false,
-        must_save: false,
-        mailbox: Arc::new(Mailbox::of(session.client.clone())),
-        subscriptions: Subscriptions::default(),
-        retained: BTreeMap::new(),
-        prefetch_width: 1,
-        shared,
-        inbound: Inbound::default(),
-        outbound: Outbound::new(window, connect.properties.maximum_packet_size, &session.row),
-        session,
-        journal,
-        unjournaled: BTreeSet::new(),
-        idle_timeout: terms.idle_timeout(),
-        last_received: now,
-        paused: None,
-        saved: now,
-        sys_sent_at: None,
-        wants_system: false,
+    };
+    let delivery = Delivery::new(Subscriber::new(broker.clone(), &session), outbound);
+    Box::new(Connection {
+        client,
+        lifetime: Lifetime::new(terms.idle_timeout(), token_expiry),
+        session: OpenSession::new(session, journal, terms.session_expiry > 0),
+        delivery,
+        publisher: Publisher::default(),
+        sys_topics: SysTopics::default(),
         is_torn: false,
-    });
-    if connect.version == Version::V5 {
-        connection.outbound.aliases_max = connect.properties.topic_alias_maximum.min(SERVER_ALIASES_MAX);
-    }
-    connection
+    })
 }
 
 /// Refuses a client that doesn't accept a packet of the size of its CONNACK.

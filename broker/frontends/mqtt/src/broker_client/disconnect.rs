@@ -4,18 +4,18 @@ use fleetline_mqtt::{Version, encode, reason};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::connection::{CLOSE_TIMEOUT, Connection, REVOKED};
-use super::limits::SESSION_EXPIRY_MAX_SECS;
-use super::will;
-use crate::close::{Close, refused};
+use super::connection::Connection;
+use super::limits::{CLOSE_TIMEOUT, SESSION_EXPIRY_MAX_SECS};
+use super::{persistent_session, will};
+use crate::close::{Close, REVOKED, refused};
 
 pub(super) async fn finish<IO>(connection: Box<Connection>, mut io: IO, close: Close)
 where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let was_told = connection.version == Version::V5 && close.reason != reason::SUCCESS;
+    let sends_disconnect = connection.client.version == Version::V5 && close.reason != reason::SUCCESS;
     connection.end(&mut io, close).await;
-    if was_told {
+    if sends_disconnect {
         // Closing a socket with unread data resets the connection, and the client could lose the DISCONNECT.
         let mut rest = [0; 1024];
         let read = async { while let Ok(1..) = io.read(&mut rest).await {} };
@@ -27,16 +27,17 @@ impl Connection {
     /// Tells the client why the connection ends, if its protocol version can, and releases the session.
     pub(super) async fn end<IO: AsyncWrite + Unpin>(mut self: Box<Self>, io: &mut IO, close: Close) {
         refused(close.why);
-        self.context.report_close(self.subject(), close);
-        tracing::debug!(client = ?self.session.client, why = close.why, "connection ends");
+        self.client.context.report_close(self.client.subject(), close);
+        tracing::debug!(client = ?self.client.id, why = close.why, "connection ends");
         let mut output = Vec::new();
-        self.inbound.wake(&self.topics);
-        self.topics.traffic.count(self.inbound.count, self.outbound.count);
+        self.publisher.inbound.wake(&self.client.topics);
+        self.client.topics.traffic.count(self.publisher.inbound.count, self.delivery.outbound.count);
         // Acknowledge the messages that are stored by now.
-        self.inbound.flush(self.version, &mut output);
-        if self.version == Version::V5 && close.reason != reason::SUCCESS {
+        self.publisher.inbound.flush(self.client.version, &mut output);
+        if self.client.version == Version::V5 && close.reason != reason::SUCCESS {
             // Some clients never reconnect after a takeover.
-            let code = if self.registered.link.is_interrupted() { reason::SERVER_BUSY } else { close.reason };
+            let code =
+                if self.client.registered.link.is_interrupted() { reason::SERVER_BUSY } else { close.reason };
             encode::disconnect(&mut output, Version::V5, code);
         }
         let last = async {
@@ -47,28 +48,30 @@ impl Connection {
         if !self.is_torn {
             drop(timeout(CLOSE_TIMEOUT, last).await);
         }
-        self.update_session_row();
-        self.shared.end(close.expiry_secs.map(|seconds| seconds.min(SESSION_EXPIRY_MAX_SECS))).await;
-        self.leave_all();
-        if self.registered.link.is_over() {
+        persistent_session::update_row(&self.client.broker, &mut self.session, &mut self.delivery);
+        let expiry_secs = close.expiry_secs.map(|seconds| seconds.min(SESSION_EXPIRY_MAX_SECS));
+        self.delivery.subscriber.stop_all(&self.client.broker, &mut self.session, expiry_secs).await;
+        if self.client.registered.link.is_over() {
             // Another connection has the session, and has dealt with the will.
             return;
         }
         // The permission to publish the will has ended with the login.
         if close.graceful || close.why == REVOKED {
-            self.session.row.will = None;
+            self.session.stored.row.will = None;
         }
-        self.wait_before_will().await;
-        if let Some(seconds) = close.expiry_secs {
-            self.session.row.expiry_secs = seconds.min(SESSION_EXPIRY_MAX_SECS);
+        if self.session.stored.row.will.is_some() {
+            // The will "offline" must not overtake the message "online".
+            self.publisher.drain(&self.client.broker, &self.session.stored).await;
         }
-        let client = self.session.client.clone();
-        let later = self.broker.sessions.close_with(self.session, self.journal).await;
+        if let Some(seconds) = expiry_secs {
+            self.session.stored.row.expiry_secs = seconds;
+        }
+        let later = self.client.broker.sessions.close_with(self.session.stored, self.session.journal).await;
         if close.graceful {
             drop(timeout(CLOSE_TIMEOUT, io.shutdown()).await);
         }
         if let Some((delay, version)) = later {
-            will::schedule(&self.broker, client, delay, version);
+            will::schedule(&self.client.broker, self.client.id.clone(), delay, version);
         }
     }
 }

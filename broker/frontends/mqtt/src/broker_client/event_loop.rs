@@ -3,13 +3,11 @@
 //! Each turn handles the received packets, sends what the client's window allows, saves the session if necessary, and writes once.
 //! A packet that needs the cluster holds up the packets behind it. Only QoS 2 messages are stored concurrently.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::mem::take;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use fleetline_hub::budgets::input::InputShare;
 use fleetline_hub::budgets::output::unless_stalled;
@@ -20,15 +18,10 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::task::coop::cooperative;
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
-use super::connection::{Connection, broken, taken_over};
-use super::disconnect;
+use super::connection::Connection;
 use super::tls_records::split_off_last_packet;
-use crate::close::Close;
-
-/// How often a changed persistent session is saved.
-const SAVE_INTERVAL: Duration = Duration::from_secs(5);
-/// How often the `$SYS` topics are sent.
-const SYS_TOPICS_INTERVAL: Duration = Duration::from_secs(10);
+use super::{disconnect, persistent_session, revocation};
+use crate::close::{Close, broken, taken_over};
 
 /// Serves a client whose session is open, until its connection ends. Rare steps are boxed, so that the future stays small.
 pub(crate) async fn serve<IO>(mut connection: Box<Connection>, mut io: IO, mut input: Vec<u8>, is_tls: bool)
@@ -62,11 +55,11 @@ impl Connection {
         let mut timer = pin!(sleep_until(self.deadline()));
         loop {
             let mut output = socket_io::buffer();
-            if !input.is_empty() && self.doubts_rights() {
+            if !input.is_empty() && revocation::doubts_rights(&self.client) {
                 share.pause_during(Box::pin(self.confirm_rights())).await?;
             }
-            let hands_over = self.check_link()?;
-            self.inbound.failed()?;
+            let hands_over = self.lifetime.check_link(&self.client)?;
+            self.publisher.inbound.failed()?;
             if let Some(wait) = self.handle_input(input, &mut output)? {
                 share
                     .pause_during(Box::pin(self.wait_and_handle_input(wait, hands_over, input, &mut output)))
@@ -78,24 +71,21 @@ impl Connection {
             if hands_over {
                 return Err(taken_over());
             }
-            self.inbound.flush(self.version, &mut output);
-            if self.send(&mut output) {
+            self.publisher.inbound.flush(self.client.version, &mut output);
+            if self.delivery.send(&self.client, &mut self.session, &mut output) {
                 share.pause_during(Box::pin(self.read_and_send(&mut output))).await?;
             }
-            self.topics.traffic.count(take(&mut self.inbound.count), take(&mut self.outbound.count));
-            if self.wants_system
-                && self.sys_sent_at.is_none_or(|sys_sent_at| sys_sent_at.elapsed() >= SYS_TOPICS_INTERVAL)
-            {
+            let traffic = &self.client.topics.traffic;
+            traffic.count(take(&mut self.publisher.inbound.count), take(&mut self.delivery.outbound.count));
+            if self.sys_topics.is_due(&self.delivery.subscriber.subscriptions) {
                 share.pause_during(Box::pin(self.send_sys_topics(&mut output))).await;
             }
             // The output may depend on the saved session.
-            if self.is_persistent
-                && (self.must_save || self.is_changed && self.saved.elapsed() >= SAVE_INTERVAL)
-            {
+            if self.session.is_save_due() {
                 share.pause_during(Box::pin(self.save())).await?;
             }
             if !output.is_empty() {
-                if self.doubts_rights() {
+                if revocation::doubts_rights(&self.client) {
                     share.pause_during(Box::pin(self.confirm_rights())).await?;
                 }
                 for part in if is_tls { split_off_last_packet(&output) } else { [&[], output.as_slice()] } {
@@ -113,11 +103,15 @@ impl Connection {
                 }
             }
             socket_io::give_back(output);
-            self.shared.begin(self.outbound.room());
-            if !input.is_empty() && self.inbound.has_room() && self.first(input)?.is_some() {
+            self.delivery.call_shares();
+            if !input.is_empty()
+                && self.publisher.inbound.has_room()
+                && self.client.first_packet(input)?.is_some()
+            {
                 continue;
             }
-            self.release_memory();
+            self.publisher.inbound.release_memory();
+            self.delivery.release_memory();
             // A later deadline is noticed when this one passes. So a busy client doesn't reset the timer for each packet.
             let deadline = self.deadline();
             if deadline < timer.deadline() || timer.is_elapsed() {
@@ -138,29 +132,24 @@ impl Connection {
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), Close>> {
         // Poll the client first. While the connection catches up, something else is always ready.
-        if !self.inbound.has_room() {
-            share.pause(cx).map_err(|error| self.unreadable(error))?;
+        if !self.publisher.inbound.has_room() {
+            share.pause(cx).map_err(|error| self.client.unreadable(error))?;
         } else if let Poll::Ready(read) =
-            socket_io::poll_within(share, io, input, cx).map_err(|error| self.unreadable(error))?
+            socket_io::poll_within(share, io, input, cx).map_err(|error| self.client.unreadable(error))?
         {
-            self.last_received = Instant::now();
+            self.lifetime.note_activity();
             return Poll::Ready(match read {
                 0 => Err(Close::error(reason::SUCCESS, "peer_closed")),
                 // The token of a client that never pauses must expire too.
-                _ if timer.is_elapsed() => self.on_time(),
+                _ if timer.is_elapsed() => self.on_timer(),
                 _ => Ok(()),
             });
         }
-        let may_send = self.may_send();
-
-        let has_changed = self.inbound.poll_changed(&self.broker.sessions, &self.session, cx).is_ready()
-            || self.shared.poll_changed(cx).is_ready()
-            || may_send
-                && (self.has_earlier()
-                    || self.shared.is_waiting()
-                    || self.mailbox.poll_filled(cx).is_ready())
-            || self.registered.link.poll_changed(cx, u64::MAX).is_ready();
-        if has_changed { Poll::Ready(Ok(())) } else { timer.poll(cx).map(|()| self.on_time()) }
+        let sessions = &self.client.broker.sessions;
+        let has_changed = self.publisher.inbound.poll_changed(sessions, &self.session.stored, cx).is_ready()
+            || self.delivery.poll_changed(cx).is_ready()
+            || self.client.registered.link.poll_changed(cx, u64::MAX).is_ready();
+        if has_changed { Poll::Ready(Ok(())) } else { timer.poll(cx).map(|()| self.on_timer()) }
     }
 
     /// Writes the rest, unless the client doesn't read for too long, or the connection has to end.
@@ -171,18 +160,18 @@ impl Connection {
         share: &mut InputShare,
     ) -> Result<(), Close> {
         self.is_torn = true;
-        let written = timeout(self.idle_timeout, async {
+        let written = timeout(self.lifetime.idle_timeout(), async {
             io.write_all(rest).await?;
             io.flush().await
         });
         let written = unless_stalled(rest.len(), written);
-        let this = &mut *self;
+        let (client, lifetime) = (&self.client, &mut self.lifetime);
         let ended = poll_fn(move |cx| {
             if share.pause(cx).is_err() {
                 return Poll::Ready(Close::error(reason::SUCCESS, "not_read"));
             }
-            while this.registered.link.poll_changed(cx, u64::MAX).is_ready() {
-                match this.check_link() {
+            while client.registered.link.poll_changed(cx, u64::MAX).is_ready() {
+                match lifetime.check_link(client) {
                     Ok(false) => {}
                     Ok(true) => return Poll::Ready(taken_over()),
                     Err(close) => return Poll::Ready(close),
@@ -202,29 +191,34 @@ impl Connection {
         Ok(())
     }
 
-    /// Frees the memory that an idle connection doesn't need.
-    fn release_memory(&mut self) {
-        if self.retained.is_empty() {
-            self.retained = BTreeMap::new();
-        }
-        self.inbound.release_memory();
-        self.outbound.release_memory();
+    async fn confirm_rights(&mut self) -> Result<(), Close> {
+        revocation::confirm_rights(&mut self.client, &mut self.lifetime).await
     }
 
+    async fn read_and_send(&mut self, output: &mut Vec<u8>) -> Result<(), Close> {
+        self.delivery.read_and_send(&self.client, &mut self.session, output).await
+    }
+
+    async fn send_sys_topics(&mut self, output: &mut Vec<u8>) {
+        let subscriptions = &self.delivery.subscriber.subscriptions;
+        self.sys_topics.send(&self.client, subscriptions, &self.delivery.outbound, output).await;
+    }
+
+    async fn save(&mut self) -> Result<(), Close> {
+        persistent_session::update_row(&self.client.broker, &mut self.session, &mut self.delivery);
+        self.session.save(&self.client.broker.sessions).await
+    }
+
+    /// The earliest deadline of the connection's parts.
     fn deadline(&self) -> Instant {
-        let mut next = self.last_received + self.idle_timeout;
-        if let Some(expires) = self.expires {
-            next = next.min(expires.deadline);
-        }
-        if self.is_changed && self.is_persistent {
-            next = next.min(self.saved + SAVE_INTERVAL);
-        }
-        if let Some(paused) = self.paused {
-            next = next.min(paused);
-        }
-        if let Some(sys_sent_at) = self.sys_sent_at.filter(|_| self.wants_system) {
-            next = next.min(sys_sent_at + SYS_TOPICS_INTERVAL);
-        }
-        next
+        let earlier = |next: Instant, other: Option<Instant>| other.map_or(next, |other| next.min(other));
+        let next = earlier(self.lifetime.deadline(), self.session.deadline());
+        let next = earlier(next, self.delivery.deadline());
+        earlier(next, self.sys_topics.deadline(&self.delivery.subscriber.subscriptions))
+    }
+
+    fn on_timer(&mut self) -> Result<(), Close> {
+        self.delivery.on_timer();
+        self.lifetime.check_deadlines(self.publisher.inbound.has_room())
     }
 }

@@ -23,7 +23,6 @@ use fleetline_types::{Offset, PartitionId, TimestampMs, mutant};
 
 use super::limits::ALIASES_MAX;
 use super::pending_calls::PendingCalls;
-use super::retained_quota::Admission;
 use crate::close::Close;
 
 /// The most pending acknowledgements. Beyond them, the socket isn't read.
@@ -120,10 +119,6 @@ pub(super) struct Inbound {
     releasing: HashMap<PacketId, usize>,
     released: Vec<PacketId>,
     failed: Option<Close>,
-    /// The first packet of the input is a Sparkplug birth that waits, and whose certificate is published already.
-    pub(super) has_certificate: bool,
-    /// Whether the first packet of the input may be retained.
-    pub(super) admission: Admission,
     /// The messages that haven't been added to the node's counters.
     pub(super) count: u64,
 }

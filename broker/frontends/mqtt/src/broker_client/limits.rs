@@ -21,6 +21,10 @@ pub(super) const WINDOW_MAX: u16 = 1024;
 pub(super) const SERVER_ALIASES_MAX: u16 = 64;
 /// Topic aliases that a client may use.
 pub(super) const ALIASES_MAX: u16 = 32;
+/// The approximate size limit of one write.
+pub(super) const OUTPUT_BYTES: usize = 64 << 10;
+/// How long a closing connection waits for each of its last steps.
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a client without a keep-alive may be silent. No connection lasts that long.
 const NEVER: Duration = Duration::from_secs(10 * 365 * 86_400);
 

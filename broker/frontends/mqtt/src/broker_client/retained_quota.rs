@@ -20,7 +20,7 @@ pub(super) enum Admission {
 
 impl Admission {
     /// Decides about a message as far as that is possible without waiting.
-    pub(super) fn judge(
+    pub(super) fn decide(
         &mut self,
         quota: &RetainedQuota,
         (publish, version): (&Publish<'_>, Version),

@@ -10,43 +10,42 @@ use fleetline_hub::devices::connections::Link;
 use fleetline_mqtt::reason;
 use tokio::time::sleep;
 
-use super::connection::{Connection, REVOKED, taken_over};
-use crate::close::Close;
+use super::client::Client;
+use super::lifetime::Lifetime;
+use crate::close::{Close, REVOKED, taken_over};
 use crate::refusal_log::Event;
 
 /// How long a connection waits for its node to learn the current permissions. Then its client may try another node.
 const LEASE_WAIT_MAX: Duration = Duration::from_secs(60);
 
-impl Connection {
-    /// Whether [`Connection::confirm_rights`] has to be called before the connection goes on.
-    #[inline]
-    pub(super) fn doubts_rights(&self) -> bool {
-        self.registered.link.has(Link::LAPSED) || self.rights.is_stale()
-    }
+/// Whether [`confirm_rights`] has to be called before the connection goes on.
+#[inline]
+pub(super) fn doubts_rights(client: &Client) -> bool {
+    client.registered.link.has(Link::LAPSED) || client.rights.is_stale()
+}
 
-    /// Waits until the permissions are known to be current, or the connection has to end.
-    pub(super) async fn confirm_rights(&mut self) -> Result<(), Close> {
-        let link = &self.registered.link;
-        let interrupted = poll_fn(|cx| link.poll_changed(cx, u64::MAX));
-        let is_renewed = tokio::select! {
-            biased;
-            () = self.broker.clients.renew(&mut self.rights) => true,
-            () = interrupted => false,
-            () = sleep(LEASE_WAIT_MAX) => false,
-        };
-        if link.has(Link::LAPSED) {
-            Err(Close::error(reason::NOT_AUTHORIZED, REVOKED))
-        } else if is_renewed {
-            Ok(())
-        } else if self.check_link()? {
-            Err(taken_over())
-        } else {
-            self.report(
-                Event::Disconnected,
-                "",
-                &"the node can't reach the cluster to confirm the client's permissions",
-            );
-            Err(Close::error(reason::SERVER_UNAVAILABLE, "unavailable"))
-        }
+/// Waits until the permissions are known to be current, or the connection has to end.
+pub(super) async fn confirm_rights(client: &mut Client, lifetime: &mut Lifetime) -> Result<(), Close> {
+    let link = &client.registered.link;
+    let interrupted = poll_fn(|cx| link.poll_changed(cx, u64::MAX));
+    let is_renewed = tokio::select! {
+        biased;
+        () = client.broker.clients.renew(&mut client.rights) => true,
+        () = interrupted => false,
+        () = sleep(LEASE_WAIT_MAX) => false,
+    };
+    if link.has(Link::LAPSED) {
+        Err(Close::error(reason::NOT_AUTHORIZED, REVOKED))
+    } else if is_renewed {
+        Ok(())
+    } else if lifetime.check_link(client)? {
+        Err(taken_over())
+    } else {
+        client.report(
+            Event::Disconnected,
+            "",
+            &"the node can't reach the cluster to confirm the client's permissions",
+        );
+        Err(Close::error(reason::SERVER_UNAVAILABLE, "unavailable"))
     }
 }

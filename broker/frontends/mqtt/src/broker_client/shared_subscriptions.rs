@@ -217,18 +217,18 @@ impl Memberships {
     fn announce_leave(&self, call: ShareCall) -> oneshot::Receiver<()> {
         let shares = self.broker.shares.clone();
         let call = ShareCall { leaves: true, ..call };
-        let (saying, said) = oneshot::channel();
+        let (running, finished) = oneshot::channel();
         self.broker.spawn(async move {
-            let heard = async {
+            let delivered = async {
                 while shares.call(&call).await.is_err() {
                     sleep(CALL_RETRY_DELAY).await;
                 }
             };
             // If the call never arrives, the coordinator notices the missing heartbeats.
-            drop(timeout(LEAVE_TIMEOUTS.1, heard).await);
-            drop(saying);
+            drop(timeout(LEAVE_TIMEOUTS.1, delivered).await);
+            drop(running);
         });
-        said
+        finished
     }
 
     /// The connection has ended. Its DISCONNECT may have changed how long the session is kept.

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use fleetline_topics::Message;
 use fleetline_topics::index::Index;
 use fleetline_topics::matching::matches;
-use fleetline_topics_service::RetainedCursor;
 use fleetline_topics_service::clients::Rights;
 use fleetline_topics_service::sessions::SubscriptionRow;
 use fleetline_types::{Offset, PartitionId};
@@ -42,24 +41,6 @@ impl Subscription {
     pub(super) fn lets_through(&self, rights: &Rights, message: &Message) -> bool {
         !self.is_narrowed || rights.may_have(message.topic())
     }
-}
-
-/// The retained messages that a subscription has yet to get.
-pub(super) struct PendingRetained {
-    pub(super) messages: RetainedCursor,
-    pub(super) stage: Stage,
-    /// The offsets from which the subscription gets messages from the log. By default, those at which it started.
-    pub(super) until: BTreeMap<PartitionId, Offset>,
-}
-
-/// How far the retained messages of a subscription have been read.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stage {
-    New,
-    /// It is known which partitions are worth reading.
-    Surveyed,
-    /// The first page was read.
-    Begun,
 }
 
 /// Whether a filter is for the `$SYS` topics.

@@ -7,8 +7,8 @@ use fleetline_access::oidc;
 use fleetline_access::oidc::ClientIdentity;
 use fleetline_mqtt::{Auth, encode, reason};
 
+use super::client::Client;
 use super::connect_refusals::{Refusal, UNAVAILABLE};
-use super::connection::Connection;
 use crate::close::Close;
 use crate::context::MqttContext;
 use crate::token_expiry::TokenExpiry;
@@ -17,8 +17,8 @@ use crate::token_expiry::TokenExpiry;
 pub(super) const METHOD: &str = "OAUTH2-JWT";
 
 /// The claims of a valid token; `None` for anything else.
-pub(super) async fn judge(context: &MqttContext, shown: &[u8]) -> Result<Option<ClientIdentity>, Refusal> {
-    let Some(text) = std::str::from_utf8(shown).ok().filter(|text| oidc::jwt(text).is_some()) else {
+pub(super) async fn validate(context: &MqttContext, token: &[u8]) -> Result<Option<ClientIdentity>, Refusal> {
+    let Some(text) = std::str::from_utf8(token).ok().filter(|text| oidc::jwt(text).is_some()) else {
         return Ok(None);
     };
     let settings = context.gateway.hub.settings();
@@ -27,34 +27,35 @@ pub(super) async fn judge(context: &MqttContext, shown: &[u8]) -> Result<Option<
         tracing::debug!(%error, "a client's token can't be validated now");
         UNAVAILABLE
     })?;
-    let judged = oidc::validate_client(&settings, now_ms / 1000, text);
-    Ok(judged.inspect_err(|error| tracing::debug!(%error, "a client's token is invalid")).ok())
+    let validated = oidc::validate_client(&settings, now_ms / 1000, text);
+    Ok(validated.inspect_err(|error| tracing::debug!(%error, "a client's token is invalid")).ok())
 }
 
 /// When a token expires.
-pub(super) fn ends(context: &MqttContext, until_secs: u64) -> Option<TokenExpiry> {
+pub(super) fn expiry(context: &MqttContext, until_secs: u64) -> Option<TokenExpiry> {
     TokenExpiry::new(context, until_secs, Duration::ZERO)
 }
 
-impl Connection {
-    /// Handles a re-authentication with a new token ([MQTT5-4.12.1]).
-    pub(super) async fn on_auth(&mut self, auth: &Auth<'_>, output: &mut Vec<u8>) -> Result<(), Close> {
-        if !self.has_method || auth.reason != reason::RE_AUTHENTICATE {
-            return Err(Close::error(reason::PROTOCOL_ERROR, "auth"));
-        }
-        if auth.authentication_method != Some(METHOD) {
-            // [MQTT5-4.12.1-1]
-            return Err(Close::error(reason::BAD_AUTHENTICATION_METHOD, "authentication_method"));
-        }
-        let judged = judge(&self.context, auth.authentication_data.unwrap_or_default()).await;
-        let vouched = judged.map_err(|(_, code, why)| Close::error(code, why))?;
-        match vouched.filter(|vouched| self.rights.name() == Some(&vouched.name)) {
-            Some(vouched) => self.expires = ends(&self.context, vouched.until_secs),
-            None => return Err(Close::error(reason::NOT_AUTHORIZED, "bad_login")),
-        }
-        let answer = Auth { reason: reason::SUCCESS, authentication_method: Some(METHOD), ..Auth::default() };
-        // This short packet can always be encoded.
-        drop(encode::auth(output, &answer));
-        Ok(())
+/// Handles a re-authentication with a new token ([MQTT5-4.12.1]). Returns when the new token expires.
+pub(super) async fn reauthenticate(
+    client: &Client,
+    auth: &Auth<'_>,
+    output: &mut Vec<u8>,
+) -> Result<Option<TokenExpiry>, Close> {
+    if !client.has_method || auth.reason != reason::RE_AUTHENTICATE {
+        return Err(Close::error(reason::PROTOCOL_ERROR, "auth"));
     }
+    if auth.authentication_method != Some(METHOD) {
+        // [MQTT5-4.12.1-1]
+        return Err(Close::error(reason::BAD_AUTHENTICATION_METHOD, "authentication_method"));
+    }
+    let validated = validate(&client.context, auth.authentication_data.unwrap_or_default()).await;
+    let identity = validated.map_err(|(_, code, why)| Close::error(code, why))?;
+    let Some(identity) = identity.filter(|identity| client.rights.name() == Some(&identity.name)) else {
+        return Err(Close::error(reason::NOT_AUTHORIZED, "bad_login"));
+    };
+    let answer = Auth { reason: reason::SUCCESS, authentication_method: Some(METHOD), ..Auth::default() };
+    // This short packet can always be encoded.
+    drop(encode::auth(output, &answer));
+    Ok(expiry(&client.context, identity.until_secs))
 }

@@ -1,8 +1,7 @@
-//! A client's will: the checks at CONNECT, its order after the client's messages, and the timer for a short will delay.
+//! A client's will: the checks at CONNECT and the timer for a short will delay.
 //!
 //! Not here: publishing the will, long delays, and the wills of failed nodes (`broker/services/topics/src/sessions/wills.rs`).
 
-use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,10 +12,9 @@ use fleetline_topics_service::sessions::WillRow;
 use fleetline_topics_service::wire::{IncomingMessage, NumericProperties};
 use fleetline_topics_service::{Broker, Topics};
 use fleetline_types::TimestampMs;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::connect_refusals::{Refusal, UNAVAILABLE, WILL_FORBIDDEN, WILL_PROPERTIES, WILL_SIZE, WILL_TOPIC};
-use super::connection::{CLOSE_TIMEOUT, Connection};
 use super::limits::SMALL_WILL_BYTES;
 
 /// The longest will delay for which this node starts a timer.
@@ -72,19 +70,5 @@ pub(super) fn schedule(broker: &Broker, client: Arc<str>, delay: Duration, versi
             sleep(delay).await;
             sessions.settle_if(&client, version).await;
         });
-    }
-}
-
-impl Connection {
-    /// Waits briefly for the client's last messages, because the will "offline" must not overtake "online".
-    pub(super) async fn wait_before_will(&mut self) {
-        if self.session.row.will.is_none() {
-            return;
-        }
-        if self.inbound.is_away() {
-            self.broker.qos0.arrived().await;
-        }
-        let stored = poll_fn(|cx| self.inbound.poll_stored(&self.broker.sessions, &self.session, cx));
-        drop(timeout(CLOSE_TIMEOUT, stored).await);
     }
 }

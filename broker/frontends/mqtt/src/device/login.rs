@@ -67,7 +67,7 @@ pub(crate) struct Opened {
     pub(crate) registered: Registered,
     pub(crate) session: SessionOpened,
     pub(crate) stamps: Stamps,
-    /// The credential of an MQTT 5 device, which is told if its session ends because of it.
+    /// The credential of an MQTT 5 device, which gets a reason code if its session ends because of it.
     pub(crate) proof: Option<Box<Proof>>,
     pub(crate) keep_alive: u16,
     pub(crate) expires: Option<u64>,

@@ -223,7 +223,7 @@ impl Session {
             return Err(Close::error(reason::TOPIC_ALIAS_INVALID, "topic_alias"));
         }
         if publish.retain && self.version == Version::V5 {
-            // [MQTT5-3.2.2-14]: CONNACK has told that nothing is retained.
+            // [MQTT5-3.2.2-14]: CONNACK has announced that nothing is retained.
             return Err(Close::error(reason::RETAIN_NOT_SUPPORTED, "retain"));
         }
         let ack = publish.packet_id;
@@ -576,7 +576,7 @@ impl Session {
         };
         let start = out.len();
         let encoded = encode::publish(out, self.version, &publish);
-        // [MQTT5-3.1.2-24]: never a packet larger than the client said.
+        // [MQTT5-3.1.2-24]: never a packet larger than the client accepts.
         let fits = self.limits.packet_bytes_max.is_none_or(|max| out.len() - start <= max as usize);
         if encoded.is_err() || !fits {
             out.truncate(start);

@@ -1,0 +1,96 @@
+//! A connected client: who it is, what was negotiated with it, and the services that it uses.
+//!
+//! All parts of a connection borrow it. After CONNECT only the lease on its permissions changes (`revocation`).
+
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use fleetline_hub::devices::connections::Registered;
+use fleetline_mqtt::{DecodeError, Packet, Version, reason};
+use fleetline_topics_service::clients::Rights;
+use fleetline_topics_service::{Broker, Topics};
+use fleetline_types::TimestampMs;
+
+use super::limits::ConnectionLimits;
+use crate::close::{Close, broken};
+use crate::context::MqttContext;
+use crate::refusal_log::{Event, Subject};
+
+/// An authenticated client.
+pub(super) struct Client {
+    pub(super) context: Arc<MqttContext>,
+    pub(super) topics: Arc<Topics>,
+    pub(super) broker: Arc<Broker>,
+    pub(super) registered: Registered,
+    /// The client ID.
+    pub(super) id: Arc<str>,
+    pub(super) version: Version,
+    pub(super) terms: ConnectionLimits,
+    pub(super) address: SocketAddr,
+    pub(super) rights: Rights,
+    /// The client has logged in with an authentication method, so it may send AUTH.
+    pub(super) has_method: bool,
+    /// The client is a bridge that speaks MQTT 3.1.1.
+    pub(super) is_bridge: bool,
+}
+
+impl Client {
+    /// The hub's time.
+    #[inline]
+    pub(super) fn now(&self) -> TimestampMs {
+        TimestampMs(self.context.gateway.hub.now_ms())
+    }
+
+    /// The first packet, if all of it is there.
+    #[inline]
+    pub(super) fn first_packet<'a>(&self, input: &'a [u8]) -> Result<Option<&'a [u8]>, Close> {
+        let len = self.terms.dialect.frame_len(input, &self.terms.limits());
+        let len = len.map_err(|error| self.malformed(input, &error))?;
+        Ok(len.and_then(|len| input.get(..len)))
+    }
+
+    /// Decodes a complete packet.
+    #[inline]
+    pub(super) fn decode<'a>(&self, bytes: &'a [u8]) -> Result<Packet<'a>, Close> {
+        let packet = self.terms.dialect.decode(bytes, Some(self.version), &self.terms.limits());
+        packet.map_err(|error| self.malformed(bytes, &error))
+    }
+
+    /// This client, for the log.
+    pub(super) fn subject(&self) -> Subject<'_> {
+        let login = self.rights.name().unwrap_or_default();
+        Subject { client: &self.id, login, address: self.address }
+    }
+
+    /// Logs a refusal of this client, and remembers it for `fleetline mqtt client show`.
+    pub(super) fn report(&self, event: Event, topic: &str, reason: &dyn Display) {
+        self.context.report(self.subject(), event, topic, reason);
+    }
+
+    /// Ends the connection because the packet at the start of `bytes` can't be decoded.
+    fn malformed(&self, bytes: &[u8], error: &DecodeError) -> Close {
+        let hint =
+            if matches!(error, DecodeError::TooLarge { .. }) { " (setting mqtt.maxPacketBytes)" } else { "" };
+        self.report(Event::Disconnected, topic_of(bytes).unwrap_or_default(), &format_args!("{error}{hint}"));
+        Close::error(error.reason(), "malformed")
+    }
+
+    /// Ends the connection after a failed read. WebSocket reports a frame that breaks its rules that way.
+    pub(super) fn unreadable(&self, error: std::io::Error) -> Close {
+        if error.kind() != std::io::ErrorKind::InvalidData {
+            return broken(error);
+        }
+        self.report(Event::Disconnected, "", &error);
+        Close::error(reason::MALFORMED_PACKET, "malformed")
+    }
+}
+
+/// The topic of the PUBLISH at the start of `bytes`, which may be incomplete or malformed.
+fn topic_of(bytes: &[u8]) -> Option<&str> {
+    let (_, rest) =
+        bytes.split_first().filter(|(first, _)| **first >> 4 == fleetline_mqtt::PacketType::Publish as u8)?;
+    let length_bytes = 1 + rest.iter().take(4).position(|byte| byte & 0x80 == 0)?;
+    let (len, rest) = rest[length_bytes..].split_first_chunk()?;
+    std::str::from_utf8(rest.get(..usize::from(u16::from_be_bytes(*len)))?).ok()
+}

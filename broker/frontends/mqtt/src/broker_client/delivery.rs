@@ -1,0 +1,377 @@
+//! Sends messages to a client, in this order: those of an earlier connection, retained messages, shared subscriptions, the
+//! log.
+
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use fleetline_hub::stream::HubError;
+use fleetline_mqtt::PacketId;
+use fleetline_topics::Message;
+use fleetline_topics_service::RetainedCursor;
+use fleetline_topics_service::sessions::SubscriptionRow;
+use fleetline_types::{Offset, PartitionId, mutant};
+use smallvec::SmallVec;
+use tokio::time::Instant;
+
+use super::client::Client;
+use super::limits::OUTPUT_BYTES;
+use super::open_session::OpenSession;
+use super::outbound::{Origin, Outbound, Sending, Sent};
+use super::subscriber::Subscriber;
+use crate::close::Close;
+use crate::refusal_log::Event;
+
+/// The delay after a failed read.
+const READ_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// How long the connection reads for its client before it handles the client's packets again.
+const READ_TURN: Duration = Duration::from_millis(100);
+/// With more subscriptions a client that is behind reads every message: that costs less than a search for each filter.
+const SEARCHED_MAX: usize = 256;
+
+/// Moves messages from the subscriber's sources into the client's window.
+pub(super) struct Delivery {
+    pub(super) subscriber: Subscriber,
+    pub(super) outbound: Outbound,
+    /// After a failed read, the log isn't read again before this time.
+    paused_until: Option<Instant>,
+}
+
+impl Delivery {
+    pub(super) fn new(subscriber: Subscriber, outbound: Outbound) -> Delivery {
+        Delivery { subscriber, outbound, paused_until: None }
+    }
+
+    /// When a failed read is tried again.
+    #[inline]
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.paused_until
+    }
+
+    /// Forgets a deadline that has passed.
+    pub(super) fn on_timer(&mut self) {
+        self.paused_until.take_if(|until| *until <= Instant::now());
+    }
+
+    /// Ready when a share has answered, or a message can be sent.
+    #[inline]
+    pub(super) fn poll_changed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let has_changed = self.subscriber.shared.poll_changed(cx).is_ready()
+            || self.may_send()
+                && (self.has_earlier()
+                    || self.subscriber.shared.is_waiting()
+                    || self.subscriber.mailbox.poll_filled(cx).is_ready());
+        if has_changed { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Reports finished messages to the shares, and asks them for as many messages as the client's window takes.
+    #[inline]
+    pub(super) fn call_shares(&mut self) {
+        self.subscriber.shared.begin(self.outbound.room());
+    }
+
+    /// Frees the memory that an idle connection doesn't need.
+    #[inline]
+    pub(super) fn release_memory(&mut self) {
+        self.subscriber.retained.release_memory();
+        self.outbound.release_memory();
+    }
+
+    /// Handles a PUBREC that accepts its message.
+    pub(super) fn received(&mut self, session: &mut OpenSession, id: PacketId) {
+        // After PUBREL the client may forget the packet ID, so the session must be saved first.
+        if self.outbound.received(id) {
+            session.save_before_sending();
+        }
+        self.finish_shared();
+    }
+
+    /// Handles the last acknowledgement of a message.
+    #[inline]
+    pub(super) fn finish(&mut self, session: &mut OpenSession, id: PacketId) {
+        if self.outbound.done(id) {
+            session.save_later();
+        }
+        self.finish_shared();
+    }
+
+    fn finish_shared(&mut self) {
+        for (number, partition, offset) in self.outbound.shared.drain(..) {
+            self.subscriber.shared.done(number, partition, offset);
+        }
+    }
+
+    /// Whether the client takes a message now.
+    fn may_send(&self) -> bool {
+        self.outbound.has_room() && self.paused_until.is_none_or(|until| until <= Instant::now())
+    }
+
+    /// Whether repeated or retained messages have to be read and sent before the queued messages.
+    fn has_earlier(&self) -> bool {
+        !self.outbound.lost.is_empty() || !self.subscriber.retained.is_empty()
+    }
+
+    /// Sends the queued messages, as far as the client's window allows. Returns whether more could be sent after a read.
+    pub(super) fn send(&mut self, client: &Client, session: &mut OpenSession, output: &mut Vec<u8>) -> bool {
+        if !self.may_send() || output.len() >= OUTPUT_BYTES {
+            return false;
+        }
+        if self.has_earlier() {
+            return true;
+        }
+        while let Some((number, partition, message)) = self.subscriber.shared.take() {
+            if output.len() >= OUTPUT_BYTES
+                || self.deliver_shared(client, session, number, partition, &message, output) == Sending::Full
+            {
+                self.subscriber.shared.put_back(number, partition, message);
+                return false;
+            }
+        }
+        let is_empty = self.subscriber.mailbox.clone().offer(|next| {
+            let numbers = next.subscriptions.numbers();
+            output.len() < OUTPUT_BYTES
+                && self.deliver(client, session, next.partition, &next.message, numbers, output)
+                    != Sending::Full
+        });
+        is_empty
+            && self.outbound.has_room()
+            && output.len() < OUTPUT_BYTES
+            && self.subscriber.mailbox.behind().is_some()
+    }
+
+    /// Reads and sends messages, after [`Delivery::send`] has returned `true`.
+    pub(super) async fn read_and_send(
+        &mut self,
+        client: &Client,
+        session: &mut OpenSession,
+        output: &mut Vec<u8>,
+    ) -> Result<(), Close> {
+        let begun = Instant::now();
+        loop {
+            if let Some(sent) = self.outbound.lost.front().copied() {
+                self.repeat(client, sent, output).await;
+            } else if !self.subscriber.retained.is_empty() {
+                self.send_retained(client, session, output).await;
+            } else if let Some((partition, at)) = self.subscriber.mailbox.behind() {
+                let before = output.len();
+                self.catch_up(client, session, partition, at, output).await?;
+                if output.len() == before {
+                    // Handle the client's packets between reads that find nothing.
+                    return Ok(());
+                }
+            }
+            if !self.send(client, session, output) || begun.elapsed() >= READ_TURN {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Reads a message that was in flight when an earlier connection ended; `None` if it no longer exists.
+    async fn read_again(&mut self, client: &Client, sent: Sent) -> Result<Option<Message>, HubError> {
+        match client.broker.read_one(sent.partition, sent.offset).await {
+            Err(HubError::OffsetGone { .. }) => {}
+            found => return found,
+        }
+        let Some(topic) = self.outbound.retained_topic(&sent) else {
+            metrics::counter!("fleetline_topics_missed_total").increment(1);
+            return Ok(None);
+        };
+        // A retained message outlives the log. If it was replaced, the subscription gets the newer message from the log.
+        let found =
+            client.broker.retained.next_retained(&mut RetainedCursor::new(&client.broker, topic)).await?;
+        Ok(found.map(|(_, message)| message).filter(|message| message.offset == sent.offset))
+    }
+
+    /// Sends a message again that was in flight when an earlier connection ended.
+    async fn repeat(&mut self, client: &Client, sent: Sent, output: &mut Vec<u8>) {
+        let found = match self.read_again(client, sent).await {
+            Ok(found) => found,
+            Err(error) => {
+                tracing::debug!(client = ?client.id, %error, "the log can't be read now");
+                self.paused_until = Some(Instant::now() + READ_RETRY_DELAY);
+                return;
+            }
+        };
+        // The client's permissions may have changed since.
+        let found = found.filter(|message| client.rights.may_have(message.topic()));
+        let numbers =
+            self.subscriber.subscriptions.matching_with_shares(found.as_ref().map_or("", Message::topic));
+        let wanted: Vec<&SubscriptionRow> = numbers
+            .iter()
+            .filter_map(|number| Some(&self.subscriber.subscriptions.get(number)?.row))
+            .collect();
+        self.outbound.repeat(client.version, found.as_ref(), &wanted, client.now(), output);
+    }
+
+    /// Sends some retained messages of the newest subscription that has yet to get any.
+    async fn send_retained(&mut self, client: &Client, session: &mut OpenSession, output: &mut Vec<u8>) {
+        if self.subscriber.retained.needs_prefetch() {
+            let Subscriber { retained, subscriptions, .. } = &mut self.subscriber;
+            if let Err(error) = retained.prefetch(&client.broker.retained, subscriptions, session).await {
+                tracing::debug!(%error, "retained messages can't be read now");
+                self.paused_until = Some(Instant::now() + READ_RETRY_DELAY);
+            }
+            return;
+        }
+        let Some((number, mut pending)) = self.subscriber.retained.take() else { return };
+        session.subscription_changed(number);
+        let Some(subscription) = self.subscriber.subscriptions.get(&number) else { return };
+        while output.len() < OUTPUT_BYTES && self.outbound.has_room() {
+            let until = |partition: PartitionId| {
+                pending.until.get(&partition).or_else(|| subscription.since.get(&partition)).copied()
+            };
+            let Some((partition, message)) = pending.messages.take() else {
+                match client.broker.retained.read_retained(&mut pending.messages, until).await {
+                    Ok(true) => continue,
+                    Ok(false) => return,
+                    Err(error) => {
+                        tracing::debug!(%error, "retained messages can't be read now");
+                        self.paused_until = Some(Instant::now() + READ_RETRY_DELAY);
+                        break;
+                    }
+                }
+            };
+            if until(partition).is_some_and(|until| message.offset >= until)
+                || !subscription.lets_through(&client.rights, message)
+            {
+                continue;
+            }
+            let lives = message.lives_by(|| client.now());
+            let wanted = [&subscription.row];
+            let sent = self.outbound.send(
+                client.version,
+                partition,
+                message,
+                &wanted,
+                Origin::Retained,
+                lives,
+                output,
+            );
+            log_if_too_large(client, message, lives, sent);
+            if sent == Sending::Once {
+                session.save_before_sending();
+            }
+        }
+        self.subscriber.retained.put_back(number, pending);
+    }
+
+    fn deliver_shared(
+        &mut self,
+        client: &Client,
+        session: &mut OpenSession,
+        number: u32,
+        partition: PartitionId,
+        message: &Message,
+        output: &mut Vec<u8>,
+    ) -> Sending {
+        let Some(subscription) = self.subscriber.subscriptions.get(&number) else { return Sending::Skipped };
+        let lives = message.lives_by(|| client.now());
+        let wanted = [&subscription.row];
+        let way = Origin::Shared(number);
+        let sent = self.outbound.send(client.version, partition, message, &wanted, way, lives, output);
+        log_if_too_large(client, message, lives, sent);
+        let needs_no_answer = subscription.row.qos == 0 || message.qos() == 0;
+        if sent == Sending::Skipped || sent == Sending::Written && needs_no_answer {
+            self.subscriber.shared.done(number, partition, message.offset);
+        }
+        if sent == Sending::Once {
+            self.subscriber.shared.begun(number, partition, message.offset);
+            session.subscription_changed(number);
+            session.save_before_sending();
+        }
+        sent
+    }
+
+    fn deliver(
+        &mut self,
+        client: &Client,
+        session: &mut OpenSession,
+        partition: PartitionId,
+        message: &Message,
+        numbers: &[u32],
+        output: &mut Vec<u8>,
+    ) -> Sending {
+        let wants = |number: &u32| {
+            let subscription = self.subscriber.subscriptions.get(number)?;
+            let is_later = subscription.since.get(&partition).is_none_or(|from| message.offset >= *from);
+            let is_own = subscription.row.no_local && message.is_by(&client.id);
+            (is_later && !is_own && subscription.lets_through(&client.rights, message))
+                .then_some(&subscription.row)
+        };
+        let mut wanted = SmallVec::<[&SubscriptionRow; 4]>::new();
+        numbers.iter().filter_map(wants).for_each(|row| wanted.push(row));
+        if wanted.is_empty() || self.outbound.is_done(partition, message.offset) {
+            return Sending::Skipped;
+        }
+        let lives = message.lives_by(|| client.now());
+        let sent =
+            self.outbound.send(client.version, partition, message, &wanted, Origin::Live, lives, output);
+        log_if_too_large(client, message, lives, sent);
+        if message.is_stored() {
+            session.save_later();
+        }
+        // The packet ID must be saved first. Otherwise the client couldn't recognize a duplicate after a failover.
+        let is_once = sent == Sending::Once;
+        if is_once && !mutant("a message leaves before its packet id is written down") {
+            session.save_before_sending();
+        }
+        sent
+    }
+
+    /// Reads a page of the log for a client that was offline or slow.
+    async fn catch_up(
+        &mut self,
+        client: &Client,
+        session: &mut OpenSession,
+        partition: PartitionId,
+        at: Offset,
+        output: &mut Vec<u8>,
+    ) -> Result<(), Close> {
+        let filters: Vec<&str> = if self.subscriber.subscriptions.len() > SEARCHED_MAX {
+            vec!["#"]
+        } else {
+            self.subscriber.subscriptions.values().map(|known| known.row.filter.as_str()).collect()
+        };
+        let page = match client.broker.read(partition, at, filters.into_iter()).await {
+            Ok(page) => page,
+            Err(HubError::OffsetGone { start, .. }) => {
+                metrics::counter!("fleetline_topics_missed_total").increment(1);
+                tracing::warn!(client = ?client.id, %partition, "messages were deleted by retention or lost to disk damage before their subscriber got them");
+                self.subscriber.mailbox.read_from(partition, start);
+                return Ok(());
+            }
+            Err(error) => {
+                tracing::debug!(client = ?client.id, %partition, %error, "the log can't be read now");
+                self.paused_until = Some(Instant::now() + READ_RETRY_DELAY);
+                return Ok(());
+            }
+        };
+        for message in page.messages {
+            let numbers = self.subscriber.subscriptions.matching(message.topic());
+            // QoS 0 messages aren't queued for an offline client.
+            let is_missed = self.outbound.was_away(partition, message.offset)
+                && (message.qos() == 0
+                    || numbers
+                        .iter()
+                        .filter_map(|number| self.subscriber.subscriptions.get(number))
+                        .all(|known| known.row.qos == 0));
+            if numbers.is_empty() || is_missed {
+                continue;
+            }
+            if self.deliver(client, session, partition, &message, &numbers, output) == Sending::Full {
+                self.subscriber.mailbox.read_from(partition, message.offset);
+                return Ok(());
+            }
+        }
+        if !page.is_end || !client.broker.rejoin(partition, &self.subscriber.mailbox, page.next) {
+            self.subscriber.mailbox.read_from(partition, page.next);
+        }
+        Ok(())
+    }
+}
+
+/// A message that hasn't expired is left out only if the client doesn't accept its size ([MQTT5-3.1.2-25]).
+fn log_if_too_large(client: &Client, message: &Message, lives: Option<u32>, sent: Sending) {
+    if sent == Sending::Skipped && lives != Some(0) {
+        client.report(Event::MessageDropped, message.topic(), &"it exceeds the client's Maximum Packet Size");
+    }
+}

@@ -1,0 +1,180 @@
+//! The retained messages that new subscriptions have yet to get. They are looked up for many subscriptions at the same time.
+//!
+//! Each lookup is a round trip to a leader, and a client's other messages wait for all of them. Most lookups find one small
+//! message or none. The number of concurrent lookups doubles as long as their results are small.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use fleetline_hub::stream::HubError;
+use fleetline_topics_service::{RetainedCursor, RetainedReader};
+use fleetline_types::{Offset, PartitionId};
+use futures::future::join_all;
+
+use super::open_session::OpenSession;
+use super::subscriptions::Subscriptions;
+
+/// Subscriptions in one survey.
+const SURVEYED_MAX: usize = 1000;
+/// Lookups at the same time.
+const WIDTH_MAX: u8 = 64;
+/// Bytes of the results that wait for their turn. Results beyond that are read again later.
+const BYTES_MAX: usize = 512 << 10;
+
+/// The retained messages that a subscription has yet to get.
+pub(super) struct PendingRetained {
+    pub(super) messages: RetainedCursor,
+    stage: Stage,
+    /// The offsets from which the subscription gets messages from the log. By default, those at which it started.
+    pub(super) until: BTreeMap<PartitionId, Offset>,
+}
+
+/// How far the retained messages of a subscription have been read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    New,
+    /// It is known which partitions are worth reading.
+    Surveyed,
+    /// The first page was read.
+    Begun,
+}
+
+/// Reads a subscription's first page. `false`: its topics retain nothing.
+async fn first_page(
+    reader: &Arc<RetainedReader>,
+    subscriptions: &Subscriptions,
+    number: u32,
+    pending: &mut PendingRetained,
+) -> (u32, Result<bool, HubError>) {
+    let since = subscriptions.get(&number).map(|subscription| &subscription.since);
+    let until =
+        |partition: PartitionId| pending.until.get(&partition).or_else(|| since?.get(&partition)).copied();
+    (number, reader.read_retained(&mut pending.messages, until).await)
+}
+
+/// The pending retained messages of a connection. The newest subscription is served first.
+pub(super) struct RetainedBacklog {
+    pending: BTreeMap<u32, Box<PendingRetained>>,
+    /// For how many subscriptions retained messages are looked up at the same time.
+    prefetch_width: u8,
+}
+
+impl Default for RetainedBacklog {
+    fn default() -> RetainedBacklog {
+        RetainedBacklog { pending: BTreeMap::new(), prefetch_width: 1 }
+    }
+}
+
+impl RetainedBacklog {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    pub(super) fn get(&self, number: u32) -> Option<&PendingRetained> {
+        self.pending.get(&number).map(Box::as_ref)
+    }
+
+    /// Makes a subscription get the retained messages of this cursor, up to the offsets `until`.
+    pub(super) fn add(
+        &mut self,
+        number: u32,
+        messages: RetainedCursor,
+        until: BTreeMap<PartitionId, Offset>,
+    ) {
+        self.pending.insert(number, Box::new(PendingRetained { messages, stage: Stage::New, until }));
+    }
+
+    pub(super) fn remove(&mut self, number: u32) {
+        self.pending.remove(&number);
+    }
+
+    /// Whether [`RetainedBacklog::prefetch`] has to be called before the next subscription can be served.
+    pub(super) fn needs_prefetch(&self) -> bool {
+        self.pending.last_key_value().is_some_and(|(_, pending)| pending.stage != Stage::Begun)
+    }
+
+    /// Takes out the messages that are sent next, with the number of their subscription.
+    pub(super) fn take(&mut self) -> Option<(u32, Box<PendingRetained>)> {
+        self.pending.pop_last()
+    }
+
+    /// Returns the messages that couldn't be sent yet.
+    pub(super) fn put_back(&mut self, number: u32, pending: Box<PendingRetained>) {
+        self.pending.insert(number, pending);
+    }
+
+    /// Frees the node that an emptied map keeps.
+    #[inline]
+    pub(super) fn release_memory(&mut self) {
+        if self.pending.is_empty() {
+            self.pending = BTreeMap::new();
+        }
+    }
+
+    /// Drops the partitions without a match for the subscriptions whose retained messages are sent next.
+    async fn survey(&mut self, reader: &RetainedReader, session: &mut OpenSession) -> Result<(), HubError> {
+        let mut numbers = Vec::new();
+        let mut wanted = Vec::new();
+        for (number, pending) in self.pending.iter_mut().rev().take(SURVEYED_MAX) {
+            if pending.stage != Stage::New {
+                break;
+            }
+            numbers.push(*number);
+            wanted.push(&mut pending.messages);
+        }
+        reader.survey_retained(wanted).await?;
+        for number in numbers {
+            let Some(pending) = self.pending.get_mut(&number) else { continue };
+            pending.stage = Stage::Surveyed;
+            if pending.messages.is_finished() {
+                self.pending.remove(&number);
+                session.subscription_changed(number);
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the first page for the subscriptions whose retained messages are sent next.
+    pub(super) async fn prefetch(
+        &mut self,
+        reader: &Arc<RetainedReader>,
+        subscriptions: &Subscriptions,
+        session: &mut OpenSession,
+    ) -> Result<(), HubError> {
+        if self.pending.last_key_value().is_some_and(|(_, pending)| pending.stage == Stage::New) {
+            return self.survey(reader, session).await;
+        }
+        let mut reads = Vec::new();
+        for (number, pending) in self.pending.iter_mut().rev().take(self.prefetch_width.into()) {
+            if pending.stage != Stage::Begun {
+                reads.push(first_page(reader, subscriptions, *number, pending));
+            }
+        }
+        let outcomes = join_all(reads).await;
+        let mut bytes = 0;
+        let mut failure = None;
+        for (number, outcome) in outcomes {
+            let Some((pending, known)) = self.pending.get_mut(&number).zip(subscriptions.get(&number)) else {
+                continue;
+            };
+            match outcome {
+                Ok(true) if bytes <= BYTES_MAX => {
+                    bytes += pending.messages.page_bytes();
+                    pending.stage = Stage::Begun;
+                }
+                Ok(true) => {
+                    pending.messages =
+                        RetainedCursor::resume(&known.row.filter, &pending.messages.row(Vec::new()))
+                }
+                Ok(false) => {
+                    self.pending.remove(&number);
+                    session.subscription_changed(number);
+                }
+                Err(error) => failure = Some(error),
+            }
+        }
+        self.prefetch_width = if bytes <= BYTES_MAX { (2 * self.prefetch_width).min(WIDTH_MAX) } else { 1 };
+        failure.map_or(Ok(()), Err)
+    }
+}
