@@ -23,7 +23,7 @@ use crate::batching::BATCH_BYTES_MAX;
 use crate::error::ClientError;
 use crate::first_success::first_success;
 use crate::frames::StreamEnd;
-use crate::node_connection::{CallError, Entry, Link, NodeConnection};
+use crate::node_connection::{CallError, Entry, Link, NewStream, NodeConnection, answer_within};
 use crate::obstacle::{Obstacle, is_certificate_refusal};
 use crate::options::ClientOptions;
 use crate::read_window::LargeWindows;
@@ -388,7 +388,10 @@ impl Cluster {
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let result = match route.connection(self).await {
-                Ok(connection) => connection.call(request.clone(), left).await,
+                Ok(connection) => {
+                    let call = async { route.open(self, &connection).await?.call(request.clone()).await };
+                    answer_within(left, call).await
+                }
                 Err(error) => Err(error),
             };
             let error = match result {
@@ -446,16 +449,24 @@ impl Route {
         Route { target, backoff: cluster.backoff(), skip: 0, hops: 0 }
     }
 
-    /// A connection to the node that is to be asked next. Fails with `NotFound` if the target's stream is lost.
+    /// A connection to the node that is to be asked next.
     pub(crate) async fn connection(&self, cluster: &Cluster) -> Result<Arc<NodeConnection>, CallError> {
         let candidates = cluster.candidates(self.target);
-        let connection = candidates[self.skip % candidates.len()].connection().await?;
+        Ok(candidates[self.skip % candidates.len()].connection().await?)
+    }
+
+    /// Opens a QUIC stream for a request to the target. Fails with `NotFound` if the target's named stream is lost.
+    pub(crate) async fn open(
+        &self,
+        cluster: &Cluster,
+        connection: &NodeConnection,
+    ) -> Result<NewStream, CallError> {
         if let Target::Leader(partition) = self.target
             && let Some(number) = partition.stream_number()
         {
-            cluster.streams.check(&connection, number).await?;
+            return cluster.streams.open(connection, number).await;
         }
-        Ok(connection)
+        Ok(connection.open().await?)
     }
 
     /// The node that was asked last is of no use now: ask the next one.

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use crate::batching::Opened;
 use crate::cluster::{Cluster, Route, Target};
 use crate::frames::{FrameReader, StreamEnd};
-use crate::node_connection::{CallError, Lane};
+use crate::node_connection::{CallError, Lane, NewStream};
 use crate::obstacle::{Obstacle, names_certificate_refusal};
 use crate::read_window::ReadWindow;
 use crate::record::{ReceivedRecord, Records};
@@ -350,8 +350,10 @@ impl Consumer {
 
     async fn open(&mut self) -> Result<Open, CallError> {
         let connection = self.route.connection(&self.cluster).await?;
-        let (send, reader, credit) =
-            connection.open_read(self.window.lane(), self.options.credit_bytes).await?;
+        let lane = self.window.lane();
+        let reads = connection.for_reads(lane).await?;
+        let NewStream { send, reader, .. } = self.route.open(&self.cluster, &reads).await?;
+        let credit = reads.read_credit(lane, self.options.credit_bytes);
         let partition = self.partition.0;
         let from = Some(self.from.into());
         let open = proto::ReadOpen { partition, from, credit_bytes: credit };

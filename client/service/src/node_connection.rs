@@ -130,8 +130,24 @@ pub(crate) struct NodeConnection {
     overflow: Option<Link>,
     /// The ways to the same node for read streams. Only a connection for requests has them.
     reads: Vec<Link>,
-    /// The numbers of the named streams that `stream_identity` has confirmed on this connection.
-    pub checked_streams: Mutex<BTreeSet<u32>>,
+    checks: Arc<Mutex<IdentityChecks>>,
+}
+
+/// What `stream_identity` has learned about the hub behind one QUIC connection.
+#[derive(Default)]
+pub(crate) struct IdentityChecks {
+    /// The numbers of the named streams that are confirmed.
+    pub confirmed: BTreeSet<u32>,
+    /// The hub was restored or recovered.
+    pub is_of_later_era: bool,
+}
+
+/// A QUIC stream on which nothing has been sent yet.
+pub(crate) struct NewStream {
+    pub send: SendStream,
+    pub reader: FrameReader,
+    /// Those of the connection that carries the stream, which can be an overflow connection.
+    pub checks: Arc<Mutex<IdentityChecks>>,
 }
 
 /// The way to one node.
@@ -366,7 +382,7 @@ impl Connector {
             batch_bytes_max,
             overflow: None,
             reads: Vec::new(),
-            checked_streams: Mutex::default(),
+            checks: Arc::default(),
         })
     }
 
@@ -382,6 +398,7 @@ impl Connector {
             client_name: self.options.client_name.clone(),
             // Such a connection has no small window, so the serving node has to bound it.
             bounds_unread: !(self.lane == Lane::SmallReads && wanted.is_some()),
+            reads_new_replies: true,
         };
         let (mut send, recv) = connection.open_bi().await.map_err(lost)?;
         send.write_all(&hello_frame(&hello, wanted)).await?;
@@ -414,23 +431,21 @@ impl NodeConnection {
         self.node
     }
 
-    /// Opens a read stream on another connection to this node. Also returns how much of the `wanted` credit it can have.
-    pub(crate) async fn open_read(
-        &self,
-        lane: Lane,
-        wanted: u64,
-    ) -> Result<(SendStream, FrameReader, u64), CallError> {
+    /// The connection to this node that carries the read streams of `lane`.
+    pub(crate) async fn for_reads(&self, lane: Lane) -> Result<Arc<NodeConnection>, Unreachable> {
         let link = self.reads.iter().find(|link| link.connector.lane == lane);
-        let connection =
-            link.expect("a connection for requests has a link for each lane").connection().await?;
-        let (send, reader) = connection.open().await.map_err(CallError::Lost)?;
+        link.expect("a connection for requests has a link for each lane").connection().await
+    }
+
+    /// How much of the `wanted` credit a read stream can have on this connection, which is one of `lane`.
+    pub(crate) fn read_credit(&self, lane: Lane, wanted: u64) -> u64 {
         let lane_max = match lane {
             Lane::SmallReads => u64::from(2 * SMALL_WINDOW_BYTES),
             // The window must take the credit and one more batch, so that nothing waits on the forwarding node.
-            _ if connection.is_forwarded => u64::from(STREAM_WINDOW_BYTES / 2),
+            _ if self.is_forwarded => u64::from(STREAM_WINDOW_BYTES / 2),
             _ => u64::MAX,
         };
-        Ok((send, reader, wanted.min(connection.read_credit_max).min(lane_max).max(1)))
+        wanted.min(self.read_credit_max).min(lane_max).max(1)
     }
 
     /// The size of the largest batch that the node accepts, in bytes.
@@ -438,15 +453,17 @@ impl NodeConnection {
         self.batch_bytes_max
     }
 
-    /// Opens a stream.
-    pub(crate) async fn open(&self) -> Result<(SendStream, FrameReader), StreamEnd> {
-        let (send, recv) = self.open_bi(OVERFLOWS_MAX).await?;
-        Ok((send, FrameReader::new(recv)))
+    /// Opens a stream. Requests for a partition use `Route::open`, which checks where the stream leads.
+    pub(crate) async fn open(&self) -> Result<NewStream, Unreachable> {
+        self.open_bi(OVERFLOWS_MAX).await.map_err(|end| Unreachable {
+            address: self.connection.remote_address().to_string(),
+            reason: end.to_string(),
+        })
     }
 
     /// Opens a stream on this connection, or on one of the next `overflows` connections. The announced limit is no guide,
     /// because a forwarding node may have a lower limit.
-    fn open_bi(&self, overflows: usize) -> BoxFuture<'_, Result<(SendStream, quinn::RecvStream), StreamEnd>> {
+    fn open_bi(&self, overflows: usize) -> BoxFuture<'_, Result<NewStream, StreamEnd>> {
         let used_up =
             move |reason: String| StreamEnd::Lost(format!("{} grants no more streams: {reason}", self.node));
         let elsewhere = async move {
@@ -464,7 +481,10 @@ impl NodeConnection {
         Box::pin(async move {
             tokio::select! {
                 biased;
-                here = self.connection.open_bi() => here.map_err(lost),
+                here = self.connection.open_bi() => {
+                    let (send, recv) = here.map_err(lost)?;
+                    Ok(NewStream { send, reader: FrameReader::new(recv), checks: self.checks.clone() })
+                }
                 elsewhere = elsewhere => elsewhere,
             }
         })
@@ -474,19 +494,17 @@ impl NodeConnection {
     ///
     /// When dropped before it is done, the outcome is unknown.
     pub(crate) async fn call(&self, request: Request, within: Duration) -> Result<Reply, CallError> {
-        let sent = async {
-            let (mut send, mut reader) = self.open().await.map_err(|end| {
-                let address = self.connection.remote_address().to_string();
-                CallError::Unreachable(Unreachable { address, reason: end.to_string() })
-            })?;
-            let bytes = frame_bytes(FrameKind::Call, &request.into_wire(), 0);
-            send.write_all(&bytes).await.map_err(|e| CallError::Lost(e.into()))?;
-            let _ = send.finish();
-            reader.next().await.map_err(CallError::Lost)
-        };
-        let frame = tokio::time::timeout(within, sent).await.unwrap_or_else(|_| {
-            Err(CallError::Lost(StreamEnd::Lost(format!("no answer in {} ms", within.as_millis()))))
-        })?;
+        answer_within(within, async { self.open().await?.call(request).await }).await
+    }
+}
+
+impl NewStream {
+    /// Uses the stream for one call.
+    pub(crate) async fn call(mut self, request: Request) -> Result<Reply, CallError> {
+        let bytes = frame_bytes(FrameKind::Call, &request.into_wire(), 0);
+        self.send.write_all(&bytes).await.map_err(|e| CallError::Lost(e.into()))?;
+        let _ = self.send.finish();
+        let frame = self.reader.next().await.map_err(CallError::Lost)?;
         let broken = |error: ProtocolError| CallError::Lost(StreamEnd::Protocol(error));
         match frame.kind {
             FrameKind::Answer => {
@@ -500,6 +518,16 @@ impl NodeConnection {
             found => Err(broken(ProtocolError::UnexpectedFrame { expected: "an answer", found })),
         }
     }
+}
+
+/// Gives up a call that has no answer after `limit`.
+pub(crate) async fn answer_within(
+    limit: Duration,
+    call: impl Future<Output = Result<Reply, CallError>>,
+) -> Result<Reply, CallError> {
+    tokio::time::timeout(limit, call).await.unwrap_or_else(|_| {
+        Err(CallError::Lost(StreamEnd::Lost(format!("no answer in {} ms", limit.as_millis()))))
+    })
 }
 
 /// Watches a connected socket for the kernel's report that the peer's port is closed.

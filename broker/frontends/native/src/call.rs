@@ -31,7 +31,7 @@ pub(super) async fn run(
         return finish_with(&mut send, error_frame(&error)).await;
     }
     let name = request.name();
-    let wants_old_reply = context.safeguards.is_some()
+    let wants_old_reply = context.safeguards.as_ref().is_some_and(|safeguards| safeguards.needs_old_replies)
         && matches!(request, Request::Report(Report::Streams) | Request::GroupList(_));
     let mut trail = audit_trail(context, &request, send.id());
     let (action, resource) = operation(&request);

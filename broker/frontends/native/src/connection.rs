@@ -186,7 +186,7 @@ async fn hello(
     };
     tracing::debug!(client = %hello.client_name, version, remote = %connection.remote_address(), "hello");
     let limits = &shared.limits;
-    let safeguards = (!hello.bounds_unread).then(|| Safeguards::new(connection));
+    let safeguards = (!hello.bounds_unread).then(|| Safeguards::new(connection, !hello.reads_new_replies));
     let credit_max = if hello.bounds_unread { u64::MAX } else { announced_credit(metadata.leaders.len()) };
     let answer = proto::HelloAnswer {
         version,

@@ -37,11 +37,17 @@ pub(super) struct StreamContext {
 pub(super) struct Safeguards {
     pub unread: UnreadBudget,
     pub starts: GroupStarts,
+    /// False for a current client, which asks for safeguards only to have its unread batches bounded.
+    pub needs_old_replies: bool,
 }
 
 impl Safeguards {
-    pub(super) fn new(connection: &Connection) -> Safeguards {
-        Safeguards { unread: UnreadBudget::new(connection.clone()), starts: GroupStarts::default() }
+    pub(super) fn new(connection: &Connection, needs_old_replies: bool) -> Safeguards {
+        Safeguards {
+            unread: UnreadBudget::new(connection.clone()),
+            starts: GroupStarts::default(),
+            needs_old_replies,
+        }
     }
 }
 

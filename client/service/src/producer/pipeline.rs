@@ -44,7 +44,7 @@ use super::{ProducerOptions, batching};
 use crate::cluster::{Cluster, Route, Target};
 use crate::error::SendError;
 use crate::frames::{FrameReader, StreamEnd};
-use crate::node_connection::CallError;
+use crate::node_connection::{CallError, NewStream};
 use crate::obstacle::Obstacle;
 
 /// After so long without an answer it is asked, again and again, whether another node leads.
@@ -230,7 +230,8 @@ impl Pipeline {
 
     async fn connect(&mut self) -> Result<(NodeId, (SendStream, FrameReader)), CallError> {
         let connection = self.route.connection(&self.cluster).await?;
-        Ok((connection.node(), connection.open().await.map_err(CallError::Lost)?))
+        let NewStream { send, reader, .. } = self.route.open(&self.cluster, &connection).await?;
+        Ok((connection.node(), (send, reader)))
     }
 
     /// Sends and receives on one stream to `node` until it ends.

@@ -7,14 +7,21 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_client::{
-    ClientError, GroupEvent, GroupOptions, HubError, Offset, PartitionId, Record, StreamRetention,
+    Client, ClientError, ConsumeError, ConsumerOptions, GroupEvent, GroupOptions, HubError, NodeId, Offset,
+    PartitionId, Record, StreamRetention,
 };
 use fleetline_hub::memory::{MemoryHub, MemoryNode, MemoryOptions};
 use fleetline_hub::named_streams;
 use fleetline_hub::stream::{Appended, Hub, Metadata, ReadFrom, ReadReply, Reply, Request};
 use fleetline_types::streams::{CATALOG_SETTING, StreamCatalog};
+use tokio::net::UdpSocket;
 
+use crate::integration::faults::LONG;
 use crate::integration::nodes::Nodes;
+use crate::integration::one_address::balance;
+
+/// The QUIC streams that a connection to [`two_restores`] can have.
+const STREAMS_PER_CONNECTION: u32 = 8;
 
 /// Lists no nodes, because those of the in-memory hub have no addresses. The client then keeps using its endpoint.
 struct Unlisted {
@@ -138,5 +145,67 @@ async fn a_stream_of_another_restore_is_refused_despite_its_number_and_name() {
     assert!(client.stream("weather").await.is_err());
     kept.admin().checkpoint(PartitionId(0), "g").await.unwrap();
     let new = nodes.client().await.stream("weather").await.unwrap().producer(Default::default()).unwrap();
+    assert_eq!(new.send_wait(Record::new("d", "first")).await.unwrap().offset, Offset(0));
+}
+
+/// Two restores of the same data. The first client's first connection reaches the first hub, and its further connections reach
+/// the second hub. The second client uses only the second hub.
+async fn two_restores() -> (Nodes, Client, Client) {
+    let mut nodes = Nodes::start(0, 1);
+    nodes.streams_per_connection = STREAMS_PER_CONNECTION;
+    for time in [1, 2] {
+        nodes.launch_with(NodeId(1), "127.0.0.1:0".parse().unwrap(), restored(time));
+    }
+    let (first, second) = (nodes.nodes[0].address, nodes.nodes[1].address);
+    let front = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
+    let [split, direct] = [front.local_addr().unwrap(), second].map(|address| {
+        let mut options = nodes.options(Some(&nodes.authority.client));
+        options.endpoints = vec![address.to_string()];
+        // A second attempt to connect would reach the second hub.
+        options.connect_timeout = LONG;
+        options
+    });
+    tokio::spawn(balance(front, [vec![first], vec![second; 1000]].concat()));
+    (nodes, Client::connect(split).await.unwrap(), Client::connect(direct).await.unwrap())
+}
+
+#[tokio::test]
+async fn a_read_connection_does_not_reach_a_stream_of_another_restore() {
+    let (_nodes, split, direct) = two_restores().await;
+    for name in ["kept", "weather"] {
+        let producer = direct.stream(name).await.unwrap().producer(Default::default()).unwrap();
+        producer.send_wait(Record::new("d", "second hub")).await.unwrap();
+    }
+    let (kept, lost) = (split.stream("kept").await.unwrap(), split.stream("weather").await.unwrap());
+    let mut consumer = kept.consumer(PartitionId(0), ReadFrom::Earliest, Default::default());
+    assert_eq!(consumer.next().await.unwrap()[0].body, "second hub");
+
+    let impatient = ConsumerOptions { unreachable_timeout: Duration::from_millis(100), ..Default::default() };
+    let mut consumer = lost.consumer(PartitionId(0), ReadFrom::Earliest, impatient);
+    loop {
+        match consumer.next().await.map(|records| records.len()) {
+            Err(ConsumeError::Unavailable { .. }) => {}
+            Err(ConsumeError::Hub(HubError::NotFound(_))) => break,
+            other => panic!("the read wasn't refused: {other:?}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_overflow_connection_does_not_reach_a_stream_of_another_restore() {
+    let (_nodes, split, direct) = two_restores().await;
+    let lost = split.stream("weather").await.unwrap();
+    // Each producer keeps a QUIC stream, so one of them needs another connection.
+    let mut producers = Vec::new();
+    loop {
+        let producer = lost.producer(Default::default()).unwrap();
+        if let Err(error) = producer.send_wait(Record::new("d", "first hub")).await {
+            assert!(error.to_string().contains("lost in a restore"), "{error}");
+            break;
+        }
+        producers.push(producer);
+        assert!(producers.len() <= STREAMS_PER_CONNECTION as usize, "the second hub has taken a record");
+    }
+    let new = direct.stream("weather").await.unwrap().producer(Default::default()).unwrap();
     assert_eq!(new.send_wait(Record::new("d", "first")).await.unwrap().offset, Offset(0));
 }

@@ -166,7 +166,7 @@ impl Nodes {
         self.launch_with(id, listen, Arc::new(FakeNode { node: id, store: self.store.clone() }));
     }
 
-    fn launch_with(&mut self, id: NodeId, listen: SocketAddr, hub: Arc<dyn Hub>) {
+    pub fn launch_with(&mut self, id: NodeId, listen: SocketAddr, hub: Arc<dyn Hub>) {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let options = QuicOptions {

@@ -19,7 +19,7 @@ use crate::integration::fake::FakeNode;
 use crate::integration::members::until_stored;
 use crate::integration::named_streams::restored;
 use crate::integration::nodes::Nodes;
-use crate::integration::wire::{frame, greet, next};
+use crate::integration::wire::{self, frame, greet, greet_with, next};
 
 const P0: PartitionId = PartitionId(0);
 
@@ -106,6 +106,20 @@ async fn the_catalog_of_streams_has_no_origins() {
     };
     let catalog = stream_catalog::from_report(&report).unwrap();
     assert!(catalog.get("weather").is_some() && !catalog.has_origins());
+}
+
+/// A current client's forwarded connection for small reads has the safeguards too, and must still check the identity of streams.
+#[tokio::test]
+async fn a_current_client_with_safeguards_gets_the_origins() {
+    let nodes = Nodes::in_front_of(restored(1));
+    let (_endpoint, connection) = wire::connect(&nodes, true).await;
+    let hello =
+        proto::Hello { min_version: 1, max_version: 1, reads_new_replies: true, ..Default::default() };
+    greet_with(&connection, &frame(FrameKind::Hello, &hello, &[])).await;
+    let Reply::Report(report) = call(&connection, Request::Report(Report::Streams)).await else {
+        panic!("the reply is not a report")
+    };
+    assert!(stream_catalog::from_report(&report).unwrap().has_origins());
 }
 
 #[tokio::test]

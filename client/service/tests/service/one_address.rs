@@ -16,7 +16,7 @@ use crate::integration::nodes::Nodes;
 use crate::integration::produce::{numbers, read_all, send_numbers};
 
 /// Gives each new flow to the next backend.
-async fn balance(front: Arc<UdpSocket>, backends: Vec<SocketAddr>) {
+pub async fn balance(front: Arc<UdpSocket>, backends: Vec<SocketAddr>) {
     let mut flows = BTreeMap::new();
     let mut packet = [0; 2048];
     while let Ok((length, client)) = front.recv_from(&mut packet).await {

@@ -24,7 +24,7 @@ fn config(authority: &Authority, known: bool) -> quinn::ClientConfig {
     config
 }
 
-async fn connect(nodes: &Nodes, known: bool) -> (Endpoint, Connection) {
+pub async fn connect(nodes: &Nodes, known: bool) -> (Endpoint, Connection) {
     let endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let config = config(&nodes.authority, known);
     let connecting = endpoint.connect_with(config, nodes.nodes[0].address, "localhost").unwrap();
@@ -54,8 +54,13 @@ pub async fn next(recv: &mut RecvStream, decoder: &mut FrameDecoder, pending: &m
 
 /// Says hello on a fresh connection.
 pub async fn greet(connection: &Connection) -> proto::HelloAnswer {
+    greet_with(connection, &hello(1, 1)).await
+}
+
+/// Sends this hello frame on a fresh connection.
+pub async fn greet_with(connection: &Connection, hello: &[u8]) -> proto::HelloAnswer {
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
-    send.write_all(&hello(1, 1)).await.unwrap();
+    send.write_all(hello).await.unwrap();
     send.finish().unwrap();
     let frame = next(&mut recv, &mut FrameDecoder::new(1 << 20), &mut Bytes::new()).await;
     assert_eq!(frame.kind, FrameKind::HelloAnswer);
