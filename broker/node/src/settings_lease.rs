@@ -55,6 +55,8 @@ const RENEWAL_INTERVALS_MAX: u32 = 8;
 const REQUEST_WAIT: Duration = Duration::from_secs(10);
 /// The same after a renewal has failed.
 const REQUEST_WAIT_WHEN_LOST: Duration = Duration::from_secs(3);
+/// How long the log may take to bring the entries that a renewal has shown.
+const CATCH_UP_WAIT: Duration = Duration::from_secs(3);
 /// How long a revocation may take.
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -141,6 +143,18 @@ impl SettingsLease {
         is_renewed.then_some(()).ok_or_else(|| {
             HubError::Unavailable("the control group, which must confirm this node's credentials,".to_owned())
         })
+    }
+
+    /// Whether a renewal succeeds, and this node then applies the log as far as the nodes that have answered. That covers the
+    /// settings which a renewal doesn't bring, except for a change that those nodes haven't applied yet.
+    pub(crate) async fn is_up_to_date(&self) -> bool {
+        if self.renew().await.is_err() {
+            return false;
+        }
+        let Ok(newest) = self.control.publisher().map(|view| view.credentials().index) else { return false };
+        let mut applied = self.control.applied();
+        let caught_up = applied.wait_for(|applied| applied.is_some_and(|id| id.index.0 >= newest));
+        timeout(CATCH_UP_WAIT, caught_up).await.is_ok_and(|applied| applied.is_ok())
     }
 
     /// Waits until no node accepts a credential that was revoked before this call.

@@ -1,4 +1,10 @@
 //! Applies the retention policy: trims streams, and releases the log entries of partitions and of the control group.
+//!
+//! Outdated settings may have a shorter retention than the hub. So nothing expires unless a renewal of the settings lease shows
+//! that this node is up to date. A change of the retention doesn't wait for leases, so the control group's leader also confirms the
+//! settings before records are deleted. That wakes the control group only when a trim is due.
+//!
+//! A nearly full disk is trimmed by the known settings, because it may be the reason why the control group can't answer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,16 +14,20 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_native::HubError;
 use fleetline_partition::{LogRetention, Partition, RetentionPolicy};
 use fleetline_raft_driver::Driver;
+use fleetline_streams::TrimPoint;
 use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{GroupId, PartitionId};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::control_group::Control;
 use crate::placement::pace::ticks;
 use crate::replicas::LocalReplicas;
+use crate::settings_lease::SettingsLease;
 
 /// The maximum size of the control group's log. It holds no records, and its state is small.
 const CONTROL_LOG_BYTES: u64 = 64 << 20;
+/// How long a trim waits for the control group. After that, the remaining trims wait for the next round.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The policy of a partition, given that of the hub. `None` if its records must not be deleted.
 fn policy_of(
@@ -34,22 +44,60 @@ fn policy_of(
     (!own.keep_all).then_some(RetentionPolicy { time, bytes: own.bytes.unwrap_or(hub.bytes) })
 }
 
-/// Outdated settings may have a shorter retention than the hub, so they apply only when the disk is nearly full.
-fn may_trim(are_settings_current: bool, free_bytes: u64, reserve_bytes: u64) -> bool {
-    are_settings_current || free_bytes < reserve_bytes.saturating_mul(2)
+fn hub_policy(control: &Control) -> RetentionPolicy {
+    let settings = &control.view().settings;
+    RetentionPolicy { time: Duration::from_millis(settings.retention_ms), bytes: settings.retention_bytes }
 }
 
-async fn trim(cluster: &dyn Cluster, partition: &Partition, policy: RetentionPolicy) -> Result<(), HubError> {
-    let Some(point) = partition.due_trim(policy).await? else { return Ok(()) };
-    fleetline_kafka_frontend::before_trim(cluster, partition.id(), point.expected_start..point.first_kept)
+fn is_nearly_full(free_bytes: u64, reserve_bytes: u64) -> bool {
+    free_bytes < reserve_bytes.saturating_mul(2)
+}
+
+/// One pass over the node's replicas.
+struct Round<'a> {
+    control: &'a Control,
+    /// Every confirmation of the settings in this round has succeeded.
+    is_confirmed: bool,
+    is_disk_nearly_full: bool,
+}
+
+impl Round<'_> {
+    fn may_delete(&self) -> bool {
+        self.is_confirmed || self.is_disk_nearly_full
+    }
+
+    fn policy(&self, partition: PartitionId) -> Option<RetentionPolicy> {
+        let policy = policy_of(partition, &self.control.streams(), hub_policy(self.control));
+        policy.filter(|_| self.may_delete())
+    }
+
+    /// The trim that is due, if the policy is still the same after a confirmation.
+    async fn confirmed_trim(&mut self, partition: &Partition) -> Result<Option<TrimPoint>, HubError> {
+        let Some(policy) = self.policy(partition.id()) else { return Ok(None) };
+        let Some(point) = partition.due_trim(policy).await? else { return Ok(None) };
+        if self.is_confirmed && !self.control.is_alone() {
+            self.is_confirmed = matches!(timeout(CONFIRM_TIMEOUT, self.control.refresh()).await, Ok(Ok(())));
+        }
+        Ok((self.policy(partition.id()) == Some(policy)).then_some(point))
+    }
+
+    async fn trim(&mut self, cluster: &dyn Cluster, partition: &Partition) -> Result<(), HubError> {
+        let Some(point) = self.confirmed_trim(partition).await? else { return Ok(()) };
+        fleetline_kafka_frontend::before_trim(
+            cluster,
+            partition.id(),
+            point.expected_start..point.first_kept,
+        )
         .await;
-    partition.trim_to(point).await
+        partition.trim_to(point).await
+    }
 }
 
 /// Runs until the node stops.
 pub(crate) async fn run(
     driver: Arc<Driver>,
     control: Control,
+    lease: Arc<SettingsLease>,
     hosting: Arc<LocalReplicas>,
     cluster: Arc<dyn Cluster>,
     reserve_bytes: u64,
@@ -57,29 +105,17 @@ pub(crate) async fn run(
     let mut control_log = LogRetention::default();
     let begun = Instant::now();
     let mut ticks = ticks(Duration::from_secs(10));
-    let mut is_current = false;
     loop {
         ticks.tick().await;
-        let reaches_leader = control
-            .leader()
-            .is_some_and(|leader| leader == driver.node() || driver.transport().is_up(leader));
-        // After a start or a cut link, the connection returns before the missed changes do.
-        is_current = reaches_leader && (is_current || control.refresh().await.is_ok());
-        let may_trim = may_trim(is_current, driver.log().stats().free_bytes, reserve_bytes);
-        let settings = &control.view().settings;
-        let policy = RetentionPolicy {
-            time: Duration::from_millis(settings.retention_ms),
-            bytes: settings.retention_bytes,
-        };
+        let is_confirmed = lease.is_up_to_date().await;
+        let is_disk_nearly_full = is_nearly_full(driver.log().stats().free_bytes, reserve_bytes);
+        let mut round = Round { control: &control, is_confirmed, is_disk_nearly_full };
         for partition in hosting.all() {
             // Its stream may have been deleted during this round.
             if hosting.partition(partition.id()).is_none() {
                 continue;
             }
-            if may_trim
-                && let Some(policy) = policy_of(partition.id(), &control.streams(), policy)
-                && let Err(error) = trim(cluster.as_ref(), &partition, policy).await
-            {
+            if let Err(error) = round.trim(cluster.as_ref(), &partition).await {
                 tracing::warn!(partition = %partition.id(), %error, "stream was not trimmed");
             }
             if let Err(error) = partition.release().await {
@@ -87,7 +123,8 @@ pub(crate) async fn run(
             }
         }
         hosting.discard_spares().await;
-        let Some(group) = driver.group(GroupId::CONTROL) else { continue };
+        let Some(group) = driver.group(GroupId::CONTROL).filter(|_| round.may_delete()) else { continue };
+        let policy = hub_policy(&control);
         let policy = RetentionPolicy { bytes: policy.bytes.min(CONTROL_LOG_BYTES), ..policy };
         let first = control_log.look(&group, driver.log().as_ref(), policy, Monotonic(begun.elapsed()));
         if let Err(error) = LogRetention::release(&group, first).await {
@@ -98,15 +135,120 @@ pub(crate) async fn run(
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
+    use fleetline_cluster::ControlCommand;
+    use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
     use fleetline_types::streams::StreamRetention;
+    use fleetline_types::{NodeId, ProducerId, TimestampMs};
+    use tokio::time::sleep;
 
     use super::*;
+    use crate::control_view::CredentialSettings;
+    use crate::replicas::test_kit::{PARTITION, driver_of, start};
 
-    #[test]
-    fn outdated_settings_trim_only_a_nearly_full_disk() {
-        assert!(may_trim(true, 1000, 100));
-        assert!(!may_trim(false, 1000, 100));
-        assert!(may_trim(false, 199, 100));
+    const STEP: Duration = Duration::from_millis(50);
+
+    fn keep(bytes: u64) -> ControlCommand {
+        ControlCommand::SetRetention { time_ms: 86_400_000, bytes }
+    }
+
+    /// Node 1 is the control group's only voter. Node 2 has the only replica of a partition, and knows a retention of 1 MiB.
+    async fn two_nodes(network: &MemNetwork) -> [(Arc<LocalReplicas>, Control); 2] {
+        let (first, second) = (start(network, 1).await.0, start(network, 2).await.0);
+        let (leader, group) = Control::start(driver_of(&first), &first).await.unwrap();
+        let follower = Control::start(driver_of(&second), &second).await.unwrap().0;
+        group.initialize(&BTreeSet::from([NodeId(1)])).await.unwrap();
+        let bootstrap = ControlCommand::Bootstrap {
+            cluster: "c".to_owned(),
+            partitions: 2,
+            replicas: 1,
+            authority_pem: String::new(),
+            authority_key_pem: String::new(),
+        };
+        let add = |id: u64| ControlCommand::AddNode {
+            disk_id: format!("disk-{id}"),
+            client_address: format!("c{id}"),
+            peer_address: format!("n{id}"),
+            zone: String::new(),
+            feature_level: 1,
+        };
+        let place = ControlCommand::SetPlacement {
+            partition: PARTITION,
+            replicas: vec![NodeId(2)],
+            expected_epoch: 0,
+        };
+        for command in [bootstrap, add(1), add(2), place, keep(1 << 20)] {
+            leader.propose(&command).await.unwrap();
+        }
+        group.add_learner(NodeId(2)).await.unwrap();
+        follower.watch().wait_for(|state| state.settings.retention_bytes == 1 << 20).await.unwrap();
+        second.follow(&follower.view(), &mut BTreeSet::new()).await.unwrap();
+        [(first, leader), (second, follower)]
+    }
+
+    async fn append_two_mib(partition: &Partition) {
+        while partition.group().read_barrier().await.is_err() {
+            sleep(STEP).await;
+        }
+        let body = vec![0; 64 << 10];
+        let record = RecordRef {
+            device: b"d",
+            time: TimestampMs(1),
+            endpoints: 0,
+            system: &[],
+            properties: &[],
+            body: &body,
+        };
+        for first_sequence in 0..32 {
+            let mut builder = BatchBuilder::new(128 << 10);
+            builder.push(&record).unwrap();
+            let producer = Producer { id: ProducerId(7), epoch: 1, first_sequence };
+            partition.append(builder.finish(producer, Compression::None).unwrap()).await.unwrap();
+        }
+    }
+
+    /// One round of a node that was up to date when the round began.
+    async fn trims(control: &Control, partition: &Partition, is_disk_nearly_full: bool) -> bool {
+        let mut round = Round { control, is_confirmed: true, is_disk_nearly_full };
+        round.confirmed_trim(partition).await.unwrap().is_some()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn outdated_settings_trim_only_a_nearly_full_disk() {
+        assert!(is_nearly_full(199, 100) && !is_nearly_full(1000, 100));
+        let network = MemNetwork::new(MemOptions::default());
+        let [(_first, leader), (hosting, control)] = two_nodes(&network).await;
+        let partition = hosting.partition(PARTITION).unwrap();
+        append_two_mib(&partition).await;
+        while !trims(&control, &partition, false).await {
+            sleep(STEP).await;
+        }
+
+        network.isolate(NodeId(2));
+        leader.propose(&keep(1 << 30)).await.unwrap();
+        assert!(!trims(&control, &partition, false).await);
+        assert!(trims(&control, &partition, true).await);
+        // The confirmation succeeds, and brings the longer retention.
+        network.heal_all();
+        assert!(!trims(&control, &partition, false).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_whose_peer_has_applied_more_is_not_up_to_date() {
+        let network = MemNetwork::new(MemOptions::default());
+        let [(hosting, control), _second] = two_nodes(&network).await;
+        let lease = SettingsLease::new(driver_of(&hosting), control.clone());
+        tokio::spawn(lease.clone().run());
+        while !lease.is_up_to_date().await {
+            sleep(STEP).await;
+        }
+        control
+            .publisher()
+            .unwrap()
+            .learn(CredentialSettings { index: 1000, ..CredentialSettings::default() });
+        assert!(!lease.is_up_to_date().await);
     }
 
     #[test]

@@ -46,7 +46,14 @@ pub(super) fn start(
     tasks.spawn(crate::memory::pressure::watch(sizes));
     supervisor.start(config.flush_every.duration(), sizes.unflushed_log(), &mut tasks);
     let reserve = config.disk_reserve.0;
-    tasks.spawn(retention::run(driver.clone(), control.clone(), hosting.clone(), cluster.clone(), reserve));
+    tasks.spawn(retention::run(
+        driver.clone(),
+        control.clone(),
+        node.lease.clone(),
+        hosting.clone(),
+        cluster.clone(),
+        reserve,
+    ));
     tasks.spawn(log_cache::run(node.segments.clone(), hosting.clone()));
     tasks.spawn(log_checkpoints::run(node.segments.clone(), config.flush_every.duration()));
     tasks.spawn(retained_messages::run(control.clone(), hosting.clone()));

@@ -80,7 +80,11 @@ impl Functions {
             let mut gone: BTreeSet<String> = before.difference(&kept).cloned().collect();
             if is_whole && !gone.is_empty() {
                 this.until_run(&app, &after.revision()).await;
-                // One of the functions may have been deployed again meanwhile.
+                // One of the functions may have been deployed again meanwhile, through another node.
+                if let Err(error) = this.core.devices.sync_settings().await {
+                    tracing::warn!(app, %error, "the data of removed functions couldn't be deleted");
+                    return;
+                }
                 let (back, is_whole) =
                     this.functions_ever(&app, &this.manifest(&app).unwrap_or_default()).await;
                 gone.retain(|function| is_whole && !back.contains(function));

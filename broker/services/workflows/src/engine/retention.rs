@@ -2,6 +2,8 @@
 //!
 //! Age is measured by the partition's history clock, so a wrong wall clock deletes nothing. Above the size limit, the
 //! largest workflows lose their oldest runs, successes first. A run with an idempotency key is kept for an hour.
+//!
+//! Outdated limits may be lower than those of the hub, so the control group confirms them before each deletion.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,6 +23,8 @@ const KEY_LIFETIME_S: u64 = 3600;
 /// The shortest time between two checks of the size.
 const SIZE_INTERVAL: Duration = Duration::from_secs(1);
 const AGE_INTERVAL: Duration = Duration::from_secs(600);
+/// The pause after the limits couldn't be confirmed.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the history clock is stored. A failover sets the clock back by up to this time.
 const CLOCK_SAVE_INTERVAL_S: u64 = 1800;
 /// Small commits keep the deletion from delaying other entries.
@@ -36,10 +40,9 @@ pub(super) async fn run(partition: Arc<Partition>) {
     let mut age_check = Instant::now();
     let mut saved_s = partition.history_clock_s();
     let mut saving = Background::default();
-    // A node that has just started may not know the setting yet, and its default could delete too much.
-    partition.until_read(|| partition.resources.cluster.refresh_settings()).await;
     loop {
         ended.mark_unchanged();
+        let version = setting_version(&partition);
         let limits = setting.current();
         let (_, mut rows) = partition.until_read(|| partition.runs.summary("")).await;
         rows.retain(|row| row.ended > 0);
@@ -52,7 +55,12 @@ pub(super) async fn run(partition: Arc<Partition>) {
         let cap = workflow_cap(rows.iter().map(|row| row.history_bytes).collect(), share);
         for row in rows.iter().filter(|row| checks_age || row.history_bytes > cap) {
             let position = positions.entry(row.workflow.clone()).or_default();
-            trim(&partition, row, position, cap, limits.history_days.saturating_mul(86_400)).await;
+            let lifetime_s = limits.history_days.saturating_mul(86_400);
+            if !trim(&partition, row, position, cap, lifetime_s, version).await {
+                positions.clear();
+                age_check = Instant::now() + RETRY_INTERVAL;
+                break;
+            }
         }
         if !rows.is_empty() && partition.history_clock_s() >= saved_s + CLOCK_SAVE_INTERVAL_S {
             saved_s = partition.history_clock_s();
@@ -82,7 +90,19 @@ fn workflow_cap(mut sizes: Vec<u64>, mut total: u64) -> u64 {
     u64::MAX
 }
 
-async fn trim(partition: &Partition, row: &WorkflowRow, positions: &mut [u64; 2], cap: u64, lifetime_s: u64) {
+fn setting_version(partition: &Partition) -> u64 {
+    partition.resources.cluster.setting(WORKFLOWS.name).version
+}
+
+/// Returns `false` if it has stopped, because the setting's `version` couldn't be confirmed. `positions` are then invalid.
+async fn trim(
+    partition: &Partition,
+    row: &WorkflowRow,
+    positions: &mut [u64; 2],
+    cap: u64,
+    lifetime_s: u64,
+    version: u64,
+) -> bool {
     let mut excess = row.history_bytes.saturating_sub(cap);
     for (succeeded, after) in [true, false].into_iter().zip(positions) {
         let mut has_more = true;
@@ -105,11 +125,16 @@ async fn trim(partition: &Partition, row: &WorkflowRow, positions: &mut [u64; 2]
                 }
             }
             if !drops.is_empty() {
+                let refreshed = partition.resources.cluster.refresh_settings().await;
+                if refreshed.is_err() || setting_version(partition) != version {
+                    return false;
+                }
                 metrics::counter!("fleetline_workflow_history_deleted_total").increment(drops.len() as u64);
                 received(partition.submit(Submission { drops, ..Submission::default() })).await;
             }
         }
     }
+    true
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use fleetline_bindings::workflow_outputs::{OutputBinding, OutputOrigin, place_output};
 use fleetline_devices::{DeviceReply, EventRow, SystemPropertyRow, endpoints};
 use fleetline_expression::Value;
-use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+use fleetline_hub::memory::{MemoryHub, MemoryNode, MemoryOptions};
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_runs::{PAGE_MAX, RunFilter, RunHead, RunId, RunStatus};
 use fleetline_types::PartitionId;
@@ -133,9 +133,13 @@ impl World {
     }
 
     fn start_engine(&self, node: u64) -> (Arc<Engine>, JoinHandle<()>) {
-        let World { hub, apps, outside, limits, .. } = self;
+        self.start_engine_on(self.hub.node(node))
+    }
+
+    fn start_engine_on(&self, node: Arc<MemoryNode>) -> (Arc<Engine>, JoinHandle<()>) {
+        let World { apps, outside, limits, .. } = self;
         let engine = Engine::with(Resources::new(
-            hub.node(node),
+            node,
             apps.clone(),
             outside.clone(),
             outside.clone(),
@@ -148,6 +152,13 @@ impl World {
     /// Replaces a node's engine with one that remembers nothing.
     pub(super) fn crash(&self, node: u64) {
         std::mem::replace(&mut self.engines.lock()[node as usize - 1], self.start_engine(node)).1.abort();
+    }
+
+    /// Like [`World::crash`] for node 1. Returns the new engine's view of the hub.
+    pub(super) fn restart_first(&self) -> Arc<MemoryNode> {
+        let node = self.hub.node(1);
+        std::mem::replace(&mut self.engines.lock()[0], self.start_engine_on(node.clone())).1.abort();
+        node
     }
 
     /// Stops a node's engine until [`World::crash`] replaces it.

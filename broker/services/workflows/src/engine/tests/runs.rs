@@ -149,6 +149,20 @@ async fn history_ages_across_leaders_and_ignores_the_wall_clock() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn outdated_limits_delete_no_history() {
+    let world = World::with(&[("w", chain(request(), []))]).await;
+    world.hub.put("workflows", r#"{"historyDays":1}"#);
+    let node = world.restart_first();
+    pass(60).await;
+    world.start("w").await;
+    pass(60).await;
+    node.fall_behind();
+    world.hub.put("workflows", r#"{"historyDays":2}"#);
+    pass(25 * 3600).await;
+    assert_eq!(world.statuses("w").await, [Succeeded]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_workflow_that_is_created_again_inherits_no_runs() {
     let other = ("other", chain(request(), []));
     let workflows = [other, ("w", chain(limited(request(), 2, 2), [wait(600), emit("@triggerBody()")]))];
