@@ -235,6 +235,28 @@ async fn a_due_will_waits_for_confirmed_settings() {
     assert_eq!(row.due.len(), 1);
 }
 
+/// `pump` may publish its will only as a member of a group, and `fan` by its own permissions.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_has_missed_the_first_group_discards_no_will() {
+    let world = World::new(3).await;
+    world.put("pump", Some(ClientRow::default())).await;
+    let node = world.hub.node(1);
+    node.fall_behind();
+    world.hub.put("mqtt-groups", r#"{"pumps":{"where":"name = 'pump'","publish":["status"]}}"#.to_owned());
+    let sessions = Sessions { devices: node.clone(), ..world.sessions.clone() };
+    for (lease, login, is_decided) in [
+        (LeaseState::Lost, "fan", true),
+        (LeaseState::Lost, "pump", false),
+        (LeaseState::Expired, "pump", true),
+    ] {
+        node.set_lease(lease);
+        let due = with_will(login, 0).will.into_iter().collect();
+        let mut row = SessionRow { login: login.to_owned(), due, ..SessionRow::default() };
+        let checked = sessions.discard_revoked_wills(login, &mut row, &Extension::default()).await;
+        assert_eq!((checked.is_ok(), row.due.len()), (is_decided, 1), "{login}");
+    }
+}
+
 /// The connection hears nothing of the deletion, as on a frozen node.
 #[tokio::test(start_paused = true)]
 async fn a_deleted_session_leaves_no_will_and_does_not_return() {
