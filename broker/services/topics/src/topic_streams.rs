@@ -92,15 +92,15 @@ fn push(
 
 /// Forwards the partitions that this node leads, until it is cancelled.
 pub(crate) async fn run_topic_streams(cluster: Arc<dyn Cluster>, partitions: Vec<PartitionId>) {
-    let all = || partitions.iter().map(|partition| (*partition, ())).collect();
-    let first = FirstCursors::new(cluster.devices());
+    let all = || partitions.iter().map(|partition| (*partition, ())).collect::<BTreeMap<_, _>>();
+    let first = FirstCursors::<PartitionId>::new(cluster.devices());
     let forwarding = supervise(&*cluster, all, |partition, ()| {
         forward_partition(cluster.clone(), *partition, first.clone())
     });
     let wanted = || {
-        if cluster.devices().settings().topic_streams.is_empty() { Vec::new() } else { partitions.clone() }
+        if cluster.devices().settings().topic_streams.is_empty() { BTreeMap::new() } else { all() }
     };
-    let storing = first.run(wanted, |wanted, start| store_cursors(cluster.clone(), wanted, start));
+    let storing = first.run(wanted, |partition, (), start| store_cursor(cluster.clone(), partition, start));
     tokio::join!(biased; forwarding, storing);
 }
 
@@ -108,28 +108,27 @@ fn cursor_store(cluster: &dyn Cluster, partition: PartitionId) -> DocumentCursor
     DocumentCursor::new(cluster.devices(), CURSORS, partition, "", CursorRow::of_new_forwarder(partition))
 }
 
-async fn store_cursors(
+async fn store_cursor(
     cluster: Arc<dyn Cluster>,
-    partitions: Vec<PartitionId>,
+    partition: PartitionId,
     start: Start,
 ) -> Result<(), HubError> {
-    let mut outcome = Ok(());
-    for partition in partitions {
-        let stored = Cursor::open(&*cluster, cursor_store(&*cluster, partition), start).await.map(drop);
-        outcome = outcome.and(stored);
-    }
-    outcome
+    Cursor::open(&*cluster, cursor_store(&*cluster, partition), start).await.map(drop)
 }
 
 /// Forwards a partition whenever this node leads it and the setting has an event hub. The follower is stopped instead of
 /// cancelled, so that it saves its cursor.
-async fn forward_partition(cluster: Arc<dyn Cluster>, partition: PartitionId, first: Arc<FirstCursors>) {
+async fn forward_partition(
+    cluster: Arc<dyn Cluster>,
+    partition: PartitionId,
+    first: Arc<FirstCursors<PartitionId>>,
+) {
     let devices = cluster.devices();
     let forwarding_term =
         || leading_term(&*devices, partition).filter(|_| !devices.settings().topic_streams.is_empty());
     loop {
         let term = wait_for(&*cluster, forwarding_term).await;
-        let follower = Follower { start: first.start(), ..FOLLOWER };
+        let follower = Follower { start: first.start(&partition), ..FOLLOWER };
         let store = cursor_store(&*cluster, partition);
         let wanted = devices.settings().topic_streams.clone();
         // A node that was down may lack a new event hub, and would pass its messages. While the control group is unavailable,

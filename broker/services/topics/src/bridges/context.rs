@@ -13,6 +13,7 @@ use fleetline_runtime::{Codec, Table};
 use fleetline_settings::definitions::mqtt_bridges::{MqttBridge, Route};
 use fleetline_topics::matching::matches;
 use fleetline_types::{PartitionId, TimestampMs};
+use futures::future::join_all;
 use tokio::time::timeout;
 
 use super::connection::RemoteError;
@@ -63,7 +64,8 @@ impl BridgeContext {
         TimestampMs(self.documents.devices.now_ms())
     }
 
-    /// Loads or creates a bridge's cursor in each partition that it forwards.
+    /// Loads or creates a bridge's cursor in each partition that it forwards. A partition that fails doesn't keep the others
+    /// from storing their cursors.
     pub(super) async fn cursors(
         &self,
         name: &str,
@@ -79,9 +81,9 @@ impl BridgeContext {
         for partition in reached {
             let initial = CursorRow::of_new_forwarder(partition);
             let store = DocumentCursor::new(self.cluster.devices(), CURSORS, partition, name, initial);
-            cursors.push(Cursor::open(&*self.cluster, store, start).await?);
+            cursors.push(Cursor::open(&*self.cluster, store, start));
         }
-        Ok(cursors)
+        join_all(cursors).await.into_iter().collect()
     }
 }
 

@@ -68,28 +68,24 @@ pub(crate) async fn run_bridges(context: Arc<BridgeContext>) {
         bridges.retain(|name, _| context.documents.leads_home_of(name));
         bridges
     };
-    let first = FirstCursors::new(context.cluster.devices());
+    let first = FirstCursors::<String>::new(context.cluster.devices());
     let connecting = supervise(&*context.cluster, wanted, |name, setting| {
-        keep_connected(context.clone(), name.clone(), setting.clone(), first.start())
+        keep_connected(context.clone(), name.clone(), setting.clone(), first.start(name))
     });
     let storing = first.run(
         || enabled_bridges(&*context.cluster),
-        |bridges, start| store_cursors(context.clone(), bridges, start),
+        |name, setting, start| store_cursors(context.clone(), name, setting, start),
     );
     tokio::join!(biased; connecting, storing);
 }
 
 async fn store_cursors(
     context: Arc<BridgeContext>,
-    bridges: BTreeMap<String, MqttBridge>,
+    name: String,
+    setting: MqttBridge,
     start: Start,
 ) -> Result<(), HubError> {
-    let mut outcome = Ok(());
-    for (name, setting) in &bridges {
-        let stored = context.cursors(name, setting, start).await.map(drop);
-        outcome = outcome.and(stored);
-    }
-    outcome
+    context.cursors(&name, &setting, start).await.map(drop)
 }
 
 async fn keep_connected(context: Arc<BridgeContext>, name: String, setting: MqttBridge, start: Start) {
