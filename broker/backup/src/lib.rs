@@ -23,6 +23,7 @@
 
 mod catalog;
 mod check;
+mod compat;
 mod create;
 mod encryption;
 mod fetch;
@@ -42,7 +43,7 @@ pub use catalog::{Catalog, Choice, Unreadable, list};
 pub use check::Check;
 pub use create::{CreateOptions, Made, create, create_with};
 pub use fetch::{fetch, verify};
-pub use manifest::{Backup, Copy, ORIGIN_LEVEL, Piece};
+pub use manifest::{Backup, Copy, Piece};
 pub use prune::{Pruned, prune, prune_with};
 pub use restore_source::{RestoreOptions, RestoreSource};
 pub use schedule::Schedule;
@@ -57,6 +58,9 @@ pub use fleetline_seal::Sealer;
 use object_store::ObjectStore;
 use thiserror::Error;
 
+#[doc(hidden)]
+pub use compat::ORIGIN_LEVEL;
+
 /// A backup location.
 pub type Store = Arc<dyn ObjectStore>;
 
@@ -65,8 +69,9 @@ pub trait Nodes: Sync {
     /// The cluster's metadata, from any node.
     fn metadata(&self) -> impl Future<Output = Result<Metadata, Refusal>> + Send;
 
-    /// The id that the hub drew when it was founded; empty if it was founded below [`ORIGIN_LEVEL`]. It tells apart two hubs
-    /// that have the same cluster id because they were founded with the same cluster key. `None`: not known.
+    /// The id that the hub drew when it was founded; empty if it was founded below the level of `Feature::HubOrigin`. It
+    /// tells apart two hubs that have the same cluster id because they were founded with the same cluster key. `None`: not
+    /// known.
     fn origin(&self) -> impl Future<Output = Result<Option<String>, Refusal>> + Send {
         async { Ok(None) }
     }

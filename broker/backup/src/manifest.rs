@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use fleetline_types::LogId;
 use fleetline_types::utc::format_time;
+use fleetline_types::{Feature, LogId};
 use object_store::path::Path;
 use object_store::{Error, ObjectStoreExt};
 use ring::digest::{SHA256, digest};
@@ -21,9 +21,6 @@ const FORMAT: u32 = 1;
 const CHECKSUM: &str = "checksum";
 /// A larger file is no manifest, and isn't read into memory.
 const FILE_BYTES_MAX: u64 = 512 << 20;
-
-/// From this feature level on, a new hub draws an origin, and a hub records its last backup.
-pub const ORIGIN_LEVEL: u32 = 3;
 
 /// Why a file of a backup location can't be read.
 pub(crate) enum Fault {
@@ -169,9 +166,9 @@ impl Backup {
         self.cluster == other.cluster && origins.is_none_or(|(this, other)| this == other)
     }
 
-    /// Release 0.2.0 wrote no origin, but a hub below [`ORIGIN_LEVEL`] can only have the empty one.
+    /// Release 0.2.0 wrote no origin, but a hub below the level of `Feature::HubOrigin` can only have the empty one.
     fn known_origin(&self) -> Option<&str> {
-        self.origin.as_deref().or((self.level < ORIGIN_LEVEL).then_some(""))
+        self.origin.as_deref().or((self.level < Feature::HubOrigin.level()).then_some(""))
     }
 
     /// Whether this is a later backup of the same hub as `earlier`.

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use fleetline_cli::{Call, CliError, Rest};
 use fleetline_client::Client;
-use fleetline_dps::FEATURE_LEVEL;
 use fleetline_dps::keys::GroupKey;
 use fleetline_iothub::sas::SasKey;
+use fleetline_types::Feature;
 use http::Method;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
@@ -26,7 +26,7 @@ const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Waits until the hub can store enrollments. Only a data directory of an earlier release needs this time.
 pub(crate) async fn wait_for_level(client: &Client) -> Result<(), CliError> {
     let risen = async {
-        while client.admin().metadata().await?.release.level < FEATURE_LEVEL {
+        while client.admin().metadata().await?.release.level < Feature::Provisioning.level() {
             sleep(LEVEL_POLL_INTERVAL).await;
         }
         Ok(())

@@ -8,8 +8,8 @@
 use std::time::Duration;
 
 use fleetline_settings::definitions::routing::{BUILT_IN, BuiltIn, ROUTING};
-use fleetline_types::PartitionId;
 pub use fleetline_types::streams::*;
+use fleetline_types::{Feature, PartitionId};
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
@@ -154,7 +154,11 @@ pub enum ChangeError {
 }
 
 fn check_level(cluster: &dyn Cluster) -> Result<(), ChangeError> {
-    if cluster.devices().feature_level() < STREAMS_LEVEL { Err(ChangeError::NeedsUpgrade) } else { Ok(()) }
+    if cluster.devices().feature_level() < Feature::NamedStreams.level() {
+        Err(ChangeError::NeedsUpgrade)
+    } else {
+        Ok(())
+    }
 }
 
 /// Refuses a name under which clients already get other records.

@@ -27,7 +27,7 @@ use fleetline_hub::devices::hub::LeaseState;
 use fleetline_native::HubError;
 use fleetline_raft_driver::Driver;
 use fleetline_raft_transport::Lane;
-use fleetline_types::{GroupId, NodeId};
+use fleetline_types::{Feature, GroupId, NodeId};
 use futures::StreamExt;
 use futures::stream::{BoxStream, select_all, unfold};
 use parking_lot::Mutex;
@@ -40,8 +40,6 @@ use self::rules::{Answers, Moment, Nodes, Report, Revocation, Witness};
 use crate::control_group::Control;
 use crate::peer_operation;
 
-/// Nodes that know this feature level grant leases.
-const LEASE_LEVEL: u32 = 4;
 /// The time between the starts of two renewals.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The same when requests wait for a renewal. Unauthenticated clients can cause any number of them.
@@ -205,7 +203,7 @@ impl SettingsLease {
     fn grantor(&self) -> Grantor {
         let state = self.control.view();
         let has_earlier_release = !state.nodes.is_empty()
-            && state.level_known_by_all().max(state.settings.feature_level) < LEASE_LEVEL;
+            && state.level_known_by_all().max(state.settings.feature_level) < Feature::SettingsLease.level();
         match (self.control.is_alone(), has_earlier_release) {
             (true, _) => Grantor::Nobody,
             (false, true) => Grantor::Leader,

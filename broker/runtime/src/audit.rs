@@ -21,7 +21,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::HubError;
-use fleetline_types::NodeId;
+use fleetline_types::{Feature, NodeId};
 use futures::future::{join_all, try_join_all};
 use tokio::time::timeout;
 
@@ -31,8 +31,6 @@ use crate::documents::hub_error;
 use crate::rpc::{Method, Router, ServiceId};
 use crate::service::Service;
 
-/// The first feature level at which the audit log is replicated.
-const AUDIT_LEVEL: u32 = 4;
 /// How long a node may take to name its logs. After that, their copies are read.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a query waits for the copies.
@@ -83,7 +81,7 @@ impl Service for AuditReplication {
 }
 
 fn is_replicated(cluster: &dyn Cluster) -> bool {
-    cluster.devices().feature_level() >= AUDIT_LEVEL
+    cluster.devices().feature_level() >= Feature::AuditReplication.level()
 }
 
 /// Whether a response should wait for the copy of its line. That is useless without another node.

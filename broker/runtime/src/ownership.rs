@@ -11,8 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
-use fleetline_settings::hub_file::LEVEL;
-use fleetline_types::{PartitionId, partition_of_key};
+use fleetline_types::{Feature, PartitionId, partition_of_key};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::Codec;
@@ -97,7 +96,7 @@ pub async fn delete(devices: &dyn DeviceHub, section: &str, key: &str) -> Result
 ///
 /// A failure is only logged, because revoking access must not depend on a further partition.
 pub async fn release(devices: &dyn DeviceHub, section: &str, key: &str) {
-    if devices.feature_level() < LEVEL {
+    if devices.feature_level() < Feature::HubFile.level() {
         return;
     }
     if !matches!(tokio::time::timeout(RELEASE_TIMEOUT, delete(devices, section, key)).await, Ok(Ok(()))) {

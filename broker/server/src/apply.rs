@@ -15,7 +15,7 @@ use fleetline_cli::{ApplyError, ApplyOptions, CliError, LoadedFile, Rest};
 use fleetline_config::NodeConfig;
 use fleetline_hubfile::summary;
 use fleetline_node::{LocalApi, Node};
-use fleetline_settings::hub_file::LEVEL;
+use fleetline_types::Feature;
 use tokio::time::{Instant, sleep};
 
 /// How often the node's own state is checked while it starts, and while it waits for the feature level.
@@ -77,12 +77,15 @@ impl Startup {
         while !api.is_working() {
             sleep(START_POLL_INTERVAL).await;
         }
-        if api.feature_level() < LEVEL {
-            tracing::warn!("the hub file will be applied when the cluster reaches feature level {LEVEL}");
+        if api.feature_level() < Feature::HubFile.level() {
+            tracing::warn!(
+                "the hub file will be applied when the cluster reaches feature level {needed}",
+                needed = Feature::HubFile.level()
+            );
             api.release_readiness();
             self.is_first_start = false;
             self.file = None;
-            while api.feature_level() < LEVEL {
+            while api.feature_level() < Feature::HubFile.level() {
                 sleep(LEVEL_POLL_INTERVAL).await;
             }
         }

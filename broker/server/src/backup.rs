@@ -7,14 +7,15 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand, ValueEnum};
 use fleetline_backup::{
-    ArchiveError, Backup, Catalog, Check, CreateOptions, Made, ORIGIN_LEVEL, Schedule, Sealer, Store,
-    Throttle, create_with, open_backups, open_existing_backups, prune_with, verify,
+    ArchiveError, Backup, Catalog, Check, CreateOptions, Made, Schedule, Sealer, Store, Throttle,
+    create_with, open_backups, open_existing_backups, prune_with, verify,
 };
 use fleetline_cli::{CliError, ContextArgs, bytes, duration};
 use fleetline_client::Admin;
 use fleetline_client::model::ClusterChange;
 use fleetline_config::{KeySource, ObjectPlace};
 use fleetline_node::{NodeError, sealer_of};
+use fleetline_types::Feature;
 use fleetline_types::utc::{format_time, parse_time};
 use tokio::time::Instant;
 
@@ -22,8 +23,6 @@ use self::nodes::Cluster;
 
 /// The minimum rate limit, in bytes per second.
 const RATE_MIN: u64 = 100 << 10;
-/// The first feature level whose nodes can be backed up.
-const BACKUP_LEVEL: u32 = 2;
 /// How errors of an object store show that it had no credentials.
 const METADATA_SERVICE: &str = "169.254.169.254";
 
@@ -300,7 +299,7 @@ async fn create_one(
         }
         Err(error) => return Err(failed(error)),
     };
-    if made.backup.level >= ORIGIN_LEVEL {
+    if made.backup.level >= Feature::HubOrigin.level() {
         let change =
             ClusterChange::BackupMade { took: begun.elapsed(), warn_after: args.schedule().age_limit() };
         if let Err(error) = nodes.admin.change(change).await {
@@ -315,8 +314,8 @@ async fn create_one(
 async fn has_nodes_without_backups(admin: &Admin) -> bool {
     admin.metadata().await.is_ok_and(|metadata| {
         let known = &metadata.release.known;
-        metadata.release.level < BACKUP_LEVEL
-            && (known.is_empty() || known.iter().any(|(_, level)| *level < BACKUP_LEVEL))
+        metadata.release.level < Feature::Backups.level()
+            && (known.is_empty() || known.iter().any(|(_, level)| *level < Feature::Backups.level()))
     })
 }
 

@@ -8,8 +8,8 @@ use fleetline_native::model::{
     GroupDescription, JoinReply, JoinRequest, Metadata, NodeInfo, PartitionInfo, ReadFrom, Release, Report,
 };
 use fleetline_native::{HubError, Reply, Request, stream_catalog};
-use fleetline_types::streams::{NamedStream, STREAMS_LEVEL, StreamCatalog, group_of_start_marker};
-use fleetline_types::{Offset, PartitionId, TimestampMs};
+use fleetline_types::streams::{NamedStream, StreamCatalog, group_of_start_marker};
+use fleetline_types::{Feature, Offset, PartitionId, TimestampMs};
 use futures::future::join_all;
 
 use crate::cluster::{Cluster, Repeat, Target, wrong_reply};
@@ -89,8 +89,8 @@ impl Admin {
     pub(crate) async fn catalog(&self) -> Result<StreamCatalog, ClientError> {
         // A node of an earlier release would close the connection. A cluster with such a node has no streams.
         let Release { level, known, .. } = self.metadata().await?.release;
-        if level < STREAMS_LEVEL
-            && (known.is_empty() || known.iter().any(|(_, known)| *known < STREAMS_LEVEL))
+        if level < Feature::NamedStreams.level()
+            && (known.is_empty() || known.iter().any(|(_, known)| *known < Feature::NamedStreams.level()))
         {
             return Ok(StreamCatalog::default());
         }

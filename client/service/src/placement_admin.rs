@@ -5,13 +5,11 @@
 
 use fleetline_native::model::LeaderChange;
 use fleetline_native::{HubError, Reply, Request};
+use fleetline_types::Feature;
 
 use crate::admin::Admin;
 use crate::cluster::{Repeat, Target, wrong_reply};
 use crate::error::ClientError;
-
-/// The first feature level whose nodes know the request for the replication factor.
-const REPLICATION_FACTOR_LEVEL: u32 = 4;
 
 /// Changes how many replicas a partition has, and which nodes may lead. Cheap to clone.
 ///
@@ -55,7 +53,7 @@ impl PlacementAdmin {
     ) -> Result<u32, ClientError> {
         // A node of an earlier release would close the connection.
         let known = self.admin.metadata().await?.release.known;
-        if known.iter().map(|(_, level)| *level).min().unwrap_or(0) < REPLICATION_FACTOR_LEVEL {
+        if known.iter().map(|(_, level)| *level).min().unwrap_or(0) < Feature::ReplicationFactor.level() {
             let text =
                 "showing or changing the replication factor needs feature level 4: upgrade all nodes first";
             return Err(HubError::Invalid(text.to_owned()).into());

@@ -9,14 +9,14 @@ use bytes::Bytes;
 use fleetline_devices::{
     AssignmentChange, AuthRow, BeginUpload, Bulk, BulkItem, CloseSession, CommandRow, Condition, Configure,
     ConnectionPlace, DeleteDevice, DeviceCommand, DeviceKey, DeviceQuery, DeviceReply, DeviceSpec,
-    DeviceState, DropJob, Emit, EventRow, ExpireCommands, FLEET_LEVEL, FinishUpload, GuardedBulk, IndexPath,
-    LockCommand, LockFeedback, NoteResult, Op, OpenSession, PatchReported, PatchTwin, Property,
-    PurgeCommands, PutDevice, PutDocument, Reindex, Report, SendCommand, SetIndexes, SettleCommand,
-    SettleFeedback, Subscribe, SubscriptionRow, UploadRow, WillRow, check_derived_rows,
+    DeviceState, DropJob, Emit, EventRow, ExpireCommands, FinishUpload, GuardedBulk, IndexPath, LockCommand,
+    LockFeedback, NoteResult, Op, OpenSession, PatchReported, PatchTwin, Property, PurgeCommands, PutDevice,
+    PutDocument, Reindex, Report, SendCommand, SetIndexes, SettleCommand, SettleFeedback, Subscribe,
+    SubscriptionRow, UploadRow, WillRow, check_derived_rows,
 };
 use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, StateBatch, StateStore};
-use fleetline_types::{GroupId, LogId, PartitionId};
+use fleetline_types::{Feature, GroupId, LogId, PartitionId};
 
 use crate::input::{Input, plans};
 use crate::{Seen, Target};
@@ -44,7 +44,7 @@ pub(crate) struct Replica {
 impl Replica {
     pub(crate) fn load(store: Arc<MemState>) -> Option<Replica> {
         let mut state = DeviceState::load(store.clone(), PARTITION).ok()?;
-        state.set_level(FLEET_LEVEL);
+        state.set_level(Feature::Fleet.level());
         Some(Replica { store, state, round: StateBatch::default() })
     }
 

@@ -2,8 +2,8 @@
 //!
 //! Releases from 0.3.0 on have this list beside their data. Fields and limits are not listed.
 
-use fleetline_partition::FEATURE_LEVEL;
 use fleetline_state::KeyKind;
+use fleetline_types::FEATURE_LEVEL;
 
 use crate::script;
 

@@ -9,14 +9,17 @@
 //! Not here: storing clients, and computing hashes.
 #![deny(missing_docs)]
 
+mod compat;
 pub mod filter;
 pub mod hash;
 mod permissions;
 
+use fleetline_types::Feature;
 pub use permissions::{Permissions, Rules};
 
-/// The feature level from which deny rules, anonymous clients and all formats of [`hash`] may be stored.
-pub const LEVEL: u32 = 3;
+#[doc(hidden)]
+pub use compat::LEVEL;
+
 /// The header in which `GET /hub/mqtt/clients` reports the cluster's feature level. Release 0.2.0 doesn't send it.
 pub const LEVEL_HEADER: &str = "x-fleetline-feature-level";
 /// Bytes of a client's name.
@@ -27,7 +30,8 @@ pub const CLIENT_BYTES_MAX: usize = 64 << 10;
 /// The error for something that a cluster at this feature level can't store yet.
 pub fn needs_level(what: &str, level: u32) -> String {
     format!(
-        "{what} need feature level {LEVEL}, and this cluster is at level {level}: `fleetline cluster \
-         upgrade` shows when it rises"
+        "{what} need feature level {needed}, and this cluster is at level {level}: `fleetline cluster \
+         upgrade` shows when it rises",
+        needed = Feature::MqttAccessRules.level()
     )
 }

@@ -17,6 +17,7 @@
 //! Not here: deciding whether a device may register, and storage.
 #![deny(missing_docs)]
 
+mod compat;
 pub mod enrollment;
 pub mod error;
 pub mod keys;
@@ -26,5 +27,5 @@ pub mod topics;
 
 pub use error::{DpsCode, DpsError};
 
-/// The feature level from which a cluster stores enrollments and registrations.
-pub const FEATURE_LEVEL: u32 = 3;
+#[doc(hidden)]
+pub use compat::FEATURE_LEVEL;

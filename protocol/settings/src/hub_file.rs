@@ -25,10 +25,11 @@ pub use self::report::{
 use crate::schema::{Kind, Schema};
 use crate::{Problem, SETTINGS, Setting};
 
+#[doc(hidden)]
+pub use crate::compat::LEVEL;
+
 /// The largest request that plans or applies a file.
 pub const REQUEST_BYTES_MAX: usize = 32 << 20;
-/// The feature level from which a hub applies files.
-pub const LEVEL: u32 = 3;
 /// The longest name of an entry. The name is a part of a document's name.
 const NAME_BYTES_MAX: usize = 450;
 

@@ -18,6 +18,7 @@
 
 pub mod actions;
 pub mod checks;
+mod compat;
 pub mod definitions;
 mod form;
 mod help;

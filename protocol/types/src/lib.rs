@@ -3,11 +3,13 @@
 //! Everything here is a plain value without I/O or clock. Besides ids, the crate has the small formats that all layers
 //! use: dates ([`utc`]), URL escapes ([`percent`]) and the catalog of named streams ([`streams`]). A position in the Raft log
 //! ([`LogIndex`]) and a position in a stream ([`Offset`]) are separate types. A partition's stream index
-//! (`fleetline-streams`) maps between them.
+//! (`fleetline-streams`) maps between them. [`Feature`] lists what each feature level adds.
 #![deny(missing_docs)]
 
 mod backoff;
 pub mod batch_delay;
+mod compat;
+mod feature_level;
 mod ids;
 pub mod key_hash;
 pub mod percent;
@@ -18,6 +20,7 @@ pub mod utc;
 pub mod zoo;
 
 pub use backoff::Backoff;
+pub use feature_level::{FEATURE_LEVEL, Feature};
 pub use ids::{
     GroupId, LogId, LogIndex, MemberId, NodeId, Offset, PartitionId, PartitionKind, ProducerId, Term,
 };

@@ -24,13 +24,14 @@ use std::fmt;
 
 use crate::{MemberId, PartitionId, TimestampMs};
 
+#[doc(hidden)]
+pub use crate::compat::STREAMS_LEVEL;
+
 #[cfg(test)]
 mod tests;
 
 /// The hub setting that holds the catalog.
 pub const CATALOG_SETTING: &str = "named-streams";
-/// The first feature level with named streams.
-pub const STREAMS_LEVEL: u32 = 3;
 
 /// The maximum number of partitions of a named stream.
 pub const STREAM_PARTITIONS_MAX: u32 = PartitionId::IDS_PER_STREAM;

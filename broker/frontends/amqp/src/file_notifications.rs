@@ -5,7 +5,8 @@
 //! the scan are in one document of each partition (`queue`), which the receivers on all nodes share.
 //!
 //! Each notification is delivered at least once. It goes to another receiver if it is given back, if its link ends, or
-//! if its lock expires. Below [`SHARED_LEVEL`], each receiver keeps its locks to itself and gets all notifications.
+//! if its lock expires. Below the level of `Feature::SharedNotificationLocks`, each receiver keeps its locks to itself and
+//! gets all notifications.
 
 pub(crate) mod queue;
 
@@ -20,7 +21,7 @@ use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::{Hub, ReadFrom};
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_runtime::page::{Page, Record};
-use fleetline_types::{Offset, PartitionId, TimestampMs};
+use fleetline_types::{Feature, Offset, PartitionId, TimestampMs};
 use futures::future::{AbortHandle, BoxFuture};
 use parking_lot::Mutex;
 
@@ -34,8 +35,6 @@ const MEDIA_TYPE: &str = "application/vnd.microsoft.iothub.filenotification.json
 const SOURCE: &[u8] = b"fileNotifications";
 /// Without a checkpoint, older notifications are skipped. This matches the time to live in Azure IoT Hub.
 const OLDEST_MS: u64 = 3_600_000;
-/// The first feature level at which all nodes respect the locks in the document.
-const SHARED_LEVEL: u32 = 4;
 /// A scan saves its position after this many pages. At the end of a partition, it does so after one page's worth of bytes.
 const UNSAVED_PAGES_MAX: u64 = 256;
 /// How long an ended link tries to unlock its notifications. Otherwise their locks expire.
@@ -136,7 +135,8 @@ struct Receiver {
     devices: Arc<dyn DeviceHub>,
     read_bytes: u64,
     progress: Mutex<Progress>,
-    /// The queues below [`SHARED_LEVEL`]. At any level, the lock keeps the link's own changes from conflicting.
+    /// The queues below the level of `Feature::SharedNotificationLocks`. At any level, the lock keeps the link's own
+    /// changes from conflicting.
     private_queues: tokio::sync::Mutex<BTreeMap<PartitionId, Queue>>,
 }
 
@@ -170,7 +170,7 @@ struct Cursor {
 
 impl Receiver {
     fn is_shared(&self) -> bool {
-        self.devices.feature_level() >= SHARED_LEVEL
+        self.devices.feature_level() >= Feature::SharedNotificationLocks.level()
     }
 
     async fn scan(&self, interval: Option<Duration>) -> Option<Note> {

@@ -33,7 +33,8 @@ use fleetline_hub::http::reply;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult};
 use fleetline_runtime::Service;
 use fleetline_runtime::resources::Resources;
-use fleetline_settings::hub_file::{LEVEL, Report};
+use fleetline_settings::hub_file::Report;
+use fleetline_types::Feature;
 use http::StatusCode;
 use serde::Serialize;
 use tokio::sync::Semaphore;
@@ -88,7 +89,7 @@ impl HubFileApi {
         let permit = self.files.clone().acquire_owned().await.map_err(internal)?;
         let file = File::read(&mut request).await?;
         let context = self.context(&request).await?;
-        if context.devices.feature_level() < LEVEL {
+        if context.devices.feature_level() < Feature::HubFile.level() {
             return respond(&Report { needs_upgrade: true, ..Report::default() }, &[]);
         }
         let mut planned = planning::plan(&context, file).await?;

@@ -51,7 +51,6 @@ use directory::Directory;
 pub use disk_space::BytesLeft;
 use disk_space::Room;
 pub use documents::DOCUMENTS;
-pub(crate) use documents::DOCUMENTS_LEVEL;
 use errors::StorageError;
 use locks::Locks;
 use quotas::Accounts;

@@ -35,13 +35,12 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_devices::FLEET_LEVEL;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_kafka::{ApiKey, DeleteGroupsRequest, ErrorCode, RequestHeader};
 use fleetline_runtime::leader::{leader_of, while_leading};
-use fleetline_types::{NodeId, PartitionId, Term, partition_of_key};
+use fleetline_types::{Feature, NodeId, PartitionId, Term, partition_of_key};
 
 use self::coordinator::{Coordinators, Job, Sender};
 pub use self::documents::DOCUMENTS;
@@ -91,7 +90,7 @@ impl Groups {
         let _leadership = self.coordinators.leadership(partition, term);
         loop {
             tokio::time::sleep(SWEEP_INTERVAL).await;
-            if self.devices.feature_level() >= FLEET_LEVEL
+            if self.devices.feature_level() >= Feature::Kafka.level()
                 && let Err(error) = self.delete_expired(partition).await
             {
                 tracing::debug!(%partition, %error, "can't look for expired Kafka groups");

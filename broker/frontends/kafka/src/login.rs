@@ -9,12 +9,13 @@ use std::time::Duration;
 use fleetline_access::login::verify_key;
 use fleetline_access::{Action, Principal, Resource};
 use fleetline_hub::devices::settings_lease;
-use fleetline_hub::named_streams::{STREAMS_LEVEL, is_hub_name};
+use fleetline_hub::named_streams::is_hub_name;
 use fleetline_hub::settings::HubSettings;
 use fleetline_kafka::{
     ApiVersionsResponse, ErrorCode, PlainCredentials, Request, SaslAuthenticateResponse,
     SaslHandshakeResponse,
 };
+use fleetline_types::Feature;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{sleep, timeout};
 
@@ -99,10 +100,11 @@ impl Login {
         if !actions.into_iter().any(|action| principal.may(action, Resource::AnyStream)) {
             return Err(format!("the policy {policy:?} may not read or send events"));
         }
-        if front.devices.feature_level() < STREAMS_LEVEL {
+        if front.devices.feature_level() < Feature::Kafka.level() {
             return Err(format!(
-                "Kafka clients need feature level {STREAMS_LEVEL}: upgrade all nodes, and then run `fleetline cluster \
-                 upgrade finish`"
+                "Kafka clients need feature level {needed}: upgrade all nodes, and then run `fleetline cluster \
+                 upgrade finish`",
+                needed = Feature::Kafka.level()
             ));
         }
         Ok(Login { address, principal, credential })

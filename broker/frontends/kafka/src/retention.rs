@@ -16,11 +16,10 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
 use fleetline_hub::devices::record_origin::{event_hubs, is_for};
 use fleetline_hub::log_limit::LogLimit;
-use fleetline_hub::named_streams::STREAMS_LEVEL;
 use fleetline_hub::stream::{HubError, StoredBatch};
 use fleetline_hub::visible::{is_hub_event, search_backwards};
 use fleetline_runtime::{Codec, Table};
-use fleetline_types::{Offset, PartitionId};
+use fleetline_types::{Feature, Offset, PartitionId};
 use prost::Message;
 use tokio::time::timeout;
 
@@ -60,7 +59,7 @@ impl TrimsRow {
 /// Records which topics lose records when retention deletes `range`. The partition's leader calls this before each trim.
 pub async fn before_trim(cluster: &dyn Cluster, partition: PartitionId, range: Range<Offset>) {
     let devices = cluster.devices();
-    if !partition.is_of_devices() || devices.feature_level() < STREAMS_LEVEL {
+    if !partition.is_of_devices() || devices.feature_level() < Feature::NamedStreams.level() {
         return;
     }
     let mut topics: Vec<String> = devices.settings().topic_streams.keys().cloned().collect();

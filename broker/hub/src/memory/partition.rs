@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_batch::BatchHeader;
 use fleetline_devices::{
-    Commit, CommitReply, DeviceCommand, DeviceQuery, DeviceReply, Effect, FLEET_LEVEL, GuardedAppend, Once,
+    Commit, CommitReply, DeviceCommand, DeviceQuery, DeviceReply, Effect, GuardedAppend, Once,
 };
 use fleetline_partition::{PartitionMachine, Published, guarded_entry, run_entry, run_result, stream_error};
 use fleetline_raft_group::{Command, Machine};
@@ -18,7 +18,7 @@ use fleetline_runs::{Committed, Question, RunAnswer, RunCommit, RunQuery};
 use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
 use fleetline_streams::{Head, StreamCommand, StreamLimits, StreamQuery, StreamReply};
-use fleetline_types::{GroupId, LogId, LogIndex, Offset, PartitionId, TimestampMs};
+use fleetline_types::{Feature, GroupId, LogId, LogIndex, Offset, PartitionId, TimestampMs};
 use futures::FutureExt;
 use parking_lot::Mutex;
 use prost::Message;
@@ -124,11 +124,11 @@ impl Partition {
     /// Changes devices; a refusal is in the reply.
     pub(super) fn change(&self, command: DeviceCommand, now_ms: u64) -> Result<DeviceReply, HubError> {
         let mut command = DeviceCommand { now_ms, ..command };
-        if self.streams().level().map_err(broken)? < fleetline_devices::IDENTITIES_LEVEL {
+        if self.streams().level().map_err(broken)? < Feature::UniqueEtags.level() {
             command.leave_out_level_4();
         }
         // Fields of level 2 are applied even at level 1, so that tests of sessions don't need to raise the level.
-        if command.level() >= FLEET_LEVEL
+        if command.level() >= Feature::Fleet.level()
             && let Err(error) = command.fit_level(self.streams().level().map_err(broken)?)
         {
             return Ok(error.reply());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
 use fleetline_devices::{Condition, DeviceReply, GuardedAppend, PutDocument, Request};
-use fleetline_types::{Offset, partition_of_key};
+use fleetline_types::{Feature, Offset, partition_of_key};
 
 use super::*;
 use crate::memory::{MemoryHub, MemoryOptions};
@@ -19,7 +19,7 @@ fn old_hub() -> Arc<MemoryHub> {
 
 fn hub() -> Arc<MemoryHub> {
     let hub = old_hub();
-    hub.raise_level(STREAMS_LEVEL);
+    hub.raise_level(Feature::NamedStreams.level());
     hub
 }
 

@@ -6,16 +6,16 @@
 //! `fleetline backup create` reports each backup that has succeeded. Every node derives the backup's age from that record,
 //! for its metrics and its health issues.
 //!
-//! Both are hub settings, written from [`ORIGIN_LEVEL`] on.
+//! Both are hub settings, written from the level of `Feature::HubOrigin` on.
 
 use std::time::Duration;
 
-use fleetline_backup::ORIGIN_LEVEL;
 use fleetline_cluster::{ControlCommand, ControlState};
 use fleetline_env::Clock;
 use fleetline_health::Finding;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::HubError;
+use fleetline_types::Feature;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -75,14 +75,14 @@ pub(crate) fn origin(state: &ControlState) -> Result<Value, HubError> {
 /// Records a successful backup that started `took` ago.
 ///
 /// # Errors
-/// `Invalid` below [`ORIGIN_LEVEL`], and the errors of a proposal.
+/// `Invalid` below the level of `Feature::HubOrigin`, and the errors of a proposal.
 pub(crate) async fn record(
     control: &Control,
     clock: &dyn Clock,
     took: Duration,
     limit: Option<Duration>,
 ) -> Result<(), HubError> {
-    if control.view().settings.feature_level < ORIGIN_LEVEL {
+    if control.view().settings.feature_level < Feature::HubOrigin.level() {
         let text = "backups are recorded once the upgrade is finished: `fleetline cluster upgrade finish`";
         return Err(HubError::Invalid(text.to_owned()));
     }

@@ -23,14 +23,13 @@ use fleetline_config::NodeConfig;
 use fleetline_env::real::{RealClock, RealDisk};
 use fleetline_env::{Disk, OpenMode};
 use fleetline_log::Past;
-use fleetline_partition::FEATURE_LEVEL;
 use fleetline_pki::{Authority, DataCerts, Role};
 use fleetline_snapshot::{Chunk, Part, Renew, SnapshotReader, Until};
 use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, StateBatch, StateError};
 use fleetline_topics_service::{RULES_SETTING, rules_at};
 use fleetline_types::utc::format_time;
-use fleetline_types::{GroupId, NodeId, PartitionId, TimestampMs};
+use fleetline_types::{FEATURE_LEVEL, GroupId, NodeId, PartitionId, TimestampMs};
 
 use crate::addresses::peer_address;
 use crate::backup::after_restore::{NewerAccess, Restored, copy_rows, now_ms, renew_streams};

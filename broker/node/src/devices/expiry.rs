@@ -8,13 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_devices::{
-    CloseSession, ConnectionPlace, DeviceCommand, DeviceKey, ExpireCommands, Op, Page, limits,
-};
+use fleetline_devices::{ConnectionPlace, DeviceCommand, DeviceKey, ExpireCommands, Op, Page, limits};
 use fleetline_env::Clock;
 use fleetline_hub::stream::HubError;
 use fleetline_partition::Partition;
-use fleetline_types::{LogId, NodeId, Term};
+use fleetline_types::{Feature, LogId, NodeId, Term};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -141,7 +139,7 @@ impl NodeDevices {
             return Ok(());
         }
         let level = members.settings.feature_level;
-        let fence = level >= CloseSession::FENCE_LEVEL;
+        let fence = level >= Feature::SessionFences.level();
         if fence {
             Box::pin(partition.follow_level(level)).await?;
         }

@@ -13,13 +13,13 @@ use bytes::Bytes;
 use fleetline_devices::search::{self, Search};
 use fleetline_devices::{
     Answers, Bulk, Condition, Connect, ConnectionPlace, DeviceAnswer, DeviceCommand, DeviceKey, ErrorReply,
-    FLEET_LEVEL, GuardedAppend, IDENTITIES_LEVEL, Op, Proof, Request, Verified, Verify, missed_fences,
+    Op, Proof, Request, Verified, Verify, missed_fences,
 };
 use fleetline_env::Clock;
 use fleetline_hub::stream::HubError;
 use fleetline_partition::Partition;
 use fleetline_state::StateError;
-use fleetline_types::PartitionId;
+use fleetline_types::{Feature, PartitionId};
 
 use super::NodeDevices;
 use super::searches::Origin;
@@ -77,13 +77,15 @@ impl NodeDevices {
     async fn follow_level(&self, hosted: &Partition, request: &Request) -> Result<(), HubError> {
         let needed = match request {
             // An identity that is created below the level gets ETags that its predecessor may have had.
-            Request::Change(command) if command.op.as_ref().is_some_and(may_create) => IDENTITIES_LEVEL,
+            Request::Change(command) if command.op.as_ref().is_some_and(may_create) => {
+                Feature::UniqueEtags.level()
+            }
             Request::Change(command) => command.level(),
             Request::Commit(commit) => commit.changes.level(),
-            Request::GuardedAppend(_) => GuardedAppend::LEVEL,
+            Request::GuardedAppend(_) => Feature::GuardedAppend.level(),
             _ => 1,
         };
-        if needed < FLEET_LEVEL {
+        if needed < Feature::Fleet.level() {
             return Ok(());
         }
         // The change itself hasn't been proposed, so its outcome is never unknown.

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_devices::{
-    Answers, Bulk, BulkItem, Connect, DeviceAnswer, DeviceCommand, DeviceKey, DeviceReply, DeviceRequest,
-    FLEET_LEVEL, Op, Request, Verified,
+    Answers, Bulk, BulkItem, Connect, DeviceAnswer, DeviceCommand, DeviceKey, DeviceReply, DeviceRequest, Op,
+    Request, Verified,
 };
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_raft_transport::Lane;
-use fleetline_types::{GroupId, NodeId, PartitionId};
+use fleetline_types::{Feature, GroupId, NodeId, PartitionId};
 use futures::FutureExt;
 use prost::Message;
 
@@ -98,7 +98,8 @@ impl NodeDevices {
             Request::Commands(_) | Request::Desired(_) => &self.batches.reads,
             _ => return Ok(None),
         };
-        if request.encoded_len() > REQUEST_BYTES_MAX || self.feature_level() < FLEET_LEVEL {
+        if request.encoded_len() > REQUEST_BYTES_MAX || self.feature_level() < Feature::SessionBatches.level()
+        {
             return Ok(None);
         }
         let batched = queues.ask((partition, node), DeviceRequest { request: Some(request.clone()) }).await?;

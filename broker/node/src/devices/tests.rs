@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use fleetline_devices::{Ask, Connect, DeviceCommand, DeviceKey, FLEET_LEVEL};
+use fleetline_devices::{Ask, Connect, DeviceCommand, DeviceKey};
 use fleetline_env::real::RealClock;
 use fleetline_hub::session::{self, OpenError};
 use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
-use fleetline_types::TimestampMs;
+use fleetline_types::{Feature, TimestampMs};
 use tokio::time::{sleep, timeout};
 
 use super::test_hub::{login, put_device};
@@ -63,8 +63,8 @@ async fn log_in(devices: &NodeDevices, key: &DeviceKey) -> Result<(), OpenError>
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_without_a_majority_tells_a_login_to_try_again() {
-    // Logins are batched from `FLEET_LEVEL` on.
-    for level in [FLEET_LEVEL - 1, FLEET_LEVEL] {
+    // Logins are batched from the level of `Feature::SessionBatches` on.
+    for level in [Feature::SessionBatches.level() - 1, Feature::SessionBatches.level()] {
         let network = MemNetwork::new(MemOptions::default());
         let (nodes, _groups) = three_voters(&network).await;
         let (leader, key) = start_leader(&nodes[0], level).await;
@@ -78,7 +78,7 @@ async fn a_leader_without_a_majority_tells_a_login_to_try_again() {
 async fn a_follower_reads_newer_fences_from_its_own_replica() {
     let network = MemNetwork::new(MemOptions::default());
     let (nodes, _groups) = three_voters(&network).await;
-    let (leader, key) = start_leader(&nodes[0], FLEET_LEVEL).await;
+    let (leader, key) = start_leader(&nodes[0], Feature::SessionBatches.level()).await;
     let follower = devices_on(&nodes[1]).await;
     log_in(&leader, &key).await.unwrap();
     // Each further login fences the previous session.

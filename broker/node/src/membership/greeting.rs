@@ -25,7 +25,7 @@ use fleetline_cluster::ControlState;
 use fleetline_raft_driver::{CallError, Driver};
 use fleetline_raft_group::Blocking;
 use fleetline_raft_transport::Lane;
-use fleetline_types::{GroupId, NodeId};
+use fleetline_types::{Feature, GroupId, NodeId};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
@@ -39,8 +39,6 @@ const FILE: &str = "addresses.json";
 const CONNECT_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a reply may take.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Nodes that know this feature level connect to every member.
-const FULL_MESH_LEVEL: u32 = 2;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -143,7 +141,7 @@ pub(crate) async fn greet_all(
                 node.0, member.peer_address
             ));
         }
-        if member.feature_level >= FULL_MESH_LEVEL && !transport.has_connection_from(*node) {
+        if member.feature_level >= Feature::FullMesh.level() && !transport.has_connection_from(*node) {
             return Err(format!("node {} is running, but has not connected to this node yet", node.0));
         }
     }

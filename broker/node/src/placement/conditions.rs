@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use fleetline_cluster::Member;
 use fleetline_cluster::leadership::{Comparison, Conditions, DiskCondition};
-use fleetline_cluster::{Member, OPERATIONS_LEVEL};
 use fleetline_raft_driver::{CallError, Driver};
 use fleetline_raft_transport::Lane;
-use fleetline_types::{GroupId, NodeId};
+use fleetline_types::{Feature, GroupId, NodeId};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use prost::Message;
@@ -202,7 +202,7 @@ impl NodeConditions {
         if !self.driver.transport().is_up(peer) {
             return (peer, Answer::Silence);
         }
-        if member.feature_level < OPERATIONS_LEVEL {
+        if member.feature_level < Feature::MaintenanceMode.level() {
             return (peer, Answer::OldRelease);
         }
         let operation = peer_operation::CONDITION;

@@ -3,10 +3,10 @@
 //! The planner and the leaders then act on the stored choices. Nothing here waits for that.
 
 use bytes::Bytes;
-use fleetline_cluster::{ControlCommand, ControlState, OPERATIONS_LEVEL};
+use fleetline_cluster::{ControlCommand, ControlState};
 use fleetline_hub::stream::HubError;
 use fleetline_native::model::LeaderChange;
-use fleetline_types::{NodeId, PartitionId};
+use fleetline_types::{Feature, NodeId, PartitionId};
 
 use crate::control_group::Control;
 
@@ -62,9 +62,10 @@ fn maintenance(state: &ControlState, node: NodeId, is_on: bool) -> Result<Bytes,
     if !state.nodes.contains_key(&node) {
         return Err(HubError::NotFound(format!("node {}", node.0)));
     }
-    if is_on && state.settings.feature_level < OPERATIONS_LEVEL {
+    if is_on && state.settings.feature_level < Feature::MaintenanceMode.level() {
         return Err(HubError::Invalid(format!(
-            "maintenance mode needs feature level {OPERATIONS_LEVEL}: see `fleetline cluster upgrade`"
+            "maintenance mode needs feature level {needed}: see `fleetline cluster upgrade`",
+            needed = Feature::MaintenanceMode.level()
         )));
     }
     Ok(state.with_maintenance(node, is_on))
@@ -96,7 +97,7 @@ mod tests {
         let mut state =
             ControlState { nodes: [(NodeId(1), Member::default())].into(), ..ControlState::default() };
         assert!(matches!(maintenance(&state, NodeId(1), true), Err(HubError::Invalid(_))));
-        state.settings.feature_level = OPERATIONS_LEVEL;
+        state.settings.feature_level = Feature::MaintenanceMode.level();
         assert!(matches!(maintenance(&state, NodeId(2), true), Err(HubError::NotFound(_))));
         assert_eq!(maintenance(&state, NodeId(1), true).unwrap(), "1");
     }

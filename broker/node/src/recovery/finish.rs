@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_cluster::{ControlCommand, OPERATIONS_LEVEL};
+use fleetline_cluster::ControlCommand;
 use fleetline_hub::stream::HubError;
 use fleetline_raft_driver::Driver;
 use fleetline_types::streams::{CATALOG_SETTING, number_after_loss};
-use fleetline_types::{GroupId, NodeId, Term};
+use fleetline_types::{Feature, GroupId, NodeId, Term};
 use serde::{Deserialize, Serialize};
 
 use crate::backup::after_restore::now_ms;
@@ -143,7 +143,7 @@ async fn retire_stream_numbers(driver: &Driver, control: &Control, data: &DataDi
         catalog.skip_to(highest + 1);
     }
     catalog.skip_to(number_after_loss(catalog.next_number(), now_ms()));
-    if state.settings.feature_level >= OPERATIONS_LEVEL {
+    if state.settings.feature_level >= Feature::StreamOrigins.level() {
         catalog.begin_origin(now_ms());
     }
     let name = CATALOG_SETTING.to_owned();

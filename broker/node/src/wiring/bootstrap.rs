@@ -8,8 +8,8 @@ use fleetline_config::NodeConfig;
 use fleetline_env::Entropy;
 use fleetline_env::real::RealEntropy;
 use fleetline_log::NodeLog;
-use fleetline_partition::FEATURE_LEVEL;
 use fleetline_pki::{Authority, DataCerts, Role};
+use fleetline_types::FEATURE_LEVEL;
 
 use crate::addresses::certificate_hosts;
 use crate::control_group::Control;

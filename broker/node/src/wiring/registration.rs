@@ -13,10 +13,9 @@ use fleetline_config::NodeConfig;
 use fleetline_env::real::RealEntropy;
 use fleetline_env::{Clock, Entropy};
 use fleetline_hub::cluster::Cluster;
-use fleetline_partition::FEATURE_LEVEL;
 use fleetline_raft_group::Blocking;
 use fleetline_settings::definitions::policies::POLICIES;
-use fleetline_types::{NodeId, PartitionId};
+use fleetline_types::{FEATURE_LEVEL, NodeId, PartitionId};
 
 use crate::addresses::{client_address, peer_address};
 use crate::control_group::Control;

@@ -1,8 +1,9 @@
 //! Reads a backup from the running nodes, over the native client protocol.
 
-use fleetline_backup::{Nodes, ORIGIN_LEVEL, Refusal, Throttle};
+use fleetline_backup::{Nodes, Refusal, Throttle};
 use fleetline_client::model::{ArchivePiece, ArchiveRequest, Metadata, NodeInfo, Report};
 use fleetline_client::{Admin, ClientError, HubError};
+use fleetline_types::Feature;
 
 /// Nodes that are asked over the network.
 pub(super) struct Cluster<'a> {
@@ -36,7 +37,7 @@ impl Nodes for Cluster<'_> {
 
     async fn origin(&self) -> Result<Option<String>, Refusal> {
         // Below that level the hub has no origin, and its nodes may not support the request.
-        if self.metadata().await?.release.level < ORIGIN_LEVEL {
+        if self.metadata().await?.release.level < Feature::HubOrigin.level() {
             return Ok(Some(String::new()));
         }
         let text = self.admin.report(Report::Origin).await.map_err(refusal)?;

@@ -17,6 +17,7 @@ use fleetline_hub::http::mount::HttpMount;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest};
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_runtime::Service;
+use fleetline_types::Feature;
 use fleetline_types::utc::format_time;
 use http::StatusCode;
 use serde::de::DeserializeOwned;
@@ -24,8 +25,6 @@ use serde::de::DeserializeOwned;
 use crate::active::ActiveEndpoint;
 use crate::service::{Delivery, WAKE};
 
-/// The feature level that the setting `routing` needs.
-const ROUTING_LEVEL: u32 = 3;
 /// How long other nodes may take to answer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The largest request body. A test can contain a whole setting.
@@ -204,11 +203,12 @@ impl RestApi for ResourceManager {
 
 impl Delivery {
     fn require_level(&self) -> Result<(), RestError> {
-        if self.devices.feature_level() >= ROUTING_LEVEL {
+        if self.devices.feature_level() >= Feature::Routes.level() {
             return Ok(());
         }
         let text = format!(
-            "routes need feature level {ROUTING_LEVEL}: upgrade all nodes, then run `fleetline cluster upgrade finish`"
+            "routes need feature level {needed}: upgrade all nodes, then run `fleetline cluster upgrade finish`",
+            needed = Feature::Routes.level()
         );
         Err(RestError::coded(ErrorCode::InvalidOperation, text))
     }

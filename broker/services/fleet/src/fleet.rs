@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_devices::{FLEET_LEVEL, FleetAnswer, FleetAsk, Request};
+use fleetline_devices::{FleetAnswer, FleetAsk, Request};
 use fleetline_hub::cluster::{Cluster, ServiceId};
 use fleetline_hub::devices::hub::{AskError, DeviceHub, answered};
 use fleetline_hub::http::rest::RestError;
@@ -15,7 +15,7 @@ use fleetline_query::{Filter, Table};
 use fleetline_runtime::Codec;
 use fleetline_runtime::leader::leading_term;
 use fleetline_runtime::rpc::{Method, Router};
-use fleetline_types::{PartitionId, partition_of_key};
+use fleetline_types::{Feature, PartitionId, partition_of_key};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -97,7 +97,7 @@ impl Fleet {
 
     /// Whether the cluster's feature level allows fleet management.
     pub(crate) fn is_enabled(&self) -> bool {
-        self.devices.feature_level() >= FLEET_LEVEL
+        self.devices.feature_level() >= Feature::Fleet.level()
     }
 
     /// Refuses a request below that level. `feature` is a plural, such as "jobs".
@@ -106,7 +106,8 @@ impl Fleet {
             return Ok(());
         }
         let text = format!(
-            "{feature} need feature level {FLEET_LEVEL}: upgrade all nodes, then run `fleetline cluster upgrade finish`"
+            "{feature} need feature level {needed}: upgrade all nodes, then run `fleetline cluster upgrade finish`",
+            needed = Feature::Fleet.level()
         );
         Err(RestError::coded(ErrorCode::InvalidOperation, text))
     }

@@ -135,8 +135,9 @@ async fn build(fleet: &Fleet, partition: PartitionId, paths: &[IndexPath]) -> Re
 
 #[cfg(test)]
 mod tests {
-    use fleetline_devices::{DeviceKey, FLEET_LEVEL};
+    use fleetline_devices::DeviceKey;
     use fleetline_hub::memory::Fate;
+    use fleetline_types::Feature;
 
     use super::*;
     use crate::testkit::{World, create, hub_before_upgrade, until};
@@ -159,7 +160,7 @@ mod tests {
             "{refusal}"
         );
 
-        hub.raise_level(FLEET_LEVEL);
+        hub.raise_level(Feature::Fleet.level());
         until(async || complete(&world).await == BUILT_IN).await;
         let query = hub.devices(PartitionId(0));
         let prefix = query.indexes().unwrap().prefix(&["tags", "site"], &json!("a")).unwrap();

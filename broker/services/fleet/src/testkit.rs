@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_access::policy::default_policies;
-use fleetline_devices::{Condition, DeviceKey, DeviceView, FLEET_LEVEL, Op, PutDevice};
+use fleetline_devices::{Condition, DeviceKey, DeviceView, Op, PutDevice};
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::memory::{MemoryHub, MemoryOptions};
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::sas::{SasKey, generate_token};
 use fleetline_runtime::Services;
 use fleetline_runtime::health::Finding;
+use fleetline_types::Feature;
 use futures::FutureExt;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -46,7 +47,7 @@ pub(crate) fn hub_before_upgrade(nodes: u64, partitions: u32) -> Arc<MemoryHub> 
 /// The same hub at the level of fleet management.
 pub(crate) fn memory_hub(nodes: u64, partitions: u32) -> Arc<MemoryHub> {
     let hub = hub_before_upgrade(nodes, partitions);
-    hub.raise_level(FLEET_LEVEL);
+    hub.raise_level(Feature::Fleet.level());
     hub
 }
 

@@ -44,7 +44,7 @@ mod validation;
 use std::sync::Arc;
 
 use data_encoding::HEXLOWER;
-use fleetline_dps::{DpsError, FEATURE_LEVEL};
+use fleetline_dps::DpsError;
 use fleetline_hub::cluster::{Cluster, ServiceId};
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::DeviceHub;
@@ -56,6 +56,7 @@ use fleetline_runtime::Service;
 use fleetline_runtime::health::Finding;
 use fleetline_runtime::resources::Resources;
 use fleetline_runtime::rpc::Router;
+use fleetline_types::Feature;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -108,12 +109,13 @@ impl Provisioning {
     /// Nodes of earlier releases neither serve enrollments nor treat them correctly after a restore.
     fn require_level(&self) -> Result<(), DpsError> {
         let level = self.devices.feature_level();
-        if level >= FEATURE_LEVEL {
+        if level >= Feature::Provisioning.level() {
             return Ok(());
         }
         Err(DpsError::invalid(format!(
-            "provisioning needs feature level {FEATURE_LEVEL}, and this cluster is at level {level}: upgrade all nodes, and \
-             run `fleetline cluster upgrade finish`"
+            "provisioning needs feature level {needed}, and this cluster is at level {level}: upgrade all nodes, and \
+             run `fleetline cluster upgrade finish`",
+            needed = Feature::Provisioning.level()
         )))
     }
 

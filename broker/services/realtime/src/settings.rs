@@ -43,9 +43,6 @@ const BRIDGES_MAX: usize = 64;
 /// Other names of the service.
 const ENDPOINTS_MAX: usize = 64;
 
-/// The feature level from which every node knows default mode.
-pub(crate) const DEFAULT_MODE_LEVEL: u32 = 3;
-
 /// Who handles the clients of a hub. A hub without a mode is serverless until an app server connects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -13,9 +13,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_settings::definitions::mqtt::MQTT;
 use fleetline_topics::message::{LARGE_MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX};
-
-/// The feature level from which on all nodes handle large messages.
-const LEVEL: u32 = 3;
+use fleetline_types::Feature;
 
 /// HTTPS listeners that a node serves at a time.
 pub(crate) const LISTENERS_MAX: usize = 256;
@@ -36,7 +34,7 @@ impl MessageSizeLimit {
     pub(crate) fn has_large_messages(&self) -> bool {
         // The level never falls, and the cluster's metadata are too costly to build for each connection.
         if !self.has_large_messages.load(Ordering::Relaxed)
-            && self.cluster.hub().metadata().release.level >= LEVEL
+            && self.cluster.hub().metadata().release.level >= Feature::LargeMqttMessages.level()
         {
             self.has_large_messages.store(true, Ordering::Relaxed);
         }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_topics::partitioning;
-use fleetline_types::PartitionId;
+use fleetline_types::{Feature, PartitionId};
 use futures::future::join_all;
 use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
@@ -20,8 +20,6 @@ use crate::error::TopicsError;
 
 /// The most topic partitions. A hub with fewer device partitions gets as many topic partitions.
 const PARTITIONS_MAX: u32 = 16;
-/// The feature level from which on nodes know topics.
-const LEVEL: u32 = 2;
 /// How long new partitions may take to have all of their replicas.
 const REPLICATED_WITHIN: Duration = Duration::from_secs(20);
 /// The pause between two checks of that.
@@ -60,9 +58,10 @@ impl Creation {
 /// Asks the control group to create the partitions.
 pub(crate) async fn create_partitions(cluster: &dyn Cluster) -> Result<(), TopicsError> {
     let level = cluster.hub().metadata().release.level;
-    if level < LEVEL {
+    if level < Feature::Topics.level() {
         return Err(TopicsError::Refused(format!(
-            "MQTT topics need feature level {LEVEL}, and this cluster is at {level}: `fleetline cluster upgrade` says when it rises"
+            "MQTT topics need feature level {needed}, and this cluster is at {level}: `fleetline cluster upgrade` says when it rises",
+            needed = Feature::Topics.level()
         )));
     }
     let devices = cluster.devices();

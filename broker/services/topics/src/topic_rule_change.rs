@@ -14,7 +14,7 @@ use fleetline_hub::stream::{HubError, ReadFrom};
 use fleetline_runtime::Codec;
 use fleetline_runtime::rpc::Method;
 use fleetline_topics::message;
-use fleetline_types::{NodeId, PartitionId, TimestampMs};
+use fleetline_types::{Feature, NodeId, PartitionId, TimestampMs};
 use futures::future::try_join_all;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -43,8 +43,6 @@ pub(crate) const RULE_CHANGE: Method<(u64, RulesSetting), String> = CallNumber::
     ),
     Codec::TEXT,
 );
-/// The feature level from which on all nodes know topic rules.
-const LEVEL: u32 = 3;
 /// A message that is newer than this shows that the prefix still has publishers.
 const QUIET_MS: u64 = 10_000;
 /// How long messages that a node accepted before it closed the prefix get to reach the log.
@@ -63,9 +61,10 @@ fn in_use(reason: &str) -> TopicsError {
 /// Fails if not all nodes know topic rules.
 pub(crate) fn check_rules_level(cluster: &dyn Cluster) -> Result<(), TopicsError> {
     let level = cluster.hub().metadata().release.level;
-    if level < LEVEL {
+    if level < Feature::TopicRules.level() {
         return Err(TopicsError::Refused(format!(
-            "topic rules need feature level {LEVEL}, and this cluster is at {level}: see `fleetline cluster upgrade`"
+            "topic rules need feature level {needed}, and this cluster is at {level}: see `fleetline cluster upgrade`",
+            needed = Feature::TopicRules.level()
         )));
     }
     Ok(())

@@ -9,7 +9,7 @@
 
 use bytes::Bytes;
 use fleetline_codec::{DecodeError, Reader, Writer};
-use fleetline_types::{NodeId, PartitionId, TimestampMs};
+use fleetline_types::{Feature, NodeId, PartitionId, TimestampMs};
 
 use crate::reply::ControlError;
 
@@ -23,8 +23,6 @@ pub const HUB_SETTING_BYTES_MAX: usize = 48 << 10;
 pub const LARGE_SETTING_BYTES_MAX: usize = 1 << 20;
 /// The kind of command that has it.
 const LARGE_SETTING: u8 = 12;
-/// The feature level from which on all nodes read it. Those of the release before would stop at it.
-pub(crate) const LARGE_LEVEL: u32 = 2;
 /// Nodes in one list.
 pub(crate) const NODES_MAX: usize = 1024;
 
@@ -208,7 +206,7 @@ impl ControlCommand {
     pub fn encode_entry(&self, feature_level: u32) -> Result<(Bytes, Bytes), ControlError> {
         match self {
             ControlCommand::PutHubSetting { name, value, .. }
-                if value.len() > HUB_SETTING_BYTES_MAX && feature_level < LARGE_LEVEL =>
+                if value.len() > HUB_SETTING_BYTES_MAX && feature_level < Feature::LargeSettings.level() =>
             {
                 Err(ControlError::Refused(format!(
                     "hub setting {name:?} has {} bytes, but at most {HUB_SETTING_BYTES_MAX} are \
@@ -223,7 +221,7 @@ impl ControlCommand {
                 Writer::new(&mut out).text(name).varint(*expected_version);
                 Ok((out.into(), value.clone()))
             }
-            ControlCommand::SetReplicas { .. } if feature_level < crate::OPERATIONS_LEVEL => {
+            ControlCommand::SetReplicas { .. } if feature_level < Feature::ReplicationFactor.level() => {
                 Err(ControlError::Refused(
                     "changing the replication factor needs feature level 4: upgrade all nodes, and then run \
                      `fleetline cluster upgrade finish`"

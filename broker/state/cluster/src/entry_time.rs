@@ -8,15 +8,13 @@
 
 use bytes::Bytes;
 use fleetline_codec::{DecodeError, Reader, Writer};
-use fleetline_types::TimestampMs;
+use fleetline_types::{Feature, TimestampMs};
 
 const VERSION: u8 = 2;
-/// The first feature level at which all nodes can read the time.
-const TIME_LEVEL: u32 = 4;
 
 /// Adds the time to the head of an entry, if all nodes of a cluster at this feature level can read it.
 pub fn add(head: Bytes, time: TimestampMs, feature_level: u32) -> Bytes {
-    if feature_level < TIME_LEVEL {
+    if feature_level < Feature::EntryTimes.level() {
         return head;
     }
     let mut out = vec![VERSION];

@@ -18,8 +18,8 @@
 pub mod after_restore;
 mod command;
 pub mod entry_time;
-mod feature_level;
 pub mod leadership;
+mod level_rise;
 pub mod placement;
 pub mod reconcile;
 pub mod removal_check;
@@ -27,7 +27,7 @@ mod reply;
 mod state;
 
 pub use command::{ControlCommand, HUB_SETTING_BYTES_MAX, LARGE_SETTING_BYTES_MAX};
-pub use feature_level::{OPERATIONS_LEVEL, Rising};
+pub use level_rise::Rising;
 pub use reply::{ControlError, ControlReply};
 pub use state::{ControlState, HubSetting, Member, Placement, Settings, TOPIC_PARTITIONS_MAX, Token};
 

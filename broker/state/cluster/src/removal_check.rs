@@ -15,9 +15,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fleetline_types::{GroupId, NodeId, PartitionId, mutant};
+use fleetline_types::{Feature, GroupId, NodeId, PartitionId, mutant};
 
-use crate::OPERATIONS_LEVEL;
 use crate::state::{ControlState, Placement};
 
 /// How a node shall leave.
@@ -128,8 +127,10 @@ pub fn drains_to_cancel(state: &ControlState, removed: NodeId) -> Vec<NodeId> {
 /// The reason and the remedy, for the operator.
 pub fn check_earlier_releases(state: &ControlState, removed: NodeId) -> Result<(), String> {
     let others = state.nodes.iter().filter(|(id, _)| **id != removed);
-    let old: BTreeSet<NodeId> =
-        others.filter(|(_, member)| member.feature_level < OPERATIONS_LEVEL).map(|(id, _)| *id).collect();
+    let old: BTreeSet<NodeId> = others
+        .filter(|(_, member)| member.feature_level < Feature::ReplicationFactor.level())
+        .map(|(id, _)| *id)
+        .collect();
     if old.is_empty() || !leaves_too_few(state, removed) {
         return Ok(());
     }

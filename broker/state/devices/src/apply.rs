@@ -23,11 +23,9 @@ pub use registry::EDGE_MODULES;
 pub(crate) use registry::is_hub_module;
 
 use fleetline_state::{StateBatch, StateError};
-use fleetline_types::{LogId, mutant};
+use fleetline_types::{Feature, LogId, mutant};
 
-use crate::command::{
-    Bulk, BulkItem, Condition, DeviceCommand, DeviceReply, FLEET_LEVEL, GuardedBulk, Op, check_level,
-};
+use crate::command::{Bulk, BulkItem, Condition, DeviceCommand, DeviceReply, GuardedBulk, Op, check_level};
 use crate::error::DeviceError;
 use crate::state::{DeviceState, Fail};
 
@@ -48,7 +46,7 @@ impl DeviceState {
             return Ok(error.reply());
         }
         // Fields of level 2 were always applied at any level, so only later operations are refused here.
-        if let Err(error) = check_level(command.level(), self.level.max(FLEET_LEVEL - 1)) {
+        if let Err(error) = check_level(command.level(), self.level.max(Feature::Fleet.level() - 1)) {
             return Ok(error.reply());
         }
         self.now = command.now_ms;

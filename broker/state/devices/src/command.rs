@@ -12,6 +12,7 @@ mod fleet;
 
 use bytes::Bytes;
 use fleetline_codec::DecodeError;
+use fleetline_types::Feature;
 use prost::{Message, Oneof};
 
 use crate::document::{Emit, PutDocument};
@@ -28,9 +29,6 @@ pub use fleet::*;
 /// The first byte of the head of an entry that holds a command for devices.
 pub const HEAD_KIND: u8 = 0x40;
 const VERSION: u8 = 1;
-/// The first feature level at which ETags never repeat, sessions record their credential, and an update of an identity can leave
-/// fields unchanged.
-pub const IDENTITIES_LEVEL: u32 = 4;
 
 /// The precondition of a change.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -234,14 +232,9 @@ pub struct CloseSession {
     #[prost(uint32, optional, tag = "4")]
     pub expiry_secs: Option<u32>,
     /// Also fences the identity, because its connection may still be open on an unreachable node. From
-    /// [`CloseSession::FENCE_LEVEL`] on.
+    /// the level of `Feature::SessionFences` on.
     #[prost(bool, tag = "5")]
     pub fence: bool,
-}
-
-impl CloseSession {
-    /// The first feature level with [`CloseSession::fence`].
-    pub const FENCE_LEVEL: u32 = 4;
 }
 
 /// Changes a session's subscriptions.
@@ -331,11 +324,6 @@ pub struct NoteDelivery {
     /// The session has ended without settling the message. Otherwise the session is about to get the message.
     #[prost(bool, tag = "4")]
     pub session_ended: bool,
-}
-
-impl NoteDelivery {
-    /// The feature level that has this operation. From this level on, an expired lock counts as a delivery too.
-    pub const LEVEL: u32 = 4;
 }
 
 /// How a receiver settles a message.
@@ -512,12 +500,14 @@ impl Op {
     /// The lowest feature level that knows the operation and all of its fields.
     fn level(&self) -> u32 {
         match self {
-            Op::PutDevice(put) if put.keeps_status || put.keeps_auth => IDENTITIES_LEVEL,
-            Op::OpenSession(open) if open.credential != 0 || open.continues != 0 => IDENTITIES_LEVEL,
+            Op::PutDevice(put) if put.keeps_status || put.keeps_auth => Feature::UniqueEtags.level(),
+            Op::OpenSession(open) if open.credential != 0 || open.continues != 0 => {
+                Feature::UniqueEtags.level()
+            }
             Op::OpenSession(open) if open.expiry_secs > 0 => 2,
-            Op::CloseSession(close) if close.fence => CloseSession::FENCE_LEVEL,
+            Op::CloseSession(close) if close.fence => Feature::SessionFences.level(),
             Op::CloseSession(close) if close.expiry_secs.is_some() => 2,
-            Op::NoteDelivery(_) => NoteDelivery::LEVEL,
+            Op::NoteDelivery(_) => Feature::DeliveryCounts.level(),
             Op::Bulk(bulk) => bulk.level(),
             Op::GuardedBulk(_)
             | Op::NoteResult(_)
@@ -526,7 +516,7 @@ impl Op {
             | Op::Report(_)
             | Op::SetIndexes(_)
             | Op::Reindex(_)
-            | Op::ImportDevice(_) => FLEET_LEVEL,
+            | Op::ImportDevice(_) => Feature::Fleet.level(),
             _ => 1,
         }
     }
@@ -631,7 +621,7 @@ impl DeviceCommand {
         if level == 1 {
             self.leave_out_level_2();
         }
-        if level < IDENTITIES_LEVEL {
+        if level < Feature::UniqueEtags.level() {
             self.leave_out_level_4();
         }
         check_level(self.level(), level)

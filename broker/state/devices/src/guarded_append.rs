@@ -39,9 +39,6 @@ pub struct GuardedAppend {
 }
 
 impl GuardedAppend {
-    /// The first feature level with this entry.
-    pub const LEVEL: u32 = 3;
-
     /// Checks the request before it is proposed.
     ///
     /// # Errors

@@ -5,7 +5,9 @@
 //!
 //! Not here: the ETags of twins, which start again with each identity, as in Azure IoT Hub.
 
-use crate::command::{Condition, IDENTITIES_LEVEL};
+use fleetline_types::Feature;
+
+use crate::command::Condition;
 use crate::error::DeviceError;
 use crate::rows::DeviceRow;
 use crate::state::DeviceState;
@@ -21,12 +23,16 @@ pub(crate) fn by_clock(now_ms: u64) -> u64 {
 impl DeviceState {
     /// The ETag of an identity that the current entry creates.
     pub(crate) fn first_etag(&self) -> u64 {
-        if self.level < IDENTITIES_LEVEL { 1 } else { by_clock(self.now).max(self.head.deleted_etag + 1) }
+        if self.level < Feature::UniqueEtags.level() {
+            1
+        } else {
+            by_clock(self.now).max(self.head.deleted_etag + 1)
+        }
     }
 
     /// Keeps the ETags of a deleted identity from being used again.
     pub(crate) fn retire_etags(&mut self, deleted: &DeviceRow) {
-        if self.level >= IDENTITIES_LEVEL {
+        if self.level >= Feature::UniqueEtags.level() {
             self.change_head(|head| head.deleted_etag = head.deleted_etag.max(deleted.etag));
         }
     }
@@ -36,7 +42,7 @@ impl DeviceState {
         // Lost entries may have deleted the identity, and the condition may name its successor.
         let of_successors =
             by_clock(row.created_ms.saturating_add(1)).max(row.etag + 1)..by_clock(TIME_MS_MAX);
-        let may_have_successor = self.lost.any() && self.level >= IDENTITIES_LEVEL;
+        let may_have_successor = self.lost.any() && self.level >= Feature::UniqueEtags.level();
         if may_have_successor && condition.kind == Condition::TAG && of_successors.contains(&condition.tag) {
             return Ok(condition.tag);
         }

@@ -20,6 +20,7 @@
 pub mod after_restore;
 mod apply;
 mod command;
+mod compat;
 mod credential_check;
 mod credential_documents;
 mod credential_slots;
@@ -72,6 +73,9 @@ pub use urgency::Urgency;
 // Module names of earlier releases.
 #[doc(hidden)]
 pub use after_restore as renewal;
+
+#[doc(hidden)]
+pub use compat::FLEET_LEVEL;
 
 /// Endpoint bits of records.
 pub mod endpoints {

@@ -7,6 +7,7 @@
 
 use fleetline_iothub::limits;
 use fleetline_twins::DocumentLimits;
+use fleetline_types::Feature;
 
 macro_rules! limits {
     ($($(#[$doc:meta])+ $field:ident, $name:ident: $type:ty = $value:expr;)+) => {
@@ -98,9 +99,13 @@ limits! {
 impl DeviceLimits {
     /// The bounds of a level.
     pub fn at(level: u32) -> DeviceLimits {
-        // From level 3 on, each provisioned device can have an enrollment and a registration record.
-        let documents_max = if level >= 3 { 20_000_000 } else { DOCUMENTS_MAX };
-        DeviceLimits { forgets_fences: level >= 2, documents_max, ..DeviceLimits::default() }
+        // Each provisioned device can have an enrollment and a registration record.
+        let documents_max = if level >= Feature::Provisioning.level() { 20_000_000 } else { DOCUMENTS_MAX };
+        DeviceLimits {
+            forgets_fences: level >= Feature::ForgottenFences.level(),
+            documents_max,
+            ..DeviceLimits::default()
+        }
     }
 }
 

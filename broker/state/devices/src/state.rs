@@ -9,10 +9,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_state::{KeyKind, Row, StateBatch, StateError, StateStore};
-use fleetline_types::{GroupId, PartitionId, mutant};
+use fleetline_types::{Feature, GroupId, PartitionId, mutant};
 use prost::Message;
 
-use crate::command::FLEET_LEVEL;
 use crate::effect::{Discard, Effect};
 use crate::error::DeviceError;
 use crate::index::IndexesRow;
@@ -139,7 +138,7 @@ impl DeviceState {
     }
 
     pub(crate) fn has_fleet_level(&self) -> bool {
-        self.level >= FLEET_LEVEL
+        self.level >= Feature::Fleet.level()
     }
 
     /// The bounds that commands go by now.

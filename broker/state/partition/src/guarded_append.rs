@@ -5,7 +5,7 @@ use fleetline_devices::{DeviceReply, GuardedAppend};
 use fleetline_native::HubError;
 use fleetline_raft_group::{Command, MachineError};
 use fleetline_streams::{StreamCommand, StreamState};
-use fleetline_types::{PartitionId, TimestampMs, mutant};
+use fleetline_types::{Feature, PartitionId, TimestampMs, mutant};
 use prost::Message;
 
 use crate::partition::{Partition, log_error, state_error};
@@ -47,7 +47,7 @@ pub(crate) fn apply(
 /// `Invalid` for a malformed request, and `Unavailable` while the level is too low.
 pub fn guarded_entry(append: GuardedAppend, level: u32) -> Result<Command, HubError> {
     append.check().map_err(|error| HubError::Invalid(error.to_string()))?;
-    if level < GuardedAppend::LEVEL {
+    if level < Feature::GuardedAppend.level() {
         return Err(HubError::Unavailable(
             "this partition, whose feature level has not been raised yet,".to_owned(),
         ));

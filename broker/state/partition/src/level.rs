@@ -1,4 +1,4 @@
-//! Feature levels, which determine the rules that replicas use to apply each entry.
+//! A partition's feature level, which determines the rules that its replicas use to apply each entry.
 //!
 //! Two releases in one cluster must apply an entry identically. Everything that apply depends on (limits, defaults,
 //! row formats) therefore belongs to a level, and a partition's level is recorded in its own log. The control group
@@ -6,16 +6,15 @@
 //! `StreamCommand::RaiseLevel`. Apply never reads the control group's state.
 //!
 //! A replica that meets a level that its release does not support stops, and reports that it must be upgraded.
+//!
+//! Not here: the list of levels and their features (`protocol/types/src/feature_level.rs`).
 
 use fleetline_devices::DeviceLimits;
 use fleetline_native::HubError;
 use fleetline_streams::{StreamCommand, StreamLimits};
+use fleetline_types::FEATURE_LEVEL;
 
 use crate::partition::{Partition, state_error};
-
-/// The highest feature level that this release knows. Level 1 is that of release 0.1.0, level 2 that of 0.2.0, and
-/// level 3 that of 0.3.0.
-pub const FEATURE_LEVEL: u32 = 4;
 
 /// The levels that a machine knows.
 #[derive(Clone, Copy, Debug)]

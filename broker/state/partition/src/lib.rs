@@ -18,6 +18,7 @@
 #![deny(missing_docs)]
 
 mod after_restore;
+mod compat;
 mod consumer_groups;
 mod devices;
 mod guarded_append;
@@ -44,7 +45,7 @@ mod topics;
 pub use after_restore::{PartitionRenewal, renew_numbers};
 pub use consumer_groups::{assigned, claimed, described, joining};
 pub use guarded_append::guarded_entry;
-pub use level::{FEATURE_LEVEL, Levels};
+pub use level::Levels;
 pub use log_retention::LogRetention;
 pub use machine::PartitionMachine;
 pub use partition::{Partition, PartitionParts, stream_error};
@@ -55,6 +56,9 @@ pub use retention_policy::RetentionPolicy;
 pub use runs::{run_entry, run_result};
 pub use salvage::{Replayed, Salvage};
 pub use time::HubTime;
+
+#[doc(hidden)]
+pub use compat::FEATURE_LEVEL;
 
 #[cfg(test)]
 extern crate self as fleetline_partition;

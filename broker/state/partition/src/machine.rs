@@ -7,14 +7,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use fleetline_batch::BatchHeader;
 use fleetline_codec::DecodeError;
 use fleetline_devices::{
-    Commit, CommitReply, DeviceCommand, DeviceHead, DeviceState, FLEET_LEVEL, GuardedAppend, OUTBOX_PRODUCER,
-    Once,
+    Commit, CommitReply, DeviceCommand, DeviceHead, DeviceState, GuardedAppend, OUTBOX_PRODUCER, Once,
 };
 use fleetline_raft_group::{Command, Machine, MachineError, Reply, Spare};
 use fleetline_runs::{RunCommit, RunState};
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
 use fleetline_streams::{Head, StreamCommand, StreamError, StreamLimits, StreamReply, StreamState};
-use fleetline_types::{GroupId, LogId, LogIndex, Offset, PartitionId, mutant};
+use fleetline_types::{Feature, GroupId, LogId, LogIndex, Offset, PartitionId, mutant};
 use tokio::sync::watch;
 
 use crate::level::Levels;
@@ -133,7 +132,7 @@ impl PartitionMachine {
     /// The counters of a partition of topics whose level has them.
     fn take_quota(&mut self) -> Result<Option<Quota>, StateError> {
         let partition = self.partition;
-        if partition.number_of_topics().is_none() || self.state().0.level() < quota::LEVEL {
+        if partition.number_of_topics().is_none() || self.state().0.level() < Feature::TopicQuotas.level() {
             return Ok(None);
         }
         self.quota.take().map_or_else(|| Quota::load(partition, &self.state().1), Ok).map(Some)
@@ -149,9 +148,9 @@ impl PartitionMachine {
     ) -> Result<(), MachineError> {
         let Command { head, body } = command;
         let needed = if RunCommit::is_head(head) {
-            fleetline_runs::LEVEL
+            Feature::Workflows.level()
         } else if Upkeep::is_head(head) {
-            quota::LEVEL
+            Feature::TopicQuotas.level()
         } else if DeviceCommand::is_head(head) {
             DeviceCommand::decode_entry(head, body).map_or(1, |decoded| decoded.level())
         } else if Commit::is_head(head) {
@@ -160,7 +159,7 @@ impl PartitionMachine {
             1
         };
         // What level 2 has added is applied at any level.
-        let to = self.level_after_loss.max(if needed >= FLEET_LEVEL { needed } else { 1 });
+        let to = self.level_after_loss.max(if needed >= Feature::Fleet.level() { needed } else { 1 });
         if to > self.state().0.level() {
             let raise =
                 Command { head: StreamCommand::RaiseLevel { to }.encode(), body: bytes::Bytes::new() };
@@ -282,7 +281,10 @@ impl PartitionMachine {
             let reply =
                 self.state().0.apply(id, &decoded, &command.body, out).map_err(|error| unknown(&error))?;
             self.follow_level().map_err(|error| unknown(&error))?;
-            if before < FLEET_LEVEL && to >= FLEET_LEVEL && self.partition.number_of_topics().is_none() {
+            if before < Feature::Fleet.level()
+                && to >= Feature::Fleet.level()
+                && self.partition.number_of_topics().is_none()
+            {
                 self.state().1.reindex(0, out)?;
             }
             return Ok(reply);

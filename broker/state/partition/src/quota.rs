@@ -22,15 +22,13 @@ use fleetline_state::{KeyKind, StateBatch, StateError};
 use fleetline_topics::Message;
 use fleetline_topics::message::{self, ONCE, RETAINED};
 use fleetline_topics::quota::{EXPIRES, RetainedLimits, USAGE, Usage, expiry_name, parse_expiry_name};
-use fleetline_types::{LogId, PartitionId};
+use fleetline_types::{Feature, LogId, PartitionId};
 
 use crate::partition::{Partition, state_error};
 
 #[cfg(test)]
 mod tests;
 
-/// The feature level from which on documents are counted separately.
-pub(crate) const LEVEL: u32 = 3;
 /// The first two bytes of an [`Upkeep`] entry: its kind and its version.
 const HEAD: [u8; 2] = [0x43, 1];
 /// One entry counts, and removes, about so many documents or bytes.
@@ -379,7 +377,9 @@ impl Partition {
     /// # Errors
     /// When rows can't be read.
     pub fn retained_usage(&self) -> Result<Option<Usage>, HubError> {
-        if self.id().number_of_topics().is_none() || self.query().level().map_err(state_error)? < LEVEL {
+        if self.id().number_of_topics().is_none()
+            || self.query().level().map_err(state_error)? < Feature::TopicQuotas.level()
+        {
             return Ok(None);
         }
         let row = self.devices().document(USAGE).map_err(state_error)?;

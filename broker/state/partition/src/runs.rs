@@ -9,11 +9,11 @@ use fleetline_log::{LogError, NodeLog, Purpose};
 use fleetline_native::HubError;
 use fleetline_raft_group::{Command, MachineError};
 use fleetline_runs::{
-    Committed, CursorMove, LEVEL, Question, Refusal, RunAnswer, RunCommit, RunQuery, RunReply, RunRequest,
-    RunState, Turn,
+    Committed, CursorMove, Question, Refusal, RunAnswer, RunCommit, RunQuery, RunReply, RunRequest, RunState,
+    Turn,
 };
 use fleetline_streams::{StreamReply, StreamState};
-use fleetline_types::Offset;
+use fleetline_types::{Feature, Offset};
 use prost::Message;
 
 use crate::partition::{Partition, log_error, state_error, stream_error, unexpected};
@@ -30,8 +30,12 @@ pub(crate) fn apply(
 ) -> Result<RunReply, MachineError> {
     let commit = RunCommit::decode_entry(&command.head, &command.body)
         .map_err(|error| MachineError::UnknownEntry { id: documents.id, reason: error.to_string() })?;
-    if streams.level() < LEVEL {
-        return Ok(Refusal::Conflict(format!("workflow runs need feature level {LEVEL}")).into());
+    if streams.level() < Feature::Workflows.level() {
+        return Ok(Refusal::Conflict(format!(
+            "workflow runs need feature level {needed}",
+            needed = Feature::Workflows.level()
+        ))
+        .into());
     }
     let accepted = match runs.check(&commit)? {
         ControlFlow::Continue(accepted) => accepted,
@@ -60,9 +64,10 @@ pub(crate) fn apply(
 /// `Invalid` for a commit that exceeds a limit, and `Unavailable` while the level is too low.
 pub fn run_entry(commit: &RunCommit, level: u32, now_ms: u64) -> Result<Command, HubError> {
     commit.check().map_err(|error| HubError::Invalid(error.to_string()))?;
-    if level < LEVEL {
+    if level < Feature::Workflows.level() {
         return Err(HubError::Unavailable(format!(
-            "this partition, which needs feature level {LEVEL} for workflows,"
+            "this partition, which needs feature level {needed} for workflows,",
+            needed = Feature::Workflows.level()
         )));
     }
     let (head, body) = commit.encode_entry(now_ms);

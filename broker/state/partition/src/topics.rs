@@ -19,14 +19,11 @@ use fleetline_raft_group::{Command, MachineError};
 use fleetline_state::StateError;
 use fleetline_streams::{StreamCommand, StreamReply, StreamState};
 use fleetline_topics::message::{self, Origin};
-use fleetline_types::{Offset, PartitionId, TimestampMs, mutant, situation};
+use fleetline_types::{Feature, Offset, PartitionId, TimestampMs, mutant, situation};
 use prost::Message;
 
 use crate::partition::{Partition, log_error, state_error};
 use crate::quota::{Documents, Purpose, Quota};
-
-/// The feature level from which on there are such partitions.
-const LEVEL: u32 = 2;
 
 /// How late a message from an earlier connection can arrive. After that, connection numbers are not compared, because
 /// a restored hub may restart them.
@@ -205,7 +202,7 @@ impl Partition {
         if count != once.names.len() {
             return Err(HubError::Invalid("each record of a deduplicated batch needs a name".to_owned()));
         }
-        if self.query().level().map_err(state_error)? < LEVEL {
+        if self.query().level().map_err(state_error)? < Feature::Topics.level() {
             return Err(HubError::Unavailable(
                 "this partition, whose feature level has not been raised yet,".to_owned(),
             ));

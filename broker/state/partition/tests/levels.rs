@@ -8,12 +8,12 @@ use fleetline_devices::{
     Condition, DeviceCommand, DeviceKey, DeviceLimits, DeviceQuery, DeviceReply, Op, PutDevice, PutDocument,
     REINDEX_MAX,
 };
-use fleetline_partition::{FEATURE_LEVEL, Levels, PartitionMachine};
+use fleetline_partition::{Levels, PartitionMachine};
 use fleetline_raft_group::{Command, Machine, MachineError};
 use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, StateBatch, StateStore};
 use fleetline_streams::{StreamCommand, StreamLimits, StreamQuery, StreamReply};
-use fleetline_types::{GroupId, LogId, MemberId, PartitionId};
+use fleetline_types::{FEATURE_LEVEL, GroupId, LogId, MemberId, PartitionId};
 use prost::Message;
 
 const PARTITION: PartitionId = PartitionId(2);

@@ -19,8 +19,6 @@ use crate::rows::{RunHead, RunStatus};
 const HEAD_KIND: u8 = 0x45;
 const VERSION: u8 = 1;
 
-/// The first feature level with runs.
-pub const LEVEL: u32 = 3;
 /// The maximum encoded bytes of a commit. It has room for 4 MiB of turns and for their plans.
 pub const COMMIT_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of device changes in all turns of a commit.

@@ -15,6 +15,7 @@
 
 mod apply;
 mod commit;
+mod compat;
 mod consistency;
 mod id;
 mod keys;
@@ -24,7 +25,7 @@ mod rows;
 
 pub use apply::{Accepted, RunState, reset_claim};
 pub use commit::{
-    CHANGES_MAX, COMMIT_BYTES_MAX, Committed, CursorMove, DROPS_MAX, LEVEL, NAME_BYTES_MAX, Plan, Refusal,
+    CHANGES_MAX, COMMIT_BYTES_MAX, Committed, CursorMove, DROPS_MAX, NAME_BYTES_MAX, Plan, Refusal,
     RunCommit, RunReply, TriggerState, Turn, TurnReplies, check_change,
 };
 pub use consistency::check_rows;
@@ -34,6 +35,9 @@ pub use request::{
     AskDue, AskEnded, AskJournal, AskKey, Due, PAGE_MAX, Question, RunAnswer, RunFilter, RunRequest,
 };
 pub use rows::{EngineRow, ROW_KIND, RunHead, RunStatus, TurnRow, WorkflowRow};
+
+#[doc(hidden)]
+pub use compat::LEVEL;
 
 #[cfg(test)]
 extern crate self as fleetline_runs;

@@ -7,13 +7,14 @@ use fleetline_batch::{BatchError, BatchHeader, Producer};
 use fleetline_codec::DecodeError;
 use fleetline_state::{KeyKind, StateBatch};
 use fleetline_types::streams::group_partitions;
-use fleetline_types::{LogId, LogIndex, MemberId, Offset, PartitionId, TimestampMs, mutant, situation};
+use fleetline_types::{
+    Feature, LogId, LogIndex, MemberId, Offset, PartitionId, TimestampMs, mutant, situation,
+};
 
 use crate::command::StreamCommand;
 use crate::consumer_group::{ConsumerGroup, Member};
 use crate::error::StreamError;
 use crate::group_room::{no_room_for, share_room};
-use crate::limits::EMPTY_TRIM_LEVEL;
 use crate::producer::{StoredOnce, Verdict};
 use crate::reply::{Claimed, StreamReply};
 use crate::state::{CheckpointRow, StreamState, encode_checkpoint};
@@ -390,8 +391,9 @@ impl StreamState {
             )));
         }
         let keeps_some = first_kept < self.head.next && freed_bytes < self.head.bytes;
-        let empties =
-            self.level >= EMPTY_TRIM_LEVEL && first_kept == self.head.next && freed_bytes == self.head.bytes;
+        let empties = self.level >= Feature::EmptyTrim.level()
+            && first_kept == self.head.next
+            && freed_bytes == self.head.bytes;
         if first_kept <= self.head.start || !(keeps_some || empties) {
             let text =
                 format!("trim to {first_kept} of a stream from {} to {}", self.head.start, self.head.next);

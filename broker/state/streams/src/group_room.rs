@@ -5,12 +5,10 @@
 //!
 //! Called by `apply`, and by the leader through `query`. Not here: deleting groups (`broker/runtime`).
 
+use fleetline_types::Feature;
 use fleetline_types::streams::{group_of_start_marker, is_hub_group, split_group};
 
 use crate::error::StreamError;
-
-/// The first feature level at which the hub's groups are counted separately.
-const SEPARATE_ROOM_LEVEL: u32 = 4;
 
 /// Takes a plain name, or the name at the group's coordinator.
 fn is_of_hub(name: &str) -> bool {
@@ -20,7 +18,7 @@ fn is_of_hub(name: &str) -> bool {
 /// Whether two groups count toward the same limit.
 pub(crate) fn share_room(level: u32, one: &str, other: &str) -> bool {
     let room = |name: &str| (is_of_hub(name), group_of_start_marker(name).is_some());
-    level < SEPARATE_ROOM_LEVEL || room(one) == room(other)
+    level < Feature::SeparateGroupRoom.level() || room(one) == room(other)
 }
 
 /// The refusal of a new group in a partition that has `limit` checkpoints. It is final for an application, because only an
@@ -40,9 +38,9 @@ mod tests {
     #[test]
     fn start_markers_take_no_room_from_groups() {
         for group in ["pod-1", "$route/db/1"] {
-            assert!(!share_room(SEPARATE_ROOM_LEVEL, "$start/pod-1", group), "{group}");
-            assert!(share_room(SEPARATE_ROOM_LEVEL - 1, "$start/pod-1", group), "{group}");
+            assert!(!share_room(Feature::SeparateGroupRoom.level(), "$start/pod-1", group), "{group}");
+            assert!(share_room(Feature::SeparateGroupRoom.level() - 1, "$start/pod-1", group), "{group}");
         }
-        assert!(share_room(SEPARATE_ROOM_LEVEL, "$start/pod-1", "$start/pod-2"));
+        assert!(share_room(Feature::SeparateGroupRoom.level(), "$start/pod-1", "$start/pod-2"));
     }
 }

@@ -34,8 +34,6 @@ impl StreamLimits {
     }
 }
 
-/// The feature level from which on a trim may remove the newest batch too, and so leave the stream empty.
-pub(crate) const EMPTY_TRIM_LEVEL: u32 = 3;
 /// The number of batches per producer whose offsets are remembered. It exceeds the number that a producer has in
 /// flight.
 pub const PRODUCER_WINDOW: usize = 16;

@@ -3,11 +3,10 @@
 use bytes::Bytes;
 use fleetline_codec::DecodeError;
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
-use fleetline_types::{GroupId, LogIndex, MemberId, Offset, PartitionId, TimestampMs, mutant};
+use fleetline_types::{Feature, GroupId, LogIndex, MemberId, Offset, PartitionId, TimestampMs, mutant};
 
 use crate::consumer_group::ConsumerGroup;
 use crate::group_room::share_room;
-use crate::limits::EMPTY_TRIM_LEVEL;
 use crate::reply::Claimed;
 use crate::state::{Head, decode_checkpoint, decode_head, each_row, malformed, text_key};
 use crate::stream_index::{BatchPlace, Run};
@@ -138,7 +137,7 @@ impl<'a> StreamQuery<'a> {
         expired_before: LogIndex,
     ) -> Result<Option<TrimPoint>, StateError> {
         let head = self.head()?;
-        let may_empty = self.level()? >= EMPTY_TRIM_LEVEL;
+        let may_empty = self.level()? >= Feature::EmptyTrim.level();
         let mut point = TrimPoint {
             expected_start: head.start,
             first_kept: head.start,

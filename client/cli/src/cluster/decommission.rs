@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use fleetline_client::model::{ClusterChange, Metadata};
 use fleetline_client::{Admin, ClientError, HubError, NodeId};
+use fleetline_types::Feature;
 
 use crate::CliError;
 
@@ -16,9 +17,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// How often the cluster is queried before a node counts as down. A busy node may be silent for a second.
 const STATUS_ATTEMPTS: usize = 6;
-
-/// The first feature level whose nodes keep an even number of copies.
-const KEEPS_COPIES_LEVEL: u32 = 4;
 
 /// Fails if partitions would have fewer replicas without this node.
 pub(super) async fn check_replicas(admin: &Admin, node: NodeId) -> Result<(), CliError> {
@@ -56,8 +54,9 @@ fn check_earlier_releases(metadata: &Metadata, node: NodeId) -> Result<(), CliEr
         metadata.nodes.iter().filter(|info| !info.draining).map(|info| info.node).collect();
     let fullest = metadata.leaders.iter().map(|(_, _, replicas)| replicas.len()).max().unwrap_or(0);
     let known = &metadata.release.known;
-    let is_old =
-        |other: &NodeId| !known.iter().any(|(id, level)| id == other && *level >= KEEPS_COPIES_LEVEL);
+    let is_old = |other: &NodeId| {
+        !known.iter().any(|(id, level)| id == other && *level >= Feature::ReplicationFactor.level())
+    };
     let others = metadata.nodes.iter().map(|info| info.node).filter(|other| *other != node);
     let old: Vec<String> = others.filter(is_old).map(|other| format!("node {}", other.0)).collect();
     if old.is_empty() || !staying.contains(&node) || staying.len() > fullest {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use fleetline_client::model::{LeaderChange, Metadata, Report};
 use fleetline_client::{Admin, NodeId, PlacementAdmin};
+use fleetline_types::Feature;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
@@ -15,8 +16,6 @@ use crate::time::duration;
 use crate::{CliError, ContextArgs};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Nodes that know this feature level have maintenance mode and pinned leaders.
-const LEADER_CHOICES_LEVEL: u32 = 4;
 
 /// The `cluster` commands that choose leaders.
 #[derive(Debug, Subcommand)]
@@ -78,7 +77,9 @@ pub(super) struct LeaderChoices {
 impl LeaderChoices {
     /// Asks the node that gave `metadata`. The result is empty if that node is too old or doesn't answer.
     pub(super) async fn fetch(admin: &Admin, metadata: &Metadata) -> LeaderChoices {
-        let knows = |(node, level): &(NodeId, u32)| *node == metadata.node && *level >= LEADER_CHOICES_LEVEL;
+        let knows = |(node, level): &(NodeId, u32)| {
+            *node == metadata.node && *level >= Feature::MaintenanceMode.level()
+        };
         let info = metadata.nodes.iter().find(|info| info.node == metadata.node);
         let Some(info) = info.filter(|_| metadata.release.known.iter().any(knows)) else {
             return LeaderChoices::default();
@@ -91,7 +92,7 @@ impl LeaderChoices {
 /// Fails in a cluster with an older node, which would close the connection without an explanation.
 async fn change(admin: &Admin, change: LeaderChange) -> Result<Metadata, CliError> {
     let metadata = admin.metadata().await?;
-    if metadata.release.known.iter().any(|(_, level)| *level < LEADER_CHOICES_LEVEL) {
+    if metadata.release.known.iter().any(|(_, level)| *level < Feature::MaintenanceMode.level()) {
         let text = "some nodes have a release without this command\nhint: see `fleetline cluster upgrade`";
         return Err(CliError::Failed(text.to_owned()));
     }

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use fleetline_client::model::{Metadata, Report};
 use fleetline_client::{Admin, ClientError, NodeId};
 use fleetline_health::{Cluster, Finding, State};
+use fleetline_types::Feature;
 use futures::future::join_all;
 
 use super::Status;
@@ -15,9 +16,6 @@ use crate::CliError;
 /// The remedy for a missing leader while all nodes are up, such as just after nodes have joined.
 const WAIT_FOR_ELECTION: &str = "all nodes are up, so wait a few seconds for the election. If this lasts, check \
                                             `fleetline cluster health`, the nodes' logs and the network between them";
-
-/// Nodes that know this feature level give health reports.
-const REPORTS_LEVEL: u32 = 2;
 
 fn seen(status: &Status) -> Cluster<'_> {
     let Status { metadata, partitions, silent, .. } = status;
@@ -99,7 +97,12 @@ impl Verdict {
 
     /// A node that should have reported may have issues that no other node sees.
     fn add_unanswered(&mut self, node: NodeId, metadata: &Metadata) {
-        if metadata.release.known.iter().any(|(other, level)| *other == node && *level >= REPORTS_LEVEL) {
+        if metadata
+            .release
+            .known
+            .iter()
+            .any(|(other, level)| *other == node && *level >= Feature::HealthReports.level())
+        {
             let what = format!("node {} gave no health report", metadata.label(node));
             let todo = "try again; if this lasts, check the node's load, its disk and its log";
             let finding = Finding::new("node-away", State::Degraded, what, todo);
@@ -215,7 +218,7 @@ mod tests {
     #[test]
     fn a_missing_report_fails_the_check_unless_the_release_has_none() {
         let mut metadata = metadata(&[], &[1, 2, 3]);
-        metadata.release.known = vec![(NodeId(1), 1), (NodeId(2), REPORTS_LEVEL)];
+        metadata.release.known = vec![(NodeId(1), 1), (NodeId(2), Feature::HealthReports.level())];
         let mut verdict = Verdict::default();
         verdict.add_unanswered(NodeId(1), &metadata);
         assert!(verdict.check().is_ok());

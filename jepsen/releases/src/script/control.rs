@@ -1,10 +1,9 @@
 //! The control group: members, placements, tokens, settings.
 
 use bytes::Bytes;
-use fleetline_cluster::{ControlCommand, OPERATIONS_LEVEL};
-use fleetline_devices::FLEET_LEVEL;
+use fleetline_cluster::ControlCommand;
 use fleetline_types::streams::{CATALOG_SETTING, StreamCatalog, StreamRetention};
-use fleetline_types::{NodeId, PartitionId, TimestampMs};
+use fleetline_types::{Feature, NodeId, PartitionId, TimestampMs};
 
 use super::{START, Script};
 use crate::node::PARTITIONS;
@@ -44,9 +43,9 @@ fn token(id: &str, expires: u64, now: u64) -> ControlCommand {
 /// Upgrades the remaining nodes, raises the feature level, and stores the settings of fleet management.
 pub(super) async fn of_level_3(script: &mut Script<'_>) {
     for disk in ["a", "c", "e", "f"] {
-        script.control(add(disk, FLEET_LEVEL), true).await;
+        script.control(add(disk, Feature::Fleet.level()), true).await;
     }
-    script.control(ControlCommand::RaiseFeatureLevel { to: FLEET_LEVEL }, true).await;
+    script.control(ControlCommand::RaiseFeatureLevel { to: Feature::Fleet.level() }, true).await;
     for (name, value) in samples::settings() {
         script.control(setting(name, value.as_bytes(), 0), true).await;
     }
@@ -56,9 +55,9 @@ pub(super) async fn of_level_3(script: &mut Script<'_>) {
 /// Upgrades all nodes again, raises the feature level, and uses the commands of level 4.
 pub(super) async fn of_level_4(script: &mut Script<'_>) {
     for disk in ["a", "c", "e", "f"] {
-        script.control(add(disk, OPERATIONS_LEVEL), true).await;
+        script.control(add(disk, Feature::ReplicationFactor.level()), true).await;
     }
-    script.control(ControlCommand::RaiseFeatureLevel { to: OPERATIONS_LEVEL }, true).await;
+    script.control(ControlCommand::RaiseFeatureLevel { to: Feature::ReplicationFactor.level() }, true).await;
     script.control(ControlCommand::SetReplicas { replicas: 5 }, true).await;
     script.control(ControlCommand::SetReplicas { replicas: 2 }, false).await;
 }

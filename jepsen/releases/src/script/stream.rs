@@ -6,9 +6,8 @@ use fleetline_devices::{
     Bulk, BulkItem, Commit, Condition, DeviceKey, DeviceQuery, DeviceReply, GuardedAppend, OUTBOX_PRODUCER,
     Op, PatchTwin, PutDocument,
 };
-use fleetline_partition::FEATURE_LEVEL;
 use fleetline_streams::{Assignment, StreamCommand, StreamQuery, StreamReply};
-use fleetline_types::{GroupId, MemberId, Offset, PartitionId, ProducerId, TimestampMs};
+use fleetline_types::{FEATURE_LEVEL, GroupId, MemberId, Offset, PartitionId, ProducerId, TimestampMs};
 use prost::Message;
 
 use super::{MAIN, START, Script};

@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use fleetline_devices::{
     AssignmentChange, Bulk, BulkItem, Condition, Configure, DeleteDevice, DeviceKey, DeviceQuery,
-    DocumentRow, DropJob, FLEET_LEVEL, GuardedBulk, IndexPath, NoteResult, Op, PatchTwin, PutDevice,
-    PutDocument, Reindex, Report, SetIndexes, job_state,
+    DocumentRow, DropJob, GuardedBulk, IndexPath, NoteResult, Op, PatchTwin, PutDevice, PutDocument, Reindex,
+    Report, SetIndexes, job_state,
 };
 use fleetline_state::StateError;
 use fleetline_twins::Section;
+use fleetline_types::Feature;
 use serde_json::json;
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{sleep, timeout};
@@ -97,7 +98,7 @@ async fn change_fleet(clients: Clients) {
             && let Some(leader) =
                 clients.cluster.leader(clients.partition).and_then(|place| clients.replica(place))
         {
-            let _raised_or_not = timeout(REQUEST_TIMEOUT, leader.follow_level(FLEET_LEVEL)).await;
+            let _raised_or_not = timeout(REQUEST_TIMEOUT, leader.follow_level(Feature::Fleet.level())).await;
         }
         let op = any_change(&mut rng);
         clients.change(&mut rng, op).await;

@@ -4,7 +4,7 @@
 //! `topic-streams`. Messages of devices don't: they go to the partition that holds the device.
 
 use fleetline_types::key_hash::azure_partition;
-use fleetline_types::{PartitionId, partition_of_key};
+use fleetline_types::{Feature, PartitionId, partition_of_key};
 
 use crate::{LevelRequirement, Schema, Setting, setting_enum, setting_struct};
 
@@ -20,7 +20,11 @@ pub const EVENT_HUBS: Setting<EventHubsSettings> = Setting::new(
 )
 .with_example(r#"{ "partitionKeyHash": "azure" }"#)
 .in_new_hubs(r#"{"partitionKeyHash":"azure"}"#)
-.needs_level(LevelRequirement { level: 3, feature: "the options for Event Hubs", applies_to: |_| true });
+.needs_level(LevelRequirement {
+    level: Feature::EventHubsOptions.level(),
+    feature: "the options for Event Hubs",
+    applies_to: |_| true,
+});
 
 setting_struct! {
     /// The value of [`EVENT_HUBS`].

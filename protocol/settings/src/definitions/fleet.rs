@@ -1,5 +1,6 @@
 //! The setting `fleet`: twin indexes, the hosts of import and export jobs, and the keys that sign firmware updates.
 
+use fleetline_types::Feature;
 use x509_parser::pem::parse_x509_pem;
 
 use crate::{LevelRequirement, Schema, Setting, checks, setting_struct};
@@ -26,7 +27,7 @@ pub const FLEET: Setting<FleetSettings> = Setting::new(
 }"#,
 )
 .needs_level(LevelRequirement {
-    level: 3,
+    level: Feature::Fleet.level(),
     feature: "the options for fleet management",
     applies_to: |_| true,
 });

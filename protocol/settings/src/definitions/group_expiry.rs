@@ -1,5 +1,7 @@
 //! The setting `group-expiry`: when abandoned consumer groups are deleted. `broker/runtime` deletes them.
 
+use fleetline_types::Feature;
+
 use crate::{LevelRequirement, Schema, Setting, setting_struct};
 
 /// The expiry of consumer groups.
@@ -8,7 +10,7 @@ pub const GROUP_EXPIRY: Setting<GroupExpiry> =
         .with_remarks("A program whose group has expired starts again without checkpoints.")
         .with_example(r#"{ "idleSeconds": 2592000 }"#)
         .needs_level(LevelRequirement {
-            level: 4,
+            level: Feature::GroupExpiry.level(),
             feature: "the expiry of consumer groups",
             applies_to: |_| true,
         });

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use fleetline_types::Feature;
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use rustls_pki_types::pem::PemObject as _;
 
@@ -19,7 +20,7 @@ pub const ISSUERS: Setting<BTreeMap<String, Issuer>> = Setting::new(
 )
 .with_example(r#"{ "operations": { "validDays": 30 } }"#)
 .needs_level(LevelRequirement {
-    level: 3,
+    level: Feature::Provisioning.level(),
     feature: "certificate issuers",
     applies_to: |issuers| issuers.as_object().is_some_and(|issuers| !issuers.is_empty()),
 });

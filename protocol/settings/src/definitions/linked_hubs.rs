@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use fleetline_iothub::connection_string::ConnectionString;
+use fleetline_types::Feature;
 use serde_json::Value;
 
 use crate::{LevelRequirement, Problem, Schema, Setting, checks, setting_struct};
@@ -25,7 +26,7 @@ pub const LINKED_HUBS: Setting<LinkedHubs> = Setting::new(
 )
 .with_check(check_distinct_hosts)
 .needs_level(LevelRequirement {
-    level: 3,
+    level: Feature::Provisioning.level(),
     feature: "linked hubs",
     applies_to: |value| value["hubs"].as_object().is_some_and(|hubs| !hubs.is_empty()),
 });

@@ -1,5 +1,7 @@
 //! The setting `mqtt`: limits and behavior of the MQTT broker. The MQTT front end and the topics service enforce it.
 
+use fleetline_types::Feature;
+
 use crate::{LevelRequirement, Schema, Setting, setting_enum, setting_struct};
 
 /// Limits and behavior of the MQTT broker.
@@ -19,7 +21,11 @@ pub const MQTT: Setting<MqttSettings> = Setting::new(
 }"#,
 )
 .in_new_hubs(r#"{"sharedSubscriptions":"workQueue"}"#)
-.needs_level(LevelRequirement { level: 3, feature: "the options of the MQTT broker", applies_to: |_| true });
+.needs_level(LevelRequirement {
+    level: Feature::MqttOptions.level(),
+    feature: "the options of the MQTT broker",
+    applies_to: |_| true,
+});
 
 setting_struct! {
     /// The value of [`MQTT`].

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use fleetline_types::Feature;
 use serde_json::Value;
 
 use crate::{LevelRequirement, Problem, Schema, Setting, checks, setting_struct};
@@ -24,7 +25,7 @@ pub const MQTT_ANONYMOUS: Setting<BTreeMap<String, AnonymousRule>> = Setting::ne
 )
 .with_check(check_networks)
 .needs_level(LevelRequirement {
-    level: 3,
+    level: Feature::MqttAccessRules.level(),
     feature: "anonymous clients",
     applies_to: |rules| rules.as_object().is_some_and(|rules| !rules.is_empty()),
 });

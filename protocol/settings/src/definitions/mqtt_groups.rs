@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use fleetline_types::Feature;
 use serde_json::Value;
 
 use crate::{LevelRequirement, Schema, Setting, checks, setting_struct};
@@ -22,7 +23,11 @@ pub const MQTT_GROUPS: Setting<BTreeMap<String, ClientGroup>> = Setting::new(
   "north": { "where": "attributes.site IN ['n1', 'n2'] AND attributes.kind = 'screen'", "subscribe": ["site/%{site}/#"] }
 }"#,
 )
-.needs_level(LevelRequirement { level: 3, feature: "deny rules", applies_to: has_deny_rules });
+.needs_level(LevelRequirement {
+    level: Feature::MqttAccessRules.level(),
+    feature: "deny rules",
+    applies_to: has_deny_rules,
+});
 
 setting_struct! {
     /// The MQTT clients that meet a condition, and their permissions.

@@ -1,5 +1,6 @@
 //! The setting `policies`: shared access policies. `broker/access` has their Rust type and enforces them.
 
+use fleetline_types::Feature;
 use serde_json::{Value, json};
 
 use crate::short_keys::is_short_policy_key;
@@ -27,7 +28,7 @@ pub const POLICIES: Setting = Setting::new(
     check_streams(policies, out);
 })
 .needs_level(LevelRequirement {
-    level: 3,
+    level: Feature::NamedStreams.level(),
     feature: "policies that are restricted to streams",
     applies_to: |policies| policies.as_object().is_some_and(|all| all.values().any(has_streams)),
 });

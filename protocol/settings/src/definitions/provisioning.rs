@@ -1,7 +1,7 @@
 //! The setting `provisioning`: the configuration of the provisioning service. Enrollments have their own API.
 
-use fleetline_dps::FEATURE_LEVEL;
 use fleetline_dps::names::check_scope;
+use fleetline_types::Feature;
 
 use crate::{LevelRequirement, Schema, Setting, setting_struct};
 
@@ -11,7 +11,7 @@ pub const PROVISIONING: Setting<ProvisioningSettings> =
         .with_remarks("Manage enrollments with `fleetline enroll`.")
         .with_example(r#"{ "scopes": ["0ne00000A1B"] }"#)
         .needs_level(LevelRequirement {
-            level: FEATURE_LEVEL,
+            level: Feature::Provisioning.level(),
             feature: "provisioning settings",
             applies_to: |_| true,
         });

@@ -13,6 +13,7 @@ mod validation;
 
 use std::collections::BTreeMap;
 
+use fleetline_types::Feature;
 use fleetline_types::utc::parse_time;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -52,7 +53,11 @@ pub const ROUTING: Setting<Routing> =
         )
         .with_check(validation::check)
         .on_write(update_built_in_endpoint)
-        .needs_level(LevelRequirement { level: 3, feature: "message routes", applies_to: |_| true });
+        .needs_level(LevelRequirement {
+            level: Feature::Routes.level(),
+            feature: "message routes",
+            applies_to: |_| true,
+        });
 
 setting_struct! {
     /// The value of [`ROUTING`].

@@ -3,6 +3,7 @@
 //! It has no Rust type here. `broker/services/realtime` parses each part separately, so that one invalid part doesn't disable the rest.
 
 use fleetline_realtime_protocol::limits::{MESSAGE_BYTES_MAX, MESSAGE_BYTES_MIN};
+use fleetline_types::Feature;
 use serde_json::Value;
 
 use crate::short_keys::is_short_text;
@@ -24,7 +25,11 @@ pub const SIGNALR: Setting = Setting::new("realtime", "SignalR hubs: keys, upstr
 }"#,
     )
     .with_check(check_bridges)
-    .needs_level(LevelRequirement { level: 3, feature: "the modes of SignalR hubs", applies_to: has_modes })
+    .needs_level(LevelRequirement {
+        level: Feature::SignalrDefaultMode.level(),
+        feature: "the modes of SignalR hubs",
+        applies_to: has_modes,
+    })
     .verbatim();
 
 const TEXT: Schema = Schema::text(checks::any);

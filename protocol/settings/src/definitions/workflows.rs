@@ -1,5 +1,7 @@
 //! The setting `workflows`: how much history of workflow runs the hub keeps.
 
+use fleetline_types::Feature;
+
 use crate::{LevelRequirement, Schema, Setting, setting_struct};
 
 /// The retention of run history.
@@ -12,7 +14,11 @@ pub const WORKFLOWS: Setting<WorkflowSettings> =
   "historyBytes": 4294967296
 }"#,
         )
-        .needs_level(LevelRequirement { level: 3, feature: "workflows", applies_to: |_| true });
+        .needs_level(LevelRequirement {
+            level: Feature::Workflows.level(),
+            feature: "workflows",
+            applies_to: |_| true,
+        });
 
 setting_struct! {
     /// The value of [`WORKFLOWS`].

@@ -13,7 +13,7 @@ use fleetline_iothub::bag::{SystemProperty, format_time};
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::from_object;
 use fleetline_iothub::time::format_offset_time;
-use fleetline_types::percent;
+use fleetline_types::{Feature, percent};
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
@@ -22,7 +22,7 @@ use super::change;
 use crate::call::Call;
 use crate::errors::HttpError;
 use crate::reply::{self, Answer};
-use crate::storage::{CONTAINER, DOCUMENTS_LEVEL, ObjectFront, open_uploads, signed_url};
+use crate::storage::{CONTAINER, ObjectFront, open_uploads, signed_url};
 
 /// How long an upload may take.
 const UPLOAD_MS: u64 = 60 * 60 * 1000;
@@ -30,7 +30,8 @@ const UPLOAD_MS: u64 = 60 * 60 * 1000;
 /// Bytes of a file's name, including the device ID. In Base64, it must fit the registry's limit for a correlation ID.
 const BLOB_BYTES_MAX: usize = 700;
 
-/// Starts the ID of an upload that is tracked by its ID. Below [`DOCUMENTS_LEVEL`], uploads are tracked by the file's name.
+/// Starts the ID of an upload that is tracked by its ID. Below the level of `Feature::UploadDocuments`, uploads are tracked
+/// by the file's name.
 const TRACKED_BY_ID: char = 'u';
 
 /// Bytes of a body of these requests.
@@ -65,11 +66,12 @@ pub(super) async fn begin(call: &mut Call) -> Answer {
     let body: BeginBody = from_object(&body).map_err(|error| HttpError::malformed("request", &error))?;
     let blob = blob_name(key, &body.blob_name)?;
     let level = call.hub().feature_level();
-    let prefix = if level >= DOCUMENTS_LEVEL { TRACKED_BY_ID.to_string() } else { String::new() };
+    let prefix =
+        if level >= Feature::UploadDocuments.level() { TRACKED_BY_ID.to_string() } else { String::new() };
     let correlation_id = format!("{prefix}{}.{}", call.guid(), URL_SAFE_NO_PAD.encode(&blob));
     let upload_id = upload_id_of(&correlation_id);
     let expires_ms = call.hub().now_ms() + UPLOAD_MS;
-    let auth_version = (level >= signed_url::AUTH_VERSION_LEVEL).then_some(verified.auth_version);
+    let auth_version = (level >= Feature::SignedUrlVersions.level()).then_some(verified.auth_version);
     let expiry_secs = call.now_secs() + UPLOAD_MS / 1000;
     let token = signed_url::token(&call.settings, &blob, expiry_secs, auth_version, upload_id)?;
     let begin = |auth_version| {

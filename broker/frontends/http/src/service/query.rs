@@ -7,12 +7,12 @@ mod before_upgrade;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use fleetline_access::{Action, Principal, Resource};
-use fleetline_devices::FLEET_LEVEL;
 use fleetline_hub::search::{self, PAGE_ROWS_DEFAULT, PAGE_ROWS_MAX, PageOptions, Position, QueryPage};
 use fleetline_hub::twin_secrets;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::from_object;
 use fleetline_twins::query::{Statement, Table};
+use fleetline_types::Feature;
 use http::StatusCode;
 use ring::digest;
 use serde::{Deserialize, Serialize};
@@ -62,7 +62,7 @@ pub(super) async fn run(call: &mut Call) -> Answer {
             "a query of registry credentials or firmware URLs needs the action devices/read or twins/write";
         return Err(HttpError::new(ErrorCode::IotHubUnauthorized, text));
     }
-    let (mut page, item_type) = if call.hub().feature_level() < FLEET_LEVEL {
+    let (mut page, item_type) = if call.hub().feature_level() < Feature::Fleet.level() {
         (before_upgrade::page(call, &body.query, &options).await?, "Twin")
     } else {
         let statement =

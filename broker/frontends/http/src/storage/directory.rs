@@ -25,16 +25,14 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_runtime::documents::{Entry, Versioned};
 use fleetline_runtime::rpc::{Router, ServiceId};
-use fleetline_types::{NodeId, PartitionId};
+use fleetline_types::{Feature, NodeId, PartitionId};
 use futures::TryStreamExt;
 use futures::stream::BoxStream;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
 use tokio::sync::Notify;
 
-use super::documents::{
-    BLOCK_LOCATIONS, DOCUMENTS_LEVEL, FILE_LOCATIONS, Location, delete_all, partition_of,
-};
+use super::documents::{BLOCK_LOCATIONS, FILE_LOCATIONS, Location, delete_all, partition_of};
 use super::errors::StorageError;
 use super::locks::Locks;
 use super::peers::{
@@ -112,7 +110,7 @@ impl Directory {
 
     /// Whether all nodes keep the directory current. Until then, each node serves only its own files.
     pub(super) fn is_active(&self) -> bool {
-        self.devices.feature_level() >= DOCUMENTS_LEVEL
+        self.devices.feature_level() >= Feature::UploadDocuments.level()
     }
 
     /// This node.

@@ -1,6 +1,7 @@
 //! The replicated documents about uploads, and what happens to each kind after a restore or a recovery.
 //!
-//! All documents about a file are in the partition of its device. They are written from [`DOCUMENTS_LEVEL`] on.
+//! All documents about a file are in the partition of its device. They are written from the level of
+//! `Feature::UploadDocuments` on.
 
 #[cfg(test)]
 mod samples;
@@ -17,9 +18,6 @@ use fleetline_types::{PartitionId, partition_of_key};
 use serde::{Deserialize, Serialize};
 
 use super::quotas::device_of;
-
-/// The first feature level at which all nodes read and write these documents.
-pub(crate) const DOCUMENTS_LEVEL: u32 = 4;
 
 /// The IDs of a file's unfinished uploads, and when each expires. The key is the digest of the file's name.
 pub(super) const OPEN_UPLOADS: Table<BTreeMap<String, u64>> = Table::new("uploads/open/", Codec::json());

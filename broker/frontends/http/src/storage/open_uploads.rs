@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
+use fleetline_types::Feature;
 
 use super::digest;
-use super::documents::{DOCUMENTS_LEVEL, OPEN_UPLOADS, partition_of};
+use super::documents::{OPEN_UPLOADS, partition_of};
 
 /// Lets the URL of an upload write.
 pub(crate) async fn open(
@@ -32,7 +33,7 @@ pub(super) async fn is_open(devices: &dyn DeviceHub, blob: &str, id: &str) -> Re
 
 /// Whether any upload of a file is in progress.
 pub(crate) async fn is_any_open(devices: &dyn DeviceHub, blob: &str) -> Result<bool, AskError> {
-    if devices.feature_level() < DOCUMENTS_LEVEL {
+    if devices.feature_level() < Feature::UploadDocuments.level() {
         return Ok(false);
     }
     let uploads = read(devices, blob).await?;
@@ -41,7 +42,7 @@ pub(crate) async fn is_any_open(devices: &dyn DeviceHub, blob: &str) -> Result<b
 
 /// Whether any upload of a file may write. That includes expired uploads, because a request can outlast its URL.
 pub(super) async fn can_any_write(devices: &dyn DeviceHub, blob: &str) -> Result<bool, AskError> {
-    if devices.feature_level() < DOCUMENTS_LEVEL {
+    if devices.feature_level() < Feature::UploadDocuments.level() {
         return Ok(false);
     }
     Ok(!read(devices, blob).await?.is_empty())

@@ -13,12 +13,12 @@ use fleetline_hub::devices::hub::{AskError, DeviceHub};
 use fleetline_runtime::health::{Finding, issue};
 use fleetline_runtime::leader::leader_of;
 use fleetline_runtime::{Service, Table};
-use fleetline_types::PartitionId;
+use fleetline_types::{Feature, PartitionId};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::ObjectFront;
 use super::directory::Directory;
-use super::documents::{BLOCK_LOCATIONS, DOCUMENTS_LEVEL, FILE_LOCATIONS, OPEN_UPLOADS, delete_all};
+use super::documents::{BLOCK_LOCATIONS, FILE_LOCATIONS, OPEN_UPLOADS, delete_all};
 use super::errors::StorageError;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1800);
@@ -84,7 +84,7 @@ impl UploadService {
         let devices = self.cluster.devices();
         loop {
             sleep(SWEEP_INTERVAL).await;
-            if devices.feature_level() < DOCUMENTS_LEVEL {
+            if devices.feature_level() < Feature::UploadDocuments.level() {
                 continue;
             }
             for number in 0..devices.partitions() {

@@ -19,9 +19,6 @@ use crate::errors::HttpError;
 /// Sets these keys apart from the ones that sign tokens.
 const LABEL: &[u8] = b"fleetline address of an uploaded file";
 
-/// The first feature level at which all nodes can verify a URL that has a credential version.
-pub(crate) const AUTH_VERSION_LEVEL: u32 = 3;
-
 /// The query of a file's URL, with its question mark. `upload` is used only together with `auth_version`.
 pub(crate) fn token(
     settings: &HubSettings,

@@ -1,9 +1,10 @@
 //! Queries at feature level 3, across three partitions. `twins.rs` tests them below that level.
 
 use fleetline_devices::{
-    Condition, DeviceKey, FLEET_LEVEL, JobResultRow, NoteResult, Op, PutDevice, PutDocument, job_state,
+    Condition, DeviceKey, JobResultRow, NoteResult, Op, PutDevice, PutDocument, job_state,
 };
 use fleetline_iothub::errors::ErrorCode;
+use fleetline_types::Feature;
 use serde_json::{Value, json};
 
 use crate::integration::client::Reply;
@@ -12,7 +13,7 @@ use crate::integration::world::{DEVICE_KEY, World};
 /// A hub with the devices `d00` to `d29`.
 fn world() -> World {
     let world = World::new();
-    world.hub.raise_level(FLEET_LEVEL);
+    world.hub.raise_level(Feature::Fleet.level());
     for number in 0..30 {
         let key = DeviceKey::device(format!("d{number:02}"));
         let put = PutDevice {

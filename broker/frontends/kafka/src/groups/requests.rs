@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 
-use fleetline_devices::FLEET_LEVEL;
 use fleetline_hub::devices::hub::AskError;
 use fleetline_kafka::{
     DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest,
@@ -15,7 +14,7 @@ use fleetline_kafka::{
     OffsetFetchRequest, OffsetFetchResponse, OffsetFetchTopic, OffsetFetchTopicResponse, PartitionResult,
     Request, RequestHeader, Response, SyncGroupResponse, TopicResult,
 };
-use fleetline_types::PartitionId;
+use fleetline_types::{Feature, PartitionId};
 
 use super::coordinator::Sender;
 use super::documents::GROUPS;
@@ -98,7 +97,7 @@ impl Groups {
             (ErrorCode::GROUP_AUTHORIZATION_FAILED, "the policy may not read events")
         } else if !(1..=GROUP_NAME_BYTES_MAX).contains(&group.len()) {
             (ErrorCode::INVALID_GROUP_ID, "the name of a group must have 1 to 256 bytes")
-        } else if self.devices.feature_level() < FLEET_LEVEL {
+        } else if self.devices.feature_level() < Feature::Kafka.level() {
             (
                 ErrorCode::COORDINATOR_NOT_AVAILABLE,
                 "groups need feature level 3: run `fleetline cluster upgrade finish`",

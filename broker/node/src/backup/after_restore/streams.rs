@@ -1,10 +1,10 @@
 //! The named streams of a restored hub: those that the restored control state lists, and whose partitions the backups have.
 
 use bytes::Bytes;
+use fleetline_cluster::ControlState;
 use fleetline_cluster::after_restore::replace_setting;
-use fleetline_cluster::{ControlState, OPERATIONS_LEVEL};
-use fleetline_types::PartitionId;
 use fleetline_types::streams::{CATALOG_SETTING, StreamCatalog, number_after_loss};
+use fleetline_types::{Feature, PartitionId};
 
 /// Updates the catalog in `state` at the time `now_ms`. `later` is the control state of a later backup. Returns the catalog's
 /// new row, and notes for the operator.
@@ -31,7 +31,7 @@ pub(crate) fn renew_streams(
     }
     // Running clients, and documents in other partitions, can refer to lost streams by number.
     catalog.skip_to(number_after_loss(before.next_number().max(later.next_number()), now_ms));
-    if state.settings.feature_level >= OPERATIONS_LEVEL {
+    if state.settings.feature_level >= Feature::StreamOrigins.level() {
         catalog.begin_origin(now_ms);
     }
     (replace_setting(state, CATALOG_SETTING, catalog.encode().into()), notes)
@@ -68,7 +68,7 @@ mod tests {
     fn two_restores_that_choose_the_same_number_have_different_origins() {
         let restore = |now_ms| {
             let mut state = ControlState::default();
-            state.settings.feature_level = OPERATIONS_LEVEL;
+            state.settings.feature_level = Feature::StreamOrigins.level();
             renew_streams(&mut state, None, |_| false, now_ms);
             let catalog = state.streams();
             (catalog.next_number(), catalog.origin_of(catalog.next_number()))

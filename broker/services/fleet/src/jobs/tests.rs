@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use fleetline_devices::{
-    ConnectionPlace, DeviceKey, FLEET_LEVEL, JobResultRow, Op, OpenSession, Subscribe, SubscriptionRow,
-    job_state,
+    ConnectionPlace, DeviceKey, JobResultRow, Op, OpenSession, Subscribe, SubscriptionRow, job_state,
 };
 use fleetline_hub::devices::hub::MethodAnswer;
 use fleetline_hub::memory::Fate;
@@ -12,7 +11,7 @@ use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::time::format_time;
 use fleetline_iothub::topics::METHODS_FILTER;
-use fleetline_types::PartitionId;
+use fleetline_types::{Feature, PartitionId};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -338,7 +337,7 @@ async fn invalid_jobs_are_refused_and_change_nothing() {
         world.request(2, "PUT", &format!("/jobs/v2/{id}"), job).await.1.to_string()
     };
     assert!(refusal("j", twin_job(json!({}))).await.contains("fleetline cluster upgrade finish"));
-    world.hub.raise_level(FLEET_LEVEL);
+    world.hub.raise_level(Feature::Fleet.level());
     let large = json!({ "methodName": "m", "payload": "x".repeat(70_000) });
     for (job, expected) in [
         (twin_job(json!({ "queryCondition": "tags.a = 1 AND colour = 2" })), "column 16"),

@@ -2,13 +2,11 @@
 
 use std::sync::Arc;
 
+use fleetline_types::Feature;
 use fleetline_workers::{AppFolder, Language, UnsupportedApp, WorkerKind};
 
 use crate::context::Core;
 use crate::error::FunctionsError;
-
-/// The feature level from which a manifest may name Java, C# or a custom handler.
-const MORE_LANGUAGES_LEVEL: u32 = 3;
 
 /// This call blocks, because it reads the app's files.
 pub(super) fn choose(core: &Core, app: &AppFolder) -> Result<Arc<dyn WorkerKind>, FunctionsError> {
@@ -25,10 +23,11 @@ pub(super) fn choose(core: &Core, app: &AppFolder) -> Result<Arc<dyn WorkerKind>
 
 fn check_level(kind: &str, level: u32) -> Result<(), FunctionsError> {
     let is_new = matches!(kind, "java" | "custom") || kind.starts_with("dotnet");
-    if is_new && level < MORE_LANGUAGES_LEVEL {
+    if is_new && level < Feature::MoreWorkerLanguages.level() {
         return Err(FunctionsError::Invalid(format!(
-            "{kind} workers need feature level {MORE_LANGUAGES_LEVEL}, but the cluster is at level {level}: finish \
-             the upgrade of all nodes first"
+            "{kind} workers need feature level {needed}, but the cluster is at level {level}: finish \
+             the upgrade of all nodes first",
+            needed = Feature::MoreWorkerLanguages.level()
         )));
     }
     Ok(())

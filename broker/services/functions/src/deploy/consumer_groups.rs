@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fleetline_runtime::retry::retry;
+use fleetline_types::Feature;
 
 use crate::config::spec::FunctionSpec;
 use crate::error::FunctionsError;
@@ -15,7 +16,7 @@ use crate::options::REQUEST_RETRIES;
 use crate::service::Functions;
 use crate::storage::function_metadata::StoredApp;
 use crate::storage::manifest::{self, Manifest, Version};
-use crate::triggers::stream::{GroupNames, PRIVATE_GROUPS_LEVEL};
+use crate::triggers::stream::GroupNames;
 
 /// The group names of the functions whose bindings have a `consumerGroup`.
 fn named_groups(app: &str, stored: &StoredApp, settings: &BTreeMap<String, String>) -> Vec<GroupNames> {
@@ -37,7 +38,9 @@ impl Functions {
         let mut others = manifest::all(self.core.cluster.as_ref());
         let before = others.remove(app).unwrap_or_default();
         let wanted = named_groups(app, stored, settings);
-        if wanted.is_empty() || self.core.hub.metadata().release.level < PRIVATE_GROUPS_LEVEL {
+        if wanted.is_empty()
+            || self.core.hub.metadata().release.level < Feature::PrivateFunctionGroups.level()
+        {
             return Ok(before.private_groups);
         }
         let mut earlier = Vec::new();

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use fleetline_bindings::placement::event_hub;
+use fleetline_types::Feature;
 
 use crate::config::spec::{FunctionSpec, Trigger};
 use crate::error::FunctionsError;
@@ -13,9 +14,6 @@ use crate::service::Functions;
 use crate::storage::function_metadata::StoredApp;
 use crate::storage::manifest::{self, Manifest};
 use crate::triggers::stream::GroupNames;
-
-/// The feature level from which [`StoredApp::first_streams`] is written.
-const FIRST_STREAMS_LEVEL: u32 = 4;
 
 impl Functions {
     /// Fills [`StoredApp::first_streams`]. A trigger that the active version has too keeps its entry.
@@ -25,7 +23,9 @@ impl Functions {
         stored: &mut StoredApp,
         settings: &BTreeMap<String, String>,
     ) -> Result<(), FunctionsError> {
-        if stored.named_streams.is_empty() || self.core.devices.feature_level() < FIRST_STREAMS_LEVEL {
+        if stored.named_streams.is_empty()
+            || self.core.devices.feature_level() < Feature::FirstStreams.level()
+        {
             return Ok(());
         }
         let apps = manifest::all(self.core.cluster.as_ref());

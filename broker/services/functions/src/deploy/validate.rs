@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fleetline_bindings::placement::event_hub;
 use fleetline_hub::http::reserved_paths::is_reserved;
+use fleetline_types::Feature;
 use fleetline_worker::Binding;
 
 use crate::config::external_binding::service_of;
@@ -50,10 +51,6 @@ pub(crate) const OUTPUTS: [&str; 11] = [
     "cosmosDB",
     "eventGrid",
 ];
-/// The feature level from which all nodes support the bindings for external services.
-const EXTERNAL_LEVEL: u32 = 3;
-/// The feature level from which partitions store orchestration instances.
-const DURABLE_LEVEL: u32 = 3;
 /// The event hub name that every hub accepts.
 const STREAM: &str = "messages/events";
 
@@ -144,12 +141,13 @@ pub(crate) fn admit_external(stored: &mut StoredApp, level: u32) {
         let Some(binding) = function.bindings.iter().find(|binding| service_of(binding).is_some()) else {
             continue;
         };
-        if level >= EXTERNAL_LEVEL {
+        if level >= Feature::ExternalBindings.level() {
             stored.has_external_bindings = true;
         } else {
             let reason = format!(
-                "bindings of type {} need feature level {EXTERNAL_LEVEL}; deploy the app again after the cluster's upgrade",
-                binding.kind
+                "bindings of type {} need feature level {needed}; deploy the app again after the cluster's upgrade",
+                binding.kind,
+                needed = Feature::ExternalBindings.level()
             );
             stored.leave_out(&function.name, reason);
         }
@@ -166,9 +164,10 @@ pub(crate) fn admit_durable(stored: &mut StoredApp, worker: &str, level: u32) ->
     functions.retain(|(function, error)| error.is_none() && function.bindings.iter().any(is_durable));
     let reason = if !matches!(worker, "python" | "node") {
         format!("Durable Functions are supported only for Python and Node, not for {worker} workers")
-    } else if level < DURABLE_LEVEL {
+    } else if level < Feature::DurableFunctions.level() {
         format!(
-            "Durable Functions need feature level {DURABLE_LEVEL}; deploy the app again after the cluster's upgrade"
+            "Durable Functions need feature level {needed}; deploy the app again after the cluster's upgrade",
+            needed = Feature::DurableFunctions.level()
         )
     } else {
         return !functions.is_empty();

@@ -18,6 +18,7 @@ use std::path::{Component, Path, PathBuf};
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
+use fleetline_types::Feature;
 use parking_lot::{Mutex, MutexGuard};
 use tar::{Archive, Builder, EntryType, Header};
 
@@ -29,8 +30,6 @@ use crate::options::FunctionsOptions;
 const DEPTH_MAX: usize = 64;
 /// Bytes of one name in an archive.
 const NAME_BYTES_MAX: usize = 1024;
-/// From this feature level on, every node can unpack zip files, wrapping directories and large archives.
-const EXTENDED_LEVEL: u32 = 3;
 /// The largest archive below that level.
 const LEGACY_ARCHIVE_BYTES_MAX: u64 = 32 << 20;
 
@@ -58,7 +57,7 @@ impl Limits {
 
     /// The limits for a new archive in a cluster at this feature level.
     pub(crate) fn at(self, level: u32) -> Limits {
-        if level >= EXTENDED_LEVEL {
+        if level >= Feature::FunctionArchives.level() {
             return self;
         }
         Limits {
@@ -71,7 +70,8 @@ impl Limits {
     fn require_extended(&self, what: &str) -> Result<(), FunctionsError> {
         if self.is_legacy {
             return Err(bad(format!(
-                "{what} needs feature level {EXTENDED_LEVEL}; see `fleetline cluster upgrade`"
+                "{what} needs feature level {needed}; see `fleetline cluster upgrade`",
+                needed = Feature::FunctionArchives.level()
             )));
         }
         Ok(())
@@ -128,7 +128,8 @@ fn unpack_into(
     if limits.is_legacy && size > LEGACY_ARCHIVE_BYTES_MAX {
         return Err(FunctionsError::TooLarge(format!(
             "the archive has {size} bytes, the limit is {LEGACY_ARCHIVE_BYTES_MAX}; a larger archive needs feature level \
-             {EXTENDED_LEVEL}, see `fleetline cluster upgrade`"
+             {needed}, see `fleetline cluster upgrade`",
+            needed = Feature::FunctionArchives.level()
         )));
     }
     content.rewind()?;

@@ -43,7 +43,7 @@ use crate::config::spec::{FunctionSpec, StreamKind, StreamTrigger, Trigger, conn
 use crate::context::Core;
 use crate::stats::FunctionStats;
 
-pub(crate) use consumer_group::{GroupNames, PRIVATE_GROUPS_LEVEL, group_of, private_prefix};
+pub(crate) use consumer_group::{GroupNames, group_of, private_prefix};
 pub(crate) use scaler::{ScalingOrders, rank, scale};
 
 /// A function that the stream starts, on this node.

@@ -4,11 +4,12 @@
 //! client token. It doesn't depend on who is connected. Otherwise a client could bypass the app's `OnConnectedAsync` by
 //! connecting while the app is down.
 
+use fleetline_types::Feature;
 use serde_json::{Value, json};
 
 use super::AppServers;
 use super::server_connection::Identity;
-use crate::settings::{DEFAULT_MODE_LEVEL, Mode, SETTING};
+use crate::settings::{Mode, SETTING};
 
 /// How often the setting is read again after a concurrent change. The SDK reconnects if that isn't enough.
 const ATTEMPTS: usize = 8;
@@ -19,9 +20,10 @@ impl AppServers {
         let cluster = &self.parts.peers.cluster;
         let devices = cluster.devices();
         let level = devices.feature_level();
-        if level < DEFAULT_MODE_LEVEL {
+        if level < Feature::SignalrDefaultMode.level() {
             return Err(format!(
-                "app servers need feature level {DEFAULT_MODE_LEVEL}, and the cluster is at level {level}: finish its upgrade"
+                "app servers need feature level {needed}, and the cluster is at level {level}: finish its upgrade",
+                needed = Feature::SignalrDefaultMode.level()
             ));
         }
         if self.is_admitted(identity, is_weak)? {

@@ -10,6 +10,7 @@ use fleetline_runtime::documents::Versioned;
 use fleetline_runtime::outbound::AddressRule;
 use fleetline_runtime::{Codec, Table};
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
+use fleetline_types::Feature;
 use prost::Message;
 
 use super::connection::RemoteConnection;
@@ -19,7 +20,6 @@ use crate::document_store::DocumentStore;
 /// The prefix of these documents. The bridge's name follows.
 pub(crate) const FILTERS: &str = "mqtt/bridge-filters/";
 const BRIDGE_FILTERS: Table<FiltersRow> = Table::new(FILTERS, Codec::protobuf()).ignoring_undecodable();
-const LEVEL: u32 = 3;
 
 #[derive(Clone, PartialEq, Message)]
 struct FiltersRow {
@@ -34,7 +34,7 @@ pub(super) async fn connect(
     name: &str,
     setting: &MqttBridge,
 ) -> Result<RemoteConnection, BridgeError> {
-    if documents.devices.feature_level() < LEVEL {
+    if documents.devices.feature_level() < Feature::BridgeFilters.level() {
         return Ok(RemoteConnection::open(rule, name, setting, &[]).await?);
     }
 

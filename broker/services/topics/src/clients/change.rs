@@ -5,10 +5,11 @@
 use std::time::Duration;
 
 use fleetline_acl::hash::PasswordHash;
-use fleetline_acl::{LEVEL, filter, hash, needs_level};
+use fleetline_acl::{filter, hash, needs_level};
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::Codec;
 use fleetline_runtime::rpc::Method;
+use fleetline_types::Feature;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use tokio::time::sleep;
@@ -103,7 +104,7 @@ impl Change {
             (Some(password), None) => Ok(Some(hash(password.as_bytes()))),
             (None, Some(given)) => {
                 PasswordHash::parse(given).map_err(|cause| format!("passwordHash: {cause}"))?;
-                if hash::needs_level(given) && level < LEVEL {
+                if hash::needs_level(given) && level < Feature::MqttAccessRules.level() {
                     return Err(needs_level("password hashes of this format", level));
                 }
                 Ok(Some(given.clone()))
@@ -146,7 +147,7 @@ impl Change {
             return Err("a new client needs a password, a certificate, or byToken".to_owned());
         }
         let rules = client.rules();
-        if rules.denies() && level < LEVEL {
+        if rules.denies() && level < Feature::MqttAccessRules.level() {
             return Err(needs_level("deny rules", level));
         }
         for text in rules.filters() {
@@ -192,7 +193,7 @@ impl Clients {
         if silent.is_empty() {
             return Ok(());
         }
-        if self.documents.devices.feature_level() < LEVEL {
+        if self.documents.devices.feature_level() < Feature::MqttAccessRules.level() {
             tracing::warn!(client = ?name, nodes = ?silent, "connections of a changed client may last five minutes at these nodes");
             return Ok(());
         }
@@ -227,16 +228,24 @@ mod tests {
             "password": "p", "publish": ["#"], "subscribe": [], "denyPublish": ["lock"], "disabled": true,
             "attributes": { "site": 17 },
         });
-        let first = put(None, &body, LEVEL).unwrap();
-        let second = put(Some(&first), &json!({ "publish": ["a"], "subscribe": [] }), LEVEL).unwrap();
+        let first = put(None, &body, Feature::MqttAccessRules.level()).unwrap();
+        let second = put(
+            Some(&first),
+            &json!({ "publish": ["a"], "subscribe": [] }),
+            Feature::MqttAccessRules.level(),
+        )
+        .unwrap();
         assert_eq!((&second.denials, second.row.disabled), (&first.denials, false));
         assert_eq!((second.row.password.as_str(), second.row.attributes.as_str()), ("hashed", ""));
         let patch = Change::patch(br#"{"password": "new"}"#).unwrap();
         let hash = "new hash".to_owned();
         let mut expected = first.clone();
         expected.row.password.clone_from(&hash);
-        assert_eq!(patch.apply(Some(&first), Some(&hash), LEVEL), Ok(Some(expected)));
-        assert_eq!(patch.apply(None, Some(&hash), LEVEL), Ok(None));
+        assert_eq!(
+            patch.apply(Some(&first), Some(&hash), Feature::MqttAccessRules.level()),
+            Ok(Some(expected))
+        );
+        assert_eq!(patch.apply(None, Some(&hash), Feature::MqttAccessRules.level()), Ok(None));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::documents::{Entry, Scan, Versioned};
-use fleetline_types::PartitionId;
+use fleetline_types::{Feature, PartitionId};
 
 use super::rows::{ENCODED_SESSIONS, Extension, SESSIONS, SessionRow, StoredSession, encode};
 use crate::document_store::DocumentStore;
@@ -72,7 +72,7 @@ impl Sessions {
 
     /// Whether all nodes know the stored forms of feature level 3.
     pub(super) fn has_level_3(&self) -> bool {
-        self.devices.feature_level() >= 3
+        self.devices.feature_level() >= Feature::MqttSessionState.level()
     }
 
     /// Reads the session of a client ID.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_settings::definitions::mqtt::MQTT;
+use fleetline_types::Feature;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -19,8 +20,6 @@ const MEMBERS_MAX: usize = 200;
 /// The member that stands for all absent members that made room. It keeps the share alive as long as the last of them would have.
 /// No client has an empty id.
 const DISPLACED: &str = "";
-/// The feature level from which the share's document has parked topics and the members' sessions.
-const LEVEL: u32 = 3;
 /// A member that has acknowledged none of its messages for so long is listed as slow.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
 /// A member that hasn't called for this long counts as absent, and other members get its messages.
@@ -68,7 +67,7 @@ pub(super) fn full() -> String {
 impl ShareState {
     pub(super) fn follow_settings(&mut self, devices: &dyn DeviceHub) {
         self.dispatcher.mode = devices.settings().get(&MQTT).shared_subscriptions;
-        self.dispatcher.has_level_3 = devices.feature_level() >= LEVEL;
+        self.dispatcher.has_level_3 = devices.feature_level() >= Feature::MqttSessionState.level();
     }
 
     /// Whether this client is or can become a member. In a full share, the absent member whose session ends first becomes part of

@@ -8,6 +8,7 @@ use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::memory::{MemoryHub, MemoryOptions};
 use fleetline_topics::message::Outgoing;
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
+use fleetline_types::Feature;
 
 use super::*;
 use crate::delivery::tail::Subscriber;
@@ -19,7 +20,7 @@ fn cluster() -> (Arc<MemoryHub>, [Arc<Topics>; 2]) {
     let hub =
         MemoryHub::new(MemoryOptions { partitions: 1, topics: 4, nodes: 2, ..MemoryOptions::default() });
     hub.put(PARTITIONS_SETTING, "4".to_owned());
-    hub.release.lock().level = LEVEL;
+    hub.release.lock().level = Feature::TopicRules.level();
     let nodes = [1, 2].map(|node| Topics::new(hub.node(node), Connections::new(1), TopicsOptions::default()));
     (hub, nodes)
 }
@@ -107,9 +108,9 @@ async fn whatever_depends_on_the_old_placement_is_named() {
     hub.link(1, 2, false);
     assert_refused(&one, true, "node 2 doesn't").await;
     hub.link(1, 2, true);
-    hub.release.lock().level = LEVEL - 1;
+    hub.release.lock().level = Feature::TopicRules.level() - 1;
     assert_refused(&one, true, "feature level").await;
-    hub.release.lock().level = LEVEL;
+    hub.release.lock().level = Feature::TopicRules.level();
     one.change_rule(plant(Some(3)), true).await.unwrap();
 }
 

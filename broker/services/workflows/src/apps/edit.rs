@@ -11,6 +11,7 @@ use fleetline_expression::{Object, Value};
 use fleetline_functions::Functions;
 use fleetline_hub::cluster::RawSetting;
 use fleetline_hub::http::rest::RestError;
+use fleetline_types::Feature;
 use fleetline_workflow::connectors::Connection;
 use fleetline_workflow::project::{self, File, Inputs, Problem, Project};
 use fleetline_workflow::{Bindings, Checked, TriggerKind, check};
@@ -64,10 +65,10 @@ impl<'a> Edit<'a> {
         let turn = apps.editing.lock().await;
         apps.cluster.refresh_settings().await?;
         let level = apps.cluster.devices().feature_level();
-        if level < fleetline_runs::LEVEL {
+        if level < Feature::Workflows.level() {
             return Err(RestError::invalid(format!(
                 "workflows need feature level {}, and this cluster is at level {level}: run `fleetline cluster upgrade`",
-                fleetline_runs::LEVEL
+                Feature::Workflows.level()
             )));
         }
         let stored = apps.cluster.setting(&setting_name(name));

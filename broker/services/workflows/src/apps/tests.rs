@@ -6,6 +6,7 @@ use fleetline_access::LoginError;
 use fleetline_access::route::Query;
 use fleetline_expression::Object;
 use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+use fleetline_types::Feature;
 use fleetline_workflow::project::File;
 
 use super::manifest::{Keys, Manifest};
@@ -30,7 +31,7 @@ pub(crate) async fn deploy(apps: &Apps, app: &str, definitions: &[(&str, &str)])
 
 fn upgraded_hub() -> Arc<MemoryHub> {
     let hub = MemoryHub::new(MemoryOptions::default());
-    hub.raise_level(fleetline_runs::LEVEL);
+    hub.raise_level(Feature::Workflows.level());
     hub
 }
 

@@ -14,7 +14,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::runs::Runs;
 use fleetline_runs::{RunFilter, RunHead, RunId};
 use fleetline_runtime::leader::leading_term;
-use fleetline_types::{Backoff, PartitionId, partition_of_key};
+use fleetline_types::{Backoff, Feature, PartitionId, partition_of_key};
 use fleetline_workflow::{Plan, StepId, TriggerKind};
 use futures::future::join_all;
 use serde::Serialize;
@@ -329,7 +329,7 @@ impl Handle {
     /// The partitions that can hold runs: those of devices and those of MQTT topics.
     pub(super) fn partitions(&self) -> Vec<PartitionId> {
         let devices = self.cluster.devices();
-        if devices.feature_level() < fleetline_runs::LEVEL {
+        if devices.feature_level() < Feature::Workflows.level() {
             return Vec::new();
         }
         let topics = (devices.leaders().borrow().len() as u32).saturating_sub(devices.partitions());
@@ -377,8 +377,8 @@ impl Handle {
         start: StartRequest,
         wait: Duration,
     ) -> Result<Started, EngineError> {
-        if self.cluster.devices().feature_level() < fleetline_runs::LEVEL {
-            let reason = format!("runs need feature level {}; upgrade all nodes", fleetline_runs::LEVEL);
+        if self.cluster.devices().feature_level() < Feature::Workflows.level() {
+            let reason = format!("runs need feature level {}; upgrade all nodes", Feature::Workflows.level());
             return Err(EngineError::Unavailable(reason));
         }
         check_size("the key", start.key.len(), KEY_BYTES_MAX)?;

@@ -8,10 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fleetline_codec::{DecodeError, Reader, Writer};
 use fleetline_state::{KeyKind, StateBatch};
-use fleetline_types::{GroupId, NodeId, PartitionId};
+use fleetline_types::{Feature, GroupId, NodeId, PartitionId};
 
 use super::{ControlState, key_u64, nodes, version};
-use crate::OPERATIONS_LEVEL;
 
 /// The key prefix among the setting rows. The partition follows.
 pub(crate) const FIRST_VOTERS_PREFIX: &[u8] = b"first-voters/";
@@ -42,7 +41,7 @@ impl ControlState {
         voters: BTreeSet<NodeId>,
         out: &mut StateBatch,
     ) {
-        if self.settings.feature_level < OPERATIONS_LEVEL || voters.len() < 2 {
+        if self.settings.feature_level < Feature::FirstVoters.level() || voters.len() < 2 {
             return;
         }
         let mut row = vec![1];

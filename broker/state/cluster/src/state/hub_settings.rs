@@ -5,11 +5,11 @@
 
 use bytes::Bytes;
 use fleetline_state::{KeyKind, StateBatch};
-use fleetline_types::GroupId;
-use fleetline_types::streams::{CATALOG_SETTING, STREAMS_LEVEL};
+use fleetline_types::streams::CATALOG_SETTING;
+use fleetline_types::{Feature, GroupId};
 
 use super::{Applied, ControlState, HUB_PREFIX, HubSetting, encode_hub_setting, refused};
-use crate::command::{HUB_SETTING_BYTES_MAX, LARGE_LEVEL, LARGE_SETTING_BYTES_MAX};
+use crate::command::{HUB_SETTING_BYTES_MAX, LARGE_SETTING_BYTES_MAX};
 use crate::reply::{ControlError, ControlReply};
 
 /// Hub settings at the most: every node holds all of them.
@@ -29,7 +29,7 @@ impl ControlState {
         if current != expected {
             return Err(ControlError::Stale { current, expected });
         }
-        let most = if self.settings.feature_level < LARGE_LEVEL {
+        let most = if self.settings.feature_level < Feature::LargeSettings.level() {
             HUB_SETTING_BYTES_MAX
         } else {
             LARGE_SETTING_BYTES_MAX
@@ -49,7 +49,8 @@ impl ControlState {
                 )));
             }
         }
-        let is_catalog = name == CATALOG_SETTING && self.settings.feature_level >= STREAMS_LEVEL;
+        let is_catalog =
+            name == CATALOG_SETTING && self.settings.feature_level >= Feature::NamedStreams.level();
         if is_catalog {
             self.check_catalog(value)?;
         }

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use fleetline_state::{KeyKind, StateBatch};
 use fleetline_types::streams::{CATALOG_SETTING, StreamCatalog};
-use fleetline_types::{GroupId, PartitionId};
+use fleetline_types::{Feature, GroupId, PartitionId};
 
 use super::{ControlState, refused};
 use crate::reply::ControlError;
@@ -24,7 +24,7 @@ impl ControlState {
 
     /// Refuses a new catalog that would reuse a stream's number or change a stream's partitions.
     pub(super) fn check_catalog(&self, value: &Bytes) -> Result<(), ControlError> {
-        let knows_origins = self.settings.feature_level >= crate::OPERATIONS_LEVEL;
+        let knows_origins = self.settings.feature_level >= Feature::StreamOrigins.level();
         match StreamCatalog::decode(value).filter(|catalog| knows_origins || !catalog.has_origins()) {
             Some(catalog) if catalog.may_follow(&self.streams()) => Ok(()),
             _ => {
@@ -55,7 +55,7 @@ mod tests {
     use fleetline_state::memory::MemState;
     use fleetline_topics::partitioning::PARTITIONS_SETTING;
     use fleetline_types::NodeId;
-    use fleetline_types::streams::{STREAMS_LEVEL, StreamRetention};
+    use fleetline_types::streams::StreamRetention;
 
     use super::*;
     use crate::command::ControlCommand;
@@ -75,7 +75,7 @@ mod tests {
             for command in [bootstrap(3, 3), add("a"), add("b"), add("c")] {
                 hub.apply(&command);
             }
-            hub.state.settings.feature_level = STREAMS_LEVEL;
+            hub.state.settings.feature_level = Feature::NamedStreams.level();
             hub.place();
             hub
         }
@@ -118,7 +118,7 @@ mod tests {
         let (mut hub, mut catalog) = (Hub::new(), StreamCatalog::default());
         catalog.begin_origin(7);
         assert!(!hub.put(&catalog));
-        hub.state.settings.feature_level = crate::OPERATIONS_LEVEL;
+        hub.state.settings.feature_level = Feature::StreamOrigins.level();
         assert!(hub.put(&catalog));
     }
 
@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn a_stream_that_is_deleted_during_its_creation_leaves_no_first_voters() {
         let mut hub = Hub::new();
-        hub.state.settings.feature_level = crate::OPERATIONS_LEVEL;
+        hub.state.settings.feature_level = Feature::StreamOrigins.level();
         let mut catalog = with_stream(1);
         assert!(hub.put(&catalog));
         let (partition, replicas) = (PartitionId::of_stream(0, 0), vec![NodeId(1), NodeId(2), NodeId(3)]);

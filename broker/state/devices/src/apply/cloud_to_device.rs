@@ -11,7 +11,7 @@
 //! before the next delivery. A session that is closed takes its token back.
 
 use fleetline_state::{KeyKind, StateBatch, StateError};
-use fleetline_types::{mutant, situation};
+use fleetline_types::{Feature, mutant, situation};
 
 use super::Applied;
 use crate::command::{DeviceReply, LockCommand, NoteDelivery, SendCommand, Settle, SettleCommand};
@@ -20,14 +20,11 @@ use crate::error::DeviceError;
 use crate::rows::{CommandRow, DeviceKey, Outcome, QueueRow};
 use crate::state::DeviceState;
 
-/// The feature level from which commands see all messages of a queue that exceeds its limit.
-const LONG_QUEUES_LEVEL: u32 = 4;
-
 impl DeviceState {
     /// How many messages at the front of a queue a command sees. A recovery can leave more than the limit. Release 0.3.0 sees
     /// those only as they move up, and replicas must agree with it. No other replica applies the entries of a recovery.
     pub(super) fn queue_window(&self) -> usize {
-        if self.level >= LONG_QUEUES_LEVEL || self.lost.any() {
+        if self.level >= Feature::LongQueues.level() || self.lost.any() {
             usize::MAX
         } else {
             self.limits.queue_max as usize
@@ -192,7 +189,7 @@ impl DeviceState {
         epoch: u64,
         out: &mut StateBatch,
     ) -> Result<(), StateError> {
-        if self.level < NoteDelivery::LEVEL || self.queue(key)?.count == 0 {
+        if self.level < Feature::DeliveryCounts.level() || self.queue(key)?.count == 0 {
             return Ok(());
         }
         let first = self.scan::<CommandRow>(KeyKind::Command, &key.numbered_prefix(), 1)?.pop();
@@ -211,7 +208,7 @@ impl DeviceState {
         locked_until_ms: u64,
         out: &mut StateBatch,
     ) -> Result<Option<CommandRow>, StateError> {
-        if self.level >= NoteDelivery::LEVEL {
+        if self.level >= Feature::DeliveryCounts.level() {
             row.deliveries = row.deliveries.saturating_add(u32::from(!row.lock_token.is_empty()));
             if row.deliveries >= self.limits.deliveries_max {
                 self.dead_letter(key, &row, out)?;

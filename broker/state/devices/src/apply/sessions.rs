@@ -3,11 +3,11 @@
 use fleetline_iothub::bag::{Bag, SystemProperty, parse_into};
 use fleetline_state::{KeyKind, StateBatch, StateError};
 use fleetline_twins::PropertyNames;
-use fleetline_types::{mutant, situation};
+use fleetline_types::{Feature, mutant, situation};
 
 use super::Applied;
 use super::events::system;
-use super::twins::{EXACT_TWINS_LEVEL, section};
+use super::twins::section;
 use crate::command::{CloseSession, DeviceReply, OpenSession, SessionOpened, Subscribe};
 use crate::effect::{Effect, Wake};
 use crate::endpoints;
@@ -60,7 +60,7 @@ impl DeviceState {
             self.put_twin(key, Some(&twin), Some(&announced), out)?;
         }
         self.emit_connection(key, "deviceConnected", out);
-        let names = if self.level >= EXACT_TWINS_LEVEL {
+        let names = if self.level >= Feature::ExactTwins.level() {
             PropertyNames::of(&desired.document)
         } else {
             PropertyNames::default()

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use fleetline_iothub::model::twin_etag;
 use fleetline_state::{KeyKind, StateBatch, StateError};
 use fleetline_twins::{Section, TwinError, add_removals, merge_tags, parse_patch, replace_tags};
-use fleetline_types::mutant;
+use fleetline_types::{Feature, mutant};
 use serde_json::{Map, Value, json};
 
 use super::Applied;
@@ -14,10 +14,6 @@ use crate::effect::{Effect, Wake};
 use crate::error::DeviceError;
 use crate::rows::{DesiredChange, DeviceKey, TwinRow};
 use crate::state::{DeviceState, Fail, missing};
-
-/// From this feature level on, the patch of a replacement has its removals, a new session gets the names of the desired
-/// properties, and reported changes count in the twin's version.
-pub(super) const EXACT_TWINS_LEVEL: u32 = 4;
 
 impl DeviceState {
     pub(super) fn patch_twin(&mut self, patch: &PatchTwin, out: &mut StateBatch) -> Applied {
@@ -44,8 +40,8 @@ impl DeviceState {
         let mut changes = Map::new();
         if !patch.desired.is_empty() {
             let mut section = section(&twin.desired)?;
-            let replaced =
-                (patch.replace && self.level >= EXACT_TWINS_LEVEL).then(|| section.document.clone());
+            let replaced = (patch.replace && self.level >= Feature::ExactTwins.level())
+                .then(|| section.document.clone());
             self.change_desired(&mut section, &patch.desired, patch.replace)?;
             twin.desired = section.encode().into();
             let mut change = own_members(&patch.desired)?;
@@ -115,7 +111,7 @@ impl DeviceState {
         let limits = self.limits.reported;
         let change = parse_patch(patch, &limits).map_err(refused)?;
         section.merge(&change, self.now, &limits, false).map_err(refused)?;
-        let reports = old.reports + u64::from(self.level >= EXACT_TWINS_LEVEL);
+        let reports = old.reports + u64::from(self.level >= Feature::ExactTwins.level());
         let twin = TwinRow { reported: section.encode().into(), reports, ..old.clone() };
         let reported = with_metadata(&own_members(patch)?, &section);
         let body = json!({ "version": twin.shown_version(), "properties": { "reported": reported } });

@@ -12,8 +12,6 @@ use crate::error::{DeviceError, at_most};
 use crate::limits::DeviceLimits;
 use crate::rows::{DeviceKey, JobResultRow};
 
-/// The first feature level with fleet management.
-pub const FLEET_LEVEL: u32 = 3;
 /// Bytes of a method's answer in a job result.
 pub const JOB_PAYLOAD_MAX: usize = 4096;
 /// Assignments of one twin.

@@ -2,7 +2,7 @@
 
 use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;
-use fleetline_types::LogIndex;
+use fleetline_types::{Feature, LogIndex};
 
 use crate::integration::kit::*;
 
@@ -64,7 +64,7 @@ fn a_dropped_change_is_named() {
 #[test]
 fn a_dropped_delivery_note_names_its_device() {
     let mut hub = Hub::with(&["d"]);
-    hub.state.set_level(NoteDelivery::LEVEL);
+    hub.state.set_level(Feature::DeliveryCounts.level());
     lose_a_change(&mut hub);
     let note = NoteDelivery { key: d(), epoch: 1, sequence: 1, session_ended: false };
     assert!(hub.apply(Op::NoteDelivery(note)).error.is_some());
@@ -152,7 +152,7 @@ fn a_change_that_omits_status_and_credentials_disables_only_a_deleted_identity()
     ];
     for (condition, is_disabled) in cases {
         let mut hub = Hub::new();
-        hub.state.set_level(IDENTITIES_LEVEL);
+        hub.state.set_level(Feature::UniqueEtags.level());
         let by_ca = AuthRow { kind: AuthKind::CertificateAuthority as i32, ..AuthRow::default() };
         hub.ok(put_spec(d(), DeviceSpec { auth: by_ca, ..DeviceSpec::default() }, Condition::absent()));
         lose_a_change(&mut hub);

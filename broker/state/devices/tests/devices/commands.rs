@@ -4,6 +4,7 @@ use bytes::Bytes;
 use fleetline_devices::limits::{COMMAND_MAX, COMMAND_TTL_MS, COMMAND_TTL_MS_MAX, DELIVERIES_MAX, QUEUE_MAX};
 use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;
+use fleetline_types::Feature;
 
 use crate::integration::kit::*;
 
@@ -376,7 +377,7 @@ fn a_long_queue_is_seen_completely_only_from_level_4() {
 
 fn at_level_4(messages: &[&str]) -> (Hub, Vec<u64>) {
     let mut hub = Hub::with(&["d"]);
-    hub.state.set_level(NoteDelivery::LEVEL);
+    hub.state.set_level(Feature::DeliveryCounts.level());
     let sequences =
         messages.iter().map(|text| hub.ok(send(&d(), command(text))).command.unwrap().sequence).collect();
     (hub, sequences)

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_state::{KeyKind, StateBatch, StateOp};
-use fleetline_types::LogId;
+use fleetline_types::{Feature, LogId};
 use serde_json::{Value, json};
 
 use crate::integration::kit::*;
@@ -84,7 +84,7 @@ fn a_declared_index_is_used_only_once_it_is_complete() {
     hub.ok(set_indexes(&[FIRMWARE]));
     assert_eq!(hub.query().indexes().unwrap(), building, "the same list doesn't restart the build");
     assert!(building.declares(&[index_path(FIRMWARE)]) && !building.declares(&[]));
-    hub.state = load_at(&hub.store, FLEET_LEVEL);
+    hub.state = load_at(&hub.store, Feature::Fleet.level());
     assert_eq!([reindex(&mut hub, 2), reindex(&mut hub, 2), reindex(&mut hub, 2)], [1, 0, 0]);
     assert_eq!([1, 2].map(|version| hub.lookup(FIRMWARE, &json!(version)).unwrap()), ["b c", "a d"]);
 
@@ -104,7 +104,7 @@ fn twins_from_before_level_3_are_indexed_by_a_build() {
     assert!(hub.store.rows().iter().all(|(row, _)| row.kind < KeyKind::Index));
     let text = hub.refused(Op::Reindex(Reindex::default()), ErrorCode::ArgumentInvalid);
     assert!(text.contains("`fleetline cluster upgrade finish`"), "{text}");
-    hub.state.set_level(FLEET_LEVEL);
+    hub.state.set_level(Feature::Fleet.level());
     assert_eq!((reindex(&mut hub, 3), hub.lookup("tags.site", &json!("x"))), (1, None));
     assert_eq!(reindex(&mut hub, 3), 0);
     assert_eq!(hub.lookup("tags.site", &json!("x")).unwrap(), "a c");

@@ -7,7 +7,7 @@ use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, RowKey, StateBatch, StateStore};
-use fleetline_types::{LogId, PartitionId};
+use fleetline_types::{Feature, LogId, PartitionId};
 use prost::Message;
 use serde_json::Value;
 
@@ -46,7 +46,7 @@ impl Hub {
     /// A new partition at feature level 3, with these devices.
     pub(crate) fn for_fleet(devices: &[&str]) -> Hub {
         let mut hub = Hub::with(devices);
-        hub.state.set_level(FLEET_LEVEL);
+        hub.state.set_level(Feature::Fleet.level());
         hub.ok(Op::Reindex(Reindex::default()));
         hub
     }

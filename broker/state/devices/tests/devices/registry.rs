@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;
+use fleetline_types::Feature;
 use serde_json::json;
 
 use crate::integration::kit::*;
@@ -371,12 +372,12 @@ fn create_all(hub: &mut Hub) -> [u64; 3] {
 fn a_successor_has_no_etag_of_a_deleted_identity() {
     for created_again_ms in [START + 5, START, START - 60_000] {
         let mut hub = Hub::new();
-        hub.state.set_level(IDENTITIES_LEVEL);
+        hub.state.set_level(Feature::UniqueEtags.level());
         let old = create_all(&mut hub);
         let changed = hub.ok(put(m(), Condition::any()));
         assert!(!changed.created);
         hub.ok(delete(d(), Condition::any()));
-        hub.state = load_at(&hub.store, IDENTITIES_LEVEL);
+        hub.state = load_at(&hub.store, Feature::UniqueEtags.level());
         hub.now = created_again_ms;
         let highest = changed.device.unwrap().etag;
         assert!(create_all(&mut hub).iter().all(|etag| *etag > highest));
@@ -390,7 +391,7 @@ fn a_successor_has_no_etag_of_a_deleted_identity() {
 fn a_later_history_issues_other_etags() {
     let [lost, restored] = [START, START + 1].map(|now| {
         let mut hub = Hub::new();
-        hub.state.set_level(IDENTITIES_LEVEL);
+        hub.state.set_level(Feature::UniqueEtags.level());
         hub.now = now;
         create_all(&mut hub)[0]
     });
@@ -400,7 +401,7 @@ fn a_later_history_issues_other_etags() {
 #[test]
 fn a_revocation_of_a_lost_successor_is_kept() {
     let mut hub = Hub::new();
-    hub.state.set_level(IDENTITIES_LEVEL);
+    hub.state.set_level(Feature::UniqueEtags.level());
     let etag = create_all(&mut hub)[0];
     let of_successor = Condition::tag(etag + 5_000_000);
     hub.refused(delete(d(), of_successor.clone()), ErrorCode::PreconditionFailed);

@@ -6,7 +6,7 @@ use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
 use fleetline_devices::*;
 use fleetline_state::memory::MemState;
 use fleetline_state::{StateBatch, StateStore};
-use fleetline_types::LogId;
+use fleetline_types::{Feature, LogId};
 use proptest::prelude::*;
 
 use crate::integration::fleet_steps::fleet_step;
@@ -147,6 +147,6 @@ proptest! {
 
     #[test]
     fn agree_at_level_3(steps in furnished(fleet_step(), 60), rounds in prop::collection::vec(any::<u8>(), 76)) {
-        run(FLEET_LEVEL, &steps, &rounds);
+        run(Feature::Fleet.level(), &steps, &rounds);
     }
 }

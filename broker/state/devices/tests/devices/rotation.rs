@@ -3,6 +3,7 @@
 use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::sas::{SasKey, generate_token};
+use fleetline_types::Feature;
 
 use crate::integration::kit::*;
 
@@ -27,7 +28,7 @@ fn set(hub: &mut Hub, key: &DeviceKey, auth: AuthRow) {
 
 fn hub_with(auth: AuthRow) -> Hub {
     let mut hub = Hub::new();
-    hub.state.set_level(IDENTITIES_LEVEL);
+    hub.state.set_level(Feature::UniqueEtags.level());
     set(&mut hub, &d(), auth);
     hub
 }

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;
+use fleetline_types::Feature;
 
 use crate::integration::kit::*;
 
@@ -111,7 +112,7 @@ fn closing_the_session_of_a_lost_node_fences_its_connection() {
     let lost = Op::CloseSession(CloseSession { key: d(), epoch, fence: true, ..CloseSession::default() });
     assert!(hub.apply(lost.clone()).error.is_some(), "release 0.3.0 doesn't know the field");
 
-    hub.state.set_level(CloseSession::FENCE_LEVEL);
+    hub.state.set_level(Feature::SessionFences.level());
     hub.ok(lost);
     let wake = Effect::Wake { place: place(1, 1), key: d(), epoch, wake: Wake::Fenced };
     assert!(hub.effects.contains(&wake), "{:?}", hub.effects);

@@ -8,7 +8,7 @@ use fleetline_state::StateStore;
 use fleetline_state::memory::MemState;
 use fleetline_streams::{StreamCommand, StreamLimits};
 use fleetline_topics::message::{Outgoing, property};
-use fleetline_types::{GroupId, TimestampMs};
+use fleetline_types::{Feature, GroupId, TimestampMs};
 use prost::Message as _;
 
 use super::*;
@@ -41,7 +41,7 @@ impl Replica {
 
     fn small(messages: u64, bytes: u64) -> Replica {
         let devices = |level| DeviceLimits { documents_max: DOCUMENTS_MAX, ..DeviceLimits::at(level) };
-        let mut replica = Replica::at(LEVEL, devices);
+        let mut replica = Replica::at(Feature::TopicQuotas.level(), devices);
         replica.upkeep(RetainedLimits { messages, bytes }, 0);
         replica
     }
@@ -213,7 +213,7 @@ fn older_documents_are_counted_alike_on_all_replicas() {
         replica.once("1", true);
         replica.end_round();
         assert!(replica.names(fleetline_topics::quota::QUOTA).is_empty(), "level 2 has no new form");
-        replica.raise(LEVEL);
+        replica.raise(Feature::TopicQuotas.level());
         for step in 0..3 {
             for number in (step..2 * STEP + 200).step_by(37) {
                 replica.retain(&topic(number), if number % 2 == 0 { "" } else { "a newer one" });
@@ -233,7 +233,7 @@ fn older_documents_are_counted_alike_on_all_replicas() {
 
 #[test]
 fn a_recovery_continues_after_a_lost_raise_of_the_level() {
-    let mut replica = Replica::at(LEVEL - 1, DeviceLimits::at);
+    let mut replica = Replica::at(Feature::TopicQuotas.level() - 1, DeviceLimits::at);
     let upkeep = Upkeep { limits: RetainedLimits { messages: 1, bytes: 1 }, now_ms: 0 };
     let command = Command { head: upkeep.encode(), body: Bytes::new() };
     let apply = |machine: &mut PartitionMachine| {

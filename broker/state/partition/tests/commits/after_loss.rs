@@ -2,7 +2,7 @@
 
 use fleetline_devices::{DeleteDevice, DeviceCommand, DeviceKey, DeviceReply, GuardedAppend, PutDevice};
 use fleetline_streams::StreamQuery;
-use fleetline_types::ProducerId;
+use fleetline_types::{Feature, ProducerId};
 
 use super::*;
 
@@ -97,5 +97,5 @@ fn an_entry_restores_the_level_that_a_lost_change_has_raised() {
     let mut world = World::new();
     world.lose(false);
     world.change(Op::Reindex(fleetline_devices::Reindex { twins: 1 }));
-    assert_eq!(world.rows().level().unwrap(), fleetline_devices::FLEET_LEVEL);
+    assert_eq!(world.rows().level().unwrap(), Feature::Fleet.level());
 }

@@ -5,11 +5,11 @@ use fleetline_devices::{DeviceCommand, DeviceKey, PatchTwin, PutDevice, SendComm
 use fleetline_native::HubError;
 use fleetline_partition::{PartitionRenewal, renew_numbers, run_entry, run_result};
 use fleetline_runs::{
-    AskJournal, Committed, CursorMove, LEVEL, Question, RunAnswer, RunCommit, RunHead, RunId, RunQuery, Turn,
+    AskJournal, Committed, CursorMove, Question, RunAnswer, RunCommit, RunHead, RunId, RunQuery, Turn,
     check_rows,
 };
 use fleetline_streams::after_restore::Shift;
-use fleetline_types::{GroupId, Term};
+use fleetline_types::{Feature, GroupId, Term};
 
 use super::*;
 
@@ -19,7 +19,7 @@ impl World {
     /// A partition with the device `d`. An engine has claimed it, and the checkpoints `g` and `h`.
     fn with_engine() -> World {
         let mut world = World::new();
-        world.stream(&StreamCommand::RaiseLevel { to: LEVEL }, Bytes::new());
+        world.stream(&StreamCommand::RaiseLevel { to: Feature::Workflows.level() }, Bytes::new());
         for group in ["g", "h"] {
             world.stream(
                 &StreamCommand::Claim { group: group.into(), member: MemberId(1), epoch: TERM },
@@ -39,7 +39,7 @@ impl World {
     }
 
     fn commit_runs(&mut self, commit: &RunCommit) -> Result<Committed, HubError> {
-        let Command { head, body } = run_entry(commit, LEVEL, 9)?;
+        let Command { head, body } = run_entry(commit, Feature::Workflows.level(), 9)?;
         let before = self.store.rows();
         let result = run_result(commit, &self.apply(head, body));
         if !result.as_ref().is_ok_and(|committed| !committed.duplicate) {

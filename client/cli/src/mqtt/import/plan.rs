@@ -4,7 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use fleetline_acl::{CLIENT_BYTES_MAX, LEVEL, Rules, hash, needs_level};
+use fleetline_acl::{CLIENT_BYTES_MAX, Rules, hash, needs_level};
+use fleetline_types::Feature;
 use serde_json::Value;
 
 use super::super::stored::{Client, new_password};
@@ -65,7 +66,7 @@ pub(super) fn make(
         client.by_authority |= args.by_authority && user.secret == Secret::Missing;
         let write = write(user, &client, before, report)?;
         let has_new_hash = matches!(&user.secret, Secret::Hash(text) if hash::needs_level(text));
-        if level < LEVEL && (has_new_hash || client.rules.denies()) {
+        if level < Feature::MqttAccessRules.level() && (has_new_hash || client.rules.denies()) {
             report.error(
                 "the hub",
                 needs_level("deny rules, and hashes other than $7$ and EMQX's SHA,", level),
@@ -146,7 +147,7 @@ fn anonymous(acl: &Acl, args: &ImportArgs, level: u32, report: &mut Report) -> O
         }
         return None;
     }
-    if level < LEVEL {
+    if level < Feature::MqttAccessRules.level() {
         report.error("the hub", needs_level("anonymous clients", level));
         return None;
     }

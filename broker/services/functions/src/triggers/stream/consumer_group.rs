@@ -24,14 +24,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use fleetline_hub::stream::HubError;
-use fleetline_types::{MemberId, Offset, PartitionId};
+use fleetline_types::{Feature, MemberId, Offset, PartitionId};
 
 use super::StreamFunction;
 use crate::config::spec::{FunctionSpec, Trigger};
 use crate::ids::sha256_hex;
 
-/// The feature level from which on functions have private groups.
-pub(crate) const PRIVATE_GROUPS_LEVEL: u32 = 3;
 /// What the client names of functions' members begin with.
 pub(super) const MEMBER_PREFIX: &str = "functions@";
 /// A longer plain name is hashed, so that the private name stays within the 256 bytes of a group name.
@@ -98,9 +96,11 @@ impl StreamFunction {
         let release = self.core.hub.metadata().release;
         let this = self.core.cluster.node();
         // Functions that share a group are losing records, so they don't wait for the feature level to rise.
-        let all_upgraded =
-            release.known.iter().all(|(node, level)| *node == this || *level >= PRIVATE_GROUPS_LEVEL);
-        release.level >= PRIVATE_GROUPS_LEVEL || is_shared && all_upgraded
+        let all_upgraded = release
+            .known
+            .iter()
+            .all(|(node, level)| *node == this || *level >= Feature::PrivateFunctionGroups.level());
+        release.level >= Feature::PrivateFunctionGroups.level() || is_shared && all_upgraded
     }
 
     /// Whether a run that has just claimed `partition` must give it up, because the function has left this group.

@@ -11,9 +11,6 @@ use std::time::Duration;
 
 use crate::state::ControlState;
 
-/// The first feature level with maintenance mode and a changeable replication factor.
-pub const OPERATIONS_LEVEL: u32 = 4;
-
 impl ControlState {
     /// The highest feature level that all nodes know; the cluster's own when there are none.
     pub fn level_known_by_all(&self) -> u32 {

@@ -1,0 +1,6 @@
+//! Names that earlier releases have published, for programs that were written against them.
+
+use crate::Feature;
+
+/// The level of [`Feature::NamedStreams`].
+pub const STREAMS_LEVEL: u32 = Feature::NamedStreams.level();

@@ -1,0 +1,179 @@
+//! The feature levels, and the [`Feature`]s that each level adds.
+//!
+//! A cluster uses a feature only when all its nodes know it, so that the previous release can read everything until the level
+//! rises. Write `level >= Feature::Routes.level()`, and never compare a level with a number.
+//!
+//! Invariant: the level of a released feature never changes, because replicas must apply old entries in the same way.
+//!
+//! Not here: when a cluster's level rises (`level_rise` in `fleetline-cluster`), and how a partition follows it (`level` in
+//! `fleetline-partition`).
+
+/// The highest feature level that this release knows. Level 1 is that of release 0.1.0, level 2 that of 0.2.0, and
+/// level 3 that of 0.3.0.
+pub const FEATURE_LEVEL: u32 = 4;
+
+/// A stored form, a message between nodes or a rule of apply that earlier releases don't know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Feature {
+    // Level 2
+    /// Nodes can be backed up.
+    Backups,
+    /// Partitions forget the fences of ended sessions.
+    ForgottenFences,
+    /// Each node connects to every member.
+    FullMesh,
+    /// Nodes report their health issues.
+    HealthReports,
+    /// Hub settings of more than the original size limit, which have their own kind of command.
+    LargeSettings,
+    /// MQTT topics and their partitions.
+    Topics,
+
+    // Level 3
+    /// An MQTT bridge stores the filters that it has subscribed to.
+    BridgeFilters,
+    /// Partitions store the orchestrations of Durable Functions.
+    DurableFunctions,
+    /// A trim may remove the newest batch too, and leave the stream empty.
+    EmptyTrim,
+    /// The hub setting with the options for Event Hubs.
+    EventHubsOptions,
+    /// Bindings of functions for external services.
+    ExternalBindings,
+    /// Fleet management, with its indexes, queries, jobs and guarded changes.
+    Fleet,
+    /// Function apps as zip files, in a wrapping directory, or as large archives.
+    FunctionArchives,
+    /// The entry that appends records only if its conditions hold.
+    GuardedAppend,
+    /// Hub files can be applied.
+    HubFile,
+    /// A new hub draws an origin, and a hub records its last backup.
+    HubOrigin,
+    /// Kafka clients and their consumer groups.
+    Kafka,
+    /// Large MQTT messages and wills.
+    LargeMqttMessages,
+    /// A function app may use Java, C# or a custom handler.
+    MoreWorkerLanguages,
+    /// Deny rules, anonymous MQTT clients and all formats of password hashes.
+    MqttAccessRules,
+    /// The hub setting with the options of the MQTT broker.
+    MqttOptions,
+    /// Further state in the documents of MQTT sessions and shared subscriptions, such as parked topics.
+    MqttSessionState,
+    /// Named streams, and policies that are restricted to streams.
+    NamedStreams,
+    /// Each function has its own consumer group.
+    PrivateFunctionGroups,
+    /// Enrollments, registrations, issuers and linked hubs.
+    Provisioning,
+    /// Message routes.
+    Routes,
+    /// Gateways send the requests of device sessions to leaders in batches.
+    SessionBatches,
+    /// SignalR hubs with app servers.
+    SignalrDefaultMode,
+    /// The signed URL of an upload has the version of the device's credentials.
+    SignedUrlVersions,
+    /// The documents of topic partitions are counted separately for each kind.
+    TopicQuotas,
+    /// Rules that assign MQTT topics to partitions.
+    TopicRules,
+    /// Workflow apps and their runs.
+    Workflows,
+
+    // Level 4
+    /// The audit log is replicated.
+    AuditReplication,
+    /// The command that notes the delivery of a cloud-to-device message. An expired lock counts as a delivery too.
+    DeliveryCounts,
+    /// Entries of the control group have a time.
+    EntryTimes,
+    /// A replacement's patch has its removals, a new session gets the desired names, and reports count in the twin's version.
+    ExactTwins,
+    /// A function app records which named streams its triggers first read.
+    FirstStreams,
+    /// The control group records the voters with which a new partition starts.
+    FirstVoters,
+    /// Unused consumer groups can expire.
+    GroupExpiry,
+    /// Commands see all cloud-to-device messages of a queue that exceeds its limit.
+    LongQueues,
+    /// Maintenance mode, pinned leaders, and the reports of a node's condition.
+    MaintenanceMode,
+    /// The replication factor can be changed, and a removal keeps an even number of copies.
+    ReplicationFactor,
+    /// The hub's own consumer groups are counted separately.
+    SeparateGroupRoom,
+    /// Closing a session can leave a fence.
+    SessionFences,
+    /// Nodes grant leases on the settings.
+    SettingsLease,
+    /// All receivers of file notifications respect the locks in one document.
+    SharedNotificationLocks,
+    /// The hub records which restore or recovery has issued each stream number.
+    StreamOrigins,
+    /// ETags of identities never repeat, sessions record their credential, and an update can leave fields unchanged.
+    UniqueEtags,
+    /// Documents record the open uploads, and where uploaded files are.
+    UploadDocuments,
+}
+
+impl Feature {
+    /// The first feature level with this feature.
+    pub const fn level(self) -> u32 {
+        match self {
+            Feature::Backups
+            | Feature::ForgottenFences
+            | Feature::FullMesh
+            | Feature::HealthReports
+            | Feature::LargeSettings
+            | Feature::Topics => 2,
+            Feature::BridgeFilters
+            | Feature::DurableFunctions
+            | Feature::EmptyTrim
+            | Feature::EventHubsOptions
+            | Feature::ExternalBindings
+            | Feature::Fleet
+            | Feature::FunctionArchives
+            | Feature::GuardedAppend
+            | Feature::HubFile
+            | Feature::HubOrigin
+            | Feature::Kafka
+            | Feature::LargeMqttMessages
+            | Feature::MoreWorkerLanguages
+            | Feature::MqttAccessRules
+            | Feature::MqttOptions
+            | Feature::MqttSessionState
+            | Feature::NamedStreams
+            | Feature::PrivateFunctionGroups
+            | Feature::Provisioning
+            | Feature::Routes
+            | Feature::SessionBatches
+            | Feature::SignalrDefaultMode
+            | Feature::SignedUrlVersions
+            | Feature::TopicQuotas
+            | Feature::TopicRules
+            | Feature::Workflows => 3,
+            Feature::AuditReplication
+            | Feature::DeliveryCounts
+            | Feature::EntryTimes
+            | Feature::ExactTwins
+            | Feature::FirstStreams
+            | Feature::FirstVoters
+            | Feature::GroupExpiry
+            | Feature::LongQueues
+            | Feature::MaintenanceMode
+            | Feature::ReplicationFactor
+            | Feature::SeparateGroupRoom
+            | Feature::SessionFences
+            | Feature::SettingsLease
+            | Feature::SharedNotificationLocks
+            | Feature::StreamOrigins
+            | Feature::UniqueEtags
+            | Feature::UploadDocuments => 4,
+        }
+    }
+}
