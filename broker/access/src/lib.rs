@@ -30,6 +30,7 @@ pub mod oidc;
 pub mod peer;
 pub mod policy;
 mod principal;
+mod query;
 pub mod revocation;
 pub mod route;
 pub mod settings;

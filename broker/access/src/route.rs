@@ -13,8 +13,6 @@
 //!
 //! One trailing slash is ignored.
 
-use std::borrow::Cow;
-
 use fleetline_iothub::names::{check_device_id, check_module_id};
 use fleetline_types::percent;
 use thiserror::Error;
@@ -22,6 +20,7 @@ use thiserror::Error;
 use crate::action::Action;
 use crate::audit::Kind;
 use crate::principal::Resource;
+pub use crate::query::{InvalidParameter, Query};
 
 /// The method of a route that accepts every method.
 pub const ANY_METHOD: &str = "any";
@@ -263,29 +262,6 @@ pub fn find<H>(
     Err(error)
 }
 
-/// The decoded parameters of a query string.
-///
-/// A `+` stays a plus sign: the Azure SDKs write `%20` for a space, and signatures and topic filters contain plus signs.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Query(Vec<(String, String)>);
-
-impl Query {
-    /// Parses `a=b&c`. A part with an invalid percent escape is kept as it is.
-    pub fn parse(text: &str) -> Query {
-        let decode = |part: &str| percent::decode(part).map_or_else(|_| part.to_owned(), Cow::into_owned);
-        let pair = |part: &str| {
-            let (name, value) = part.split_once('=').unwrap_or((part, ""));
-            (decode(name), decode(value))
-        };
-        Query(text.split('&').filter(|part| !part.is_empty()).map(pair).collect())
-    }
-
-    /// The first value of a name, in any case.
-    pub fn get(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(found, _)| found.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -349,12 +325,5 @@ mod tests {
             let found = found(method, path).unwrap();
             assert_eq!(found.route.resource(&found.params), expected, "{path}");
         }
-    }
-
-    #[test]
-    fn queries() {
-        let query = Query::parse("api-version=2021-04-12&reject&TOP=%31&&x=a=b+&api-version=2");
-        let values = ["API-version", "reject", "top", "x", "none"].map(|name| query.get(name));
-        assert_eq!(values, [Some("2021-04-12"), Some(""), Some("1"), Some("a=b+"), None]);
     }
 }

@@ -1,7 +1,11 @@
-//! The interface between the HTTP front end and the services that answer requests at their own paths.
+//! The HTTP layer that the front end and all services share: one request type, one error type and one dispatcher.
 
+pub mod body;
+pub mod dispatch;
+mod error;
 pub mod mount;
 pub mod range;
 pub mod reply;
+mod request;
 pub mod reserved_paths;
 pub mod rest;

@@ -14,7 +14,7 @@
 //! | [`named_streams`] | finding, creating and deleting named streams |
 //! | [`devices`] | [`devices::hub::DeviceHub`]: the leaders of devices. Also open connections, rate limits and the ingest |
 //! | [`cluster`] | [`cluster::Cluster`]: stored settings, and calls between the services of nodes |
-//! | [`http`](mod@http) | [`http::mount::HttpMount`]: how a service answers HTTP requests |
+//! | [`http`](mod@http) | the request type, the error type and the dispatcher for HTTP, and [`http::mount::HttpMount`] for services |
 //! | [`provisioning`] | [`provisioning::Registrar`]: how front ends register devices |
 //! | [`visible`], [`grid`] | which records readers see, and the hub's events in Event Grid's schema |
 //! | [`search`] | queries across partitions |

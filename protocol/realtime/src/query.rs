@@ -3,30 +3,9 @@
 //! A query is a form: `+` stands for a space in it, in a path it stands for itself. A broken escape is kept
 //! as it is, as browsers and ASP.NET Core do.
 
-use std::borrow::Cow;
-
 use fleetline_types::percent;
-pub(crate) use fleetline_types::percent::encode_into;
-
-/// Names and values of a query without its `?`, decoded.
-pub fn pairs(raw: &str) -> impl Iterator<Item = (Cow<'_, str>, Cow<'_, str>)> {
-    raw.split('&').filter(|part| !part.is_empty()).map(|part| {
-        let (name, value) = part.split_once('=').unwrap_or((part, ""));
-        (decode_form(name), decode_form(value))
-    })
-}
-
-fn decode_form(text: &str) -> Cow<'_, str> {
-    if text.contains('+') { decode(&text.replace('+', " ")).into_owned().into() } else { decode(text) }
-}
-
-/// Decodes escapes. Bytes that aren't UTF-8 become U+FFFD.
-pub(crate) fn decode(text: &str) -> Cow<'_, str> {
-    match percent::decode_lenient(text) {
-        Cow::Borrowed(_) => Cow::Borrowed(text),
-        Cow::Owned(bytes) => String::from_utf8_lossy(&bytes).into_owned().into(),
-    }
-}
+pub(crate) use fleetline_types::percent::{decode_lossy as decode, encode_into};
+pub use fleetline_types::query_string::pairs;
 
 /// The path with needless escapes decoded and the others in capitals, so that two ways to write one path
 /// are equal, and `%2F` stays apart from `/` (RFC 3986 §6.2.2).
@@ -53,13 +32,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    #[test]
-    fn pairs_are_decoded_once() {
-        let found: Vec<_> = pairs("a=1&b&&c=x+y%2B&%61=%2561&d==").collect();
-        let found: Vec<_> = found.iter().map(|(name, value)| (&**name, &**value)).collect();
-        assert_eq!(found, [("a", "1"), ("b", ""), ("c", "x y+"), ("a", "%61"), ("d", "=")]);
-    }
 
     #[test]
     fn broken_escapes_stay() {

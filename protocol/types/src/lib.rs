@@ -13,6 +13,7 @@ mod feature_level;
 mod ids;
 pub mod key_hash;
 pub mod percent;
+pub mod query_string;
 mod secret_debug;
 pub mod streams;
 mod time;

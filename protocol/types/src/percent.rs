@@ -1,6 +1,6 @@
 //! Percent encoding: paths and queries of URLs, tokens, user names, property bags.
 //!
-//! A literal `+` stays a `+`, so a caller that reads form data replaces it first. Decoding is done once, and borrows
+//! A literal `+` stays a `+`, and [`crate::query_string`] reads form data. Decoding is done once, and borrows
 //! when there is nothing to decode. Encoding escapes everything but the unreserved characters of RFC 3986 §2.3, with
 //! upper-case digits, so the result contains no separator.
 
@@ -48,6 +48,12 @@ pub fn decode(text: &str) -> Result<Cow<'_, str>, PercentError> {
 /// Decodes to bytes. A `%` that starts no valid escape is kept, as in browsers and ASP.NET Core.
 pub fn decode_lenient(text: &str) -> Cow<'_, [u8]> {
     decoded(text, |_| {}).map_or(Cow::Borrowed(text.as_bytes()), Cow::Owned)
+}
+
+/// Like [`decode_lenient`], to text. Bytes that aren't UTF-8 become U+FFFD.
+pub fn decode_lossy(text: &str) -> Cow<'_, str> {
+    decoded(text, |_| {})
+        .map_or(Cow::Borrowed(text), |bytes| String::from_utf8_lossy(&bytes).into_owned().into())
 }
 
 /// The byte that the two digits after a `%` encode.

@@ -3,19 +3,19 @@
 use fleetline_access::decision::Denied;
 use fleetline_access::http_request::token;
 use fleetline_access::login::{authenticate_service, device_login};
-use fleetline_access::route::Route;
 use fleetline_access::{Action, LoginError, Principal, Resource};
 use fleetline_devices::{DeviceAnswer, DeviceKey, Request, Verified, Verify};
 use fleetline_hub::devices::hub::answered;
 use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::PeerInfo;
+use fleetline_hub::http::rest::RestError;
 use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::sas::SasToken;
 
 use crate::call::Call;
-use crate::errors::HttpError;
+use crate::errors;
 use crate::refusal_log;
 
 fn count_refusal(reason: &'static str) {
@@ -23,22 +23,22 @@ fn count_refusal(reason: &'static str) {
 }
 
 /// Counts and logs a failed login, and returns the error that the caller sees.
-pub(crate) fn refused(call: &Call, error: &LoginError) -> HttpError {
+pub(crate) fn refused(call: &Call, error: &LoginError) -> RestError {
     count_refusal(error.reason());
-    refusal_log::log(call.peer.address, &call.path, error);
+    refusal_log::log(call.peer.address, call.path(), error);
     match error {
         LoginError::Forbidden => {
-            HttpError::new(ErrorCode::IotHubUnauthorizedAccess, "caller may not do this")
+            RestError::coded(ErrorCode::IotHubUnauthorizedAccess, "caller may not do this")
         }
         // Azure IoT Hub would accept this token, so the caller gets an explanation.
-        LoginError::NoIssuer => HttpError::new(ErrorCode::IotHubUnauthorized, error.to_string()),
-        LoginError::Away => HttpError::busy(ErrorCode::ServiceUnavailable, error.to_string(), 30),
-        _ => HttpError::unauthorized(),
+        LoginError::NoIssuer => RestError::coded(ErrorCode::IotHubUnauthorized, error.to_string()),
+        LoginError::Away => RestError::unavailable(error.to_string()).with_retry_after(30),
+        _ => errors::unauthorized(),
     }
 }
 
 /// Logs that a credential can't be checked now, and returns the error that the caller sees.
-pub(crate) fn unconfirmed(peer: &PeerInfo, path: &str, error: HubError) -> HttpError {
+pub(crate) fn unconfirmed(peer: &PeerInfo, path: &str, error: HubError) -> RestError {
     refusal_log::log(peer.address, path, &error);
     error.into()
 }
@@ -49,7 +49,7 @@ pub(crate) async fn confirm_settings(
     call: &mut Call,
     action: Action,
     takes_devices: bool,
-) -> Result<(), HttpError> {
+) -> Result<(), RestError> {
     let hub = &*call.context.gateway.hub;
     let (text, peer) = (token(&call.headers), &call.peer);
     let confirmed = if takes_devices && is_device_call(call, action) {
@@ -57,30 +57,30 @@ pub(crate) async fn confirm_settings(
     } else {
         settings_lease::confirm_for(hub, action).await
     };
-    confirmed.map_err(|error| unconfirmed(peer, &call.path, error))?;
+    confirmed.map_err(|error| unconfirmed(peer, call.path(), error))?;
     call.settings = hub.settings();
     Ok(())
 }
 
 /// Checks the IP rules. As in Azure IoT Hub, a denied address gets 401, not 403.
-pub(crate) fn check_address(settings: &HubSettings, peer: &PeerInfo) -> Result<(), HttpError> {
+pub(crate) fn check_address(settings: &HubSettings, peer: &PeerInfo) -> Result<(), RestError> {
     if peer.address == PeerInfo::IN_PROCESS || settings.admits(peer.address.ip()) {
         return Ok(());
     }
     refusal_log::log(peer.address, "", &"the address rules deny this address");
     count_refusal("address");
-    Err(HttpError::unauthorized())
+    Err(errors::unauthorized())
 }
 
 /// Authenticates the caller and authorizes the route's action. Sets [`Call::principal`], and [`Call::verified`] for a device.
-pub(crate) async fn authorize(call: &mut Call, route: &Route, action: Action) -> Result<(), HttpError> {
+pub(crate) async fn authorize(call: &mut Call, action: Action) -> Result<(), RestError> {
     let principal = match calling_device(call, action) {
         Some(key) => {
-            call.verified = device(call, &key).await.map_err(HttpError::for_device)?;
+            call.verified = device(call, &key).await.map_err(errors::for_device)?;
             Ok(Principal::Device(key.device))
         }
         None => {
-            let resource = route.resource(&call.params);
+            let resource = call.route().resource(&call.params);
             authenticate_service(
                 &call.settings,
                 call.hub().credential_time_ms(),
@@ -90,12 +90,11 @@ pub(crate) async fn authorize(call: &mut Call, route: &Route, action: Action) ->
             .await
         }
     };
-    call.principal = match call.audit.decide(principal, action, route.resource(&call.params)).await {
-        Ok(principal) => principal,
-        Err(Denied::Login(error)) => return Err(refused(call, &error)),
-        Err(Denied::Unaudited(error)) => return Err(error.into()),
-    };
-    Ok(())
+    match call.decide(principal, action).await {
+        Ok(()) => Ok(()),
+        Err(Denied::Login(error)) => Err(refused(call, &error)),
+        Err(Denied::Unaudited(error)) => Err(error.into()),
+    }
 }
 
 /// The identity whose credential the request must present, or `None` if it must come from a service.
@@ -116,7 +115,7 @@ fn is_device_call(call: &Call, action: Action) -> bool {
 
 /// The policy that signed a device's token, or `None` if the device used its own credential. The token must cover the whole
 /// hub. [`Call::principal`] is the device in both cases.
-pub(crate) async fn signing_policy(call: &Call) -> Result<Option<Principal>, HttpError> {
+pub(crate) async fn signing_policy(call: &Call) -> Result<Option<Principal>, RestError> {
     let text = token(&call.headers);
     if !text.is_some_and(|text| SasToken::parse(text).is_ok_and(|token| token.policy.is_some())) {
         return Ok(None);
@@ -133,7 +132,7 @@ fn note_refusal(call: &Call, key: &DeviceKey, reason: &dyn std::fmt::Display) {
 }
 
 /// Has the leader of the device's partition verify that the request comes from `key`.
-pub(crate) async fn device(call: &Call, key: &DeviceKey) -> Result<Verified, HttpError> {
+pub(crate) async fn device(call: &Call, key: &DeviceKey) -> Result<Verified, RestError> {
     let presented = device_login(
         &call.settings,
         call.now_secs(),
@@ -149,17 +148,17 @@ pub(crate) async fn device(call: &Call, key: &DeviceKey) -> Result<Verified, Htt
     let request = Request::Verify(Verify { key: key.clone(), proof: presented.proof });
     let partition = call.gateway().partition_of(&key.device);
     let answer: DeviceAnswer = answered(call.hub().ask(partition, request).await?).map_err(|error| {
-        let error = HttpError::from(error);
-        match error.code {
+        let error = RestError::from(error);
+        match error.code() {
             // The leader's reason is logged, and the caller doesn't learn it.
             ErrorCode::IotHubUnauthorized => {
                 note_refusal(call, key, &error.text);
-                refusal_log::log(call.peer.address, &call.path, &error.text);
+                refusal_log::log(call.peer.address, call.path(), &error.text);
                 count_refusal("proof");
-                HttpError::unauthorized()
+                errors::unauthorized()
             }
             _ => error,
         }
     })?;
-    answer.verified.ok_or_else(|| HttpError::internal("the partition's leader did not verify the credential"))
+    answer.verified.ok_or_else(|| RestError::internal("the partition's leader did not verify the credential"))
 }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_hub::budgets::input::{self, Reservation};
+use fleetline_hub::http::body::BodyError;
+use fleetline_hub::http::rest::RestError;
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
-use http_body_util::{BodyExt, LengthLimitError, Limited};
+use http_body_util::BodyExt;
 use hyper::Request;
 use hyper::body::{Body as _, Incoming};
-
-use crate::errors::HttpError;
 
 /// Bytes of a refused body that are read and thrown away.
 const DRAIN_MAX: usize = 4 << 20;
@@ -24,7 +24,7 @@ const RESERVED_BYTES_MAX: u64 = 1 << 20;
 /// Waits until the node has memory for the request's body, or answers "try again".
 pub(super) async fn reserve(
     request: Request<Incoming>,
-) -> Result<(Request<Incoming>, Reservation), HttpError> {
+) -> Result<(Request<Incoming>, Reservation), RestError> {
     let bytes = request.body().size_hint().upper().unwrap_or(CHUNKED_BYTES).min(RESERVED_BYTES_MAX);
     if let Some(reservation) = input::reserve(bytes as usize).await {
         return Ok((request, reservation));
@@ -51,24 +51,18 @@ async fn drain(mut body: Incoming) {
 }
 
 /// Reads the whole body.
-pub(super) async fn read(mut body: Incoming, limit: usize, time: Duration) -> Result<Bytes, HttpError> {
-    let too_large =
-        || HttpError::new(ErrorCode::MessageTooLarge, format!("body is larger than {limit} bytes"));
-    // A body that announces too many bytes is refused before it is buffered.
-    if body.size_hint().lower() > limit as u64 {
-        drain(body).await;
-        return Err(too_large());
-    }
-    match tokio::time::timeout(time, Limited::new(&mut body, limit).collect()).await {
-        Ok(Ok(collected)) => Ok(collected.to_bytes()),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => {
+pub(super) async fn read(mut body: Incoming, limit: usize, time: Duration) -> Result<Bytes, RestError> {
+    let result = fleetline_hub::http::body::read(&mut body, limit, time).await;
+    match result {
+        Ok(bytes) => Ok(bytes),
+        Err(BodyError::TooLarge { .. }) => {
             drain(body).await;
-            Err(too_large())
+            Err(RestError::too_large(format!("body is larger than {limit} bytes")))
         }
-        Ok(Err(error)) => Err(HttpError::invalid(format!("body can't be read: {error}"))),
-        Err(_) => {
+        Err(BodyError::Unreadable(error)) => Err(RestError::invalid(format!("body can't be read: {error}"))),
+        Err(BodyError::TimedOut) => {
             let text = format!("body did not arrive within {} s", time.as_secs());
-            Err(HttpError::new(ErrorCode::RequestTimedOut, text))
+            Err(RestError::coded(ErrorCode::RequestTimedOut, text))
         }
     }
 }

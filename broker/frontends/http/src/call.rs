@@ -1,15 +1,14 @@
-//! A request inside the front end: its head, its body and its caller.
+//! A request inside the front end: the shared [`RestRequest`], with the state that only the Azure APIs need.
 
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_access::Principal;
-use fleetline_access::decision::AuditTrail;
-use fleetline_access::route::{Params, Query, Route};
+use fleetline_access::route::Route;
 use fleetline_devices::{DeviceKey, Verified};
 use fleetline_hub::devices::DeviceGateway;
-use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::json_text;
@@ -17,7 +16,6 @@ use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Method, Request, header};
 use hyper::body::Incoming;
 
-use crate::errors::HttpError;
 use crate::reply::Answer;
 use crate::request_header_case::Spellings;
 use crate::{HttpContext, PeerInfo, body};
@@ -41,50 +39,50 @@ pub(super) type Handler = for<'a> fn(&'a mut Call) -> BoxFuture<'a, Answer>;
 /// A route and its handler.
 pub(super) struct Endpoint(pub(super) Route, pub(super) Handler);
 
-/// A request.
+/// A request, with the front end's dependencies.
 pub(super) struct Call {
+    request: RestRequest,
     pub(super) context: Arc<HttpContext>,
-    pub(super) peer: PeerInfo,
     /// The settings as of the request's start.
     pub(super) settings: Arc<HubSettings>,
-    pub(super) method: Method,
     /// `http` or `https`, as the caller has used it.
     pub(super) scheme: &'static str,
-    pub(super) path: String,
-    pub(super) query: Query,
-    pub(super) headers: HeaderMap,
-    /// For WebSockets, which take the connection over.
-    pub(super) upgrade: Option<hyper::upgrade::OnUpgrade>,
-    /// The parameters of the route's path.
-    pub(super) params: Params,
-    /// The authorized caller.
-    pub(super) principal: Principal,
     /// The leader's verification, if the caller is a device.
     pub(super) verified: Verified,
-    pub(super) audit: AuditTrail,
     spellings: Spellings,
-    body: Option<Incoming>,
+}
+
+impl Deref for Call {
+    type Target = RestRequest;
+
+    fn deref(&self) -> &RestRequest {
+        &self.request
+    }
+}
+
+impl DerefMut for Call {
+    fn deref_mut(&mut self) -> &mut RestRequest {
+        &mut self.request
+    }
 }
 
 impl Call {
-    pub(super) fn new(context: Arc<HttpContext>, peer: PeerInfo, request: Request<Incoming>) -> Call {
-        let (mut parts, body) = request.into_parts();
+    pub(super) fn new(
+        context: Arc<HttpContext>,
+        peer: PeerInfo,
+        request: Request<Incoming>,
+        id: &str,
+    ) -> Call {
+        let mut request = RestRequest::new(context.gateway.hub.clone(), peer, request);
+        request.id = id.to_owned();
+        request.method = meant_method(&request.method, &request.headers);
         Call {
             settings: context.gateway.hub.settings(),
             context,
-            peer,
-            method: meant_method(&parts.method, &parts.headers),
-            scheme: fleetline_runtime::scheme::of(&parts.extensions, &parts.headers),
-            path: parts.uri.path().to_owned(),
-            query: Query::parse(parts.uri.query().unwrap_or_default()),
-            upgrade: parts.extensions.remove(),
-            spellings: parts.extensions.remove().unwrap_or_default(),
-            headers: parts.headers,
-            params: Params::default(),
-            principal: Principal::Anonymous,
+            scheme: fleetline_runtime::scheme::of(&request.extensions, &request.headers),
             verified: Verified::default(),
-            audit: AuditTrail::default(),
-            body: Some(body),
+            spellings: request.extensions.remove().unwrap_or_default(),
+            request,
         }
     }
 
@@ -100,17 +98,8 @@ impl Call {
         &self.context.gateway
     }
 
-    pub(super) fn hub(&self) -> &Arc<dyn DeviceHub> {
-        &self.context.gateway.hub
-    }
-
     pub(super) fn now_secs(&self) -> u64 {
         self.hub().credential_time_ms() / 1000
-    }
-
-    /// A header's text; `None` when there is none, or it is not text.
-    pub(super) fn header(&self, name: &str) -> Option<&str> {
-        self.headers.get(name).and_then(|value| value.to_str().ok())
     }
 
     /// All headers. Names of properties have the case in which they were sent.
@@ -119,45 +108,39 @@ impl Call {
     }
 
     /// The lock duration that the caller requests, in milliseconds.
-    pub(super) fn lock_ms(&self, default_ms: u64) -> Result<u64, HttpError> {
+    pub(super) fn lock_ms(&self, default_ms: u64) -> Result<u64, RestError> {
         let given = self.header(LOCK_TIMEOUT).or_else(|| self.query.get(LOCK_TIMEOUT)).map(str::trim);
         let Some(text) = given.filter(|text| !text.is_empty()) else { return Ok(default_ms) };
         match text.parse::<u64>() {
             Ok(secs @ 1..) => Ok(secs.min(LOCK_SECS_MAX) * 1000),
-            _ => Err(HttpError::invalid(format!("{LOCK_TIMEOUT} is not a number of seconds"))),
+            _ => Err(RestError::invalid(format!("{LOCK_TIMEOUT} is not a number of seconds"))),
         }
-    }
-
-    /// The media type of the body, without parameters, in lower case.
-    pub(super) fn media_type(&self) -> String {
-        let value = self.header(header::CONTENT_TYPE.as_str()).unwrap_or_default();
-        value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
     }
 
     /// Takes the body as a stream. This works only once.
-    pub(super) fn take_body(&mut self) -> Result<Incoming, HttpError> {
+    pub(super) fn take_body(&mut self) -> Result<Incoming, RestError> {
         let coding = self.header(header::CONTENT_ENCODING.as_str()).unwrap_or_default().trim();
         if !coding.is_empty() && !PLAIN_ENCODINGS.iter().any(|plain| plain.eq_ignore_ascii_case(coding)) {
             let text = format!("content-encoding {coding} is not supported: send the body uncompressed");
-            return Err(HttpError::new(ErrorCode::GenericUnsupportedMediaType, text));
+            return Err(RestError::coded(ErrorCode::GenericUnsupportedMediaType, text));
         }
-        self.body.take().ok_or_else(|| HttpError::internal("the body was read already"))
+        self.request.take_body().ok_or_else(|| RestError::internal("the body was read already"))
     }
 
     /// The whole body, bounded.
-    pub(super) async fn read_body(&mut self, limit: usize) -> Result<Bytes, HttpError> {
+    pub(super) async fn read_body(&mut self, limit: usize) -> Result<Bytes, RestError> {
         let time: Duration = self.context.limits.body_timeout;
         body::read(self.take_body()?, limit, time).await
     }
 
     /// The whole body as JSON text, without a byte order mark or trailing NUL bytes.
-    pub(super) async fn read_json(&mut self, limit: usize) -> Result<Bytes, HttpError> {
+    pub(super) async fn read_json(&mut self, limit: usize) -> Result<Bytes, RestError> {
         let body = self.read_body(limit).await?;
         Ok(body.slice_ref(json_text(&body)))
     }
 
     /// The whole body of a service's request.
-    pub(super) async fn service_body(&mut self) -> Result<Bytes, HttpError> {
+    pub(super) async fn service_body(&mut self) -> Result<Bytes, RestError> {
         self.read_json(self.context.limits.service_body_max).await
     }
 

@@ -14,11 +14,12 @@ use fleetline_access::audit::Kind;
 use fleetline_access::route::Route;
 use fleetline_devices::{DeviceKey, DeviceReply, Op, Verified};
 use fleetline_hub::devices::hub::AskError;
+use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::errors::ErrorCode;
 
 use crate::authentication;
 use crate::call::{Call, Endpoint};
-use crate::errors::HttpError;
+use crate::errors;
 use crate::service::device_scopes;
 
 /// How often a change is tried if the credential's version keeps changing.
@@ -158,9 +159,9 @@ async fn change(
     key: &DeviceKey,
     mut verified: Verified,
     op: impl Fn(u64) -> Op,
-) -> Result<DeviceReply, HttpError> {
+) -> Result<DeviceReply, RestError> {
     let partition = call.gateway().partition_of(&key.device);
-    call.gateway().connections.ask_of(&key.device).map_err(HttpError::limited)?;
+    call.gateway().connections.ask_of(&key.device).map_err(errors::limited)?;
     for _ in 1..ATTEMPTS {
         match call.hub().change(partition, op(verified.auth_version)).await {
             Err(AskError::Refused(error)) if error.code == ErrorCode::ServerBusy.number() => {

@@ -20,6 +20,7 @@ use fleetline_access::{Action, LoginError, Principal, Resource, authorize};
 use fleetline_batch::limits::BATCH_BYTES_MAX;
 use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
 use fleetline_devices::endpoints;
+use fleetline_hub::http::rest::RestError;
 use fleetline_hub::named_streams::is_hub_name;
 use fleetline_iothub::bag::{SystemProperty, is_stamped_name};
 use fleetline_iothub::errors::ErrorCode;
@@ -30,7 +31,6 @@ use fleetline_types::{PartitionId, TimestampMs};
 pub(crate) use self::event_grid::without_repeated_suffix;
 use crate::authentication::refused;
 use crate::call::{Call, Endpoint};
-use crate::errors::HttpError;
 
 /// The size of a request's body, as in both Azure services.
 const BODY_BYTES_MAX: usize = 1 << 20;
@@ -56,7 +56,7 @@ pub(crate) const ROUTES: &[Endpoint] = &[
 ];
 
 /// Authenticates the caller, and authorizes the action for the stream in the path.
-pub(crate) async fn authorize_sender(call: &mut Call, action: Action) -> Result<(), HttpError> {
+pub(crate) async fn authorize_sender(call: &mut Call, action: Action) -> Result<(), RestError> {
     let principal = authenticate(call).await.map_err(|error| refused(call, &error))?;
     let name = call.params.get("stream");
     let resource = if is_hub_name(&call.settings, name) { Resource::Hub } else { Resource::Stream(name) };
@@ -68,7 +68,7 @@ pub(crate) async fn authorize_sender(call: &mut Call, action: Action) -> Result<
 async fn authenticate(call: &Call) -> Result<Principal, LoginError> {
     let settings = &call.settings;
     let name = call.params.get("stream");
-    if let Some(key) = call.header("aeg-sas-key").or_else(|| call.query.get("aeg-sas-key")) {
+    if let Some(key) = call.header("aeg-sas-key").or_else(|| call.query.literal("aeg-sas-key")) {
         return verify_key(settings, None, key.trim());
     }
     let text = token(&call.headers);
@@ -111,7 +111,7 @@ struct Target {
 
 impl Target {
     /// The device stream or a named stream.
-    async fn any(call: &Call) -> Result<Target, HttpError> {
+    async fn any(call: &Call) -> Result<Target, RestError> {
         if !is_hub_name(&call.settings, call.params.get("stream")) {
             return Target::named(call).await;
         }
@@ -119,21 +119,21 @@ impl Target {
         Ok(Target { number: None, partitions: call.hub().partitions(), key_hash })
     }
 
-    async fn named(call: &Call) -> Result<Target, HttpError> {
+    async fn named(call: &Call) -> Result<Target, RestError> {
         let name = call.params.get("stream");
         if call.settings.streams().get(name).is_none() {
             // Another node may have just created the stream.
             call.hub().sync_settings().await?;
         }
         let settings = call.hub().settings();
-        let missing = || HttpError::new(ErrorCode::GenericNotFound, format!("there is no stream {name:?}"));
+        let missing = || RestError::coded(ErrorCode::GenericNotFound, format!("there is no stream {name:?}"));
         let stream = settings.streams().get(name).ok_or_else(missing)?;
         Ok(Target { number: Some(stream.number), partitions: stream.partitions, key_hash: KeyHash::Azure })
     }
 
     /// Stores the events: in the partition with this index, or else by their keys. Events without a key share a random
     /// partition.
-    async fn store(&self, call: &Call, index: Option<u32>, events: &[Event]) -> Result<(), HttpError> {
+    async fn store(&self, call: &Call, index: Option<u32>, events: &[Event]) -> Result<(), RestError> {
         let hub = call.hub();
         let mut random = [0; 4];
         hub.random(&mut random);
@@ -145,7 +145,7 @@ impl Target {
                 || (!event.key.is_empty()).then(|| self.key_hash.partition(&event.key, self.partitions).0);
             let builder = builders.entry(index.or_else(by_key).unwrap_or(any));
             self.push(builder.or_insert_with(|| BatchBuilder::new(BATCH_BYTES_MAX)), event, now).map_err(
-                |error| HttpError::new(ErrorCode::MessageTooLarge, format!("event {position}: {error}")),
+                |error| RestError::coded(ErrorCode::MessageTooLarge, format!("event {position}: {error}")),
             )?;
         }
         let mut appends = Vec::new();
@@ -160,7 +160,7 @@ impl Target {
         match results.into_iter().find_map(Result::err) {
             None => Ok(()),
             Some(error) if is_partial => {
-                Err(HttpError::internal(format!("only some events were stored: {error}")))
+                Err(RestError::internal(format!("only some events were stored: {error}")))
             }
             Some(error) => Err(error.into()),
         }

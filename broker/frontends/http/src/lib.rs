@@ -258,21 +258,18 @@ async fn respond(context: Arc<HttpContext>, peer: PeerInfo, request: Request<Inc
     let owner = context.mounts.iter().find(|mount| mount.owns(host, path));
     let mount = owner.or_else(|| context.mounts.iter().find(|mount| mount.claims(method, path)));
     let mount = mount.filter(|_| !websocket::opens_default_path(path, request.headers()));
-    let (kind, answer) = match (mount.cloned(), body::reserve(request).await) {
-        (_, Err(error)) => ("none", Err(error)),
+    let refuse = |error| errors::for_sdk(error).iot_hub_response(&tracking);
+    let (kind, mut response) = match (mount.cloned(), body::reserve(request).await) {
+        (_, Err(error)) => ("none", refuse(error)),
         (Some(mount), Ok((request, memory))) => {
             let kind = mount.kind();
             let answer = std::pin::pin!(mounted(&context, mount, peer, request, &tracking));
-            (kind, memory.run(answer).await)
+            (kind, memory.run(answer).await.unwrap_or_else(refuse))
         }
         (None, Ok((request, memory))) => {
-            let answer = std::pin::pin!(router::answer(Call::new(context, peer, request), &tracking));
+            let answer = std::pin::pin!(router::answer(Call::new(context, peer, request, &tracking)));
             memory.run(answer).await
         }
-    };
-    let mut response = match answer {
-        Ok(response) => response,
-        Err(error) => error.into_response(&tracking),
     };
     let status = response.status().as_u16();
     Span::current().record("http.route", kind);

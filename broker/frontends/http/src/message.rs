@@ -3,13 +3,13 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::bag::{SystemProperty, is_stamped_name};
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::limits::PROPERTIES_MAX;
 use fleetline_iothub::names::check_message_id;
 use http::HeaderValue;
 
-use crate::errors::HttpError;
 use crate::request_header_case::APPLICATION_PREFIX;
 
 /// A message.
@@ -25,7 +25,7 @@ pub(super) struct Message {
 
 impl Message {
     /// The message in a request. Unrelated headers are ignored.
-    pub(super) fn from_headers(headers: &[(&str, &HeaderValue)], body: Bytes) -> Result<Message, HttpError> {
+    pub(super) fn from_headers(headers: &[(&str, &HeaderValue)], body: Bytes) -> Result<Message, RestError> {
         let mut message = Message { body, ..Message::default() };
         for (name, value) in headers {
             if application_name(name).is_some() || SystemProperty::from_http_header(name).is_some() {
@@ -36,7 +36,7 @@ impl Message {
     }
 
     /// Adds a property by its HTTP name. The first value of a name wins. An unknown name becomes an application property.
-    pub(super) fn put(&mut self, name: &str, value: &str) -> Result<(), HttpError> {
+    pub(super) fn put(&mut self, name: &str, value: &str) -> Result<(), RestError> {
         if let Some(property) = SystemProperty::from_http_header(name) {
             if !property.is_server_stamped() && self.value(property).is_none() {
                 self.system.push((property, value.to_owned()));
@@ -45,7 +45,7 @@ impl Message {
         }
         let name = application_name(name).unwrap_or(name);
         if name.is_empty() {
-            return Err(HttpError::invalid("an application property has no name"));
+            return Err(RestError::invalid("an application property has no name"));
         }
         if !is_stamped_name(name) && !self.properties.iter().any(|(found, _)| found == name) {
             self.properties.push((name.to_owned(), value.to_owned()));
@@ -54,12 +54,12 @@ impl Message {
     }
 
     /// Checks what doesn't depend on the direction.
-    pub(super) fn checked(self) -> Result<Message, HttpError> {
+    pub(super) fn checked(self) -> Result<Message, RestError> {
         if self.system.len() + self.properties.len() > PROPERTIES_MAX {
-            return Err(HttpError::invalid(format!("a message has at most {PROPERTIES_MAX} properties")));
+            return Err(RestError::invalid(format!("a message has at most {PROPERTIES_MAX} properties")));
         }
         if let Some(id) = self.value(SystemProperty::MessageId).filter(|id| !id.is_empty()) {
-            check_message_id(id).map_err(|error| HttpError::invalid(error.to_string()))?;
+            check_message_id(id).map_err(|error| RestError::invalid(error.to_string()))?;
         }
         Ok(self)
     }
@@ -91,11 +91,11 @@ pub(super) fn header_text(value: &HeaderValue) -> Cow<'_, str> {
 }
 
 /// Refuses messages that are together larger than `limit`.
-pub(super) fn check_size(messages: &[Message], limit: usize) -> Result<(), HttpError> {
+pub(super) fn check_size(messages: &[Message], limit: usize) -> Result<(), RestError> {
     let size: usize = messages.iter().map(Message::size).sum();
     if size > limit {
         let text = format!("{size} bytes, at most {limit} are allowed");
-        Err(HttpError::new(ErrorCode::MessageTooLarge, text))
+        Err(RestError::coded(ErrorCode::MessageTooLarge, text))
     } else {
         Ok(())
     }
@@ -105,7 +105,7 @@ pub(super) fn check_size(messages: &[Message], limit: usize) -> Result<(), HttpE
 mod tests {
     use super::*;
 
-    fn message(headers: &[(&str, &str)]) -> Result<Message, HttpError> {
+    fn message(headers: &[(&str, &str)]) -> Result<Message, RestError> {
         let values: Vec<HeaderValue> = headers.iter().map(|(_, value)| value.parse().unwrap()).collect();
         let headers: Vec<_> = headers.iter().map(|(name, _)| *name).zip(&values).collect();
         Message::from_headers(&headers, Bytes::from_static(b"body"))

@@ -10,7 +10,7 @@ use fleetline_access::route::Route;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::HttpMount;
-use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult, json_response};
+use fleetline_hub::http::rest::{Endpoint, RestApi, RestRequest, RestResult, json_response};
 use fleetline_runtime::audit::absent_lines;
 use fleetline_runtime::codec::Codec;
 use fleetline_runtime::rpc::{Method, Router, ServiceId};
@@ -67,14 +67,8 @@ impl NodeQueries {
     /// Answers with the newest `limit` `entries` since `since` (milliseconds since 1970), oldest first. `missing` has the nodes
     /// that didn't answer. Their replicated entries and those of former nodes are included, unless `replicaError` says why not.
     async fn audit_log(self: Arc<Self>, request: RestRequest) -> RestResult {
-        let number = |name: &str, default: u64| match request.query.get(name) {
-            Some(text) => {
-                text.parse().map_err(|_| RestError::invalid(format!("{name} must be a whole number")))
-            }
-            None => Ok(default),
-        };
-        let limit = number("limit", ENTRIES_MAX as u64)?.min(ENTRIES_MAX as u64) as usize;
-        let query = AuditQuery { since_ms: number("since", 0)?, limit };
+        let limit = request.query.number::<usize>("limit")?.unwrap_or(ENTRIES_MAX).min(ENTRIES_MAX);
+        let query = AuditQuery { since_ms: request.query.number("since")?.unwrap_or(0), limit };
         let nodes = self.cluster.hub().metadata().nodes.iter().map(|node| node.node).collect();
         let mut lines = Vec::new();
         let mut present = Vec::new();

@@ -6,9 +6,8 @@
 use std::fmt::Display;
 use std::net::SocketAddr;
 
+use fleetline_hub::http::rest::RestError;
 use fleetline_hub::log_limit::LogLimit;
-
-use crate::errors::HttpError;
 
 /// Characters of a client's text in a log line.
 const TEXT_CHARS_MAX: usize = 300;
@@ -24,8 +23,8 @@ pub(super) fn log(client: SocketAddr, path: &str, reason: &dyn Display) {
 }
 
 /// Logs the error if the form or the size of the request caused it.
-pub(super) fn log_if_malformed(client: SocketAddr, path: &str, error: &HttpError) {
-    if matches!(error.status().as_u16(), 400 | 405 | 408 | 413 | 415) {
+pub(super) fn log_if_malformed(client: SocketAddr, path: &str, error: &RestError) {
+    if matches!(error.status.as_u16(), 400 | 405 | 408 | 413 | 415) {
         log(client, path, &error.text);
     }
 }

@@ -1,9 +1,9 @@
 //! Builds responses.
 
+use fleetline_hub::http::rest::RestError;
 use http::{HeaderName, Response, StatusCode, header};
 use serde::Serialize;
 
-use crate::errors::HttpError;
 use crate::request_header_case::Spellings;
 
 pub(super) use fleetline_hub::http::mount::Body;
@@ -11,7 +11,7 @@ use fleetline_hub::http::reply::header_value;
 pub(super) use fleetline_hub::http::reply::{JSON, empty, no_body, put, text};
 
 /// A response, or an error.
-pub(super) type Answer = Result<Response<Body>, HttpError>;
+pub(super) type Answer = Result<Response<Body>, RestError>;
 
 /// 200 with JSON.
 pub(super) fn json(value: &impl Serialize) -> Answer {
@@ -20,7 +20,7 @@ pub(super) fn json(value: &impl Serialize) -> Answer {
 
 /// JSON with a status.
 pub(super) fn json_with(status: StatusCode, value: &impl Serialize) -> Answer {
-    let body = serde_json::to_vec(value).map_err(|error| HttpError::internal(error.to_string()))?;
+    let body = serde_json::to_vec(value).map_err(|error| RestError::internal(error.to_string()))?;
     Ok(text(status, JSON, body))
 }
 

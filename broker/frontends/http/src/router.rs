@@ -1,19 +1,19 @@
 //! Routes a request to its handler, after checking its address, API version and caller.
 //!
-//! Each API declares its routes next to its handlers. A handler runs only after the caller has been authorized for the route's
-//! action, and the audit log is written from that decision.
+//! Each API declares its routes next to its handlers. This module gives the shared dispatcher the conventions of these APIs.
 
-use fleetline_access::http_request::{self, Origin};
+use fleetline_access::Action;
 use fleetline_access::route::{self, Auth, Found, NoRoute, Query, Route};
+use fleetline_hub::http::dispatch::{Protocol, dispatch};
 use fleetline_hub::http::reserved_paths::is_hub_path;
+use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_iothub::errors::ErrorCode;
-use http::Method;
+use http::{Method, Response};
 
 use crate::call::{Call, Endpoint, Handler};
-use crate::errors::HttpError;
-use crate::reply::Answer;
-use crate::storage::blob_api;
-use crate::{authentication, device, events, openapi, refusal_log, service, websocket};
+use crate::reply::{Answer, Body};
+use crate::storage::{StorageError, blob_api};
+use crate::{authentication, device, errors, events, openapi, refusal_log, service, websocket};
 
 /// The oldest supported API version: the first version of Azure IoT Hub that wasn't a preview.
 const API_VERSION_MIN: &str = "2016-02-03";
@@ -83,65 +83,81 @@ pub(crate) fn routes_by_kind() -> Vec<(&'static str, &'static Route)> {
     endpoints().map(|(route, (api, _))| (api.kind(), route)).collect()
 }
 
-/// Answers the request with the ID `request_id`. Also returns the label `kind` for the metrics.
-pub(crate) async fn answer(mut call: Call, request_id: &str) -> (&'static str, Answer) {
-    let path = if websocket::opens_default_path(&call.path, &call.headers) { "/mqtt" } else { &call.path };
-    let found = match find(&call.method, path) {
-        Ok(found) => found,
-        Err(error) => {
-            refusal_log::log_if_malformed(call.peer.address, &call.path, &error);
-            return ("none", authentication::check_address(&call.settings, &call.peer).and(Err(error)));
-        }
-    };
-    let origin = Origin {
-        headers: &call.headers,
-        address: call.peer.address.ip(),
-        certificate: call.peer.certificate.as_deref(),
-        request_id,
-    };
-    call.audit =
-        http_request::audit_trail(call.hub().audit(), call.hub().now_ms(), &found, &call.query, origin);
-    call.params = found.params;
-    let (api, handler) = found.handler;
-    let mut answer = perform(&mut call, api, found.route, handler).await;
-    if api == Api::Device {
-        answer = answer.map_err(HttpError::for_device);
-    }
-    let status = match &answer {
-        Ok(response) => response.status(),
-        Err(error) => {
-            refusal_log::log_if_malformed(call.peer.address, &call.path, error);
-            error.status()
-        }
-    };
-    let now_ms = call.hub().now_ms();
-    call.audit.finish(now_ms, http_request::outcome(status)).await;
-    (api.kind(), answer)
+/// Answers a request. Also returns the label `kind` for the metrics.
+pub(crate) async fn answer(call: Call) -> (&'static str, Response<Body>) {
+    let mut routed = RoutedCall { call, api: None };
+    let response = dispatch(&mut routed).await;
+    (routed.api.map_or("none", Api::kind), response)
 }
 
-async fn perform(call: &mut Call, api: Api, route: &Route, handler: Handler) -> Answer {
-    if let Auth::Action(action) = route.auth {
-        authentication::confirm_settings(call, action, !matches!(api, Api::Storage | Api::Events)).await?;
+/// A request, and its API as soon as its route is known.
+struct RoutedCall {
+    call: Call,
+    api: Option<Api>,
+}
+
+impl Protocol for RoutedCall {
+    type Handler = Handler;
+    type Response = Response<Body>;
+
+    fn request(&mut self) -> &mut RestRequest {
+        &mut self.call
     }
-    authentication::check_address(&call.settings, &call.peer)?;
-    if matches!(api, Api::Device | Api::Service) {
-        check_version(&call.query)?;
-    }
-    match route.auth {
-        Auth::Action(action) if api == Api::Storage => {
-            if let Err(error) = blob_api::authorize(call, route, action).await {
-                return Ok(blob_api::response(call, Err(error)));
+
+    fn route(&mut self) -> Result<Found<Handler>, RestError> {
+        let call = &self.call;
+        let path =
+            if websocket::opens_default_path(call.path(), &call.headers) { "/mqtt" } else { call.path() };
+        match find(&call.method, path) {
+            Ok(Found { route, handler: (api, handler), params }) => {
+                self.api = Some(api);
+                Ok(Found { route, handler, params })
             }
+            Err(error) => authentication::check_address(&call.settings, &call.peer).and(Err(error)),
         }
-        Auth::Action(action) if api == Api::Events => events::authorize_sender(call, action).await?,
-        Auth::Action(action) => authentication::authorize(call, route, action).await?,
-        Auth::Public | Auth::Handler(_) => call.audit.begin().await?,
     }
-    handler(call).await
+
+    async fn admit(&mut self) -> Result<(), RestError> {
+        let call = &mut self.call;
+        if let Auth::Action(action) = call.route().auth {
+            let takes_devices = !matches!(self.api, Some(Api::Storage | Api::Events));
+            authentication::confirm_settings(call, action, takes_devices).await?;
+        }
+        authentication::check_address(&call.settings, &call.peer)?;
+        if matches!(self.api, Some(Api::Device | Api::Service)) {
+            check_version(&call.query)?;
+        }
+        Ok(())
+    }
+
+    async fn authorize(&mut self, action: Action) -> Result<(), RestError> {
+        let call = &mut self.call;
+        match self.api {
+            Some(Api::Storage) => blob_api::authorize(call, action).await.map_err(StorageError::into_coded),
+            Some(Api::Events) => events::authorize_sender(call, action).await,
+            _ => authentication::authorize(call, action).await,
+        }
+    }
+
+    async fn handle(&mut self, handler: Handler) -> Answer {
+        handler(&mut self.call).await
+    }
+
+    fn respond(&mut self, mut error: RestError) -> Response<Body> {
+        let call = &self.call;
+        refusal_log::log_if_malformed(call.peer.address, call.path(), &error);
+        if let Some(error) = StorageError::from_coded(&error) {
+            return blob_api::response(call, Err(error));
+        }
+        if self.api == Some(Api::Device) {
+            error = errors::for_device(error);
+        }
+        errors::for_sdk(error).iot_hub_response(&call.id)
+    }
 }
 
 /// Accepts any `api-version` from 2016-02-03 on. An unknown newer version behaves like the latest one.
-fn check_version(query: &Query) -> Result<(), HttpError> {
+fn check_version(query: &Query) -> Result<(), RestError> {
     let version = query.get("api-version").unwrap_or_default();
     let date = version.get(..API_VERSION_MIN.len()).unwrap_or_default();
     let has_form = date.bytes().enumerate().all(|(at, byte)| match at {
@@ -153,19 +169,17 @@ fn check_version(query: &Query) -> Result<(), HttpError> {
     } else {
         let text =
             format!("api-version '{version}' is not supported: use {API_VERSION_MIN} or a later version");
-        Err(HttpError::new(ErrorCode::InvalidProtocolVersion, text))
+        Err(RestError::coded(ErrorCode::InvalidProtocolVersion, text))
     }
 }
 
-fn find(method: &Method, path: &str) -> Result<Found<(Api, Handler)>, HttpError> {
+fn find(method: &Method, path: &str) -> Result<Found<(Api, Handler)>, RestError> {
     let path = if websocket::is_default_path(path) { "/mqtt" } else { events::without_repeated_suffix(path) };
     route::find(endpoints(), method.as_str(), path).map_err(|error| match error {
         NoRoute::NotFound if is_registration(path) => {
-            HttpError::new(ErrorCode::IotHubUnauthorized, "the hub has no such ID scope")
+            RestError::coded(ErrorCode::IotHubUnauthorized, "the hub has no such ID scope")
         }
-        NoRoute::NotFound => HttpError::new(ErrorCode::GenericNotFound, error.to_string()),
-        NoRoute::MethodNotAllowed => HttpError::new(ErrorCode::GenericMethodNotAllowed, error.to_string()),
-        NoRoute::Invalid(text) => HttpError::invalid(text),
+        error => error.into(),
     })
 }
 
@@ -185,7 +199,7 @@ mod tests {
     /// The pattern that a request matches, and its parameters.
     fn routed(method: &str, path: &str) -> Result<String, ErrorCode> {
         let found =
-            find(&Method::from_bytes(method.as_bytes()).unwrap(), path).map_err(|error| error.code)?;
+            find(&Method::from_bytes(method.as_bytes()).unwrap(), path).map_err(|error| error.code())?;
         Ok([found.route.path].into_iter().chain(found.params.values()).collect::<Vec<_>>().join(" "))
     }
 

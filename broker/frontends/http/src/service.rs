@@ -22,13 +22,13 @@ use fleetline_access::audit::Kind;
 use fleetline_access::route::{Route, Scope};
 use fleetline_devices::{Ask, Condition, DeviceKey, DeviceView, Request, Settle};
 use fleetline_hub::devices::hub::answered;
+use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{IfMatch, parse_if_match};
 use http::header;
 
 pub(crate) use self::identities::SYSTEM_MODULES;
 use crate::call::{Call, Endpoint};
-use crate::errors::HttpError;
 
 pub(crate) const ROUTES: &[Endpoint] = &[
     Endpoint(
@@ -231,23 +231,23 @@ pub(crate) const ROUTES: &[Endpoint] = &[
 ];
 
 /// Reads an identity with its twin and session from the partition's leader.
-async fn view(call: &Call, key: &DeviceKey) -> Result<DeviceView, HttpError> {
+async fn view(call: &Call, key: &DeviceKey) -> Result<DeviceView, RestError> {
     let ask = Ask { key: key.clone(), epoch: 0, after: 0, limit: 1 };
     let partition = call.gateway().partition_of(&key.device);
     let answer = answered(call.hub().ask(partition, Request::Get(ask)).await?)?;
     answer.views.into_iter().next().ok_or_else(|| missing(key))
 }
 
-fn missing(key: &DeviceKey) -> HttpError {
+fn missing(key: &DeviceKey) -> RestError {
     if key.is_module() {
-        HttpError::new(ErrorCode::ModuleNotFound, format!("module {} is not registered", key.text()))
+        RestError::coded(ErrorCode::ModuleNotFound, format!("module {} is not registered", key.text()))
     } else {
-        HttpError::new(ErrorCode::DeviceNotFound, format!("device {} is not registered", key.text()))
+        RestError::coded(ErrorCode::DeviceNotFound, format!("device {} is not registered", key.text()))
     }
 }
 
 /// The condition in the request's `If-Match`, or `None` without that header. A tag that `parse` rejects matches nothing.
-fn condition(call: &Call, parse: impl Fn(&str) -> Option<u64>) -> Result<Option<Condition>, HttpError> {
+fn condition(call: &Call, parse: impl Fn(&str) -> Option<u64>) -> Result<Option<Condition>, RestError> {
     let Some(value) = call.headers.get(header::IF_MATCH) else {
         return Ok(None);
     };
@@ -255,7 +255,7 @@ fn condition(call: &Call, parse: impl Fn(&str) -> Option<u64>) -> Result<Option<
         IfMatch::Any => Ok(Some(Condition::any())),
         IfMatch::Tag(tag) => match parse(&tag) {
             Some(number) => Ok(Some(Condition::tag(number))),
-            None => Err(HttpError::new(
+            None => Err(RestError::coded(
                 ErrorCode::PreconditionFailed,
                 "the etag of If-Match is not the current one",
             )),
@@ -265,10 +265,10 @@ fn condition(call: &Call, parse: impl Fn(&str) -> Option<u64>) -> Result<Option<
 
 /// Refines an error of a change of `key`. The registry has one code for all its limits. For a module, the limit is the number
 /// of modules per device.
-fn of_identity(error: HttpError, key: &DeviceKey) -> HttpError {
-    match error.code {
+fn of_identity(error: RestError, key: &DeviceKey) -> RestError {
+    match error.code() {
         ErrorCode::IotHubQuotaExceeded if key.is_module() => {
-            HttpError { code: ErrorCode::TooManyModulesOnDevice, ..error }
+            RestError::coded(ErrorCode::TooManyModulesOnDevice, error.text)
         }
         _ => error,
     }

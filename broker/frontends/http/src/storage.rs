@@ -51,7 +51,7 @@ use directory::Directory;
 pub use disk_space::BytesLeft;
 use disk_space::Room;
 pub use documents::DOCUMENTS;
-use errors::StorageError;
+pub(crate) use errors::StorageError;
 use locks::Locks;
 use quotas::Accounts;
 pub use service::UploadService;

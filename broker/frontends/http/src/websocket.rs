@@ -15,6 +15,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, Bytes};
 use fleetline_access::route::Route;
 use fleetline_hub::devices::DeviceGateway;
+use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::errors::ErrorCode;
 use futures::{Sink, Stream};
 use http::{Response, StatusCode, header};
@@ -27,7 +28,6 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig
 use tokio_tungstenite::tungstenite::{Error as FrameError, Message};
 
 use crate::call::{Call, Endpoint};
-use crate::errors::HttpError;
 use crate::reply::{self, Answer, Body};
 use crate::{PeerInfo, WebSocketHandler};
 
@@ -188,8 +188,8 @@ pub(super) fn opens_default_path(path: &str, headers: &http::HeaderMap) -> bool 
 fn upgrade(call: &mut Call) -> Answer {
     let key = handshake_key(call)?.to_owned();
     let (protocol, handler) = spoken(call)?;
-    let upgrade = call.upgrade.take();
-    let upgrade = upgrade.ok_or_else(|| HttpError::invalid("the connection can't be upgraded"))?;
+    let upgrade = call.take_upgrade();
+    let upgrade = upgrade.ok_or_else(|| RestError::invalid("the connection can't be upgraded"))?;
     let peer = call.peer.clone();
     let gateway = call.context.gateway.clone();
     tokio::spawn(async move {
@@ -222,7 +222,7 @@ async fn stream(upgraded: Upgraded, peer: PeerInfo, gateway: Arc<DeviceGateway>)
 
 /// The first supported subprotocol that the client offers, and its handler. The path of Event Hubs implies AMQP, even if the
 /// client offers no subprotocol.
-fn spoken(call: &Call) -> Result<(Option<&'static str>, WebSocketHandler), HttpError> {
+fn spoken(call: &Call) -> Result<(Option<&'static str>, WebSocketHandler), RestError> {
     let values = call.headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).into_iter();
     let offered = values.filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(','));
     for protocol in offered.map(str::trim) {
@@ -235,7 +235,7 @@ fn spoken(call: &Call) -> Result<(Option<&'static str>, WebSocketHandler), HttpE
             return Ok((Some(amqp), handler.clone()));
         }
     }
-    let is_of_event_hubs = call.path.to_ascii_lowercase().contains("servicebus");
+    let is_of_event_hubs = call.path().to_ascii_lowercase().contains("servicebus");
     if let Some(handler) = &call.context.amqp_websocket
         && is_of_event_hubs
         && !call.headers.contains_key(header::SEC_WEBSOCKET_PROTOCOL)
@@ -243,22 +243,22 @@ fn spoken(call: &Call) -> Result<(Option<&'static str>, WebSocketHandler), HttpE
         return Ok((None, handler.clone()));
     }
     let text = "one of the subprotocols mqtt, mqttv3.1 and AMQPWSB10 must be offered";
-    Err(HttpError::new(ErrorCode::FeatureNotSupported, text))
+    Err(RestError::coded(ErrorCode::FeatureNotSupported, text))
 }
 
 /// Checks the client's side of the handshake (RFC 6455 §4.2.1) and gives its key.
-fn handshake_key(call: &Call) -> Result<&str, HttpError> {
+fn handshake_key(call: &Call) -> Result<&str, RestError> {
     let has_word = |name: http::HeaderName, word: &str| {
         let values = call.headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
         values.flat_map(|value| value.split(',')).any(|found| found.trim().eq_ignore_ascii_case(word))
     };
     if !has_word(header::UPGRADE, "websocket") || !has_word(header::CONNECTION, "upgrade") {
-        return Err(HttpError::invalid("this path is for websockets"));
+        return Err(RestError::invalid("this path is for websockets"));
     }
     if call.header(header::SEC_WEBSOCKET_VERSION.as_str()) != Some("13") {
-        return Err(HttpError::invalid("only version 13 of the WebSocket protocol is supported"));
+        return Err(RestError::invalid("only version 13 of the WebSocket protocol is supported"));
     }
     call.header(header::SEC_WEBSOCKET_KEY.as_str())
         .filter(|key| key.len() == 24)
-        .ok_or_else(|| HttpError::invalid("sec-websocket-key is missing or malformed"))
+        .ok_or_else(|| RestError::invalid("sec-websocket-key is missing or malformed"))
 }

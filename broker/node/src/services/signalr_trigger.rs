@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use fleetline_access::route::Query;
 use fleetline_functions::{ClientEvent as Event, ClientReply, Functions};
 use fleetline_realtime::{ClientEvent, ClientEventKind, ClientEvents, EventAnswer};
 
@@ -46,31 +47,7 @@ fn told(event: ClientEvent) -> Event {
         arguments,
         error,
         claims: event.claims,
-        query: query(&event.query),
+        query: Query::parse(&event.query).to_pairs(),
         headers: Vec::new(),
-    }
-}
-
-/// Names and values of a query, decoded.
-fn query(text: &str) -> Vec<(String, String)> {
-    let decoded = |part: &str| {
-        percent_encoding::percent_decode_str(&part.replace('+', " ")).decode_utf8_lossy().into_owned()
-    };
-    let pair = |part: &str| {
-        let (name, value) = part.split_once('=').unwrap_or((part, ""));
-        (decoded(name), decoded(value))
-    };
-    text.split('&').filter(|part| !part.is_empty()).map(pair).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn queries() {
-        let pairs = query("a=1&b=x%20y+z&c&&d=%3D");
-        let expected = [("a", "1"), ("b", "x y z"), ("c", ""), ("d", "=")];
-        assert_eq!(pairs, expected.map(|(name, value)| (name.to_owned(), value.to_owned())));
     }
 }

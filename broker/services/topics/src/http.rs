@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use fleetline_access::Action;
 use fleetline_access::audit::Kind;
-use fleetline_access::route::Route;
+use fleetline_access::route::{Query, Route};
 use fleetline_acl::{CLIENT_BYTES_MAX, LEVEL_HEADER, NAME_BYTES_MAX};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::Body;
@@ -143,8 +143,20 @@ fn failure(error: &TopicsError) -> RestError {
     RestError::new(status, error.to_string())
 }
 
-fn is_set(request: &RestRequest, parameter: &str) -> bool {
-    request.query.get(parameter) == Some("true")
+fn is_set(request: &RestRequest, parameter: &str) -> Result<bool, RestError> {
+    Ok(request.query.flag(parameter)?.unwrap_or(false))
+}
+
+/// The parameter `filter`. A `+` that is a whole level is the wildcard, and any other `+` is a form-encoded space.
+fn topic_filter(query: &Query) -> String {
+    let (Some(literal), Some(decoded)) = (query.literal("filter"), query.get("filter")) else {
+        return "#".to_owned();
+    };
+    let levels = literal.split('/').zip(decoded.split('/'));
+    levels
+        .map(|(literal, decoded)| if literal == "+" { literal } else { decoded })
+        .collect::<Vec<_>>()
+        .join("/")
 }
 
 fn client_name(request: &RestRequest) -> Result<&str, RestError> {
@@ -188,7 +200,7 @@ impl Topics {
             request.read_body(CLIENT_BYTES_MAX).await.map_err(|error| RestError::invalid(error.text))?;
         let change = parse(&body).map_err(RestError::invalid)?;
         let name = client_name(&request)?;
-        let waits = request.query.get("wait") != Some("false");
+        let waits = request.query.flag("wait")?.unwrap_or(true);
         self.ensure().await.map_err(|error| failure(&error))?;
         let changed = self.change_client(name, Some(change), waits).await;
         let Changed { existed, now } = changed.map_err(|error| failure(&error))?;
@@ -205,19 +217,20 @@ impl Topics {
     }
 
     async fn list_retained(self: Arc<Self>, request: RestRequest) -> RestResult {
-        let filter = request.query.get("filter").unwrap_or("#");
-        let rows = self.retained_page(filter, request.query.get("continuation")).await;
+        let filter = topic_filter(&request.query);
+        let rows = self.retained_page(&filter, request.query.get("continuation")).await;
         Ok(json_response(StatusCode::OK, &rows.map_err(|error| failure(&error))?.into()))
     }
 
     /// Streams the messages that match `filter`. With `retained=true`, the retained messages come first.
     async fn stream_messages(self: Arc<Self>, request: RestRequest) -> RestResult {
-        let filter = request.query.get("filter").unwrap_or("#").to_owned();
+        let filter = topic_filter(&request.query);
         let is_shared = !matches!(split_shared(&filter), Ok(None));
         if is_shared || validate_topic_filter(&filter).is_err() || filter.len() > TOPIC_BYTES_MAX {
             return Err(RestError::invalid(format!("{filter:?} is no filter of topics")));
         }
-        let listening = listen(&self, filter, is_set(&request, "retained"), request.still_authorized()).await;
+        let with_retained = is_set(&request, "retained")?;
+        let listening = listen(&self, filter, with_retained, request.still_authorized()).await;
         listening.map_err(|error| failure(&error))
     }
 
@@ -230,7 +243,7 @@ impl Topics {
             error
         })?;
         let topic = request.query.get("topic").unwrap_or_default();
-        let retain = is_set(&request, "retain");
+        let retain = is_set(&request, "retain")?;
         let open = self.ensure().await.map_err(|error| failure(&error))?;
         let partition = open.partition_of(topic);
         let message = Outgoing { topic, qos: 1, retain, payload: &body, ..Outgoing::default() };
@@ -256,11 +269,14 @@ impl Topics {
     /// Sets or deletes the rule for `prefix`, and lists the rules.
     async fn write_rule(self: Arc<Self>, request: RestRequest, sets: bool) -> RestResult {
         let prefix = request.query.get("prefix").unwrap_or_default().to_owned();
-        let levels =
-            sets.then(|| request.query.get("levels").map_or(Ok(default_levels(&prefix)), str::parse));
-        let levels = levels.transpose().map_err(|_| RestError::invalid("levels must be a number"))?;
+        let levels = if sets {
+            Some(request.query.number("levels")?.unwrap_or(default_levels(&prefix)))
+        } else {
+            None
+        };
+        let ignores_stored = is_set(&request, "ignoreStored")?;
         let change = crate::topic_rules::placement::Change { prefix, levels };
-        self.change_rule(change, is_set(&request, "ignoreStored")).await.map_err(|error| failure(&error))?;
+        self.change_rule(change, ignores_stored).await.map_err(|error| failure(&error))?;
         self.list_rules().await
     }
 
@@ -290,6 +306,18 @@ fn shown(name: &str, client: &Client) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_filter_has_wildcards_and_form_encoded_spaces() {
+        for (query, filter) in [
+            ("filter=a/+/b", "a/+/b"),
+            ("filter=a%2F%2B%2Fliving+room", "a/+/living room"),
+            ("filter=+/living%20room/%23", "+/living room/#"),
+            ("", "#"),
+        ] {
+            assert_eq!(topic_filter(&Query::parse(query)), filter, "{query}");
+        }
+    }
 
     #[test]
     fn the_manual_has_all_routes() {

@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use fleetline_hub::http::rest::RestError;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::errors::HttpError;
+use crate::errors;
 use crate::message::Message;
 
 /// The media type of a batch.
@@ -32,22 +33,22 @@ struct Item {
 }
 
 /// Reads a batch.
-pub(super) fn parse(body: &[u8]) -> Result<Vec<Message>, HttpError> {
+pub(super) fn parse(body: &[u8]) -> Result<Vec<Message>, RestError> {
     let items: Vec<Item> =
-        serde_json::from_slice(body).map_err(|error| HttpError::malformed("batch", &error))?;
+        serde_json::from_slice(body).map_err(|error| errors::malformed("batch", &error))?;
     if items.is_empty() || items.len() > MESSAGES_MAX {
         let text = format!("a batch has {} messages, from 1 to {MESSAGES_MAX} are allowed", items.len());
-        return Err(HttpError::invalid(text));
+        return Err(RestError::invalid(text));
     }
     items.into_iter().map(message).collect()
 }
 
-fn message(item: Item) -> Result<Message, HttpError> {
+fn message(item: Item) -> Result<Message, RestError> {
     let text = item.body.unwrap_or_default();
     let body = if item.base64_encoded.unwrap_or(true) {
         STANDARD
             .decode(text.trim())
-            .map_err(|error| HttpError::invalid(format!("body of a message is not Base64: {error}")))?
+            .map_err(|error| RestError::invalid(format!("body of a message is not Base64: {error}")))?
     } else {
         text.into_bytes()
     };
@@ -58,7 +59,7 @@ fn message(item: Item) -> Result<Message, HttpError> {
             Value::Number(_) | Value::Bool(_) => message.put(&name, &value.to_string())?,
             Value::Null => message.put(&name, "")?,
             Value::Array(_) | Value::Object(_) => {
-                return Err(HttpError::invalid(format!("property {name} is not a text")));
+                return Err(RestError::invalid(format!("property {name} is not a text")));
             }
         }
     }

@@ -12,6 +12,7 @@ use fleetline_batch::RecordRef;
 use fleetline_devices::{DeviceKey, Verified, endpoints};
 use fleetline_hub::devices::connections::{Link, Registered};
 use fleetline_hub::devices::ingest::Pushed;
+use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::limits::D2C_MESSAGE_BYTES_MAX;
@@ -23,7 +24,7 @@ use super::batch;
 use super::system_properties;
 use crate::authentication;
 use crate::call::Call;
-use crate::errors::HttpError;
+use crate::errors;
 use crate::message::{Message, check_size};
 use crate::reply::{self, Answer};
 
@@ -52,7 +53,7 @@ async fn store(
     key: &DeviceKey,
     mut verified: Verified,
     messages: &[Message],
-) -> Result<(), HttpError> {
+) -> Result<(), RestError> {
     let deadline = Instant::now() + call.context.limits.commit_wait;
     let mut rest = messages;
     for _ in 0..ATTEMPTS {
@@ -64,7 +65,7 @@ async fn store(
         verified = authentication::device(call, key).await?;
     }
     let text = "the device's session keeps ending; what was sent may not be stored";
-    Err(HttpError::busy(ErrorCode::ServiceUnavailable, text, 1))
+    Err(RestError::unavailable(text))
 }
 
 /// Sends messages through one session. Returns how many are certainly stored, which is fewer than all if the session has ended.
@@ -74,12 +75,12 @@ async fn push_and_wait(
     verified: &Verified,
     messages: &[Message],
     deadline: Instant,
-) -> Result<usize, HttpError> {
+) -> Result<usize, RestError> {
     let registered = call.gateway().connections.register(key.clone());
     let link = registered.link.clone();
     link.opened(verified.epoch);
     if let Some(pause) = link.pause() {
-        return Err(HttpError::limited(pause));
+        return Err(errors::limited(pause));
     }
     let mut under_way = UnderWay { registered: Some(registered), pushed: 0 };
     for message in messages {
@@ -87,16 +88,16 @@ async fn push_and_wait(
         match timeout_at(deadline, pushed).await {
             Err(_) if under_way.pushed == 0 => {
                 let text = "the partition is overloaded, nothing was stored";
-                return Err(HttpError::busy(ErrorCode::ServiceUnavailable, text, 10));
+                return Err(RestError::unavailable(text).with_retry_after(10));
             }
             Err(_) => return Err(unknown()),
             Ok(Pushed::Taken) => under_way.pushed += 1,
             Ok(Pushed::Over) => break,
             Ok(Pushed::Refused(error)) => {
-                return Err(HttpError::new(ErrorCode::MessageTooLarge, error.to_string()));
+                return Err(RestError::coded(ErrorCode::MessageTooLarge, error.to_string()));
             }
             // `push_when_possible` waits for room.
-            Ok(Pushed::Full) => return Err(HttpError::internal("the batch was full")),
+            Ok(Pushed::Full) => return Err(RestError::internal("the batch was full")),
         }
     }
     match timeout_at(deadline, wait(&link, under_way.pushed)).await {
@@ -115,9 +116,9 @@ async fn wait(link: &Link, number: u64) {
     }
 }
 
-fn unknown() -> HttpError {
+fn unknown() -> RestError {
     let text = "no quorum has answered in time: the outcome is unknown, the message may be stored later";
-    HttpError::busy(ErrorCode::ServiceUnavailable, text, 10)
+    RestError::unavailable(text).with_retry_after(10)
 }
 
 async fn push(

@@ -9,6 +9,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use fleetline_devices::{
     BeginUpload, DeviceKey, EventRow, FinishUpload, Op, SystemPropertyRow, UploadRow, endpoints,
 };
+use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::bag::{SystemProperty, format_time};
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::from_object;
@@ -20,7 +21,7 @@ use serde_json::json;
 
 use super::change;
 use crate::call::Call;
-use crate::errors::HttpError;
+use crate::errors;
 use crate::reply::{self, Answer};
 use crate::storage::{CONTAINER, ObjectFront, open_uploads, signed_url};
 
@@ -51,9 +52,9 @@ struct FinishBody {
     is_success: bool,
 }
 
-fn objects(call: &Call) -> Result<&ObjectFront, HttpError> {
+fn objects(call: &Call) -> Result<&ObjectFront, RestError> {
     let text = "this hub has no storage for uploaded files";
-    let missing = || HttpError::new(ErrorCode::DefaultStorageEndpointNotConfigured, text);
+    let missing = || RestError::coded(ErrorCode::DefaultStorageEndpointNotConfigured, text);
     call.context.objects.as_deref().ok_or_else(missing)
 }
 
@@ -63,7 +64,7 @@ pub(super) async fn begin(call: &mut Call) -> Answer {
     let key = &call.identity();
     let verified = call.verified.clone();
     let body = call.read_json(BODY_MAX).await?;
-    let body: BeginBody = from_object(&body).map_err(|error| HttpError::malformed("request", &error))?;
+    let body: BeginBody = from_object(&body).map_err(|error| errors::malformed("request", &error))?;
     let blob = blob_name(key, &body.blob_name)?;
     let level = call.hub().feature_level();
     let prefix =
@@ -83,7 +84,7 @@ pub(super) async fn begin(call: &mut Call) -> Answer {
     change(call, key, verified, begin).await.map_err(too_many)?;
     match upload_id {
         Some(id) => open_uploads::open(&**call.hub(), &blob, id, expires_ms).await?,
-        None => objects(call)?.open(&blob).await.map_err(|error| HttpError::internal(error.to_string()))?,
+        None => objects(call)?.open(&blob).await.map_err(|error| RestError::internal(error.to_string()))?,
     }
     reply::json(&json!({
         "correlationId": correlation_id,
@@ -95,10 +96,10 @@ pub(super) async fn begin(call: &mut Call) -> Answer {
 }
 
 /// The registry has one error code for all its limits. Here, the limit is the number of active uploads.
-fn too_many(error: HttpError) -> HttpError {
-    match error.code {
+fn too_many(error: RestError) -> RestError {
+    match error.code() {
         ErrorCode::IotHubQuotaExceeded => {
-            HttpError { code: ErrorCode::DeviceMaximumActiveFileUploadLimitExceeded, ..error }
+            RestError::coded(ErrorCode::DeviceMaximumActiveFileUploadLimitExceeded, error.text)
         }
         _ => error,
     }
@@ -106,17 +107,17 @@ fn too_many(error: HttpError) -> HttpError {
 
 /// `{device}/{requested}`. Programs often give the file's local path, so backslashes become slashes, and empty and `.` segments
 /// are dropped.
-fn blob_name(key: &DeviceKey, requested: &str) -> Result<String, HttpError> {
+fn blob_name(key: &DeviceKey, requested: &str) -> Result<String, RestError> {
     let mut parts: Vec<&str> = requested.split(['/', '\\']).collect();
     let is_nothing = |part: &&str| matches!(*part, "" | ".");
     if parts.last().is_some_and(is_nothing) || parts.contains(&"..") || requested.contains(char::is_control) {
         let text = "blobName must end in the name of a file, and contain neither `..` nor control characters";
-        return Err(HttpError::invalid(text));
+        return Err(RestError::invalid(text));
     }
     parts.retain(|part| !is_nothing(part));
     let blob = format!("{}/{}", key.device, parts.join("/"));
     if blob.len() > BLOB_BYTES_MAX {
-        Err(HttpError::invalid(format!(
+        Err(RestError::invalid(format!(
             "blobName is {} bytes with its device, at most {BLOB_BYTES_MAX} are allowed",
             blob.len()
         )))
@@ -131,9 +132,9 @@ pub(super) async fn finish(call: &mut Call) -> Answer {
     let id = call.params.find("id").map(str::to_owned);
     let verified = call.verified.clone();
     let body = call.read_json(BODY_MAX).await?;
-    let body: FinishBody = from_object(&body).map_err(|error| HttpError::malformed("request", &error))?;
+    let body: FinishBody = from_object(&body).map_err(|error| errors::malformed("request", &error))?;
     // Node's SDK always puts the ID into the path, and .NET's does so on failure. Both places are accepted.
-    let unknown = || HttpError::new(ErrorCode::InvalidFileUploadCorrelationId, "no such upload");
+    let unknown = || RestError::coded(ErrorCode::InvalidFileUploadCorrelationId, "no such upload");
     let id = id.or(body.correlation_id).filter(|id| !id.is_empty()).ok_or_else(unknown)?;
     let blob =
         blob_of(&id).filter(|blob| blob.starts_with(&format!("{}/", key.device))).ok_or_else(unknown)?;
@@ -147,7 +148,7 @@ pub(super) async fn finish(call: &mut Call) -> Answer {
             false
         }
         (None, Some(objects)) => {
-            objects.close(&blob).await.map_err(|error| HttpError::internal(error.to_string()))?
+            objects.close(&blob).await.map_err(|error| RestError::internal(error.to_string()))?
         }
         (None, None) => false,
     };
@@ -170,8 +171,8 @@ pub(super) async fn finish(call: &mut Call) -> Answer {
             }
             // This upload doesn't exist, but another upload of the same file may. After an unknown outcome the file stays
             // closed, because the device retries.
-            Err(error) if closed_by_name && error.code.http_status() < 500 => {
-                objects.open(&blob).await.map_err(|error| HttpError::internal(error.to_string()))?;
+            Err(error) if closed_by_name && error.code().http_status() < 500 => {
+                objects.open(&blob).await.map_err(|error| RestError::internal(error.to_string()))?;
             }
             Err(_) => {}
         }
@@ -192,10 +193,10 @@ fn blob_of(id: &str) -> Option<String> {
 }
 
 /// The notification for an uploaded file.
-async fn event(call: &Call, key: &DeviceKey, blob: &str) -> Result<EventRow, HttpError> {
+async fn event(call: &Call, key: &DeviceKey, blob: &str) -> Result<EventRow, RestError> {
     let missing = || {
         let text = "the upload was reported as successful, but the file does not exist";
-        HttpError::new(ErrorCode::InvalidFileUploadCompletionStatus, text)
+        RestError::coded(ErrorCode::InvalidFileUploadCompletionStatus, text)
     };
     let found = objects(call)?.find_in_cluster(blob).await?.ok_or_else(missing)?;
     let now_ms = call.hub().now_ms();

@@ -6,13 +6,14 @@
 use std::collections::BTreeMap;
 
 use fleetline_batch::limits::DEVICE_ID_BYTES_MAX;
+use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::bag::SystemProperty;
 use http::StatusCode;
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::{BODY_BYTES_MAX, Event, Target};
 use crate::call::Call;
-use crate::errors::HttpError;
+use crate::errors;
 use crate::reply::{self, Answer};
 
 /// The end of a topic's URL.
@@ -38,19 +39,19 @@ pub(super) async fn publish(call: &mut Call) -> Answer {
 }
 
 /// Reads a list of events, or one event. `is_cloud` says that the media type requires CloudEvents.
-fn parse(body: &[u8], is_cloud: bool, topic: &str) -> Result<Vec<Event>, HttpError> {
+fn parse(body: &[u8], is_cloud: bool, topic: &str) -> Result<Vec<Event>, RestError> {
     let items = if body.trim_ascii_start().starts_with(b"[") {
         serde_json::from_slice::<Vec<&RawValue>>(body)
     } else {
         serde_json::from_slice::<&RawValue>(body).map(|one| vec![one])
     };
-    let items = items.map_err(|error| HttpError::malformed("the list of events", &error))?;
+    let items = items.map_err(|error| errors::malformed("the list of events", &error))?;
     if items.is_empty() {
-        return Err(HttpError::invalid("the request has no events"));
+        return Err(RestError::invalid("the request has no events"));
     }
     let read = |(position, item): (usize, &RawValue)| {
         event(item, is_cloud, topic)
-            .map_err(|reason| HttpError::invalid(format!("event {position} {reason}")))
+            .map_err(|reason| RestError::invalid(format!("event {position} {reason}")))
     };
     items.into_iter().enumerate().map(read).collect()
 }

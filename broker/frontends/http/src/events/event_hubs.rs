@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::bag::SystemProperty;
 use http::{StatusCode, header};
 use serde::Deserialize;
@@ -11,7 +12,7 @@ use serde_json::value::RawValue;
 
 use super::{BODY_BYTES_MAX, Event, Target};
 use crate::call::Call;
-use crate::errors::HttpError;
+use crate::errors;
 use crate::reply::{self, Answer};
 use crate::request_header_case::APPLICATION_PREFIX;
 
@@ -78,23 +79,23 @@ pub(super) async fn send(call: &mut Call) -> Answer {
         }
         if event.key.chars().count() > KEY_CHARS_MAX {
             let text = format!("event {position}: a partition key has at most {KEY_CHARS_MAX} characters");
-            return Err(HttpError::invalid(text));
+            return Err(RestError::invalid(text));
         }
     }
     target.store(call, index, &events).await?;
     Ok(reply::empty(StatusCode::CREATED))
 }
 
-fn partition(text: &str, partitions: u32) -> Result<u32, HttpError> {
+fn partition(text: &str, partitions: u32) -> Result<u32, RestError> {
     let index = text.parse::<u32>().ok().filter(|index| *index < partitions);
     let last = partitions.saturating_sub(1);
-    index.ok_or_else(|| HttpError::invalid(format!("there is no partition {text:?}: use 0 to {last}")))
+    index.ok_or_else(|| RestError::invalid(format!("there is no partition {text:?}: use 0 to {last}")))
 }
 
-fn broker_properties(call: &Call) -> Result<BrokerProperties, HttpError> {
+fn broker_properties(call: &Call) -> Result<BrokerProperties, RestError> {
     let Some(value) = call.headers.get("brokerproperties") else { return Ok(BrokerProperties::default()) };
     serde_json::from_slice(value.as_bytes())
-        .map_err(|error| HttpError::malformed("the header BrokerProperties", &error))
+        .map_err(|error| errors::malformed("the header BrokerProperties", &error))
 }
 
 fn event(broker: BrokerProperties, body: Bytes) -> Event {
@@ -106,7 +107,7 @@ fn event(broker: BrokerProperties, body: Bytes) -> Event {
     Event { key: broker.partition_key.unwrap_or_default(), system, properties: Vec::new(), body }
 }
 
-fn single(call: &Call, body: Bytes) -> Result<Event, HttpError> {
+fn single(call: &Call, body: Bytes) -> Result<Event, RestError> {
     let mut event = event(broker_properties(call)?, body);
     if !MEANINGLESS_MEDIA_TYPES.contains(&call.media_type().as_str()) {
         let content_type = call.header(header::CONTENT_TYPE.as_str()).unwrap_or_default();
@@ -133,11 +134,11 @@ fn property_name(header: &str) -> Option<&str> {
     (!is_transport).then_some(header)
 }
 
-fn batch(body: &[u8]) -> Result<Vec<Event>, HttpError> {
+fn batch(body: &[u8]) -> Result<Vec<Event>, RestError> {
     let items: Vec<BatchItem> =
-        serde_json::from_slice(body).map_err(|error| HttpError::malformed("the batch", &error))?;
+        serde_json::from_slice(body).map_err(|error| errors::malformed("the batch", &error))?;
     if items.is_empty() {
-        return Err(HttpError::invalid("the batch has no events"));
+        return Err(RestError::invalid("the batch has no events"));
     }
     let convert = |item: BatchItem| {
         // A body that isn't a string is stored as its JSON.

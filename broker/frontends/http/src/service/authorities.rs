@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use fleetline_access::device_ca::DeviceAuthority;
+use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_settings::definitions::authorities::AUTHORITIES;
 use http::StatusCode;
@@ -19,7 +20,7 @@ use x509_parser::prelude::FromDer;
 
 use super::settings::store;
 use crate::call::{Call, hex};
-use crate::errors::HttpError;
+use crate::errors;
 use crate::reply::{self, Answer};
 
 #[derive(Deserialize)]
@@ -28,20 +29,20 @@ struct Body {
 }
 
 /// The DER of a certificate in PEM.
-pub(super) fn certificate(pem: &[u8]) -> Result<Vec<u8>, HttpError> {
-    let wrong = || HttpError::invalid("this is not a certificate in PEM");
+pub(super) fn certificate(pem: &[u8]) -> Result<Vec<u8>, RestError> {
+    let wrong = || RestError::invalid("this is not a certificate in PEM");
     let (_, pem) = parse_x509_pem(pem).map_err(|_| wrong())?;
     X509Certificate::from_der(&pem.contents).map_err(|_| wrong())?;
     Ok(pem.contents)
 }
 
-fn known(call: &Call, name: &str) -> Result<DeviceAuthority, HttpError> {
-    let missing = || HttpError::new(ErrorCode::GenericNotFound, format!("there is no authority {name}"));
+fn known(call: &Call, name: &str) -> Result<DeviceAuthority, RestError> {
+    let missing = || RestError::coded(ErrorCode::GenericNotFound, format!("there is no authority {name}"));
     call.settings.authorities.get(name).cloned().ok_or_else(missing)
 }
 
 /// Stores a changed CA, if the setting still has the version that this request has read.
-async fn change(call: &Call, name: &str, authority: DeviceAuthority) -> Result<(), HttpError> {
+async fn change(call: &Call, name: &str, authority: DeviceAuthority) -> Result<(), RestError> {
     let mut authorities: BTreeMap<String, DeviceAuthority> = call.settings.authorities.clone();
     authorities.insert(name.to_owned(), authority);
     store(call, &AUTHORITIES, &authorities, call.settings.authorities_version).await.map(drop)
@@ -65,7 +66,7 @@ pub(super) async fn verify(call: &mut Call) -> Answer {
     let body = call.service_body().await?;
     let pem = if call.media_type() == "application/json" {
         let body: Body = fleetline_iothub::model::from_object(&body)
-            .map_err(|error| HttpError::malformed("request", &error))?;
+            .map_err(|error| errors::malformed("request", &error))?;
         body.certificate.into_bytes()
     } else {
         body.to_vec()
@@ -78,8 +79,8 @@ pub(super) async fn verify(call: &mut Call) -> Answer {
 }
 
 /// Checks that `shown` has the code as its common name, and that the CA has signed it.
-fn check_proof(owner: &[u8], shown: &[u8], code: &str) -> Result<(), HttpError> {
-    let wrong = |text: &str| HttpError::invalid(text);
+fn check_proof(owner: &[u8], shown: &[u8], code: &str) -> Result<(), RestError> {
+    let wrong = |text: &str| RestError::invalid(text);
     let parse = |der| {
         X509Certificate::from_der(der).map(|(_, parsed)| parsed).map_err(|_| wrong("not a certificate"))
     };

@@ -6,6 +6,7 @@ use fleetline_access::{Action, LoginError, Resource};
 use fleetline_devices::{Bulk, BulkItem, Condition, DeviceKey, DeviceReply, Op, PutDevice};
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::devices::identities::{is_omitted, key_of, operation};
+use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::errors::{ERROR_CODE_HEADER, ErrorCode};
 use fleetline_iothub::model::{
     BulkRegistryOperationResult, DeviceRegistryOperationError, ExportImportDevice, ImportMode,
@@ -16,7 +17,7 @@ use http::StatusCode;
 
 use super::{new_key, of_identity};
 use crate::call::Call;
-use crate::errors::HttpError;
+use crate::errors;
 use crate::reply::{self, Answer};
 
 /// Items of a request.
@@ -26,7 +27,7 @@ const ITEMS_MAX: usize = 100;
 struct Item {
     key: DeviceKey,
     mode: ImportMode,
-    op: Result<Op, HttpError>,
+    op: Result<Op, RestError>,
 }
 
 impl Item {
@@ -45,22 +46,22 @@ impl Item {
 pub(super) async fn run(call: &mut Call) -> Answer {
     let body = call.service_body().await?;
     let given: Vec<ExportImportDevice> =
-        serde_json::from_slice(&body).map_err(|error| HttpError::malformed("list of devices", &error))?;
+        serde_json::from_slice(&body).map_err(|error| errors::malformed("list of devices", &error))?;
     if given.len() > ITEMS_MAX {
         let text = format!("{} devices, at most {ITEMS_MAX} are allowed", given.len());
-        return Err(HttpError::new(ErrorCode::TooManyDevices, text));
+        return Err(RestError::coded(ErrorCode::TooManyDevices, text));
     }
     let items: Vec<Item> = given.into_iter().map(|device| item(call, device)).collect();
     call.audit.set_object(items.iter().map(|item| item.key.text()).collect::<Vec<_>>().join(" "));
     if items.iter().any(Item::writes_twin) && !call.principal.may(Action::ImportFiles, Resource::Hub) {
         call.audit.refuse(&LoginError::Forbidden);
         let text = "a bulk request with tags or desired properties needs the action twins/write";
-        return Err(HttpError::new(ErrorCode::IotHubUnauthorized, text));
+        return Err(RestError::coded(ErrorCode::IotHubUnauthorized, text));
     }
     let mut seen = BTreeSet::new();
     if let Some(twice) = items.iter().find(|item| !seen.insert(item.key.clone())) {
         let text = format!("{} is listed twice", twice.key.text());
-        return Err(HttpError::new(ErrorCode::DeviceDefinedMultipleTimes, text));
+        return Err(RestError::coded(ErrorCode::DeviceDefinedMultipleTimes, text));
     }
     let ops = items.iter().enumerate().filter_map(|(index, item)| Some((index, item.op.clone().ok()?)));
     let mut outcomes = perform(call, &items, ops.collect()).await;
@@ -71,7 +72,7 @@ pub(super) async fn run(call: &mut Call) -> Answer {
         .filter_map(|(index, item)| match (&item.op, outcomes.get(&index)) {
             (Err(error), _) | (Ok(_), Some(Err(error))) => Some(failure(item, error.clone())),
             (Ok(_), Some(Ok(()))) => None,
-            (Ok(_), None) => Some(failure(item, HttpError::internal("nobody has answered"))),
+            (Ok(_), None) => Some(failure(item, RestError::internal("nobody has answered"))),
         })
         .collect();
     let is_successful = errors.is_empty();
@@ -91,11 +92,11 @@ pub(super) async fn run(call: &mut Call) -> Answer {
     Ok(response)
 }
 
-fn failure(item: &Item, error: HttpError) -> DeviceRegistryOperationError {
-    let error = of_identity(error, &item.key);
+fn failure(item: &Item, error: RestError) -> DeviceRegistryOperationError {
+    let error = of_identity(errors::for_sdk(error), &item.key);
     DeviceRegistryOperationError {
         device_id: item.key.device.clone(),
-        error_code: error.code.name().to_owned(),
+        error_code: error.code().name().to_owned(),
         error_status: Some(error.text),
         module_id: item.key.is_module().then(|| item.key.module.clone()),
         operation: Some(item.mode.as_str().to_owned()),
@@ -106,14 +107,14 @@ fn item(call: &Call, device: ExportImportDevice) -> Item {
     let key = key_of(&device);
     let mode = device.import_mode.unwrap_or(ImportMode::CreateOrUpdate);
     let keeps = (device.status.is_none(), device.authentication.as_ref().is_none_or(is_omitted));
-    let mut op = operation(device, || new_key(call)).map_err(HttpError::from);
+    let mut op = operation(device, || new_key(call)).map_err(RestError::from);
     if let Ok(Op::PutDevice(put)) = &mut op {
         (put.keeps_status, put.keeps_auth) = keeps;
     }
     Item { key, mode, op }
 }
 
-type Outcomes = BTreeMap<usize, Result<(), HttpError>>;
+type Outcomes = BTreeMap<usize, Result<(), RestError>>;
 
 /// Performs the items' operations concurrently, with one command per partition.
 async fn perform(call: &Call, items: &[Item], ops: Vec<(usize, Op)>) -> Outcomes {
@@ -131,21 +132,21 @@ async fn perform_part(
     call: &Call,
     partition: PartitionId,
     ops: Vec<(usize, Op)>,
-) -> Vec<(usize, Result<(), HttpError>)> {
+) -> Vec<(usize, Result<(), RestError>)> {
     let (indexes, ops): (Vec<usize>, Vec<Op>) = ops.into_iter().unzip();
     let bulk = Bulk { ops: ops.into_iter().map(|op| BulkItem { op: Some(op) }).collect() };
     let replies: Result<DeviceReply, AskError> = call.hub().change(partition, Op::Bulk(bulk)).await;
     match replies {
         Ok(reply) => {
             let outcome = |reply: DeviceReply| match reply.error {
-                Some(error) => Err(HttpError::from(error)),
+                Some(error) => Err(RestError::from(error)),
                 None => Ok(()),
             };
             indexes.into_iter().zip(reply.replies.into_iter().map(outcome)).collect()
         }
         // No item of this partition is known to be done. The other partitions have their own results.
         Err(error) => {
-            let error = HttpError::from(error);
+            let error = RestError::from(error);
             indexes.into_iter().map(|index| (index, Err(error.clone()))).collect()
         }
     }
@@ -154,7 +155,7 @@ async fn perform_part(
 /// Overwrites the identity if the etag matches, and creates it if it doesn't exist.
 async fn make_absent(call: &Call, items: &[Item], outcomes: &mut Outcomes) {
     let is_missing =
-        |error: &HttpError| matches!(error.code, ErrorCode::DeviceNotFound | ErrorCode::ModuleNotFound);
+        |error: &RestError| matches!(error.code(), ErrorCode::DeviceNotFound | ErrorCode::ModuleNotFound);
     let again = outcomes.iter().filter_map(|(index, outcome)| {
         let item = &items[*index];
         let wanted =

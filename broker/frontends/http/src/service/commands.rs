@@ -4,6 +4,7 @@
 //! telemetry.
 
 use fleetline_devices::{AckMode, CommandRow, Op, Property, PurgeCommands, SendCommand, SystemPropertyRow};
+use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::limits::C2D_MESSAGE_BYTES_MAX;
@@ -12,7 +13,6 @@ use fleetline_iothub::time::{format_time, parse_time};
 use http::StatusCode;
 
 use crate::call::Call;
-use crate::errors::HttpError;
 use crate::message::{Message, check_size};
 use crate::reply::{self, Answer};
 
@@ -46,19 +46,19 @@ pub(super) async fn send(call: &mut Call) -> Answer {
 }
 
 /// Properties that the hub interprets become fields of the row. The others are stored in lists.
-fn command(message: Message, new_id: String) -> Result<CommandRow, HttpError> {
+fn command(message: Message, new_id: String) -> Result<CommandRow, RestError> {
     let value = |property| message.value(property).unwrap_or_default();
     let ack = match value(SystemProperty::Ack).to_ascii_lowercase().as_str() {
         "" | "none" => AckMode::None,
         "positive" => AckMode::Positive,
         "negative" => AckMode::Negative,
         "full" => AckMode::Full,
-        _ => return Err(HttpError::invalid("iothub-ack must be none, positive, negative or full")),
+        _ => return Err(RestError::invalid("iothub-ack must be none, positive, negative or full")),
     };
     let expires_ms = match value(SystemProperty::Expiry) {
         "" => 0,
         text => parse_time(text).ok_or_else(|| {
-            HttpError::new(ErrorCode::InvalidMessageExpiryTime, "iothub-expiry is not a time in ISO 8601")
+            RestError::coded(ErrorCode::InvalidMessageExpiryTime, "iothub-expiry is not a time in ISO 8601")
         })?,
     };
     let message_id = match value(SystemProperty::MessageId) {
@@ -68,18 +68,18 @@ fn command(message: Message, new_id: String) -> Result<CommandRow, HttpError> {
     let in_fields =
         [SystemProperty::Ack, SystemProperty::Expiry, SystemProperty::MessageId, SystemProperty::To];
     let system = message.system.iter().filter(|(property, _)| !in_fields.contains(property));
-    let row = |(property, value): &(SystemProperty, String)| -> Result<SystemPropertyRow, HttpError> {
+    let row = |(property, value): &(SystemProperty, String)| -> Result<SystemPropertyRow, RestError> {
         let value = match property {
             // The .NET device SDK accepts only this format, and closes the connection on any other.
             SystemProperty::CreationTime => {
                 let text = "the creation time is not a time in ISO 8601";
-                format_time(parse_time(value).ok_or_else(|| HttpError::invalid(text))?)
+                format_time(parse_time(value).ok_or_else(|| RestError::invalid(text))?)
             }
             _ => value.clone(),
         };
         Ok(SystemPropertyRow { id: property.number().into(), value })
     };
-    let system = system.map(row).collect::<Result<_, HttpError>>()?;
+    let system = system.map(row).collect::<Result<_, RestError>>()?;
     let properties = message.properties.into_iter().map(|(name, value)| Property { name, value }).collect();
     Ok(CommandRow {
         system,

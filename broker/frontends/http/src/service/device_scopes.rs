@@ -8,6 +8,7 @@ use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use fleetline_access::{Action, Principal, Resource};
 use fleetline_devices::{DeviceKey, DeviceRow, DeviceView, scope_owner};
+use fleetline_hub::http::rest::RestError;
 use fleetline_hub::search;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::from_object;
@@ -20,7 +21,7 @@ use serde_json::json;
 use super::identities::{device_of, modules_of};
 use crate::authentication::signing_policy;
 use crate::call::Call;
-use crate::errors::HttpError;
+use crate::errors;
 use crate::reply::{self, Answer};
 
 const EDGE_HUB: &str = "$edgeHub";
@@ -44,13 +45,13 @@ struct ScopeRequest {
 /// GET `…/devicesAndModulesInDeviceScope`: the gateway and its children.
 pub(crate) async fn list_own(call: &Call) -> Answer {
     let gateway = gateway(call).await?;
-    let size = call.query.get("deviceCount").and_then(|count| count.parse().ok());
+    let size = call.query.number::<usize>("deviceCount")?;
     let link = |token: String| {
         let version = call.query.get("api-version").unwrap_or_default();
         let size = size.unwrap_or(PAGE_SIZE_DEFAULT);
-        format!("{}?deviceCount={size}&continuationToken={token}&api-version={version}", call.path)
+        format!("{}?deviceCount={size}&continuationToken={token}&api-version={version}", call.path())
     };
-    list(call, gateway, size, call.query.get("continuationToken"), link).await
+    list(call, gateway, size, call.query.literal("continuationToken"), link).await
 }
 
 /// POST `…/devicesAndModulesInTargetDeviceScope`: the first gateway of the chain and its children.
@@ -63,7 +64,7 @@ pub(crate) async fn list_nested(call: &mut Call) -> Answer {
 
 /// GET `…/deviceAndModuleInDeviceScope`.
 pub(crate) async fn get_own(call: &Call) -> Answer {
-    get(call, call.query.get("targetDeviceId"), call.query.get("targetModuleId")).await
+    get(call, call.query.literal("targetDeviceId"), call.query.literal("targetModuleId")).await
 }
 
 /// POST `…/getDeviceAndModuleOnBehalfOf`.
@@ -72,9 +73,9 @@ pub(crate) async fn get_nested(call: &mut Call) -> Answer {
     get(call, request.target_device_id.as_deref(), request.target_module_id.as_deref()).await
 }
 
-async fn body(call: &mut Call) -> Result<ScopeRequest, HttpError> {
+async fn body(call: &mut Call) -> Result<ScopeRequest, RestError> {
     let body = call.service_body().await?;
-    from_object(&body).map_err(|error| HttpError::invalid(format!("the body is invalid: {error}")))
+    from_object(&body).map_err(|error| RestError::invalid(format!("the body is invalid: {error}")))
 }
 
 async fn get(call: &Call, device: Option<&str>, module: Option<&str>) -> Answer {
@@ -99,7 +100,7 @@ async fn list(
     let start = token.filter(|token| !token.is_empty()).map(parse_token).transpose()?;
     let scope = own_scope(&gateway.device).ok_or_else(|| not_in_scope(&gateway.device.key.device))?;
     let children = Filter::parse(&format!("ARRAY_CONTAINS(parentScopes, {})", quote(&scope)))
-        .map_err(|error| HttpError::internal(error.to_string()))?;
+        .map_err(|error| RestError::internal(error.to_string()))?;
     let signer = signing_policy(call).await?;
     let mut found = Vec::from_iter(start.is_none().then_some(gateway));
     let (mut partition, mut from) = start.unwrap_or_default();
@@ -125,12 +126,12 @@ async fn list(
 }
 
 /// The partition and the row key at which a list continues.
-fn parse_token(token: &str) -> Result<(u32, Bytes), HttpError> {
+fn parse_token(token: &str) -> Result<(u32, Bytes), RestError> {
     let parse = || {
         let (partition, key) = token.split_once('-')?;
         Some((partition.parse().ok()?, HEXLOWER.decode(key.as_bytes()).ok()?.into()))
     };
-    parse().ok_or_else(|| HttpError::invalid("the continuation token is invalid"))
+    parse().ok_or_else(|| RestError::invalid("the continuation token is invalid"))
 }
 
 /// A gateway with its own credential reads the keys in its scope. A policy needs the permission for each device.
@@ -139,21 +140,21 @@ fn may_read_keys(signer: Option<&Principal>, device: &str) -> bool {
 }
 
 /// The calling gateway.
-async fn gateway(call: &Call) -> Result<DeviceView, HttpError> {
+async fn gateway(call: &Call) -> Result<DeviceView, RestError> {
     let key = call.identity();
     let device = super::view(call, &DeviceKey::device(&key.device)).await?;
     if key.module == EDGE_HUB && own_scope(&device.device).is_some() {
         let is_allowed = may_read_keys(signing_policy(call).await?.as_ref(), &key.device);
-        if is_allowed { Ok(device) } else { Err(HttpError::unauthorized()) }
+        if is_allowed { Ok(device) } else { Err(errors::unauthorized()) }
     } else {
-        Err(HttpError::invalid(format!(
+        Err(RestError::invalid(format!(
             "only the module {EDGE_HUB} of an IoT Edge device can read its scope"
         )))
     }
 }
 
 /// The device `id`, if it is the calling gateway or lies below it. A missing device gets the same error as a foreign one.
-async fn visible(call: &Call, id: &str) -> Result<DeviceView, HttpError> {
+async fn visible(call: &Call, id: &str) -> Result<DeviceView, RestError> {
     let gateway = gateway(call).await?;
     if id == gateway.device.key.device {
         return Ok(gateway);
@@ -176,12 +177,12 @@ async fn visible(call: &Call, id: &str) -> Result<DeviceView, HttpError> {
     Err(not_in_scope(id))
 }
 
-async fn find(call: &Call, id: &str) -> Result<Option<DeviceView>, HttpError> {
+async fn find(call: &Call, id: &str) -> Result<Option<DeviceView>, RestError> {
     if check_device_id(id).is_err() {
         return Ok(None);
     }
     match super::view(call, &DeviceKey::device(id)).await {
-        Err(error) if error.code == ErrorCode::DeviceNotFound => Ok(None),
+        Err(error) if error.code() == ErrorCode::DeviceNotFound => Ok(None),
         found => found.map(Some),
     }
 }
@@ -192,6 +193,6 @@ fn own_scope(device: &DeviceRow) -> Option<String> {
     (device.spec.edge && scope_owner(&scope) == Some(device.key.device.as_str())).then_some(scope)
 }
 
-fn not_in_scope(id: &str) -> HttpError {
-    HttpError::new(ErrorCode::InvalidDeviceScope, format!("{id:?} is not in the scope of this gateway"))
+fn not_in_scope(id: &str) -> RestError {
+    RestError::coded(ErrorCode::InvalidDeviceScope, format!("{id:?} is not in the scope of this gateway"))
 }

@@ -11,6 +11,7 @@ mod json_patch;
 use bytes::Bytes;
 use fleetline_devices::{Condition, DeviceKey, Op, PatchTwin, TwinRow};
 use fleetline_hub::devices::methods::Invocation;
+use fleetline_hub::http::rest::RestError;
 use fleetline_hub::twin_secrets;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::limits::METHOD_RESPONSE_SECS_DEFAULT;
@@ -20,7 +21,7 @@ use http::{StatusCode, header};
 use serde_json::Value;
 
 use crate::call::Call;
-use crate::errors::HttpError;
+use crate::errors;
 use crate::reply::{self, Answer};
 use json_patch::Operation;
 
@@ -34,10 +35,10 @@ fn is_component(value: &Value) -> bool {
 }
 
 /// The desired and the reported properties.
-fn sections(twin: &TwinRow) -> Result<(Section, Section), HttpError> {
+fn sections(twin: &TwinRow) -> Result<(Section, Section), RestError> {
     let decode = |bytes: &[u8]| {
         Section::decode(bytes)
-            .map_err(|error| HttpError::internal(format!("the stored twin can't be read: {error}")))
+            .map_err(|error| RestError::internal(format!("the stored twin can't be read: {error}")))
     };
     Ok((decode(&twin.desired)?, decode(&twin.reported)?))
 }
@@ -62,7 +63,7 @@ pub(super) async fn update(call: &mut Call) -> Answer {
     let operations = json_patch::parse(&call.service_body().await?)?;
     for _ in 0..UPDATE_ATTEMPTS {
         let version = match try_update(call, &key, &operations, expected).await {
-            Err(error) if error.code == ErrorCode::PreconditionFailed && expected.is_none() => continue,
+            Err(error) if error.code() == ErrorCode::PreconditionFailed && expected.is_none() => continue,
             outcome => outcome?,
         };
         let mut response = reply::empty(StatusCode::ACCEPTED);
@@ -70,11 +71,11 @@ pub(super) async fn update(call: &mut Call) -> Answer {
         reply::put(
             &mut response,
             header::LOCATION.as_str(),
-            &format!("{}://{}{}", call.scheme, call.host(), call.path),
+            &format!("{}://{}{}", call.scheme, call.host(), call.path()),
         );
         return Ok(response);
     }
-    Err(HttpError::busy(ErrorCode::ServiceUnavailable, "other writers keep changing the twin", 1))
+    Err(RestError::unavailable("other writers keep changing the twin"))
 }
 
 /// Returns the twin's new version. The patch depends on the twin that was read, so it is conditional on that twin's version.
@@ -83,10 +84,10 @@ async fn try_update(
     key: &DeviceKey,
     operations: &[Operation],
     expected: Option<u64>,
-) -> Result<u64, HttpError> {
+) -> Result<u64, RestError> {
     let twin = super::view(call, key).await?.twin;
     if expected.is_some_and(|expected| expected != twin.version) {
-        return Err(HttpError::new(
+        return Err(RestError::coded(
             ErrorCode::PreconditionFailed,
             "the etag of If-Match is not the current one",
         ));
@@ -104,7 +105,7 @@ async fn try_update(
         condition: Condition::tag(twin.version),
     };
     let reply = call.hub().change(call.gateway().partition_of(&key.device), Op::PatchTwin(patch)).await?;
-    reply.twin.map(|twin| twin.version).ok_or_else(|| HttpError::internal("the leader gave no twin"))
+    reply.twin.map(|twin| twin.version).ok_or_else(|| RestError::internal("the leader gave no twin"))
 }
 
 /// POST `/digitaltwins/{id}/commands/{command}`, also below `components/{component}`.
@@ -117,7 +118,7 @@ pub(super) async fn invoke(call: &mut Call) -> Answer {
             Some(component) => format!("{component}*{command}"),
             None => command.to_owned(),
         },
-        payload: payload.map_err(|error| HttpError::malformed("payload", &error))?,
+        payload: payload.map_err(|error| errors::malformed("payload", &error))?,
         response_timeout_in_seconds: seconds(call, "responseTimeoutInSeconds", METHOD_RESPONSE_SECS_DEFAULT)?,
         connect_timeout_in_seconds: seconds(call, "connectTimeoutInSeconds", 0)?,
     };
@@ -127,7 +128,6 @@ pub(super) async fn invoke(call: &mut Call) -> Answer {
     Ok(response)
 }
 
-fn seconds(call: &Call, name: &str, default: u32) -> Result<u32, HttpError> {
-    let Some(text) = call.query.get(name).filter(|text| !text.is_empty()) else { return Ok(default) };
-    text.parse().map_err(|_| HttpError::invalid(format!("{name} is not a number of seconds")))
+fn seconds(call: &Call, name: &str, default: u32) -> Result<u32, RestError> {
+    Ok(call.query.number(name)?.unwrap_or(default))
 }

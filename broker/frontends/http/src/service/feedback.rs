@@ -5,12 +5,12 @@
 
 use fleetline_devices::{LockFeedback, Op, Settle, SettleFeedback};
 use fleetline_hub::devices::feedback;
+use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_types::PartitionId;
 use http::StatusCode;
 
 use crate::call::Call;
-use crate::errors::HttpError;
 use crate::reply::{self, Answer};
 
 /// How long a lock holds unless the caller says otherwise.
@@ -43,7 +43,7 @@ pub(super) async fn settle(call: &Call, settle: Settle) -> Answer {
     let token = call.params.get("lock").trim_matches('"');
     let partition = token.rsplit_once('-').and_then(|(_, partition)| partition.parse::<u32>().ok());
     let partition = partition.filter(|partition| *partition < call.hub().partitions()).ok_or_else(|| {
-        HttpError::new(ErrorCode::DeviceMessageLockLost, "this is not a lock token for feedback")
+        RestError::coded(ErrorCode::DeviceMessageLockLost, "this is not a lock token for feedback")
     })?;
     let op = Op::SettleFeedback(SettleFeedback { token: token.to_owned(), settle: settle as i32 });
     call.hub().change(PartitionId(partition), op).await?;

@@ -7,6 +7,7 @@ use fleetline_devices::{
 };
 use fleetline_hub::devices::hub::answered;
 use fleetline_hub::devices::identities::{auth_row, is_omitted};
+use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{Device, DeviceStatus, Module, from_object, parse_etag};
 use http::{Response, StatusCode};
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::identity_scan::Walk;
 use super::{condition, new_key, of_identity};
 use crate::call::Call;
-use crate::errors::HttpError;
+use crate::errors;
 use crate::reply::{self, Answer, Body};
 
 /// Devices in a list: `top` is 1 to 1000, anything else means 1000; there are no pages.
@@ -26,7 +27,7 @@ pub(crate) const SYSTEM_MODULES: [&str; 2] = ["$edgeAgent", "$edgeHub"];
 
 /// GET `/devices`.
 pub(super) async fn list(call: &Call) -> Answer {
-    let top = call.query.get("top").and_then(|top| top.parse().ok());
+    let top = call.query.number::<usize>("top")?;
     let top = top.filter(|top| (1..=LIST_MAX).contains(top)).unwrap_or(LIST_MAX);
     let mut walk = Walk::from_start();
     let mut devices: Vec<Device> = Vec::new();
@@ -56,7 +57,7 @@ pub(super) async fn list_modules(call: &Call) -> Answer {
 }
 
 /// All modules of a device.
-pub(super) async fn modules_of(call: &Call, device: &str) -> Result<Vec<Module>, HttpError> {
+pub(super) async fn modules_of(call: &Call, device: &str) -> Result<Vec<Module>, RestError> {
     let partition = call.gateway().partition_of(device);
     let mut modules: Vec<Module> = Vec::new();
     let mut from = bytes::Bytes::new();
@@ -113,7 +114,7 @@ pub(super) async fn put(call: &mut Call) -> Answer {
     let partition = call.gateway().partition_of(&key.device);
     let reply = call.hub().change(partition, Op::PutDevice(put)).await;
     let reply = reply.map_err(|error| of_identity(error.into(), &key))?;
-    let row: DeviceRow = reply.device.ok_or_else(|| HttpError::internal("the leader gave no identity"))?;
+    let row: DeviceRow = reply.device.ok_or_else(|| RestError::internal("the leader gave no identity"))?;
     // A new identity has no session and no messages, but an existing identity may have both.
     let view = if reply.created {
         DeviceView { device: row, ..DeviceView::default() }
@@ -127,20 +128,20 @@ pub(super) async fn put(call: &mut Call) -> Answer {
     one(&view)
 }
 
-fn check_changeable(key: &DeviceKey) -> Result<(), HttpError> {
+fn check_changeable(key: &DeviceKey) -> Result<(), RestError> {
     if SYSTEM_MODULES.contains(&key.module.as_str()) {
         let text = format!("module {} belongs to the hub", key.module);
-        Err(HttpError::new(ErrorCode::SystemModuleModifyUnauthorizedAccess, text))
+        Err(RestError::coded(ErrorCode::SystemModuleModifyUnauthorizedAccess, text))
     } else {
         Ok(())
     }
 }
 
-fn check_id(what: &str, given: &str, path: &str) -> Result<(), HttpError> {
+fn check_id(what: &str, given: &str, path: &str) -> Result<(), RestError> {
     if given.is_empty() || given == path {
         Ok(())
     } else {
-        Err(HttpError::invalid(format!("{what} in the body differs from the path")))
+        Err(RestError::invalid(format!("{what} in the body differs from the path")))
     }
 }
 
@@ -151,8 +152,8 @@ struct GivenStatus {
 }
 
 /// The fields that the body sets, and those that it leaves unchanged.
-fn device_put(call: &Call, key: &DeviceKey, body: &[u8]) -> Result<PutDevice, HttpError> {
-    let malformed = |error: serde_json::Error| HttpError::malformed("device", &error);
+fn device_put(call: &Call, key: &DeviceKey, body: &[u8]) -> Result<PutDevice, RestError> {
+    let malformed = |error: serde_json::Error| errors::malformed("device", &error);
     let device: Device = from_object(body).map_err(malformed)?;
     let GivenStatus { status } = from_object::<GivenStatus>(body).map_err(malformed)?;
     check_id("deviceId", &device.device_id, &key.device)?;
@@ -172,8 +173,8 @@ fn device_put(call: &Call, key: &DeviceKey, body: &[u8]) -> Result<PutDevice, Ht
     Ok(PutDevice { spec, keeps_status: status.is_none(), keeps_auth, ..PutDevice::default() })
 }
 
-fn module_put(call: &Call, key: &DeviceKey, body: &[u8]) -> Result<PutDevice, HttpError> {
-    let module: Module = from_object(body).map_err(|error| HttpError::malformed("module", &error))?;
+fn module_put(call: &Call, key: &DeviceKey, body: &[u8]) -> Result<PutDevice, RestError> {
+    let module: Module = from_object(body).map_err(|error| errors::malformed("module", &error))?;
     check_id("deviceId", &module.device_id, &key.device)?;
     check_id("moduleId", &module.module_id, &key.module)?;
     let spec = DeviceSpec {

@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use fleetline_devices::{DeviceKey, DeviceView, List, Request};
 use fleetline_hub::devices::hub::answered;
+use fleetline_hub::http::rest::RestError;
 use fleetline_types::PartitionId;
 
 use crate::call::Call;
-use crate::errors::HttpError;
 
 /// Identities per request to a leader. With full twins, they take a few megabytes.
 const PAGE_ROWS: u32 = 50;
@@ -48,7 +48,7 @@ impl Walk {
     }
 
     /// The next identities, maybe none; `None` at the end.
-    pub(super) async fn next(&mut self, call: &Call) -> Result<Option<Vec<DeviceView>>, HttpError> {
+    pub(super) async fn next(&mut self, call: &Call) -> Result<Option<Vec<DeviceView>>, RestError> {
         let Some(Place { partition, from }) = self.place(call) else {
             return Ok(None);
         };

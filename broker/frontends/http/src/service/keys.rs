@@ -1,13 +1,14 @@
 //! Changing keys of many identities (api-version 2024-03-31).
 
 use fleetline_devices::{AuthKind, Condition, DeviceKey, DeviceRow, Op, PutDevice};
+use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::from_object;
 use serde::{Deserialize, Serialize};
 
 use super::new_key;
 use crate::call::Call;
-use crate::errors::HttpError;
+use crate::errors;
 use crate::reply::{self, Answer};
 
 /// Identities of a request.
@@ -74,17 +75,17 @@ struct Outcome {
 /// POST `/devices/keys/regenerate`.
 pub(super) async fn regenerate(call: &mut Call) -> Answer {
     let body = call.service_body().await?;
-    let body: Body = from_object(&body).map_err(|error| HttpError::malformed("request", &error))?;
+    let body: Body = from_object(&body).map_err(|error| errors::malformed("request", &error))?;
     if body.devices.len() > ITEMS_MAX {
         let text = format!("{} identities, at most {ITEMS_MAX} are allowed", body.devices.len());
-        return Err(HttpError::new(ErrorCode::TooManyDevices, text));
+        return Err(RestError::coded(ErrorCode::TooManyDevices, text));
     }
     call.audit.set_object(body.devices.iter().map(|wanted| wanted.id.as_str()).collect::<Vec<_>>().join(" "));
     let mut outcome = Outcome { policy_key: body.policy_key, rotated_keys: Vec::new(), errors: Vec::new() };
     for wanted in body.devices {
         let module_id = wanted.module_id.filter(|id| !id.is_empty());
         let key = DeviceKey { device: wanted.id.clone(), module: module_id.clone().unwrap_or_default() };
-        match rotate(call, &key, body.policy_key).await {
+        match rotate(call, &key, body.policy_key).await.map_err(errors::for_sdk) {
             Ok(row) => outcome.rotated_keys.push(Rotated {
                 id: wanted.id,
                 module_id,
@@ -94,7 +95,7 @@ pub(super) async fn regenerate(call: &mut Call) -> Answer {
             Err(error) => outcome.errors.push(Failed {
                 id: wanted.id,
                 module_id,
-                error_code: error.code.number(),
+                error_code: error.code().number(),
                 error_status: error.text,
             }),
         }
@@ -103,12 +104,12 @@ pub(super) async fn regenerate(call: &mut Call) -> Answer {
 }
 
 /// A compare-and-set by etag, so that a concurrent change is not overwritten.
-async fn rotate(call: &Call, key: &DeviceKey, which: PolicyKey) -> Result<DeviceRow, HttpError> {
+async fn rotate(call: &Call, key: &DeviceKey, which: PolicyKey) -> Result<DeviceRow, RestError> {
     fleetline_hub::devices::identities::check_ids(key)?;
     let found = super::view(call, key).await?.device;
     let mut spec = found.spec;
     if spec.auth.kind != AuthKind::Sas as i32 {
-        return Err(HttpError::new(
+        return Err(RestError::coded(
             ErrorCode::InvalidOperation,
             "the identity does not authenticate with a symmetric key",
         ));
@@ -123,5 +124,5 @@ async fn rotate(call: &Call, key: &DeviceKey, which: PolicyKey) -> Result<Device
     let condition = Condition::tag(found.etag);
     let put = PutDevice { key: key.clone(), spec, condition, ..PutDevice::default() };
     let reply = call.hub().change(call.gateway().partition_of(&key.device), Op::PutDevice(put)).await?;
-    reply.device.ok_or_else(|| HttpError::internal("the leader gave no identity"))
+    reply.device.ok_or_else(|| RestError::internal("the leader gave no identity"))
 }

@@ -4,7 +4,7 @@ use fleetline_hub::devices::methods::Invocation;
 use fleetline_iothub::model::{CloudToDeviceMethod, from_object};
 
 use crate::call::Call;
-use crate::errors::HttpError;
+use crate::errors;
 use crate::reply::{self, Answer};
 
 /// POST `/twins/{id}/methods`.
@@ -12,6 +12,6 @@ pub(super) async fn invoke(call: &mut Call) -> Answer {
     let key = call.identity();
     let body = call.service_body().await?;
     let asked: CloudToDeviceMethod =
-        from_object(&body).map_err(|error| HttpError::malformed("method", &error))?;
+        from_object(&body).map_err(|error| errors::malformed("method", &error))?;
     reply::json(&Invocation::new(&asked)?.invoke(&*call.gateway().hub, &key).await?)
 }

@@ -7,6 +7,7 @@ mod before_upgrade;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use fleetline_access::{Action, Principal, Resource};
+use fleetline_hub::http::rest::RestError;
 use fleetline_hub::search::{self, PAGE_ROWS_DEFAULT, PAGE_ROWS_MAX, PageOptions, Position, QueryPage};
 use fleetline_hub::twin_secrets;
 use fleetline_iothub::errors::ErrorCode;
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::call::{Call, hex};
-use crate::errors::HttpError;
+use crate::errors;
 use crate::reply::{self, Answer};
 
 const CONTINUATION: &str = "x-ms-continuation";
@@ -50,7 +51,7 @@ struct Token {
 /// POST `/devices/query`.
 pub(super) async fn run(call: &mut Call) -> Answer {
     let body = call.service_body().await?;
-    let body: Body = from_object(&body).map_err(|error| HttpError::malformed("query", &error))?;
+    let body: Body = from_object(&body).map_err(|error| errors::malformed("query", &error))?;
     let hash = hash(&body.query);
     let options = options(call, &hash)?;
     let started = Instant::now();
@@ -60,15 +61,15 @@ pub(super) async fn run(call: &mut Call) -> Answer {
     if hides_secrets && Statement::parse(&body.query).is_ok_and(reads_secret) {
         let text =
             "a query of registry credentials or firmware URLs needs the action devices/read or twins/write";
-        return Err(HttpError::new(ErrorCode::IotHubUnauthorized, text));
+        return Err(RestError::coded(ErrorCode::IotHubUnauthorized, text));
     }
     let (mut page, item_type) = if call.hub().feature_level() < Feature::Fleet.level() {
         (before_upgrade::page(call, &body.query, &options).await?, "Twin")
     } else {
         let statement =
-            Statement::parse(&body.query).map_err(|error| HttpError::invalid(error.to_string()))?;
+            Statement::parse(&body.query).map_err(|error| RestError::invalid(error.to_string()))?;
         if statement.table() == Table::Jobs && !call.principal.may(Action::ReadJobs, Resource::AnyDevice) {
-            return Err(HttpError::unauthorized());
+            return Err(errors::unauthorized());
         }
         (search::page(call.hub().as_ref(), &statement, &options).await?, item_type(&statement))
     };
@@ -91,7 +92,7 @@ pub(super) async fn run(call: &mut Call) -> Answer {
     Ok(response)
 }
 
-fn options(call: &Call, hash: &str) -> Result<PageOptions, HttpError> {
+fn options(call: &Call, hash: &str) -> Result<PageOptions, RestError> {
     let size = call.header("x-ms-max-item-count").and_then(|size| size.parse::<usize>().ok());
     let token = call.header(CONTINUATION).filter(|token| !token.is_empty());
     Ok(PageOptions {
@@ -137,15 +138,15 @@ fn hash(text: &str) -> String {
     hex(&digest::digest(&digest::SHA256, text.as_bytes()).as_ref()[..8])
 }
 
-fn token(position: &Position, hash: String) -> Result<String, HttpError> {
+fn token(position: &Position, hash: String) -> Result<String, RestError> {
     let token =
         Token { q: hash, p: position.partition, k: STANDARD.encode(&position.key), n: position.returned };
-    let text = serde_json::to_vec(&token).map_err(|error| HttpError::internal(error.to_string()))?;
+    let text = serde_json::to_vec(&token).map_err(|error| RestError::internal(error.to_string()))?;
     Ok(STANDARD.encode(text))
 }
 
-fn position(token: &str, hash: &str) -> Result<Position, HttpError> {
-    let wrong = || HttpError::invalid("the continuation token does not belong to this query");
+fn position(token: &str, hash: &str) -> Result<Position, RestError> {
+    let wrong = || RestError::invalid("the continuation token does not belong to this query");
     let text = STANDARD.decode(token).map_err(|_| wrong())?;
     let token: Token = serde_json::from_slice(&text).map_err(|_| wrong())?;
     let key = STANDARD.decode(&token.k).map_err(|_| wrong())?;

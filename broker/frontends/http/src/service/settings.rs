@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use fleetline_hub::http::rest::RestError;
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{IfMatch, from_object, parse_if_match};
@@ -18,7 +19,7 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use crate::call::Call;
-use crate::errors::HttpError;
+use crate::errors;
 use crate::reply::{self, Answer};
 use crate::setting_change;
 
@@ -46,11 +47,11 @@ pub(crate) fn get(call: &Call) -> Answer {
 pub(crate) async fn put(call: &mut Call) -> Answer {
     let body = call.service_body().await?;
     let setting = find(&call.params.get("name").to_ascii_lowercase())?;
-    let value = from_object(&body).map_err(|error| HttpError::malformed("setting", &error))?;
+    let value = from_object(&body).map_err(|error| errors::malformed("setting", &error))?;
     let current = call.settings.json(setting);
     validate(setting, &value, &current)?;
     let value = setting_change::prepare(&**call.hub(), &call.settings, call.peer.address, setting, value)
-        .map_err(HttpError::invalid)?;
+        .map_err(RestError::invalid)?;
     let expected = expected_version(call, call.settings.version(setting))?;
     let response = store(call, setting, &value, expected).await?;
     release_entries(call, setting, &current, &value).await;
@@ -59,7 +60,7 @@ pub(crate) async fn put(call: &mut Call) -> Answer {
 
 /// Stores a value if the setting still has the `expected` version.
 pub(super) async fn store(call: &Call, setting: &Setting, value: &impl Serialize, expected: u64) -> Answer {
-    let body = serde_json::to_vec(value).map_err(|error| HttpError::internal(error.to_string()))?;
+    let body = serde_json::to_vec(value).map_err(|error| RestError::internal(error.to_string()))?;
     let stored = call.hub().put_setting(setting.name, body.into(), expected).await;
     stored.map_err(|error| match error {
         HubError::Fenced { .. } | HubError::OutOfSequence { .. } => outdated(),
@@ -70,19 +71,19 @@ pub(super) async fn store(call: &Call, setting: &Setting, value: &impl Serialize
     Ok(reply::empty(StatusCode::NO_CONTENT))
 }
 
-fn find(name: &str) -> Result<&'static Setting, HttpError> {
-    let unknown = || HttpError::new(ErrorCode::GenericNotFound, format!("there is no setting {name}"));
+fn find(name: &str) -> Result<&'static Setting, RestError> {
+    let unknown = || RestError::coded(ErrorCode::GenericNotFound, format!("there is no setting {name}"));
     fleetline_settings::find(name).ok_or_else(unknown)
 }
 
-fn validate(setting: &Setting, value: &Value, current: &Value) -> Result<(), HttpError> {
+fn validate(setting: &Setting, value: &Value, current: &Value) -> Result<(), RestError> {
     let is_lenient = WITHOUT_ACCESS_RULES.contains(&setting.name);
     let problems = setting
         .new_problems(value, current)
         .into_iter()
         .filter(|problem| !(is_lenient && problem.is_unknown_field));
     let lines: Vec<String> = problems.take(PROBLEMS_MAX).map(|problem| problem.to_string()).collect();
-    if lines.is_empty() { Ok(()) } else { Err(HttpError::invalid(lines.join("\n"))) }
+    if lines.is_empty() { Ok(()) } else { Err(RestError::invalid(lines.join("\n"))) }
 }
 
 /// A hub file must not prune an entry that this request has deleted or created.
@@ -97,17 +98,17 @@ async fn release_entries(call: &Call, setting: &Setting, old: &Value, new: &Valu
 }
 
 /// The version that the caller has read.
-fn expected_version(call: &Call, current: u64) -> Result<u64, HttpError> {
+fn expected_version(call: &Call, current: u64) -> Result<u64, RestError> {
     match call.header(header::IF_MATCH.as_str()).map(parse_if_match) {
         Some(IfMatch::Any) => Ok(current),
         Some(IfMatch::Tag(tag)) => tag.parse().map_err(|_| outdated()),
-        None => Err(HttpError::new(
+        None => Err(RestError::coded(
             ErrorCode::GenericPreconditionFailed,
             "the request needs an If-Match header with the setting's version",
         )),
     }
 }
 
-fn outdated() -> HttpError {
-    HttpError::new(ErrorCode::PreconditionFailed, "the setting has changed since it was read")
+fn outdated() -> RestError {
+    RestError::coded(ErrorCode::PreconditionFailed, "the setting has changed since it was read")
 }

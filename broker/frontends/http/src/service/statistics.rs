@@ -2,16 +2,16 @@
 
 use fleetline_devices::{DeviceHead, Request};
 use fleetline_hub::devices::hub::answered;
+use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::model::{RegistryStatistics, ServiceStatistics};
 use fleetline_types::PartitionId;
 use futures::future::try_join_all;
 
 use crate::call::Call;
-use crate::errors::HttpError;
 use crate::reply::{self, Answer};
 
-async fn heads(call: &Call) -> Result<Vec<DeviceHead>, HttpError> {
-    let ask = async |partition| -> Result<DeviceHead, HttpError> {
+async fn heads(call: &Call) -> Result<Vec<DeviceHead>, RestError> {
+    let ask = async |partition| -> Result<DeviceHead, RestError> {
         let answer = answered(call.hub().ask(PartitionId(partition), Request::Head(true)).await?)?;
         Ok(answer.head.unwrap_or_default())
     };

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use fleetline_devices::{Condition, DeviceView, Op, PatchTwin, json};
+use fleetline_hub::http::rest::RestError;
 use fleetline_hub::twin_secrets;
 use fleetline_iothub::model::{from_object, parse_twin_etag, twin_etag};
 use serde::Deserialize;
@@ -9,7 +10,7 @@ use serde_json::value::RawValue;
 
 use super::condition;
 use crate::call::Call;
-use crate::errors::HttpError;
+use crate::errors;
 use crate::reply::{self, Answer};
 
 /// The parts that a change can contain. Other fields of a twin that a client sends back are ignored.
@@ -34,7 +35,7 @@ pub(super) async fn get(call: &Call) -> Answer {
 }
 
 fn answer(call: &Call, found: &DeviceView) -> Answer {
-    let twin = json::twin(found).map_err(|error| HttpError::internal(error.to_string()))?;
+    let twin = json::twin(found).map_err(|error| RestError::internal(error.to_string()))?;
     let mut response = reply::json(&twin_secrets::shown_to(&call.principal, twin))?;
     reply::put_etag(&mut response, &twin_etag(found.twin.version));
     Ok(response)
@@ -51,18 +52,18 @@ pub(super) async fn change(call: &mut Call, replace: bool) -> Answer {
     let key = call.identity();
     let condition = condition(call, parse_twin_etag)?.unwrap_or_else(Condition::any);
     let body = call.service_body().await?;
-    let change: Change = from_object(&body).map_err(|error| HttpError::malformed("twin", &error))?;
+    let change: Change = from_object(&body).map_err(|error| errors::malformed("twin", &error))?;
     let desired = change.properties.and_then(|properties| properties.desired);
     let tags = text(change.tags);
     let desired = text(desired);
     let patch = PatchTwin { key: key.clone(), tags, desired, replace, condition };
     let partition = call.gateway().partition_of(&key.device);
     let reply = call.hub().change(partition, Op::PatchTwin(patch)).await?;
-    let twin = reply.twin.ok_or_else(|| HttpError::internal("the leader gave no twin"))?;
+    let twin = reply.twin.ok_or_else(|| RestError::internal("the leader gave no twin"))?;
     // The identity is read after the change, and the twin is the result of this change.
-    let found = super::view(call, &key).await.map_err(|error| HttpError {
-        text: format!("the change is stored, and the twin can't be read: {}", error.text),
-        ..error
+    let found = super::view(call, &key).await.map_err(|mut error| {
+        error.text = format!("the change is stored, and the twin can't be read: {}", error.text);
+        error
     })?;
     answer(call, &DeviceView { twin, ..found })
 }

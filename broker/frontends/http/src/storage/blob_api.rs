@@ -24,6 +24,7 @@ use fleetline_access::{Action, LoginError, Principal};
 use fleetline_devices::{Ask, DeviceKey, Request};
 use fleetline_hub::devices::hub::answered;
 use fleetline_hub::http::range::ByteRange;
+use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::errors::ErrorCode;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
@@ -41,7 +42,6 @@ use super::quotas::{Part, Writing, device_of};
 use super::write::Writer;
 use super::{Found, ObjectFront, block, block_list, file, open_uploads, signed_url};
 use crate::call::{Call, Endpoint};
-use crate::errors::HttpError;
 use crate::reply::{self, Answer, Body};
 use crate::{authentication, refusal_log};
 
@@ -95,7 +95,7 @@ pub(crate) fn response(call: &Call, result: Stored) -> Response<Body> {
 }
 
 /// Authenticates the caller by the file's signed URL or by a service's token, and authorizes the route's action.
-pub(crate) async fn authorize(call: &mut Call, route: &Route, action: Action) -> Result<(), StorageError> {
+pub(crate) async fn authorize(call: &mut Call, action: Action) -> Result<(), StorageError> {
     if call.context.objects.is_none() {
         return Err(StorageError::missing());
     }
@@ -103,7 +103,7 @@ pub(crate) async fn authorize(call: &mut Call, route: &Route, action: Action) ->
     if blob.split('/').any(|part| matches!(part, "" | "." | "..")) {
         return Err(StorageError::bad("InvalidUri", "this is not the name of a file"));
     }
-    let resource = route.resource(&call.params);
+    let resource = call.route().resource(&call.params);
     let now_ms = call.hub().credential_time_ms();
     let is_signed = signed_url::check(&call.settings, blob, &call.query, now_ms);
     let principal = if is_signed {
@@ -112,29 +112,28 @@ pub(crate) async fn authorize(call: &mut Call, route: &Route, action: Action) ->
     } else {
         authenticate_service(&call.settings, now_ms, token(&call.headers), resource).await
     };
-    call.principal = match call.audit.decide(principal, action, resource).await {
-        Ok(principal) => principal,
+    match call.decide(principal, action).await {
+        Ok(()) => Ok(()),
         Err(Denied::Login(_)) if is_signed => {
             let text = "a signed URL cannot delete a file";
-            return Err(StorageError::new(StatusCode::METHOD_NOT_ALLOWED, "UnsupportedHttpVerb", text));
+            Err(StorageError::new(StatusCode::METHOD_NOT_ALLOWED, "UnsupportedHttpVerb", text))
         }
         Err(Denied::Login(error)) => {
             let refusal = authentication::refused(call, &error);
-            return Err(match error {
+            Err(match error {
                 LoginError::Away => unavailable(refusal),
                 _ => forbidden("the URL is not signed, or has expired"),
-            });
+            })
         }
-        Err(Denied::Unaudited(error)) => return Err(unavailable(error.into())),
-    };
-    Ok(())
+        Err(Denied::Unaudited(error)) => Err(unavailable(error.into())),
+    }
 }
 
 fn forbidden(text: &str) -> StorageError {
     StorageError::new(StatusCode::FORBIDDEN, "AuthenticationFailed", text)
 }
 
-fn unavailable(error: HttpError) -> StorageError {
+fn unavailable(error: RestError) -> StorageError {
     StorageError::unavailable(error.text)
 }
 
@@ -143,9 +142,9 @@ async fn check_device(call: &Call, blob: &str) -> Result<(), StorageError> {
     let id = device_of(blob);
     let request = Request::Get(Ask { key: DeviceKey::device(id), epoch: 0, after: 0, limit: 1 });
     let answer = call.hub().ask(call.gateway().partition_of(id), request).await;
-    let device = match answer.map_err(HttpError::from).and_then(|answer| Ok(answered(answer)?)) {
+    let device = match answer.map_err(RestError::from).and_then(|answer| Ok(answered(answer)?)) {
         Ok(answer) => answer.views.into_iter().next().map(|view| view.device),
-        Err(error) if error.code == ErrorCode::DeviceNotFound => None,
+        Err(error) if error.code() == ErrorCode::DeviceNotFound => None,
         Err(error) => return Err(unavailable(error)),
     };
     let is_current = |version| signed_url::auth_version(&call.query).is_none_or(|signed| signed == version);
@@ -153,7 +152,7 @@ async fn check_device(call: &Call, blob: &str) -> Result<(), StorageError> {
         return Ok(());
     }
     let text = "the device of this upload was disabled or deleted, or its credentials have changed";
-    refusal_log::log(call.peer.address, &call.path, &text);
+    refusal_log::log(call.peer.address, call.path(), &text);
     Err(forbidden(text))
 }
 
@@ -373,7 +372,7 @@ fn taken(mut response: Response<Body>) -> Response<Body> {
 }
 
 async fn put_block(call: &mut Call, objects: &ObjectFront, blob: &str) -> Stored {
-    let id = call.query.get("blockid").and_then(decode_id);
+    let id = call.query.literal("blockid").and_then(decode_id);
     let id = id.ok_or_else(|| StorageError::bad("InvalidBlockId", "blockid is not a block's id"))?;
     let location = block(blob, &id);
     let writing = Writing::begin(objects, blob, objects.accounts.block(&location)).await?;

@@ -1,11 +1,10 @@
 //! Errors of the Blob Storage API, in the XML form that the storage SDKs parse.
 
 use fleetline_hub::devices::hub::AskError;
+use fleetline_hub::http::rest::RestError;
 use fleetline_hub::stream::HubError;
-use fleetline_iothub::errors::ErrorCode;
 use http::{Response, StatusCode};
 
-use crate::errors::HttpError;
 use crate::reply::{self, Body};
 
 /// An error response.
@@ -50,6 +49,16 @@ impl StorageError {
         StorageError::bad("InvalidBlockList", "a block of the list was not sent")
     }
 
+    /// The error for the dispatcher, with its Blob Storage code.
+    pub(crate) fn into_coded(self) -> RestError {
+        RestError::new(self.status, self.text).with_protocol_code(self.code)
+    }
+
+    /// Reverses [`StorageError::into_coded`]. It is `None` for any other error.
+    pub(crate) fn from_coded(error: &RestError) -> Option<StorageError> {
+        Some(StorageError::new(error.status, error.protocol_code()?, error.text.as_str()))
+    }
+
     pub(super) fn into_text(self) -> String {
         self.text
     }
@@ -71,7 +80,7 @@ impl StorageError {
 
 impl From<AskError> for StorageError {
     fn from(error: AskError) -> StorageError {
-        StorageError::unavailable(HttpError::from(error).text)
+        StorageError::unavailable(RestError::from(error).text)
     }
 }
 
@@ -82,12 +91,12 @@ impl From<HubError> for StorageError {
 }
 
 /// For the requests with which a device starts and finishes an upload.
-impl From<StorageError> for HttpError {
-    fn from(error: StorageError) -> HttpError {
+impl From<StorageError> for RestError {
+    fn from(error: StorageError) -> RestError {
         if error.status == StatusCode::SERVICE_UNAVAILABLE {
-            HttpError::busy(ErrorCode::ServiceUnavailable, error.text, 2)
+            RestError::unavailable(error.text).with_retry_after(2)
         } else {
-            HttpError::internal(error.text)
+            RestError::internal(error.text)
         }
     }
 }

@@ -8,13 +8,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use fleetline_access::policy::Right;
 use fleetline_access::route::Query;
+use fleetline_hub::http::rest::RestError;
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::bag::format_time;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::time::parse_time;
 use ring::hmac;
-
-use crate::errors::HttpError;
 
 /// Sets these keys apart from the ones that sign tokens.
 const LABEL: &[u8] = b"fleetline address of an uploaded file";
@@ -26,10 +25,10 @@ pub(crate) fn token(
     expiry_secs: u64,
     auth_version: Option<u64>,
     upload: Option<&str>,
-) -> Result<String, HttpError> {
+) -> Result<String, RestError> {
     let missing = || {
         let text = "upload URLs can't be signed, because no policy has registryWrite and serviceConnect without restrictions";
-        HttpError::new(ErrorCode::DefaultStorageEndpointNotConfigured, text)
+        RestError::coded(ErrorCode::DefaultStorageEndpointNotConfigured, text)
     };
     let key = keys(settings).next().ok_or_else(missing)?;
     let expiry = expiry_text(expiry_secs);
@@ -45,7 +44,7 @@ pub(crate) fn token(
 
 /// Whether a request's parameters are such a token for this file, and not expired.
 pub(super) fn check(settings: &HubSettings, blob: &str, query: &Query, now_ms: u64) -> bool {
-    let (Some(expiry), Some(signature)) = (query.get("se"), query.get("sig")) else {
+    let (Some(expiry), Some(signature)) = (query.get("se"), query.literal("sig")) else {
         return false;
     };
     let Ok(signature) = STANDARD.decode(signature) else {

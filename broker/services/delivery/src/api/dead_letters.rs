@@ -35,9 +35,9 @@ fn parse_id(text: &str) -> Result<ParkedId, RestError> {
 /// `GET /routing/endpoints/{name}/dead-letters`.
 pub(super) async fn list(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
     let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
-    let top = match request.query.get("top").map(str::parse::<usize>) {
+    let top = match request.query.number::<usize>("top")? {
         None => PAGE_MAX,
-        Some(Ok(top)) if top > 0 => top.min(PAGE_MAX),
+        Some(top) if top > 0 => top.min(PAGE_MAX),
         Some(_) => return Err(RestError::invalid("top must be a positive number")),
     };
     let from = request.query.get("from").map(parse_id).transpose()?.unwrap_or_default();

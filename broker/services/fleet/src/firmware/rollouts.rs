@@ -227,7 +227,7 @@ impl Rollouts {
         if seen.is_in_last_stage() {
             return Err(conflict(format!("the rollout {name} is in its last stage")));
         }
-        if request.query.get("force") != Some("true")
+        if !request.query.flag("force")?.unwrap_or(false)
             && let Some(reason) = self.reason_to_hold(&seen).await?
         {
             return Err(conflict(format!(

@@ -127,17 +127,13 @@ impl Transfer {
     }
 
     async fn export_page(self: Arc<Self>, request: RestRequest) -> RestResult {
-        let place = match request.query.get("continuation") {
+        let place = match request.query.literal("continuation") {
             Some(token) => {
                 Place::from_token(token).ok_or_else(|| RestError::invalid("the continuation is not valid"))?
             }
             None => Place::default(),
         };
-        let exclude_keys = match request.query.get("excludeKeys").map(str::to_ascii_lowercase).as_deref() {
-            Some("true") => true,
-            Some("false") | None => false,
-            Some(_) => return Err(RestError::invalid("excludeKeys must be true or false")),
-        };
+        let exclude_keys = request.query.flag("excludeKeys")?.unwrap_or(false);
         let _permit = self.pages.acquire().await;
         let page = export::page(&self.fleet, place, exclude_keys).await?;
         let mut response = reply::text(StatusCode::OK, "text/plain; charset=utf-8", page.text);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_hub::http::reply;
-use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
+use fleetline_hub::http::rest::{RestRequest, RestResult, json_response};
 use http::{HeaderValue, Response, StatusCode, header};
 use serde_json::json;
 
@@ -25,13 +25,9 @@ impl Functions {
     pub(super) async fn show_logs(self: Arc<Self>, request: RestRequest) -> RestResult {
         let app = request.params.get("app");
         self.manifest(app)?;
-        let tail = match request.query.get("tail") {
-            Some(text) => text.parse().map_err(|_| RestError::invalid("tail is not a number"))?,
-            None => TAIL_DEFAULT,
-        };
-        let tail: usize = std::cmp::min(tail, TAIL_MAX);
+        let tail = request.query.number::<usize>("tail")?.unwrap_or(TAIL_DEFAULT).min(TAIL_MAX);
         let function = request.query.get("function").filter(|name| !name.is_empty()).map(str::to_owned);
-        let follows = request.query.get("follow").is_some_and(|text| text.eq_ignore_ascii_case("true"));
+        let follows = request.query.flag("follow")?.unwrap_or(false);
         if !follows {
             let lines = self.logs(app, function.as_deref(), tail).await?;
             return Ok(json_response(StatusCode::OK, &json!({ "lines": lines })));

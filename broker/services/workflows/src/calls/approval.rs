@@ -8,6 +8,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use fleetline_expression::Value;
+use fleetline_types::query_string;
 use http::{HeaderValue, Method, Response, StatusCode};
 use url::form_urlencoded;
 
@@ -99,7 +100,7 @@ pub(crate) fn result_page(was_accepted: bool) -> Response<Bytes> {
 }
 
 fn parameter<'a>(query: &'a str, wanted: &str) -> Option<Cow<'a, str>> {
-    form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == wanted).map(|(_, value)| value)
+    query_string::pairs(query).find(|(name, _)| name == wanted).map(|(_, value)| value)
 }
 
 fn page(status: StatusCode, title: &str, content: &str) -> Response<Bytes> {

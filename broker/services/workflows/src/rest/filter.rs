@@ -24,9 +24,15 @@ pub(super) fn shown_status(stored: RunStatus, is_paused: bool) -> &'static str {
 
 /// The filter for all workflows.
 pub(super) fn parse(query: &Query, is_paused: bool) -> Result<RunFilter, RestError> {
-    let given = |name: &str| query.get(name).filter(|value| !value.is_empty());
-    let top = given("$top").map_or(Some(PAGE_DEFAULT), |text| text.parse().ok().filter(|top| *top > 0));
-    let limit = top.ok_or_else(|| RestError::invalid("$top must be a positive number"))?.min(PAGE_MAX);
+    // Times and device IDs contain plus signs. `words` handles those of `$filter`.
+    let given = |name: &str| {
+        let value = if name == "trackingId" { query.get(name) } else { query.literal(name) };
+        value.filter(|value| !value.is_empty())
+    };
+    let limit = query.number::<u32>("$top")?.unwrap_or(PAGE_DEFAULT).min(PAGE_MAX);
+    if limit == 0 {
+        return Err(RestError::invalid("$top must be a positive number"));
+    }
     let before = given("$skiptoken")
         .map(|token| RunId::parse(token).ok_or_else(|| RestError::invalid("$skiptoken is invalid")));
     let mut filter = RunFilter { limit, before: before.transpose()?, ..RunFilter::default() };

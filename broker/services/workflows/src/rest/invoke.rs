@@ -13,12 +13,11 @@ use fleetline_hub::http::reply::{self, empty, full};
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_runs::RunId;
-use fleetline_types::percent;
+use fleetline_types::{percent, query_string};
 use fleetline_workflow::{RequestTrigger, Trigger, TriggerKind};
 use futures::future::join_all;
 use http::{Method, StatusCode};
 use serde_json::json;
-use url::form_urlencoded;
 
 use super::api::{Api, run_id, workflow_in};
 use super::messages::{error_body, header, ok};
@@ -298,7 +297,7 @@ async fn request_outputs(request: &mut RestRequest, with_authorization: bool) ->
     }
     let mut outputs = Value::object([("headers", content::headers_value(&request.headers))]);
     let mut queries = Object::new();
-    for (name, value) in form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes()) {
+    for (name, value) in query_string::pairs(request.raw_query()) {
         if !URL_PARAMETERS.iter().any(|own| own.eq_ignore_ascii_case(&name)) {
             let joined = queries
                 .get(&*name)

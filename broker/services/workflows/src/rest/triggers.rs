@@ -6,17 +6,17 @@ use std::time::Duration;
 use fleetline_expression::Value;
 use fleetline_hub::http::reply::empty;
 use fleetline_hub::http::rest::{RestRequest, RestResult};
+use fleetline_types::query_string;
 use fleetline_workflow::{Trigger, TriggerKind};
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
-use url::form_urlencoded;
 
 use super::api::Api;
 use super::inventory::state_name;
 use super::invoke::{read_content, request_trigger};
 use super::messages::{
-    SMALL_BODY_BYTES_MAX, header, list, ok, parse_timestamp, query, read_json, reference, resource, timestamp,
+    SMALL_BODY_BYTES_MAX, header, list, ok, parse_timestamp, read_json, reference, resource, timestamp,
 };
 use super::runs::started_json;
 use crate::apps::{Edit, Grant, KeyType, Workflow};
@@ -48,7 +48,8 @@ pub(super) async fn disable(api: Arc<Api>, request: RestRequest) -> RestResult {
 }
 
 async fn set_enabled(api: &Api, request: &RestRequest, enabled: bool) -> RestResult {
-    let from_ms = query(request, "from").map(parse_timestamp).transpose()?;
+    let from_ms =
+        request.query.literal("from").filter(|time| !time.is_empty()).map(parse_timestamp).transpose()?;
     let mut edit = Edit::existing(&api.apps, request.params.get("app")).await?;
     edit.set_enabled(request.params.get("workflow"), enabled, from_ms)?;
     edit.save().await?;
@@ -69,7 +70,7 @@ pub(super) async fn url(api: Arc<Api>, mut request: RestRequest) -> RestResult {
         "method": accepted.method.as_deref().unwrap_or("POST"),
         "basePath": base,
         "relativePath": accepted.relative_path,
-        "queries": form_urlencoded::parse(query.as_bytes()).collect::<serde_json::Value>(),
+        "queries": query_string::pairs(query).collect::<serde_json::Value>(),
     }))
 }
 

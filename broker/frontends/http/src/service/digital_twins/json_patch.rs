@@ -3,12 +3,12 @@
 //! As in Azure IoT Hub, a path names a whole property or a whole component, `add` and `replace` both set the value, and removing
 //! a value that isn't set does nothing. A value that is set is always sent to the device, even if it is unchanged.
 
+use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::errors::ErrorCode;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::{COMPONENT_MARKER, is_component};
-use crate::errors::HttpError;
 
 /// A valid operation.
 pub(super) struct Operation {
@@ -29,9 +29,9 @@ struct Given {
 }
 
 /// Parses and checks a request's body.
-pub(super) fn parse(body: &[u8]) -> Result<Vec<Operation>, HttpError> {
+pub(super) fn parse(body: &[u8]) -> Result<Vec<Operation>, RestError> {
     let given: Vec<Given> = serde_json::from_slice(body).map_err(|error| {
-        HttpError::new(
+        RestError::coded(
             ErrorCode::InvalidDigitalTwinJsonPatch,
             format!("the body is not a JSON Patch: {error}"),
         )
@@ -40,8 +40,8 @@ pub(super) fn parse(body: &[u8]) -> Result<Vec<Operation>, HttpError> {
     given.into_iter().enumerate().map(checked).collect()
 }
 
-fn error(index: usize, code: ErrorCode, text: &str) -> HttpError {
-    HttpError::new(code, format!("operation {}: {text}", index + 1))
+fn error(index: usize, code: ErrorCode, text: &str) -> RestError {
+    RestError::coded(code, format!("operation {}: {text}", index + 1))
 }
 
 fn check(given: Given) -> Result<Operation, (ErrorCode, String)> {
@@ -74,7 +74,7 @@ pub(super) fn desired_patch(
     operations: &[Operation],
     desired: &Map<String, Value>,
     reported: &Map<String, Value>,
-) -> Result<Map<String, Value>, HttpError> {
+) -> Result<Map<String, Value>, RestError> {
     let mut after = Value::Object(desired.clone());
     let mut patch = Map::new();
     for (index, Operation { name, property, value }) in operations.iter().enumerate() {
@@ -123,7 +123,7 @@ fn overwrite(old: &Value, new: &Value) -> Value {
 mod tests {
     use super::*;
 
-    fn patch(operations: &Value) -> Result<Value, HttpError> {
+    fn patch(operations: &Value) -> Result<Value, RestError> {
         let desired =
             json!({"rate": 1, "range": {"low": 1, "high": 2}, "heater": {"__t": "c", "a": 1, "b": {"x": 1}}});
         let reported = json!({"cooler": {"__t": "c"}, "serial": "s"});
@@ -183,9 +183,9 @@ mod tests {
             (add("/serial/x", json!(1)), ErrorCode::InvalidDigitalTwinPatchPath),
         ] {
             let error = patch(&json!([remove("/rate"), operation])).unwrap_err();
-            assert_eq!(error.code, code, "{operation}");
+            assert_eq!(error.code(), code, "{operation}");
             assert!(error.text.starts_with("operation 2: "), "{}", error.text);
         }
-        assert_eq!(patch(&json!({})).unwrap_err().code, ErrorCode::InvalidDigitalTwinJsonPatch);
+        assert_eq!(patch(&json!({})).unwrap_err().code(), ErrorCode::InvalidDigitalTwinJsonPatch);
     }
 }

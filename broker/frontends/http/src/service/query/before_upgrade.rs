@@ -5,25 +5,25 @@
 use bytes::Bytes;
 use fleetline_access::{Action, Resource};
 use fleetline_devices::{DeviceView, json};
+use fleetline_hub::http::rest::RestError;
 use fleetline_hub::search::{PageOptions, Position, QueryPage};
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_twins::query::{Query, Source, Statement, parse};
 
 use crate::call::Call;
-use crate::errors::HttpError;
 use crate::service::identity_scan::{Place, Walk};
 
 const UPGRADE: &str = "needs feature level 3: run `fleetline cluster upgrade finish`";
 
 /// One page of twins. A page that reaches the scan limit can be empty although it has a continuation.
-pub(super) async fn page(call: &Call, text: &str, options: &PageOptions) -> Result<QueryPage, HttpError> {
+pub(super) async fn page(call: &Call, text: &str, options: &PageOptions) -> Result<QueryPage, RestError> {
     if !call.principal.may(Action::QueryTwins, Resource::Hub) {
         let reason = format!("a query with a policy that is limited to devices {UPGRADE}");
-        return Err(HttpError::new(ErrorCode::IotHubUnauthorized, reason));
+        return Err(RestError::coded(ErrorCode::IotHubUnauthorized, reason));
     }
     let query = parse(text).map_err(|_| match Statement::parse(text) {
-        Ok(_) => HttpError::new(ErrorCode::FeatureNotSupported, format!("this query {UPGRADE}")),
-        Err(error) => HttpError::invalid(error.to_string()),
+        Ok(_) => RestError::coded(ErrorCode::FeatureNotSupported, format!("this query {UPGRADE}")),
+        Err(error) => RestError::invalid(error.to_string()),
     })?;
     let limits = &call.context.limits;
     let mut walk =
@@ -51,10 +51,10 @@ pub(super) async fn page(call: &Call, text: &str, options: &PageOptions) -> Resu
 }
 
 /// The row's JSON, if the row matches the query.
-fn matching(query: &Query, found: &DeviceView) -> Result<Option<Bytes>, HttpError> {
+fn matching(query: &Query, found: &DeviceView) -> Result<Option<Bytes>, RestError> {
     if found.device.key.is_module() != (query.source == Source::Modules) {
         return Ok(None);
     }
-    let row = json::twin(found).map_err(|error| HttpError::internal(error.to_string()))?;
+    let row = json::twin(found).map_err(|error| RestError::internal(error.to_string()))?;
     Ok(query.matches(&row).then(|| row.to_string().into()))
 }

@@ -1,0 +1,226 @@
+//! [`RestError`], the one error type of all HTTP handlers.
+//!
+//! An error says what has failed. Each protocol turns it into its own body and headers, in
+//! [`Protocol::respond`](super::dispatch::Protocol::respond).
+
+use fleetline_access::route::{InvalidParameter, NoRoute};
+use fleetline_devices::ErrorReply;
+use fleetline_iothub::errors::{ERROR_CODE_HEADER, ErrorCode, http_body};
+use http::{Response, StatusCode};
+use serde_json::Value;
+
+use crate::devices::hub::AskError;
+use crate::devices::identities::InvalidField;
+use crate::devices::methods::MethodError;
+use crate::http::body::BodyError;
+use crate::http::mount::Body;
+use crate::http::reply::{self, JSON};
+use crate::stream::HubError;
+
+/// An error response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RestError {
+    /// The status.
+    pub status: StatusCode,
+    /// The explanation for the caller.
+    pub text: String,
+    /// The header `Retry-After`, in seconds.
+    pub retry_after: Option<u64>,
+    code: Option<ErrorCode>,
+    protocol_code: Option<&'static str>,
+    hub_failure: Option<Box<HubError>>,
+}
+
+impl RestError {
+    /// An error with this status. A 503 asks the caller to retry after a second.
+    pub fn new(status: StatusCode, text: impl Into<String>) -> RestError {
+        let retry_after = (status == StatusCode::SERVICE_UNAVAILABLE).then_some(1);
+        RestError {
+            status,
+            text: text.into(),
+            retry_after,
+            code: None,
+            protocol_code: None,
+            hub_failure: None,
+        }
+    }
+
+    /// An error with one of Azure IoT Hub's codes, which determines the status.
+    pub fn coded(code: ErrorCode, text: impl Into<String>) -> RestError {
+        let status = match code {
+            // With 404, .NET reports that the job or configuration doesn't exist, and Node reports nothing.
+            ErrorCode::FeatureNotSupported => StatusCode::NOT_IMPLEMENTED,
+            _ => StatusCode::from_u16(code.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
+        };
+        RestError { code: Some(code), ..RestError::new(status, text) }
+    }
+
+    /// A 400 error.
+    pub fn invalid(text: impl Into<String>) -> RestError {
+        RestError::new(StatusCode::BAD_REQUEST, text)
+    }
+
+    /// A 401 error. The caller learns no reason.
+    pub fn unauthorized() -> RestError {
+        RestError::new(StatusCode::UNAUTHORIZED, "the caller is not known, or may not do this")
+    }
+
+    /// A 403 error.
+    pub fn forbidden(text: impl Into<String>) -> RestError {
+        RestError::new(StatusCode::FORBIDDEN, text)
+    }
+
+    /// A 404 error.
+    pub fn not_found(text: impl Into<String>) -> RestError {
+        RestError::new(StatusCode::NOT_FOUND, text)
+    }
+
+    /// A 405 error.
+    pub fn method_not_allowed(text: impl Into<String>) -> RestError {
+        RestError::new(StatusCode::METHOD_NOT_ALLOWED, text)
+    }
+
+    /// A 413 error.
+    pub fn too_large(text: impl Into<String>) -> RestError {
+        RestError::new(StatusCode::PAYLOAD_TOO_LARGE, text)
+    }
+
+    /// A 429 error, which asks the caller to retry after a second.
+    pub fn too_many_requests(text: impl Into<String>) -> RestError {
+        RestError::new(StatusCode::TOO_MANY_REQUESTS, text).with_retry_after(1)
+    }
+
+    /// A 500 error.
+    pub fn internal(text: impl Into<String>) -> RestError {
+        RestError::new(StatusCode::INTERNAL_SERVER_ERROR, text)
+    }
+
+    /// A 503 error.
+    pub fn unavailable(text: impl Into<String>) -> RestError {
+        RestError::new(StatusCode::SERVICE_UNAVAILABLE, text)
+    }
+
+    /// Asks the caller to retry after this many seconds.
+    pub fn with_retry_after(self, seconds: u64) -> RestError {
+        RestError { retry_after: Some(seconds), ..self }
+    }
+
+    /// Adds an error code of a protocol other than Azure IoT Hub's.
+    pub fn with_protocol_code(self, code: &'static str) -> RestError {
+        RestError { protocol_code: Some(code), ..self }
+    }
+
+    /// The error's Azure IoT Hub code, or the general code for its status.
+    pub fn code(&self) -> ErrorCode {
+        self.code.unwrap_or_else(|| match self.status.as_u16() {
+            400 => ErrorCode::ArgumentInvalid,
+            401 => ErrorCode::IotHubUnauthorized,
+            408 => ErrorCode::RequestTimedOut,
+            413 => ErrorCode::MessageTooLarge,
+            503 => ErrorCode::ServiceUnavailable,
+            status => ErrorCode::from_number(u32::from(status) * 1000).unwrap_or(ErrorCode::ServerError),
+        })
+    }
+
+    /// The code from [`RestError::with_protocol_code`].
+    pub fn protocol_code(&self) -> Option<&'static str> {
+        self.protocol_code
+    }
+
+    /// The failure of the hub that has caused a 5xx error. Some protocols have their own statuses for these failures.
+    pub fn hub_failure(&self) -> Option<&HubError> {
+        self.hub_failure.as_deref()
+    }
+
+    /// The response with this JSON body.
+    pub fn json_response(&self, body: &Value) -> Response<Body> {
+        self.response(body.to_string())
+    }
+
+    /// The response in Azure IoT Hub's form, with an error code that its SDKs parse.
+    pub fn iot_hub_response(&self, request_id: &str) -> Response<Body> {
+        let mut response = self.response(http_body(self.code(), &self.text, request_id));
+        reply::put(&mut response, ERROR_CODE_HEADER, self.code().name());
+        response
+    }
+
+    fn response(&self, json: String) -> Response<Body> {
+        let mut response = reply::text(self.status, JSON, json);
+        if let Some(seconds) = self.retry_after {
+            reply::put(&mut response, "retry-after", &seconds.to_string());
+        }
+        response
+    }
+}
+
+impl From<HubError> for RestError {
+    fn from(error: HubError) -> RestError {
+        let status = match error {
+            HubError::Invalid(_) => StatusCode::BAD_REQUEST,
+            HubError::Forbidden(_) => StatusCode::FORBIDDEN,
+            HubError::NotFound(_) => StatusCode::NOT_FOUND,
+            _ if error.is_definite() => StatusCode::SERVICE_UNAVAILABLE,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        let general = RestError::new(status, error.to_string());
+        RestError { hub_failure: status.is_server_error().then(|| Box::new(error)), ..general }
+    }
+}
+
+impl From<ErrorReply> for RestError {
+    fn from(error: ErrorReply) -> RestError {
+        RestError::coded(ErrorCode::from_number(error.code).unwrap_or(ErrorCode::ServerError), error.text)
+    }
+}
+
+impl From<AskError> for RestError {
+    fn from(error: AskError) -> RestError {
+        match error {
+            AskError::Refused(refusal) => refusal.into(),
+            AskError::Hub(error) => error.into(),
+        }
+    }
+}
+
+impl From<MethodError> for RestError {
+    fn from(error: MethodError) -> RestError {
+        match error {
+            MethodError::Refused(code, text) => RestError::coded(code, text),
+            MethodError::Ask(error) => error.into(),
+        }
+    }
+}
+
+impl From<InvalidField> for RestError {
+    fn from(error: InvalidField) -> RestError {
+        RestError::coded(error.code, error.text)
+    }
+}
+
+impl From<InvalidParameter> for RestError {
+    fn from(error: InvalidParameter) -> RestError {
+        RestError::invalid(error.to_string())
+    }
+}
+
+impl From<NoRoute> for RestError {
+    fn from(error: NoRoute) -> RestError {
+        let status = match error {
+            NoRoute::NotFound => StatusCode::NOT_FOUND,
+            NoRoute::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
+            NoRoute::Invalid(_) => StatusCode::BAD_REQUEST,
+        };
+        RestError::new(status, error.to_string())
+    }
+}
+
+impl From<BodyError> for RestError {
+    fn from(error: BodyError) -> RestError {
+        let text = error.to_string();
+        match error {
+            BodyError::TooLarge { .. } => RestError::too_large(text),
+            BodyError::Unreadable(_) => RestError::invalid(text),
+            BodyError::TimedOut => RestError::new(StatusCode::REQUEST_TIMEOUT, text),
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! [`RestRequest`], the one request type of all HTTP handlers, and the authorization of its caller.
+
+use std::mem::take;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use fleetline_access::decision::{AuditTrail, Denied};
+use fleetline_access::http_request::{RequestId, token};
+use fleetline_access::login::{authenticate_service, verify_service};
+use fleetline_access::peer::ShownCertificate;
+use fleetline_access::route::{Auth, Params, Query, Route};
+use fleetline_access::{Action, LoginError, Principal};
+use http::request::Parts;
+use http::{Extensions, HeaderMap, Method, Request, StatusCode, Uri, header};
+use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
+
+use crate::devices::hub::{DeviceHub, LeaseState};
+use crate::devices::settings_lease;
+use crate::http::body::{self, BODY_TIMEOUT};
+use crate::http::error::RestError;
+use crate::http::mount::PeerInfo;
+use crate::log_limit::LogLimit;
+
+/// The route of a request before the dispatcher has found its own.
+const UNROUTED: Route = Route::public("any /*", "");
+
+/// A request. When a handler gets it, its caller is authorized and its body is still unread.
+pub struct RestRequest {
+    /// The caller. It is anonymous on a route without an action.
+    pub principal: Principal,
+    /// The method, for a route that accepts several.
+    pub method: Method,
+    /// The target as the caller has sent it.
+    pub uri: Uri,
+    /// The parameters of the path.
+    pub params: Params,
+    /// The parameters of the query.
+    pub query: Query,
+    /// The headers.
+    pub headers: HeaderMap,
+    /// The facts that the front end has added, such as [`Unencrypted`](super::mount::Unencrypted).
+    pub extensions: Extensions,
+    /// The client's address and certificate.
+    pub peer: PeerInfo,
+    /// The ID that appears in the response and in the logs.
+    pub id: String,
+    /// The audit trail. It stays with the dispatcher, so a handler that owns its request gets an empty trail.
+    pub audit: AuditTrail,
+    /// The body, for the protocols that read it before they run a handler: the console and function apps.
+    pub buffered_body: Bytes,
+    pub(super) route: &'static Route,
+    hub: Arc<dyn DeviceHub>,
+    body: Option<Incoming>,
+}
+
+impl RestRequest {
+    /// A request from a connection.
+    pub fn new(hub: Arc<dyn DeviceHub>, peer: PeerInfo, request: Request<Incoming>) -> RestRequest {
+        let (head, body) = request.into_parts();
+        RestRequest::from_head(hub, peer, head, Some(body))
+    }
+
+    /// A request without a connection, for example from another node. Its body is [`RestRequest::buffered_body`].
+    pub fn buffered(hub: Arc<dyn DeviceHub>, address: SocketAddr, request: Request<Bytes>) -> RestRequest {
+        let peer = PeerInfo { address, certificate: None, chained: Arc::new(|_: &ShownCertificate| false) };
+        let (head, buffered_body) = request.into_parts();
+        RestRequest { buffered_body, ..RestRequest::from_head(hub, peer, head, None) }
+    }
+
+    fn from_head(
+        hub: Arc<dyn DeviceHub>,
+        peer: PeerInfo,
+        mut head: Parts,
+        body: Option<Incoming>,
+    ) -> RestRequest {
+        let RequestId(id) = head.extensions.remove().unwrap_or_default();
+        RestRequest {
+            principal: Principal::Anonymous,
+            method: head.method,
+            query: Query::parse(head.uri.query().unwrap_or_default()),
+            uri: head.uri,
+            params: Params::default(),
+            headers: head.headers,
+            extensions: head.extensions,
+            peer,
+            id,
+            audit: AuditTrail::default(),
+            buffered_body: Bytes::new(),
+            route: &UNROUTED,
+            hub,
+            body,
+        }
+    }
+
+    /// Moves the request to a handler that takes ownership. The ID and the audit trail stay behind, for the dispatcher.
+    pub fn hand_over(&mut self) -> RestRequest {
+        RestRequest {
+            principal: std::mem::replace(&mut self.principal, Principal::Anonymous),
+            method: self.method.clone(),
+            uri: self.uri.clone(),
+            params: take(&mut self.params),
+            query: take(&mut self.query),
+            headers: take(&mut self.headers),
+            extensions: take(&mut self.extensions),
+            peer: self.peer.clone(),
+            id: self.id.clone(),
+            audit: AuditTrail::default(),
+            buffered_body: take(&mut self.buffered_body),
+            route: self.route,
+            hub: self.hub.clone(),
+            body: self.body.take(),
+        }
+    }
+
+    /// The client's address and certificate.
+    pub fn peer(&self) -> &PeerInfo {
+        &self.peer
+    }
+
+    /// The source of the settings, the clock and the audit log.
+    pub fn hub(&self) -> &Arc<dyn DeviceHub> {
+        &self.hub
+    }
+
+    /// The route's declaration.
+    pub fn route(&self) -> &'static Route {
+        self.route
+    }
+
+    /// The path, not decoded.
+    pub fn path(&self) -> &str {
+        self.uri.path()
+    }
+
+    /// The query string without its `?`, not decoded.
+    pub fn raw_query(&self) -> &str {
+        self.uri.query().unwrap_or_default()
+    }
+
+    /// A header's value, or `None` if it is absent or not text.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name).and_then(|value| value.to_str().ok())
+    }
+
+    /// The token in an `Authorization` header with the scheme `Bearer`.
+    pub fn bearer_token(&self) -> Option<&str> {
+        let (scheme, token) = self.header(header::AUTHORIZATION.as_str())?.split_once(' ')?;
+        scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
+    }
+
+    /// The media type of the body, without parameters, in lower case.
+    pub fn media_type(&self) -> String {
+        let value = self.header(header::CONTENT_TYPE.as_str()).unwrap_or_default();
+        value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
+    }
+
+    /// Reads the whole body, within 60 seconds.
+    ///
+    /// # Errors
+    /// 413 if it has more than `bytes_max` bytes, 408 if it arrives too slowly, and 400 if the connection fails.
+    pub async fn read_body(&mut self, bytes_max: usize) -> Result<Bytes, RestError> {
+        self.read_body_within(bytes_max, BODY_TIMEOUT).await
+    }
+
+    /// Like [`RestRequest::read_body`], with another time limit.
+    ///
+    /// # Errors
+    /// As for [`RestRequest::read_body`].
+    pub async fn read_body_within(
+        &mut self,
+        bytes_max: usize,
+        timeout: Duration,
+    ) -> Result<Bytes, RestError> {
+        let Some(mut incoming) = self.body.take() else { return Ok(Bytes::new()) };
+        Ok(body::read(&mut incoming, bytes_max, timeout).await?)
+    }
+
+    /// Takes the body as a stream, for a body that is too large for memory. The handler must limit its size and time.
+    pub fn take_body(&mut self) -> Option<Incoming> {
+        self.body.take()
+    }
+
+    /// Takes over the connection after a 101 response. It is `None` unless the client has asked for an upgrade.
+    pub fn take_upgrade(&mut self) -> Option<OnUpgrade> {
+        self.extensions.remove()
+    }
+
+    /// Authorizes the result of an authentication for the route's resource, records the decision in the audit trail, and sets
+    /// [`RestRequest::principal`].
+    ///
+    /// # Errors
+    /// [`Denied`].
+    pub async fn decide(
+        &mut self,
+        authenticated: Result<Principal, LoginError>,
+        action: Action,
+    ) -> Result<(), Denied> {
+        let resource = self.route.resource(&self.params);
+        self.principal = self.audit.decide(authenticated, action, resource).await?;
+        Ok(())
+    }
+
+    /// Authorizes a caller who has a token of a policy or of the OIDC provider.
+    pub(super) async fn authorize_service(&mut self, action: Action) -> Result<(), RestError> {
+        settings_lease::confirm_for(&*self.hub, action).await?;
+        let settings = self.hub.settings();
+        let resource = self.route.resource(&self.params);
+        let principal =
+            authenticate_service(&settings, self.hub.credential_time_ms(), token(&self.headers), resource)
+                .await;
+        match self.decide(principal, action).await {
+            Ok(()) => Ok(()),
+            Err(Denied::Unaudited(error)) => Err(error.into()),
+            Err(Denied::Login(error)) => Err(self.refuse(&error)),
+        }
+    }
+
+    /// Counts and logs that the handler has refused the caller's credential, and returns the error for the caller.
+    pub fn refuse(&self, error: &LoginError) -> RestError {
+        refused(&self.peer, self.route, error)
+    }
+
+    /// A function for [`lasting`](super::reply::lasting). It says whether the current settings still allow the caller's address and token.
+    pub fn still_authorized(&self) -> impl Fn() -> bool + Send + 'static + use<> {
+        let hub = self.hub.clone();
+        let route = self.route;
+        let params = self.params.clone();
+        let address = self.peer.address.ip();
+        let token = token(&self.headers).map(str::to_owned);
+        move || {
+            let settings = hub.settings();
+            let Auth::Action(action) = route.auth else { return settings.admits(address) };
+            let resource = route.resource(&params);
+            let principal =
+                verify_service(&settings, hub.credential_time_ms() / 1000, token.as_deref(), resource);
+            hub.settings_lease() != LeaseState::Lost
+                && settings.admits(address)
+                && principal.is_ok_and(|principal| principal.may(action, resource))
+        }
+    }
+
+    /// For a request that reads secrets, a function that authorizes the caller again. The handler may have read newer
+    /// settings, and a key must never read its own replacement.
+    pub(super) fn recheck(&self) -> Option<impl FnOnce() -> Result<(), RestError> + Send + use<>> {
+        let Auth::Action(action) = self.route.auth else { return None };
+        if self.method != Method::GET || !action.can_reveal_settings() {
+            return None;
+        }
+        let (hub, route, params, peer) =
+            (self.hub.clone(), self.route, self.params.clone(), self.peer.clone());
+        let token = token(&self.headers).map(str::to_owned);
+        Some(move || {
+            let resource = route.resource(&params);
+            verify_service(&hub.settings(), hub.credential_time_ms() / 1000, token.as_deref(), resource)
+                .and_then(|principal| fleetline_access::authorize(&principal, action, resource))
+                .map_err(|error| refused(&peer, route, &error))
+        })
+    }
+}
+
+/// Counts and logs a refusal. The caller learns no reason.
+fn refused(peer: &PeerInfo, route: &Route, error: &LoginError) -> RestError {
+    static LOG: LogLimit = LogLimit::new();
+    let reason = error.reason();
+    metrics::counter!("fleetline_http_login_refused_total", "reason" => reason).increment(1);
+    if let Some(suppressed) = LOG.allow((peer.address.ip(), reason)) {
+        tracing::warn!(client = %peer.address, path = route.path, reason, suppressed, "refused an HTTP request");
+    }
+    match error {
+        LoginError::Away => RestError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+        _ => RestError::unauthorized(),
+    }
+}
