@@ -2,6 +2,7 @@
 
 mod backup_directory;
 mod cloud;
+mod connector;
 mod credentials;
 mod directory;
 

@@ -9,7 +9,7 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,12 +18,9 @@ use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use parking_lot::Mutex;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Client, Proxy, Url, redirect};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::{ClientConfig, RootCertStore};
 
 use crate::address_rule::destination;
-use crate::{AddressRule, OutboundError, Scope};
+use crate::{AddressRule, OutboundError, Scope, tls_config};
 
 /// How long the node tries to resolve a name that the proxy will resolve. Networks with a proxy often have no public DNS.
 const PROXIED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,8 +50,8 @@ pub struct HttpClient {
     rule: Arc<AddressRule>,
     options: HttpOptions,
     proxies: Matcher,
-    /// The CAs that are trusted instead of the system's.
-    roots: Option<Arc<RootCertStore>>,
+    /// The certificates in PEM that are trusted instead of the system's CAs.
+    authority: Option<String>,
     /// Whether a response body over the limit is cut instead of being an error.
     cuts_responses: bool,
     clients: Mutex<HashMap<Route, Client>>,
@@ -67,7 +64,7 @@ impl HttpClient {
             rule,
             options,
             proxies: Matcher::from_env(),
-            roots: None,
+            authority: None,
             cuts_responses: false,
             clients: Mutex::default(),
         }
@@ -76,7 +73,7 @@ impl HttpClient {
     /// Trusts only the CA certificates in this PEM text, instead of the system's CAs.
     #[must_use]
     pub fn trusting(self, pem: &str) -> HttpClient {
-        HttpClient { roots: Some(roots_in(pem)), clients: Mutex::default(), ..self }
+        HttpClient { authority: Some(pem.to_owned()), clients: Mutex::default(), ..self }
     }
 
     /// Cuts a response body at the size limit instead of failing, for callers that mainly need the status.
@@ -159,7 +156,7 @@ impl HttpClient {
 
     fn build(&self, route: &Route, proxy: Option<&Intercept>) -> Result<Client, OutboundError> {
         let mut builder = Client::builder()
-            .tls_backend_preconfigured(config_trusting(self.roots.clone().unwrap_or_else(system_roots))?)
+            .tls_backend_preconfigured(tls_config(self.authority.as_deref())?)
             .redirect(redirect::Policy::none())
             .no_proxy()
             .timeout(self.options.timeout)
@@ -178,39 +175,6 @@ impl HttpClient {
         }
         Ok(builder.build()?)
     }
-}
-
-/// The system's CAs are read once, at the first request, because reading them takes a while.
-fn system_roots() -> Arc<RootCertStore> {
-    static ROOTS: OnceLock<Arc<RootCertStore>> = OnceLock::new();
-    let roots = ROOTS.get_or_init(|| {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        Arc::new(roots)
-    });
-    roots.clone()
-}
-
-fn roots_in(pem: &str) -> Arc<RootCertStore> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
-    Arc::new(roots)
-}
-
-/// The TLS configuration for a protocol other than HTTP. It trusts only the CA certificates in the PEM text `authority`,
-/// or the system's CAs if there is none.
-///
-/// # Errors
-/// When the TLS provider supports no protocol version.
-pub fn tls_config(authority: Option<&str>) -> Result<ClientConfig, OutboundError> {
-    config_trusting(authority.map_or_else(system_roots, roots_in))
-}
-
-fn config_trusting(roots: Arc<RootCertStore>) -> Result<ClientConfig, OutboundError> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| OutboundError::Failed(error.to_string()))?;
-    Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
 
 /// Gives reqwest only the addresses that the rule allows.

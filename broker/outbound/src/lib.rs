@@ -1,4 +1,4 @@
-//! Connections from a node to the outside: one address rule, and one HTTP client that applies it.
+//! Connections from a node to the outside: one address rule, one TLS configuration, and one HTTP client that applies both.
 //!
 //! Use this crate for every destination that comes from a hub setting, such as a SignalR upstream or an OIDC provider.
 //!
@@ -7,15 +7,19 @@
 //!    so it can't pass the check with one address and then lead to another.
 //! 2. Redirects are not followed, and a response body has a size limit.
 //!
-//! Not here: destinations that the node's operator configures (object stores, OTLP), and the pause after a restore
+//! Destinations that the node's operator configures (object stores, OTLP) use only the TLS configuration.
+//!
+//! Not here: the pause after a restore
 //! (`fleetline_hub::outbound`).
 #![deny(missing_docs)]
 
 mod address_rule;
 mod error;
 mod http_client;
+mod tls;
 
 pub use address_rule::{AddressRule, Refusal, Scope};
 pub use error::OutboundError;
-pub use http_client::{HttpClient, HttpOptions, tls_config};
+pub use http_client::{HttpClient, HttpOptions};
 pub use reqwest::Url;
+pub use tls::{TlsError, check_authority, mutual_tls_config, tls_config};

@@ -8,6 +8,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use fleetline_outbound::{check_authority, tls_config};
 use opentelemetry::KeyValue;
 use opentelemetry::propagation::TextMapPropagator;
 use opentelemetry::trace::{TraceContextExt, TracerProvider};
@@ -134,23 +135,27 @@ fn configured<B: WithExportConfig + WithHttpConfig>(
     if let Some(endpoint) = endpoint {
         builder = builder.with_endpoint(endpoint);
     }
-    if let Some((name, path)) = otlp_option(signal, "CERTIFICATE", variable) {
-        let millis = otlp_option(signal, "TIMEOUT", variable).and_then(|(_, millis)| millis.parse().ok());
-        let client = client_trusting(&path, millis.map_or(EXPORT_TIMEOUT, Duration::from_millis));
-        builder = builder.with_http_client(client.map_err(|error| format!("{name} = {path}: {error}"))?);
-    }
-    Ok(builder)
+    let authority = otlp_option(signal, "CERTIFICATE", variable)
+        .map(|(name, path)| read_authority(&path).map_err(|error| format!("{name} = {path}: {error}")))
+        .transpose()?;
+    let millis = otlp_option(signal, "TIMEOUT", variable).and_then(|(_, millis)| millis.parse().ok());
+    let client = http_client(authority.as_deref(), millis.map_or(EXPORT_TIMEOUT, Duration::from_millis))?;
+    Ok(builder.with_http_client(client))
 }
 
-/// An HTTP client that trusts only the CAs in a PEM file.
-fn client_trusting(path: &str, timeout: Duration) -> Result<reqwest::blocking::Client, String> {
-    let pem = fleetline_saved::read(path).map_err(|error| error.to_string())?;
-    let cas = reqwest::Certificate::from_pem_bundle(pem.as_bytes()).unwrap_or_default();
-    if cas.is_empty() {
-        return Err("the file has no certificate in PEM format".to_owned());
-    }
+/// Reads the trusted certificates from a PEM file.
+fn read_authority(path: &str) -> Result<String, Box<dyn std::error::Error>> {
+    let pem = fleetline_saved::read(path)?;
+    check_authority(&pem)?;
+    Ok(pem)
+}
+
+/// An HTTP client that trusts only `authority`, or the system's CAs if there is none.
+fn http_client(authority: Option<&str>, timeout: Duration) -> Result<reqwest::blocking::Client, String> {
+    let tls = tls_config(authority).map_err(|error| error.to_string())?;
     // A blocking client can't be built on a thread of the async runtime.
-    let build = move || reqwest::blocking::Client::builder().tls_certs_only(cas).timeout(timeout).build();
+    let build =
+        move || reqwest::blocking::Client::builder().tls_backend_preconfigured(tls).timeout(timeout).build();
     let built =
         std::thread::spawn(build).join().map_err(|_| "the HTTP client can't be created".to_owned())?;
     built.map_err(|error| error.to_string())

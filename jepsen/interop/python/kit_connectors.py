@@ -117,7 +117,7 @@ def server_certificate() -> tuple[ssl.SSLContext, str]:
     """A TLS context with a new self-signed certificate for 127.0.0.1, and that certificate."""
     command = (
         "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=mail -keyout key -out cert "
-        "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
+        "-addext subjectAltName=IP:127.0.0.1"
     )
     with tempfile.TemporaryDirectory() as folder:
         subprocess.run(command.split(), cwd=folder, check=True, capture_output=True)

@@ -1,12 +1,13 @@
 //! Opens S3 buckets and Azure containers.
 //!
-//! The endpoint, the region and the keys come from the environment (`credentials`). TLS uses rustls, with the provider that
-//! the program has installed. The check at the start only reads, so a key that may not write fails at the first upload.
+//! The endpoint, the region and the keys come from the environment (`credentials`). `connector` provides the HTTP
+//! client. The check at the start only reads, so a key that may not write fails at the first upload.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_config::ObjectPlace;
+use fleetline_values::parse_bool;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as S3Key};
 use object_store::azure::{AzureConfigKey as AzureKey, MicrosoftAzureBuilder};
 use object_store::client::HttpConnector;
@@ -14,6 +15,7 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey as ClientKey, Error, ObjectStore, ObjectStoreExt, RetryConfig};
 
+use super::connector::Connector;
 use super::credentials;
 use crate::Store;
 
@@ -82,7 +84,7 @@ fn environment() -> impl Iterator<Item = (String, String)> {
 }
 
 fn s3(vars: impl Iterator<Item = (String, String)>, bucket: &str, prefix: &str) -> Result<Store, String> {
-    let mut builder = AmazonS3Builder::new().with_retry(retries());
+    let mut builder = AmazonS3Builder::new().with_http_connector(Connector).with_retry(retries());
     for (key, value) in CLIENT_TIMEOUTS {
         builder = builder.with_config(S3Key::Client(key), value);
     }
@@ -105,7 +107,7 @@ fn azure(
     container: &str,
     prefix: &str,
 ) -> Result<Store, String> {
-    azure_with(MicrosoftAzureBuilder::new(), vars, container, prefix)
+    azure_with(MicrosoftAzureBuilder::new().with_http_connector(Connector), vars, container, prefix)
 }
 
 /// Opens an Azure container with only the credentials in `connection_string`. All requests go through `connector`, and none
@@ -171,12 +173,10 @@ fn check_endpoint(
     let Some(endpoint) = endpoint else {
         return Ok(());
     };
-    let is_yes =
-        |text: String| matches!(text.to_ascii_lowercase().as_str(), "1" | "true" | "on" | "yes" | "y");
     match endpoint.split_once("://") {
         Some(("https", host)) if !host.is_empty() => Ok(()),
         Some(("http", host)) if !host.is_empty() => {
-            if allows_http.is_some_and(is_yes) {
+            if allows_http.is_some_and(|text| parse_bool(&text).unwrap_or(false)) {
                 Ok(())
             } else {
                 Err(format!("{name} = {endpoint}: an endpoint without TLS needs {family}_ALLOW_HTTP=true"))

@@ -4,11 +4,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use fleetline_outbound::{AddressRule, OutboundError, Scope, Url};
+use fleetline_outbound::{AddressRule, OutboundError, Scope, Url, check_authority};
 use fleetline_workflow::connectors::{Connection, Smtp, SmtpSecurity};
 use http::{HeaderName, HeaderValue};
 use lettre::message::Mailbox;
-use lettre::transport::smtp::client::Certificate;
 
 /// Checks the addresses, headers and certificates of a connection.
 ///
@@ -87,7 +86,7 @@ fn check_smtp(server: &Smtp, rule: &AddressRule) -> Result<(), String> {
     if server.username.is_empty() != server.password.is_empty() {
         return Err("give both username and password, or neither".to_owned());
     }
-    if !server.authority.is_empty() && Certificate::from_pem(server.authority.as_bytes()).is_err() {
+    if !server.authority.is_empty() && check_authority(&server.authority).is_err() {
         return Err("authority must contain certificates in PEM".to_owned());
     }
     Ok(())

@@ -9,12 +9,10 @@ use fleetline_mqtt::{
     Connect, ConnectProperties, Limits, Packet, PacketId, QoS, RetainHandling, SubscribeOptions, Version,
     decode, encode, frame_len, reason,
 };
-use fleetline_runtime::outbound::AddressRule;
+use fleetline_runtime::outbound::{AddressRule, check_authority, mutual_tls_config, tls_config};
 use fleetline_settings::definitions::mqtt_bridges::{MqttBridge, Route};
 use fleetline_topics::matching::overlap;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
@@ -95,28 +93,12 @@ fn parse_address(address: &str) -> Result<(String, u16, bool), RemoteError> {
 }
 
 fn tls(bridge: &MqttBridge) -> Result<TlsConnector, RemoteError> {
-    let mut roots = RootCertStore::empty();
-    if bridge.authority.is_empty() {
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    } else {
-        for certificate in CertificateDer::pem_slice_iter(bridge.authority.as_bytes()) {
-            let certificate = certificate.map_err(|error| failed(format!("authority: {error}")))?;
-            roots.add(certificate).map_err(|error| failed(format!("authority: {error}")))?;
-        }
-    }
-    let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(failed)?
-        .with_root_certificates(roots);
+    let authority = Some(bridge.authority.as_str()).filter(|authority| !authority.is_empty());
+    authority.map_or(Ok(()), check_authority).map_err(|error| failed(format!("authority: {error}")))?;
     let config = if bridge.certificate.is_empty() {
-        config.with_no_client_auth()
+        tls_config(authority).map_err(failed)?
     } else {
-        let chain: Result<Vec<_>, _> =
-            CertificateDer::pem_slice_iter(bridge.certificate.as_bytes()).collect();
-        let chain = chain.map_err(|error| failed(format!("certificate: {error}")))?;
-        let key = PrivateKeyDer::from_pem_slice(bridge.key.as_bytes());
-        let key = key.map_err(|error| failed(format!("key: {error}")))?;
-        config.with_client_auth_cert(chain, key).map_err(|error| failed(format!("certificate: {error}")))?
+        mutual_tls_config(authority, &bridge.certificate, &bridge.key).map_err(failed)?
     };
     Ok(TlsConnector::from(Arc::new(config)))
 }
