@@ -41,7 +41,7 @@ use crate::context::Core;
 use crate::durable::is_client;
 use crate::error::FunctionsError;
 use crate::storage::function_metadata::StoredApp;
-use crate::storage::manifest::Keys;
+use crate::storage::manifest::{self, Keys};
 
 /// After this many consecutive failed worker starts, a node leaves the app's work to other nodes.
 const FAILED_STARTS_MAX: u32 = 3;
@@ -133,8 +133,8 @@ pub(crate) struct App {
     pub(crate) version: u64,
     pub(crate) kind: String,
     pub(crate) host: HostJson,
-    /// See [`StoredApp::is_judged`].
-    pub(crate) is_judged: bool,
+    /// See [`StoredApp::is_validated`].
+    pub(crate) is_validated: bool,
     /// See [`StoredApp::is_held`].
     is_held: bool,
     /// See [`StoredApp::streams_http`].
@@ -148,7 +148,7 @@ pub(crate) struct App {
     pub(crate) private_groups: BTreeSet<String>,
     pub(crate) keys: RwLock<Keys>,
     /// The version of the app's setting from which `keys` were last refreshed.
-    pub(crate) keys_version: parking_lot::Mutex<u64>,
+    keys_version: parking_lot::Mutex<u64>,
     source: Source,
     pub(crate) settings: BTreeMap<String, String>,
     host_json: Json,
@@ -233,7 +233,7 @@ impl App {
             functions,
             private_groups,
             host,
-            is_judged: stored.is_judged,
+            is_validated: stored.is_validated,
             is_held: stored.is_held,
             streams_http: stored.streams_http,
             named_streams: stored.named_streams,
@@ -263,6 +263,19 @@ impl App {
     /// The named streams that the app uses, each with its current definition. A deleted stream has none.
     pub(crate) fn current_streams(&self) -> Vec<(&str, Option<NamedStream>)> {
         self.named_streams.iter().map(|name| (name.as_str(), self.core.stream(name))).collect()
+    }
+
+    /// Gives a deployed app the keys of its current setting, even while its next revision is still loading. Returns `false`
+    /// if the app was deleted.
+    pub(crate) fn refresh_keys(&self) -> bool {
+        let mut version = self.keys_version.lock();
+        let setting = self.core.cluster.setting(&format!("{}{}", manifest::PREFIX, self.name));
+        if setting.version != *version {
+            let Ok(Some(manifest)) = manifest::read(&setting) else { return false };
+            *self.keys.write() = manifest.keys;
+            *version = setting.version;
+        }
+        true
     }
 
     pub(crate) fn function(&self, name: &str) -> Option<&Arc<FunctionSpec>> {

@@ -1,8 +1,14 @@
 //! The names and signatures that earlier releases have published, for programs that were written against them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_access::route::Route;
 use fleetline_bindings::delivery::{OutputError, RemoteOutputs};
+use fleetline_hub::http::mount::{Body, HttpMount, PeerInfo};
+use futures::future::BoxFuture;
+use http::{Method, Request, Response};
+use hyper::body::Incoming;
 
 use crate::service::Functions;
 
@@ -14,6 +20,32 @@ impl Functions {
         timeout: Duration,
     ) -> Result<(), OutputError> {
         self.core.outputs.send(outputs, timeout).await
+    }
+}
+
+impl HttpMount for Functions {
+    fn kind(&self) -> &'static str {
+        self.http.kind()
+    }
+
+    fn owns(&self, host: &str, path: &str) -> bool {
+        self.http.owns(host, path)
+    }
+
+    fn claims(&self, method: &Method, path: &str) -> bool {
+        self.http.claims(method, path)
+    }
+
+    fn routes(&self) -> Vec<&'static Route> {
+        self.http.routes()
+    }
+
+    fn answer(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        peer: PeerInfo,
+    ) -> BoxFuture<'static, Response<Body>> {
+        self.http.clone().answer(request, peer)
     }
 }
 

@@ -11,15 +11,16 @@
 //!
 //! Under the hub's own host names, `/api/health`, `/api/hubs/…` and `/api/v1/…` belong to SignalR, and a path with a
 //! reserved first segment (`fleetline_hub::http::reserved_paths`) never belongs to an app. An app's own host name has only that app's
-//! paths ([`Functions::owner`]). The hub's tokens aren't passed to apps (`tokens`).
+//! paths ([`AppRouter::owner`]). The hub's tokens aren't passed to apps (`tokens`).
 
 mod admin;
 mod cors;
 mod durable;
 mod event_grid;
-pub(crate) mod forwarding;
+mod forwarding;
+pub(crate) mod internal_calls;
 mod logs;
-mod management;
+pub(crate) mod management;
 mod reply;
 pub(crate) mod sandbox;
 mod tokens;
@@ -41,9 +42,10 @@ use hyper::body::{Body as _, Incoming};
 
 use crate::app::{App, Outstanding};
 use crate::config::route::{query, segments};
+use crate::context::Core;
 use crate::deploy::local::LOCAL_REVISION;
+use crate::hosting::HostedApps;
 use crate::ids::same_secret;
-use crate::service::Functions;
 use admin::AdminRoute;
 use cors::Cors;
 use management::Management;
@@ -137,7 +139,14 @@ fn is_realtime(path: &str) -> bool {
     ["/api/health", "/api/hubs", "/api/v1"].into_iter().any(is)
 }
 
-impl HttpMount for Functions {
+/// Finds the app of each HTTP request, and passes the request to that app or to the management API.
+pub(crate) struct AppRouter {
+    core: Arc<Core>,
+    apps: Arc<HostedApps>,
+    management: Arc<Management>,
+}
+
+impl HttpMount for AppRouter {
     fn kind(&self) -> &'static str {
         "functions"
     }
@@ -166,10 +175,10 @@ impl HttpMount for Functions {
         }
         // The host is unknown here. Without apps, no host can own the path.
         if begins(path, "/runtime/webhooks") {
-            return self.any_app(|_| true);
+            return self.apps.any(|_| true);
         }
         // An app's prefix must not hide the hub's own routes under other host names.
-        !is_realtime(path) && !is_hub_path(path) && self.any_app(|app| is_of_prefix(app, path))
+        !is_realtime(path) && !is_hub_path(path) && self.apps.any(|app| is_of_prefix(app, path))
     }
 
     fn routes(&self) -> Vec<&'static Route> {
@@ -182,7 +191,7 @@ impl HttpMount for Functions {
         peer: PeerInfo,
     ) -> BoxFuture<'static, Response<Body>> {
         if begins(request.uri().path(), Management::PREFIX) {
-            return Arc::new(Management(self)).answer(request, peer);
+            return self.management.clone().answer(request, peer);
         }
         Box::pin(async move {
             let answer = self.route(request, peer).await;
@@ -208,16 +217,22 @@ fn is_of_prefix(app: &App, path: &str) -> bool {
     !prefix.is_empty() && rest.is_some_and(|rest| rest.starts_with('/'))
 }
 
-impl Functions {
+impl AppRouter {
+    pub(crate) fn new(core: Arc<Core>, apps: Arc<HostedApps>, management: Management) -> AppRouter {
+        AppRouter { core, apps, management: Arc::new(management) }
+    }
+
     /// The app for a request without `/apps/{app}`: the app that the host's first label names, or else the app under
     /// local development.
     fn app_at(&self, host: &str) -> Option<Arc<App>> {
         let label = host.split(['.', ':']).next().unwrap_or_default();
         // This also runs for each request of a device, so most hosts must return here.
-        if !self.any_app(|app| app.name.eq_ignore_ascii_case(label) || is_local(app)) {
+        if !self.apps.any(|app| app.name.eq_ignore_ascii_case(label) || is_local(app)) {
             return None;
         }
-        self.app(&label.to_ascii_lowercase()).or_else(|| self.apps().into_iter().find(|app| is_local(app)))
+        self.apps
+            .get(&label.to_ascii_lowercase())
+            .or_else(|| self.apps.all().into_iter().find(|app| is_local(app)))
     }
 
     /// The app that owns this host name: the first label is the app's name, and the host isn't one of the hub's own
@@ -225,21 +240,17 @@ impl Functions {
     fn owner(&self, host: &str) -> Option<Arc<App>> {
         let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
         let label = name.split('.').next().unwrap_or_default();
-        if !self.any_app(|app| app.name.eq_ignore_ascii_case(label)) {
+        if !self.apps.any(|app| app.name.eq_ignore_ascii_case(label)) {
             return None;
         }
         let settings = self.core.devices.settings();
         let mut names = settings.host_names.iter().chain(&settings.access.host_names);
         let is_hub =
             settings.host_name.eq_ignore_ascii_case(name) || names.any(|own| own.eq_ignore_ascii_case(name));
-        if is_hub { None } else { self.app(&label.to_ascii_lowercase()) }
+        if is_hub { None } else { self.apps.get(&label.to_ascii_lowercase()) }
     }
 
-    async fn route(
-        self: &Arc<Self>,
-        mut request: Request<Incoming>,
-        peer: PeerInfo,
-    ) -> Result<Response<Body>, Refusal> {
+    async fn route(&self, mut request: Request<Incoming>, peer: PeerInfo) -> Result<Response<Body>, Refusal> {
         scheme::record(&mut request);
         let (parts, body) = request.into_parts();
         let host = parts.headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
@@ -256,7 +267,7 @@ impl Functions {
         };
         match place {
             Place::Nobody => Err(Refusal::not_found("no function app is here")),
-            Place::App { app, .. } if !is_local(&app) && !self.refresh_keys(&app) => {
+            Place::App { app, .. } if !is_local(&app) && !app.refresh_keys() => {
                 Err(Refusal::not_found("no function app is here"))
             }
             Place::App { app, path } => {
@@ -287,7 +298,7 @@ impl Functions {
 
     /// The response of an app, or the host's error response.
     async fn answer_of(
-        self: &Arc<Self>,
+        &self,
         app: &Arc<App>,
         path: &[String],
         mut request: WebRequest,
@@ -296,37 +307,37 @@ impl Functions {
     ) -> Result<Response<Body>, Refusal> {
         let options = &self.core.options;
         if let Some(path) = durable::route(path) {
-            return self.manage_instances(app, path, request, body).await;
+            return durable::manage_instances(app, path, request, body).await;
         }
         if path.first().is_some_and(|first| first.eq_ignore_ascii_case("runtime")) {
-            let spec = self.admit_webhook(app, &request, &path[1..])?;
-            let outstanding = self.enter_http(app)?;
+            let spec = event_grid::admit_webhook(app, &request, &path[1..])?;
+            let outstanding = trigger::enter_http(app)?;
             request.body =
                 read(body, options.http_body_max, options.http_body_timeout, Some(&outstanding)).await?;
-            return self.webhook(app, &spec, request).await;
+            return event_grid::webhook(app, &spec, request).await;
         }
         let address = peer.address.ip().to_string();
         if let Some(route) = AdminRoute::of(app, path) {
             // An unread body would close the connection.
             read(body, ADMIN_BODY_MAX, options.http_body_timeout, None).await?;
-            return self.admin(app, route, request, path, &address).await;
+            return admin::answer(app, route, request, path, &address).await;
         }
-        let admitted = self.admit(app, &request, path)?;
-        let outstanding = self.enter_http(app)?;
+        let admitted = trigger::admit(app, &request, path)?;
+        let outstanding = trigger::enter_http(app)?;
         if app.streams_http && app.can_run() {
             let body = body.map_err(std::io::Error::other).boxed_unsync();
-            return self.pass_http(app, request, body, (admitted, outstanding), &address).await;
+            return trigger::pass_http(app, request, body, (admitted, outstanding), &address).await;
         }
         request.body =
             read(body, options.http_body_max, options.http_body_timeout, Some(&outstanding)).await?;
-        self.run_http(app, request, (admitted, outstanding), path, &address).await
+        trigger::run_http(app, request, (admitted, outstanding), path, &address).await
     }
 
     fn place(&self, path: &str, host: &str) -> Result<Place, Refusal> {
         let all = segments(path).ok_or_else(|| Refusal::bad("the path can't be decoded"))?;
         let texts: Vec<&str> = all.iter().map(String::as_str).collect();
         if let ["apps", name, ..] = texts.as_slice() {
-            return Ok(match self.app(name) {
+            return Ok(match self.apps.get(name) {
                 Some(app) => Place::App { app, path: all[2..].to_vec() },
                 None => Place::Nobody,
             });

@@ -1,7 +1,7 @@
 //! Function apps: code of the hub's users that runs beside the data.
 //!
 //! A node constructs one [`Functions`] and runs it as a service. Apps are deployed (`deploy`) into the cluster
-//! (`storage`). Every node hosts all apps (`service`, `app`), and starts a worker (`broker/services/workers`,
+//! (`storage`). Every node hosts all apps (`hosting`, `app`), and starts a worker (`broker/services/workers`,
 //! `broker/services/wasm`) only on demand. The stream, timers and SignalR clients invoke functions through `triggers`;
 //! HTTP requests and webhooks do so through `http`. `bindings` provides their inputs and reads their outputs.
 //! `external` has the clients for Azure Storage, Cosmos DB and Event Grid. The workflows service uses `workflow_api`.
@@ -28,6 +28,7 @@ mod documents;
 mod durable;
 mod error;
 mod external;
+mod hosting;
 mod http;
 mod ids;
 mod logs;
@@ -38,6 +39,7 @@ mod rpc;
 mod service;
 mod signalr_api;
 mod stats;
+mod status;
 mod storage;
 mod time_format;
 mod triggers;

@@ -1,174 +1,68 @@
-//! The functions service of a node: follows the cluster's apps, and hosts each of them.
+//! The functions service of a node: connects its parts, and is their public interface. It has no logic of its own.
 //!
-//! ```text
-//!  settings function-app/* ─► reconcile ─► App + supervisor per app
-//!                                            ├ scaler per stream function ─► member ─► runs
-//!                                            ├ listener per queue or blob function
-//!                                            └ timer per timer function
-//!  HTTP mount, realtime events, calls of other nodes ─► App
-//! ```
-//!
-//! A new revision of an app answers HTTP requests at once. Its stream triggers and timers start when those of the old
-//! revision have stopped, so that they never run in two revisions on one node.
+//! | Part | Job |
+//! |---|---|
+//! | [`AppStore`] | Reads and changes the apps that are stored in the cluster |
+//! | [`Deployer`], [`Remover`] | Deploy, configure and delete apps |
+//! | [`Reconciler`] | Starts and stops apps on this node, to match the store |
+//! | [`HostedApps`] | Holds the running apps |
+//! | [`AppRouter`], [`InternalCalls`], [`DurableInvoker`] | Invoke functions for HTTP clients, workflows and other nodes |
+//! | [`StatusReader`] | Collects statistics and logs from all nodes |
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use fleetline_bindings::delivery::OutputSender;
 use fleetline_bindings::mqtt_api::TopicsOut;
 use fleetline_bindings::signalr_api::RealtimeOut;
-use fleetline_hub::cluster::Cluster;
+use fleetline_hub::cluster::{Cluster, ServiceCallHandler};
 use fleetline_hub::http::mount::HttpMount;
+use fleetline_runtime::Service;
 use fleetline_runtime::health::Finding;
 use fleetline_runtime::resources::Resources;
 use fleetline_runtime::rpc::{Router, ServiceId};
-use fleetline_runtime::{Service, outbound};
-use fleetline_worker::LogLevel;
+use fleetline_types::NodeId;
 use fleetline_workers::WorkerKind;
-use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Notify, watch};
-use tokio::task::{JoinHandle, JoinSet};
+use http::{Request, Response};
+use serde_json::Value as Json;
 
-use crate::app::{App, AppParts, Source};
-use crate::config::external_binding::service_of;
-use crate::config::spec::Trigger;
-use crate::context::Core;
+use crate::context::{Core, Printer};
+use crate::deploy::declared::Declared;
+use crate::deploy::deployer::Deployer;
+use crate::deploy::removal::Remover;
+use crate::deploy::{keys, local};
+use crate::durable::{DurableApi, ManagementUrls};
 use crate::error::FunctionsError;
+use crate::hosting::{HostedApps, Reconciler};
+use crate::http::AppRouter;
+use crate::http::internal_calls::InternalCalls;
+use crate::http::management::Management;
+use crate::logs::KeptLine;
 use crate::options::FunctionsOptions;
-use crate::storage::APP_BLOBS;
-use crate::storage::function_metadata::StoredApp;
-use crate::storage::manifest::{self, Keys, Manifest};
-use crate::storage::unpacked;
-use crate::triggers::stream::{GroupNames, ScalingOrders, Stop, StreamFunction, scale};
-use crate::triggers::{blob, queue, timer};
+use crate::peer_handler;
+use crate::rpc::{CONTROL, DURABLE_CALL, DurableCall, DurableOutcome, FORWARD_HTTP};
+use crate::signalr_api::{ClientEvent, ClientReply};
+use crate::status::StatusReader;
+use crate::storage::app_store::AppStore;
+use crate::triggers::durable::DurableInvoker;
+use crate::triggers::signalr;
 
-/// How often the service stops idle workers and retries apps that failed to load.
-const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// An app that is hosted here.
-pub(crate) struct Hosted {
-    app: Arc<App>,
-    stop: watch::Sender<bool>,
-    task: Option<JoinHandle<()>>,
-}
-
-impl Drop for Hosted {
-    fn drop(&mut self) {
-        if let Some(task) = &self.task {
-            task.abort();
-        }
-    }
-}
-
-impl Hosted {
-    fn new(app: Arc<App>, orders: Arc<ScalingOrders>, previous: Option<Hosted>) -> Hosted {
-        let (sender, stop) = Stop::new();
-        let task = tokio::spawn(supervise(app.clone(), orders, stop, previous));
-        Hosted { app, stop: sender, task: Some(task) }
-    }
-
-    /// Stops the app gracefully.
-    async fn retire(mut self) {
-        self.stop.send_replace(true);
-        if let Some(task) = self.task.take() {
-            drop(task.await);
-        }
-    }
-}
-
-/// Runs an app's stream triggers, storage triggers and timers.
-async fn supervise(app: Arc<App>, orders: Arc<ScalingOrders>, mut stop: Stop, previous: Option<Hosted>) {
-    if let Some(previous) = previous {
-        previous.retire().await;
-    }
-    // After a restore, users' code runs only on request until the operator allows more.
-    tokio::select! {
-        biased;
-        () = outbound::allowed(app.core.cluster.as_ref()) => {}
-        () = stop.stopped() => return app.stop().await,
-    }
-    let mut tasks = JoinSet::new();
-    for spec in &app.functions {
-        if let Some(function) = StreamFunction::new(&app, spec) {
-            tasks.spawn(scale(function, orders.clone(), stop.clone()));
-        }
-        if let Some(Trigger::Queue(_) | Trigger::Blob(_)) = spec.active() {
-            tasks.spawn(queue::run(app.clone(), spec.clone(), stop.clone()));
-        }
-        if let Some(Trigger::Blob(_)) = spec.active() {
-            tasks.spawn(blob::watch(app.clone(), spec.clone(), stop.clone()));
-        }
-        if let Some(Trigger::Timer(timer)) = spec.active() {
-            tasks.spawn(timer::run(app.clone(), spec.clone(), timer.as_ref().clone(), stop.clone()));
-        }
-    }
-    stop.stopped().await;
-    // Group members have their own grace period, and then need a moment to leave.
-    let grace = app.core.options.revoke_grace + Duration::from_secs(5);
-    let all = async {
-        while let Some(ended) = tasks.join_next().await {
-            if let Err(error) = ended
-                && error.is_panic()
-            {
-                tracing::error!(%error, app = app.name, "a part of a function app failed");
-            }
-        }
-    };
-    drop(tokio::time::timeout(grace, all).await);
-    tasks.shutdown().await;
-    app.core.outages.forget_app(&app.name);
-    app.stop().await;
-}
-
-/// Keeps the queue and blob triggers of an app from an earlier release inactive. An upgrade must not make an app take
-/// messages from a queue that another system may be reading.
-fn keep_old_triggers_inactive(stored: &mut StoredApp) {
-    if stored.has_external_bindings {
-        return;
-    }
-    for (function, error) in stored.functions() {
-        if error.is_none() && function.trigger().and_then(service_of).is_some() {
-            let reason =
-                "the app was deployed before queue and blob triggers were supported; deploy it again";
-            stored.leave_out(&function.name, reason.to_owned());
-        }
-    }
-}
-
-/// An app that is developed on this machine.
-#[derive(Clone)]
-pub(crate) struct LocalApp {
-    pub(crate) name: String,
-    pub(crate) manifest: Manifest,
-    pub(crate) folder: PathBuf,
-    pub(crate) stored: StoredApp,
-    /// Changes with its files.
-    pub(crate) revision: String,
-}
-
-/// Stops all apps when the service's task is cancelled.
-struct Ending<'a>(&'a Functions);
-
-impl Drop for Ending<'_> {
-    fn drop(&mut self) {
-        self.0.hosted.write().clear();
-    }
-}
-
-/// The functions service of a node; see the module's header.
+/// The functions service of a node. It hosts the cluster's function apps, and deploys and manages them.
 pub struct Functions {
     pub(crate) core: Arc<Core>,
-    pub(crate) orders: Arc<ScalingOrders>,
-    pub(crate) router: Router<Functions>,
-    hosted: RwLock<BTreeMap<String, Hosted>>,
-    /// An app that is developed on this machine.
-    local: Mutex<Option<LocalApp>>,
-    pub(crate) wake: Notify,
-    /// Held while something is deployed: folders that no app names yet are left alone.
-    pub(crate) deploying: tokio::sync::Mutex<()>,
+    store: Arc<AppStore>,
+    deployer: Arc<Deployer>,
+    remover: Arc<Remover>,
+    reconciler: Reconciler,
+    apps: Arc<HostedApps>,
+    pub(crate) http: Arc<AppRouter>,
+    calls: InternalCalls,
+    durable: DurableInvoker,
+    status: Arc<StatusReader>,
+    peer_router: Router<Functions>,
 }
 
 #[async_trait]
@@ -178,11 +72,16 @@ impl Service for Functions {
     }
 
     fn resources(self: Arc<Self>) -> Vec<Arc<dyn Resources>> {
-        vec![self.declared()]
+        vec![Arc::new(Declared {
+            core: self.core.clone(),
+            store: self.store.clone(),
+            deployer: self.deployer.clone(),
+            remover: self.remover.clone(),
+        })]
     }
 
     fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {
-        Some(self)
+        Some(self.http.clone())
     }
 
     fn health_issues(&self) -> Vec<Finding> {
@@ -194,6 +93,25 @@ impl Service for Functions {
     }
 }
 
+#[async_trait]
+impl ServiceCallHandler for Functions {
+    async fn on_call(&self, from: NodeId, body: Bytes) -> Result<Bytes, String> {
+        self.peer_router.on_call(from, body).await
+    }
+}
+
+/// The calls of other nodes.
+fn peer_router(this: Weak<Functions>) -> Router<Functions> {
+    Router::new(ServiceId::FUNCTIONS, this)
+        .on(CONTROL, async |functions, _, call| {
+            Ok(peer_handler::answer(&functions.core, &functions.apps, call))
+        })
+        .on(FORWARD_HTTP, async |functions, _, request| {
+            functions.calls.on_forwarded(request).await.map_err(|error| error.to_string())
+        })
+        .on(DURABLE_CALL, async |functions, _, call| Ok(functions.durable.on_forwarded(call).await))
+}
+
 impl Functions {
     /// Constructs the service. Call this before the node listens.
     pub fn new(
@@ -202,14 +120,31 @@ impl Functions {
         kinds: Vec<Arc<dyn WorkerKind>>,
         options: FunctionsOptions,
     ) -> Arc<Functions> {
+        let core = Core::new(cluster.clone(), realtime, kinds, options);
+        let store = Arc::new(AppStore::new(core.clone()));
+        let apps = Arc::new(HostedApps::default());
+        let remover = Arc::new(Remover::new(core.clone(), store.clone()));
+        let deployer = Arc::new(Deployer::new(core.clone(), store.clone(), apps.clone(), remover.clone()));
+        let status = Arc::new(StatusReader::new(core.clone(), store.clone(), apps.clone()));
+        let management = Management {
+            core: core.clone(),
+            store: store.clone(),
+            deployer: deployer.clone(),
+            remover: remover.clone(),
+            status: status.clone(),
+        };
         let functions = Arc::new_cyclic(|this| Functions {
-            core: Core::new(cluster.clone(), realtime, kinds, options),
-            orders: Arc::default(),
-            router: Functions::router(this.clone()),
-            hosted: RwLock::default(),
-            local: Mutex::default(),
-            wake: Notify::new(),
-            deploying: tokio::sync::Mutex::default(),
+            reconciler: Reconciler::new(core.clone(), store.clone(), apps.clone()),
+            http: Arc::new(AppRouter::new(core.clone(), apps.clone(), management)),
+            calls: InternalCalls::new(core.clone(), store.clone(), apps.clone()),
+            durable: DurableInvoker::new(core.clone(), store.clone(), apps.clone()),
+            peer_router: peer_router(this.clone()),
+            core,
+            store,
+            deployer,
+            remover,
+            apps,
+            status,
         });
         cluster.serve_service(ServiceId::FUNCTIONS, functions.clone());
         functions
@@ -231,204 +166,190 @@ impl Functions {
         drop(self.core.origin.set(origin));
     }
 
+    /// Sets the management API of Durable Functions. Only the first call has an effect.
+    pub fn serve_durable(&self, api: Weak<dyn DurableApi>) {
+        drop(self.core.durable.api.set(api));
+    }
+
     /// Follows the cluster's apps until it is dropped; apps end with it.
     pub async fn run(self: Arc<Self>) {
-        let mut changes = self.core.cluster.changes();
-        let _all = Ending(&self);
-        let mut seen = None;
-        loop {
-            changes.mark_unchanged();
-            let now = self.versions();
-            if seen.as_ref() != Some(&now) {
-                seen = self.reconcile().await.then_some(now);
-            }
-            let apps: Vec<Arc<App>> = self.apps();
-            futures::future::join_all(apps.iter().map(|app| app.rest())).await;
-            tokio::select! {
-                () = tokio::time::sleep(MAINTENANCE_INTERVAL) => {}
-                _ = changes.changed() => {}
-                () = self.wake.notified() => {}
-            }
-        }
+        self.reconciler.run().await;
+    }
+
+    /// Runs the app in `folder` under a name, and reloads it when it changes. `print` gets every log line. Settings
+    /// come from `local.settings.json`. This runs until it is dropped.
+    ///
+    /// [`Functions::run`] has to run beside it.
+    ///
+    /// # Errors
+    /// When the folder or the name can't be used.
+    pub async fn run_local(
+        self: Arc<Self>,
+        name: &str,
+        folder: PathBuf,
+        print: Printer,
+    ) -> Result<(), FunctionsError> {
+        local::run(&self.core, &self.reconciler, name, folder, print).await
     }
 
     /// Stops all apps gracefully, for a node that shuts down.
     pub async fn stop(&self) {
-        let all = std::mem::take(&mut *self.hosted.write());
-        futures::future::join_all(all.into_values().map(Hosted::retire)).await;
+        self.apps.stop().await;
     }
 
-    pub(crate) fn apps(&self) -> Vec<Arc<App>> {
-        self.hosted.read().values().map(|hosted| hosted.app.clone()).collect()
+    /// Stores an archive as a new version of an app, and makes it the active one. The app's worker is
+    /// started once on this node to find out what functions there are.
+    ///
+    /// # Errors
+    /// When the archive can't be used, no worker fits or starts, or the cluster doesn't answer.
+    pub async fn deploy(self: &Arc<Self>, app: &str, archive: Bytes) -> Result<u64, FunctionsError> {
+        self.deployer.deploy(app, archive, BTreeMap::new()).await
     }
 
-    /// Whether any app satisfies the predicate.
-    pub(crate) fn any_app(&self, is_so: impl Fn(&App) -> bool) -> bool {
-        self.hosted.read().values().any(|hosted| is_so(&hosted.app))
+    /// Like [`Functions::deploy`], with settings that are already present when the worker starts, because an app may
+    /// need them to load. Other settings are kept.
+    ///
+    /// # Errors
+    /// As [`Functions::deploy`], and when the settings are invalid or too large.
+    pub async fn deploy_with(
+        self: &Arc<Self>,
+        app: &str,
+        archive: Bytes,
+        added: BTreeMap<String, String>,
+    ) -> Result<u64, FunctionsError> {
+        self.deployer.deploy(app, archive, added).await
     }
 
-    /// The app of this name, as it runs here.
-    pub(crate) fn app(&self, name: &str) -> Option<Arc<App>> {
-        self.hosted.read().get(name).map(|hosted| hosted.app.clone())
+    /// Makes an earlier version the active one.
+    ///
+    /// # Errors
+    /// When it isn't kept any more, its worker doesn't start, or the cluster doesn't answer.
+    pub async fn rollback(self: &Arc<Self>, app: &str, number: u64) -> Result<(), FunctionsError> {
+        self.deployer.rollback(app, number).await
     }
 
-    /// Gives a deployed app the keys of its current setting, even while its next revision is still loading. Returns `false`
-    /// if the app was deleted.
-    pub(crate) fn refresh_keys(&self, app: &App) -> bool {
-        let mut version = app.keys_version.lock();
-        let setting = self.core.cluster.setting(&format!("{}{}", manifest::PREFIX, app.name));
-        if setting.version != *version {
-            let Ok(Some(manifest)) = manifest::read(&setting) else { return false };
-            *app.keys.write() = manifest.keys;
-            *version = setting.version;
-        }
-        true
+    /// Replaces an app's settings. They become the environment of its worker, and `%NAME%` in bindings.
+    ///
+    /// # Errors
+    /// When there are too many, its worker doesn't start with them, or the cluster doesn't answer.
+    pub async fn set_settings(
+        self: &Arc<Self>,
+        app: &str,
+        settings: BTreeMap<String, String>,
+    ) -> Result<(), FunctionsError> {
+        self.deployer.set_settings(app, settings).await
     }
 
-    /// The versions of all apps. Nothing is reloaded while they stay the same.
-    fn versions(&self) -> (Vec<(String, u64)>, String) {
-        let settings = self.core.cluster.settings_with(manifest::PREFIX);
-        let local = self.local.lock().as_ref().map(|local| local.revision.clone());
-        let versions = settings.into_iter().map(|setting| (setting.name, setting.version));
-        (versions.collect(), local.unwrap_or_default())
+    /// Turns a function on or off.
+    ///
+    /// # Errors
+    /// When there is none of this name, or the cluster doesn't answer.
+    pub async fn set_enabled(&self, app: &str, function: &str, enabled: bool) -> Result<(), FunctionsError> {
+        self.deployer.set_enabled(app, function, enabled).await
     }
 
-    /// Starts and stops apps to match the settings. Returns whether all apps could be loaded.
-    async fn reconcile(self: &Arc<Self>) -> bool {
-        let mut is_complete = true;
-        let mut wanted = manifest::all(self.core.cluster.as_ref());
-        wanted.retain(|_, manifest| manifest.active().is_some());
-        let local = self.local.lock().clone();
-        if let Some(local) = &local {
-            wanted.insert(local.name.clone(), local.manifest.clone());
-        }
-        let gone: Vec<String> =
-            self.hosted.read().keys().filter(|name| !wanted.contains_key(*name)).cloned().collect();
-        for name in gone {
-            let Some(hosted) = self.hosted.write().remove(&name) else { continue };
-            // Use a task, so that an app that stops slowly doesn't delay the others.
-            tokio::spawn(hosted.retire());
-        }
-        for (name, manifest) in &wanted {
-            let here = self.app(name);
-            let revision = match &local {
-                Some(local) if local.name == *name => local.revision.clone(),
-                _ => manifest.revision(),
-            };
-            if let Some(app) = here.filter(|app| app.revision == revision) {
-                if local.as_ref().is_some_and(|local| local.name == *name) {
-                    *app.keys.write() = manifest.keys.clone();
-                } else {
-                    self.refresh_keys(&app);
-                }
-                continue;
-            }
-            match self.parts(name, manifest, &revision, &local).await {
-                Ok(parts) => self.host(parts),
-                Err(error) => {
-                    is_complete = false;
-                    tracing::warn!(app = name, %error, "function app can't be loaded now");
-                    self.core.say(name, "", LogLevel::Error, format!("the app can't be loaded now: {error}"));
-                }
-            }
-        }
-        let functions: BTreeSet<(String, String)> = self
-            .apps()
-            .iter()
-            .flat_map(|app| app.functions.iter().map(|spec| (app.name.clone(), spec.name.clone())))
-            .collect();
-        self.core.keep_only(|app, function| match function {
-            Some(function) => functions.contains(&(app.to_owned(), function.to_owned())),
-            None => wanted.contains_key(app),
-        });
-        self.clean(&wanted).await;
-        is_complete
-    }
-
-    async fn parts(
+    /// Generates a key for one function, or without a function for all of them. The name `_master` replaces the master
+    /// key, and `durabletask_extension` replaces the key for Durable Functions.
+    ///
+    /// # Errors
+    /// When there are too many, or the cluster doesn't answer.
+    pub async fn draw_key(
         &self,
+        app: &str,
+        function: Option<&str>,
         name: &str,
-        manifest: &Manifest,
-        revision: &str,
-        local: &Option<LocalApp>,
-    ) -> Result<AppParts, FunctionsError> {
-        let version = manifest
-            .active()
-            .ok_or_else(|| FunctionsError::NotFound(format!("an active version of app {name}")))?;
-        let (source, mut stored) = match local {
-            Some(local) if local.name == name => (Source::Folder(local.folder.clone()), local.stored.clone()),
-            _ => {
-                let bytes = APP_BLOBS.get(self.core.devices.as_ref(), name, &version.metadata).await?;
-                (Source::Stored(version.archive.clone()), StoredApp::decode(name, &bytes)?)
-            }
-        };
-        keep_old_triggers_inactive(&mut stored);
-        Ok(AppParts {
-            name: name.to_owned(),
-            revision: revision.to_owned(),
-            version: version.version,
-            kind: version.worker.clone(),
-            source,
-            settings: manifest.settings.clone(),
-            stored,
-            disabled: manifest.disabled.clone(),
-            private_groups: manifest.private_groups.clone(),
-            keys: manifest.keys.clone(),
-        })
+    ) -> Result<String, FunctionsError> {
+        keys::generate(&self.core, &self.store, app, function, name).await
     }
 
-    fn host(&self, parts: AppParts) {
-        let name = parts.name.clone();
-        let app = App::new(self.core.clone(), parts);
-        tracing::info!(
-            app = name,
-            version = app.version,
-            functions = app.functions.len(),
-            "function app is hosted"
-        );
-        for spec in &app.functions {
-            // Also registers the function's metrics, before its first invocation.
-            let stats = self.core.stats(&name, &spec.name);
-            if let Err(error) = &spec.trigger {
-                self.core.say(&name, &spec.name, LogLevel::Error, format!("the function can't run: {error}"));
-                stats.note_error(self.core.now_ms(), error);
-            }
-        }
-        let groups = app.functions.iter().filter_map(|spec| GroupNames::of(&name, spec));
-        let plain = groups.filter(|names| !app.private_groups.contains(&names.private));
-        self.core.plain_groups.set(&name, plain.map(|names| names.plain).collect());
-        let mut all = self.hosted.write();
-        let previous = all.remove(&name);
-        all.insert(name, Hosted::new(app, self.orders.clone(), previous));
+    /// Deletes an app: its versions, settings and keys, and its functions' timers, state, checkpoints and
+    /// orchestration instances.
+    ///
+    /// # Errors
+    /// When the app doesn't exist, or the cluster doesn't answer.
+    pub async fn delete(self: &Arc<Self>, app: &str) -> Result<(), FunctionsError> {
+        self.remover.delete(app).await
     }
 
-    /// Hosts an app from a local directory, as if it were deployed.
-    pub(crate) fn set_local(&self, local: LocalApp) {
-        *self.local.lock() = Some(local);
-        self.wake.notify_one();
+    /// A summary of all apps.
+    pub fn list(&self) -> Json {
+        self.status.list()
     }
 
-    /// Keys of the app that is developed here.
-    pub(crate) fn local_keys(&self) -> Option<Keys> {
-        self.local.lock().as_ref().map(|local| local.manifest.keys.clone())
+    /// The status of all apps, for the console.
+    pub async fn status_all(&self) -> Json {
+        self.status.status_all().await
     }
 
-    /// Removes unpacked folders of archives that no app names.
-    async fn clean(&self, wanted: &BTreeMap<String, Manifest>) {
-        let Ok(_guard) = self.deploying.try_lock() else { return };
-        let named: BTreeSet<&str> = wanted
-            .values()
-            .flat_map(|manifest| manifest.versions.iter().map(|version| version.archive.sha256.as_str()))
-            .collect();
-        let folder = self.core.options.scratch.join("apps");
-        let Ok(mut entries) = tokio::fs::read_dir(&folder).await else { return };
-        while let Ok(Some(entry)) = entries.next_entry().await {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            // A directory that is being unpacked starts with a dot, and its creator deletes it.
-            if name.starts_with('.') || named.contains(name.as_str()) {
-                continue;
-            }
-            unpacked::discard(&self.core, &name).await;
-        }
+    /// The status of an app: its versions, and its functions' statistics from all nodes.
+    ///
+    /// # Errors
+    /// When the app doesn't exist.
+    pub async fn status(&self, app: &str) -> Result<Json, FunctionsError> {
+        self.status.status(app).await
+    }
+
+    /// The last lines of an app, of all nodes.
+    ///
+    /// # Errors
+    /// When there is no such app.
+    pub async fn logs(
+        &self,
+        app: &str,
+        function: Option<&str>,
+        most: usize,
+    ) -> Result<Vec<KeptLine>, FunctionsError> {
+        self.status.logs(app, function, most).await
+    }
+
+    /// Handles a SignalR client's connect, disconnect or method call. Returns the reply for the client, or `None` if
+    /// no function has this trigger.
+    pub async fn on_client_event(&self, event: ClientEvent) -> Option<ClientReply> {
+        signalr::on_client_event(&self.apps, event).await
+    }
+
+    /// Whether a function has a trigger for such events. The SignalR hub asks before it builds an event.
+    pub fn wants_client_event(&self, hub: &str, category: &str, event: &str) -> bool {
+        signalr::wants_client_event(&self.apps, hub, category, event)
+    }
+
+    /// The URLs of an app's management API, under `origin` or else the hub's own address. `None` if the app has never had
+    /// Durable Functions.
+    pub fn management_urls(&self, app: &str, origin: Option<&str>) -> Option<ManagementUrls> {
+        self.durable.management_urls(app, origin)
+    }
+
+    /// The names of an app's enabled orchestrators.
+    pub fn orchestrators(&self, app: &str) -> Vec<String> {
+        self.durable.orchestrators(app)
+    }
+
+    /// Invokes an orchestrator or an activity, and delivers its output bindings.
+    pub async fn call_durable(&self, call: &DurableCall) -> DurableOutcome {
+        self.durable.invoke(call).await
+    }
+
+    /// Whether an app has an enabled function of this name with an HTTP trigger.
+    pub fn has_http_function(&self, app: &str, function: &str) -> bool {
+        self.calls.has_function(app, function)
+    }
+
+    /// The apps that have an enabled function of this name with an HTTP trigger.
+    pub fn apps_with_http_function(&self, function: &str) -> Vec<String> {
+        self.calls.apps_with_function(function)
+    }
+
+    /// Calls a function without a key, whatever its route and its methods are. It gets the request's path and query
+    /// unchanged.
+    ///
+    /// A failure is the response that an HTTP client would get: 404 for an unknown function, 429 or 503 if the function
+    /// didn't run, and 500 or 504 if it failed.
+    pub async fn call_http_function(
+        &self,
+        app: &str,
+        function: &str,
+        request: Request<Bytes>,
+    ) -> Response<Bytes> {
+        self.calls.call_by_name(app, function, request).await
     }
 }

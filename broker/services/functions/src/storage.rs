@@ -1,5 +1,6 @@
 //! How an app is stored in the cluster: its manifest, its archives, and the metadata of its functions.
 
+pub(crate) mod app_store;
 pub(crate) mod archive;
 pub(crate) mod archive_file;
 pub(crate) mod function_metadata;

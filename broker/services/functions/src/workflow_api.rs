@@ -1,7 +1,5 @@
 //! The parts of function apps that the workflows service uses: calling a function, and the bindings of Durable Functions.
 
-mod http_call;
-
 #[doc(hidden)]
 pub use crate::compat::workflow_api::*;
 pub use crate::durable::{

@@ -77,11 +77,11 @@ pub(crate) async fn read(
         } else if binding.is("twin") {
             twin(core, binding, scope).await?
         } else if binding.is("signalRConnectionInfo") {
-            Value::json(&told(&connection_info(core, binding, scope)?))
+            Value::json(&connection_json(&connection_info(core, binding, scope)?))
         } else if binding.is("signalRNegotiation") {
             let info = connection_info(core, binding, scope)?;
             let mut endpoint = endpoint(&info);
-            endpoint["connectionInfo"] = told(&info);
+            endpoint["connectionInfo"] = connection_json(&info);
             Value::json(&json!({ "endpoints": [endpoint] }))
         } else if binding.is("signalREndpoints") {
             Value::json(&json!([endpoint(&connection_info(core, binding, scope)?)]))
@@ -158,7 +158,7 @@ fn connection_info(core: &Core, binding: &Binding, scope: &Scope) -> Result<Conn
         .map_err(|error| wrong(binding, error.to_string()))
 }
 
-fn told(info: &ConnectionInfo) -> Json {
+fn connection_json(info: &ConnectionInfo) -> Json {
     json!({ "url": info.url, "accessToken": info.access_token })
 }
 

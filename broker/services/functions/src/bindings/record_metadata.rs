@@ -31,10 +31,14 @@ struct Row<'a> {
 }
 
 /// The system properties of a record other than its position, under the names that Azure IoT Hub uses.
-fn told(record: &StreamRecord, enqueued: &Bytes, mut tell: impl FnMut(&'static str, Bytes)) {
+fn for_each_system_property(
+    record: &StreamRecord,
+    enqueued: &Bytes,
+    mut visit: impl FnMut(&'static str, Bytes),
+) {
     let device = sender(&record.view);
     if let Some(device) = &device {
-        tell(DEVICE, device.clone());
+        visit(DEVICE, device.clone());
     }
     let is_module = |(id, _): (u8, Bytes)| id == SystemProperty::ConnectionModuleId.number();
     let mut has_time = false;
@@ -48,16 +52,16 @@ fn told(record: &StreamRecord, enqueued: &Bytes, mut tell: impl FnMut(&'static s
         has_source |= name == SOURCE;
         match property {
             SystemProperty::ConnectionAuthMethod => {
-                tell(name, auth_method(&text(&value), record.view.system().any(is_module)).into());
+                visit(name, auth_method(&text(&value), record.view.system().any(is_module)).into());
             }
-            _ => tell(name, value),
+            _ => visit(name, value),
         }
     }
     if !has_time {
-        tell(ENQUEUED, enqueued.clone());
+        visit(ENQUEUED, enqueued.clone());
     }
     if !has_source && device.is_some() {
-        tell(SOURCE, Bytes::from_static(b"Telemetry"));
+        visit(SOURCE, Bytes::from_static(b"Telemetry"));
     }
 }
 
@@ -80,7 +84,7 @@ impl Serialize for SystemProperties<'_> {
         }
         map.serialize_entry("PartitionKey", &key)?;
         let mut written = Ok(());
-        told(record, enqueued, |name, value| {
+        for_each_system_property(record, enqueued, |name, value| {
             if written.is_ok() {
                 written = map.serialize_entry(name, &text(&value));
             }
@@ -198,7 +202,7 @@ pub(crate) fn fields(metadata: &[(String, Value)]) -> Map<String, Json> {
 pub(crate) fn events(records: &[StreamRecord], body: impl Fn(&StreamRecord) -> Bytes) -> Vec<Event> {
     let event = |(record, enqueued): (&StreamRecord, &Bytes)| {
         let mut system = Vec::with_capacity(8);
-        told(record, enqueued, |name, value| system.push((name, value)));
+        for_each_system_property(record, enqueued, |name, value| system.push((name, value)));
         Event {
             offset: record.offset,
             enqueued_ms: record.enqueued_ms,

@@ -240,8 +240,8 @@ pub(crate) fn many(trigger: &StreamTrigger, origin: &Origin, records: &[StreamRe
 }
 
 fn data(value: Value, metadata: Vec<(String, Value)>) -> TriggerData {
-    let said = metadata.clone();
-    let fields = Fields::later(move || record_metadata::fields(&said));
+    let copy = metadata.clone();
+    let fields = Fields::later(move || record_metadata::fields(&copy));
     TriggerData { value, metadata, fields, body: Fields::default(), events: None, trace_parent: None }
 }
 
@@ -261,12 +261,12 @@ pub(crate) fn events(
     };
     let events = record_metadata::events(records, body);
     let single = records.first().filter(|_| !trigger.many);
-    let (said, of_many, origin, partition) =
+    let (copies, of_many, origin, partition) =
         (records.to_vec(), trigger.many, origin.clone(), origin.partition);
     let fields = Fields::later(move || {
-        record_metadata::fields(&match said.first().filter(|_| !of_many) {
+        record_metadata::fields(&match copies.first().filter(|_| !of_many) {
             Some(record) => record_metadata::of_one(&origin, record),
-            None => record_metadata::of_many(&origin, &said),
+            None => record_metadata::of_many(&origin, &copies),
         })
     });
     Some(TriggerData {

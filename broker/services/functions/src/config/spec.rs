@@ -301,10 +301,10 @@ pub(crate) fn connect(
     trigger: StreamTrigger,
     app: &[Arc<FunctionSpec>],
     own: &str,
-    is_judged: bool,
+    is_validated: bool,
 ) -> StreamTrigger {
     let read = event_hub(&trigger.hub_name, own);
-    if is_judged {
+    if is_validated {
         return StreamTrigger { is_fed: read.is_some(), is_apart: true, event_hub: read, ..trigger };
     }
     let writes = |spec: &FunctionSpec| {

@@ -18,28 +18,30 @@ use fleetline_settings::hub_file::messaging::STREAMS;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::management::check_settings;
-use super::validate::{check_prefix, judge};
+use super::deployer::{Deployer, check_settings};
+use super::removal::Remover;
+use super::validate::{check_prefix, validate};
 use crate::app::{host_json, index};
 use crate::config::host_json::HostJson;
 use crate::config::spec::{FunctionSpec, Trigger};
+use crate::context::Core;
 use crate::error::FunctionsError;
 use crate::ids::sha256_hex;
 use crate::options::APP_KEYS_MAX;
-use crate::service::Functions;
 use crate::storage::APP_BLOBS;
+use crate::storage::app_store::AppStore;
 use crate::storage::archive_file::ArchiveFile;
 use crate::storage::function_metadata::StoredApp;
 use crate::storage::manifest::{self, Keys, Manifest};
 use crate::storage::unpacked;
 
-impl Functions {
-    pub(crate) fn declared(self: Arc<Self>) -> Arc<dyn Resources> {
-        Arc::new(Declared(self))
-    }
+/// The function apps as resources of the hub file.
+pub(crate) struct Declared {
+    pub(crate) core: Arc<Core>,
+    pub(crate) store: Arc<AppStore>,
+    pub(crate) deployer: Arc<Deployer>,
+    pub(crate) remover: Arc<Remover>,
 }
-
-struct Declared(Arc<Functions>);
 
 /// An entry.
 #[derive(Deserialize)]
@@ -123,12 +125,12 @@ fn http_functions(stored: &StoredApp, manifest: &Manifest) -> Vec<String> {
 impl Declared {
     /// An app with the functions of its active version. The manifest forgets disabled functions that no longer exist.
     async fn find(&self, app: &str) -> ResourceResult<Option<(Manifest, Option<StoredApp>)>> {
-        let mut manifest = match self.0.manifest(app) {
+        let mut manifest = match self.store.manifest(app) {
             Err(FunctionsError::NotFound(_)) => return Ok(None),
             found => found.map_err(failed)?,
         };
         let Some(version) = manifest.active() else { return Ok(None) };
-        let stored = self.0.stored(app, version).await.map_err(failed)?;
+        let stored = self.store.stored(app, version).await.map_err(failed)?;
         manifest.disabled.retain(|name| stored.as_ref().is_none_or(|stored| has_function(stored, name)));
         Ok(Some((manifest, stored)))
     }
@@ -142,8 +144,8 @@ impl Declared {
         is_held: bool,
         plan: &Plan,
     ) -> Result<StoredApp, FunctionsError> {
-        let core = &self.0.core;
-        let _deploying = self.0.deploying.lock().await;
+        let core = &self.core;
+        let _deploying = self.store.deploying.lock().await;
         let folder = unpacked::fetch(core, app, archive).await?;
         check_prefix(&HostJson::read(&host_json(&folder).await?, &core.options))?;
         let (_, mut stored) = index(core, app, folder, manifest.settings.clone(), is_held).await?;
@@ -151,17 +153,23 @@ impl Declared {
         streams.extend(plan.names(&STREAMS).map(|name| name.to_ascii_lowercase()));
         streams.retain(|name| !plan.prunes(&STREAMS, name));
         let topics: Vec<String> = plan.settings.topic_streams.keys().cloned().collect();
-        judge(&mut stored, &manifest.settings, &core.event_hub_names_in(&plan.settings), &topics, &streams)?;
+        validate(
+            &mut stored,
+            &manifest.settings,
+            &core.event_hub_names_in(&plan.settings),
+            &topics,
+            &streams,
+        )?;
         Ok(stored)
     }
 
-    async fn store(&self, app: &str, wanted: &Wanted, is_deployed: bool) -> Result<(), FunctionsError> {
-        let core = &self.0.core;
+    async fn apply(&self, app: &str, wanted: &Wanted, is_deployed: bool) -> Result<(), FunctionsError> {
+        let core = &self.core;
         let conflict = || FunctionsError::Conflict(app.to_owned());
         if !is_deployed {
             let upload = wanted.upload().ok_or_else(conflict)?;
             let archive = ArchiveFile::download(&*core.devices, app, &upload, &core.options.scratch).await?;
-            self.0.deploy_edited(app, archive, &|manifest| wanted.edit(manifest)).await?;
+            self.deployer.deploy_edited(app, archive, &|manifest| wanted.edit(manifest)).await?;
             if !manifest::all(&*core.cluster)
                 .values()
                 .flat_map(Manifest::blobs)
@@ -172,14 +180,14 @@ impl Declared {
             return Ok(());
         }
         if let Some(settings) = &wanted.settings {
-            self.0.set_settings(app, settings.clone()).await?;
+            self.deployer.set_settings(app, settings.clone()).await?;
         }
         let change = |before: Option<Manifest>| {
             let mut manifest = before.ok_or_else(conflict)?;
             wanted.edit(&mut manifest);
             Ok(Some(manifest))
         };
-        self.0.change(app, change, &[]).await.map(drop)
+        self.store.change(app, change, &[]).await.map(drop)
     }
 }
 
@@ -196,7 +204,7 @@ impl Resources for Declared {
 
     async fn list(&self, _from: &str) -> ResourceResult<Listing> {
         let mut listing = Listing::default();
-        for app in manifest::all(&*self.0.core.cluster).into_keys() {
+        for app in manifest::all(&*self.core.cluster).into_keys() {
             listing.entries.extend(self.read(&app).await?.map(|stored| (app.clone(), stored.value)));
         }
         Ok(listing)
@@ -245,10 +253,10 @@ impl Resources for Declared {
     async fn write(&self, entry: Entry<'_>) -> ResourceResult<()> {
         let wanted = Wanted::read(entry.value)?;
         let is_deployed = entry.before()["source"]["sha256"] == wanted.source.sha256;
-        self.store(entry.name, &wanted, is_deployed).await.map_err(failed)
+        self.apply(entry.name, &wanted, is_deployed).await.map_err(failed)
     }
 
     async fn delete(&self, name: &str, _current: &Stored) -> ResourceResult<()> {
-        self.0.delete(name).await.map_err(failed)
+        self.remover.delete(name).await.map_err(failed)
     }
 }

@@ -1,6 +1,6 @@
 //! Records which named stream each trigger was first deployed on, so that `fromEnd` applies only to that stream.
 //!
-//! A later stream of the same name is read from its first record, whenever the function finds it. Called by `management`
+//! A later stream of the same name is read from its first record, whenever the function finds it. Called by `deployer`
 //! before the metadata of a version is stored.
 
 use std::collections::BTreeMap;
@@ -9,40 +9,38 @@ use fleetline_bindings::placement::event_hub;
 use fleetline_types::Feature;
 
 use crate::config::spec::{FunctionSpec, Trigger};
+use crate::context::Core;
 use crate::error::FunctionsError;
-use crate::service::Functions;
+use crate::storage::app_store::AppStore;
 use crate::storage::function_metadata::StoredApp;
 use crate::storage::manifest::{self, Manifest};
 use crate::triggers::stream::GroupNames;
 
-impl Functions {
-    /// Fills [`StoredApp::first_streams`]. A trigger that the active version has too keeps its entry.
-    pub(crate) async fn note_first_streams(
-        &self,
-        app: &str,
-        stored: &mut StoredApp,
-        settings: &BTreeMap<String, String>,
-    ) -> Result<(), FunctionsError> {
-        if stored.named_streams.is_empty()
-            || self.core.devices.feature_level() < Feature::FirstStreams.level()
-        {
-            return Ok(());
-        }
-        let apps = manifest::all(self.core.cluster.as_ref());
-        let before = match apps.get(app).and_then(Manifest::active) {
-            Some(active) => self.stored(app, active).await?.unwrap_or_default().first_streams,
-            None => BTreeMap::new(),
-        };
-        let own = self.core.hub_name();
-        let entry = |(metadata, _)| {
-            let spec = FunctionSpec::read(metadata, None, settings, false);
-            let Ok(Trigger::Stream(trigger)) = &spec.trigger else { return None };
-            let name = event_hub(&trigger.hub_name, &own)?;
-            let key = GroupNames::of(app, &spec)?.on_stream(&name);
-            let number = before.get(&key).copied().or_else(|| Some(self.core.stream(&name)?.number))?;
-            Some((key, number))
-        };
-        stored.first_streams = stored.functions().into_iter().filter_map(entry).collect();
-        Ok(())
+/// Fills [`StoredApp::first_streams`]. A trigger that the active version has too keeps its entry.
+pub(super) async fn note_first_streams(
+    core: &Core,
+    store: &AppStore,
+    app: &str,
+    stored: &mut StoredApp,
+    settings: &BTreeMap<String, String>,
+) -> Result<(), FunctionsError> {
+    if stored.named_streams.is_empty() || core.devices.feature_level() < Feature::FirstStreams.level() {
+        return Ok(());
     }
+    let apps = manifest::all(core.cluster.as_ref());
+    let before = match apps.get(app).and_then(Manifest::active) {
+        Some(active) => store.stored(app, active).await?.unwrap_or_default().first_streams,
+        None => BTreeMap::new(),
+    };
+    let own = core.hub_name();
+    let entry = |(metadata, _)| {
+        let spec = FunctionSpec::read(metadata, None, settings, false);
+        let Ok(Trigger::Stream(trigger)) = &spec.trigger else { return None };
+        let name = event_hub(&trigger.hub_name, &own)?;
+        let key = GroupNames::of(app, &spec)?.on_stream(&name);
+        let number = before.get(&key).copied().or_else(|| Some(core.stream(&name)?.number))?;
+        Some((key, number))
+    };
+    stored.first_streams = stored.functions().into_iter().filter_map(entry).collect();
+    Ok(())
 }

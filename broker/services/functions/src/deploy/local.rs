@@ -11,12 +11,12 @@ use serde_json::Value as Json;
 
 use crate::app::{host_json, index};
 use crate::config::host_json::HostJson;
-use crate::context::Printer;
-use crate::deploy::management::DEFAULT_KEY;
-use crate::deploy::validate::{admit_durable, admit_external, check_prefix, judge};
+use crate::context::{Core, Printer};
+use crate::deploy::keys::{self, DEFAULT_KEY};
+use crate::deploy::validate::{admit_durable, admit_external, check_prefix, validate};
 use crate::error::FunctionsError;
+use crate::hosting::{LocalApp, Reconciler};
 use crate::options::{CORS_CREDENTIALS, CORS_ORIGINS};
-use crate::service::{Functions, LocalApp};
 use crate::storage::archive::belongs;
 use crate::storage::manifest::{Manifest, Version, check_name};
 
@@ -31,97 +31,81 @@ const FILES_MAX: usize = 20_000;
 /// Directories of installed packages, which aren't checked for changes.
 const NOT_WATCHED: [&str; 3] = ["node_modules", ".python_packages", "venv"];
 
-impl Functions {
-    /// Runs the app in `folder` under a name, and reloads it when it changes. `print` gets every log line. Settings
-    /// come from `local.settings.json`. This runs until it is dropped.
-    ///
-    /// [`Functions::run`] has to run beside it.
-    ///
-    /// # Errors
-    /// When the folder or the name can't be used.
-    pub async fn run_local(
-        self: Arc<Self>,
-        name: &str,
-        folder: PathBuf,
-        print: Printer,
-    ) -> Result<(), FunctionsError> {
-        check_name(name)?;
-        let folder = tokio::fs::canonicalize(&folder).await?;
-        tokio::fs::create_dir_all(&self.core.options.scratch).await?;
-        let own = tokio::fs::canonicalize(&self.core.options.scratch).await?;
-        // Only the first app prints, because there is one terminal.
-        drop(self.core.printer.set(print));
-        let mut loaded: Option<u64> = None;
-        loop {
-            let seen = settled(loaded, || {
-                let (folder, own) = (folder.clone(), own.clone());
-                tokio::task::spawn_blocking(move || fingerprint(&folder, &own))
-            });
-            let seen = seen.await.map_err(|error| FunctionsError::Disk(error.to_string()))?;
-            if loaded != Some(seen) {
-                if loaded.is_some() {
-                    self.core.say(
-                        name,
-                        "",
-                        LogLevel::Information,
-                        "files have changed, the app is loaded again",
-                    );
-                }
-                loaded = Some(seen);
-                if let Err(error) = self.load_local(name, &folder, seen).await {
-                    self.core.say(name, "", LogLevel::Error, error.to_string());
-                }
+/// Runs the app in `folder` under a name, and reloads it when it changes. `print` gets every log line. Settings
+/// come from `local.settings.json`. This runs until it is dropped.
+pub(crate) async fn run(
+    core: &Arc<Core>,
+    reconciler: &Reconciler,
+    name: &str,
+    folder: PathBuf,
+    print: Printer,
+) -> Result<(), FunctionsError> {
+    check_name(name)?;
+    let folder = tokio::fs::canonicalize(&folder).await?;
+    tokio::fs::create_dir_all(&core.options.scratch).await?;
+    let own = tokio::fs::canonicalize(&core.options.scratch).await?;
+    // Only the first app prints, because there is one terminal.
+    drop(core.printer.set(print));
+    let mut loaded: Option<u64> = None;
+    loop {
+        let seen = settled(loaded, || {
+            let (folder, own) = (folder.clone(), own.clone());
+            tokio::task::spawn_blocking(move || fingerprint(&folder, &own))
+        });
+        let seen = seen.await.map_err(|error| FunctionsError::Disk(error.to_string()))?;
+        if loaded != Some(seen) {
+            if loaded.is_some() {
+                core.say(name, "", LogLevel::Information, "files have changed, the app is loaded again");
             }
-            tokio::time::sleep(FILE_POLL_INTERVAL).await;
+            loaded = Some(seen);
+            if let Err(error) = load(core, reconciler, name, &folder, seen).await {
+                core.say(name, "", LogLevel::Error, error.to_string());
+            }
         }
+        tokio::time::sleep(FILE_POLL_INTERVAL).await;
     }
+}
 
-    async fn load_local(
-        self: &Arc<Self>,
-        name: &str,
-        folder: &Path,
-        seen: u64,
-    ) -> Result<(), FunctionsError> {
-        let settings = local_settings(folder).await?;
-        check_prefix(&HostJson::read(&host_json(folder).await?, &self.core.options))?;
-        let (worker, mut stored) = index(&self.core, name, folder.to_owned(), settings.clone(), true).await?;
-        judge(
-            &mut stored,
-            &settings,
-            &self.core.event_hub_names(),
-            &self.core.topic_streams(),
-            &self.core.stream_names(),
-        )?;
-        admit_external(&mut stored, self.core.devices.feature_level());
-        let is_durable = admit_durable(&mut stored, &worker, self.core.devices.feature_level());
-        let names: Vec<String> = stored.functions().into_iter().map(|(metadata, _)| metadata.name).collect();
-        let version = Version {
-            version: 1,
-            archive: BlobRef::default(),
-            metadata: BlobRef::default(),
-            worker,
-            at_ms: self.core.now_ms(),
-        };
-        let mut manifest =
-            Manifest { versions: vec![version], active: 1, last_version: 1, settings, ..Manifest::default() };
-        // Keys stay while files change.
-        let before = self.local_keys();
-        let is_first = before.is_none();
-        manifest.keys = before.unwrap_or_default();
-        self.complete_keys(&mut manifest.keys, &names, is_durable);
-        let revision = format!("{LOCAL_REVISION}{seen:016x}");
-        let key = manifest.keys.host.get(DEFAULT_KEY).filter(|_| is_first).cloned();
-        let name_of = name.to_owned();
-        let folder = folder.to_owned();
-        self.set_local(LocalApp { name: name_of, manifest, folder, stored, revision });
-        let text = format!("loaded {} functions: {}", names.len(), names.join(", "));
-        self.core.say(name, "", LogLevel::Information, text);
-        if let Some(key) = key {
-            let text = format!("functions that need a key accept ?code={key}");
-            self.core.say(name, "", LogLevel::Information, text);
-        }
-        Ok(())
+async fn load(
+    core: &Arc<Core>,
+    reconciler: &Reconciler,
+    name: &str,
+    folder: &Path,
+    seen: u64,
+) -> Result<(), FunctionsError> {
+    let settings = local_settings(folder).await?;
+    check_prefix(&HostJson::read(&host_json(folder).await?, &core.options))?;
+    let (worker, mut stored) = index(core, name, folder.to_owned(), settings.clone(), true).await?;
+    validate(&mut stored, &settings, &core.event_hub_names(), &core.topic_streams(), &core.stream_names())?;
+    admit_external(&mut stored, core.devices.feature_level());
+    let is_durable = admit_durable(&mut stored, &worker, core.devices.feature_level());
+    let names: Vec<String> = stored.functions().into_iter().map(|(metadata, _)| metadata.name).collect();
+    let version = Version {
+        version: 1,
+        archive: BlobRef::default(),
+        metadata: BlobRef::default(),
+        worker,
+        at_ms: core.now_ms(),
+    };
+    let mut manifest =
+        Manifest { versions: vec![version], active: 1, last_version: 1, settings, ..Manifest::default() };
+    // Keys stay while files change.
+    let before = reconciler.local_keys();
+    let is_first = before.is_none();
+    manifest.keys = before.unwrap_or_default();
+    keys::complete(core, &mut manifest.keys, &names, is_durable);
+    let revision = format!("{LOCAL_REVISION}{seen:016x}");
+    let key = manifest.keys.host.get(DEFAULT_KEY).filter(|_| is_first).cloned();
+    let name_of = name.to_owned();
+    let folder = folder.to_owned();
+    reconciler.set_local(LocalApp { name: name_of, manifest, folder, stored, revision });
+    let text = format!("loaded {} functions: {}", names.len(), names.join(", "));
+    core.say(name, "", LogLevel::Information, text);
+    if let Some(key) = key {
+        let text = format!("functions that need a key accept ?code={key}");
+        core.say(name, "", LogLevel::Information, text);
     }
+    Ok(())
 }
 
 /// The fingerprint of the files. If it differs from `loaded`, this waits until two checks in a row agree, because an editor

@@ -22,12 +22,14 @@ use futures::StreamExt;
 use tokio::time::{Instant, sleep};
 
 use crate::bindings::state::STATE;
+use crate::context::Core;
 use crate::error::FunctionsError;
 use crate::rpc::{PeerAnswer, PeerCall};
-use crate::service::Functions;
+use crate::status::ask_all;
 use crate::storage::APP_BLOBS;
+use crate::storage::app_store::AppStore;
 use crate::storage::function_metadata::StoredApp;
-use crate::storage::manifest::{self, Manifest};
+use crate::storage::manifest::Manifest;
 use crate::triggers::stream::{group_of, private_prefix};
 use crate::triggers::timer::{self, TIMERS};
 
@@ -37,16 +39,23 @@ const PARTITIONS_AT_ONCE: usize = 16;
 const STOP_TIMEOUT_AND_POLL_INTERVAL: (Duration, Duration) =
     (Duration::from_secs(10), Duration::from_millis(50));
 
-impl Functions {
+/// Deletes apps, and the data of functions that no longer exist.
+pub(crate) struct Remover {
+    core: Arc<Core>,
+    store: Arc<AppStore>,
+}
+
+impl Remover {
+    pub(crate) fn new(core: Arc<Core>, store: Arc<AppStore>) -> Remover {
+        Remover { core, store }
+    }
+
     /// Deletes an app: its versions, settings and keys, and its functions' timers, state, checkpoints and
     /// orchestration instances.
-    ///
-    /// # Errors
-    /// When the app doesn't exist, or the cluster doesn't answer.
-    pub async fn delete(self: &Arc<Self>, app: &str) -> Result<(), FunctionsError> {
-        let manifest = self.manifest(app)?;
+    pub(crate) async fn delete(&self, app: &str) -> Result<(), FunctionsError> {
+        let manifest = self.store.manifest(app)?;
         let functions = self.functions_ever(app, &manifest).await.0;
-        self.change(app, |_| Ok(None), &[]).await?;
+        self.store.change(app, |_| Ok(None), &[]).await?;
         self.until_run(app, "").await;
         self.forget_functions(app, &functions).await;
         for partition in self.core.all_partitions() {
@@ -61,8 +70,8 @@ impl Functions {
     }
 
     /// The functions of all versions, if storing another version will drop the oldest. Call this before storing it.
-    pub(crate) async fn functions_before(&self, app: &str) -> BTreeSet<String> {
-        match self.manifest(app) {
+    pub(super) async fn functions_before(&self, app: &str) -> BTreeSet<String> {
+        match self.store.manifest(app) {
             Ok(manifest) if manifest.versions.len() >= self.core.options.versions_kept => {
                 self.functions_ever(app, &manifest).await.0
             }
@@ -72,7 +81,7 @@ impl Functions {
 
     /// Deletes, in the background, the data that a new version has made unreachable. `before` are the app's previous
     /// functions.
-    pub(crate) fn forget_left(self: &Arc<Self>, app: &str, before: BTreeSet<String>, after: Manifest) {
+    pub(super) fn forget_left(self: &Arc<Self>, app: &str, before: BTreeSet<String>, after: Manifest) {
         let this = self.clone();
         let app = app.to_owned();
         tokio::spawn(async move {
@@ -86,7 +95,7 @@ impl Functions {
                     return;
                 }
                 let (back, is_whole) =
-                    this.functions_ever(&app, &this.manifest(&app).unwrap_or_default()).await;
+                    this.functions_ever(&app, &this.store.manifest(&app).unwrap_or_default()).await;
                 gone.retain(|function| is_whole && !back.contains(function));
                 this.forget_functions(&app, &gone).await;
                 for partition in this.core.all_partitions() {
@@ -101,7 +110,7 @@ impl Functions {
                     }
                 }
             }
-            this.remove_left_archives().await;
+            this.store.remove_left_archives().await;
         });
     }
 
@@ -146,7 +155,7 @@ impl Functions {
         let give_up = Instant::now() + limit;
         let call = PeerCall::Numbers(app.to_owned());
         while Instant::now() < give_up {
-            let answers = self.ask_all(&call).await;
+            let answers = ask_all(&self.core, &call).await;
             let mut numbers = answers.iter().filter_map(|(_, answer)| match answer {
                 Some(PeerAnswer::Numbers(numbers)) => Some(numbers),
                 _ => None,
@@ -179,14 +188,5 @@ impl Functions {
                 tracing::warn!(%error, "a checkpoint of a removed function couldn't be deleted");
             }
         }
-    }
-
-    /// Deletes the archives that no app refers to, once they are too old to belong to a deployment in progress.
-    pub(crate) async fn remove_left_archives(&self) {
-        let is_referenced = |id: &str| {
-            let apps = manifest::all(self.core.cluster.as_ref());
-            apps.values().flat_map(Manifest::blobs).any(|blob| blob.id == id)
-        };
-        APP_BLOBS.remove_orphans(self.core.devices.as_ref(), is_referenced).await;
     }
 }

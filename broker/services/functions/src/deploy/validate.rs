@@ -9,7 +9,7 @@
 //! without a name if the event hub is a named stream. Between two named streams, the connection string decides.
 //!
 //! Invariant: an app that was stored before validation existed keeps running unchanged, also with new settings and
-//! after a rollback ([`StoredApp::is_judged`]).
+//! after a rollback ([`StoredApp::is_validated`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,14 +59,14 @@ const STREAM: &str = "messages/events";
 ///
 /// # Errors
 /// When the app names an unknown event hub. The message lists the known event hubs.
-pub(crate) fn judge(
+pub(crate) fn validate(
     stored: &mut StoredApp,
     settings: &BTreeMap<String, String>,
     names: &[String],
     topics: &[String],
     streams: &BTreeSet<String>,
 ) -> Result<(), FunctionsError> {
-    stored.is_judged = true;
+    stored.is_validated = true;
     let read = |(metadata, error)| FunctionSpec::read(metadata, error, settings, false);
     let mut specs: Vec<FunctionSpec> = stored.functions().into_iter().map(read).collect();
     specs.retain(|spec| spec.trigger.is_ok());
@@ -287,8 +287,8 @@ mod tests {
 
     use super::*;
 
-    /// Functions by name, with the event hubs that they read and write, and what is said of them.
-    fn judged(functions: &[(&str, &str, &str)], settings: &[(&str, &str)]) -> Result<StoredApp, String> {
+    /// Functions by name, with the event hubs that they read and write, and the result of their validation.
+    fn validated(functions: &[(&str, &str, &str)], settings: &[(&str, &str)]) -> Result<StoredApp, String> {
         let function = |(name, from, to): &(&str, &str, &str)| {
             let trigger =
                 json!({ "type": "eventHubTrigger", "name": "e", "eventHubName": from, "connection": "Hub" });
@@ -302,7 +302,7 @@ mod tests {
         let names = ["hub".to_owned(), "other".to_owned()];
         let topics = ["machines".to_owned()];
         let streams = BTreeSet::from(["alarms".to_owned(), "audit".to_owned()]);
-        judge(&mut stored, &settings, &names, &topics, &streams)
+        validate(&mut stored, &settings, &names, &topics, &streams)
             .map(|()| stored)
             .map_err(|error| error.to_string())
     }
@@ -330,7 +330,7 @@ mod tests {
             (&[("f", "src", "-")], &[("ConnectionStrings:hub", "EntityPath=Machines")]),
             (&[("f", "alarms", "dst")], &[("Out", "EntityPath=hub")]),
         ] {
-            judged(functions, settings).unwrap();
+            validated(functions, settings).unwrap();
         }
     }
 
@@ -346,12 +346,12 @@ mod tests {
             (&[("f", "src", "-")], &connection),
             (&[("f", "audit", "-")], &connection),
         ] {
-            let stored = judged(functions, settings).unwrap();
+            let stored = validated(functions, settings).unwrap();
             let text = String::from_utf8(stored.encode().unwrap().to_vec()).unwrap();
             assert!(text.contains(r#""namedStreams":["alarms"]"#), "{text}");
             assert!(text.to_lowercase().contains(r#""eventhubname":"alarms""#), "{text}");
         }
-        let steps = judged(&[("f", "hub", "mid"), ("g", "mid", "-")], &connection).unwrap();
+        let steps = validated(&[("f", "hub", "mid"), ("g", "mid", "-")], &connection).unwrap();
         assert!(steps.named_streams.is_empty() && private_names(&steps, &BTreeMap::new()).contains("mid"));
     }
 
@@ -369,7 +369,8 @@ mod tests {
             // Nobody else writes there: nothing would ever start it.
             (&[("f", "loop", "loop")], "reads event hub \"loop\""),
         ] {
-            let text = judged(functions, &[("Hub", "Endpoint=sb://elsewhere/;EntityPath=src")]).unwrap_err();
+            let text =
+                validated(functions, &[("Hub", "Endpoint=sb://elsewhere/;EntityPath=src")]).unwrap_err();
             assert!(
                 text.contains(part)
                     && text.contains("--event-hubs")
@@ -414,7 +415,7 @@ mod tests {
             loaded("reads", [http, json!({ "type": "sql", "direction": "in", "name": "b" })].into_iter()),
         ];
         let mut stored = StoredApp::new(json!({}), &functions, false).unwrap();
-        judge(&mut stored, &BTreeMap::new(), &[], &[], &BTreeSet::new()).unwrap();
+        validate(&mut stored, &BTreeMap::new(), &[], &[], &BTreeSet::new()).unwrap();
         let again = StoredApp::decode("a", &stored.encode().unwrap()).unwrap();
         let errors: Vec<Option<String>> = again.functions().into_iter().map(|(_, error)| error).collect();
         let text = |text: &str| Some(text.to_owned());
@@ -429,6 +430,6 @@ mod tests {
                  signalRNegotiation, signalREndpoints, blob, table, cosmosDB, durableClient",
             ),
         ];
-        assert!(again.is_judged && errors == expected, "{errors:?}");
+        assert!(again.is_validated && errors == expected, "{errors:?}");
     }
 }

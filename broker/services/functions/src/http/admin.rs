@@ -9,11 +9,11 @@ use http::{Method, Response, StatusCode};
 use serde_json::json;
 
 use super::WebRequest;
+use super::forwarding::pass_on;
 use super::reply::{Refusal, empty, json_reply};
-use super::trigger::has_route;
+use super::trigger::{enter_http, has_route, may_call};
 use crate::app::{App, InvokeOptions};
 use crate::config::spec::{AuthLevel, Trigger};
-use crate::service::Functions;
 use crate::triggers::timer;
 
 /// A route below `/admin`.
@@ -37,50 +37,47 @@ impl<'a> AdminRoute<'a> {
     }
 }
 
-impl Functions {
-    /// Answers a request at `path`, which is `route`. The request's body has no meaning.
-    pub(super) async fn admin(
-        &self,
-        app: &Arc<App>,
-        route: AdminRoute<'_>,
-        request: WebRequest,
-        path: &[String],
-        address: &str,
-    ) -> Result<Response<Body>, Refusal> {
-        if !self.may_call(app, AuthLevel::Admin, "", &request) {
-            return Err(Refusal::unauthorized());
-        }
-        let function = match route {
-            AdminRoute::Status if request.method == Method::GET => return Ok(status(app)),
-            AdminRoute::Status => return Err(Refusal::method("use GET to read the status")),
-            AdminRoute::Run { function } if request.method == Method::POST => function,
-            AdminRoute::Run { .. } => return Err(Refusal::method("use POST to run a function")),
-        };
-        let spec = app
-            .function(function)
-            .ok_or_else(|| Refusal::not_found(format!("the app has no function {function}")))?;
-        let trigger = match &spec.trigger {
-            Ok(Trigger::Timer(trigger)) => trigger,
-            Ok(_) => {
-                return Err(Refusal::bad(format!(
-                    "{function} has no timer trigger, so it can't be run on request"
-                )));
-            }
-            Err(reason) => return Err(Refusal::bad(format!("{function} can't run: {reason}"))),
-        };
-        let outstanding = self.enter_http(app)?;
-        if !app.can_run() {
-            return self.pass_on(app, request, path, address).await;
-        }
-        // The run counts as an outstanding request until it ends, which limits the number of waiting runs.
-        timer::start_now(
-            app,
-            spec,
-            trigger,
-            InvokeOptions { request: Some(outstanding), ..InvokeOptions::default() },
-        );
-        Ok(empty(StatusCode::ACCEPTED))
+/// Answers a request at `path`, which is `route`. The request's body has no meaning.
+pub(super) async fn answer(
+    app: &Arc<App>,
+    route: AdminRoute<'_>,
+    request: WebRequest,
+    path: &[String],
+    address: &str,
+) -> Result<Response<Body>, Refusal> {
+    if !may_call(app, AuthLevel::Admin, "", &request) {
+        return Err(Refusal::unauthorized());
     }
+    let function = match route {
+        AdminRoute::Status if request.method == Method::GET => return Ok(status(app)),
+        AdminRoute::Status => return Err(Refusal::method("use GET to read the status")),
+        AdminRoute::Run { function } if request.method == Method::POST => function,
+        AdminRoute::Run { .. } => return Err(Refusal::method("use POST to run a function")),
+    };
+    let spec = app
+        .function(function)
+        .ok_or_else(|| Refusal::not_found(format!("the app has no function {function}")))?;
+    let trigger = match &spec.trigger {
+        Ok(Trigger::Timer(trigger)) => trigger,
+        Ok(_) => {
+            return Err(Refusal::bad(format!(
+                "{function} has no timer trigger, so it can't be run on request"
+            )));
+        }
+        Err(reason) => return Err(Refusal::bad(format!("{function} can't run: {reason}"))),
+    };
+    let outstanding = enter_http(app)?;
+    if !app.can_run() {
+        return pass_on(app, request, path, address).await;
+    }
+    // The run counts as an outstanding request until it ends, which limits the number of waiting runs.
+    timer::start_now(
+        app,
+        spec,
+        trigger,
+        InvokeOptions { request: Some(outstanding), ..InvokeOptions::default() },
+    );
+    Ok(empty(StatusCode::ACCEPTED))
 }
 
 fn status(app: &App) -> Response<Body> {

@@ -9,10 +9,10 @@ use http::Response;
 use hyper::body::Incoming;
 
 use super::reply::{Refusal, full};
+use super::trigger::enter_http;
 use super::{WebRequest, read};
 use crate::app::App;
 use crate::durable::{DURABLE_VALUE_BYTES_MAX, DurableRequest};
-use crate::service::Functions;
 
 /// The rest of a path of the management API; `None` for any other path of an app.
 pub(super) fn route(path: &[String]) -> Option<&[String]> {
@@ -21,37 +21,27 @@ pub(super) fn route(path: &[String]) -> Option<&[String]> {
     pairs.all(|(found, wanted)| found.eq_ignore_ascii_case(wanted)).then_some(rest)
 }
 
-impl Functions {
-    pub(super) async fn manage_instances(
-        &self,
-        app: &Arc<App>,
-        path: &[String],
-        request: WebRequest,
-        body: Incoming,
-    ) -> Result<Response<Body>, Refusal> {
-        let is_allowed = {
-            let keys = app.keys.read();
-            request.has_key([&keys.master, &keys.durable].into_iter())
-        };
-        if !is_allowed {
-            return Err(Refusal::unauthorized());
-        }
-        let api = self.core.durable.api();
-        let api = api.ok_or_else(|| Refusal::unavailable("this node doesn't run Durable Functions"))?;
-        let outstanding = self.enter_http(app)?;
-        let timeout = self.core.options.http_body_timeout;
-        let body = read(body, DURABLE_VALUE_BYTES_MAX, timeout, Some(&outstanding)).await?;
-        let origin = Some(request.origin());
-        let WebRequest { method, query, headers, .. } = request;
-        let request = DurableRequest {
-            app: app.name.clone(),
-            origin,
-            method,
-            path: path.to_vec(),
-            query,
-            headers,
-            body,
-        };
-        Ok(api.answer(request).await.map(full))
+pub(super) async fn manage_instances(
+    app: &Arc<App>,
+    path: &[String],
+    request: WebRequest,
+    body: Incoming,
+) -> Result<Response<Body>, Refusal> {
+    let is_allowed = {
+        let keys = app.keys.read();
+        request.has_key([&keys.master, &keys.durable].into_iter())
+    };
+    if !is_allowed {
+        return Err(Refusal::unauthorized());
     }
+    let api = app.core.durable.api();
+    let api = api.ok_or_else(|| Refusal::unavailable("this node doesn't run Durable Functions"))?;
+    let outstanding = enter_http(app)?;
+    let timeout = app.core.options.http_body_timeout;
+    let body = read(body, DURABLE_VALUE_BYTES_MAX, timeout, Some(&outstanding)).await?;
+    let origin = Some(request.origin());
+    let WebRequest { method, query, headers, .. } = request;
+    let request =
+        DurableRequest { app: app.name.clone(), origin, method, path: path.to_vec(), query, headers, body };
+    Ok(api.answer(request).await.map(full))
 }

@@ -13,10 +13,10 @@ use serde_json::{Map, Value as Json, json};
 
 use super::WebRequest;
 use super::reply::{Refusal, empty, json_reply};
+use super::trigger::may_call;
 use crate::app::{App, InvokeOptions};
 use crate::config::spec::{AuthLevel, FunctionSpec};
 use crate::ids::guid_of;
-use crate::service::Functions;
 use crate::triggers::direct::{Call, CallError, call};
 
 /// Events in one request; Event Grid sends at most 5,000.
@@ -24,80 +24,74 @@ const EVENTS_MAX: usize = 5_000;
 const VALIDATION: &str = "Microsoft.EventGrid.SubscriptionValidationEvent";
 const DELETION: &str = "Microsoft.EventGrid.SubscriptionDeletedEvent";
 
-impl Functions {
-    /// Finds the function of a request below `runtime/`, and authorizes the caller, before the body is read.
-    pub(super) fn admit_webhook(
-        &self,
-        app: &App,
-        request: &WebRequest,
-        path: &[String],
-    ) -> Result<Arc<FunctionSpec>, Refusal> {
-        let is_event_grid = matches!(path, [webhooks, kind]
+/// Finds the function of a request below `runtime/`, and authorizes the caller, before the body is read.
+pub(super) fn admit_webhook(
+    app: &App,
+    request: &WebRequest,
+    path: &[String],
+) -> Result<Arc<FunctionSpec>, Refusal> {
+    let is_event_grid = matches!(path, [webhooks, kind]
             if webhooks.eq_ignore_ascii_case("webhooks") && kind.eq_ignore_ascii_case("eventgrid"));
-        if !is_event_grid {
-            return Err(Refusal::not_found("there is no such webhook"));
-        }
-        let name =
-            request.parameter("functionName").ok_or_else(|| Refusal::bad("functionName is missing"))?;
-        let spec = app.function(name).filter(|spec| spec.is_webhook && spec.active().is_some()).cloned();
-        // A caller without a key can't tell whether the function exists.
-        let known = spec.as_ref().map_or("", |spec| spec.name.as_str());
-        if !self.may_call(app, AuthLevel::Function, known, request) {
-            return Err(Refusal::unauthorized());
-        }
-        spec.ok_or_else(|| Refusal::not_found("no function of this name has an Event Grid trigger"))
+    if !is_event_grid {
+        return Err(Refusal::not_found("there is no such webhook"));
     }
+    let name = request.parameter("functionName").ok_or_else(|| Refusal::bad("functionName is missing"))?;
+    let spec = app.function(name).filter(|spec| spec.is_webhook && spec.active().is_some()).cloned();
+    // A caller without a key can't tell whether the function exists.
+    let known = spec.as_ref().map_or("", |spec| spec.name.as_str());
+    if !may_call(app, AuthLevel::Function, known, request) {
+        return Err(Refusal::unauthorized());
+    }
+    spec.ok_or_else(|| Refusal::not_found("no function of this name has an Event Grid trigger"))
+}
 
-    /// Answers such a request.
-    pub(super) async fn webhook(
-        self: &Arc<Self>,
-        app: &Arc<App>,
-        spec: &Arc<FunctionSpec>,
-        request: WebRequest,
-    ) -> Result<Response<Body>, Refusal> {
-        match request.method {
-            Method::OPTIONS => Ok(allow(&request)),
-            Method::POST => self.events(app, spec, &request).await,
-            _ => Err(Refusal::method("webhooks take POST and OPTIONS")),
-        }
+/// Answers such a request.
+pub(super) async fn webhook(
+    app: &Arc<App>,
+    spec: &Arc<FunctionSpec>,
+    request: WebRequest,
+) -> Result<Response<Body>, Refusal> {
+    match request.method {
+        Method::OPTIONS => Ok(allow(&request)),
+        Method::POST => events(app, spec, &request).await,
+        _ => Err(Refusal::method("webhooks take POST and OPTIONS")),
     }
+}
 
-    async fn events(
-        self: &Arc<Self>,
-        app: &Arc<App>,
-        spec: &Arc<FunctionSpec>,
-        request: &WebRequest,
-    ) -> Result<Response<Body>, Refusal> {
-        let bad = |error: serde_json::Error| Refusal::bad(format!("the body is not JSON: {error}"));
-        let mut events = match serde_json::from_slice(&request.body).map_err(bad)? {
-            Json::Array(list) => list,
-            event @ Json::Object(_) => vec![event],
-            _ => return Err(Refusal::bad("the body is neither an event nor a list of events")),
-        };
-        if events.len() > EVENTS_MAX {
-            return Err(Refusal::too_large(format!("more than {EVENTS_MAX} events")));
-        }
-        if let Some(event) = binary_event(request, &events) {
-            events = vec![event];
-        }
-        let is_kind = |event: &Json, kind: &str| event["eventType"].as_str() == Some(kind);
-        if let Some(event) = events.iter().find(|event| is_kind(event, VALIDATION)) {
-            let code = event["data"]["validationCode"].as_str().unwrap_or_default();
-            return Ok(json_reply(StatusCode::OK, &json!({ "validationResponse": code })));
-        }
-        if events.iter().any(|event| !event.is_object()) {
-            return Err(Refusal::bad("an event is not an object"));
-        }
-        for event in events.into_iter().filter(|event| !is_kind(event, DELETION)) {
-            match call(app, spec, event_call(app, spec, event)).await {
-                Ok(_) => {}
-                // The sender repeats the request.
-                Err(CallError::NotRun(reason)) => return Err(Refusal::unavailable(reason)),
-                Err(_) => return Err(Refusal::failed("the function failed")),
-            }
-        }
-        Ok(empty(StatusCode::ACCEPTED))
+async fn events(
+    app: &Arc<App>,
+    spec: &Arc<FunctionSpec>,
+    request: &WebRequest,
+) -> Result<Response<Body>, Refusal> {
+    let bad = |error: serde_json::Error| Refusal::bad(format!("the body is not JSON: {error}"));
+    let mut events = match serde_json::from_slice(&request.body).map_err(bad)? {
+        Json::Array(list) => list,
+        event @ Json::Object(_) => vec![event],
+        _ => return Err(Refusal::bad("the body is neither an event nor a list of events")),
+    };
+    if events.len() > EVENTS_MAX {
+        return Err(Refusal::too_large(format!("more than {EVENTS_MAX} events")));
     }
+    if let Some(event) = binary_event(request, &events) {
+        events = vec![event];
+    }
+    let is_kind = |event: &Json, kind: &str| event["eventType"].as_str() == Some(kind);
+    if let Some(event) = events.iter().find(|event| is_kind(event, VALIDATION)) {
+        let code = event["data"]["validationCode"].as_str().unwrap_or_default();
+        return Ok(json_reply(StatusCode::OK, &json!({ "validationResponse": code })));
+    }
+    if events.iter().any(|event| !event.is_object()) {
+        return Err(Refusal::bad("an event is not an object"));
+    }
+    for event in events.into_iter().filter(|event| !is_kind(event, DELETION)) {
+        match call(app, spec, event_call(app, spec, event)).await {
+            Ok(_) => {}
+            // The sender repeats the request.
+            Err(CallError::NotRun(reason)) => return Err(Refusal::unavailable(reason)),
+            Err(_) => return Err(Refusal::failed("the function failed")),
+        }
+    }
+    Ok(empty(StatusCode::ACCEPTED))
 }
 
 /// A CloudEvent whose attributes are headers (HTTP binding, binary mode).

@@ -11,7 +11,8 @@ use http::{HeaderValue, Response, StatusCode, header};
 use serde_json::json;
 
 use crate::logs::KeptLine;
-use crate::service::Functions;
+use crate::status::StatusReader;
+use crate::storage::app_store::AppStore;
 use crate::time_format::iso;
 
 /// The default number of lines.
@@ -21,32 +22,30 @@ const TAIL_MAX: usize = 1_000;
 /// How often the nodes are polled while a caller follows the log.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-impl Functions {
-    pub(super) async fn show_logs(self: Arc<Self>, request: RestRequest) -> RestResult {
-        let app = request.params.get("app");
-        self.manifest(app)?;
-        let tail = request.query.number::<usize>("tail")?.unwrap_or(TAIL_DEFAULT).min(TAIL_MAX);
-        let function = request.query.get("function").filter(|name| !name.is_empty()).map(str::to_owned);
-        let follows = request.query.flag("follow")?.unwrap_or(false);
-        if !follows {
-            let lines = self.logs(app, function.as_deref(), tail).await?;
-            return Ok(json_response(StatusCode::OK, &json!({ "lines": lines })));
-        }
-        let follow =
-            Follow { functions: self.clone(), app: app.to_owned(), function, tail, seen: BTreeMap::new() };
-        let pieces = futures::stream::unfold(follow, |mut follow| async move {
-            let text = follow.next().await;
-            Some((text, follow))
-        });
-        let mut response = Response::new(reply::lasting(pieces, request.still_authorized()));
-        let plain = HeaderValue::from_static("text/plain; charset=utf-8");
-        response.headers_mut().insert(header::CONTENT_TYPE, plain);
-        Ok(response)
+pub(super) async fn show(store: &AppStore, status: &Arc<StatusReader>, request: RestRequest) -> RestResult {
+    let app = request.params.get("app");
+    store.manifest(app)?;
+    let tail = request.query.number::<usize>("tail")?.unwrap_or(TAIL_DEFAULT).min(TAIL_MAX);
+    let function = request.query.get("function").filter(|name| !name.is_empty()).map(str::to_owned);
+    let follows = request.query.flag("follow")?.unwrap_or(false);
+    if !follows {
+        let lines = status.logs(app, function.as_deref(), tail).await?;
+        return Ok(json_response(StatusCode::OK, &json!({ "lines": lines })));
     }
+    let follow =
+        Follow { status: status.clone(), app: app.to_owned(), function, tail, seen: BTreeMap::new() };
+    let pieces = futures::stream::unfold(follow, |mut follow| async move {
+        let text = follow.next().await;
+        Some((text, follow))
+    });
+    let mut response = Response::new(reply::lasting(pieces, request.still_authorized()));
+    let plain = HeaderValue::from_static("text/plain; charset=utf-8");
+    response.headers_mut().insert(header::CONTENT_TYPE, plain);
+    Ok(response)
 }
 
 struct Follow {
-    functions: Arc<Functions>,
+    status: Arc<StatusReader>,
     app: String,
     function: Option<String>,
     tail: usize,
@@ -58,7 +57,7 @@ impl Follow {
     async fn next(&mut self) -> Bytes {
         loop {
             let function = self.function.as_deref();
-            let (lines, seen) = self.functions.logs_behind(&self.app, function, self.tail, &self.seen).await;
+            let (lines, seen) = self.status.logs_behind(&self.app, function, self.tail, &self.seen).await;
             self.seen = seen;
             // From now on return all new lines, without the limit of the tail.
             self.tail = TAIL_MAX;

@@ -23,8 +23,14 @@ use serde_json::json;
 use tokio::io::AsyncReadExt;
 use tokio::sync::Semaphore;
 
+use super::logs;
+use crate::context::Core;
+use crate::deploy::deployer::Deployer;
+use crate::deploy::keys;
+use crate::deploy::removal::Remover;
 use crate::error::FunctionsError;
-use crate::service::Functions;
+use crate::status::StatusReader;
+use crate::storage::app_store::AppStore;
 use crate::storage::archive_file::{ArchiveFile, check_size};
 
 /// The size limit of every request body except an archive.
@@ -35,7 +41,13 @@ const DOWNLOAD_PIECE_BYTES: usize = 256 << 10;
 static UPLOADS: Semaphore = Semaphore::const_new(4);
 
 /// The management API of the functions service.
-pub(super) struct Management(pub(super) Arc<Functions>);
+pub(crate) struct Management {
+    pub(crate) core: Arc<Core>,
+    pub(crate) store: Arc<AppStore>,
+    pub(crate) deployer: Arc<Deployer>,
+    pub(crate) remover: Arc<Remover>,
+    pub(crate) status: Arc<StatusReader>,
+}
 
 impl RestApi for Management {
     const KIND: &'static str = "functions";
@@ -59,7 +71,7 @@ impl RestApi for Management {
                 Action::ReadFunctions,
                 "Read or follow an app's log",
             ),
-            |api, request| Box::pin(api.0.clone().show_logs(request)),
+            |api, request| Box::pin(api.logs(request)),
         ),
         Endpoint(
             Route::new(
@@ -154,7 +166,7 @@ impl RestApi for Management {
     ];
 
     fn device_hub(&self) -> Arc<dyn DeviceHub> {
-        self.0.core.devices.clone()
+        self.core.devices.clone()
     }
 }
 
@@ -174,11 +186,15 @@ struct NewKey {
 
 impl Management {
     async fn list(self: Arc<Self>) -> RestResult {
-        Ok(json_response(StatusCode::OK, &self.0.list()))
+        Ok(json_response(StatusCode::OK, &self.status.list()))
     }
 
     async fn status(self: Arc<Self>, request: RestRequest) -> RestResult {
-        Ok(json_response(StatusCode::OK, &self.0.status(request.params.get("app")).await?))
+        Ok(json_response(StatusCode::OK, &self.status.status(request.params.get("app")).await?))
+    }
+
+    async fn logs(self: Arc<Self>, request: RestRequest) -> RestResult {
+        logs::show(&self.store, &self.status, request).await
     }
 
     async fn deploy(self: Arc<Self>, mut request: RestRequest) -> RestResult {
@@ -191,7 +207,7 @@ impl Management {
         // A task finishes even if the caller disconnects, so it leaves no half-stored archive in the cluster.
         let deploying = tokio::spawn(async move {
             let _upload = upload;
-            self.0.deploy_file(&name, archive, settings).await
+            self.deployer.deploy_file(&name, archive, settings).await
         });
         let version = deploying
             .await
@@ -200,8 +216,8 @@ impl Management {
     }
 
     async fn download(self: Arc<Self>, request: RestRequest) -> RestResult {
-        let (core, app) = (&self.0.core, request.params.get("app"));
-        let manifest = self.0.manifest(app)?;
+        let (core, app) = (&self.core, request.params.get("app"));
+        let manifest = self.store.manifest(app)?;
         let version = manifest.active().ok_or_else(|| FunctionsError::NotFound(format!("app {app}")))?;
         let _permit = UPLOADS.acquire().await;
         let mut archive =
@@ -223,15 +239,15 @@ impl Management {
         let body = request.take_body().ok_or_else(|| RestError::invalid("the request has no archive"))?;
         let _upload = UPLOADS.acquire().await;
         let mut archive = self.receive(body).await?;
-        self.0.core.devices.sync_settings().await?;
-        self.0.remove_left_archives().await;
-        let blob = archive.store(&*self.0.core.devices).await?;
+        self.core.devices.sync_settings().await?;
+        self.store.remove_left_archives().await;
+        let blob = archive.store(&*self.core.devices).await?;
         Ok(json_response(StatusCode::CREATED, &json!(blob)))
     }
 
     /// Writes an uploaded archive to a file. A slow upload is accepted as long as it makes progress.
     async fn receive(&self, body: Incoming) -> Result<ArchiveFile, RestError> {
-        let options = &self.0.core.options;
+        let options = &self.core.options;
         let bytes_max = options.archive_bytes_max as u64;
         check_size(body.size_hint().lower(), bytes_max)?;
         let pause_max = options.http_body_timeout;
@@ -240,7 +256,7 @@ impl Management {
     }
 
     async fn delete(self: Arc<Self>, request: RestRequest) -> RestResult {
-        self.0.delete(request.params.get("app")).await?;
+        self.remover.delete(request.params.get("app")).await?;
         Ok(empty(StatusCode::NO_CONTENT))
     }
 
@@ -248,7 +264,7 @@ impl Management {
         let body = self.body(&mut request).await?;
         let wanted: Rollback = if body.is_empty() { Rollback::default() } else { parse(&body)? };
         let app = request.params.get("app");
-        let manifest = self.0.manifest(app)?;
+        let manifest = self.store.manifest(app)?;
         let before =
             || manifest.versions.iter().map(|version| version.version).filter(|n| *n < manifest.active).max();
         let number = wanted.version.or_else(before).ok_or_else(|| {
@@ -257,40 +273,43 @@ impl Management {
                 format!("there is no version of app {app} before the active one"),
             )
         })?;
-        self.0.rollback(app, number).await?;
+        self.deployer.rollback(app, number).await?;
         Ok(json_response(StatusCode::OK, &json!({ "name": app, "version": number })))
     }
 
     async fn settings(self: Arc<Self>, request: RestRequest) -> RestResult {
-        let settings = self.0.manifest(request.params.get("app"))?.settings;
+        let settings = self.store.manifest(request.params.get("app"))?.settings;
         Ok(json_response(StatusCode::OK, &json!(settings)))
     }
 
     async fn set_settings(self: Arc<Self>, mut request: RestRequest) -> RestResult {
         let settings: BTreeMap<String, String> = parse(&self.body(&mut request).await?)?;
-        self.0.set_settings(request.params.get("app"), settings).await?;
+        self.deployer.set_settings(request.params.get("app"), settings).await?;
         Ok(empty(StatusCode::NO_CONTENT))
     }
 
     async fn keys(self: Arc<Self>, request: RestRequest) -> RestResult {
-        let keys = self.0.manifest(request.params.get("app"))?.keys;
+        let keys = self.store.manifest(request.params.get("app"))?.keys;
         Ok(json_response(StatusCode::OK, &json!(keys)))
     }
 
     async fn generate_key(self: Arc<Self>, mut request: RestRequest) -> RestResult {
         let wanted: NewKey = parse(&self.body(&mut request).await?)?;
         let name = wanted.name.as_deref().unwrap_or("default");
-        let key = self.0.draw_key(request.params.get("app"), wanted.function.as_deref(), name).await?;
+        let app = request.params.get("app");
+        let key = keys::generate(&self.core, &self.store, app, wanted.function.as_deref(), name).await?;
         Ok(json_response(StatusCode::CREATED, &json!({ "name": name, "value": key })))
     }
 
     async fn set_enabled(self: Arc<Self>, request: RestRequest, is_enabled: bool) -> RestResult {
-        self.0.set_enabled(request.params.get("app"), request.params.get("function"), is_enabled).await?;
+        self.deployer
+            .set_enabled(request.params.get("app"), request.params.get("function"), is_enabled)
+            .await?;
         Ok(empty(StatusCode::NO_CONTENT))
     }
 
     async fn body(&self, request: &mut RestRequest) -> Result<Bytes, RestError> {
-        let options = &self.0.core.options;
+        let options = &self.core.options;
         request.read_body_within(JSON_BYTES_MAX, options.http_body_timeout).await
     }
 }

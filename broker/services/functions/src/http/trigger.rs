@@ -20,11 +20,11 @@ use serde_json::{Map, Value as Json, json};
 use tokio::sync::oneshot;
 
 use super::WebRequest;
+use super::forwarding::pass_on;
 use super::reply::{Refusal, full};
 use crate::app::{App, InvokeOptions, Outstanding};
 use crate::bindings::outputs::Produced;
 use crate::config::spec::{AuthLevel, FunctionSpec, HttpTrigger, Trigger};
-use crate::service::Functions;
 use crate::triggers::direct::{Call, CallError, call};
 
 /// A request that may run.
@@ -43,134 +43,125 @@ impl Admitted {
     }
 }
 
-impl Functions {
-    /// Finds the function of a path, and authorizes the caller.
-    pub(crate) fn admit(
-        &self,
-        app: &Arc<App>,
-        request: &WebRequest,
-        path: &[String],
-    ) -> Result<Admitted, Refusal> {
-        let nothing = || Refusal::not_found("no function has this route");
-        let rest = after_prefix(app, path).ok_or_else(nothing)?;
-        let mut found = Vec::new();
-        for spec in &app.functions {
-            if let Some(Trigger::Http(http)) = spec.active()
-                && let Some(parameters) = http.route.matches(rest)
-            {
-                found.push((http, spec, parameters));
-            }
-        }
-        if found.is_empty() {
-            return Err(nothing());
-        }
-        found.retain(|(http, ..): &(&HttpTrigger, _, _)| allows(http, &request.method));
-        found.sort_by(|(one, ..), (other, ..)| one.route.by_precision(&other.route));
-        let Some((http, spec, parameters)) = found.into_iter().next() else {
-            return Err(Refusal::method(format!("no function of this route takes {}", request.method)));
-        };
-        if self.may_call(app, http.level, &spec.name, request) {
-            Ok(Admitted { spec: spec.clone(), parameters })
-        } else {
-            Err(Refusal::unauthorized())
+/// Finds the function of a path, and authorizes the caller.
+pub(super) fn admit(app: &Arc<App>, request: &WebRequest, path: &[String]) -> Result<Admitted, Refusal> {
+    let nothing = || Refusal::not_found("no function has this route");
+    let rest = after_prefix(app, path).ok_or_else(nothing)?;
+    let mut found = Vec::new();
+    for spec in &app.functions {
+        if let Some(Trigger::Http(http)) = spec.active()
+            && let Some(parameters) = http.route.matches(rest)
+        {
+            found.push((http, spec, parameters));
         }
     }
+    if found.is_empty() {
+        return Err(nothing());
+    }
+    found.retain(|(http, ..): &(&HttpTrigger, _, _)| allows(http, &request.method));
+    found.sort_by(|(one, ..), (other, ..)| one.route.by_precision(&other.route));
+    let Some((http, spec, parameters)) = found.into_iter().next() else {
+        return Err(Refusal::method(format!("no function of this route takes {}", request.method)));
+    };
+    if may_call(app, http.level, &spec.name, request) {
+        Ok(Admitted { spec: spec.clone(), parameters })
+    } else {
+        Err(Refusal::unauthorized())
+    }
+}
 
-    /// Whether the caller's key is good for a function.
-    pub(crate) fn may_call(&self, app: &App, level: AuthLevel, function: &str, request: &WebRequest) -> bool {
-        let keys = app.keys.read();
-        let master = std::iter::once(&keys.master);
-        match level {
-            AuthLevel::Anonymous => true,
-            AuthLevel::Admin => request.has_key(master),
-            AuthLevel::Function => {
-                let own = keys.functions.get(function).into_iter().flat_map(|own| own.values());
-                request.has_key(master.chain(keys.host.values()).chain(own))
-            }
+/// Whether the caller's key is good for a function.
+pub(super) fn may_call(app: &App, level: AuthLevel, function: &str, request: &WebRequest) -> bool {
+    let keys = app.keys.read();
+    let master = std::iter::once(&keys.master);
+    match level {
+        AuthLevel::Anonymous => true,
+        AuthLevel::Admin => request.has_key(master),
+        AuthLevel::Function => {
+            let own = keys.functions.get(function).into_iter().flat_map(|own| own.values());
+            request.has_key(master.chain(keys.host.values()).chain(own))
         }
     }
+}
 
-    pub(crate) async fn run_http(
-        &self,
-        app: &Arc<App>,
-        request: WebRequest,
-        (admitted, outstanding): (Admitted, Arc<Outstanding>),
-        route: &[String],
-        address: &str,
-    ) -> Result<Response<Body>, Refusal> {
-        if !app.can_run() {
-            return self.pass_on(app, request, route, address).await;
-        }
-        let Admitted { spec, parameters } = admitted;
-        let message = message(&request, parameters);
-        let mut call_of = http_call(self.core.guid(), message, &request, address);
-        // The worker continues if the caller disconnects, so the request stays counted.
-        call_of.terms = InvokeOptions { request: Some(outstanding.clone()), ..InvokeOptions::default() };
-        let outcome = call(app, &spec, call_of).await;
-        drop(outstanding);
-        outcome.map(answer).map_err(refusal)
+pub(super) async fn run_http(
+    app: &Arc<App>,
+    request: WebRequest,
+    (admitted, outstanding): (Admitted, Arc<Outstanding>),
+    route: &[String],
+    address: &str,
+) -> Result<Response<Body>, Refusal> {
+    if !app.can_run() {
+        return pass_on(app, request, route, address).await;
     }
+    let Admitted { spec, parameters } = admitted;
+    let message = message(&request, parameters);
+    let mut call_of = http_call(app.core.guid(), message, &request, address);
+    // The worker continues if the caller disconnects, so the request stays counted.
+    call_of.terms = InvokeOptions { request: Some(outstanding.clone()), ..InvokeOptions::default() };
+    let outcome = call(app, &spec, call_of).await;
+    drop(outstanding);
+    outcome.map(answer).map_err(refusal)
+}
 
-    /// Runs a request in a worker with HTTP streams. The response starts when the function starts it, unless it
-    /// [waits for outputs](waits_for_outputs). If the caller disconnects, the function is notified and continues.
-    pub(crate) async fn pass_http(
-        &self,
-        app: &Arc<App>,
-        request: WebRequest,
-        body: UnsyncBoxBody<Bytes, std::io::Error>,
-        (admitted, outstanding): (Admitted, Arc<Outstanding>),
-        address: &str,
-    ) -> Result<Response<Body>, Refusal> {
-        let Admitted { spec, parameters } = admitted;
-        let message = message(&request, parameters);
-        let mut call_of = http_call(self.core.guid(), message, &request, address);
-        let WebRequest { method, path, raw_query, mut headers, .. } = request;
-        // Function keys aren't passed to the app.
-        headers.remove("x-functions-key");
-        let target = if raw_query.is_empty() { path } else { format!("{path}?{raw_query}") };
-        let mut request = Request::new(body);
-        *request.uri_mut() = target.parse().map_err(|_| Refusal::bad("the path can't be read"))?;
-        (*request.method_mut(), *request.headers_mut()) = (method, headers);
-        // The worker's proxy passes it on as `X-Forwarded-For`.
-        if let Ok(caller) = address.parse::<std::net::IpAddr>() {
-            request.extensions_mut().insert(caller);
-        }
-        let (sender, begun) = oneshot::channel();
-        let stream = Some(HttpStream { request, answer: sender });
-        call_of.terms = InvokeOptions { request: Some(outstanding), stream, ..InvokeOptions::default() };
-        let is_held = waits_for_outputs(app, &spec);
-        let app = app.clone();
-        let called = tokio::spawn(async move { call(&app, &spec, call_of).await });
-        match begun.await {
-            Ok(response) if is_held => {
-                let (head, body) = response.into_parts();
-                // The function may not end before its response has been read.
-                let body = Limited::new(body, self.core.options.http_body_max).collect().await;
-                let body = body.map_err(|error| {
-                    Refusal::failed(format!("the function's response can't be buffered: {error}"))
-                })?;
-                called.await.map_err(|error| Refusal::failed(error.to_string()))?.map_err(refusal)?;
-                Ok(Response::from_parts(head, full(body.to_bytes())))
-            }
-            Ok(response) => Ok(response),
-            // There is no response: the function has failed, or has returned nothing.
-            Err(_) => match called.await {
-                Ok(outcome) => outcome.map(answer).map_err(refusal),
-                Err(error) => Err(Refusal::failed(error.to_string())),
-            },
-        }
+/// Runs a request in a worker with HTTP streams. The response starts when the function starts it, unless it
+/// [waits for outputs](waits_for_outputs). If the caller disconnects, the function is notified and continues.
+pub(super) async fn pass_http(
+    app: &Arc<App>,
+    request: WebRequest,
+    body: UnsyncBoxBody<Bytes, std::io::Error>,
+    (admitted, outstanding): (Admitted, Arc<Outstanding>),
+    address: &str,
+) -> Result<Response<Body>, Refusal> {
+    let Admitted { spec, parameters } = admitted;
+    let message = message(&request, parameters);
+    let mut call_of = http_call(app.core.guid(), message, &request, address);
+    let WebRequest { method, path, raw_query, mut headers, .. } = request;
+    // Function keys aren't passed to the app.
+    headers.remove("x-functions-key");
+    let target = if raw_query.is_empty() { path } else { format!("{path}?{raw_query}") };
+    let mut request = Request::new(body);
+    *request.uri_mut() = target.parse().map_err(|_| Refusal::bad("the path can't be read"))?;
+    (*request.method_mut(), *request.headers_mut()) = (method, headers);
+    // The worker's proxy passes it on as `X-Forwarded-For`.
+    if let Ok(caller) = address.parse::<std::net::IpAddr>() {
+        request.extensions_mut().insert(caller);
     }
-
-    /// Counts a request that runs or waits.
-    pub(super) fn enter_http(&self, app: &Arc<App>) -> Result<Arc<Outstanding>, Refusal> {
-        let most = app.host.http_outstanding.unwrap_or(self.core.options.http_outstanding);
-        let most = app.host.http_concurrency.map_or(most, |limit| most.max(limit));
-        let (before, outstanding) = app.count_request();
-        if before >= most {
-            Err(Refusal::busy(format!("the app already has {before} outstanding requests")))
-        } else {
-            Ok(Arc::new(outstanding))
+    let (sender, begun) = oneshot::channel();
+    let stream = Some(HttpStream { request, answer: sender });
+    call_of.terms = InvokeOptions { request: Some(outstanding), stream, ..InvokeOptions::default() };
+    let is_held = waits_for_outputs(app, &spec);
+    let app = app.clone();
+    let called = tokio::spawn(async move { call(&app, &spec, call_of).await });
+    match begun.await {
+        Ok(response) if is_held => {
+            let (head, body) = response.into_parts();
+            // The function may not end before its response has been read.
+            let body = Limited::new(body, app.core.options.http_body_max).collect().await;
+            let body = body.map_err(|error| {
+                Refusal::failed(format!("the function's response can't be buffered: {error}"))
+            })?;
+            called.await.map_err(|error| Refusal::failed(error.to_string()))?.map_err(refusal)?;
+            Ok(Response::from_parts(head, full(body.to_bytes())))
         }
+        Ok(response) => Ok(response),
+        // There is no response: the function has failed, or has returned nothing.
+        Err(_) => match called.await {
+            Ok(outcome) => outcome.map(answer).map_err(refusal),
+            Err(error) => Err(Refusal::failed(error.to_string())),
+        },
+    }
+}
+
+/// Counts a request that runs or waits.
+pub(super) fn enter_http(app: &Arc<App>) -> Result<Arc<Outstanding>, Refusal> {
+    let most = app.host.http_outstanding.unwrap_or(app.core.options.http_outstanding);
+    let most = app.host.http_concurrency.map_or(most, |limit| most.max(limit));
+    let (before, outstanding) = app.count_request();
+    if before >= most {
+        Err(Refusal::busy(format!("the app already has {before} outstanding requests")))
+    } else {
+        Ok(Arc::new(outstanding))
     }
 }
 

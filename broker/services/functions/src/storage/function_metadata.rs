@@ -45,8 +45,8 @@ pub(crate) struct StoredApp {
     pub(crate) host: Json,
     /// The app was validated at deployment (`deploy/validate.rs`), so its event hubs are private to it. Apps of
     /// release 0.1.0 weren't.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_judged: bool,
+    #[serde(rename = "isJudged", skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_validated: bool,
     /// The app is isolated: its worker gets the app's name, its own user and restricted network access
     /// (`broker/services/workers`). Apps from before isolation keep their access, also in later versions.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -103,7 +103,7 @@ impl StoredApp {
         let functions = functions.iter().map(stored).collect();
         Ok(StoredApp {
             host,
-            is_judged: false,
+            is_validated: false,
             is_held: false,
             has_external_bindings: false,
             streams_http,

@@ -22,7 +22,7 @@ use crate::external::ExternalError;
 use crate::triggers::caller;
 
 /// How long the outputs for an unavailable service are retried while a client waits for the response.
-const CLIENT_PATIENCE: Duration = Duration::from_secs(5);
+const CLIENT_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a trigger gives.
 pub(crate) struct Call {
@@ -152,18 +152,18 @@ async fn invoke(app: &Arc<App>, spec: &FunctionSpec, call: Call) -> Result<Produ
         now_ms: core.now_ms(),
     };
     let placed = cause.place(std::mem::take(&mut all.effects)).map_err(|error| wrong(error.to_string()))?;
-    let patience = match spec.trigger {
+    let retry_timeout = match spec.trigger {
         Ok(Trigger::Queue(_) | Trigger::Blob(_) | Trigger::Activity(_)) => Duration::MAX,
         Ok(Trigger::Timer(_)) => app.host.function_timeout,
-        _ => CLIENT_PATIENCE,
+        _ => CLIENT_RETRY_TIMEOUT,
     };
     let started = Instant::now();
-    writes::deliver(caller, &all.writes, &|| started.elapsed() >= patience).await.map_err(
-        |error| match error {
+    writes::deliver(caller, &all.writes, &|| started.elapsed() >= retry_timeout).await.map_err(|error| {
+        match error {
             ExternalError::Unavailable(reason) => CallError::NotRun(reason),
             ExternalError::Rejected(reason) => wrong(reason),
-        },
-    )?;
+        }
+    })?;
     let deadline = Instant::now() + app.host.function_timeout;
     let appender = app.appenders.lock().pop().unwrap_or_default();
     let doer = Delivery {

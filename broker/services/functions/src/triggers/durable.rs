@@ -3,7 +3,7 @@
 //! A node that can't run the function passes the call to another node. The caller repeats a call without a result, so
 //! a function runs at least once.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_hub::stream::HubError;
@@ -12,46 +12,54 @@ use serde_json::{Value as Json, json};
 
 use crate::app::{App, no_node_runs};
 use crate::config::spec::{FunctionSpec, Trigger};
-use crate::durable::{DurableApi, ManagementUrls};
+use crate::context::Core;
+use crate::durable::ManagementUrls;
 use crate::error::FunctionsError;
+use crate::hosting::HostedApps;
 use crate::rpc::{DURABLE_CALL, DurableCall, DurableFailure, DurableOutcome, DurableReply};
-use crate::service::Functions;
+use crate::storage::app_store::AppStore;
 use crate::triggers::direct::{Call, CallError, call, returned_json};
 
 /// The size limit of a call's input and of its result. Each must fit into a message between nodes.
 pub const DURABLE_CALL_BYTES_MAX: usize = 4_000_000;
 
-impl Functions {
-    /// Sets the management API of Durable Functions. Only the first call has an effect.
-    pub fn serve_durable(&self, api: Weak<dyn DurableApi>) {
-        drop(self.core.durable.api.set(api));
+/// Finds and invokes the orchestrators and activities of all apps.
+pub(crate) struct DurableInvoker {
+    core: Arc<Core>,
+    store: Arc<AppStore>,
+    apps: Arc<HostedApps>,
+}
+
+impl DurableInvoker {
+    pub(crate) fn new(core: Arc<Core>, store: Arc<AppStore>, apps: Arc<HostedApps>) -> DurableInvoker {
+        DurableInvoker { core, store, apps }
     }
 
     /// The URLs of an app's management API, under `origin` or else the hub's own address. `None` if the app has never had
     /// Durable Functions.
-    pub fn management_urls(&self, app: &str, origin: Option<&str>) -> Option<ManagementUrls> {
-        let key = self.app(app)?.keys.read().durable.clone();
+    pub(crate) fn management_urls(&self, app: &str, origin: Option<&str>) -> Option<ManagementUrls> {
+        let key = self.apps.get(app)?.keys.read().durable.clone();
         let origin = origin.map_or_else(|| self.core.origin(), str::to_owned);
         (!key.is_empty()).then(|| ManagementUrls::new(&origin, app, &key))
     }
 
     /// The names of an app's enabled orchestrators.
-    pub fn orchestrators(&self, app: &str) -> Vec<String> {
+    pub(crate) fn orchestrators(&self, app: &str) -> Vec<String> {
         let name = |spec: &Arc<FunctionSpec>| match spec.active() {
             Some(Trigger::Orchestration(name)) => Some(name.clone()),
             _ => None,
         };
-        self.app(app).map(|app| app.functions.iter().filter_map(name).collect()).unwrap_or_default()
+        self.apps.get(app).map(|app| app.functions.iter().filter_map(name).collect()).unwrap_or_default()
     }
 
     /// Invokes an orchestrator or an activity, and delivers its output bindings.
-    pub async fn call_durable(&self, call: &DurableCall) -> DurableOutcome {
-        let outcome = match self.call_durable_here(call).await {
+    pub(crate) async fn invoke(&self, call: &DurableCall) -> DurableOutcome {
+        let outcome = match self.call_here(call).await {
             Some(outcome) => outcome,
-            None => self.forward_durable(call).await,
+            None => self.forward(call).await,
         };
         if let DurableOutcome::TryAgain(reason) = &outcome
-            && let Some((app, spec)) = self.durable_function(call)
+            && let Some((app, spec)) = self.find(call)
         {
             self.core.stats(&app.name, &spec.name).note_error(self.core.now_ms(), reason);
         }
@@ -59,13 +67,13 @@ impl Functions {
     }
 
     /// Runs a call of another node, if this node can.
-    pub(crate) async fn on_durable_call(&self, call: DurableCall) -> DurableReply {
-        DurableReply { outcome: self.call_durable_here(&call).await }
+    pub(crate) async fn on_forwarded(&self, call: DurableCall) -> DurableReply {
+        DurableReply { outcome: self.call_here(&call).await }
     }
 
     /// `None` if this node can't run the function.
-    async fn call_durable_here(&self, call: &DurableCall) -> Option<DurableOutcome> {
-        match self.durable_function(call) {
+    async fn call_here(&self, call: &DurableCall) -> Option<DurableOutcome> {
+        match self.find(call) {
             None => self.explain_missing(call).await.map(failed),
             Some((_, spec)) if spec.disabled => {
                 Some(DurableOutcome::TryAgain("the function is disabled".to_owned()))
@@ -75,8 +83,8 @@ impl Functions {
         }
     }
 
-    fn durable_function(&self, call: &DurableCall) -> Option<(Arc<App>, Arc<FunctionSpec>)> {
-        let app = self.app(&call.app)?;
+    fn find(&self, call: &DurableCall) -> Option<(Arc<App>, Arc<FunctionSpec>)> {
+        let app = self.apps.get(&call.app)?;
         let spec = app.functions.iter().find(|spec| match (&spec.trigger, call.is_activity) {
             (Ok(Trigger::Activity(name)), true) | (Ok(Trigger::Orchestration(name)), false) => {
                 name.eq_ignore_ascii_case(&call.name)
@@ -90,7 +98,7 @@ impl Functions {
     /// Says why a function doesn't exist. `None` if it may exist in a revision that this node doesn't host.
     async fn explain_missing(&self, call: &DurableCall) -> Option<String> {
         self.core.devices.sync_settings().await.ok()?;
-        let app = match (self.manifest(&call.app), self.app(&call.app)) {
+        let app = match (self.store.manifest(&call.app), self.apps.get(&call.app)) {
             (Ok(manifest), Some(app)) if manifest.revision() == app.revision => app,
             // An app under local development has no manifest, and is loaded some time after the node has started.
             (Err(FunctionsError::NotFound(_)), Some(app)) => app,
@@ -100,15 +108,13 @@ impl Functions {
             _ => return None,
         };
         let kind = if call.is_activity { "activity" } else { "orchestrator" };
-        self.durable_function(call).is_none().then(|| {
-            match app.function(&call.name).map(|spec| &spec.trigger) {
-                Some(Err(reason)) => format!("the function {} can't run: {reason}", call.name),
-                _ => format!("app {} has no {kind} function named {}", call.app, call.name),
-            }
+        self.find(call).is_none().then(|| match app.function(&call.name).map(|spec| &spec.trigger) {
+            Some(Err(reason)) => format!("the function {} can't run: {reason}", call.name),
+            _ => format!("app {} has no {kind} function named {}", call.app, call.name),
         })
     }
 
-    async fn forward_durable(&self, call: &DurableCall) -> DurableOutcome {
+    async fn forward(&self, call: &DurableCall) -> DurableOutcome {
         let cluster = self.core.cluster.as_ref();
         // The call may also wait for other activities on the other node.
         let limit = 2 * self.core.options.function_timeout_max;
@@ -123,7 +129,7 @@ impl Functions {
                 Err(error) => return DurableOutcome::TryAgain(error.to_string()),
             }
         }
-        DurableOutcome::TryAgain(no_node_runs(self.app(&call.app).as_deref()))
+        DurableOutcome::TryAgain(no_node_runs(self.apps.get(&call.app).as_deref()))
     }
 }
 

@@ -7,53 +7,53 @@ use serde_json::{Map, Value as Json, json};
 
 use crate::app::{App, InvokeOptions};
 use crate::config::spec::{FunctionSpec, SignalRTrigger, Trigger};
-use crate::service::Functions;
+use crate::hosting::HostedApps;
 use crate::signalr_api::{ClientEvent, ClientReply};
 use crate::triggers::direct::{Call, CallError, call, returned_json};
 
-impl Functions {
-    /// Handles a SignalR client's connect, disconnect or method call. Returns the reply for the client, or `None` if
-    /// no function has this trigger.
-    pub async fn on_client_event(&self, event: ClientEvent) -> Option<ClientReply> {
-        let (app, spec, trigger) = self.for_client(&event)?;
-        let outcome = call(&app, &spec, client_call(app.core.guid(), &trigger, event)).await;
-        Some(match outcome {
-            Ok(produced) => {
-                let value =
-                    produced.returned.or_else(|| produced.response.and_then(|response| response.body));
-                ClientReply::Result(returned_json(value))
-            }
-            // The client gets the exception's message, as with Azure's extension.
-            Err(CallError::Failed(error)) => ClientReply::Error(error.message),
-            Err(error) => ClientReply::Error(error.to_string()),
-        })
-    }
+/// Handles a SignalR client's connect, disconnect or method call. Returns the reply for the client, or `None` if
+/// no function has this trigger.
+pub(crate) async fn on_client_event(apps: &HostedApps, event: ClientEvent) -> Option<ClientReply> {
+    let (app, spec, trigger) = for_client(apps, &event)?;
+    let outcome = call(&app, &spec, client_call(app.core.guid(), &trigger, event)).await;
+    Some(match outcome {
+        Ok(produced) => {
+            let value = produced.returned.or_else(|| produced.response.and_then(|response| response.body));
+            ClientReply::Result(returned_json(value))
+        }
+        // The client gets the exception's message, as with Azure's extension.
+        Err(CallError::Failed(error)) => ClientReply::Error(error.message),
+        Err(error) => ClientReply::Error(error.to_string()),
+    })
+}
 
-    /// Whether a function has a trigger for such events. The SignalR hub asks before it builds an event.
-    pub fn wants_client_event(&self, hub: &str, category: &str, event: &str) -> bool {
-        let event = ClientEvent {
-            hub: hub.to_owned(),
-            category: category.to_owned(),
-            event: event.to_owned(),
-            ..ClientEvent::default()
-        };
-        self.for_client(&event).is_some()
-    }
+/// Whether a function has a trigger for such events. The SignalR hub asks before it builds an event.
+pub(crate) fn wants_client_event(apps: &HostedApps, hub: &str, category: &str, event: &str) -> bool {
+    let event = ClientEvent {
+        hub: hub.to_owned(),
+        category: category.to_owned(),
+        event: event.to_owned(),
+        ..ClientEvent::default()
+    };
+    for_client(apps, &event).is_some()
+}
 
-    fn for_client(&self, event: &ClientEvent) -> Option<(Arc<App>, Arc<FunctionSpec>, SignalRTrigger)> {
-        for app in self.apps() {
-            for spec in &app.functions {
-                if let Some(Trigger::SignalR(trigger)) = spec.active()
-                    && trigger.hub.eq_ignore_ascii_case(&event.hub)
-                    && trigger.category.eq_ignore_ascii_case(&event.category)
-                    && trigger.event.eq_ignore_ascii_case(&event.event)
-                {
-                    return Some((app.clone(), spec.clone(), trigger.clone()));
-                }
+fn for_client(
+    apps: &HostedApps,
+    event: &ClientEvent,
+) -> Option<(Arc<App>, Arc<FunctionSpec>, SignalRTrigger)> {
+    for app in apps.all() {
+        for spec in &app.functions {
+            if let Some(Trigger::SignalR(trigger)) = spec.active()
+                && trigger.hub.eq_ignore_ascii_case(&event.hub)
+                && trigger.category.eq_ignore_ascii_case(&event.category)
+                && trigger.event.eq_ignore_ascii_case(&event.event)
+            {
+                return Some((app.clone(), spec.clone(), trigger.clone()));
             }
         }
-        None
     }
+    None
 }
 
 fn client_call(id: String, trigger: &SignalRTrigger, event: ClientEvent) -> Call {

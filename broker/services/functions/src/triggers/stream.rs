@@ -71,7 +71,7 @@ impl StreamFunction {
         let Some(Trigger::Stream(trigger)) = spec.active() else { return None };
         let names = GroupNames::of(&app.name, spec)?;
         let group = app.private_groups.get(&names.private).unwrap_or(&names.plain).clone();
-        let mut trigger = connect(trigger.clone(), &app.functions, &app.core.hub_name(), app.is_judged);
+        let mut trigger = connect(trigger.clone(), &app.functions, &app.core.hub_name(), app.is_validated);
         let is_named = |name: &String| trigger.kind == StreamKind::Events && app.named_streams.contains(name);
         let named_stream = trigger.event_hub.clone().filter(is_named);
         let stream = named_stream.as_deref().and_then(|name| app.core.stream(name));

@@ -126,24 +126,26 @@ fn one_record() {
 #[test]
 fn traces_go_on() {
     let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-    let told = |properties: &[(&str, &str)]| {
+    let parent_of = |properties: &[(&str, &str)]| {
         let sent = record(1, endpoints::TELEMETRY, &[], properties, b"{}");
         let data = one(&trigger(StreamKind::Events, DataType::Any), &ORIGIN, &sent);
         data.trace_parent
     };
-    assert_eq!(told(&[("Diagnostic-Id", parent)]).as_deref(), Some(parent));
-    assert_eq!(told(&[("Diagnostic-Id", "other"), ("traceparent", parent)]).as_deref(), Some(parent));
-    assert_eq!(told(&[("level", "high")]), None);
+    assert_eq!(parent_of(&[("Diagnostic-Id", parent)]).as_deref(), Some(parent));
+    assert_eq!(parent_of(&[("Diagnostic-Id", "other"), ("traceparent", parent)]).as_deref(), Some(parent));
+    assert_eq!(parent_of(&[("level", "high")]), None);
 }
 
-/// A back end may choose a device's id as its key: no device is told then.
+/// A back end may choose a device's id as its key: the metadata names no device then.
 #[test]
 fn a_key_is_no_device() {
     let sent = record(1, endpoints::TELEMETRY, &[(SystemProperty::MessageId, "m")], &[], b"{}");
     let data = one(&trigger(StreamKind::Events, DataType::Any), &ORIGIN, &sent);
     assert_eq!((&data.fields.get()["PartitionKey"], sent.device()), (&json!("pump-7"), None));
-    let told = data.fields.get()["SystemProperties"].as_object().unwrap();
-    assert!(!told.contains_key("iothub-connection-device-id") && !told.contains_key("iothub-message-source"));
+    let system = data.fields.get()["SystemProperties"].as_object().unwrap();
+    assert!(
+        !system.contains_key("iothub-connection-device-id") && !system.contains_key("iothub-message-source")
+    );
 }
 
 #[test]
@@ -167,9 +169,9 @@ fn records_as_they_are() {
     let records = [telemetry(40, "1"), telemetry(41, r#"{"t":2}"#)];
     let of = |many| StreamTrigger { many, ..trigger(StreamKind::Events, DataType::Any) };
     let data = events(&of(true), &ORIGIN, &records).unwrap();
-    let told = data.events.unwrap();
-    assert_eq!((told.partition, told.events.len()), (3, 2));
-    let Event { offset, enqueued_ms, system, properties, body } = &told.events[1];
+    let batch = data.events.unwrap();
+    assert_eq!((batch.partition, batch.events.len()), (3, 2));
+    let Event { offset, enqueued_ms, system, properties, body } = &batch.events[1];
     assert_eq!((*offset, *enqueued_ms, body.as_ref()), (41, 1_795_500_938_123, &br#"{"t":2}"#[..]));
     assert_eq!(properties, &[("level".into(), "high".into())]);
     let Json::Object(expected) = self::system() else { panic!() };

@@ -91,7 +91,7 @@ impl Member {
                 }
             }
             let mut deadline = Instant::now() + self.session_timeout / HEARTBEATS_PER_SESSION;
-            // A release is told at once, everything else when the heartbeat is due.
+            // A release is reported at once, everything else when the heartbeat is due.
             while Instant::now() < deadline && !self.has_released() {
                 tokio::select! {
                     () = tokio::time::sleep_until(deadline.into()) => break,

@@ -37,7 +37,7 @@ use crate::triggers::caller;
 /// How a run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ended {
-    /// It was told to stop, and has.
+    /// It has stopped on request.
     Released,
     /// Another member owns the partition, or the checkpoint has moved unexpectedly. The member claims the partition
     /// again if it is still assigned.

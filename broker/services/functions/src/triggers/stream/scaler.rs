@@ -189,9 +189,10 @@ async fn lead(
     let hold_ms = u64::try_from(hold.as_millis()).unwrap_or(u64::MAX);
     let order = PeerCall::ScalingOrder(ScalingOrder { function: key.clone(), wanted, hold_ms });
     let nodes = others.copied().collect();
-    for (_, told) in CONTROL.call_each(core.cluster.as_ref(), nodes, &order, core.options.peer_timeout).await
+    for (_, outcome) in
+        CONTROL.call_each(core.cluster.as_ref(), nodes, &order, core.options.peer_timeout).await
     {
-        if let Err(error) = told {
+        if let Err(error) = outcome {
             tracing::debug!(%error, function = key, "a scaling order didn't reach a node");
         }
     }

@@ -1,0 +1,19 @@
+//! Follows the cluster's apps, and hosts each of them on this node.
+//!
+//! ```text
+//!  settings function-app/* ─► reconcile ─► App + supervisor per app
+//!                                            ├ scaler per stream function ─► member ─► runs
+//!                                            ├ listener per queue or blob function
+//!                                            └ timer per timer function
+//!  HTTP mount, realtime events, calls of other nodes ─► App
+//! ```
+//!
+//! A new revision of an app answers HTTP requests at once. Its stream triggers and timers start when those of the old
+//! revision have stopped, so that they never run in two revisions on one node.
+
+mod hosted_apps;
+mod reconciler;
+mod supervisor;
+
+pub(crate) use hosted_apps::HostedApps;
+pub(crate) use reconciler::{LocalApp, Reconciler};

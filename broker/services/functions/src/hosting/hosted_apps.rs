@@ -1,0 +1,62 @@
+//! The apps that run on this node, by name. Requests and events find their app here, and only the reconciler adds apps.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::RwLock;
+
+use super::supervisor::Hosted;
+use crate::app::App;
+use crate::triggers::stream::ScalingOrders;
+
+/// The running apps of this node.
+#[derive(Default)]
+pub(crate) struct HostedApps {
+    by_name: RwLock<BTreeMap<String, Hosted>>,
+    /// How many nodes should process each stream function, as other nodes have decided.
+    pub(crate) orders: Arc<ScalingOrders>,
+}
+
+impl HostedApps {
+    pub(crate) fn all(&self) -> Vec<Arc<App>> {
+        self.by_name.read().values().map(|hosted| hosted.app.clone()).collect()
+    }
+
+    /// Whether any app satisfies the predicate.
+    pub(crate) fn any(&self, predicate: impl Fn(&App) -> bool) -> bool {
+        self.by_name.read().values().any(|hosted| predicate(&hosted.app))
+    }
+
+    /// The app of this name, as it runs here.
+    pub(crate) fn get(&self, name: &str) -> Option<Arc<App>> {
+        self.by_name.read().get(name).map(|hosted| hosted.app.clone())
+    }
+
+    /// Starts an app, in place of its previous revision.
+    pub(super) fn start(&self, app: Arc<App>) {
+        let mut all = self.by_name.write();
+        let previous = all.remove(&app.name);
+        all.insert(app.name.clone(), Hosted::new(app, self.orders.clone(), previous));
+    }
+
+    /// Stops the apps that aren't wanted, in the background.
+    pub(super) fn retain(&self, is_wanted: impl Fn(&str) -> bool) {
+        let gone: Vec<String> = self.by_name.read().keys().filter(|name| !is_wanted(name)).cloned().collect();
+        for name in gone {
+            let Some(hosted) = self.by_name.write().remove(&name) else { continue };
+            // Use a task, so that an app that stops slowly doesn't delay the others.
+            tokio::spawn(hosted.retire());
+        }
+    }
+
+    /// Stops all apps gracefully.
+    pub(crate) async fn stop(&self) {
+        let all = std::mem::take(&mut *self.by_name.write());
+        futures::future::join_all(all.into_values().map(Hosted::retire)).await;
+    }
+
+    /// Cancels the tasks of all apps.
+    pub(super) fn abort(&self) {
+        self.by_name.write().clear();
+    }
+}

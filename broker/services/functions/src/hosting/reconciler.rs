@@ -1,0 +1,238 @@
+//! Starts, replaces and stops the apps of this node, so that they match the cluster's settings.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fleetline_worker::LogLevel;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::hosted_apps::HostedApps;
+use crate::app::{App, AppParts, Source};
+use crate::config::external_binding::service_of;
+use crate::context::Core;
+use crate::error::FunctionsError;
+use crate::storage::APP_BLOBS;
+use crate::storage::app_store::AppStore;
+use crate::storage::function_metadata::StoredApp;
+use crate::storage::manifest::{self, Keys, Manifest};
+use crate::storage::unpacked;
+use crate::triggers::stream::GroupNames;
+
+/// How often the service stops idle workers and retries apps that failed to load.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Keeps the queue and blob triggers of an app from an earlier release inactive. An upgrade must not make an app take
+/// messages from a queue that another system may be reading.
+fn keep_old_triggers_inactive(stored: &mut StoredApp) {
+    if stored.has_external_bindings {
+        return;
+    }
+    for (function, error) in stored.functions() {
+        if error.is_none() && function.trigger().and_then(service_of).is_some() {
+            let reason =
+                "the app was deployed before queue and blob triggers were supported; deploy it again";
+            stored.leave_out(&function.name, reason.to_owned());
+        }
+    }
+}
+
+/// An app that is developed on this machine.
+#[derive(Clone)]
+pub(crate) struct LocalApp {
+    pub(crate) name: String,
+    pub(crate) manifest: Manifest,
+    pub(crate) folder: PathBuf,
+    pub(crate) stored: StoredApp,
+    /// Changes with its files.
+    pub(crate) revision: String,
+}
+
+/// Stops all apps when the service's task is cancelled.
+struct Ending<'a>(&'a HostedApps);
+
+impl Drop for Ending<'_> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Decides which revision of which app runs on this node.
+pub(crate) struct Reconciler {
+    core: Arc<Core>,
+    store: Arc<AppStore>,
+    apps: Arc<HostedApps>,
+    /// An app that is developed on this machine.
+    local: Mutex<Option<LocalApp>>,
+    local_changed: Notify,
+}
+
+impl Reconciler {
+    pub(crate) fn new(core: Arc<Core>, store: Arc<AppStore>, apps: Arc<HostedApps>) -> Reconciler {
+        Reconciler { core, store, apps, local: Mutex::default(), local_changed: Notify::new() }
+    }
+
+    /// Follows the cluster's apps until it is dropped; apps end with it.
+    pub(crate) async fn run(&self) {
+        let mut changes = self.core.cluster.changes();
+        let _all = Ending(&self.apps);
+        let mut seen = None;
+        loop {
+            changes.mark_unchanged();
+            let now = self.versions();
+            if seen.as_ref() != Some(&now) {
+                seen = self.reconcile().await.then_some(now);
+            }
+            let apps: Vec<Arc<App>> = self.apps.all();
+            futures::future::join_all(apps.iter().map(|app| app.rest())).await;
+            tokio::select! {
+                () = tokio::time::sleep(MAINTENANCE_INTERVAL) => {}
+                _ = changes.changed() => {}
+                () = self.store.changed() => {}
+                () = self.local_changed.notified() => {}
+            }
+        }
+    }
+
+    /// The versions of all apps. Nothing is reloaded while they stay the same.
+    fn versions(&self) -> (Vec<(String, u64)>, String) {
+        let settings = self.core.cluster.settings_with(manifest::PREFIX);
+        let local = self.local.lock().as_ref().map(|local| local.revision.clone());
+        let versions = settings.into_iter().map(|setting| (setting.name, setting.version));
+        (versions.collect(), local.unwrap_or_default())
+    }
+
+    /// Starts and stops apps to match the settings. Returns whether all apps could be loaded.
+    async fn reconcile(&self) -> bool {
+        let mut is_complete = true;
+        let mut wanted = manifest::all(self.core.cluster.as_ref());
+        wanted.retain(|_, manifest| manifest.active().is_some());
+        let local = self.local.lock().clone();
+        if let Some(local) = &local {
+            wanted.insert(local.name.clone(), local.manifest.clone());
+        }
+        self.apps.retain(|name| wanted.contains_key(name));
+        for (name, manifest) in &wanted {
+            let here = self.apps.get(name);
+            let revision = match &local {
+                Some(local) if local.name == *name => local.revision.clone(),
+                _ => manifest.revision(),
+            };
+            if let Some(app) = here.filter(|app| app.revision == revision) {
+                if local.as_ref().is_some_and(|local| local.name == *name) {
+                    *app.keys.write() = manifest.keys.clone();
+                } else {
+                    app.refresh_keys();
+                }
+                continue;
+            }
+            match self.parts(name, manifest, &revision, &local).await {
+                Ok(parts) => self.host(parts),
+                Err(error) => {
+                    is_complete = false;
+                    tracing::warn!(app = name, %error, "function app can't be loaded now");
+                    self.core.say(name, "", LogLevel::Error, format!("the app can't be loaded now: {error}"));
+                }
+            }
+        }
+        let functions: BTreeSet<(String, String)> = self
+            .apps
+            .all()
+            .iter()
+            .flat_map(|app| app.functions.iter().map(|spec| (app.name.clone(), spec.name.clone())))
+            .collect();
+        self.core.keep_only(|app, function| match function {
+            Some(function) => functions.contains(&(app.to_owned(), function.to_owned())),
+            None => wanted.contains_key(app),
+        });
+        self.clean(&wanted).await;
+        is_complete
+    }
+
+    async fn parts(
+        &self,
+        name: &str,
+        manifest: &Manifest,
+        revision: &str,
+        local: &Option<LocalApp>,
+    ) -> Result<AppParts, FunctionsError> {
+        let version = manifest
+            .active()
+            .ok_or_else(|| FunctionsError::NotFound(format!("an active version of app {name}")))?;
+        let (source, mut stored) = match local {
+            Some(local) if local.name == name => (Source::Folder(local.folder.clone()), local.stored.clone()),
+            _ => {
+                let bytes = APP_BLOBS.get(self.core.devices.as_ref(), name, &version.metadata).await?;
+                (Source::Stored(version.archive.clone()), StoredApp::decode(name, &bytes)?)
+            }
+        };
+        keep_old_triggers_inactive(&mut stored);
+        Ok(AppParts {
+            name: name.to_owned(),
+            revision: revision.to_owned(),
+            version: version.version,
+            kind: version.worker.clone(),
+            source,
+            settings: manifest.settings.clone(),
+            stored,
+            disabled: manifest.disabled.clone(),
+            private_groups: manifest.private_groups.clone(),
+            keys: manifest.keys.clone(),
+        })
+    }
+
+    fn host(&self, parts: AppParts) {
+        let name = parts.name.clone();
+        let app = App::new(self.core.clone(), parts);
+        tracing::info!(
+            app = name,
+            version = app.version,
+            functions = app.functions.len(),
+            "function app is hosted"
+        );
+        for spec in &app.functions {
+            // Also registers the function's metrics, before its first invocation.
+            let stats = self.core.stats(&name, &spec.name);
+            if let Err(error) = &spec.trigger {
+                self.core.say(&name, &spec.name, LogLevel::Error, format!("the function can't run: {error}"));
+                stats.note_error(self.core.now_ms(), error);
+            }
+        }
+        let groups = app.functions.iter().filter_map(|spec| GroupNames::of(&name, spec));
+        let plain = groups.filter(|names| !app.private_groups.contains(&names.private));
+        self.core.plain_groups.set(&name, plain.map(|names| names.plain).collect());
+        self.apps.start(app);
+    }
+
+    /// Hosts an app from a local directory, as if it were deployed.
+    pub(crate) fn set_local(&self, local: LocalApp) {
+        *self.local.lock() = Some(local);
+        self.local_changed.notify_one();
+    }
+
+    /// Keys of the app that is developed here.
+    pub(crate) fn local_keys(&self) -> Option<Keys> {
+        self.local.lock().as_ref().map(|local| local.manifest.keys.clone())
+    }
+
+    /// Removes unpacked folders of archives that no app names.
+    async fn clean(&self, wanted: &BTreeMap<String, Manifest>) {
+        let Ok(_guard) = self.store.deploying.try_lock() else { return };
+        let named: BTreeSet<&str> = wanted
+            .values()
+            .flat_map(|manifest| manifest.versions.iter().map(|version| version.archive.sha256.as_str()))
+            .collect();
+        let folder = self.core.options.scratch.join("apps");
+        let Ok(mut entries) = tokio::fs::read_dir(&folder).await else { return };
+        while let Ok(Some(entry)) = entries.next_entry().await {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            // A directory that is being unpacked starts with a dot, and its creator deletes it.
+            if name.starts_with('.') || named.contains(name.as_str()) {
+                continue;
+            }
+            unpacked::discard(&self.core, &name).await;
+        }
+    }
+}

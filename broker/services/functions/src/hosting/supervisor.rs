@@ -1,0 +1,88 @@
+//! The task that runs the triggers of one revision of an app, and stops them again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fleetline_runtime::outbound;
+use tokio::sync::watch;
+use tokio::task::{JoinHandle, JoinSet};
+
+use crate::app::App;
+use crate::config::spec::Trigger;
+use crate::triggers::stream::{ScalingOrders, Stop, StreamFunction, scale};
+use crate::triggers::{blob, queue, timer};
+
+/// An app that is hosted here.
+pub(super) struct Hosted {
+    pub(super) app: Arc<App>,
+    stop: watch::Sender<bool>,
+    task: Option<JoinHandle<()>>,
+}
+
+impl Drop for Hosted {
+    fn drop(&mut self) {
+        if let Some(task) = &self.task {
+            task.abort();
+        }
+    }
+}
+
+impl Hosted {
+    pub(super) fn new(app: Arc<App>, orders: Arc<ScalingOrders>, previous: Option<Hosted>) -> Hosted {
+        let (sender, stop) = Stop::new();
+        let task = tokio::spawn(supervise(app.clone(), orders, stop, previous));
+        Hosted { app, stop: sender, task: Some(task) }
+    }
+
+    /// Stops the app gracefully.
+    pub(super) async fn retire(mut self) {
+        self.stop.send_replace(true);
+        if let Some(task) = self.task.take() {
+            drop(task.await);
+        }
+    }
+}
+
+/// Runs an app's stream triggers, storage triggers and timers.
+async fn supervise(app: Arc<App>, orders: Arc<ScalingOrders>, mut stop: Stop, previous: Option<Hosted>) {
+    if let Some(previous) = previous {
+        previous.retire().await;
+    }
+    // After a restore, users' code runs only on request until the operator allows more.
+    tokio::select! {
+        biased;
+        () = outbound::allowed(app.core.cluster.as_ref()) => {}
+        () = stop.stopped() => return app.stop().await,
+    }
+    let mut tasks = JoinSet::new();
+    for spec in &app.functions {
+        if let Some(function) = StreamFunction::new(&app, spec) {
+            tasks.spawn(scale(function, orders.clone(), stop.clone()));
+        }
+        if let Some(Trigger::Queue(_) | Trigger::Blob(_)) = spec.active() {
+            tasks.spawn(queue::run(app.clone(), spec.clone(), stop.clone()));
+        }
+        if let Some(Trigger::Blob(_)) = spec.active() {
+            tasks.spawn(blob::watch(app.clone(), spec.clone(), stop.clone()));
+        }
+        if let Some(Trigger::Timer(timer)) = spec.active() {
+            tasks.spawn(timer::run(app.clone(), spec.clone(), timer.as_ref().clone(), stop.clone()));
+        }
+    }
+    stop.stopped().await;
+    // Group members have their own grace period, and then need a moment to leave.
+    let grace = app.core.options.revoke_grace + Duration::from_secs(5);
+    let all = async {
+        while let Some(ended) = tasks.join_next().await {
+            if let Err(error) = ended
+                && error.is_panic()
+            {
+                tracing::error!(%error, app = app.name, "a part of a function app failed");
+            }
+        }
+    };
+    drop(tokio::time::timeout(grace, all).await);
+    tasks.shutdown().await;
+    app.core.outages.forget_app(&app.name);
+    app.stop().await;
+}
