@@ -143,7 +143,8 @@ pub trait Cluster: Send + Sync + 'static {
         Ok(())
     }
 
-    /// The rule for connections to destinations that hub settings name.
+    /// The rule for connections to destinations that hub settings name. Connections through it wait while the hub is
+    /// [paused](crate::outbound). The default has no pause, so an implementation returns [`pausing`](crate::outbound::pausing).
     fn address_rule(&self) -> Arc<AddressRule> {
         Arc::default()
     }

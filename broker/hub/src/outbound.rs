@@ -2,7 +2,13 @@
 //!
 //! A restored hub may be a trial copy that runs beside the live hub. It must not take that hub's messages from other
 //! brokers or repeat its calls. `fleetline restore` sets [`PAUSED_SETTING`], and `fleetline cluster resume` clears it.
-//! Every service that calls out, or starts users' code by itself, asks here first.
+//!
+//! [`Cluster::address_rule`] carries the pause, so no connection or request gets out, whatever a service does. A service asks
+//! [`is_paused`] or [`allowed`] only to hold back other work, such as timers, users' code or its own timeouts.
+
+use std::sync::Arc;
+
+use fleetline_outbound::{AddressRule, Pause};
 
 use crate::cluster::Cluster;
 
@@ -23,4 +29,10 @@ pub async fn allowed(cluster: &dyn Cluster) {
             std::future::pending::<()>().await;
         }
     }
+}
+
+/// `rule` with the pause of this cluster, for implementations of [`Cluster::address_rule`].
+pub fn pausing(rule: &AddressRule, cluster: Arc<dyn Cluster>) -> Arc<AddressRule> {
+    let changes = cluster.changes();
+    Arc::new(rule.with_pause(Pause::new(changes, move || is_paused(&*cluster))))
 }

@@ -14,7 +14,7 @@ use ipnet::IpNet;
 use thiserror::Error;
 use tokio::net::TcpStream;
 
-use crate::OutboundError;
+use crate::{OutboundError, Pause};
 
 /// Metadata services outside the link-local ranges: Alibaba Cloud, and AWS and Google Cloud over IPv6.
 const METADATA_ADDRESSES: [IpAddr; 3] = [
@@ -63,12 +63,13 @@ pub enum Refusal {
     NotPublicOrListed(IpAddr),
 }
 
-/// The address rule of a node. The default has no list of networks and knows no internal ports.
+/// The address rule of a node. The default has no list of networks, knows no internal ports, and is never paused.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AddressRule {
     /// Empty for the default rule.
     networks: Vec<IpNet>,
     internal_listeners: Vec<SocketAddr>,
+    pause: Option<Pause>,
 }
 
 impl AddressRule {
@@ -84,7 +85,23 @@ impl AddressRule {
         };
         let entries = networks.split(',').map(str::trim).filter(|entry| !entry.is_empty());
         let networks = entries.map(parse).collect::<Result<_, _>>()?;
-        Ok(AddressRule { networks, internal_listeners: internal_listeners.to_vec() })
+        Ok(AddressRule { networks, internal_listeners: internal_listeners.to_vec(), pause: None })
+    }
+
+    /// The same rule with this pause, which replaces any other pause.
+    #[must_use]
+    pub fn with_pause(&self, pause: Pause) -> AddressRule {
+        AddressRule { pause: Some(pause), ..self.clone() }
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.pause.as_ref().is_some_and(Pause::is_on)
+    }
+
+    pub(crate) async fn unpaused(&self) {
+        if let Some(pause) = &self.pause {
+            pause.ended().await;
+        }
     }
 
     /// Applies the rule to an address.
@@ -128,7 +145,7 @@ impl AddressRule {
         Ok(())
     }
 
-    /// Opens a TCP connection to an allowed address of `host`.
+    /// Opens a TCP connection to an allowed address of `host`. This waits while the rule is paused.
     ///
     /// # Errors
     /// The rule forbids all addresses of the host, or the lookup or the connection fails.
@@ -137,7 +154,8 @@ impl AddressRule {
         Ok(TcpStream::connect(addresses.as_slice()).await?)
     }
 
-    /// The allowed addresses of a host. There is at least one. Connect to these addresses, not to the name.
+    /// The allowed addresses of a host. There is at least one. Connect to these addresses, not to the name. This waits
+    /// while the rule is paused.
     ///
     /// # Errors
     /// The rule forbids all addresses of the host, or the lookup fails.
@@ -147,6 +165,7 @@ impl AddressRule {
         port: u16,
         scope: Scope,
     ) -> Result<Vec<SocketAddr>, OutboundError> {
+        self.unpaused().await;
         let mut allowed = Vec::new();
         let mut error = OutboundError::Failed(format!("{host} has no address"));
         for address in tokio::net::lookup_host((host, port)).await? {

@@ -20,6 +20,10 @@ pub enum OutboundError {
     /// The response body is longer than this many bytes.
     #[error("the response is larger than {0} bytes")]
     TooLarge(usize),
+    /// Nothing was sent, and the destination hasn't failed. Only a client that is
+    /// [`failing_while_paused`](crate::HttpClient::failing_while_paused) returns this.
+    #[error("outbound activity is paused since a restore; run `fleetline cluster resume`")]
+    Paused,
 }
 
 impl From<std::io::Error> for OutboundError {

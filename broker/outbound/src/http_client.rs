@@ -54,6 +54,7 @@ pub struct HttpClient {
     authority: Option<String>,
     /// Whether a response body over the limit is cut instead of being an error.
     cuts_responses: bool,
+    fails_while_paused: bool,
     clients: Mutex<HashMap<Route, Client>>,
 }
 
@@ -66,6 +67,7 @@ impl HttpClient {
             proxies: Matcher::from_env(),
             authority: None,
             cuts_responses: false,
+            fails_while_paused: false,
             clients: Mutex::default(),
         }
     }
@@ -82,7 +84,14 @@ impl HttpClient {
         HttpClient { cuts_responses: true, ..self }
     }
 
-    /// Sends a request and reads the whole response, whatever its status is.
+    /// Returns [`OutboundError::Paused`] instead of waiting for the end of a pause, for callers that must answer a client.
+    #[must_use]
+    pub fn failing_while_paused(self) -> HttpClient {
+        HttpClient { fails_while_paused: true, ..self }
+    }
+
+    /// Sends a request and reads the whole response, whatever its status is. This waits while the rule is paused, and the
+    /// timeout begins afterwards.
     ///
     /// # Errors
     /// [`OutboundError`].
@@ -91,6 +100,10 @@ impl HttpClient {
         request: Request<Bytes>,
         scope: Scope,
     ) -> Result<Response<Bytes>, OutboundError> {
+        if self.fails_while_paused && self.rule.is_paused() {
+            return Err(OutboundError::Paused);
+        }
+        self.rule.unpaused().await;
         let request = reqwest::Request::try_from(request).map_err(|_| OutboundError::InvalidUrl)?;
         let client = self.client_for(request.url(), scope).await?;
         let mut incoming = client.execute(request).await?;

@@ -6,20 +6,22 @@
 //! 1. The [`AddressRule`] is applied to the addresses that are really connected. A name is resolved once for a connection,
 //!    so it can't pass the check with one address and then lead to another.
 //! 2. Redirects are not followed, and a response body has a size limit.
+//! 3. No name is resolved and no request is sent while the rule's [`Pause`] is on.
 //!
 //! Destinations that the node's operator configures (object stores, OTLP) use only the TLS configuration.
 //!
-//! Not here: the pause after a restore
-//! (`fleetline_hub::outbound`).
+//! Not here: the setting that pauses a hub (`fleetline_hub::outbound`).
 #![deny(missing_docs)]
 
 mod address_rule;
 mod error;
 mod http_client;
+mod pause;
 mod tls;
 
 pub use address_rule::{AddressRule, Refusal, Scope};
 pub use error::OutboundError;
 pub use http_client::{HttpClient, HttpOptions};
+pub use pause::Pause;
 pub use reqwest::Url;
 pub use tls::{TlsError, check_authority, mutual_tls_config, tls_config};

@@ -7,6 +7,7 @@ mod documents;
 mod example;
 mod follower;
 mod leader;
+mod outbound;
 mod rpc;
 
 use std::sync::Arc;

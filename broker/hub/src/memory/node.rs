@@ -10,6 +10,7 @@ use bytes::Bytes;
 use fleetline_access::audit::Audit;
 use fleetline_batch::BatchHeader;
 use fleetline_devices::{ConnectionPlace, DeviceAnswer};
+use fleetline_outbound::AddressRule;
 use fleetline_partition::{assigned, claimed, described, joining};
 use fleetline_runs::{Committed, RunAnswer, RunCommit, RunRequest};
 use fleetline_streams::{StreamCommand, StreamReply};
@@ -418,6 +419,10 @@ impl Cluster for MemoryNode {
     fn alive(&self) -> Vec<NodeId> {
         let nodes = self.hub.nodes.lock();
         nodes.alive.iter().copied().filter(|node| !nodes.is_cut(self.node, *node)).collect()
+    }
+
+    fn address_rule(&self) -> Arc<AddressRule> {
+        crate::outbound::pausing(&AddressRule::default(), self.this())
     }
 
     fn end_if_alone(&self, partition: PartitionId) -> Option<Offset> {

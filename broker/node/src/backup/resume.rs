@@ -1,6 +1,6 @@
 //! Ends the pause of outbound activity after a restore, and reports the pause as a health issue.
 //!
-//! Not here: what is paused. Each service asks `fleetline_hub::outbound` itself.
+//! Not here: enforcing the pause (`fleetline_hub::outbound`).
 
 use bytes::Bytes;
 use fleetline_health::Finding;

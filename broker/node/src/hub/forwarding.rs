@@ -370,7 +370,8 @@ impl Cluster for ForwardingHub {
     }
 
     fn address_rule(&self) -> Arc<fleetline_outbound::AddressRule> {
-        self.devices.address_rule.clone()
+        let this = self.this.upgrade().expect("invariant: the caller holds a reference");
+        fleetline_hub::outbound::pausing(&self.devices.address_rule, this)
     }
 
     fn end_if_alone(&self, partition: PartitionId) -> Option<Offset> {

@@ -3,19 +3,15 @@
 //! A change of the endpoint or of its routes doesn't restart the followers. They ask for the current [`Plan`] after each read, so
 //! a record is evaluated with the newest rules that the node knows.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use fleetline_hub::cluster::Cluster;
-use fleetline_hub::outbound::PAUSED_SETTING;
-use fleetline_hub::settings::parse;
 use fleetline_routes::setting::{BUILT_IN, Endpoint, EndpointKind, ROUTING, Routing};
 use fleetline_routes::{FALLBACK_ROUTE, Origin, Rules};
 use fleetline_runtime::cursor::Start;
 use fleetline_runtime::leader::wait_for;
 use fleetline_types::TimestampMs;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 
@@ -23,34 +19,8 @@ use crate::destination::{Context, OwnFollower, Sink};
 use crate::failure::Failure;
 use crate::gate::{self, Gate};
 use crate::outlet::Outlet;
+use crate::pause;
 use crate::progress::Progress;
-
-/// The internal hub setting that holds [`Resumed`].
-pub(crate) const RESUMED_SETTING: &str = "routing-resumed";
-
-/// The endpoints that an operator has resumed one by one after a restore.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(crate) struct Resumed {
-    /// The value of [`PAUSED_SETTING`] that this applies to. The next restore therefore pauses all endpoints again.
-    pub(crate) restored_at: String,
-    pub(crate) endpoints: BTreeSet<String>,
-}
-
-impl Resumed {
-    /// The exceptions from the current pause, and the version of their setting. `None` if the hub isn't paused.
-    pub(crate) fn read(cluster: &dyn Cluster) -> Option<(Resumed, u64)> {
-        let pause = cluster.setting(PAUSED_SETTING).value;
-        if pause.is_empty() {
-            return None;
-        }
-        let restored_at = String::from_utf8_lossy(&pause).into_owned();
-        let setting = cluster.setting(RESUMED_SETTING);
-        let stored = parse::<Resumed>(RESUMED_SETTING, &setting.value);
-        let current = stored.filter(|stored| stored.restored_at == restored_at);
-        Some((current.unwrap_or(Resumed { restored_at, endpoints: BTreeSet::new() }), setting.version))
-    }
-}
 
 /// Constructs an endpoint.
 pub(crate) type Opener = Arc<dyn Fn(Context, &EndpointKind) -> Result<Sink, String> + Send + Sync>;
@@ -238,9 +208,7 @@ impl ActiveEndpoint {
 
     /// Whether the endpoint is outside the hub, and waits for an operator after a restore.
     pub(crate) fn is_paused(&self) -> bool {
-        let resumed = Resumed::read(&*self.cluster);
-        resumed.is_some_and(|(resumed, _)| !resumed.endpoints.contains(&*self.name))
-            && self.plan().definition.kind.is_external()
+        pause::holds_back(&*self.cluster, &self.name) && self.plan().definition.kind.is_external()
     }
 
     /// The current plan, if messages may be read for it.

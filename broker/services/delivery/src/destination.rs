@@ -10,11 +10,13 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::HubError;
+use fleetline_outbound::{AddressRule, Pause};
 use fleetline_routes::Output;
 use fleetline_runtime::cursor::Checkpoint;
 use fleetline_types::PartitionId;
 
 pub(crate) use crate::failure::Failure;
+use crate::pause;
 use crate::source::Source;
 
 /// The options of a node that concern endpoints.
@@ -64,6 +66,13 @@ impl Context {
         let hub_name = hub_name(&cluster.devices().settings().host_name).into();
         let cluster_id = metadata.cluster.into();
         Context { cluster, name: name.into(), generation, era: metadata.era, cluster_id, hub_name, options }
+    }
+
+    /// The rule for the endpoint's connections. Unlike the cluster's rule, its pause ends when the endpoint is resumed.
+    pub(crate) fn address_rule(&self) -> Arc<AddressRule> {
+        let (cluster, name) = (self.cluster.clone(), self.name.clone());
+        let pause = Pause::new(self.cluster.changes(), move || pause::holds_back(&*cluster, &name));
+        Arc::new(self.cluster.address_rule().with_pause(pause))
     }
 }
 

@@ -26,7 +26,7 @@ mod tests {
     use serde::de::DeserializeOwned;
 
     use super::*;
-    use crate::active::{RESUMED_SETTING, Resumed};
+    use crate::pause::{RESUMED_SETTING, Resumed};
 
     /// Checks that each sample of a table is written again as it was read.
     fn assert_pinned<T: DeserializeOwned>(table: Table<T>) {

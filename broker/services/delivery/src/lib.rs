@@ -32,6 +32,7 @@ mod issues;
 mod outlet;
 mod parked;
 mod partitions;
+mod pause;
 mod progress;
 mod resend;
 mod selection;

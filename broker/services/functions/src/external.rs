@@ -76,17 +76,22 @@ pub(crate) struct External {
 
 impl External {
     pub(crate) fn new(cluster: Arc<dyn Cluster>) -> External {
-        let http = HttpClient::new(cluster.address_rule(), HTTP_OPTIONS);
+        let http = HttpClient::new(cluster.address_rule(), HTTP_OPTIONS).failing_while_paused();
         External { cluster, http, partition_keys: cosmos::PartitionKeys::default() }
+    }
+
+    /// Whether every request fails, because outbound activity is paused. That is no failure of a function or a service.
+    pub(crate) fn is_paused(&self) -> bool {
+        outbound::is_paused(self.cluster.as_ref())
     }
 
     /// Fails while outbound activity is paused.
     pub(crate) fn check_allowed(&self) -> Result<(), ExternalError> {
-        if outbound::is_paused(self.cluster.as_ref()) {
-            let reason = "outbound activity is paused since a restore; run `fleetline cluster resume`";
-            return Err(ExternalError::Unavailable(reason.to_owned()));
+        if self.is_paused() {
+            Err(ExternalError::Unavailable(OutboundError::Paused.to_string()))
+        } else {
+            Ok(())
         }
-        Ok(())
     }
 
     fn http_date(&self) -> String {
@@ -94,7 +99,6 @@ impl External {
     }
 
     async fn send(&self, head: http::request::Builder, body: Bytes) -> Result<Reply, ExternalError> {
-        self.check_allowed()?;
         let request = head.body(body).map_err(|error| ExternalError::Rejected(error.to_string()))?;
         self.http.send(request, Scope::Standard).await.map(Reply).map_err(|error| match error {
             OutboundError::TooLarge(_) | OutboundError::InvalidUrl => {

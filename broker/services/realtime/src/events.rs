@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use fleetline_outbound::OutboundError;
 use fleetline_realtime_protocol::names::HubName;
 use fleetline_realtime_protocol::token::Claim;
 use fleetline_realtime_protocol::upstream::{self, Caller, UpstreamEvent};
@@ -20,7 +21,7 @@ use crate::limits::RealtimeLimits;
 use crate::member::Member;
 use crate::settings::{Live, Settings};
 use crate::stats::Stats;
-use crate::upstream::Upstream;
+use crate::upstream::{Upstream, UpstreamError};
 
 /// The most hubs whose concurrency limits are kept. Beyond that, idle hubs are forgotten.
 const HUBS_MAX: usize = 1_024;
@@ -270,9 +271,6 @@ impl Events {
     }
 
     async fn ask_upstream(&self, settings: &Settings, url: &str, told: &EventPayload) -> Reply {
-        if self.settings.is_outbound_paused() {
-            return Reply::failed("Invocation failed, upstreams are paused after a restore");
-        }
         let Some(keys) = &settings.keys else { return Reply::failed("Invocation failed") };
         let body = match told.event.body(told.protocol) {
             Ok(body) => body,
@@ -304,6 +302,9 @@ impl Events {
                     self.outages.succeeded(told.member.hub.as_str());
                 }
                 upstream::outcome(told.protocol, id, status, reply)
+            }
+            Err(UpstreamError::Outbound(OutboundError::Paused)) => {
+                return Reply::failed("Invocation failed, upstreams are paused after a restore");
             }
             Err(error) => {
                 self.stats.on_upstream_failed();

@@ -203,11 +203,6 @@ impl Live {
         self.read.read().clone()
     }
 
-    /// Whether upstreams must not be called, because the hub was restored.
-    pub(crate) fn is_outbound_paused(&self) -> bool {
-        fleetline_hub::outbound::is_paused(self.cluster.as_ref())
-    }
-
     /// Follows the setting; the first node that finds none makes it.
     pub(crate) async fn reload(&self) {
         let raw = self.cluster.setting(SETTING);

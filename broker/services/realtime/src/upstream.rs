@@ -40,7 +40,7 @@ impl Upstream {
             response_bytes_max: limits.upstream_reply_max,
             idle_connections_per_host: limits.upstream_idle_max,
         };
-        Upstream(HttpClient::new(rule, options))
+        Upstream(HttpClient::new(rule, options).failing_while_paused())
     }
 
     /// Posts a body and returns the status and body of the response.

@@ -14,8 +14,9 @@ use serde_json::{Value, json};
 
 use super::status::Reports;
 use super::{CALL_TIMEOUT, read_json};
-use crate::active::{ActiveEndpoint, Pipeline, RESUMED_SETTING, Resumed, Target};
+use crate::active::{ActiveEndpoint, Pipeline, Target};
 use crate::endpoints::webhook::handshake::validate_manually;
+use crate::pause::{RESUMED_SETTING, Resumed};
 use crate::service::{Delivery, SKIP};
 use crate::{issues, partitions};
 

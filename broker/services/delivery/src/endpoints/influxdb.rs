@@ -40,7 +40,7 @@ pub(super) struct InfluxWriter {
 
 impl InfluxWriter {
     pub(super) fn new(context: &Context, setting: &Influxdb) -> Result<InfluxWriter, String> {
-        let mut client = HttpClient::new(context.cluster.address_rule(), HTTP_OPTIONS).cutting_responses();
+        let mut client = HttpClient::new(context.address_rule(), HTTP_OPTIONS).cutting_responses();
         if !setting.authority.is_empty() {
             client = client.trusting(&setting.authority);
         }

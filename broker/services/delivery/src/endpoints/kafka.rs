@@ -75,7 +75,7 @@ impl KafkaEndpoint {
                 .map(|broker| Address::parse(broker))
                 .collect::<Result<_, _>>()?,
             preferred: AtomicUsize::new(0),
-            connections: Connections::new(context.cluster, setting)?,
+            connections: Connections::new(context, setting)?,
             layout: Mutex::default(),
             accepted: Mutex::default(),
         })

@@ -74,7 +74,7 @@ impl PostgresTable {
             None => (String::new(), setting.table.as_str()),
         };
         Ok(PostgresTable {
-            connector: Connector::new(setting, context.cluster.address_rule())?,
+            connector: Connector::new(setting, context.address_rule())?,
             context,
             table: format!("{schema}{}", quote(table)),
             positions: format!("{schema}{POSITIONS_TABLE}"),

@@ -51,7 +51,9 @@ impl Caller<'_> {
         };
         let text = format!("the service of binding {binding} is unavailable: {reason}");
         core.stats(app, &spec.name).note_error(core.now_ms(), &text);
-        if core.outages.failed(place, reason, pause.saturating_add(begun.elapsed())) {
+        if !core.external.is_paused()
+            && core.outages.failed(place, reason, pause.saturating_add(begun.elapsed()))
+        {
             core.say(app, &spec.name, LogLevel::Warning, text);
         }
         result

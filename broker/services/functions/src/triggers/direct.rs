@@ -77,7 +77,9 @@ pub(crate) enum CallError {
 /// Invokes a function once, and delivers its outputs.
 pub(crate) async fn call(app: &Arc<App>, spec: &FunctionSpec, call: Call) -> Result<Produced, CallError> {
     let outcome = invoke(app, spec, call).await;
-    app.core.outages.invoked(&app.name, &spec.name, outcome.is_ok());
+    if !(matches!(outcome, Err(CallError::NotRun(_))) && app.core.external.is_paused()) {
+        app.core.outages.invoked(&app.name, &spec.name, outcome.is_ok());
+    }
     if let Err(error) = &outcome {
         let stats = app.core.stats(&app.name, &spec.name);
         let text = error.to_string();

@@ -78,14 +78,14 @@ async fn an_output_waits_during_an_outage_and_during_the_pause_after_a_restore()
     rig.world.send("pump", "1");
     let status = status_with(&rig, "lastError", "unavailable").await;
     assert!(!status.to_string().contains("secret"), "{status}");
-
-    rig.world.node(1).devices().put_setting(PAUSED_SETTING, "now".into(), 0).await.unwrap();
-    assert_eq!(status_with(&rig, "lastError", "cluster resume").await["poison"], 0);
-    assert_eq!(rig.world.checkpoint(0, "$fn-app-f"), Some(0));
     // Outages are timed by the node's monotonic clock, not by the hub's time.
     while rig.tiers[0].health_issues().is_empty() {
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
     assert_eq!(rig.tiers[0].health_issues()[0].subject, "app/f/out");
+
+    rig.world.node(1).devices().put_setting(PAUSED_SETTING, "now".into(), 0).await.unwrap();
+    assert_eq!(status_with(&rig, "lastError", "cluster resume").await["poison"], 0);
+    assert_eq!(rig.world.checkpoint(0, "$fn-app-f"), Some(0));
     closing.abort();
 }

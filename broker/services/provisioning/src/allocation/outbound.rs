@@ -10,7 +10,7 @@ use bytes::Bytes;
 use fleetline_dps::{DpsCode, DpsError};
 use fleetline_hub::cluster::Cluster;
 use fleetline_runtime::health::{Description, Finding, Outages};
-use fleetline_runtime::outbound::{HttpClient, HttpOptions, OutboundError, Scope, is_paused};
+use fleetline_runtime::outbound::{HttpClient, HttpOptions, OutboundError, Scope};
 use http::{Request, Response};
 use tokio::sync::Semaphore;
 
@@ -80,7 +80,7 @@ impl Outbound {
             response_bytes_max: RESPONSE_BYTES_MAX,
             idle_connections_per_host: IDLE_CONNECTIONS_MAX,
         };
-        HttpClient::new(self.cluster.address_rule(), options)
+        HttpClient::new(self.cluster.address_rule(), options).failing_while_paused()
     }
 
     /// Returns a response with a status below 500, other than 429. Any other outcome that may change is a transient error.
@@ -90,15 +90,6 @@ impl Outbound {
         destination: Destination<'_>,
         request: Request<Bytes>,
     ) -> Result<Response<Bytes>, DpsError> {
-        if is_paused(&*self.cluster) {
-            let text = format!(
-                "the hub was restored, and won't call {destination} until `fleetline cluster resume`"
-            );
-            return Err(DpsError {
-                retry_after: Some(RETRY_SECONDS),
-                ..DpsError::new(DpsCode::UNAVAILABLE, text)
-            });
-        }
         let Ok(_permit) = self.calls.try_acquire() else {
             return Err(DpsError::new(
                 DpsCode::THROTTLED,
@@ -109,6 +100,13 @@ impl Outbound {
         let (code, problem) = match client.send(request, Scope::Standard).await {
             Ok(response) if !matches!(response.status().as_u16(), 429 | 500..) => return Ok(response),
             Ok(response) => (DpsCode::UNAVAILABLE, format!("has answered {}", response.status())),
+            Err(OutboundError::Paused) => {
+                let text = format!(
+                    "the hub was restored, and won't call {destination} until `fleetline cluster resume`"
+                );
+                let error = DpsError::new(DpsCode::UNAVAILABLE, text);
+                return Err(DpsError { retry_after: Some(RETRY_SECONDS), ..error });
+            }
             Err(error @ OutboundError::Failed(_)) => {
                 (DpsCode::UNAVAILABLE, format!("can't be reached: {error}"))
             }

@@ -300,6 +300,7 @@ async fn a_restored_hub_calls_neither_webhooks_nor_linked_hubs() {
         let error = world.register(&world.device("pump", KEY)).await.unwrap_err();
         assert!(error.is_transient() && error.message.contains("fleetline cluster resume"), "{error}");
     }
+    assert!(world.first.health_issues().is_empty() && world.second.health_issues().is_empty());
     assert!(listener.accept().is_err());
     world.ok("PUT /enrollments/pump", &with(with_keys(KEY), &json!({ "iotHubs": [HERE] }))).await;
     assert_eq!(world.register(&world.device("pump", KEY)).await.unwrap().status, Status::Assigned);

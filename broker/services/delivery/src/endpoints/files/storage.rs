@@ -49,7 +49,7 @@ impl Storage {
                 root.ok_or("an endpoint with a folder needs the node option files_folder on every node")?;
             return Ok(Storage::Directory { root, folder: setting.folder.trim_end_matches('/').to_owned() });
         }
-        let mut client = HttpClient::new(context.cluster.address_rule(), HTTP_OPTIONS);
+        let mut client = HttpClient::new(context.address_rule(), HTTP_OPTIONS);
         if !setting.authority.is_empty() {
             client = client.trusting(&setting.authority);
         }

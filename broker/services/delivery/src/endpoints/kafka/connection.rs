@@ -18,7 +18,7 @@ use fleetline_kafka::{
     Response, SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
     decode_response, encode_request, split_frame,
 };
-use fleetline_outbound::tls_config;
+use fleetline_outbound::{AddressRule, tls_config};
 use fleetline_routes::setting::{Kafka, SaslMechanism};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -27,7 +27,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::scram::{Hash, Scram};
-use crate::destination::Failure;
+use crate::destination::{Context, Failure};
 
 /// The time limit for connecting and logging in, and for each request.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -65,20 +65,22 @@ impl fmt::Display for Address {
 /// Opens connections, and keeps the idle connections. There are at most as many for a broker as there were concurrent requests.
 pub(super) struct Connections {
     cluster: Arc<dyn Cluster>,
+    rule: Arc<AddressRule>,
     tls: Option<TlsConnector>,
     login: Option<(SaslMechanism, PlainCredentials)>,
     idle: Mutex<HashMap<Address, Vec<Connection>>>,
 }
 
 impl Connections {
-    pub(super) fn new(cluster: Arc<dyn Cluster>, setting: &Kafka) -> Result<Connections, String> {
+    pub(super) fn new(context: Context, setting: &Kafka) -> Result<Connections, String> {
         let authority = Some(setting.authority.as_str()).filter(|authority| !authority.is_empty());
         let config =
             setting.tls.then(|| tls_config(authority)).transpose().map_err(|error| error.to_string())?;
         let credentials =
             PlainCredentials { user: setting.username.clone(), password: setting.password.clone() };
         Ok(Connections {
-            cluster,
+            rule: context.address_rule(),
+            cluster: context.cluster,
             tls: config.map(|config| TlsConnector::from(Arc::new(config))),
             login: (!setting.username.is_empty()).then_some((setting.mechanism, credentials)),
             idle: Mutex::default(),
@@ -123,8 +125,8 @@ impl Connections {
     }
 
     async fn open(&self, broker: &Address) -> Result<Connection, String> {
-        let rule = self.cluster.address_rule();
-        let socket = rule
+        let socket = self
+            .rule
             .connect(&broker.host, broker.port)
             .await
             .map_err(|error| format!("cannot connect: {error}"))?;

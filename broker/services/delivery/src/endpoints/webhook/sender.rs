@@ -34,7 +34,7 @@ pub(super) struct Sender {
 
 impl Sender {
     pub(super) fn new(context: &Context, setting: &Webhook) -> Result<Sender, String> {
-        let mut client = HttpClient::new(context.cluster.address_rule(), OPTIONS).cutting_responses();
+        let mut client = HttpClient::new(context.address_rule(), OPTIONS).cutting_responses();
         if !setting.authority.is_empty() {
             client = client.trusting(&setting.authority);
         }
