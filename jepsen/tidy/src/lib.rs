@@ -8,6 +8,7 @@
 //! - [`manifest`]: arrows between crates point downward; licence and lints are the workspace's.
 //! - [`targets`]: every test is compiled into a test executable.
 //! - [`imports`]: no import cycle in a crate has more than three modules.
+//! - [`impl_spread`]: the methods of a type are in few files.
 //! - [`links`]: relative links in documents lead somewhere.
 //! - [`written`]: tables of the manual are those of the source; `main.rs` writes them.
 //! - [`code_map`]: every crate is in the code map.
@@ -21,6 +22,7 @@
 pub mod citations;
 pub mod code_map;
 pub mod error_codes;
+pub mod impl_spread;
 pub mod imports;
 mod items;
 pub mod links;

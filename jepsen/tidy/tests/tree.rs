@@ -1,8 +1,8 @@
 //! The whole tree is tidy.
 
 use fleetline_tidy::{
-    Problem, citations, code_map, error_codes, imports, links, manifest, secrets, source, targets, terms,
-    tree, written,
+    Problem, citations, code_map, error_codes, impl_spread, imports, links, manifest, secrets, source,
+    targets, terms, tree, written,
 };
 
 /// Reads all files that end with `suffix`; fewer than `least` means that the walk missed the tree.
@@ -61,6 +61,11 @@ fn import_cycles() {
         too_large.extend(cycles.map(|cycle| format!("{folder}: {}", cycle.join(", "))));
     }
     assert!(too_large.is_empty(), "these modules import each other:\n{}", too_large.join("\n"));
+}
+
+#[test]
+fn methods_of_a_type_are_in_few_files() {
+    assert_tidy(impl_spread::check(&read(".rs", 100)));
 }
 
 /// Links in documents, what they name, and tables that come from the source.
