@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use fleetline_azure::escaped;
 use fleetline_worker::Binding;
 use fleetline_workers::WorkerKind;
 use http::{HeaderMap, Method, Response};
@@ -18,7 +19,6 @@ use serde_json::{Value as Json, json};
 use tokio::sync::OnceCell;
 
 use self::listener::Listener;
-use crate::external::escaped;
 
 /// The name of the key for the management API, as in Azure.
 pub(crate) const KEY_NAME: &str = "durabletask_extension";

@@ -13,7 +13,7 @@ use fleetline_runtime::outbound;
 use fleetline_saved::lines::next_piece;
 
 use super::Transfer;
-use super::container::Blob;
+use super::container::{Blob, BlobError};
 use super::export::{self, Place};
 use super::import::{apply_once, parse_piece};
 use super::job::{Job, Location, Phase, Progress, Status};
@@ -38,6 +38,12 @@ enum Halt {
 impl From<String> for Halt {
     fn from(reason: String) -> Halt {
         Halt::Failed(reason)
+    }
+}
+
+impl From<BlobError> for Halt {
+    fn from(error: BlobError) -> Halt {
+        Halt::Failed(error.to_string())
     }
 }
 
@@ -247,7 +253,7 @@ fn check(piece: Piece, progress: &mut Progress) -> Vec<Problem> {
 
 /// The piece that starts at the progress's offset. It depends only on that offset, so a new leader gets the same lines. `buffer`
 /// keeps the bytes that were read beyond the piece.
-async fn read_piece(file: &Blob<'_>, progress: &Progress, buffer: &mut BytesMut) -> Result<Bytes, String> {
+async fn read_piece(file: &Blob<'_>, progress: &Progress, buffer: &mut BytesMut) -> Result<Bytes, Halt> {
     let left = progress.size - progress.offset;
     let (buffered, wanted) = (buffer.len() as u64, left.min(IMPORT_PIECE_BYTES_MAX as u64));
     if buffered < wanted {
@@ -256,7 +262,10 @@ async fn read_piece(file: &Blob<'_>, progress: &Progress, buffer: &mut BytesMut)
         );
     }
     match next_piece(buffer, IMPORT_PIECE_LINES_MAX, wanted == left) {
-        0 => Err(format!("line {} is longer than {IMPORT_PIECE_BYTES_MAX} bytes", progress.lines + 1)),
+        0 => Err(Halt::Failed(format!(
+            "line {} is longer than {IMPORT_PIECE_BYTES_MAX} bytes",
+            progress.lines + 1
+        ))),
         length => Ok(buffer.split_to(length).freeze()),
     }
 }

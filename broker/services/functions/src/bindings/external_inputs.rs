@@ -4,6 +4,7 @@
 //! instead of failing and making its records poison.
 
 use bytes::Bytes;
+use fleetline_azure::BlobPath;
 use fleetline_worker::{Binding, Value};
 use serde_json::{Value as Json, json};
 
@@ -12,7 +13,6 @@ use crate::bindings::dotnet;
 use crate::config::expression::Scope;
 use crate::config::external_binding::ExternalBinding;
 use crate::external::ExternalError::{self, Rejected};
-use crate::external::blobs::BlobPath;
 use crate::external::connection::Service;
 use crate::external::cosmos::Documents;
 use crate::external::tables::{Table, literal};
@@ -70,13 +70,13 @@ async fn blob(
     let path = input.blob_path(scope).map_err(Rejected)?;
     let is_list = path.name.is_empty() || binding.text_is("cardinality", "many");
     if is_list && caller.is_dotnet && binding.supports_deferred() {
-        external.list_blobs(connection, &path, "", 1).await?;
+        external.blobs(connection).list(&path, "", 1).await?;
     } else if path.name.is_empty() {
         return Err(Rejected("the path names no blob".to_owned()));
     } else if caller.defers(binding) {
-        external.blob_properties(connection, &path).await?;
+        external.blobs(connection).properties(&path).await?;
     } else {
-        let found = external.blob(connection, &path).await?;
+        let found = external.blobs(connection).get(&path).await?;
         return Ok(found.map_or(Value::Null, |blob| content_value(binding, blob.content)));
     }
     Ok(blob_reference(input, &path, metadata))

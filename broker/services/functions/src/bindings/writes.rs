@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use fleetline_azure::BlobPath;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
 use crate::bindings::caller::Caller;
 use crate::config::external_binding::ExternalBinding;
-use crate::external::blobs::BlobPath;
 use crate::external::cosmos::{Container, Documents};
 use crate::external::event_grid::GridEvent;
 use crate::external::queues::Queue;
@@ -51,7 +51,7 @@ impl Write {
         let external = &caller.core.external;
         let connection = &self.output.connection;
         match &self.action {
-            Action::Blob { path, content } => external.put_blob(connection, path, content.clone()).await,
+            Action::Blob { path, content } => external.blobs(connection).put(path, content.clone()).await,
             Action::Message { queue, body } => {
                 let text = caller.queue_encoding.encode(body).map_err(ExternalError::Rejected)?;
                 Queue { external, connection, name: queue }.send(&text).await

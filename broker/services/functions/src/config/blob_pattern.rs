@@ -2,7 +2,7 @@
 //!
 //! As in Azure, a name is matched from its end, so the first parameter gets the longest value, including slashes.
 
-use crate::external::blobs::BlobPath;
+use fleetline_azure::BlobPath;
 
 #[derive(Clone, Debug)]
 pub(crate) struct BlobPattern {
@@ -15,7 +15,7 @@ pub(crate) struct BlobPattern {
 impl BlobPattern {
     pub(crate) fn parse(path: &str) -> Result<BlobPattern, String> {
         let (container, mut rest) = path.split_once('/').unwrap_or((path, ""));
-        let mut prefix = BlobPath::new(container, "")?;
+        let mut prefix = BlobPath::new(container, "").map_err(|error| error.to_string())?;
         let mut parameters: Vec<(String, String)> = Vec::new();
         while let Some(first) = rest.chars().next() {
             let is_doubled = rest.starts_with("{{") || rest.starts_with("}}");

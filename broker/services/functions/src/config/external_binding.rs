@@ -3,11 +3,11 @@
 //! Invariant: the value of a binding expression can't change the structure of a path, a filter or a query. It is escaped
 //! or passed as a parameter, or else it fails the invocation.
 
+use fleetline_azure::BlobPath;
 use fleetline_worker::Binding;
 use serde_json::Value as Json;
 
 use crate::config::expression::{ExpressionError, Scope};
-use crate::external::blobs::BlobPath;
 use crate::external::connection::{Connection, Service, Settings};
 use crate::external::cosmos::{Container, IfMissing, resource_id};
 use crate::external::queues::queue_name;
@@ -102,7 +102,9 @@ impl ExternalBinding {
                 if path.split('/').next().is_some_and(|container| container.contains('{')) {
                     return Ok(());
                 }
-                if BlobPath::parse(&self.connection, path)?.name.is_empty() && self.binding.is_output() {
+                let blob = BlobPath::parse(self.connection.storage_account(), path)
+                    .map_err(|error| error.to_string())?;
+                if blob.name.is_empty() && self.binding.is_output() {
                     return Err(format!("the path {path:?} names no blob"));
                 }
                 Ok(())
@@ -143,11 +145,12 @@ impl ExternalBinding {
 
     pub(crate) fn blob_path(&self, scope: &Scope) -> Result<BlobPath, String> {
         let path = &with_time_format(required(&self.binding, BLOB_PATH)?);
-        match path.split_once('/').filter(|(container, _)| !container.ends_with(':')) {
+        let blob = match path.split_once('/').filter(|(container, _)| !container.ends_with(':')) {
             Some((container, name)) => BlobPath::new(&expand(scope, container)?, &expand(scope, name)?),
             // The whole path is a URL, or an expression such as `{data.url}`.
-            None => BlobPath::parse(&self.connection, &expand(scope, path)?),
-        }
+            None => BlobPath::parse(self.connection.storage_account(), &expand(scope, path)?),
+        };
+        blob.map_err(|error| error.to_string())
     }
 
     pub(crate) fn queue(&self, scope: &Scope) -> Result<String, String> {

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use fleetline_azure::{Account, Credential};
 use fleetline_runtime::outbound::Url;
-use ring::hmac;
 
 /// The account of `UseDevelopmentStorage=true`, and its published key.
 const EMULATOR_ACCOUNT: &str = "devstoreaccount1";
@@ -22,20 +22,6 @@ pub(crate) enum Service {
     Table,
     Cosmos,
     EventGrid,
-}
-
-#[derive(Clone, PartialEq, Eq)]
-pub(super) enum Credential {
-    /// An account key, which signs requests.
-    Key(Vec<u8>),
-    /// A shared access signature or a topic's key, which is sent unchanged.
-    Token(String),
-}
-
-impl std::fmt::Debug for Credential {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("(secret)")
-    }
 }
 
 /// The address of a service, with its credential.
@@ -84,9 +70,19 @@ impl Connection {
         Ok(Connection { service: Service::EventGrid, setting, endpoint, account: String::new(), credential })
     }
 
+    /// The connection as a storage account.
+    pub(crate) fn storage_account(&self) -> Account<'_> {
+        Account {
+            endpoint: &self.endpoint,
+            name: &self.account,
+            credential: &self.credential,
+            is_table_service: self.service == Service::Table,
+        }
+    }
+
     /// The endpoint without a trailing slash.
     pub(super) fn base(&self) -> &str {
-        self.endpoint.as_str().trim_end_matches('/')
+        self.storage_account().base()
     }
 }
 
@@ -105,11 +101,6 @@ pub(crate) fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     let mut fields = text.split(';').filter_map(|part| part.split_once('='));
     let (_, value) = fields.find(|(key, _)| key.trim().eq_ignore_ascii_case(name))?;
     Some(value.trim()).filter(|value| !value.is_empty())
-}
-
-/// HMAC-SHA256 in Base64.
-pub(super) fn sign(key: &[u8], text: &str) -> String {
-    BASE64.encode(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes()))
 }
 
 fn required<'a>(settings: &'a Settings, name: &str) -> Result<&'a str, String> {

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use fleetline_azure::{Credential, Reply, Transport, escaped, sign};
 use http::request::Builder;
 use http::{Method, Request, StatusCode};
 use parking_lot::Mutex;
@@ -15,8 +16,8 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value as Json, json};
 
-use super::connection::{Connection, Credential, sign};
-use super::{External, ExternalError, Reply, escaped, is_key};
+use super::connection::Connection;
+use super::{External, ExternalError, count_page, is_key};
 
 const VERSION: &str = "2018-12-31";
 const PARTITION_KEY: &str = "x-ms-documentdb-partitionkey";
@@ -136,7 +137,7 @@ impl Documents<'_> {
             }
             let reply =
                 self.external.send(head, body.clone()).await?.found()?.ok_or_else(|| self.missing())?;
-            reply.count_into(&mut bytes)?;
+            count_page(&reply, &mut bytes)?;
             documents.extend(reply.json::<Page>()?.documents);
             let Some(token) = reply.header("x-ms-continuation") else { return Ok(documents) };
             continuation = Some(("x-ms-continuation", token.to_owned()));

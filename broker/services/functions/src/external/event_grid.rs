@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use fleetline_azure::{Credential, Transport};
 use http::Request;
 use serde_json::value::{RawValue, to_raw_value};
 
-use super::connection::{Connection, Credential};
+use super::connection::Connection;
 use super::{External, ExternalError};
 
 /// The attributes of Event Grid's schema that aren't all lower case.

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use fleetline_azure::{StorageRequest, check_name, escaped};
 use http::Method;
 use serde::{Deserialize, Deserializer};
 
 use super::connection::Connection;
-use super::storage_request::StorageRequest;
-use super::{External, ExternalError, check_name, escaped, iso_date};
+use super::{External, ExternalError, iso_date};
 
 /// How a message's body is stored as text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +68,7 @@ struct Received {
 /// Checks a queue's name. As in Azure Functions, the name is converted to lower case.
 pub(crate) fn queue_name(name: &str) -> Result<String, String> {
     let name = name.to_ascii_lowercase();
-    check_name("queue", &name)?;
+    check_name("queue", &name).map_err(|error| error.to_string())?;
     Ok(name)
 }
 
@@ -94,12 +94,13 @@ impl Queue<'_> {
     async fn post(self, text: &str, ttl: &str) -> Result<(), ExternalError> {
         let path = format!("{}/messages", self.name);
         let text = quick_xml::escape::escape(text).replace('\r', "&#13;");
-        let request =
-            StorageRequest::new(self.connection, Method::POST, &path).query("messagettl", ttl).body(
+        let request = StorageRequest::new(self.connection.storage_account(), Method::POST, &path)
+            .query("messagettl", ttl)
+            .body(
                 "application/xml",
                 format!("<QueueMessage><MessageText>{text}</MessageText></QueueMessage>"),
             );
-        let create = || StorageRequest::new(self.connection, Method::PUT, self.name);
+        let create = || StorageRequest::new(self.connection.storage_account(), Method::PUT, self.name);
         request.send_creating(self.external, create).await?.success().map(drop)
     }
 
@@ -110,7 +111,7 @@ impl Queue<'_> {
         hidden: Duration,
     ) -> Result<Vec<QueueMessage>, ExternalError> {
         let path = format!("{}/messages", self.name);
-        let request = StorageRequest::new(self.connection, Method::GET, &path)
+        let request = StorageRequest::new(self.connection.storage_account(), Method::GET, &path)
             .query("numofmessages", count)
             .query("visibilitytimeout", hidden.as_secs());
         let Some(reply) = request.send(self.external).await?.found()? else { return Ok(Vec::new()) };
@@ -125,7 +126,7 @@ impl Queue<'_> {
         hidden: Duration,
     ) -> Result<String, ExternalError> {
         let path = format!("{}/messages/{}", self.name, escaped(id));
-        let request = StorageRequest::new(self.connection, Method::PUT, &path)
+        let request = StorageRequest::new(self.connection.storage_account(), Method::PUT, &path)
             .query("popreceipt", receipt)
             .query("visibilitytimeout", hidden.as_secs());
         let reply = request.send(self.external).await?.found()?;
@@ -136,8 +137,8 @@ impl Queue<'_> {
     /// Deletes a received message.
     pub(crate) async fn delete(self, id: &str, receipt: &str) -> Result<(), ExternalError> {
         let path = format!("{}/messages/{}", self.name, escaped(id));
-        let request =
-            StorageRequest::new(self.connection, Method::DELETE, &path).query("popreceipt", receipt);
+        let request = StorageRequest::new(self.connection.storage_account(), Method::DELETE, &path)
+            .query("popreceipt", receipt);
         request.send(self.external).await?.found().map(drop)
     }
 }

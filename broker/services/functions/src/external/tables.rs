@@ -4,14 +4,14 @@
 //! succeeds, so that an invocation can be repeated.
 
 use bytes::Bytes;
+use fleetline_azure::{StorageRequest, escaped};
 use fleetline_types::utc::parse_time;
 use http::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Map, Value as Json, json};
 
 use super::connection::Connection;
-use super::storage_request::StorageRequest;
-use super::{External, ExternalError, escaped, is_key};
+use super::{External, ExternalError, count_page, is_key};
 
 /// The suffix of the property that holds another property's type.
 const TYPE_SUFFIX: &str = "@odata.type";
@@ -139,7 +139,7 @@ pub(crate) struct Table<'a> {
 
 impl Table<'_> {
     fn request<'a>(&'a self, method: Method, path: &'a str) -> StorageRequest<'a> {
-        StorageRequest::new(self.connection, method, path)
+        StorageRequest::new(self.connection.storage_account(), method, path)
             .header("accept", "application/json;odata=minimalmetadata")
             .header("dataserviceversion", "3.0")
     }
@@ -177,7 +177,7 @@ impl Table<'_> {
                 .query("NextPartitionKey", &next[0])
                 .query("NextRowKey", &next[1]);
             let Some(reply) = request.send(self.external).await?.found()? else { break };
-            reply.count_into(&mut bytes)?;
+            count_page(&reply, &mut bytes)?;
             rows.extend(reply.json::<Page>()?.value.into_iter().map(plain));
             next = ["x-ms-continuation-nextpartitionkey", "x-ms-continuation-nextrowkey"]
                 .map(|name| reply.header(name).unwrap_or_default().to_owned());

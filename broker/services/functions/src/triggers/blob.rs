@@ -12,6 +12,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Instant;
 
+use fleetline_azure::{BlobPath, ListedBlob};
 use fleetline_worker::{LogLevel, Value};
 use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
@@ -23,7 +24,7 @@ use crate::bindings::external_inputs::{blob_reference, content_value};
 use crate::config::spec::{BlobTrigger, FunctionSpec, Trigger};
 use crate::external::ExternalError::{self, Rejected};
 use crate::external::REQUESTS_AT_ONCE;
-use crate::external::blobs::{BlobPath, ListedBlob};
+use crate::external::iso_date;
 use crate::external::queues::{Encoding, Queue, QueueMessage};
 use crate::ids::{guid_of, number_of};
 use crate::triggers::caller;
@@ -99,7 +100,7 @@ impl Scanner<'_> {
         let mut marker = String::new();
         loop {
             let (mut blobs, next) =
-                external.list_blobs(&source.connection, &pattern.prefix, &marker, PAGE_BLOBS).await?;
+                external.blobs(&source.connection).list(&pattern.prefix, &marker, PAGE_BLOBS).await?;
             blobs.retain(|blob| pattern.matches(&blob.name).is_some());
             blobs.retain(|blob| {
                 let version = number_of(format!("{}/{}", blob.etag(), blob.name).as_bytes());
@@ -125,8 +126,8 @@ impl Scanner<'_> {
         let BlobTrigger { pattern, receipts, queues, .. } = self.trigger;
         let container = &pattern.prefix.container;
         let name = format!("blobreceipts/{}/{}", self.function_id, guid_of(&[container, &blob.name]));
-        let receipt = BlobPath::new(RECEIPTS_CONTAINER, &name).map_err(Rejected)?;
-        if external.blob(receipts, &receipt).await?.is_some_and(|found| found.content == blob.etag()) {
+        let receipt = BlobPath::new(RECEIPTS_CONTAINER, &name)?;
+        if external.blobs(receipts).get(&receipt).await?.is_some_and(|found| found.content == blob.etag()) {
             return Ok(());
         }
         let notice = Notice {
@@ -137,7 +138,7 @@ impl Scanner<'_> {
         };
         let text = Encoding::Base64.encode(json!(notice).to_string().as_bytes()).map_err(Rejected)?;
         Queue { external, connection: queues, name: &self.queue }.send_permanent(&text).await?;
-        external.put_blob(receipts, &receipt, notice.e_tag.into()).await
+        external.blobs(receipts).put(&receipt, notice.e_tag.into()).await
     }
 }
 
@@ -151,7 +152,7 @@ pub(super) async fn blob_call(
     let BlobTrigger { source, pattern, .. } = trigger;
     let text = Encoding::Base64.decode(&message.message_text).map_err(Rejected)?;
     let notice: Notice = serde_json::from_slice(&text).map_err(|error| Rejected(error.to_string()))?;
-    let path = BlobPath::new(&notice.container_name, &notice.blob_name).map_err(Rejected)?;
+    let path = BlobPath::new(&notice.container_name, &notice.blob_name)?;
     let skip = |reason: &str| {
         let text = format!("blob {:?} is skipped, because {reason}", path.name);
         caller.core.say(caller.app, &caller.spec.name, LogLevel::Information, text);
@@ -164,25 +165,26 @@ pub(super) async fn blob_call(
     let is_deferred = caller.defers(&source.binding);
     let begun = Instant::now();
     let read = if is_deferred {
-        caller.core.external.blob_properties(&source.connection, &path).await
+        caller.core.external.blobs(&source.connection).properties(&path).await
     } else {
-        caller.core.external.blob(&source.connection, &path).await
+        caller.core.external.blobs(&source.connection).get(&path).await
     };
     let read = caller.observed(&source.binding.name, begun, caller.core.options.backoff.1, read)?;
-    let Some(blob) = read.filter(|blob| blob.etag == notice.e_tag) else {
+    let Some(blob) = read.filter(|blob| blob.etag() == notice.e_tag) else {
         skip("this version was replaced or deleted");
         return Ok(None);
     };
+    let length = blob.length.unwrap_or(blob.content.len() as u64);
     let mut fields = json!({
         "BlobTrigger": format!("{}/{}", path.container, path.name),
-        "Uri": path.url(&source.connection),
+        "Uri": path.url(source.connection.storage_account()),
         "Metadata": blob.metadata,
         "Properties": {
-            "Length": blob.length,
-            "ContentLength": blob.length,
+            "Length": length,
+            "ContentLength": length,
             "ContentType": blob.content_type,
-            "ETag": format!("\"{}\"", blob.etag),
-            "LastModified": blob.last_modified,
+            "ETag": format!("\"{}\"", blob.etag()),
+            "LastModified": iso_date(&blob.last_modified),
         },
     });
     for (name, value) in parameters {
