@@ -8,6 +8,7 @@
 //! 1. A file gets its final name only when all of it is on disk. Small files are the exception.
 //! 2. An incomplete file is named `name#NUMBER`, as in `object_store`, so listings hide it. Only a directory of backups lists
 //!    such files (`backup_directory`).
+//! 3. A rename that may overwrite is atomic, and on disk when it returns.
 
 use std::fmt;
 use std::io::{self, ErrorKind, IoSlice};
@@ -22,13 +23,16 @@ use futures::{StreamExt, TryStreamExt};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{
-    CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
-    ObjectStoreExt, PutMode, PutMultipartOptions, PutOptions, PutPayload, PutResult, RenameOptions, Result,
-    UploadPart,
+    CopyMode, CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta,
+    ObjectStore, ObjectStoreExt, PutMode, PutMultipartOptions, PutOptions, PutPayload, PutResult,
+    RenameOptions, Result, UploadPart,
 };
 use tokio::runtime::Handle;
 
 use super::backup_directory;
+
+/// The chunks of 8 KiB that a copy writes at a time.
+const COPY_CHUNKS: usize = 128;
 
 /// An object store in a local directory.
 #[derive(Clone, Debug)]
@@ -226,11 +230,26 @@ impl ObjectStore for DirectoryStore {
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.files.copy_opts(from, to, options).await
+        if options.mode == CopyMode::Create {
+            return self.files.copy_opts(from, to, options).await;
+        }
+        // `object_store` would make a hard link, which some network file systems don't have.
+        let mut parts = self.files.get(from).await?.into_stream().try_chunks(COPY_CHUNKS);
+        let mut upload = self.begin(to).await?;
+        while let Some(chunks) = parts.try_next().await.map_err(|error| error.1)? {
+            upload.put_part(PutPayload::from_iter(chunks)).await?;
+        }
+        upload.complete().await.map(drop)
     }
 
     async fn rename_opts(&self, from: &Path, to: &Path, options: RenameOptions) -> Result<()> {
-        self.files.rename_opts(from, to, options).await
+        let source = self.files.path_to_filesystem(from)?;
+        let target = self.files.path_to_filesystem(to)?;
+        let folder = folder_of(&target).to_owned();
+        let mode = if self.backups.is_some() { 0o700 } else { 0o777 };
+        blocking(move || backup_directory::create_synced(&folder, mode)).await?;
+        self.files.rename_opts(from, to, options).await?;
+        blocking(move || sync_folder(folder_of(&target)).and_then(|()| sync_folder(folder_of(&source)))).await
     }
 }
 
@@ -267,6 +286,23 @@ mod tests {
         assert_eq!((read.len(), read[5 << 20], read[(15 << 20) - 1]), (15 << 20, 1, 2));
         other.abort().await.unwrap();
         assert_eq!(std::fs::read_dir(folder.path().join("uploads/device")).unwrap().count(), 1);
+    }
+
+    /// Uploads stop a stalled writer by deleting the source of its rename.
+    #[tokio::test]
+    async fn copies_and_renames() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = DirectoryStore::open(folder.path(), 0).unwrap();
+        let [first, copy, target] = ["a/first", "a/copy", "b/c/target"].map(Path::from);
+        let content: Vec<u8> = (0..=250).cycle().take(3 << 19).collect();
+        store.put(&first, content.clone().into()).await.unwrap();
+        store.copy(&first, &copy).await.unwrap();
+        store.rename(&first, &target).await.unwrap();
+        store.rename(&copy, &target).await.unwrap();
+        assert!(matches!(store.rename(&first, &target).await, Err(Error::NotFound { .. })));
+        assert!(matches!(store.copy(&first, &target).await, Err(Error::NotFound { .. })));
+        assert_eq!(names(&store).await, [target.as_ref()]);
+        assert!(store.get(&target).await.unwrap().bytes().await.unwrap() == content);
     }
 
     /// Small and large files round-trip, also in directories that don't exist yet.
