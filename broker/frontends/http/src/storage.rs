@@ -6,6 +6,7 @@
 //! blocks/{device}/{name}/{block}     an uncommitted block of a file
 //! finished/{hash of device and name} the upload is finished, for URLs that were signed below feature level 4
 //! properties/{the same hash}         its content type and metadata, if it has any
+//! pending/{2 digits}/{hash}.{…}      a write or a delete in progress (`fenced_store`)
 //! store-id                           tells the stores of a cluster's nodes apart
 //! ```
 //!
@@ -16,7 +17,9 @@
 //! 2. One request holds [`ObjectLimits::part_bytes`] of a file in memory, and only
 //!    [`ObjectLimits::writers_max`] requests do so at a time. One device cannot use all of them.
 //! 3. Bytes are counted before they are written: per file, per device, in total, and against free disk space.
-//! 4. The URL of an upload can't write once its device has reported the result (`open_uploads`).
+//! 4. The URL of an upload can't write once its device has reported the result, or a later upload has written the file
+//!    (`open_uploads`).
+//! 5. From feature level 4 on, no stalled write or delete undoes a later upload of the file (`write`, `fenced_store`).
 //!
 //! Not here: starting an upload (`crate::device`), and checksums of files.
 
@@ -26,9 +29,11 @@ mod directory;
 mod disk_space;
 mod documents;
 mod errors;
+mod fenced_store;
 mod locks;
 pub(super) mod open_uploads;
 mod peers;
+mod permit;
 mod properties;
 mod quotas;
 mod service;
@@ -52,6 +57,7 @@ pub use disk_space::BytesLeft;
 use disk_space::Room;
 pub use documents::DOCUMENTS;
 pub(crate) use errors::StorageError;
+use fenced_store::{FencedStore, Object, if_present};
 use locks::Locks;
 use quotas::Accounts;
 pub use service::UploadService;
@@ -117,11 +123,13 @@ impl Default for ObjectLimits {
 #[derive(Debug)]
 pub struct ObjectFront {
     store: Arc<dyn ObjectStore>,
+    /// The same store, for reading and changing files and their properties, and for writing blocks.
+    fenced: FencedStore,
     limits: ObjectLimits,
     writers: Semaphore,
     accounts: Accounts,
     room: Option<Room>,
-    /// Keeps an object from being replaced while it expires. The names are paths in the store.
+    /// Lets this node's writes and deletes of an object take turns. The names are paths in the store.
     replacing: Locks,
     /// Set by [`UploadService`] if other nodes may have other stores.
     directory: OnceLock<Weak<Directory>>,
@@ -169,6 +177,7 @@ impl ObjectFront {
             metrics::gauge!("fleetline_upload_bytes_max").set(limits.bytes_max as f64);
         }
         Arc::new(ObjectFront {
+            fenced: FencedStore::new(store.clone()),
             store,
             limits,
             writers,
@@ -209,22 +218,18 @@ impl ObjectFront {
 
     /// A file in this node's store; `None` when there is none.
     async fn find(&self, blob: &str) -> object_store::Result<Option<Found>> {
-        match self.store.head(&file(blob)).await {
-            Ok(meta) => Ok(Some(Found::from(&meta))),
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(error),
-        }
+        Ok(self.fenced.head(&Object::file(blob)).await?.as_ref().map(Found::from))
     }
 
-    /// Removes a file, and returns whether it existed.
-    async fn delete(&self, blob: &str) -> object_store::Result<bool> {
-        let Some(found) = self.find(blob).await? else { return Ok(false) };
-        match self.store.delete(&file(blob)).await {
-            Ok(()) => self.accounts.removed(blob, found.size),
-            Err(object_store::Error::NotFound { .. }) => return Ok(false),
-            Err(error) => return Err(error),
+    /// Removes a file and its properties, if it exists and meets a condition. Returns whether it did.
+    async fn delete_if(&self, blob: &str, condition: impl Fn(&Found) -> bool) -> object_store::Result<bool> {
+        let _lock = self.replacing.lock(file(blob).to_string()).await;
+        if self.find(blob).await?.is_none() {
+            return Ok(false);
         }
-        self.delete_if_present(&hashed(PROPERTIES, blob)).await?;
+        let objects = [Object::file(blob), Object::properties(blob)];
+        let Some(found) = self.fenced.delete_if(&objects, condition).await? else { return Ok(false) };
+        self.accounts.removed(blob, found.size);
         Ok(true)
     }
 
@@ -245,14 +250,7 @@ impl ObjectFront {
 
     /// Lets those of a file's URLs write that have no upload ID.
     pub(super) async fn open(&self, blob: &str) -> object_store::Result<()> {
-        self.delete_if_present(&hashed(FINISHED, blob)).await
-    }
-
-    async fn delete_if_present(&self, location: &Path) -> object_store::Result<()> {
-        match self.store.delete(location).await {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(error),
-        }
+        if_present(self.store.delete(&hashed(FINISHED, blob)).await).map(drop)
     }
 
     /// Whether the upload of a file is over.
@@ -274,6 +272,11 @@ impl ObjectFront {
         if let Some(kept) = self.limits.files_kept {
             self.remove(&Path::from(CONTAINER), Some(before(kept))).await;
             self.remove(&Path::from(PROPERTIES), Some(before(kept.saturating_add(PROPERTIES_GRACE)))).await;
+        }
+        self.fenced.end_failed_deletes(self.limits.blocks_kept).await;
+        let spares_before_ms = self.limits.files_kept.map_or(0, before);
+        if let Err(error) = self.fenced.expire(before(self.limits.blocks_kept), spares_before_ms).await {
+            tracing::warn!(%error, "the data of unfinished writes can't be removed");
         }
         self.accounts.forget_idle();
         if self.limits.bytes_max < u64::MAX
@@ -316,29 +319,27 @@ impl ObjectFront {
 
     /// Removes a listed object if it is old. A listing is read in pages, so the object may have been replaced since.
     async fn expire(&self, listed: &ObjectMeta, before_ms: u64) -> object_store::Result<()> {
-        if Found::from(listed).modified_ms >= before_ms {
+        let is_old = move |found: &Found| found.modified_ms < before_ms;
+        let location = &listed.location;
+        if !is_old(&Found::from(listed)) {
             return Ok(());
         }
-        let blob = blob_at(&listed.location);
-        // This comes before the time is read again, so that an upload that ends in between has left a new time.
-        if let Some(blob) = &blob
-            && self.may_be_written(blob).await
-        {
-            return Ok(());
-        }
-        let _lock = self.replacing.lock(listed.location.to_string()).await;
-        let current = self.store.head(&listed.location).await?;
-        if Found::from(&current).modified_ms < before_ms {
-            self.store.delete(&listed.location).await?;
-            if let Some(blob) = &blob {
-                self.delete_if_present(&hashed(PROPERTIES, blob)).await?;
+        if let Some(blob) = blob_at(location) {
+            if !self.may_be_written(&blob).await {
+                self.delete_if(&blob, is_old).await?;
+            }
+        } else if location.prefix_matches(&Path::from(PROPERTIES)) {
+            self.fenced.delete_if(&[Object::properties_at(location.clone())], is_old).await?;
+        } else {
+            let _lock = self.replacing.lock(location.to_string()).await;
+            if is_old(&Found::from(&self.store.head(location).await?)) {
+                self.store.delete(location).await?;
             }
         }
         Ok(())
     }
 
-    /// Whether a file has an upload that can write, or the hub can't say. Other nodes that share the store don't take this
-    /// node's locks.
+    /// Whether a file has an upload that can write, or the hub can't say. Deleting the file would stop that upload's write.
     async fn may_be_written(&self, blob: &str) -> bool {
         let Some(cluster) = self.cluster.get() else { return false };
         let Some(devices) = cluster.upgrade().map(|cluster| cluster.devices()) else { return true };
@@ -354,7 +355,9 @@ fn file(blob: &str) -> Path {
 fn blob_at(location: &Path) -> Option<String> {
     let path: &str = location.as_ref();
     let encoded = path.strip_prefix(CONTAINER)?.strip_prefix('/')?;
-    Some(percent::decode(encoded).ok()?.into_owned())
+    let blob = percent::decode(encoded).ok()?.into_owned();
+    // An operator may have stored an object under a name that no upload gets.
+    (file(&blob) == *location).then_some(blob)
 }
 
 fn blocks(blob: &str) -> Path {

@@ -31,16 +31,18 @@ use futures::{StreamExt, TryStreamExt};
 use http::{Method, Response, StatusCode, header};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Body as _, Frame, Incoming};
-use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt};
+use object_store::{GetOptions, GetRange, ObjectStoreExt};
 use tokio::time::Instant;
 
 use super::directory::{Directory, Located, READ_ATTEMPTS};
 use super::documents::Location;
 use super::errors::StorageError;
+use super::fenced_store::Object;
+use super::permit::Permit;
 use super::properties::Properties;
 use super::quotas::{Part, Writing, device_of};
 use super::write::Writer;
-use super::{Found, ObjectFront, block, block_list, file, open_uploads, signed_url};
+use super::{Found, ObjectFront, block, block_list, signed_url};
 use crate::call::{Call, Endpoint};
 use crate::reply::{self, Answer, Body};
 use crate::{authentication, refusal_log};
@@ -161,7 +163,7 @@ async fn perform(call: &mut Call) -> Stored {
     let objects = context.objects.as_deref().ok_or_else(StorageError::missing)?;
     let blob = &call.params.get("file").to_owned();
     if call.method == Method::PUT {
-        check_unfinished(call, objects, blob).await?;
+        permit(call, objects, blob).check().await?;
     }
     let comp = call.query.get("comp").map(str::to_ascii_lowercase);
     match (call.method.clone(), comp.as_deref()) {
@@ -175,19 +177,14 @@ async fn perform(call: &mut Call) -> Stored {
     }
 }
 
-/// A file must not change after services have been notified of it.
-async fn check_unfinished(call: &Call, objects: &ObjectFront, blob: &str) -> Result<(), StorageError> {
-    let is_open = match signed_url::upload_id(&call.query) {
-        Some(id) => open_uploads::is_open(&**call.hub(), blob, id).await?,
-        None => !objects.is_finished(blob).await?,
-    };
-    if is_open { Ok(()) } else { Err(forbidden("the upload is finished: start a new upload")) }
+fn permit<'a>(call: &'a Call, objects: &'a ObjectFront, blob: &'a str) -> Permit<'a> {
+    Permit { objects, devices: &**call.hub(), blob, upload_id: signed_url::upload_id(&call.query) }
 }
 
 async fn delete(objects: &ObjectFront, blob: &str) -> Stored {
     let existed = match objects.directory() {
         Some(directory) => directory.delete(blob).await?,
-        None => objects.delete(blob).await?,
+        None => objects.delete_if(blob, |_| true).await?,
     };
     if existed { Ok(reply::empty(StatusCode::ACCEPTED)) } else { Err(StorageError::missing()) }
 }
@@ -265,7 +262,7 @@ async fn read_located(
 
 async fn read_local(objects: &ObjectFront, blob: &str, range: Option<GetRange>) -> Stored {
     let options = GetOptions { range: range.clone(), ..GetOptions::default() };
-    let result = match objects.store.get_opts(&file(blob), options).await {
+    let result = match objects.fenced.get(&Object::file(blob), options).await {
         Ok(result) => result,
         // The range starts after the end of the file. Not every store has a specific error for that.
         Err(error) if range.is_some() && !matches!(error, object_store::Error::NotFound { .. }) => {
@@ -319,8 +316,8 @@ async fn put_blob(call: &mut Call, objects: &ObjectFront, blob: &str) -> Stored 
     let properties = Properties::of(call, true)?;
     let replaced = replaced(call, objects, blob).await?;
     let writing = Writing::begin(objects, blob, Part::File(replaced)).await?;
-    let writer = write_body(call, objects, blob, Writer::new(objects, file(blob), writing)).await?;
-    let found = store_file(call, objects, blob, writer, &properties).await?;
+    let writer = write_body(call, objects, blob, Writer::new(objects, Object::file(blob), writing)?).await?;
+    let found = writer.store_file(&permit(call, objects, blob), &properties).await?;
     Ok(taken(described(StatusCode::CREATED, &found)))
 }
 
@@ -343,28 +340,6 @@ async fn replaced(call: &Call, objects: &ObjectFront, blob: &str) -> Result<u64,
     Ok(local.map_or(0, |found| found.size))
 }
 
-/// Makes the written bytes the newest content of a file.
-async fn store_file(
-    call: &Call,
-    objects: &ObjectFront,
-    blob: &str,
-    writer: Writer<'_>,
-    properties: &Properties,
-) -> Result<Found, StorageError> {
-    let write = async move {
-        writer.finish().await?;
-        properties.save(objects, blob).await?;
-        objects.find(blob).await?.ok_or_else(|| StorageError::internal("the file is gone"))
-    };
-    let Some(directory) = objects.directory() else { return write.await };
-    let write_unfinished = async move {
-        let found = write.await?;
-        // While this node's disk was stalled, the device may have finished the upload elsewhere, and replaced the file.
-        check_unfinished(call, objects, blob).await.map(|()| found)
-    };
-    directory.store_file(blob, write_unfinished).await
-}
-
 /// Java's client fails on a write response without this header.
 fn taken(mut response: Response<Body>) -> Response<Body> {
     reply::put(&mut response, "x-ms-request-server-encrypted", "true");
@@ -374,13 +349,10 @@ fn taken(mut response: Response<Body>) -> Response<Body> {
 async fn put_block(call: &mut Call, objects: &ObjectFront, blob: &str) -> Stored {
     let id = call.query.literal("blockid").and_then(decode_id);
     let id = id.ok_or_else(|| StorageError::bad("InvalidBlockId", "blockid is not a block's id"))?;
-    let location = block(blob, &id);
-    let writing = Writing::begin(objects, blob, objects.accounts.block(&location)).await?;
-    let writer = write_body(call, objects, blob, Writer::new(objects, location, writing)).await?;
-    match objects.directory() {
-        Some(directory) => directory.store_block(blob, &id, writer.finish()).await?,
-        None => writer.finish().await?,
-    }
+    let object = Object::block(blob, &id);
+    let writing = Writing::begin(objects, blob, objects.accounts.block(&object.location)).await?;
+    let writer = write_body(call, objects, blob, Writer::new(objects, object, writing)?).await?;
+    writer.store_block(&permit(call, objects, blob), &id).await?;
     Ok(taken(reply::empty(StatusCode::CREATED)))
 }
 
@@ -407,10 +379,10 @@ async fn put_block_list(call: &mut Call, objects: &ObjectFront, blob: &str) -> S
     // This node's quotas haven't counted the blocks of other nodes.
     let part = if remote.is_empty() { Part::Joined(replaced) } else { Part::File(replaced) };
     let writing = Writing::begin(objects, blob, part).await?;
-    let mut writer = Writer::new(objects, file(blob), writing);
+    let mut writer = Writer::new(objects, Object::file(blob), writing)?;
     let outcome = join_blocks(objects, blob, &ids, &remote, &mut writer).await;
     let writer = check_written(call, objects, blob, writer, outcome).await?;
-    let found = store_file(call, objects, blob, writer, &properties).await?;
+    let found = writer.store_file(&permit(call, objects, blob), &properties).await?;
     objects.forget_blocks_in_cluster(blob).await;
     Ok(taken(described(StatusCode::CREATED, &found)))
 }
@@ -469,7 +441,7 @@ async fn check_written<'a>(
 ) -> Result<Writer<'a>, StorageError> {
     if outcome.is_ok() {
         // While the body was arriving, the device may have finished the upload,
-        outcome = check_unfinished(call, objects, blob).await;
+        outcome = permit(call, objects, blob).check().await;
     }
     if outcome.is_ok() {
         // or it may have been revoked.

@@ -11,7 +11,8 @@
 //! 3. A node holds a file's lock from storing the file to recording it, and also while it removes a replaced copy.
 //! 4. The document of a deleted file stays until no node has an older copy.
 //! 5. Unless a service has deleted a file, only content that is older than its location is removed. Anything else may be an
-//!    operator's copy, and the only one that remains.
+//!    operator's copy, and the only one that remains. The exception is a write that this node has just failed to record.
+//! 6. A location is written by compare-and-set, on a version that was read while the upload was still open.
 //!
 //! Not here: second copies of a file. A cloud store needs no directory, because all nodes share it.
 
@@ -23,6 +24,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_runtime::Table;
 use fleetline_runtime::documents::{Entry, Versioned};
 use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_types::{Feature, NodeId, PartitionId};
@@ -38,8 +40,9 @@ use super::locks::Locks;
 use super::peers::{
     self, DELETE, DESCRIBE, DROP_BLOCKS, DROP_REPLACED, Description, Piece, READ, STORE_ID, node_failed,
 };
+use super::permit::Permit;
 use super::properties::Properties;
-use super::{CONTAINER, Found, ObjectFront, block, digest};
+use super::{CONTAINER, Found, ObjectFront, digest};
 use crate::call::hex;
 
 /// The object that holds the ID of a store.
@@ -50,6 +53,8 @@ const NEEDED_TIMEOUT: Duration = Duration::from_secs(15);
 const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a reader follows a file that is replaced while it looks for the file.
 pub(super) const READ_ATTEMPTS: usize = 8;
+/// How often a writer tries to record its location while other nodes change the document.
+const RECORD_ATTEMPTS: usize = 32;
 
 /// The newest content of a file.
 #[derive(PartialEq, Eq)]
@@ -63,6 +68,14 @@ impl Located {
     fn at(node: NodeId, description: Description) -> Option<Located> {
         description.file.map(|(found, properties)| Located { node, found, properties })
     }
+}
+
+/// The result of a write to this node's store.
+pub(super) struct Written {
+    /// The bytes before they got their name. A directory keeps their ETag when it renames them.
+    pub(super) staged: Found,
+    /// The object with that name afterwards. In a shared store, another node may have replaced it already.
+    pub(super) stored: Found,
 }
 
 /// One node's access to the files of all nodes.
@@ -99,7 +112,7 @@ impl Directory {
                 this.delete_here(&blob).await.map_err(StorageError::into_text)
             })
             .on(DROP_REPLACED, |this, _, blob: String| async move {
-                this.drop_replaced(&blob).await.map_err(StorageError::into_text)
+                this.drop_replaced(&blob, None).await.map_err(StorageError::into_text)
             })
             .on(DROP_BLOCKS, |this, _, blob: String| async move {
                 this.drop_unused_blocks(&blob).await.map_err(StorageError::into_text)
@@ -227,14 +240,23 @@ impl Directory {
     /// Runs `write`, which stores a file on this node, and makes that file the newest content.
     pub(super) async fn store_file(
         &self,
-        blob: &str,
-        write: impl Future<Output = Result<Found, StorageError>>,
+        permit: &Permit<'_>,
+        write: impl Future<Output = Result<Written, StorageError>>,
     ) -> Result<Found, StorageError> {
-        let lock = self.locks.lock(digest(blob)).await;
-        let found = write.await?;
-        let replaced = self.record(self.location_here(blob, &found).await?).await?;
+        let blob = permit.blob;
+        let key = digest(blob);
+        let lock = self.locks.lock(key.clone()).await;
+        let Written { staged, stored: found } = write.await?;
+        let recorded = self.record(FILE_LOCATIONS, &key, permit, &found).await;
         drop(lock);
         self.changed.notify_one();
+        // These bytes may have a later time than the newest content, and would then pass for an operator's copy of it.
+        if recorded.is_err()
+            && let Err(error) = self.drop_replaced(blob, Some(&staged)).await
+        {
+            tracing::debug!(?error, "the bytes of a refused write can't be removed");
+        }
+        let replaced = recorded?;
         if let Some(node) = replaced.filter(|node| self.cluster.alive().contains(node)) {
             let dropped = DROP_REPLACED.call(&*self.cluster, node, &blob.to_owned(), OPTIONAL_TIMEOUT).await;
             if let Err(error) = dropped {
@@ -244,17 +266,32 @@ impl Directory {
         Ok(found)
     }
 
-    /// Records that this node has the newest content. Returns the node of the replaced content, if that is in another store.
-    async fn record(&self, location: Location) -> Result<Option<NodeId>, StorageError> {
-        let blob = &location.blob;
-        let is_alone = self.others().is_empty();
-        // A hub of one node needs no document for each file.
-        let change = |stored: Option<&Location>| {
-            Ok::<_, StorageError>((stored.is_some() || !is_alone).then(|| location.clone()))
-        };
-        let updated =
-            FILE_LOCATIONS.update(&*self.devices, self.partition(blob), &digest(blob), change).await?;
-        Ok(updated.before.filter(|before| before.store != location.store).map(|before| NodeId(before.node)))
+    /// Records that this node has the newest content, if the upload is still open. Returns the node of the replaced content, if
+    /// that is in another store.
+    async fn record(
+        &self,
+        table: Table<Location>,
+        key: &str,
+        permit: &Permit<'_>,
+        found: &Found,
+    ) -> Result<Option<NodeId>, StorageError> {
+        let location = self.location_here(permit.blob, found).await?;
+        let partition = self.partition(permit.blob);
+        for _ in 0..RECORD_ATTEMPTS {
+            let Versioned { version, value: before } = table.get(&*self.devices, partition, key).await?;
+            // A later upload closes this one before it changes the document.
+            permit.check().await?;
+            // A hub of one node needs no document for each file.
+            if before.is_none() && self.others().is_empty() {
+                return Ok(None);
+            }
+            if table.put(&*self.devices, partition, key, version, Some(&location)).await?.version().is_some()
+            {
+                let elsewhere = before.filter(|before| before.store != location.store);
+                return Ok(elsewhere.map(|before| NodeId(before.node)));
+            }
+        }
+        Err(StorageError::unavailable("the file keeps changing"))
     }
 
     /// Deletes a file, and returns whether it existed.
@@ -269,13 +306,18 @@ impl Directory {
         let Some(found) = self.objects.find(blob).await? else { return Ok(false) };
         let here = self.location_here(blob, &found).await?;
         // The call may arrive late, after another node has replaced the file.
-        let stored = self.location(blob).await?.value;
-        if stored.is_some_and(|location| location.store != here.store && !is_copy_of(&location, &found)) {
+        let Versioned { version, value: stored } = self.location(blob).await?;
+        if stored
+            .as_ref()
+            .is_some_and(|location| location.store != here.store && !is_copy_of(location, &found))
+        {
             return Err(StorageError::unavailable("the file has just changed"));
         }
         // The location hides the older copies on other nodes.
-        self.record(Location { deleted: true, ..here }).await?;
-        self.objects.delete(blob).await?;
+        if stored.is_some() || !self.others().is_empty() {
+            self.replace_location(version, &Location { deleted: true, ..here }).await?;
+        }
+        self.objects.delete_if(blob, |_| true).await?;
         drop(lock);
         self.changed.notify_one();
         if let Err(error) = self.forget_location(blob).await {
@@ -299,22 +341,30 @@ impl Directory {
         Ok(())
     }
 
-    /// Removes this node's copy of a file, if the newest content is in another store.
-    async fn drop_replaced(&self, blob: &str) -> Result<(), StorageError> {
-        let key = digest(blob);
-        let _lock = self.locks.lock(key.clone()).await;
+    /// Removes this node's copy of a file, if the newest content is in another store. `refused` is a write of this node that
+    /// wasn't recorded.
+    async fn drop_replaced(&self, blob: &str, refused: Option<&Found>) -> Result<(), StorageError> {
+        let _lock = self.locks.lock(digest(blob)).await;
         let Some(found) = self.objects.find(blob).await? else { return Ok(()) };
         let Versioned { version, value: Some(location) } = self.location(blob).await? else { return Ok(()) };
-        if location.store == self.store_id().await? || !is_outdated(&location, &found) {
+        let is_unwanted = refused == Some(&found) || is_outdated(&location, &found);
+        if location.store == self.store_id().await? || !is_unwanted {
             return Ok(());
         }
         // A write of this node that has timed out could still make this copy the newest. A new version makes that write fail.
-        let put =
-            FILE_LOCATIONS.put(&*self.devices, self.partition(blob), &key, version, Some(&location)).await?;
-        put.version().ok_or_else(|| StorageError::unavailable("the file has just changed"))?;
-        self.objects.delete(blob).await?;
+        self.replace_location(version, &location).await?;
+        // Another node may share this store, and replace the copy.
+        self.objects.delete_if(blob, |current| *current == found).await?;
         self.changed.notify_one();
         Ok(())
+    }
+
+    /// Writes the location of a file, if its document still has this version.
+    async fn replace_location(&self, version: u64, location: &Location) -> Result<(), StorageError> {
+        let key = digest(&location.blob);
+        let partition = self.partition(&location.blob);
+        let put = FILE_LOCATIONS.put(&*self.devices, partition, &key, version, Some(location)).await?;
+        put.version().map(drop).ok_or_else(|| StorageError::unavailable("the file has just changed"))
     }
 
     // ---- blocks
@@ -322,19 +372,17 @@ impl Directory {
     /// Runs `write`, which stores a block on this node, and makes that block the newest with its ID.
     pub(super) async fn store_block(
         &self,
-        blob: &str,
+        permit: &Permit<'_>,
         id: &[u8],
-        write: impl Future<Output = Result<(), StorageError>>,
+        write: impl Future<Output = Result<Written, StorageError>>,
     ) -> Result<(), StorageError> {
         if self.others().is_empty() {
-            return write.await;
+            return write.await.map(drop);
         }
-        let key = block_key(blob, id);
+        let key = block_key(permit.blob, id);
         let _lock = self.locks.lock(key.clone()).await;
-        write.await?;
-        let found = Found::from(&self.objects.store.head(&block(blob, id)).await?);
-        let location = self.location_here(blob, &found).await?;
-        Ok(BLOCK_LOCATIONS.upsert(&*self.devices, self.partition(blob), &key, &location).await?)
+        let found = write.await?.stored;
+        self.record(BLOCK_LOCATIONS, &key, permit, &found).await.map(drop)
     }
 
     /// The locations of those of these blocks that are in other stores, by their IDs.
@@ -426,7 +474,7 @@ impl Directory {
         let holder = STORE_ID.call(&*self.cluster, NodeId(location.node), &(), OPTIONAL_TIMEOUT).await?;
         if !is_copy_of(location, &found) {
             // If the store of the location has left the cluster, this older content may be all that remains.
-            return if holder == location.store { self.drop_replaced(blob).await } else { Ok(()) };
+            return if holder == location.store { self.drop_replaced(blob, None).await } else { Ok(()) };
         }
         // A copy stays, because the operator may be about to give up the store of the original.
         if holder == store {

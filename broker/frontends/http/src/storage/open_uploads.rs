@@ -1,7 +1,8 @@
 //! Tracks which uploads of a file are unfinished, so that every node knows whether a signed URL may still write.
 //!
 //! Each upload has a random ID, which is part of its URL and of its correlation ID. Finishing an upload closes only its own
-//! URL, and no later upload opens that URL again.
+//! URL, and no later upload opens that URL again. The expiry times order a file's uploads: once an upload writes, the
+//! earlier ones are closed.
 
 use std::collections::BTreeMap;
 
@@ -24,6 +25,19 @@ pub(crate) async fn open(
 /// Stops the URL of an upload from writing.
 pub(crate) async fn close(devices: &dyn DeviceHub, blob: &str, id: &str) -> Result<(), AskError> {
     set(devices, blob, id, None).await
+}
+
+/// Stops the uploads of a file that were opened before this one. Returns whether this one may write.
+pub(super) async fn close_earlier(devices: &dyn DeviceHub, blob: &str, id: &str) -> Result<bool, AskError> {
+    let change = |stored: Option<&BTreeMap<String, u64>>| {
+        let mut uploads = stored.cloned().unwrap_or_default();
+        if let Some(own_ms) = uploads.get(id).copied() {
+            uploads.retain(|_, until_ms| *until_ms >= own_ms);
+        }
+        Ok::<_, AskError>((!uploads.is_empty()).then_some(uploads))
+    };
+    let updated = OPEN_UPLOADS.update(devices, partition_of(devices, blob), &digest(blob), change).await?;
+    Ok(updated.after.is_some_and(|uploads| uploads.contains_key(id)))
 }
 
 /// Whether the URL of an upload may write.
@@ -59,7 +73,9 @@ async fn set(devices: &dyn DeviceHub, blob: &str, id: &str, expires_ms: Option<u
     let change = |stored: Option<&BTreeMap<String, u64>>| {
         let mut uploads = stored.cloned().unwrap_or_default();
         uploads.retain(|other, until_ms| other != id && *until_ms > now_ms);
-        uploads.extend(expires_ms.map(|until_ms| (id.to_owned(), until_ms)));
+        // A new upload comes last, even if this node's clock is behind.
+        let next_ms = uploads.values().max().map_or(0, |last_ms| last_ms.saturating_add(1));
+        uploads.extend(expires_ms.map(|until_ms| (id.to_owned(), until_ms.max(next_ms))));
         Ok::<_, AskError>((!uploads.is_empty()).then_some(uploads))
     };
     OPEN_UPLOADS.update(devices, partition_of(devices, blob), &digest(blob), change).await?;

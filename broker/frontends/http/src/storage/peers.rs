@@ -14,12 +14,13 @@ use fleetline_runtime::rpc::{Method, ServiceId};
 use fleetline_types::NodeId;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
-use object_store::{GetOptions, ObjectStore};
+use object_store::GetOptions;
 use serde::{Deserialize, Serialize};
 
 use super::errors::StorageError;
+use super::fenced_store::Object;
 use super::properties::Properties;
-use super::{Found, ObjectFront, block, file};
+use super::{Found, ObjectFront};
 
 /// The bytes of one call. Other calls between the two nodes wait behind them.
 const PIECE_BYTES: u64 = 512 << 10;
@@ -81,13 +82,13 @@ pub(super) fn read(
 
 /// Answers [`READ`].
 pub(super) async fn read_here(objects: &ObjectFront, piece: Piece) -> Result<Bytes, StorageError> {
-    let path = match &piece.block {
-        Some(id) => block(&piece.blob, id),
-        None => file(&piece.blob),
+    let object = match &piece.block {
+        Some(id) => Object::block(&piece.blob, id),
+        None => Object::file(&piece.blob),
     };
     let range = piece.start..piece.end.min(piece.start.saturating_add(PIECE_BYTES));
     let options = GetOptions { range: Some(range.into()), ..GetOptions::default() };
-    let result = objects.store.get_opts(&path, options).await?;
+    let result = objects.fenced.get(&object, options).await?;
     if Found::from(&result.meta).etag != piece.etag {
         return Err(StorageError::unavailable("the file was replaced while it was read"));
     }

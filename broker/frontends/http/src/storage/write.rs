@@ -1,26 +1,36 @@
-//! Writing a file part by part: at most one part is in memory.
+//! Writing a file or a block part by part: at most one part is in memory.
+//!
+//! The bytes are staged first. Then the writer claims the file (`permit`), publishes the bytes (`fenced_store`), and records
+//! where they are (`directory`). In this order, a write of an earlier upload is either refused or seen and stopped.
 
 use bytes::BytesMut;
-use object_store::path::Path;
 use object_store::{MultipartUpload, ObjectStoreExt, PutPayload};
 
-use super::ObjectFront;
+use super::directory::Written;
 use super::errors::StorageError;
+use super::fenced_store::{Object, Staged};
+use super::permit::Permit;
+use super::properties::Properties;
 use super::quotas::Writing;
+use super::{Found, ObjectFront};
 
-/// A file that is being written. It exists once [`Writer::finish`] has returned. If the writer is dropped before, nothing is
-/// stored.
+/// A file or a block that is being written. If the writer is dropped, nothing is stored.
 pub(super) struct Writer<'a> {
     front: &'a ObjectFront,
-    location: Path,
+    staged: Staged,
     writing: Writing<'a>,
     buffer: BytesMut,
     upload: Option<Box<dyn MultipartUpload>>,
 }
 
 impl<'a> Writer<'a> {
-    pub(super) fn new(front: &'a ObjectFront, location: Path, writing: Writing<'a>) -> Writer<'a> {
-        Writer { front, location, writing, buffer: BytesMut::new(), upload: None }
+    pub(super) fn new(
+        front: &'a ObjectFront,
+        object: Object,
+        writing: Writing<'a>,
+    ) -> Result<Writer<'a>, StorageError> {
+        let staged = front.fenced.stage(object)?;
+        Ok(Writer { front, staged, writing, buffer: BytesMut::new(), upload: None })
     }
 
     /// Announces at least this many bytes, so that an upload without space is refused before it is sent.
@@ -56,25 +66,61 @@ impl<'a> Writer<'a> {
         let part = PutPayload::from(self.buffer.split().freeze());
         let upload = match &mut self.upload {
             Some(upload) => upload,
-            none => none.insert(self.front.store.put_multipart(&self.location).await?),
+            none => none.insert(self.front.store.put_multipart(&self.staged.path).await?),
         };
         upload.put_part(part).await?;
         Ok(())
     }
 
-    /// Completes the file.
-    pub(super) async fn finish(mut self) -> Result<(), StorageError> {
-        let _lock = self.front.replacing.lock(self.location.to_string()).await;
-        match self.put().await {
-            Ok(()) => {
-                self.writing.stored();
-                Ok(())
-            }
-            Err(error) => {
-                self.abort().await;
-                Err(error)
-            }
+    /// Makes the written bytes the newest content of a file.
+    pub(super) async fn store_file(
+        self,
+        permit: &Permit<'_>,
+        properties: &Properties,
+    ) -> Result<Found, StorageError> {
+        let directory = self.front.directory();
+        let write = self.finish(permit, Some(properties));
+        match directory {
+            Some(directory) => directory.store_file(permit, write).await,
+            None => Ok(write.await?.stored),
         }
+    }
+
+    /// Makes the written bytes the newest block with this ID.
+    pub(super) async fn store_block(self, permit: &Permit<'_>, id: &[u8]) -> Result<(), StorageError> {
+        let directory = self.front.directory();
+        let write = self.finish(permit, None);
+        match directory {
+            Some(directory) => directory.store_block(permit, id, write).await,
+            None => write.await.map(drop),
+        }
+    }
+
+    async fn finish(
+        mut self,
+        permit: &Permit<'_>,
+        properties: Option<&Properties>,
+    ) -> Result<Written, StorageError> {
+        let front = self.front;
+        let object = self.staged.object.clone();
+        let _lock = front.replacing.lock(object.location.to_string()).await;
+        if let Err(error) = self.put().await {
+            self.abort().await;
+            return Err(error);
+        }
+        let staged = Found::from(&front.store.head(&self.staged.path).await.map_err(not_published)?);
+        permit.claim().await?;
+        let pending =
+            front.fenced.stop_writers(&object, Some(&self.staged.path)).await.map_err(not_published)?;
+        let mut writes = vec![self.staged];
+        if let Some(properties) = properties {
+            writes.extend(properties.stage(front, permit.blob).await?);
+        }
+        front.fenced.publish(writes, &pending, permit.are_all_nodes_fenced()).await.map_err(not_published)?;
+        self.writing.stored();
+        let found = front.fenced.head(&object).await?.as_ref().map(Found::from);
+        let stored = found.filter(|found| found.size == staged.size).ok_or_else(overtaken)?;
+        Ok(Written { staged, stored })
     }
 
     async fn put(&mut self) -> Result<(), StorageError> {
@@ -92,7 +138,7 @@ impl<'a> Writer<'a> {
             None => None,
         };
         let payload = PutPayload::from(self.buffer.split().freeze());
-        self.front.store.put(&self.location, payload).await?;
+        self.front.store.put(&self.staged.path, payload).await?;
         Ok(())
     }
 
@@ -104,4 +150,15 @@ impl<'a> Writer<'a> {
             tracing::debug!(%error, "an unfinished upload can't be aborted");
         }
     }
+}
+
+fn not_published(error: object_store::Error) -> StorageError {
+    match error {
+        object_store::Error::NotFound { .. } => overtaken(),
+        error => StorageError::internal(error),
+    }
+}
+
+fn overtaken() -> StorageError {
+    StorageError::unavailable("another request has changed the file at the same time, try again")
 }

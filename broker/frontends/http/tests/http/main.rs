@@ -25,5 +25,6 @@ mod twins;
 mod upload_bounds;
 mod uploads;
 mod uploads_in_cluster;
+mod uploads_with_stalls;
 mod websocket;
 mod world;

@@ -1,0 +1,372 @@
+//! Replaces and deletes objects so that a node that stalls, for however long, can't undo a later write of another node.
+//!
+//! Directories have no conditional writes, and `object_store` has no conditional deletes or multipart uploads. So the nodes
+//! coordinate through objects with unique names below `pending/`:
+//!
+//! - A writer *stages* its bytes, deletes the staged objects of other writers, and renames its own to the final name. The
+//!   rename of a stalled writer then fails, because its source is gone.
+//! - A stalled delete can't be stopped, so a deleter first leaves a *marker*. A writer that finds a marker keeps a *spare*
+//!   copy. Readers use it if the object is missing. Once no marker is left, the spare is renamed to the final name.
+//!
+//! Invariants:
+//! 1. Writers and deleters create their own object before they list, so of any two, at least one sees the other.
+//! 2. No name below `pending/` is written twice, so a late delete there removes only what it was meant for.
+//! 3. The last spare is never older than the object, and earlier spares are deleted before the object changes.
+//! 4. A marker stays while its delete may still arrive. The marker of a node that crashes while it deletes stays forever.
+//!
+//! The store must list consistently, and its rename or copy must take effect only while the source exists.
+//!
+//! Not here: whether a write is still wanted (`permit`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::TryStreamExt;
+use object_store::path::Path;
+use object_store::{
+    Error, GetOptions, GetResult, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload, Result,
+};
+use parking_lot::Mutex;
+use ring::rand::{SecureRandom, SystemRandom};
+use tokio::runtime::Handle;
+use tokio::time::Instant;
+
+use super::{Found, PROPERTIES, block, digest, file, hashed, hex};
+
+const PENDING: &str = "pending";
+/// The kinds of pending objects. The last two are spares.
+const STAGED: &str = "staged";
+const MARKER: &str = "deleting";
+const SPARE_CONTENT: &str = "content";
+const SPARE_PROPERTIES: &str = "properties";
+/// The failed deletes that a node remembers. The markers of further ones stay.
+const FAILED_DELETES_MAX: usize = 1000;
+
+/// An object that several nodes may change.
+#[derive(Clone, Debug)]
+pub(super) struct Object {
+    pub(super) location: Path,
+    /// Starts the names of its pending objects. A file and its properties have the same key, and change together.
+    key: String,
+    spare_kind: &'static str,
+}
+
+impl Object {
+    pub(super) fn file(blob: &str) -> Object {
+        Object { location: file(blob), key: digest(blob), spare_kind: SPARE_CONTENT }
+    }
+
+    pub(super) fn properties(blob: &str) -> Object {
+        Object::properties_at(hashed(PROPERTIES, blob))
+    }
+
+    pub(super) fn properties_at(location: Path) -> Object {
+        let key = location.filename().unwrap_or_default().to_owned();
+        Object { location, key, spare_kind: SPARE_PROPERTIES }
+    }
+
+    pub(super) fn block(blob: &str, id: &[u8]) -> Object {
+        let location = block(blob, id);
+        // No file's name starts with a slash.
+        Object { key: digest(&format!("/{location}")), location, spare_kind: SPARE_CONTENT }
+    }
+
+    /// Objects share 256 folders, because a directory store never removes a folder.
+    fn folder(&self) -> Path {
+        Path::from_iter([PENDING, self.key.get(..2).unwrap_or("00")])
+    }
+
+    /// A new name of the form `{key}.{kind}.{number}.{random}`. The number orders spares.
+    fn pending_name(&self, kind: &str, number: u64) -> Result<Path> {
+        let mut random = [0; 16];
+        let failed = |_| Error::Generic { store: PENDING, source: "no random numbers".into() };
+        SystemRandom::new().fill(&mut random).map_err(failed)?;
+        Ok(self.folder().join(format!("{}.{kind}.{number:020}.{}", self.key, hex(&random)).as_str()))
+    }
+}
+
+/// The key (0), the kind (1) or the number (2) of a pending object.
+fn name_part(meta: &ObjectMeta, index: usize) -> &str {
+    meta.location.filename().and_then(|name| name.split('.').nth(index)).unwrap_or_default()
+}
+
+/// The pending objects with one key, sorted by name.
+pub(super) struct Pending(Vec<ObjectMeta>);
+
+impl Pending {
+    fn of_kind(&self, kind: &str) -> Vec<&ObjectMeta> {
+        self.0.iter().filter(|meta| name_part(meta, 1) == kind).collect()
+    }
+
+    fn has_marker(&self) -> bool {
+        !self.of_kind(MARKER).is_empty()
+    }
+}
+
+/// The next content of an object, under a name of its own. It is deleted if it is dropped before it is published.
+pub(super) struct Staged {
+    store: Arc<dyn ObjectStore>,
+    pub(super) object: Object,
+    pub(super) path: Path,
+    is_renamed: bool,
+}
+
+impl Staged {
+    async fn rename(mut self, to: &Path) -> Result<()> {
+        self.store.rename(&self.path, to).await?;
+        self.is_renamed = true;
+        Ok(())
+    }
+}
+
+impl Drop for Staged {
+    fn drop(&mut self) {
+        if !self.is_renamed
+            && let Ok(runtime) = Handle::try_current()
+        {
+            // The sweep removes it if this fails.
+            let (store, path) = (self.store.clone(), self.path.clone());
+            runtime.spawn(async move { store.delete(&path).await });
+        }
+    }
+}
+
+/// A delete whose request may still reach the store.
+#[derive(Debug)]
+struct FailedDelete {
+    marker: Path,
+    objects: Vec<Object>,
+    failed_at: Instant,
+}
+
+/// One node's access to the objects of a store that other nodes may share.
+#[derive(Debug)]
+pub(super) struct FencedStore {
+    store: Arc<dyn ObjectStore>,
+    failed_deletes: Mutex<Vec<FailedDelete>>,
+}
+
+impl FencedStore {
+    pub(super) fn new(store: Arc<dyn ObjectStore>) -> FencedStore {
+        FencedStore { store, failed_deletes: Mutex::default() }
+    }
+
+    // ---- reading
+
+    /// Reads an object, or its spare if a late delete has removed the object.
+    pub(super) async fn get(&self, object: &Object, options: GetOptions) -> Result<GetResult> {
+        if let Some(result) = if_present(self.store.get_opts(&object.location, options.clone()).await)? {
+            return Ok(result);
+        }
+        let pending = self.list(object).await?;
+        let spare = pending.of_kind(object.spare_kind).pop();
+        if let Some(spare) = spare
+            && let Some(result) = if_present(self.store.get_opts(&spare.location, options.clone()).await)?
+        {
+            return Ok(result);
+        }
+        // The spare may have got the final name in the meantime.
+        self.store.get_opts(&object.location, options).await
+    }
+
+    /// Describes the content that [`FencedStore::get`] reads.
+    pub(super) async fn head(&self, object: &Object) -> Result<Option<ObjectMeta>> {
+        let options = GetOptions { head: true, ..GetOptions::default() };
+        Ok(if_present(self.get(object, options).await)?.map(|result| result.meta))
+    }
+
+    async fn list(&self, object: &Object) -> Result<Pending> {
+        let mut listed: Vec<ObjectMeta> = self.store.list(Some(&object.folder())).try_collect().await?;
+        listed.retain(|meta| name_part(meta, 0) == object.key);
+        listed.sort_by(|a, b| a.location.cmp(&b.location));
+        Ok(Pending(listed))
+    }
+
+    // ---- writing
+
+    /// Chooses the name to which the caller writes the next content of an object.
+    pub(super) fn stage(&self, object: Object) -> Result<Staged> {
+        let path = object.pending_name(STAGED, 0)?;
+        Ok(Staged { store: self.store.clone(), object, path, is_renamed: false })
+    }
+
+    /// Stops all other writers of an object that have staged their bytes. Fails with `NotFound` if `own` was stopped first.
+    pub(super) async fn stop_writers(&self, object: &Object, own: Option<&Path>) -> Result<Pending> {
+        // A listing is no snapshot, and a writer goes on while it is listed. The first pass removes the writer's first staged
+        // object, and the second pass those that it has added. A third pass sees the spares that it made of them.
+        self.delete_staged(object, own).await?;
+        let pending = self.delete_staged(object, own).await?;
+        let is_quiet = pending.0.iter().all(|meta| Some(&meta.location) == own);
+        if is_quiet { Ok(pending) } else { self.delete_staged(object, own).await }
+    }
+
+    async fn delete_staged(&self, object: &Object, own: Option<&Path>) -> Result<Pending> {
+        let pending = self.list(object).await?;
+        let mut others = pending.of_kind(STAGED);
+        if let Some(own) = own {
+            let stopped =
+                || Error::NotFound { path: own.to_string(), source: "another write came first".into() };
+            let index = others.iter().position(|meta| meta.location == *own).ok_or_else(stopped)?;
+            others.remove(index);
+        }
+        self.delete_all(&others).await?;
+        Ok(pending)
+    }
+
+    /// Gives staged objects their final names. `pending` is the result of [`FencedStore::stop_writers`] for the first of them.
+    /// Fails with `NotFound` if another node has stopped this writer.
+    ///
+    /// Without `may_add_spares`, markers are ignored. Nodes of release 0.3.0 would leave a spare behind when they write.
+    pub(super) async fn publish(
+        &self,
+        writes: Vec<Staged>,
+        pending: &Pending,
+        may_add_spares: bool,
+    ) -> Result<()> {
+        // All copies are staged before the first rename, whose success shows that later writers will see them.
+        let mut steps = Vec::new();
+        let mut with_spares = Vec::new();
+        for staged in writes {
+            let has_spare = !pending.of_kind(staged.object.spare_kind).is_empty();
+            if has_spare || (may_add_spares && pending.has_marker()) {
+                let copy = self.stage(staged.object.clone())?;
+                self.store.copy(&staged.path, &copy.path).await?;
+                with_spares.push(staged.object.clone());
+                steps.push((Some(staged), copy));
+            } else {
+                steps.push((None, staged));
+            }
+        }
+        for (spare, staged) in steps {
+            let object = staged.object.clone();
+            if let Some(spare) = spare {
+                let earlier = pending.of_kind(object.spare_kind);
+                let last: u64 = earlier.last().and_then(|meta| name_part(meta, 2).parse().ok()).unwrap_or(0);
+                spare.rename(&object.pending_name(object.spare_kind, last.saturating_add(1))?).await?;
+                self.delete_all(&earlier).await?;
+            }
+            staged.rename(&object.location).await?;
+        }
+        // The deleter may have finished before the spares existed.
+        self.restore(&with_spares).await
+    }
+
+    /// Renames the spares of objects to their final names, unless a delete may still arrive.
+    async fn restore(&self, objects: &[Object]) -> Result<()> {
+        let Some(first) = objects.first() else { return Ok(()) };
+        let pending = self.list(first).await?;
+        for object in objects {
+            let mut spares = pending.of_kind(object.spare_kind);
+            let Some(last) = spares.pop() else { continue };
+            // Only a listing that starts after the spare exists is sure to show the spare's marker.
+            if self.list(object).await?.has_marker() {
+                return Ok(());
+            }
+            self.delete_all(&spares).await?;
+            if_present(self.store.rename(&last.location, &object.location).await)?;
+            // A copy may be a hard link, and a rename between two links to one file keeps both.
+            if_present(self.store.delete(&last.location).await)?;
+        }
+        Ok(())
+    }
+
+    // ---- deleting
+
+    /// Deletes objects with the same key, if the first exists and meets a condition. Returns what the first was. Content that
+    /// is written after the condition was checked survives.
+    pub(super) async fn delete_if(
+        &self,
+        objects: &[Object],
+        condition: impl Fn(&Found) -> bool,
+    ) -> Result<Option<Found>> {
+        let Some(first) = objects.first() else { return Ok(None) };
+        let marker = first.pending_name(MARKER, 0)?;
+        let result = self.delete_with_marker(&marker, first, objects, condition).await;
+        if result.is_err() {
+            self.remember(FailedDelete { marker, objects: objects.to_vec(), failed_at: Instant::now() });
+        }
+        result
+    }
+
+    async fn delete_with_marker(
+        &self,
+        marker: &Path,
+        first: &Object,
+        objects: &[Object],
+        condition: impl Fn(&Found) -> bool,
+    ) -> Result<Option<Found>> {
+        self.store.put(marker, PutPayload::default()).await?;
+        let pending = self.stop_writers(first, None).await?;
+        let spare = pending.of_kind(first.spare_kind).pop();
+        let current = match spare {
+            Some(spare) => Some(spare.clone()),
+            None => if_present(self.store.head(&first.location).await)?,
+        };
+        let deleted = current.as_ref().map(Found::from).filter(condition);
+        if deleted.is_some() {
+            for object in objects {
+                self.delete_all(&pending.of_kind(object.spare_kind)).await?;
+                if_present(self.store.delete(&object.location).await)?;
+            }
+        }
+        self.remove_marker(marker, objects).await?;
+        Ok(deleted)
+    }
+
+    async fn remove_marker(&self, marker: &Path, objects: &[Object]) -> Result<()> {
+        if_present(self.store.delete(marker).await)?;
+        self.restore(objects).await
+    }
+
+    async fn delete_all(&self, listed: &[&ObjectMeta]) -> Result<()> {
+        for meta in listed {
+            if_present(self.store.delete(&meta.location).await)?;
+        }
+        Ok(())
+    }
+
+    fn remember(&self, delete: FailedDelete) {
+        let mut failed = self.failed_deletes.lock();
+        if failed.len() < FAILED_DELETES_MAX {
+            failed.push(delete);
+        }
+    }
+
+    // ---- upkeep
+
+    /// Removes the staged objects and the spares that were written before these times.
+    pub(super) async fn expire(&self, staged_before_ms: u64, spares_before_ms: u64) -> Result<()> {
+        let mut listed = self.store.list(Some(&Path::from(PENDING)));
+        while let Some(meta) = listed.try_next().await? {
+            let before_ms = match name_part(&meta, 1) {
+                STAGED => staged_before_ms,
+                SPARE_CONTENT | SPARE_PROPERTIES => spares_before_ms,
+                _ => continue,
+            };
+            if Found::from(&meta).modified_ms < before_ms {
+                if_present(self.store.delete(&meta.location).await)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the markers of this node's deletes that failed at least `age` ago, whose requests the store has dropped by now.
+    pub(super) async fn end_failed_deletes(&self, age: Duration) {
+        let failed = std::mem::take(&mut *self.failed_deletes.lock());
+        for delete in failed {
+            let is_due = delete.failed_at.elapsed() >= age;
+            if !is_due || self.remove_marker(&delete.marker, &delete.objects).await.is_err() {
+                self.remember(delete);
+            }
+        }
+    }
+}
+
+/// Turns `NotFound` into `None`.
+pub(super) fn if_present<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(Error::NotFound { .. }) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
