@@ -134,12 +134,12 @@ pub fn variable_value(value: &str) -> Option<&str> {
 
 /// Parses a variable as a number or a boolean if the option has that type, and as text otherwise.
 fn value_like(default: &toml::Value, text: &str) -> toml::Value {
-    match (default, text.parse::<i64>(), text.to_ascii_lowercase().as_str()) {
-        (toml::Value::Integer(_), Ok(number), _) => toml::Value::Integer(number),
-        (toml::Value::Boolean(_), _, "true" | "1" | "yes" | "on") => toml::Value::Boolean(true),
-        (toml::Value::Boolean(_), _, "false" | "0" | "no" | "off") => toml::Value::Boolean(false),
-        _ => toml::Value::String(text.to_owned()),
-    }
+    let typed = match default {
+        toml::Value::Integer(_) => text.parse().ok().map(toml::Value::Integer),
+        toml::Value::Boolean(_) => fleetline_values::parse_bool(text).ok().map(toml::Value::Boolean),
+        _ => None,
+    };
+    typed.unwrap_or_else(|| toml::Value::String(text.to_owned()))
 }
 
 /// Describes a syntax error in a configuration file, with its position.

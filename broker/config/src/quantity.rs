@@ -4,29 +4,14 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use fleetline_values::{InvalidValue, parse_duration, parse_size};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;
 
 /// Text that isn't a quantity.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("\"{text}\" is not a valid {what}; write it like {example}")]
-pub struct QuantityError {
-    text: String,
-    what: &'static str,
-    example: &'static str,
-}
-
-/// Splits `"1.5 s"` into its number, in thousandths, and its unit.
-fn split(text: &str) -> Option<(u64, &str)> {
-    let text = text.trim();
-    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-    let (number, unit) = text.split_at(end);
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let thousandths = format!("{fraction:0<3}");
-    let thousandths: u64 = thousandths.get(..3)?.parse().ok()?;
-    let whole: u64 = whole.parse().ok()?;
-    Some((whole.checked_mul(1000)?.checked_add(thousandths)?, unit.trim()))
-}
+#[error(transparent)]
+pub struct QuantityError(InvalidValue);
 
 macro_rules! quantity {
     ($name:ident) => {
@@ -69,21 +54,7 @@ impl FromStr for Period {
     type Err = QuantityError;
 
     fn from_str(text: &str) -> Result<Period, QuantityError> {
-        let error = QuantityError {
-            text: text.to_owned(),
-            what: "duration",
-            example: "500ms, 1.5s, 10min, 24h or 7d",
-        };
-        let (thousandths, unit) = split(text).ok_or(error.clone())?;
-        let millis = match unit {
-            "ms" => 1,
-            "s" => 1000,
-            "min" | "m" => 60_000,
-            "h" => 3_600_000,
-            "d" => 86_400_000,
-            _ => return Err(error),
-        };
-        thousandths.checked_mul(millis).map(|value| Period::from_millis(value / 1000)).ok_or(error)
+        Ok(Period::from_millis(parse_duration(text).map_err(QuantityError)?.as_millis() as u64))
     }
 }
 
@@ -108,18 +79,7 @@ impl FromStr for ByteSize {
     type Err = QuantityError;
 
     fn from_str(text: &str) -> Result<ByteSize, QuantityError> {
-        let error =
-            QuantityError { text: text.to_owned(), what: "size", example: "512 KiB, 64 MiB or 10 GiB" };
-        let (thousandths, unit) = split(text).ok_or(error.clone())?;
-        let shift = match unit {
-            "" | "B" => 0,
-            "KiB" => 10,
-            "MiB" => 20,
-            "GiB" => 30,
-            "TiB" => 40,
-            _ => return Err(error),
-        };
-        thousandths.checked_mul(1 << shift).map(|value| ByteSize(value / 1000)).ok_or(error)
+        parse_size(text).map(ByteSize).map_err(QuantityError)
     }
 }
 
@@ -158,10 +118,10 @@ mod tests {
             let size: ByteSize = text.parse().unwrap();
             assert_eq!((size.0, size.to_string().as_str()), (bytes, printed));
         }
-        for bad in ["", "5", "ms", "1 week", "1..5s", "-1s", "99999999999999999999d"] {
+        for bad in ["", "5", "ms", "1 fortnight", "1..5s", "-1s", "99999999999999999999d"] {
             assert!(bad.parse::<Period>().is_err(), "{bad}");
         }
-        for bad in ["", "64 MB", "MiB", "99999999999 TiB"] {
+        for bad in ["", "64 XB", "MiB", "99999999999 TiB"] {
             assert!(bad.parse::<ByteSize>().is_err(), "{bad}");
         }
     }

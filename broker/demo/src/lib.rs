@@ -37,6 +37,7 @@ use clap::Args;
 use fleetline_cli::{CliError, ContextArgs, HubArgs, Rest, console_addresses};
 use fleetline_client::{Client, ClientOptions};
 use fleetline_telemetry::{LogFormat, Metrics, init_logs};
+use fleetline_values::Unit;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::{Instant, interval, sleep};
@@ -82,7 +83,7 @@ pub struct DemoArgs {
     #[arg(long, value_name = "N", default_value_t = 60.0, value_parser = speed)]
     speed: f64,
     /// Stop after this many seconds instead of at Ctrl-C.
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = |text: &str| Unit::Seconds.parse(text))]
     seconds: Option<u64>,
     /// Stop at the end of the recording instead of repeating it.
     #[arg(long)]

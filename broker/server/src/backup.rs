@@ -10,13 +10,14 @@ use fleetline_backup::{
     ArchiveError, Backup, Catalog, Check, CreateOptions, Made, Schedule, Sealer, Store, Throttle,
     create_with, open_backups, open_existing_backups, prune_with, verify,
 };
-use fleetline_cli::{CliError, ContextArgs, bytes, duration};
+use fleetline_cli::{CliError, ContextArgs};
 use fleetline_client::Admin;
 use fleetline_client::model::ClusterChange;
 use fleetline_config::{KeySource, ObjectPlace};
 use fleetline_node::{NodeError, sealer_of};
 use fleetline_types::Feature;
-use fleetline_types::utc::{format_time, parse_time};
+use fleetline_types::utc::format_time;
+use fleetline_values::{parse_duration, parse_size, parse_time};
 use tokio::time::Instant;
 
 use self::nodes::Cluster;
@@ -45,7 +46,7 @@ pub enum BackupCommand {
         #[command(flatten)]
         place: Place,
         /// Verify the newest backup up to that time, instead of the newest of all.
-        #[arg(long, value_name = "2027-03-01T11:58:00Z", value_parser = time)]
+        #[arg(long, value_name = "2027-03-01T11:58:00Z", value_parser = parse_time)]
         at: Option<u64>,
         /// The hub's id as `backup list` shows it. Needed only if the location has backups of several hubs.
         #[arg(long, value_name = "ID")]
@@ -56,7 +57,7 @@ pub enum BackupCommand {
         #[command(flatten)]
         place: Place,
         /// How long to keep backups.
-        #[arg(long, value_name = "TIME", value_parser = duration)]
+        #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         keep: Duration,
         /// How to check the newest backup before deleting older backups. Default: content in a directory, metadata
         /// in a bucket.
@@ -73,7 +74,7 @@ pub struct CreateArgs {
     #[command(flatten)]
     key: BackupKey,
     /// Keep running, and make a backup at this interval.
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     every: Option<Duration>,
     /// Limit the bytes per second read from the nodes, for example 50MiB.
     #[arg(long, value_name = "SIZE", value_parser = rate)]
@@ -87,7 +88,7 @@ pub struct CreateArgs {
     check: Option<CheckArg>,
     /// Report a health issue when the last successful backup is older than this; 0s turns the check off. The hub
     /// remembers the value, which is initially 26h. With --every, the default is three intervals.
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     warn_after: Option<Duration>,
 }
 
@@ -186,14 +187,10 @@ fn place(text: &str) -> Result<ObjectPlace, String> {
 
 fn rate(text: &str) -> Result<u64, String> {
     // A node closes an export after two minutes without a request.
-    match bytes(text)? {
+    match parse_size(text).map_err(|error| error.to_string())? {
         few if few < RATE_MIN => Err(format!("{text}: use at least 100KiB")),
         rate => Ok(rate),
     }
-}
-
-pub fn time(text: &str) -> Result<u64, String> {
-    parse_time(text).ok_or_else(|| format!("{text}: write it like 2027-03-01T11:58:00Z"))
 }
 
 fn now_ms() -> u64 {
@@ -336,6 +333,5 @@ mod tests {
         assert!(matches!(place("file:///b"), Ok(ObjectPlace::Folder(_))));
         assert!(matches!(place("s3://bucket/hub"), Ok(ObjectPlace::S3 { .. })));
         assert!(place("ftp://x").is_err() && place(" ").is_err());
-        assert_eq!(time("1970-01-01T00:00:01Z"), Ok(1000));
     }
 }

@@ -21,6 +21,8 @@ mod restore;
 mod seeds;
 mod serve;
 mod signals;
+#[cfg(test)]
+mod spelling_tests;
 mod systemd;
 mod workers_install;
 

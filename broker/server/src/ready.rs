@@ -21,7 +21,7 @@ const ANSWER_BYTES_MAX: u64 = 16 << 10;
 #[derive(Args, Debug)]
 pub struct ReadyArgs {
     /// Keep asking for this long, for example 30s. Default: ask once.
-    #[arg(long, value_name = "DURATION", value_parser = fleetline_cli::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = fleetline_values::parse_timeout)]
     wait: Option<Duration>,
     /// The node's operations port. Default: the address in the context directory, or else 127.0.0.1:4480.
     #[arg(long, env = "FLEETLINE_OPS_LISTEN", value_name = "ADDR:PORT")]

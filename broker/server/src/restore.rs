@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use fleetline_cli::CliError;
 use fleetline_node::{RestoreOptions, restore_hub};
+use fleetline_values::parse_time;
 
-use crate::backup::{BackupKey, Place, time, without_node};
+use crate::backup::{BackupKey, Place, without_node};
 use crate::serve::ServeArgs;
 
 /// What happens to pending cloud-to-device messages.
@@ -40,7 +41,7 @@ pub struct RestoreArgs {
     config: Option<PathBuf>,
     /// Restore the hub as it was at that time, instead of the newest backup. The entries between two backups come from the
     /// later backup.
-    #[arg(long, value_name = "2027-03-01T11:58:00Z", value_parser = time)]
+    #[arg(long, value_name = "2027-03-01T11:58:00Z", value_parser = parse_time)]
     at: Option<u64>,
     /// The hub's id as `backup list` shows it. Needed only if the location has backups of several hubs.
     #[arg(long, value_name = "ID")]

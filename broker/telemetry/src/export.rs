@@ -112,7 +112,7 @@ fn otlp_option(
 
 /// Whether a signal is to be sent: its list of exporters has `otlp`, or there is no list but an endpoint.
 fn is_asked(signal: &str, variable: &impl Fn(&str) -> Option<String>) -> bool {
-    if variable("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+    if variable("OTEL_SDK_DISABLED").is_some_and(|value| fleetline_values::parse_bool(&value) == Ok(true)) {
         return false;
     }
     match variable(&format!("OTEL_{signal}_EXPORTER")) {

@@ -117,9 +117,11 @@ pub fn init_instance(
 }
 
 fn install(level: &str, format: LogFormat, exports: &Exports, spans: &'static str) -> Result<(), String> {
+    let parsed =
+        fleetline_values::parse_log_filter(level).map_err(|error| format!("log_level = {level}: {error}"))?;
     // The libraries' info lines are of no use to operators. openraft warns hundreds of times per second about a peer that is
     // down, which the node itself reports once.
-    let directives = format!("openraft=error,quinn=warn,rustls=warn,{}", with_fronts(level));
+    let directives = format!("openraft=error,quinn=warn,rustls=warn,{}", with_fronts(&parsed));
     let filter = || EnvFilter::try_new(&directives).map_err(|error| format!("log_level = {level}: {error}"));
     let colours =
         std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());

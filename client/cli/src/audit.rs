@@ -6,9 +6,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::Args;
 use fleetline_client::TimestampMs;
 use fleetline_saved::escape;
+use fleetline_values::parse_duration;
 use serde_json::{Map, Value};
 
-use crate::time::duration;
 use crate::{CliError, ContextArgs};
 
 /// The arguments of `fleetline audit`.
@@ -18,7 +18,7 @@ use crate::{CliError, ContextArgs};
 #[derive(Args, Debug)]
 pub struct AuditArgs {
     /// Show entries from this period, for example 1h.
-    #[arg(long, default_value = "1h", value_parser = duration, value_name = "TIME")]
+    #[arg(long, default_value = "1h", value_parser = parse_duration, value_name = "TIME")]
     pub since: Duration,
     /// Show at most this many of each node's newest entries.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=5000))]

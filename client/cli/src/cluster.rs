@@ -20,6 +20,7 @@ use std::time::Duration;
 use clap::{Subcommand, ValueEnum};
 use fleetline_client::model::{ClusterChange, Metadata, NodeInfo, PartitionInfo};
 use fleetline_client::{Admin, NodeId, PartitionId};
+use fleetline_values::{parse_duration, parse_size, parse_timeout};
 use serde_json::{Value, json};
 
 pub use ca_and_tokens::AuthorityStep;
@@ -30,7 +31,7 @@ pub use shrink::ShrinkArgs;
 
 use self::maintenance_mode::LeaderChoices;
 use self::status_summary::Verdict;
-use crate::time::{bytes, duration, show_bytes, show_duration};
+use crate::time::{show_bytes, show_duration};
 use crate::{CliError, ContextArgs};
 
 /// How long a replacement with an unknown outcome is retried.
@@ -76,7 +77,7 @@ pub enum ClusterCommand {
     /// twins takes about a minute.
     Compare {
         /// How long to wait for partitions that have no leader.
-        #[arg(long, default_value = "1h", value_parser = duration, value_name = "TIME")]
+        #[arg(long, default_value = "1h", value_parser = parse_timeout, value_name = "TIME")]
         wait: Duration,
         /// Print each partition's result as JSON.
         #[arg(long)]
@@ -90,7 +91,7 @@ pub enum ClusterCommand {
     #[command(visible_alias = "add")]
     Token {
         /// How long the token is valid, at most one day.
-        #[arg(long, default_value = "1h", value_parser = duration)]
+        #[arg(long, default_value = "1h", value_parser = parse_duration)]
         valid_for: Duration,
         /// How many nodes can join with the token.
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=100))]
@@ -135,7 +136,7 @@ pub enum ClusterCommand {
         #[arg(long)]
         force: bool,
         /// How long to wait for the drain to finish.
-        #[arg(long, default_value = "5m", value_parser = duration, value_name = "TIME")]
+        #[arg(long, default_value = "5m", value_parser = parse_timeout, value_name = "TIME")]
         wait: Duration,
     },
     /// Evicts a stolen or compromised node and revokes its certificates. The node can be running.
@@ -184,10 +185,10 @@ pub enum ClusterCommand {
     /// Example: `fleetline cluster retention 7d 50GiB`. Records beyond either limit are deleted within a minute.
     Retention {
         /// How long records are kept.
-        #[arg(value_parser = duration, value_name = "TIME", requires = "bytes")]
+        #[arg(value_parser = parse_duration, value_name = "TIME", requires = "bytes")]
         time: Option<Duration>,
         /// The size to keep per partition, for example 50GiB.
-        #[arg(value_parser = bytes, value_name = "SIZE")]
+        #[arg(value_parser = parse_size, value_name = "SIZE")]
         bytes: Option<u64>,
     },
     /// Shows or limits the bandwidth that each node uses to send replicas to other nodes.
@@ -219,7 +220,7 @@ pub enum ClusterCommand {
         /// The node's name or ID.
         node: u64,
         /// How long to wait for the cluster, both before and after the command.
-        #[arg(long, default_value = "1h", value_parser = duration, value_name = "TIME")]
+        #[arg(long, default_value = "1h", value_parser = parse_timeout, value_name = "TIME")]
         wait: Duration,
         /// The command to run.
         #[arg(last = true, required = true, value_name = "COMMAND")]
@@ -386,7 +387,7 @@ fn move_rate(text: &str) -> Result<u64, String> {
     if text.eq_ignore_ascii_case("none") || text == "0" {
         return Ok(0);
     }
-    match bytes(text.strip_suffix("/s").unwrap_or(text))? {
+    match parse_size(text.strip_suffix("/s").unwrap_or(text)).map_err(|error| error.to_string())? {
         rate if rate < 1 << 20 => Err(format!("{text}: give at least 1MiB (per second), or none")),
         rate => Ok(rate),
     }

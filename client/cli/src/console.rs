@@ -13,6 +13,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use fleetline_iothub::connection_string::ConnectionString;
 use fleetline_iothub::jwt;
+use fleetline_values::Unit;
 use ring::hmac;
 use serde_json::json;
 
@@ -37,7 +38,7 @@ as a trusted CA. On the node's own machine, you can also connect without TLS aft
 `--http-plain-listen 127.0.0.1:8088`.")]
 pub struct ConsoleArgs {
     /// Hours until the link expires, from 1 to 24.
-    #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u64).range(1..=24), value_name = "N")]
+    #[arg(long, default_value_t = 12, value_parser = crate::time::integer::<u64>(Unit::Hours, 1..=24), value_name = "N")]
     hours: u64,
     #[command(flatten)]
     hub: HubArgs,

@@ -14,6 +14,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use data_encoding::BASE64;
 use fleetline_dps::keys::GroupKey;
 use fleetline_dps::names::check_id;
+use fleetline_values::parse_bool;
 use http::Method;
 use http::header::IF_NONE_MATCH;
 use serde_json::{Map, Value, json};
@@ -137,10 +138,12 @@ struct Fields {
     #[arg(long, value_name = "JSON", value_parser = object)]
     desired: Option<Map<String, Value>>,
     /// Whether the devices are IoT Edge devices.
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    #[arg(long, value_name = "BOOL", value_parser = parse_bool)]
+    #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     edge: Option<bool>,
     /// Whether each registration resets the twin's tags and desired properties.
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    #[arg(long, value_name = "BOOL", value_parser = parse_bool)]
+    #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     reset_twin: Option<bool>,
     #[command(flatten)]
     allocation: allocation::Allocation,

@@ -6,7 +6,8 @@
 use std::fmt;
 
 use fleetline_iothub::errors::{ERROR_CODE_HEADER, ErrorCode, read_message};
-use http::header::RETRY_AFTER;
+use fleetline_values::parse_retry_after;
+use http::header::{DATE, RETRY_AFTER};
 use http::{HeaderMap, StatusCode};
 use serde_json::Value;
 
@@ -43,7 +44,9 @@ impl Refusal {
         };
         let code =
             if code.is_empty() { header(ERROR_CODE_HEADER).unwrap_or_default().to_owned() } else { code };
-        let retry_after_s = header(RETRY_AFTER.as_str()).and_then(|seconds| seconds.parse().ok());
+        let retry_after_s = header(RETRY_AFTER.as_str())
+            .and_then(|text| parse_retry_after(text, header(DATE.as_str()), None).ok())
+            .map(|delay| delay.as_secs());
         let is_known = message.is_some();
         Refusal { status, code, text: text.trim().to_owned(), is_known, retry_after_s }
     }

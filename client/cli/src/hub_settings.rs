@@ -261,6 +261,7 @@ async fn set(rest: &mut Rest, args: &SetArgs) -> Result<String, CliError> {
     let setting = args.name;
     let Stored { value: stored, version } = read(rest, setting).await?;
     let mut value = wanted(args, &stored, version)?;
+    setting.parse_texts(&mut value);
     let drawn = complete(setting, &mut value, &stored)?;
     let problems = setting.new_problems(&value, &stored);
     if !problems.is_empty() {

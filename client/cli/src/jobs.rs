@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
 use fleetline_iothub::time::format_time;
+use fleetline_values::{Unit, parse_duration};
 use http::{HeaderName, Method};
 use serde_json::{Value, json};
 
@@ -13,7 +14,7 @@ use crate::device::json_argument;
 use crate::hub::HubArgs;
 use crate::preview::{self, parse_rate};
 use crate::rest::{Call, Rest};
-use crate::time::duration;
+use crate::time::integer;
 use crate::{CliError, ContextArgs};
 
 const CONTINUATION: HeaderName = HeaderName::from_static("x-ms-continuation");
@@ -57,7 +58,7 @@ enum JobCommand {
         /// The method's payload: JSON, or @FILE. Default: null.
         payload: Option<String>,
         /// Seconds to wait for each response, from 5 to 300.
-        #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(5..=300), value_name = "S")]
+        #[arg(long, default_value_t = 30, value_parser = integer::<u32>(Unit::Seconds, 5..=300), value_name = "S")]
         timeout: u32,
         #[command(flatten)]
         target: Target,
@@ -122,7 +123,7 @@ struct Schedule {
     #[arg(long, value_name = "TIME")]
     start: Option<String>,
     /// End the job after this time. Default: 1h for a method, 48h for a twin update.
-    #[arg(long, value_parser = duration, value_name = "TIME")]
+    #[arg(long, value_parser = parse_duration, value_name = "TIME")]
     within: Option<Duration>,
     /// The most devices per time, such as 500/s or 100/h.
     #[arg(long, value_parser = parse_rate)]
@@ -206,7 +207,7 @@ async fn create(rest: &mut Rest, mut job: Value, schedule: &Schedule) -> Result<
     if let Some(start) = &schedule.start {
         let after =
             |delay: Duration| format_time(u64::try_from((now + delay).as_millis()).unwrap_or(u64::MAX));
-        job["startTime"] = duration(start).map_or_else(|_| start.clone(), after).into();
+        job["startTime"] = parse_duration(start).map_or_else(|_| start.clone(), after).into();
     }
     if let Some(within) = schedule.within {
         job["maxExecutionTimeInSeconds"] = within.as_secs().max(1).into();

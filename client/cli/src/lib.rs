@@ -18,6 +18,7 @@ mod audit;
 mod ca_certificate;
 mod client_certificates;
 mod cluster;
+mod compat;
 mod configurations;
 mod console;
 mod consumer_groups;
@@ -61,6 +62,7 @@ pub use client_certificates::{ClientCommand, CreateClientArgs};
 pub use cluster::{
     ClusterCommand, LeaderCommand, NamedClusterCommand, ReplicasArgs, ShrinkArgs, resume as resume_cluster,
 };
+pub use compat::{bytes, duration};
 pub use configurations::ConfigArgs;
 pub use console::{ConsoleAddresses, ConsoleArgs, addresses as console_addresses};
 pub use context::ContextArgs;
@@ -88,7 +90,6 @@ pub use rest::{Call, Reply, Rest};
 pub use routing::RoutingCommand;
 pub use signalr::{RealtimeArgs, RealtimeCommand};
 pub use stream::StreamCommand;
-pub use time::{bytes, duration};
 pub use wait_for_node::Starting;
 pub use workflows::WorkflowsArgs;
 

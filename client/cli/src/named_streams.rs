@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use fleetline_values::{parse_duration, parse_size};
 use http::Method;
 use http::header::IF_NONE_MATCH;
 use serde_json::{Value, json};
@@ -103,10 +104,10 @@ enum Manage {
 #[derive(Args, Debug)]
 struct Retention {
     /// How long records are kept, such as 12h or 30d. A new stream has the hub's retention by default.
-    #[arg(long, value_name = "DURATION", value_parser = time::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     retention: Option<Duration>,
     /// The size limit of each partition, such as 500MiB or 20GiB. A new stream has the hub's limit by default.
-    #[arg(long, value_name = "SIZE", value_parser = time::bytes)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     retention_bytes: Option<u64>,
 }
 

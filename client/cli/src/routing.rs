@@ -103,6 +103,7 @@ impl Edit {
     fn validated(&self) -> Result<Value, CliError> {
         let mut value = self.value.clone();
         value["routes"] = self.routes.clone().into();
+        ROUTING.parse_texts(&mut value);
         let problems = ROUTING.new_problems(&value, &self.stored.value);
         if problems.is_empty() {
             return Ok(value);

@@ -10,13 +10,14 @@ use fleetline_client::{
     PartitionId, Producer, ReceivedBatch, Record, SendError, SendReceipt,
 };
 use fleetline_saved::escape;
+use fleetline_values::Unit;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, stdin};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::time::{read_from, show};
+use crate::time::{integer, read_from, show};
 use crate::{CliError, ContextArgs};
 
 /// Commands on the stream.
@@ -52,7 +53,7 @@ pub struct ProduceArgs {
     #[arg(long, value_name = "N")]
     count: Option<u64>,
     /// The size of each generated record in bytes.
-    #[arg(long, default_value_t = 100, value_name = "BYTES")]
+    #[arg(long, default_value_t = 100, value_name = "BYTES", value_parser = integer::<usize>(Unit::Bytes, 0..=u64::MAX))]
     size: usize,
     /// Spread generated records over this many keys.
     #[arg(long, default_value_t = 100)]

@@ -1,7 +1,7 @@
 //! Converts the tree of a hub file to JSON. The JSON Schema of each field decides the type of its scalar.
 //!
 //! So `0042`, `1e3` and `no` keep their spelling in a field that takes a string. A value of the wrong type is passed on, and the
-//! section's validation reports it.
+//! section's validation reports it. Booleans, durations and sizes stay text here, and the section parses them.
 
 use serde_json::{Map, Number, Value};
 
@@ -44,12 +44,7 @@ fn scalar(text: &str, origin: Origin, schema: &Value) -> Result<Value, &'static 
                 "${...} is not expanded, so this text itself would become the secret: write { $env: NAME }",
             );
         }
-        (Origin::Quoted | Origin::Literal, _) | (_, Some("string")) => None,
-        (_, Some("boolean")) => match text.to_ascii_lowercase().as_str() {
-            "true" | "yes" | "on" => Some(true.into()),
-            "false" | "no" | "off" => Some(false.into()),
-            _ => None,
-        },
+        (Origin::Quoted | Origin::Literal, _) | (_, Some("string" | "boolean")) => None,
         (Origin::Reference, Some("integer")) => text.parse::<Number>().ok().map(Value::Number),
         (Origin::Reference, _) => None,
         (Origin::Plain, _) => match text {

@@ -48,9 +48,13 @@ impl HubFile {
         match &mut root.content {
             Content::Map(entries) => {
                 for (name, node) in entries {
-                    let schema =
-                        hub_file::section(name).map(|section| section.json_schema()).unwrap_or_default();
-                    sections.insert(name.clone(), convert(node, &schema, &mut errors));
+                    let section = hub_file::section(name);
+                    let schema = section.map(|section| section.json_schema()).unwrap_or_default();
+                    let mut value = convert(node, &schema, &mut errors);
+                    if let Some(section) = section {
+                        section.parse_texts(&mut value);
+                    }
+                    sections.insert(name.clone(), value);
                 }
             }
             Content::Invalid => {}

@@ -6,6 +6,7 @@
 //! This crate does no I/O, and knows nothing about actions or their order.
 
 mod budget;
+mod compat;
 mod context;
 pub mod document;
 mod error;

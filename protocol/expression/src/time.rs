@@ -1,16 +1,17 @@
-//! Timestamps, durations and time zones, as .NET reads and writes them in the `en-US` locale.
+//! Timestamps and time zones, as .NET reads and writes them in the `en-US` locale.
 //!
 //! The public functions use milliseconds since 1970. Nothing here reads a clock.
 
 mod format;
-mod parse;
 mod pattern;
 pub(crate) mod span;
 
-use jiff::civil::{DateTime, date};
+use fleetline_values::time::{ParsedTime, Suffix};
+use jiff::civil::{Date, DateTime, date};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Span};
 
+pub use crate::compat::duration_ms;
 use crate::error::{Result, quoted, suggestion};
 
 /// A tick is 100 ns, the precision of timestamps in the language.
@@ -46,25 +47,6 @@ pub fn add_ms(ms: i64, count: i64, unit: &str) -> Result<i64> {
     Time::from_unix_ticks(ms.saturating_mul(TICKS_PER_MS))?.add(count, unit).map(Time::unix_ms)
 }
 
-/// Parses an ISO 8601 duration such as `PT1H30M`. A month has 30 days, and a year 365.
-pub fn duration_ms(text: &str) -> Result<u64> {
-    let total = || {
-        let span = jiff::fmt::temporal::SpanParser::new()
-            .parse_span(text.trim())
-            .ok()
-            .filter(|span| !span.is_negative())?;
-        let days = i64::from(span.get_years()) * 365
-            + i64::from(span.get_months()) * 30
-            + i64::from(span.get_weeks()) * 7
-            + i64::from(span.get_days());
-        let minutes = (days * 24 + i64::from(span.get_hours())) * 60 + span.get_minutes();
-        u64::try_from((minutes * 60 + span.get_seconds()) * 1000 + span.get_milliseconds()).ok()
-    };
-    total().ok_or_else(|| {
-        format!("{} is not an ISO 8601 duration such as PT30S, PT1H or P2D", quoted(text)).into()
-    })
-}
-
 /// The time zone with this Windows name (`Pacific Standard Time`) or IANA name (`America/Los_Angeles`), in any case.
 pub fn zone(name: &str) -> Result<TimeZone> {
     let name = name.trim();
@@ -92,21 +74,37 @@ fn windows_zones() -> impl Iterator<Item = (&'static str, &'static str)> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Time {
     pub civil: DateTime,
+    /// Results keep the form of their input. A time with an offset has been converted to UTC, and is written with `+00:00`.
     pub suffix: Suffix,
-}
-
-/// How a timestamp names its zone. Results keep the form of their input.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Suffix {
-    None,
-    Z,
-    /// The input had an offset. It has been converted to UTC, and is written with `+00:00`.
-    Offset,
 }
 
 impl Time {
     fn new(civil: Result<DateTime, jiff::Error>, suffix: Suffix) -> Result<Self> {
         Ok(Self { civil: civil.ok().filter(|civil| *civil >= YEAR_1).ok_or(OUT_OF_RANGE)?, suffix })
+    }
+
+    /// Drops the digits below a tick.
+    fn from_parsed(ParsedTime { civil, suffix }: ParsedTime) -> Option<Self> {
+        let below_tick = SignedDuration::new(0, civil.subsec_nanosecond() % 100);
+        Self::new(civil.checked_sub(below_tick), suffix).ok()
+    }
+
+    pub fn parse(text: &str) -> Result<Self> {
+        ParsedTime::parse(text).ok().and_then(Self::from_parsed).ok_or_else(|| {
+            format!(
+                "{} is not a valid timestamp such as 2026-01-31T08:00:00Z or 01/31/2026 08:00:00",
+                quoted(text)
+            )
+            .into()
+        })
+    }
+
+    /// A format without a date or a year takes them from `today`.
+    pub fn parse_exact(text: &str, format: &str, today: Date) -> Result<Self> {
+        let parsed = ParsedTime::parse_exact(text, pattern::expand(format)?, today);
+        parsed.ok().and_then(Self::from_parsed).ok_or_else(|| {
+            format!("{} is not a valid timestamp in the format {}", quoted(text), quoted(format)).into()
+        })
     }
 
     pub fn from_unix_ticks(ticks: i64) -> Result<Self> {

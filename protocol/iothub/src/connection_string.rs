@@ -8,6 +8,7 @@
 
 use std::fmt;
 
+use fleetline_values::{connection_string, parse_bool};
 use thiserror::Error;
 
 use crate::limits;
@@ -76,9 +77,9 @@ impl ConnectionString {
             return Err(ConnectionStringError::TooLong { bytes: text.len(), limit });
         }
         let mut parts = Parts::default();
-        for (index, part) in text.trim().split(';').enumerate().filter(|(_, part)| !part.trim().is_empty()) {
-            let (name, value) = part.split_once('=').ok_or(ConnectionStringError::BadPart { index })?;
-            parts.put(name.trim(), value.trim())?;
+        for part in connection_string::parts(text) {
+            let (name, value) = part.map_err(|part| ConnectionStringError::BadPart { index: part.index })?;
+            parts.put(name, value)?;
         }
         parts.finish()
     }
@@ -156,17 +157,10 @@ impl<'a> Parts<'a> {
             shared_access_key_name: key_name,
             shared_access_key: key,
             shared_access_signature: signature,
-            x509: parse_bool(x509.as_deref().unwrap_or("false"))?,
+            x509: parse_bool(x509.as_deref().unwrap_or("false"))
+                .map_err(|_| ConnectionStringError::BadX509)?,
             gateway_host_name,
         })
-    }
-}
-
-fn parse_bool(text: &str) -> Result<bool, ConnectionStringError> {
-    match text {
-        _ if text.eq_ignore_ascii_case("true") => Ok(true),
-        _ if text.eq_ignore_ascii_case("false") => Ok(false),
-        _ => Err(ConnectionStringError::BadX509),
     }
 }
 

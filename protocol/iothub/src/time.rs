@@ -1,7 +1,7 @@
 //! Moments as the SDKs write and read them: ISO 8601 in UTC, seven fractional digits, `Z`.
 //!
-//! The .NET client takes no other form in a property bag. Reading is lenient about the number of digits
-//! and a missing `Z`. Moments are milliseconds since 1970; no clock is read here.
+//! The .NET client takes no other form in a property bag. Moments are milliseconds since 1970; no clock is
+//! read here.
 //!
 //! | form | who wants it |
 //! |---|---|

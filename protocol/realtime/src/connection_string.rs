@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use fleetline_values::connection_string;
 use thiserror::Error;
 
 use crate::limits::CONNECTION_STRING_BYTES_MAX;
@@ -105,9 +106,9 @@ impl ConnectionString {
             return Err(ConnectionStringError::TooLong { bytes, limit });
         }
         let mut parts = Parts::default();
-        for (index, part) in text.trim().split(';').enumerate().filter(|(_, part)| !part.trim().is_empty()) {
-            let (name, value) = part.split_once('=').ok_or(ConnectionStringError::BadPart { index })?;
-            parts.put(name.trim(), value.trim())?;
+        for part in connection_string::parts(text) {
+            let (name, value) = part.map_err(|part| ConnectionStringError::BadPart { index: part.index })?;
+            parts.put(name, value)?;
         }
         parts.finish()
     }

@@ -271,7 +271,7 @@ fn seconds(value: &Value) -> Option<u64> {
 fn is_true(value: &Value) -> bool {
     match value {
         Value::Bool(value) => *value,
-        Value::String(text) => text.eq_ignore_ascii_case("true") || text == "1",
+        Value::String(text) => fleetline_values::parse_bool(text) == Ok(true),
         Value::Number(number) => number.as_u64() == Some(1),
         _ => false,
     }

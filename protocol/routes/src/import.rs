@@ -164,8 +164,7 @@ fn spelled(names: &[&'static str], name: &str) -> Option<&'static str> {
 /// A value in a connection string.
 fn connection_part<'a>(endpoint: &'a Value, name: &str) -> Option<&'a str> {
     let text = Some(string(endpoint, "connectionString")).filter(|text| !is_expression(text))?;
-    let mut parts = text.split(';').filter_map(|part| part.split_once('='));
-    parts.find(|(key, _)| key.trim().eq_ignore_ascii_case(name)).map(|(_, value)| value)
+    fleetline_values::connection_string::field(text, name)
 }
 
 #[derive(Default)]

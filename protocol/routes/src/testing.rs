@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use fleetline_batch::RecordRef;
 use fleetline_topics::message::{Outgoing, property};
-use fleetline_types::utc::parse_time;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
+use fleetline_values::{parse_bool, parse_time};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -115,9 +115,12 @@ impl TestMessage {
             match field {
                 SystemField::Topic | SystemField::PartitionKey => mqtt.topic = value,
                 SystemField::Qos => mqtt.qos = value.parse().map_err(|_| "qos must be 0, 1 or 2")?,
-                SystemField::Retain => mqtt.retain = value == "true",
+                SystemField::Retain => {
+                    mqtt.retain = parse_bool(value).map_err(|error| format!("retain: {error}"))?
+                }
                 SystemField::EnqueuedTime => {
-                    enqueued = TimestampMs(parse_time(value).ok_or("enqueuedTime must be a time in UTC")?);
+                    enqueued =
+                        TimestampMs(parse_time(value).map_err(|error| format!("enqueuedTime: {error}"))?);
                 }
                 SystemField::ContentType if origin == Origin::Topics => {
                     system.push((property::CONTENT_TYPE, value.as_bytes()))

@@ -97,6 +97,7 @@ pub fn problems(name: &str, value: &Value) -> Vec<FileProblem> {
         }
         _ => {
             let mut value = value.clone();
+            section.parse_texts(&mut value);
             // The hub supplies omitted keys, so any valid key can stand in for them.
             section.complete(&mut value, &Value::Null, &mut || "A".repeat(44));
             let mut problems = Vec::new();
@@ -118,6 +119,7 @@ pub fn checked_entry(section: &Setting, name: &str, value: Value) -> Result<Valu
     if name.len() > NAME_BYTES_MAX {
         problems.push(Problem::new("", format!("the name is longer than {NAME_BYTES_MAX} bytes")));
     }
+    item.parse_texts(&mut value);
     item.validate(&value, "", &mut problems);
     if source_form(section.name).is_some() && value["source"].is_object() {
         problems.retain(|problem| problem.place != "source");

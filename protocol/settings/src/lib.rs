@@ -31,6 +31,7 @@ mod schema;
 mod secrets;
 mod setting;
 mod short_keys;
+pub mod text_values;
 pub mod trusted_ca;
 pub mod url_credentials;
 mod validate;

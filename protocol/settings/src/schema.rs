@@ -4,6 +4,7 @@
 
 use std::ops::RangeInclusive;
 
+use fleetline_values::Unit;
 use serde_json::{Map, Value};
 
 use crate::form::{Field, Form, join};
@@ -25,6 +26,7 @@ pub struct Schema {
     /// For a key that signs tokens: whether a value is too short.
     pub(crate) is_short_key: Option<fn(&str) -> bool>,
     pub(crate) key: Option<&'static str>,
+    pub(crate) unit: Option<Unit>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -95,6 +97,7 @@ impl Schema {
             is_url: false,
             is_short_key: None,
             key: None,
+            unit: None,
         }
     }
 
@@ -148,6 +151,12 @@ impl Schema {
     /// The field must be present.
     pub const fn required(mut self) -> Schema {
         self.is_required = true;
+        self
+    }
+
+    /// The integer is in this unit, so users can also write a duration or a size, such as `7d`.
+    pub const fn unit(mut self, unit: Unit) -> Schema {
+        self.unit = Some(unit);
         self
     }
 

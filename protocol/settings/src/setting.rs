@@ -201,6 +201,11 @@ impl<T> Setting<T> {
         self.rules.level.filter(|required| level < required.level && (required.applies_to)(value))
     }
 
+    /// Converts the booleans, durations and sizes that a user has written as text. Call it before validating the value.
+    pub fn parse_texts(&self, value: &mut Value) {
+        self.rules.schema.parse_texts(value);
+    }
+
     /// All validation errors of a value.
     pub fn problems(&self, value: &Value) -> Vec<Problem> {
         let mut out = Vec::new();

@@ -8,6 +8,13 @@ use crate::schema::{Kind, Property, Schema};
 
 impl Schema {
     pub(crate) fn validate(&self, value: &Value, path: &str, out: &mut Vec<Problem>) {
+        // The text is quoted in full, so that the CLI can hide a value that came from a variable.
+        if let Some(text) = value.as_str()
+            && let Some(Err(error)) = self.parse_text(text)
+        {
+            out.push(Problem::new(path, format!("expected {}, found {text:?}", error.expected())));
+            return;
+        }
         match (self.kind, value) {
             (Kind::Text { check, .. } | Kind::Secret { check }, Value::String(text)) => {
                 out.extend(check(text).err().map(|error| Problem::new(path, error)));

@@ -1,4 +1,6 @@
-//! Formats and parses UTC timestamps in the Gregorian calendar. No clock is read here.
+//! Formats UTC timestamps in the Gregorian calendar. No clock is read here.
+
+pub use crate::compat::parse_time;
 
 const DAY_MS: u64 = 86_400_000;
 /// 9999-12-31T23:59:59.999: later moments have no form with four digits of a year.
@@ -25,41 +27,6 @@ pub fn format_http_date(ms_since_epoch: u64) -> String {
     let (year, month, day) = date_of_day(days as i64);
     let (weekday, month) = (DAYS[(days % 7) as usize], MONTHS[month as usize - 1]);
     format!("{weekday}, {day:02} {month} {year:04} {} GMT", &format_time(ms_since_epoch)[11..19])
-}
-
-/// Reads `YYYY-MM-DDThh:mm:ss[.fraction][Z|+00:00]` as milliseconds since 1970. `None` for anything else
-/// and for moments before 1970. Digits below a millisecond are cut.
-pub fn parse_time(text: &str) -> Option<u64> {
-    let text = text.strip_suffix('Z').or_else(|| text.strip_suffix("+00:00")).unwrap_or(text);
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
-    let separators = [(4, b'-'), (7, b'-'), (10, b'T'), (13, b':'), (16, b':')];
-    let bytes = whole.as_bytes();
-    if bytes.len() != 19 || separators.iter().any(|&(at, separator)| bytes[at] != separator) {
-        return None;
-    }
-    let [year, month, day] = [number(bytes, 0, 4)?, number(bytes, 5, 2)?, number(bytes, 8, 2)?];
-    let [hour, minute, second] = [number(bytes, 11, 2)?, number(bytes, 14, 2)?, number(bytes, 17, 2)?];
-    let is_moment = hour < 24 && minute < 60 && second < 60;
-    let days = day_of_date(year as i64, month, day).filter(|_| is_moment)?;
-    Some(
-        u64::try_from(days).ok()? * DAY_MS
-            + ((hour * 60 + minute) * 60 + second) * 1_000
-            + fraction_ms(fraction)?,
-    )
-}
-
-fn number(bytes: &[u8], at: usize, count: usize) -> Option<u64> {
-    bytes[at..at + count]
-        .iter()
-        .try_fold(0, |sum, byte| byte.is_ascii_digit().then(|| sum * 10 + u64::from(byte - b'0')))
-}
-
-fn fraction_ms(fraction: &str) -> Option<u64> {
-    if fraction.is_empty() || !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
-        return None;
-    }
-    let digits = fraction.bytes().map(|byte| u64::from(byte - b'0')).chain([0, 0]).take(3);
-    Some(digits.fold(0, |sum, digit| sum * 10 + digit))
 }
 
 /// Year, month and day of a day, counted from 1970-01-01.
@@ -111,34 +78,6 @@ mod tests {
         }
         assert_eq!(format_http_date(1_795_500_938_123), "Tue, 24 Nov 2026 06:15:38 GMT");
         assert_eq!(format_time(u64::MAX), "9999-12-31T23:59:59.9990000Z");
-    }
-
-    #[test]
-    fn reading_is_lenient_about_digits_only() {
-        let ms = parse_time("2026-11-24T06:15:38.1230000Z");
-        for same in
-            ["2026-11-24T06:15:38.123", "2026-11-24T06:15:38.1234567Z", "2026-11-24T06:15:38.123+00:00"]
-        {
-            assert_eq!(parse_time(same), ms, "{same}");
-        }
-        assert_eq!(parse_time("2026-11-24T06:15:38Z"), ms.map(|ms| ms - 123));
-        for bad in [
-            "",
-            "0001-01-01T00:00:00",
-            "0001-01-01T00:00:00Z",
-            "2026-02-29T00:00:00Z",
-            "2026-13-01T00:00:00Z",
-            "2026-00-10T00:00:00Z",
-            "2026-11-24 06:15:38Z",
-            "2026-11-24T24:00:00Z",
-            "2026-11-24T06:15:38.Z",
-            "2026-11-24T06:15:38.12x",
-            "2026-11-24T06:15:38+02:00",
-            "2026-11-2éT06:15:38",
-            "+026-11-24T06:15:38Z",
-        ] {
-            assert_eq!(parse_time(bad), None, "{bad}");
-        }
     }
 
     /// Days follow each other without a gap, for 800 years on both sides of 1970, and lead back.

@@ -1,7 +1,7 @@
 //! One parser for each kind of value that people and other programs write as text.
 //!
 //! Flags, node options, the hub file, REST routes and function apps all call these parsers, so a spelling means the
-//! same everywhere.
+//! same everywhere. `docs/values.md` lists the spellings, and the tests of those entry points share `spellings.json`.
 //!
 //! Invariants:
 //! 1. A spelling that was accepted once stays accepted, with the same meaning.
@@ -11,7 +11,18 @@
 #![deny(missing_docs)]
 
 mod boolean;
+pub mod connection_string;
 mod error;
+mod log_level;
+mod quantity;
+mod retry_after;
+pub mod time;
+mod time_span;
 
 pub use boolean::parse_bool;
 pub use error::InvalidValue;
+pub use log_level::{LogLevel, parse_log_filter, parse_log_level};
+pub use quantity::{Unit, parse_duration, parse_size, parse_timeout};
+pub use retry_after::parse_retry_after;
+pub use time::{parse_time, parse_time_saturating};
+pub use time_span::{parse_signed_time_span, parse_time_span};

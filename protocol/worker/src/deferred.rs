@@ -24,7 +24,7 @@ impl Binding {
     pub fn supports_deferred(&self) -> bool {
         let properties = self.property("properties").and_then(|properties| properties.as_object());
         properties.into_iter().flatten().any(|(name, value)| {
-            let is_true = value.as_str().is_some_and(|text| text.eq_ignore_ascii_case("true"));
+            let is_true = value.as_str().is_some_and(|text| fleetline_values::parse_bool(text) == Ok(true));
             name.eq_ignore_ascii_case("supportsDeferredBinding") && value.as_bool().unwrap_or(is_true)
         })
     }

@@ -367,5 +367,8 @@ fn wrong_definitions_are_refused() {
     check(r#"{"bindings":[{"name":"a"}]}"#, "a binding has no type");
     check(r#"{"bindings":[{"name":"a","type":"x","direction":"up"}]}"#, "direction up");
     check(r#"{"bindings":[],"retry":{"strategy":"often"}}"#, "retry strategy is often");
-    check(r#"{"bindings":[],"retry":{"strategy":"fixedDelay","delayInterval":"10"}}"#, "delayInterval is 10");
+    check(
+        r#"{"bindings":[],"retry":{"strategy":"fixedDelay","delayInterval":"ten"}}"#,
+        "delayInterval is ten",
+    );
 }

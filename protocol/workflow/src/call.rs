@@ -3,6 +3,7 @@
 //! A call is one attempt. Retries, polling and timeouts are decided by the interpreter.
 
 use fleetline_expression::Value;
+use fleetline_values::parse_retry_after;
 use serde::{Deserialize, Serialize};
 
 use crate::connectors::HubAction;
@@ -113,20 +114,22 @@ pub struct Outcome {
     pub retry_after_ms: Option<u64>,
 }
 
+/// The pause that a response's `Retry-After` asks for. A date needs the header `Date`, or `now_ms`.
+pub(crate) fn requested_pause_ms(outputs: &Value, now_ms: Option<u64>) -> Option<u64> {
+    let headers = &outputs["headers"];
+    let pause =
+        parse_retry_after(&headers.get("Retry-After")?.to_text(), headers["Date"].as_str(), now_ms).ok()?;
+    Some(u64::try_from(pause.as_millis()).unwrap_or(u64::MAX))
+}
+
 impl Outcome {
     /// The outcome of a response. 2xx succeeds, and 408, 429 and 5xx are retried.
     pub fn response(outputs: Value) -> Outcome {
         let status = outputs["statusCode"].to_integer().unwrap_or(200);
         let error = (!(200..300).contains(&status))
             .then(|| Failure::new(status_name(status), format!("the response has the status {status}")));
-        let seconds =
-            outputs["headers"]["Retry-After"].to_integer().and_then(|seconds| u64::try_from(seconds).ok());
-        Outcome {
-            outputs,
-            error,
-            retryable: matches!(status, 408 | 429 | 500..=599),
-            retry_after_ms: seconds.map(|seconds| seconds.saturating_mul(1000)),
-        }
+        let retry_after_ms = requested_pause_ms(&outputs, None);
+        Outcome { outputs, error, retryable: matches!(status, 408 | 429 | 500..=599), retry_after_ms }
     }
 
     /// A failure that a retry would not change.
@@ -178,4 +181,24 @@ pub(crate) fn status_name(status: i64) -> String {
         _ => return status.to_string(),
     };
     name.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn retry_after_can_be_a_date() {
+        let response =
+            |headers: serde_json::Value| Value::from(json!({ "statusCode": 429, "headers": headers }));
+        let later = "Thu, 01 Jan 1970 00:00:30 GMT";
+        let dated = response(json!({ "Retry-After": later, "Date": "Thu, 01 Jan 1970 00:00:05 GMT" }));
+        assert_eq!(Outcome::response(dated).retry_after_ms, Some(25_000));
+        assert_eq!(
+            requested_pause_ms(&response(json!({ "Retry-After": later })), Some(20_000)),
+            Some(10_000)
+        );
+    }
 }

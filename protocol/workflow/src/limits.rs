@@ -68,11 +68,13 @@ pub(crate) fn number(
         .ok_or_else(|| format!("{what} must be a whole number from {} to {}", range.start(), range.end()))
 }
 
-/// An ISO 8601 duration in milliseconds, or `None` for null.
+/// A duration in milliseconds, or `None` for null.
 pub(crate) fn duration(what: &str, value: &Value) -> Result<Option<u64>, String> {
     if value.is_null() {
         return Ok(None);
     }
-    let parsed = fleetline_expression::time::duration_ms(&value.to_text());
-    parsed.map(Some).map_err(|_| format!("{what} must be an ISO 8601 duration, such as PT30S"))
+    let parsed = fleetline_values::parse_duration(&value.to_text());
+    parsed
+        .map(|duration| Some(duration.as_millis() as u64))
+        .map_err(|_| format!("{what} must be an ISO 8601 duration, such as PT30S"))
 }

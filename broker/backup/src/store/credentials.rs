@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
+use fleetline_values::connection_string;
+
 /// Values by the name of their variable.
 pub(crate) type Variables = BTreeMap<String, String>;
 
@@ -154,9 +156,9 @@ pub(crate) fn azure(vars: impl Iterator<Item = (String, String)>) -> Result<Vari
     let Some(text) = text.filter(|_| !vars.contains_key("AZURE_STORAGE_ACCOUNT_NAME")) else {
         return Ok(vars);
     };
-    let fields = text.split(';').filter_map(|field| field.split_once('='));
+    let parts = connection_string::parts(&text).flatten();
     let fields: BTreeMap<String, &str> =
-        fields.map(|(key, value)| (key.trim().to_ascii_lowercase(), value.trim())).collect();
+        parts.map(|(key, value)| (key.to_ascii_lowercase(), value)).collect();
     let field = |key: &str| fields.get(key).copied().filter(|value| !value.is_empty());
     let key = field("accountkey");
     let signature = field("sharedaccesssignature");

@@ -9,7 +9,7 @@ use fleetline_devices::{AckMode, CommandRow};
 use fleetline_hub::devices::record_origin::{auth_method, sender};
 use fleetline_hub::visible::Last;
 use fleetline_iothub::bag::SystemProperty;
-use fleetline_iothub::time::parse_time;
+use fleetline_values::parse_time;
 
 use crate::original_message::Original;
 
@@ -137,7 +137,7 @@ pub(crate) fn event_head(out: &mut Vec<u8>, stored: Stored<'_>, metric: Option<M
         Some(module) => Some(format!("/devices/{device}/modules/{module}/messages/events")),
         None => Some(format!("/devices/{device}/messages/events")),
     };
-    let time = |property| system.get(property).and_then(parse_time).map(|ms| ms as i64);
+    let time = |property| system.get(property).and_then(|text| parse_time(text).ok()).map(|ms| ms as i64);
     let id = |property| system.get(property).map_or(Value::Null, Value::String);
     writer.properties(&Properties {
         message_id: id(SystemProperty::MessageId),

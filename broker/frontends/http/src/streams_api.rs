@@ -19,6 +19,7 @@ use fleetline_hub::named_streams::{
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{from_object, json_text};
 use fleetline_runtime::service::Service;
+use fleetline_settings::text_values;
 use fleetline_types::PartitionId;
 use fleetline_types::utc::format_time;
 use futures::future::join_all;
@@ -43,16 +44,21 @@ pub struct StreamsApi {
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 struct StreamFields {
     partitions: Option<u32>,
-    #[serde(deserialize_with = "present")]
+    #[serde(deserialize_with = "retention_ms")]
     retention_ms: Option<Option<u64>>,
-    #[serde(deserialize_with = "present")]
+    #[serde(deserialize_with = "retention_bytes")]
     retention_bytes: Option<Option<u64>>,
+    #[serde(deserialize_with = "text_values::boolean")]
     keep_all: Option<bool>,
 }
 
 /// Tells a field that is `null` from a field that is missing.
-fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Option<u64>>, D::Error> {
-    Option::deserialize(deserializer).map(Some)
+fn retention_ms<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Option<u64>>, D::Error> {
+    text_values::milliseconds(deserializer).map(Some)
+}
+
+fn retention_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Option<u64>>, D::Error> {
+    text_values::bytes(deserializer).map(Some)
 }
 
 impl StreamFields {

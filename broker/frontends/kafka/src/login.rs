@@ -16,6 +16,7 @@ use fleetline_kafka::{
     SaslHandshakeResponse,
 };
 use fleetline_types::Feature;
+use fleetline_values::{connection_string, parse_bool};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{sleep, timeout};
 
@@ -55,14 +56,9 @@ impl Credential {
     /// Reads a connection string of Event Hubs (`Endpoint=…`) or of IoT Hub (`HostName=…`). The host is not checked,
     /// because the key alone proves who the client is.
     fn parse(text: &str) -> Option<Credential> {
-        let text = text.trim().trim_matches(['"', '\'']);
-        let value = |wanted: &str| {
-            let mut pairs = text.split(';').filter_map(|part| part.split_once('='));
-            let (_, value) = pairs.find(|(name, _)| name.trim().eq_ignore_ascii_case(wanted))?;
-            Some(value.trim().to_owned()).filter(|value| !value.is_empty())
-        };
-        let is_emulator =
-            value("UseDevelopmentEmulator").is_some_and(|flag| flag.eq_ignore_ascii_case("true"));
+        let text = text.trim().trim_end_matches(['"', '\'']);
+        let value = |name: &str| connection_string::field(text, name).map(str::to_owned);
+        let is_emulator = value("UseDevelopmentEmulator").is_some_and(|flag| parse_bool(&flag) == Ok(true));
         Some(Credential {
             policy: value("SharedAccessKeyName")?,
             key: value("SharedAccessKey")?,

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::stream::HubError;
 use fleetline_outbound::OutboundError;
+use fleetline_values::parse_retry_after;
 use http::{HeaderName, Response, header};
-use jiff::fmt::rfc2822::DateTimeParser;
 
 /// Longer reasons are cut, because they often quote a destination's response.
 const REASON_BYTES_MAX: usize = 500;
@@ -62,15 +62,10 @@ impl Failure {
     }
 }
 
-/// The header `Retry-After`. A date is compared with the response's header `Date`, because the server's clock may be wrong.
+/// The delay that the header `Retry-After` asks for.
 pub(crate) fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
-    let text = |name: HeaderName| Some(response.headers().get(name)?.to_str().ok()?.trim());
-    let value = text(header::RETRY_AFTER)?;
-    if let Ok(seconds) = value.parse() {
-        return Some(Duration::from_secs(seconds));
-    }
-    let date = |text: &str| DateTimeParser::new().parse_timestamp(text).ok();
-    date(value)?.duration_since(date(text(header::DATE)?)?).try_into().ok()
+    let text = |name: HeaderName| response.headers().get(name)?.to_str().ok();
+    parse_retry_after(text(header::RETRY_AFTER)?, text(header::DATE), None).ok()
 }
 
 /// The start of a text, on one line and without control characters.

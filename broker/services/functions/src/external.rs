@@ -26,6 +26,7 @@ pub(crate) use fleetline_azure::ExternalError;
 use fleetline_azure::{BlobClient, Reply, Transport, is_unprintable};
 use fleetline_hub::cluster::Cluster;
 use fleetline_runtime::outbound::{self, HttpClient, HttpOptions, OutboundError, Scope};
+use fleetline_values::parse_time;
 
 use connection::Connection;
 
@@ -102,9 +103,9 @@ fn count_page(reply: &Reply, bytes: &mut usize) -> Result<(), ExternalError> {
 
 /// Converts an HTTP date to the format that functions get.
 pub(crate) fn iso_date(http_date: &str) -> String {
-    let time = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(http_date);
-    // A message that never expires has a date beyond the parser's range.
-    time.map_or_else(|_| "9999-12-31T23:59:59Z".to_owned(), |time| time.to_string())
+    let time = parse_time(http_date).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms as i64).ok());
+    // A message that never expires has a date beyond the range of a `Timestamp`.
+    time.map_or_else(|| "9999-12-31T23:59:59Z".to_owned(), |time| time.to_string())
 }
 
 /// Whether a text can be a key of a table row, or an ID in Cosmos DB.

@@ -41,7 +41,6 @@ mod signalr_api;
 mod stats;
 mod status;
 mod storage;
-mod time_format;
 mod triggers;
 pub mod workflow_api;
 

@@ -14,8 +14,8 @@
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
+use fleetline_values::parse_time_span;
 use fleetline_worker::{Binding, FunctionMetadata, RetryPolicy, RetryStrategy, app_json};
 use serde_json::{Map, Value as Json};
 
@@ -120,7 +120,7 @@ fn retry(json: &Json) -> Result<RetryPolicy, String> {
         |name: &str| json.get(name).and_then(Json::as_str).ok_or_else(|| format!("retry has no {name}"));
     let duration = |name: &str| {
         let found = text(name)?;
-        time_span(found).ok_or_else(|| format!("retry has {name} {found}"))
+        parse_time_span(found).map_err(|_| format!("retry has {name} {found}"))
     };
     let strategy = match text("strategy")?.to_ascii_lowercase().as_str() {
         "fixeddelay" => RetryStrategy::Fixed { delay: duration("delayInterval")? },
@@ -136,17 +136,6 @@ fn retry(json: &Json) -> Result<RetryPolicy, String> {
         None => return Err("retry has no maxRetryCount".into()),
     };
     Ok(RetryPolicy { max, strategy })
-}
-
-/// Reads `hh:mm:ss`.
-fn time_span(text: &str) -> Option<Duration> {
-    let parts: Vec<u64> = text.split(':').map(|part| part.parse().ok()).collect::<Option<_>>()?;
-    match parts.as_slice() {
-        &[hours, minutes, seconds] if hours < 24 && minutes < 60 && seconds < 60 => {
-            Some(Duration::from_secs((hours * 60 + minutes) * 60 + seconds))
-        }
-        _ => None,
-    }
 }
 
 fn read_json(folder: &Path) -> Result<Map<String, Json>, WasmError> {
@@ -180,6 +169,8 @@ fn read(path: &Path, max: u64) -> Result<Vec<u8>, WasmError> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     fn app(files: &[(&str, &str)]) -> tempfile::TempDir {

@@ -9,7 +9,7 @@
 //! manual invocation.
 
 use bytes::Bytes;
-use fleetline_iothub::time::parse_time;
+use fleetline_values::parse_time;
 use fleetline_worker::{Binding, Events, HttpMessage, Invocation, Value};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value as Json};
@@ -300,7 +300,7 @@ fn number(json: &Json) -> Option<u64> {
 
 /// A moment as ISO 8601, or as milliseconds since 1970.
 fn moment(json: &Json) -> Option<u64> {
-    json.as_u64().or_else(|| parse_time(json.as_str()?))
+    json.as_u64().or_else(|| parse_time(json.as_str()?).ok())
 }
 
 #[cfg(test)]

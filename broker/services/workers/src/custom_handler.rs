@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use fleetline_values::parse_bool;
 use fleetline_worker::{
     FunctionError, FunctionMetadata, HttpMessage, Invocation, InvocationResult, LogLevel, LogLine, Outcome,
     Value, custom_handler as format,
@@ -52,7 +53,9 @@ impl Handler {
         lines: Arc<Lines>,
     ) -> Self {
         let is_on = |key: &str| {
-            handler_section(app).is_some_and(|section| section[key] == true || section[key] == "true")
+            handler_section(app).is_some_and(|section| {
+                section[key] == true || section[key].as_str().map(parse_bool) == Some(Ok(true))
+            })
         };
         Self {
             client: Client::new(port, options.message_bytes),

@@ -8,11 +8,11 @@ use clap::Subcommand;
 use fleetline_client::model::{LeaderChange, Metadata, Report};
 use fleetline_client::{Admin, NodeId, PlacementAdmin};
 use fleetline_types::Feature;
+use fleetline_values::parse_timeout;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
 use super::{Status, explain, gather, node_names};
-use crate::time::duration;
 use crate::{CliError, ContextArgs};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -32,7 +32,7 @@ pub enum LeaderCommand {
         #[arg(long)]
         end: bool,
         /// How long to wait for other nodes to take over.
-        #[arg(long, default_value = "2m", value_parser = duration, value_name = "TIME")]
+        #[arg(long, default_value = "2m", value_parser = parse_timeout, value_name = "TIME")]
         wait: Duration,
     },
     /// Lets the cluster balance the leaders that `transfer-leader` has pinned.

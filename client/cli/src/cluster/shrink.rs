@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use fleetline_client::model::{ClusterChange, Metadata, NodeInfo, Report};
 use fleetline_client::{Admin, ClientError, HubError, NodeId};
+use fleetline_values::parse_timeout;
 use tokio::time::{sleep, timeout};
 
 use super::{Status, explain, gather, node_names};
-use crate::time::duration;
 use crate::{CliError, ContextArgs};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,7 +33,7 @@ pub struct ShrinkArgs {
     #[arg(long)]
     fewer_replicas: bool,
     /// How long to wait for the replicas to move.
-    #[arg(long, default_value = "1h", value_parser = duration, value_name = "TIME")]
+    #[arg(long, default_value = "1h", value_parser = parse_timeout, value_name = "TIME")]
     wait: Duration,
 }
 

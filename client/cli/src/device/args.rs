@@ -8,10 +8,11 @@ use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use fleetline_client::model::ReadFrom;
 use fleetline_iothub::names::{check_device_id, check_message_id, check_method_name, check_module_id};
 use fleetline_iothub::sas::SasKey;
+use fleetline_values::Unit;
 
 use super::methods_and_messages;
 use crate::hub::HubArgs;
-use crate::time::read_from;
+use crate::time::{integer, read_from};
 
 /// The arguments of `device create`.
 #[derive(Args)]
@@ -110,10 +111,10 @@ pub struct InvokeArgs {
     #[arg(long, value_parser = module_id, value_name = "M")]
     pub(super) module: Option<String>,
     /// Seconds to wait for the response, from 5 to 300.
-    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(5..=300), value_name = "S")]
+    #[arg(long, default_value_t = 30, value_parser = integer::<u32>(Unit::Seconds, 5..=300), value_name = "S")]
     pub(super) timeout: u32,
     /// Seconds to wait for an offline device to connect, from 0 to 300.
-    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=300), value_name = "S")]
+    #[arg(long, default_value_t = 0, value_parser = integer::<u32>(Unit::Seconds, 0..=300), value_name = "S")]
     pub(super) connect_timeout: u32,
 }
 
@@ -145,7 +146,7 @@ pub struct SendArgs {
     #[arg(long, default_value = "none")]
     pub(super) ack: Ack,
     /// Seconds until the message expires. Default: one hour.
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..), value_name = "S")]
+    #[arg(long, value_parser = integer::<u64>(Unit::Seconds, 1..=u64::MAX), value_name = "S")]
     pub(super) expires: Option<u64>,
 }
 
@@ -212,7 +213,7 @@ pub struct SimulateArgs {
     #[arg(value_parser = device_id)]
     pub(super) id: String,
     /// Milliseconds between two messages.
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..), value_name = "MS")]
+    #[arg(long, default_value_t = 1000, value_parser = integer::<u64>(Unit::Milliseconds, 1..=u64::MAX), value_name = "MS")]
     pub(super) every: u64,
     /// Stop after this many messages.
     #[arg(long, value_name = "N")]

@@ -1,6 +1,7 @@
 //! The flags of `fleetline enroll` that choose a device's hub and the issuer of its certificate.
 
 use clap::Args;
+use fleetline_values::parse_bool;
 use serde_json::{Value, json};
 
 /// A field that isn't given keeps its value, and an empty value removes it.
@@ -14,7 +15,8 @@ pub(super) struct Allocation {
     #[arg(long, value_name = "URL")]
     webhook: Option<String>,
     /// Whether a device that registers again stays in its hub, even if another hub would be chosen now.
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    #[arg(long, value_name = "BOOL", value_parser = parse_bool)]
+    #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     #[arg(conflicts_with = "reset_twin")]
     keep_hub: Option<bool>,
     /// Let this issuer sign the certificates that devices ask for. See `fleetline enroll issuer`. An empty value removes the issuer.

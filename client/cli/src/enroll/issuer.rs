@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use clap::Args;
 use fleetline_settings::definitions::authorities::AUTHORITIES;
 use fleetline_settings::definitions::issuers::ISSUERS;
+use fleetline_values::Unit;
 use http::Method;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -31,7 +32,7 @@ pub(super) struct IssuerArgs {
     /// The issuer's name, by which enrollments refer to it.
     name: String,
     /// For how many days a device's certificate is valid. Default: 30.
-    #[arg(long, value_name = "DAYS")]
+    #[arg(long, value_name = "DAYS", value_parser = |text: &str| Unit::Days.parse(text))]
     valid_days: Option<u64>,
     /// Use this CA certificate (PEM) instead of generating a CA.
     #[arg(long, value_name = "FILE", requires = "key")]

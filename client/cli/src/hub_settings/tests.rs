@@ -167,7 +167,7 @@ async fn mistakes() {
             "\n  ipRules[0].allow: is missing. Whether to allow",
         ),
         ("[]", &["access", name], "\n  expected an object, found a list"),
-        ("", &["access", "tls13Only=yes"], "\n  tls13Only: expected true or false"),
+        ("", &["access", "tls13Only=maybe"], "\n  tls13Only: expected true or false"),
         (
             "",
             &["access", "tls13=true"],

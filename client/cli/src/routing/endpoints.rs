@@ -4,13 +4,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Subcommand;
+use fleetline_values::parse_duration;
 use http::Method;
 use serde_json::{Value, json};
 
 use super::{Edit, counts, list, read_file, status};
 use crate::rest::{Call, Rest};
 use crate::table::{cell, facts, items, table, table_of};
-use crate::{CliError, json_input, preview, time};
+use crate::{CliError, json_input, preview};
 
 #[derive(Subcommand, Debug)]
 pub enum EndpointCommand {
@@ -68,7 +69,7 @@ If the endpoint's backlog begins before that time, the replay starts at the back
         /// The endpoint's name.
         name: String,
         /// The age of the first message.
-        #[arg(long, value_name = "DURATION", value_parser = time::duration, required_unless_present = "from")]
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration, required_unless_present = "from")]
         since: Option<Duration>,
         /// The time of the first message.
         #[arg(long, value_name = "TIME", conflicts_with = "since")]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
+use fleetline_values::parse_duration;
 use http::Method;
 use serde_json::{Value, json};
 
@@ -12,7 +13,7 @@ use super::{Edit, import, list, read_file, status};
 use crate::hub_settings::VERSION;
 use crate::rest::{Call, Rest};
 use crate::table::{cell, items, table, table_of};
-use crate::{CliError, json_input, time};
+use crate::{CliError, json_input};
 
 const SOURCES: [&str; 6] = [
     "DeviceMessages",
@@ -112,7 +113,7 @@ pub struct TestArgs {
     /// A JSON file with the whole setting `routing`. Default: the hub's current setting.
     file: Option<PathBuf>,
     /// The age of the oldest message to test.
-    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = time::duration)]
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_duration)]
     since: Duration,
     /// The outputs to print for each endpoint.
     #[arg(long, value_name = "N", default_value_t = 3)]

@@ -3,11 +3,12 @@
 use std::fmt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use fleetline_types::utc::{format_time, parse_time};
+use fleetline_types::utc::format_time;
+use fleetline_values::{parse_duration, parse_time};
 use http::Method;
 
+use crate::CliError;
 use crate::rest::{Call, Rest};
-use crate::{CliError, time};
 
 /// An app, or one of its workflows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,8 +72,8 @@ impl fmt::Display for Target {
 /// Converts `2h` (ago), `earliest` or a timestamp to the form that the hub reads.
 pub(super) fn point_in_time(text: &str) -> Result<String, String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let ago = time::duration(text).ok().map(|ago| now.saturating_sub(ago).as_millis() as u64);
-    let ms = if text == "earliest" { Some(0) } else { ago.or_else(|| parse_time(text)) };
+    let ago = parse_duration(text).ok().map(|ago| now.saturating_sub(ago).as_millis() as u64);
+    let ms = if text == "earliest" { Some(0) } else { ago.or_else(|| parse_time(text).ok()) };
     ms.map(format_time)
         .ok_or_else(|| "write an age such as 2h, a time such as 2026-01-31T12:00:00Z, or earliest".to_owned())
 }

@@ -1,33 +1,11 @@
 //! .NET's date and time format strings, which formatting and parsing share.
 
+pub(super) use fleetline_values::time::pattern::{DAYS, MONTHS, Token, tokens};
+
 use crate::error::{Result, quoted};
 
 /// A pattern's output can be several times as long as the pattern.
 const PATTERN_BYTES_MAX: usize = 1024;
-
-pub(super) const MONTHS: [&str; 12] = [
-    "January",
-    "February",
-    "March",
-    "April",
-    "May",
-    "June",
-    "July",
-    "August",
-    "September",
-    "October",
-    "November",
-    "December",
-];
-
-pub(super) const DAYS: [&str; 7] =
-    ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
-
-pub(super) enum Token<'a> {
-    /// A letter that stands for a field, and how often it is repeated.
-    Field(char, usize),
-    Literal(&'a str),
-}
 
 /// The pattern that a format stands for: a single letter is a standard format, and anything longer is a pattern.
 pub(super) fn expand(format: &str) -> Result<&str> {
@@ -61,26 +39,6 @@ pub(super) fn custom(format: &str) -> Result<&str> {
     } else {
         Ok(format)
     }
-}
-
-pub(super) fn tokens(mut rest: &str) -> impl Iterator<Item = Token<'_>> {
-    std::iter::from_fn(move || {
-        let first = rest.chars().next()?;
-        let (start, after) = rest.split_at(first.len_utf8());
-        let (literal, after) = match first {
-            'y' | 'M' | 'd' | 'H' | 'h' | 'm' | 's' | 'f' | 'F' | 't' | 'K' | 'z' | 'g' => {
-                let length = rest.len();
-                rest = rest.trim_start_matches(first);
-                return Some(Token::Field(first, length - rest.len()));
-            }
-            '\'' | '"' => after.split_once(first).unwrap_or((after, "")),
-            '\\' => after.split_at(after.chars().next().map_or(0, char::len_utf8)),
-            '%' => ("", after),
-            _ => (start, after),
-        };
-        rest = after;
-        Some(Token::Literal(literal))
-    })
 }
 
 /// Appends the first `count` of the 7 digits of `ticks`. `F` drops trailing zeros, and the point if nothing is left.

@@ -1,33 +1,15 @@
 //! .NET's time spans, such as `1.02:03:04.5`, in ticks of 100 ns.
 
+use fleetline_values::parse_signed_time_span;
+
 use super::TICKS_PER_SECOND;
 use super::pattern::{self, Token, push_fraction, push_number};
 use crate::error::{Result, quoted};
 
 pub(crate) fn parse(text: &str) -> Result<i64> {
-    let ticks = match text.trim().strip_prefix('-') {
-        Some(rest) => parse_positive(rest).map(|ticks| -ticks),
-        None => parse_positive(text.trim()),
-    };
+    let span = parse_signed_time_span(text).ok();
+    let ticks = span.and_then(|span| i64::try_from(span.as_nanos() / 100).ok());
     ticks.ok_or_else(|| format!("{} is not a time span such as 1.02:30:00", quoted(text)).into())
-}
-
-fn parse_positive(text: &str) -> Option<i64> {
-    fn days_and_hours(text: &str) -> (&str, &str) {
-        text.split_once('.').unwrap_or(("0", text))
-    }
-    let ((days, hours), minutes, seconds) = match text.splitn(5, ':').collect::<Vec<_>>()[..] {
-        [days] => ((days, "0"), "0", "0"),
-        [start, minutes] => (days_and_hours(start), minutes, "0"),
-        [start, minutes, seconds] => (days_and_hours(start), minutes, seconds),
-        [days, hours, minutes, seconds] => ((days, hours), minutes, seconds),
-        _ => return None,
-    };
-    let (seconds, fraction) = seconds.split_once('.').unwrap_or((seconds, ""));
-    let below = |text: &str, limit: i64| text.parse().ok().filter(|number: &i64| (0..limit).contains(number));
-    let seconds = ((below(days, 10_000_000)? * 24 + below(hours, 24)?) * 60 + below(minutes, 60)?) * 60
-        + below(seconds, 60)?;
-    Some(seconds * TICKS_PER_SECOND + below(&format!("{fraction:0<7.7}"), TICKS_PER_SECOND)?)
 }
 
 pub(crate) fn format(ticks: i64, format: &str) -> Result<String> {

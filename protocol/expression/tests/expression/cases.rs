@@ -43,10 +43,11 @@ fn durations_and_milliseconds() {
         ("P1W", 604_800_000),
         ("P1MT1M", 2_592_060_000),
         ("PT0S", 0),
+        ("1h", 3_600_000),
     ] {
         assert_eq!(time::duration_ms(text), Ok(ms), "{text}");
     }
-    for text in ["", "P", "5", "1h", "-PT1S", "P99999999999999D"] {
+    for text in ["", "P", "5", "-PT1S", "P99999999999999D"] {
         assert!(time::duration_ms(text).is_err(), "{text}");
     }
     assert_eq!(time::format_ms(1500), "1970-01-01T00:00:01.5000000Z");

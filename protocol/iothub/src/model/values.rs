@@ -3,9 +3,10 @@
 use std::fmt;
 use std::str::FromStr;
 
+use fleetline_values::parse_time;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::time::{NEVER, format_time, parse_time};
+use crate::time::{NEVER, format_time};
 
 macro_rules! words {
     ($(#[$meta:meta])* $type:ident, $what:literal { $($(#[$word_meta:meta])* $name:ident = $text:literal,)* }) => {
@@ -147,7 +148,9 @@ impl<'de> Deserialize<'de> for Timestamp {
     /// Never fails for a JSON value: all timestamps of the models are the server's to set, so a request
     /// that has a strange one is not wrong.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Timestamp, D::Error> {
-        Ok(Timestamp(serde_json::Value::deserialize(deserializer)?.as_str().and_then(parse_time)))
+        Ok(Timestamp(
+            serde_json::Value::deserialize(deserializer)?.as_str().and_then(|text| parse_time(text).ok()),
+        ))
     }
 }
 

@@ -3,11 +3,12 @@
 use std::fmt::Write as _;
 
 use fleetline_types::percent;
+use fleetline_values::parse_time;
 use serde::Serialize;
 
 use crate::bag::{self, SystemProperty};
 use crate::names::Identity;
-use crate::time::{format_time, parse_time};
+use crate::time::format_time;
 
 /// Appends `devices/{d}[/modules/{m}]/messages/devicebound/{bag}`.
 ///
@@ -29,7 +30,7 @@ pub fn command_topic(
     for &(property, value) in system.iter().filter(|(property, _)| *property != SystemProperty::To) {
         match property {
             SystemProperty::Expiry | SystemProperty::CreationTime => {
-                if let Some(moment) = parse_time(value).map(format_time) {
+                if let Ok(moment) = parse_time(value).map(format_time) {
                     bag::write_after(out, "&", &[(property, moment.as_str())], &[]);
                 }
             }

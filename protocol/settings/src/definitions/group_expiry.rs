@@ -1,6 +1,7 @@
 //! The setting `group-expiry`: when abandoned consumer groups are deleted. `broker/runtime` deletes them.
 
 use fleetline_types::Feature;
+use fleetline_values::Unit;
 
 use crate::{LevelRequirement, Schema, Setting, setting_struct};
 
@@ -20,6 +21,6 @@ setting_struct! {
     #[non_exhaustive]
     pub struct GroupExpiry {
         /// How long a group must be without members before it is deleted. 0 keeps all groups.
-        pub idle_seconds: u64 => Schema::number(0..=3650 * 24 * 60 * 60),
+        pub idle_seconds: u64 => Schema::number(0..=3650 * 24 * 60 * 60).unit(Unit::Seconds),
     }
 }

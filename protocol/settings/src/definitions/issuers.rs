@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use fleetline_types::Feature;
+use fleetline_values::Unit;
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use rustls_pki_types::pem::PemObject as _;
 
@@ -32,7 +33,7 @@ setting_struct! {
         /// The CA's private key (PKCS #8 in PEM). No certificate can be issued without it.
         pub key: String => Schema::secret(private_key).pem(),
         /// For how many days a certificate is valid.
-        pub valid_days: u64 = 30 => Schema::number(1..=3650),
+        pub valid_days: u64 = 30 => Schema::number(1..=3650).unit(Unit::Days),
     }
 }
 

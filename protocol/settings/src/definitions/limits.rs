@@ -1,5 +1,7 @@
 //! The setting `limits`: rate limits for devices. `broker/hub` enforces them.
 
+use fleetline_values::Unit;
+
 use crate::{Schema, Setting, setting_struct};
 
 /// Rate limits for devices.
@@ -32,7 +34,7 @@ setting_struct! {
         /// Device-to-cloud messages per second.
         pub messages: u64 => Schema::NUMBER,
         /// Bytes of device-to-cloud messages per second.
-        pub bytes: u64 => Schema::NUMBER,
+        pub bytes: u64 => Schema::NUMBER.unit(Unit::Bytes),
         /// Connects, twin operations, subscriptions and uploads per second.
         pub operations: u64 => Schema::NUMBER,
     }

@@ -14,7 +14,7 @@ mod validation;
 use std::collections::BTreeMap;
 
 use fleetline_types::Feature;
-use fleetline_types::utc::parse_time;
+use fleetline_values::parse_time;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -191,7 +191,8 @@ pub fn stamp(routing: &mut Value, current: &Value, now_ms: u64) {
                 known["startMs"].as_u64().unwrap_or_default(),
             ),
             None => {
-                let start_time = endpoint.get("startTime").and_then(Value::as_str).and_then(parse_time);
+                let start_time =
+                    endpoint.get("startTime").and_then(Value::as_str).and_then(|text| parse_time(text).ok());
                 (now_ms, start_time.unwrap_or(now_ms.saturating_sub(START_MARGIN_MS)))
             }
         };

@@ -4,6 +4,7 @@
 
 use fleetline_realtime_protocol::limits::{MESSAGE_BYTES_MAX, MESSAGE_BYTES_MIN};
 use fleetline_types::Feature;
+use fleetline_values::Unit;
 use serde_json::Value;
 
 use crate::short_keys::is_short_text;
@@ -54,7 +55,7 @@ const SCHEMA: Schema = object![
     Property::new(
         "maxMessageBytes",
         "The largest message from a client, 1 MiB by default. A change applies to new connections.",
-        Schema::number(MESSAGE_BYTES_MIN as u64..=MESSAGE_BYTES_MAX as u64),
+        Schema::number(MESSAGE_BYTES_MIN as u64..=MESSAGE_BYTES_MAX as u64).unit(Unit::Bytes),
     ),
     Property::new(
         "internalUpstreams",

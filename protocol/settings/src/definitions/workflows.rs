@@ -1,6 +1,7 @@
 //! The setting `workflows`: how much history of workflow runs the hub keeps.
 
 use fleetline_types::Feature;
+use fleetline_values::Unit;
 
 use crate::{LevelRequirement, Schema, Setting, setting_struct};
 
@@ -25,8 +26,8 @@ setting_struct! {
     #[non_exhaustive]
     pub struct WorkflowSettings {
         /// For how many days a run is kept after it has ended.
-        pub history_days: u64 = 30 => Schema::number(1..=3650),
+        pub history_days: u64 = 30 => Schema::number(1..=3650).unit(Unit::Days),
         /// The size of the whole hub's history. Above it, the workflow that uses the most space loses its oldest runs.
-        pub history_bytes: u64 = 1 << 30 => Schema::number(1 << 20..=1 << 40),
+        pub history_bytes: u64 = 1 << 30 => Schema::number(1 << 20..=1 << 40).unit(Unit::Bytes),
     }
 }

@@ -1,6 +1,7 @@
 //! The sections `streams`, `consumer-groups`, `mqtt-clients` and `mqtt-rules`.
 
 use fleetline_types::streams::{STREAM_PARTITIONS_MAX, check_name};
+use fleetline_values::Unit;
 use serde_json::json;
 
 use crate::{Property, Schema, Setting, checks, object, one_of};
@@ -28,12 +29,12 @@ const STREAM: Schema = object![
     Property::new(
         "retentionMs",
         "How long records are kept. The default is the hub's retention.",
-        Schema::NUMBER
+        Schema::NUMBER.unit(Unit::Milliseconds)
     ),
     Property::new(
         "retentionBytes",
         "The bytes that each partition keeps. The default is the hub's limit.",
-        Schema::NUMBER
+        Schema::NUMBER.unit(Unit::Bytes)
     ),
     Property::new(
         "keepAll",

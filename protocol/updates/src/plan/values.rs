@@ -156,7 +156,7 @@ impl TryFrom<String> for Period {
     type Error = String;
 
     fn try_from(text: String) -> Result<Period, String> {
-        match humantime::parse_duration(&text).map(|duration| duration.as_secs()) {
+        match fleetline_values::parse_duration(&text).map(|duration| duration.as_secs()) {
             Ok(seconds @ 1..=Period::SECONDS_MAX) => Ok(Period(seconds)),
             _ => Err(format!(
                 "{text:?} is not a duration from a second to a year, such as 90s, 10min, 2h or 1d"

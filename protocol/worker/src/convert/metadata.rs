@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use fleetline_values::parse_time_span;
 use serde_json::{Map, Value as Json};
 
 use super::ConvertError;
@@ -106,7 +107,9 @@ pub fn function_json(
 fn retry_json(retry: &Json) -> Result<RetryPolicy, ConvertError> {
     let interval = |key: &'static str| match retry.get(key).and_then(Json::as_str) {
         None => Ok(Duration::ZERO),
-        Some(text) => time_span(text).ok_or(ConvertError::Field { what: key, found: text.to_owned() }),
+        Some(text) => {
+            parse_time_span(text).map_err(|_| ConvertError::Field { what: key, found: text.to_owned() })
+        }
     };
     let count = retry.get("maxRetryCount").and_then(Json::as_i64).unwrap_or(-1);
     let name = retry.get("strategy").and_then(Json::as_str).unwrap_or_default();
@@ -116,16 +119,6 @@ fn retry_json(retry: &Json) -> Result<RetryPolicy, ConvertError> {
         _ => return Err(ConvertError::Field { what: "retry strategy", found: name.to_owned() }),
     };
     Ok(RetryPolicy { max: u32::try_from(count).ok(), strategy })
-}
-
-/// `hh:mm:ss`.
-fn time_span(text: &str) -> Option<Duration> {
-    let mut parts = text.splitn(3, ':').map(|part| part.parse::<u64>().ok());
-    let hours = parts.next()??;
-    let minutes = parts.next()??;
-    let seconds = parts.next()??;
-    let minutes = hours.checked_mul(60)?.checked_add(minutes)?;
-    Some(Duration::from_secs(minutes.checked_mul(60)?.checked_add(seconds)?))
 }
 
 /// The metadata with which a worker that does not index apps itself loads `function`. `script` is the full path of

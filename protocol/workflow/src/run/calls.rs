@@ -5,7 +5,7 @@ use fleetline_expression::Value;
 use super::begin::conceal;
 use super::compute::check_size;
 use super::state::State;
-use crate::call::{Call, CallId, Outcome, Purpose, Target};
+use crate::call::{Call, CallId, Outcome, Purpose, Target, requested_pause_ms};
 use crate::host::Host;
 use crate::journal::{Ending, Event, Work};
 use crate::plan::outside::Outside;
@@ -69,6 +69,8 @@ pub(super) fn on_result(state: &State, call: CallId, outcome: Outcome, host: &mu
     let outside = action.outside()?;
     let after = |pause_ms: u64| state.now_ms.saturating_add_unsigned(pause_ms.min(PAUSE_MS_MAX));
     let Outcome { outputs, error, retryable, retry_after_ms } = outcome;
+    let retry_after_ms =
+        retry_after_ms.or_else(|| requested_pause_ms(&outputs, u64::try_from(state.now_ms).ok()));
 
     if let Some(error) = error {
         let error = conceal(action, error);

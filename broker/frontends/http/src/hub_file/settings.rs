@@ -25,11 +25,13 @@ pub(super) fn new_value(
     setting: &Setting,
     given: &Value,
 ) -> Result<Value, Vec<Problem>> {
+    let mut given = given.clone();
+    setting.parse_texts(&mut given);
     let current = snapshot.json(setting);
     let mut value = hub_file::merge(
         setting,
         &current,
-        given,
+        &given,
         plan.pruned.get(setting.documented_name()).unwrap_or(&BTreeSet::new()),
     );
     setting.complete(&mut value, &current, &mut || new_key(&*context.devices));

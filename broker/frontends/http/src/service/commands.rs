@@ -9,7 +9,8 @@ use fleetline_iothub::bag::SystemProperty;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::limits::C2D_MESSAGE_BYTES_MAX;
 use fleetline_iothub::model::PurgeMessageQueueResult;
-use fleetline_iothub::time::{format_time, parse_time};
+use fleetline_iothub::time::format_time;
+use fleetline_values::parse_time;
 use http::StatusCode;
 
 use crate::call::Call;
@@ -57,8 +58,8 @@ fn command(message: Message, new_id: String) -> Result<CommandRow, RestError> {
     };
     let expires_ms = match value(SystemProperty::Expiry) {
         "" => 0,
-        text => parse_time(text).ok_or_else(|| {
-            RestError::coded(ErrorCode::InvalidMessageExpiryTime, "iothub-expiry is not a time in ISO 8601")
+        text => parse_time(text).map_err(|error| {
+            RestError::coded(ErrorCode::InvalidMessageExpiryTime, format!("iothub-expiry: {error}"))
         })?,
     };
     let message_id = match value(SystemProperty::MessageId) {
@@ -72,8 +73,8 @@ fn command(message: Message, new_id: String) -> Result<CommandRow, RestError> {
         let value = match property {
             // The .NET device SDK accepts only this format, and closes the connection on any other.
             SystemProperty::CreationTime => {
-                let text = "the creation time is not a time in ISO 8601";
-                format_time(parse_time(value).ok_or_else(|| RestError::invalid(text))?)
+                let invalid = |error| RestError::invalid(format!("the creation time: {error}"));
+                format_time(parse_time(value).map_err(invalid)?)
             }
             _ => value.clone(),
         };

@@ -47,7 +47,8 @@ pub(crate) fn get(call: &Call) -> Answer {
 pub(crate) async fn put(call: &mut Call) -> Answer {
     let body = call.service_body().await?;
     let setting = find(&call.params.get("name").to_ascii_lowercase())?;
-    let value = from_object(&body).map_err(|error| errors::malformed("setting", &error))?;
+    let mut value = from_object(&body).map_err(|error| errors::malformed("setting", &error))?;
+    setting.parse_texts(&mut value);
     let current = call.settings.json(setting);
     validate(setting, &value, &current)?;
     let value = setting_change::prepare(&**call.hub(), &call.settings, call.peer.address, setting, value)

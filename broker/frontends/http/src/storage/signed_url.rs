@@ -12,7 +12,7 @@ use fleetline_hub::http::rest::RestError;
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::bag::format_time;
 use fleetline_iothub::errors::ErrorCode;
-use fleetline_iothub::time::parse_time;
+use fleetline_values::parse_time;
 use ring::hmac;
 
 /// Sets these keys apart from the ones that sign tokens.
@@ -52,7 +52,7 @@ pub(super) fn check(settings: &HubSettings, blob: &str, query: &Query, now_ms: u
     };
     let text = signed(blob, expiry, query.get("si").filter(|scope| !scope.is_empty()));
     let is_signed = keys(settings).any(|key| hmac::verify(&key, text.as_bytes(), &signature).is_ok());
-    is_signed && parse_time(expiry).is_some_and(|expires_ms| expires_ms > now_ms)
+    is_signed && parse_time(expiry).is_ok_and(|expires_ms| expires_ms > now_ms)
 }
 
 fn keys(settings: &HubSettings) -> impl Iterator<Item = hmac::Key> + '_ {

@@ -51,7 +51,7 @@ async fn settings_are_as_taught() {
     }
     let before = world.hub.settings().access.clone();
     assert!(!before.ip_rules.is_empty());
-    let wrong = json!({"ipRules": [{"mask": "10.0.0.0/8", "allow": "yes"}]}).to_string();
+    let wrong = json!({"ipRules": [{"mask": "10.0.0.0/8", "allow": "maybe"}]}).to_string();
     let answer = world.owner("PUT", "/hub/settings/access", &["If-Match: *"], &wrong).await;
     assert_eq!(answer.error(), "ArgumentInvalid");
     assert!(answer.error_text().contains("ipRules[0].allow: "), "{answer:?}");

@@ -48,6 +48,32 @@ async fn a_stream_is_created_changed_and_deleted() {
     assert_eq!(world.owner("GET", "/hub/streams", &[], "").await.json(), json!([]));
 }
 
+/// `broker/server/src/spelling_tests.rs` gives the same table to flags, node options and the hub file.
+#[tokio::test]
+async fn streams_and_settings_take_the_same_spellings_as_flags() {
+    let world = world();
+    let table: serde_json::Value =
+        serde_json::from_str(include_str!("../../../../../protocol/values/spellings.json")).unwrap();
+    for (kind, path, field) in [
+        ("duration", ALARMS, "retentionMs"),
+        ("size", ALARMS, "retentionBytes"),
+        ("boolean", ALARMS, "keepAll"),
+        ("size", "/hub/settings/mqtt", "maxRetainedBytes"),
+        ("boolean", "/hub/settings/access", "tls13Only"),
+    ] {
+        let headers: &[&str] = if path == ALARMS { &[] } else { &["If-Match: *"] };
+        for (text, expected) in table[kind].as_object().unwrap() {
+            let reply = world.owner("PUT", path, headers, &json!({ field: text }).to_string()).await;
+            if expected.is_null() {
+                assert!(reply.status == 400 && reply.json().to_string().contains(text.as_str()), "{reply:?}");
+            } else {
+                assert!(reply.status < 300, "{field}: {text}: {reply:?}");
+                assert_eq!(&world.owner("GET", path, &[], "").await.json()[field], expected, "{text}");
+            }
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_wrong_request_names_its_cause_and_changes_nothing() {
     let world = world();

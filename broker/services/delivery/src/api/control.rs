@@ -6,8 +6,9 @@ use fleetline_hub::http::reply;
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
 use fleetline_hub::stream::{HubError, ReadFrom};
 use fleetline_routes::setting::ROUTING;
-use fleetline_types::utc::{format_time, parse_time};
+use fleetline_types::utc::format_time;
 use fleetline_types::{Offset, TimestampMs};
+use fleetline_values::parse_time;
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -23,6 +24,7 @@ use crate::{issues, partitions};
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Replay {
+    #[serde(default, deserialize_with = "fleetline_settings::text_values::milliseconds")]
     since_ms: Option<u64>,
     start_time: Option<String>,
 }
@@ -32,11 +34,9 @@ impl Replay {
         match (self.since_ms, &self.start_time) {
             (Some(age_ms), None) => Ok(now_ms.saturating_sub(age_ms)),
             (None, Some(text)) => match parse_time(text) {
-                Some(start_ms) if start_ms <= now_ms => Ok(start_ms),
-                Some(_) => Err(RestError::invalid("startTime is in the future")),
-                None => {
-                    Err(RestError::invalid("startTime must be a time in UTC, such as 2026-05-01T08:00:00Z"))
-                }
+                Ok(start_ms) if start_ms <= now_ms => Ok(start_ms),
+                Ok(_) => Err(RestError::invalid("startTime is in the future")),
+                Err(error) => Err(RestError::invalid(format!("startTime: {error}"))),
             },
             _ => Err(RestError::invalid("the body needs either sinceMs or startTime")),
         }

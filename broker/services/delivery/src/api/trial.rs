@@ -53,6 +53,7 @@ pub(super) async fn new_route(delivery: Arc<Delivery>, mut request: RestRequest)
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 struct Question {
     routing: Option<Value>,
+    #[serde(deserialize_with = "fleetline_settings::text_values::milliseconds")]
     since_ms: u64,
     samples: usize,
     max_records: u64,
@@ -67,6 +68,7 @@ impl Default for Question {
 /// The setting that a `PUT` of this value would store.
 fn proposed(mut value: Value, settings: &HubSettings, now_ms: u64) -> Result<Routing, RestError> {
     let current = settings.json(&ROUTING);
+    ROUTING.parse_texts(&mut value);
     ROUTING.complete(&mut value, &current, &mut String::new);
     let problems: Vec<String> = ROUTING.problems(&value).iter().take(10).map(ToString::to_string).collect();
     if !problems.is_empty() {

@@ -39,7 +39,7 @@ async fn invalid_requests_change_nothing() {
             json!({ "sinceMs": 1, "startTime": "2020-01-01T00:00:00Z" }),
             "either sinceMs or startTime",
         ),
-        ("replay", json!({ "startTime": "yesterday" }), "time in UTC"),
+        ("replay", json!({ "startTime": "yesterday" }), "startTime: `yesterday` is not a time"),
         ("replay", json!({ "startTime": "2999-01-01T00:00:00Z" }), "future"),
         ("replay", json!({ "since": "1h" }), "unknown field"),
         ("dead-letters/delete", Value::Null, "either a list"),

@@ -7,6 +7,7 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{CloudToDeviceMethod, from_object};
 use fleetline_query::{Filter, InvalidQuery, Table};
 use fleetline_twins::{DocumentLimits, parse_patch};
+use fleetline_values::parse_time_saturating;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
@@ -187,10 +188,9 @@ fn after_word<'a>(text: &'a str, word: &str) -> Option<&'a str> {
 /// A time in the past means now. A time without an offset is in UTC.
 fn start_ms(text: Option<&str>, now_ms: u64) -> Result<u64, RestError> {
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(now_ms) };
-    let time = text.parse::<jiff::Timestamp>().or_else(|_| format!("{text}Z").parse()).map_err(|_| {
-        RestError::invalid(format!("startTime {text:?} is not a time such as 2027-01-31T22:00:00Z"))
-    })?;
-    let start_ms = u64::try_from(time.as_millisecond()).unwrap_or(0).max(now_ms);
+    let start_ms = parse_time_saturating(text)
+        .map_err(|error| RestError::invalid(format!("startTime: {error}")))?
+        .max(now_ms);
     if start_ms - now_ms > START_DELAY_MS_MAX {
         return Err(RestError::invalid("startTime is more than a year ahead"));
     }

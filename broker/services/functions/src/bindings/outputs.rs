@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use fleetline_bindings::InvalidOutput;
 use fleetline_bindings::outputs::{EFFECTS_MAX, Effect, Reader, items};
+use fleetline_values::parse_bool;
 use fleetline_worker::{Binding, HttpMessage, InvocationResult, Value};
 
 use crate::bindings::writes::Write;
@@ -129,7 +130,7 @@ fn reader_of(binding: &Binding, scope: &Scope) -> Result<Reader, String> {
         });
     }
     if binding.is("mqtt") {
-        let retain = expanded("retain")?.is_some_and(|text| text.eq_ignore_ascii_case("true"));
+        let retain = expanded("retain")?.is_some_and(|text| parse_bool(&text) == Ok(true));
         return Ok(Reader::Mqtt { topic: expanded("topic")?, retain });
     }
     Err("outputs of this type are not supported".to_owned())

@@ -9,12 +9,12 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use fleetline_hub::devices::record_origin::{auth_method, sender};
 use fleetline_iothub::bag::SystemProperty;
+use fleetline_iothub::time::format_time;
 use fleetline_worker::{Event, Value};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::{Map, Value as Json, json};
 
 use crate::bindings::records::{Origin, StreamRecord};
-use crate::time_format::iso;
 
 const DEVICE: &str = "iothub-connection-device-id";
 const ENQUEUED: &str = "iothub-enqueuedtime";
@@ -126,7 +126,7 @@ fn context(origin: &Origin, last: Option<&StreamRecord>) -> Json {
         "RuntimeInformation": {
             "PartitionId": origin.partition.to_string(),
             "LastEnqueuedOffset": last.map(|record| record.offset.to_string()),
-            "LastEnqueuedTimeUtc": last.map(|record| iso(record.enqueued_ms)),
+            "LastEnqueuedTimeUtc": last.map(|record| format_time(record.enqueued_ms)),
             "LastSequenceNumber": last.map(|record| record.offset),
         },
     })
@@ -134,7 +134,7 @@ fn context(origin: &Origin, last: Option<&StreamRecord>) -> Json {
 
 /// The metadata of one record.
 pub(crate) fn of_one(origin: &Origin, record: &StreamRecord) -> Vec<(String, Value)> {
-    let enqueued = iso(record.enqueued_ms).into();
+    let enqueued = format_time(record.enqueued_ms).into();
     let row = Row { record, enqueued: &enqueued };
     let values = [
         ("PartitionContext", written(&context(origin, Some(record)))),
@@ -165,7 +165,7 @@ fn times(records: &[StreamRecord]) -> Vec<Bytes> {
     let mut last = (u64::MAX, Bytes::new());
     let time = |record: &StreamRecord| {
         if last.0 != record.enqueued_ms {
-            last = (record.enqueued_ms, iso(record.enqueued_ms).into());
+            last = (record.enqueued_ms, format_time(record.enqueued_ms).into());
         }
         last.1.clone()
     };

@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
+use fleetline_iothub::time::format_time;
 use serde_json::{Map, Value as Json};
 
 use crate::ids::{guid_of, number_of};
-use crate::time_format::iso;
 
 /// Why an expression has no value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -173,7 +173,7 @@ impl Scope {
             "datetime" | "sys.utcnow" => {
                 return Ok(match format {
                     Some(format) => formatted(self.now_ms, format),
-                    None => iso(self.now_ms),
+                    None => format_time(self.now_ms),
                 });
             }
             "sys.methodname" => return Ok(self.function.clone()),
@@ -224,7 +224,7 @@ fn path<'a>(map: &'a Map<String, Json>, name: &str) -> Option<&'a Json> {
 
 /// .NET's date formats, such as `yyyy-MM-dd` or `HH`.
 fn formatted(ms: u64, format: &str) -> String {
-    let iso = iso(ms);
+    let iso = format_time(ms);
     // 2026-11-24T06:15:38.1230000Z
     let rows = [
         ("yyyy", 0..4),

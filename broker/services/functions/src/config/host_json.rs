@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use fleetline_values::{LogLevel as LevelName, parse_log_level, parse_time, parse_time_span};
 use fleetline_worker::LogLevel;
 use http::header::STRICT_TRANSPORT_SECURITY;
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -9,7 +10,6 @@ use serde_json::Value as Json;
 
 use crate::external::queues::Encoding;
 use crate::options::{EVENT_BATCH_MAX, FunctionsOptions};
-use crate::time_format::{parse_iso, parse_span};
 
 /// Where a function begins that has no checkpoint yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,15 +118,14 @@ impl LogLevels {
 }
 
 fn least(name: &str) -> Option<Least> {
-    let level = match name.to_ascii_lowercase().as_str() {
-        "trace" => LogLevel::Trace,
-        "debug" => LogLevel::Debug,
-        "information" => LogLevel::Information,
-        "warning" => LogLevel::Warning,
-        "error" => LogLevel::Error,
-        "critical" => LogLevel::Critical,
-        "none" => return Some(Least::MAX),
-        _ => return None,
+    let level = match parse_log_level(name).ok()? {
+        LevelName::Trace => LogLevel::Trace,
+        LevelName::Debug => LogLevel::Debug,
+        LevelName::Info => LogLevel::Information,
+        LevelName::Warn => LogLevel::Warning,
+        LevelName::Error => LogLevel::Error,
+        LevelName::Critical => LogLevel::Critical,
+        LevelName::Off => return Some(Least::MAX),
     };
     Some(level as Least)
 }
@@ -214,15 +213,15 @@ fn initial(hubs: Option<&Json>) -> Initial {
     };
     match text("type").unwrap_or_default().to_ascii_lowercase().as_str() {
         "fromend" => Initial::End,
-        "fromenqueuedtime" => {
-            text("enqueuedTimeUtc").and_then(parse_iso).map_or(Initial::Start, Initial::Time)
-        }
+        "fromenqueuedtime" => text("enqueuedTimeUtc")
+            .and_then(|text| parse_time(text).ok())
+            .map_or(Initial::Start, Initial::Time),
         _ => Initial::Start,
     }
 }
 
 fn span(value: &Json) -> Option<Duration> {
-    value.as_str().and_then(parse_span)
+    parse_time_span(value.as_str()?).ok()
 }
 
 /// The value at a path of case-insensitive names.

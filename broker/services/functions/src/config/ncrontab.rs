@@ -14,11 +14,10 @@
 
 use std::time::Duration;
 
+use fleetline_values::parse_time_span;
 use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan};
-
-use crate::time_format::parse_span;
 
 /// How many years are searched for a matching day. 29 February falls on a given weekday within 40 years.
 const YEARS_AHEAD: i16 = 41;
@@ -73,7 +72,7 @@ impl Schedule {
         let fields: Vec<&str> = text.split_whitespace().collect();
         let kind = match fields.as_slice() {
             [span] if span.contains(':') => {
-                let span = parse_span(span).ok_or_else(|| failed("not hh:mm:ss".into()))?;
+                let span = parse_time_span(span).map_err(|_| failed("not hh:mm:ss".into()))?;
                 if span < SPAN_MIN {
                     return Err(failed("shorter than a second".into()));
                 }
@@ -327,13 +326,15 @@ fn field(text: &str, what: &str, least: u64, most: u64, names: &[&str]) -> Resul
 
 #[cfg(test)]
 mod tests {
+    use fleetline_iothub::time::format_time as iso;
+    use fleetline_values::parse_time;
+
     use super::*;
-    use crate::time_format::{iso, parse_iso};
 
     #[track_caller]
     fn check(text: &str, zone: &str, after: &str, expected: &[&str]) {
         let schedule = Schedule::parse(text, zone).unwrap();
-        let mut at = parse_iso(after).unwrap();
+        let mut at = parse_time(after).unwrap();
         for expected in expected {
             at = schedule.next(at).unwrap();
             let found = iso(at);
@@ -430,7 +431,7 @@ mod tests {
     /// Missed firings count; the last of them is the one that is made up for.
     #[test]
     fn missed() {
-        let at = |text: &str| parse_iso(text).unwrap();
+        let at = |text: &str| parse_time(text).unwrap();
         let every_minute = Schedule::parse("0 * * * * *", "").unwrap();
         let from = at("2026-11-24T00:00:00");
         let now = at("2026-11-24T00:05:30");

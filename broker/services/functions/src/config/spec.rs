@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fleetline_bindings::placement::event_hub;
+use fleetline_values::parse_bool;
 use fleetline_worker::{Binding, FunctionMetadata};
 use serde_json::Value as Json;
 
@@ -176,7 +177,7 @@ impl FunctionSpec {
         let is_webhook = found.as_ref().is_some_and(|binding| binding.is("eventGridTrigger"));
         // As in the Azure Functions host, an app setting can also disable a function.
         let off = settings.get(&format!("AzureWebJobs.{}.Disabled", metadata.name));
-        let off = off.is_some_and(|value| value.eq_ignore_ascii_case("true") || value == "1");
+        let off = off.is_some_and(|value| parse_bool(value) == Ok(true));
         let external =
             metadata.bindings.iter().filter(|binding| !binding.is_trigger()).filter_map(|binding| {
                 let read = ExternalBinding::read(service_of(binding)?, binding, settings);

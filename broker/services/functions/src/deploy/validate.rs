@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use fleetline_bindings::placement::event_hub;
 use fleetline_hub::http::reserved_paths::is_reserved;
 use fleetline_types::Feature;
+use fleetline_values::connection_string::field;
 use fleetline_worker::Binding;
 
 use crate::config::external_binding::service_of;
@@ -23,7 +24,7 @@ use crate::config::host_json::HostJson;
 use crate::config::spec::FunctionSpec;
 use crate::durable::is_client;
 use crate::error::FunctionsError;
-use crate::external::connection::{field, setting};
+use crate::external::connection::setting;
 use crate::storage::function_metadata::StoredApp;
 
 /// The supported input bindings (`bindings/inputs.rs`).

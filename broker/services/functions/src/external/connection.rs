@@ -6,6 +6,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use fleetline_azure::{Account, Credential};
 use fleetline_runtime::outbound::Url;
+use fleetline_values::connection_string::field;
+use fleetline_values::parse_bool;
 
 /// The account of `UseDevelopmentStorage=true`, and its published key.
 const EMULATOR_ACCOUNT: &str = "devstoreaccount1";
@@ -96,13 +98,6 @@ pub(crate) fn setting<'a>(settings: &'a Settings, name: &str) -> Option<&'a str>
     })
 }
 
-/// A field of a connection string.
-pub(crate) fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    let mut fields = text.split(';').filter_map(|part| part.split_once('='));
-    let (_, value) = fields.find(|(key, _)| key.trim().eq_ignore_ascii_case(name))?;
-    Some(value.trim()).filter(|value| !value.is_empty())
-}
-
 fn required<'a>(settings: &'a Settings, name: &str) -> Result<&'a str, String> {
     setting(settings, name).ok_or_else(|| {
         if name.contains(['=', '/']) {
@@ -120,7 +115,7 @@ fn storage<'a>(
     service: &str,
     emulator_port: u16,
 ) -> Result<(Url, &'a str, Credential), String> {
-    if field(text, "UseDevelopmentStorage").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+    if field(text, "UseDevelopmentStorage").is_some_and(|value| parse_bool(value) == Ok(true)) {
         let proxy = url(field(text, "DevelopmentStorageProxyUri").unwrap_or("http://127.0.0.1"))?;
         let host = proxy.host_str().unwrap_or_default();
         let endpoint = url(&format!("{}://{host}:{emulator_port}/{EMULATOR_ACCOUNT}", proxy.scheme()))?;

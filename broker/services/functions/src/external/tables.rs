@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use fleetline_azure::{StorageRequest, escaped};
-use fleetline_types::utc::parse_time;
+use fleetline_values::parse_time;
 use http::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Map, Value as Json, json};
@@ -87,7 +87,7 @@ impl Row {
 
 /// The service may spell floating-point numbers and times differently.
 fn is_same(one: &Json, other: &Json) -> bool {
-    let time = |value: &Json| value.as_str().and_then(parse_time);
+    let time = |value: &Json| parse_time(value.as_str().filter(|text| text.contains('T'))?).ok();
     match one.as_f64().zip(other.as_f64()) {
         Some((a, b)) if one.is_f64() || other.is_f64() => (a - b).abs() <= a.abs() * 2.0 * f64::EPSILON,
         _ => one == other || time(one).is_some_and(|ms| time(other) == Some(ms)),

@@ -5,6 +5,7 @@
 
 use fleetline_hub::http::mount::Body;
 use fleetline_hub::log_limit::LogLimit;
+use fleetline_values::parse_bool;
 use fleetline_worker::LogLevel;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 
@@ -41,7 +42,7 @@ impl Cors {
             Some(origin) if listed().any(|one| one.as_bytes().eq_ignore_ascii_case(origin.as_bytes())) => {
                 Cors::Listed {
                     origin: origin.clone(),
-                    has_credentials: unquoted(setting(CORS_CREDENTIALS)).eq_ignore_ascii_case("true"),
+                    has_credentials: parse_bool(unquoted(setting(CORS_CREDENTIALS))) == Ok(true),
                 }
             }
             Some(_) if listed().any(|one| one == "*") => Cors::Any,

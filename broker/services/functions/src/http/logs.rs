@@ -7,13 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_hub::http::reply;
 use fleetline_hub::http::rest::{RestRequest, RestResult, json_response};
+use fleetline_iothub::time::format_time;
 use http::{HeaderValue, Response, StatusCode, header};
 use serde_json::json;
 
 use crate::logs::KeptLine;
 use crate::status::StatusReader;
 use crate::storage::app_store::AppStore;
-use crate::time_format::iso;
 
 /// The default number of lines.
 const TAIL_DEFAULT: usize = 100;
@@ -74,5 +74,5 @@ pub(crate) fn text(line: &KeptLine) -> String {
     let KeptLine { at_ms, node, function, level, message, .. } = line;
     let function = if function.is_empty() { "host" } else { function };
     let message = fleetline_saved::escape::indented(message);
-    format!("{} n{node} {level:<11} {function}: {message}\n", iso(*at_ms))
+    format!("{} n{node} {level:<11} {function}: {message}\n", format_time(*at_ms))
 }

@@ -15,6 +15,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_iothub::time::format_time;
 use fleetline_runtime::{Codec, Table};
 use fleetline_types::{NodeId, PartitionId, partition_of_key};
 use fleetline_worker::{FunctionError, LogLevel, RetryContext, Value};
@@ -26,7 +27,6 @@ use crate::config::retry;
 use crate::config::spec::{FunctionSpec, TimerTrigger};
 use crate::error::FunctionsError;
 use crate::ids::guid_of;
-use crate::time_format::iso;
 use crate::triggers::direct::{Call, CallError, call};
 use crate::triggers::stream::{Stop, rank};
 
@@ -146,13 +146,13 @@ fn tick_call(
     terms: InvokeOptions,
 ) -> Call {
     let next = trigger.schedule.next(row.tick);
-    let moment = |ms: u64| if ms == 0 { "0001-01-01T00:00:00Z".to_owned() } else { iso(ms) };
+    let moment = |ms: u64| if ms == 0 { "0001-01-01T00:00:00Z".to_owned() } else { format_time(ms) };
     let value = json!({
         "Schedule": { "AdjustForDST": true },
         "ScheduleStatus": {
             "Last": moment(row.last),
             "LastUpdated": moment(row.last),
-            "Next": next.map(iso),
+            "Next": next.map(format_time),
         },
         "IsPastDue": row.late,
     });

@@ -7,7 +7,8 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use fleetline_access::LoginError;
 use fleetline_access::route::Query;
 use fleetline_types::percent;
-use fleetline_types::utc::{format_time, parse_time};
+use fleetline_types::utc::format_time;
+use fleetline_values::parse_time;
 use ring::hmac;
 
 use super::manifest::{KeyType, Keys};
@@ -93,7 +94,7 @@ impl Urls {
         if !self.keys.iter().flatten().any(|key| hmac::verify(key, &text, &signature).is_ok()) {
             return Err(LoginError::OtherResource);
         }
-        if !expiry.is_empty() && parse_time(expiry).is_none_or(|expires_ms| expires_ms < now_ms) {
+        if !expiry.is_empty() && parse_time(expiry).ok().is_none_or(|expires_ms| expires_ms < now_ms) {
             return Err(LoginError::Expired);
         }
         Ok(())

@@ -294,7 +294,7 @@ impl Handler<'_> {
     }
 
     fn flag(&self, name: &str, default: bool) -> bool {
-        self.parameter(name).map_or(default, |value| value.eq_ignore_ascii_case("true"))
+        self.parameter(name).map_or(default, |value| fleetline_values::parse_bool(value) == Ok(true))
     }
 
     fn parsed<T>(

@@ -9,7 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_functions::workflow_api::DURABLE_VALUE_BYTES_MAX;
 use fleetline_outbound::{HttpClient, HttpOptions, Scope, Url};
-use http::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION, RETRY_AFTER, TRANSFER_ENCODING};
+use fleetline_values::parse_retry_after;
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, DATE, LOCATION, RETRY_AFTER, TRANSFER_ENCODING};
 use http::{HeaderMap, HeaderValue, Request, StatusCode};
 use serde_json::json;
 
@@ -60,7 +61,8 @@ pub(super) async fn send(
     if let Some(next) = header(LOCATION).filter(|_| call.polls && response.status() == StatusCode::ACCEPTED) {
         let location =
             url.join(next).map_err(|error| format!("the Location of the response is invalid: {error}"))?;
-        let seconds = header(RETRY_AFTER).and_then(|text| text.trim().parse().ok()).unwrap_or(POLL_SECONDS);
+        let delay = header(RETRY_AFTER).and_then(|text| parse_retry_after(text, header(DATE), None).ok());
+        let seconds = delay.map_or(POLL_SECONDS, |delay| delay.as_secs());
         return Ok(HttpResult::Accepted {
             location: location.into(),
             delay_ms: seconds.max(1).saturating_mul(1000),

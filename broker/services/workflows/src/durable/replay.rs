@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use fleetline_functions::workflow_api::DURABLE_VALUE_BYTES_MAX;
-use fleetline_types::utc::{format_time, parse_time};
+use fleetline_types::utc::format_time;
+use fleetline_values::parse_time_saturating;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value as Json, json};
@@ -278,18 +279,13 @@ fn http_request(wire: WireRequest) -> Result<HttpRequest, String> {
     })
 }
 
-/// Reads an ISO 8601 time or date, which is in UTC unless it has an offset. A time before 1970 becomes 0.
+/// Reads a time or date, which is in UTC unless it has an offset. A time before 1970 becomes 0.
 pub(super) fn read_time(text: &str) -> Result<u64, String> {
-    let with_offset = || text.parse::<jiff::Timestamp>().ok().map(|time| time.as_millisecond().max(0) as u64);
     // Python writes `datetime.min` with a year of one digit.
     if text.starts_with("1-01-01T") {
         return Ok(0);
     }
-    let date = || parse_time(&format!("{text}T00:00:00"));
-    parse_time(text)
-        .or_else(with_offset)
-        .or_else(date)
-        .ok_or_else(|| format!("{text:?} is not an ISO 8601 time"))
+    parse_time_saturating(text).map_err(|error| error.to_string())
 }
 
 pub(super) fn check_size(what: &str, value: &RawValue, limit: usize) -> Result<(), String> {

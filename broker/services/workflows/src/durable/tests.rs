@@ -227,7 +227,7 @@ fn invalid_answers_fail_the_instance_with_their_cause() {
         (json!([activity("a")]), "task 0 was Event 'e', but is now Activity 'a'"),
         (json!([]), "but is now missing"),
         (json!([wait("e"), { "actionType": 8, "httpRequest": { "tokenSource": {} } }]), "managed identities"),
-        (json!([wait("e"), { "actionType": 5, "fireAt": "soon" }]), "not an ISO 8601 time"),
+        (json!([wait("e"), { "actionType": 5, "fireAt": "soon" }]), "`soon` is not a time"),
         (json!([wait("e"), { "actionType": 0, "input": "x".repeat(1 << 20) }]), "the limit is 1048576"),
         (json!(vec![wait("e"); 10_001]), "more than 10000 tasks"),
     ] {

@@ -5,6 +5,7 @@
 use fleetline_expression::{Value, time};
 use fleetline_hub::http::reply::{self, JSON};
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult};
+use fleetline_values::parse_time_saturating;
 use fleetline_workflow::project::Problem;
 use http::StatusCode;
 use serde::Serialize;
@@ -93,9 +94,7 @@ pub(super) fn timestamp(ms: u64) -> String {
 }
 
 pub(super) fn parse_timestamp(text: &str) -> Result<u64, RestError> {
-    let invalid =
-        |_| RestError::invalid(format!("{text:?} is not a time: write it like 2026-01-31T12:00:00Z"));
-    time::parse_ms(text).map(|ms| ms.max(0) as u64).map_err(invalid)
+    parse_time_saturating(text).map_err(|error| RestError::invalid(error.to_string()))
 }
 
 /// A query parameter that isn't empty.

@@ -131,10 +131,9 @@ fn user(
     for column in values.keys().filter(|column| !is_used(column) && value(column).is_some()) {
         report.note(&file.name, format!("the column {column:?} is ignored"));
     }
-    let is_superuser = match value("is_superuser").unwrap_or_default().trim().to_lowercase().as_str() {
-        "true" | "1" | "yes" => true,
-        "false" | "0" | "no" | "" => false,
-        other => return Err(format!("is_superuser is {other:?}: write true or false")),
+    let is_superuser = match value("is_superuser").unwrap_or_default().trim() {
+        "" => false,
+        text => fleetline_values::parse_bool(text).map_err(|error| format!("is_superuser: {error}"))?,
     };
     let secret = match (value("password_hash"), value("password")) {
         (Some(hash), _) => {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use fleetline_values::Unit;
 use serde::{Deserialize, Serialize};
 
 use super::validation;
@@ -411,12 +412,12 @@ pub(super) const ENDPOINT: Schema = object![
     Property::new(
         "batchFrequencyInSeconds",
         "`files`: the longest time that a message waits for its file. The default is 300.",
-        Schema::number(1..=720),
+        Schema::number(1..=720).unit(Unit::Seconds),
     ),
     Property::new(
         "maxChunkSizeInBytes",
         "`files`: a file is written early when this many bytes are waiting. The default is 300 MiB.",
-        Schema::number((10 << 20)..=(500 << 20)),
+        Schema::number((10 << 20)..=(500 << 20)).unit(Unit::Bytes),
     ),
     Property::new(
         "brokers",

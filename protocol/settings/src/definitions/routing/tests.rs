@@ -88,7 +88,7 @@ fn invalid_endpoints_name_their_field() {
         ),
         (
             json!({ "kind": "stream", "stream": "s", "startTime": "yesterday" }),
-            "startTime: use a time in UTC",
+            "startTime: \"yesterday\" is not a time",
         ),
     ] {
         assert_one_problem(&json!({ "endpoints": { "e": endpoint } }), &format!("endpoints.e.{expected}"));

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fleetline_query::{Projection, TemplatePart};
-use fleetline_types::utc::parse_time;
+use fleetline_values::{connection_string, parse_time};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use url::Url;
@@ -53,7 +53,9 @@ pub(super) fn authority(text: &str) -> Checked {
 }
 
 pub(super) fn time(text: &str) -> Checked {
-    require(text.is_empty() || parse_time(text).is_some(), "use a time in UTC, such as 2026-01-31T08:00:00Z")
+    optional(text, |text| {
+        parse_time(text).map(drop).map_err(|error| format!("{text:?} is not {}", error.expected()))
+    })
 }
 
 pub(super) fn header_name(text: &str) -> Checked {
@@ -295,9 +297,8 @@ fn check_file_names(routing: &Value, out: &mut Vec<Problem>) {
 
 /// The Azure storage account of an endpoint, if its connection string names the account.
 fn account_name(files: &Files) -> Option<String> {
-    let text = files.connection_string.to_ascii_lowercase();
-    let name = text.split(';').find_map(|part| part.trim().strip_prefix("accountname="))?;
-    (!files.container_name.is_empty()).then(|| name.trim().to_owned())
+    let name = connection_string::field(&files.connection_string, "AccountName")?;
+    (!files.container_name.is_empty()).then(|| name.to_ascii_lowercase())
 }
 
 /// PostgreSQL would shorten a longer name in the statement but not in the row, and store null in that column.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use fleetline_routes::setting::Influxdb;
 use fleetline_routes::{Output, Template};
-use fleetline_types::utc::parse_time;
+use fleetline_values::time::ParsedTime;
 use serde_json::{Map, Value};
 
 /// The tag with the device ID or topic, for messages without `select`.
@@ -149,11 +149,7 @@ fn default_time(output: &Output) -> i64 {
 /// A time field's value in nanoseconds. The size of a Unix time tells its unit, which is right for the years 1973 to 2262.
 fn given_time(value: &Value) -> Option<i64> {
     if let Value::String(text) = value {
-        return match text.parse::<jiff::Timestamp>() {
-            Ok(time) => i64::try_from(time.as_nanosecond()).ok(),
-            // A time without an offset is UTC.
-            Err(_) => i64::try_from(parse_time(text)?.checked_mul(NANOS_PER_MS)?).ok(),
-        };
+        return i64::try_from(ParsedTime::parse(text).ok()?.since_1970().as_nanos()).ok();
     }
     let number = value.as_f64().filter(|number| (0.0..9e18).contains(number))?;
     let units: [(f64, i64); 3] = [(1e11, 1_000_000_000), (1e14, 1_000_000), (1e17, 1_000)];

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use fleetline_bindings::InvalidOutput;
 use fleetline_bindings::outputs::{EFFECTS_MAX, Item, body_of, items, json};
+use fleetline_iothub::time::format_time;
 use fleetline_worker::Value;
 use serde_json::value::{RawValue, to_raw_value};
 
@@ -16,7 +17,6 @@ use crate::external::connection::Service;
 use crate::external::cosmos::resource_id;
 use crate::external::event_grid::GridEvent;
 use crate::external::tables::Row;
-use crate::time_format::iso;
 
 /// The writes for an output's value, of which there may be `room` at most.
 pub(super) fn writes(
@@ -68,7 +68,7 @@ fn action(output: &ExternalBinding, scope: &Scope, item: Item) -> Result<Action,
             Action::Document { container: output.container(scope)?, id: resource_id(&id)?, document }
         }
         Service::EventGrid => {
-            let event = GridEvent::new(&json(item)?, &scope.guid(0), &iso(scope.now_ms));
+            let event = GridEvent::new(&json(item)?, &scope.guid(0), &format_time(scope.now_ms));
             Action::Event(event.map_err(|error| error.to_string())?)
         }
     })

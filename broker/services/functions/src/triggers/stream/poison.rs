@@ -14,10 +14,10 @@
 use fleetline_bindings::records::POISON_SOURCE;
 use fleetline_devices::{Emit, EventRow, Op, Property, SystemPropertyRow, endpoints};
 use fleetline_iothub::bag::SystemProperty;
+use fleetline_iothub::time::format_time;
 use fleetline_types::PartitionId;
 
 use crate::bindings::records::StreamRecord;
-use crate::time_format::iso;
 
 /// Records of a batch that become a poison record each; all have to fit into one commit.
 const RECORDS_MAX: usize = 200;
@@ -69,7 +69,7 @@ fn event(
         ("iothub-poison-offset", record.offset.to_string()),
         ("iothub-poison-partition", partition.index().to_string()),
         ("iothub-poison-count", count.to_string()),
-        ("iothub-poison-enqueued", iso(record.enqueued_ms)),
+        ("iothub-poison-enqueued", format_time(record.enqueued_ms)),
     ];
     // A partition key that isn't a device ID must not be presented as a device ID.
     let device = record.device().unwrap_or_else(|| {

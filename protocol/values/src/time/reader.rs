@@ -4,8 +4,7 @@ use jiff::SignedDuration;
 use jiff::civil::{Date, DateTime};
 
 use super::pattern::{self, DAYS, MONTHS, Token};
-use super::{Suffix, Time};
-use crate::error::{Result, quoted};
+use super::{ParsedTime, Suffix};
 
 /// The first pattern that matches is used, so a pattern precedes its own prefixes.
 const DATES: &[&str] = &[
@@ -23,32 +22,25 @@ const DATES: &[&str] = &[
     "yyyy-M",
 ];
 
-impl Time {
-    pub fn parse(text: &str) -> Result<Self> {
-        let mut reader = Reader { rest: text.trim(), ..Reader::default() };
-        reader.any(&["ddd, ", "ddd "]);
-        let has_date = reader.any(DATES);
-        if reader.any(&["TH:m", " H:m", ", H:m"]) {
-            reader.any(&[":s.F", ":s"]);
-            reader.any(&[" tt", "tt"]);
-        }
-        reader.any(&[" K", "K"]);
-        reader.finish(Date::ZERO).filter(|_| has_date).ok_or_else(|| {
-            format!(
-                "{} is not a valid timestamp such as 2026-01-31T08:00:00Z or 01/31/2026 08:00:00",
-                quoted(text)
-            )
-            .into()
-        })
-    }
+/// The obsolete forms of an HTTP date, which a recipient must accept (RFC 9110 §5.6.7).
+const OLD_HTTP_DATES: [&str; 2] = ["dddd, dd-MMM-yy HH:mm:ss 'GMT'", "ddd MMM d HH:mm:ss yyyy"];
 
-    /// A format without a date or a year takes them from `today`.
-    pub fn parse_exact(text: &str, format: &str, today: Date) -> Result<Self> {
-        let reader = Reader { rest: text.trim(), ..Reader::default() }.read(pattern::expand(format)?);
-        reader.and_then(|reader| reader.finish(today)).ok_or_else(|| {
-            format!("{} is not a valid timestamp in the format {}", quoted(text), quoted(format)).into()
-        })
+pub(super) fn common_forms(text: &str) -> Option<ParsedTime> {
+    let mut reader = Reader { rest: text, ..Reader::default() };
+    reader.any(&["ddd, ", "ddd "]);
+    if !reader.any(DATES) {
+        return OLD_HTTP_DATES.iter().find_map(|pattern| exact(text, pattern, Date::ZERO));
     }
+    if reader.any(&["TH:m", " H:m", ", H:m"]) {
+        reader.any(&[":s.F", ":s"]);
+        reader.any(&[" tt", "tt"]);
+    }
+    reader.any(&[" K", "K"]);
+    reader.finish(Date::ZERO)
+}
+
+pub(super) fn exact(text: &str, pattern: &str, today: Date) -> Option<ParsedTime> {
+    Reader { rest: text, ..Reader::default() }.read(pattern)?.finish(today)
 }
 
 /// The fields that have been read, and the text after them.
@@ -102,7 +94,8 @@ impl Reader<'_> {
             ('m', _) => self.minute = self.number(width, 2)?,
             ('s', _) => self.second = self.number(width, 2)?,
             ('f' | 'F', _) => {
-                let digits = if letter == 'f' { self.digits(count, count) } else { self.digits(0, 18) }?;
+                let digits =
+                    if letter == 'f' { self.digits(count, count) } else { self.digits(0, usize::MAX) }?;
                 self.nanosecond = format!("{digits:0<7.7}00").parse().ok()?;
             }
             ('t', _) => self.afternoon = Some(self.word([&"AM"[..width], &"PM"[..width]])? == 1),
@@ -150,7 +143,7 @@ impl Reader<'_> {
         self.digits(min, max)?.parse().ok()
     }
 
-    fn finish(self, today: Date) -> Option<Time> {
+    fn finish(self, today: Date) -> Option<ParsedTime> {
         let hour = match (self.afternoon, self.hour) {
             (Some(true), ..12) => self.hour + 12,
             (Some(false), 12) => 0,
@@ -170,12 +163,13 @@ impl Reader<'_> {
             self.second,
             self.nanosecond,
         );
-        let time = match self.offset_minutes {
+        let local = civil.ok().filter(|_| self.rest.is_empty())?;
+        Some(match self.offset_minutes {
             Some(minutes) => {
-                Time::new(civil.ok()?.checked_sub(SignedDuration::from_mins(minutes)), Suffix::Offset)
+                let civil = local.checked_sub(SignedDuration::from_mins(minutes)).ok()?;
+                ParsedTime { civil, suffix: Suffix::Offset }
             }
-            None => Time::new(civil, if self.utc { Suffix::Z } else { Suffix::None }),
-        };
-        time.ok().filter(|_| self.rest.is_empty())
+            None => ParsedTime { civil: local, suffix: if self.utc { Suffix::Z } else { Suffix::None } },
+        })
     }
 }
