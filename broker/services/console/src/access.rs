@@ -7,11 +7,12 @@ use std::time::Duration;
 use fleetline_access::console_token::{self, ConsoleSession};
 use fleetline_access::oidc::Role;
 use fleetline_access::{Action, Principal, Resource};
+use fleetline_hub::http::rest::RestError;
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::sas::{SasKey, generate_token};
 use serde_json::{Map, Value, json};
 
-use crate::error::{ConsoleError, SignInError};
+use crate::error::SignInError;
 use crate::limits::HUB_TOKEN_TTL;
 
 /// The features that the page offers, with the permission that each needs.
@@ -78,12 +79,12 @@ fn role(session: &ConsoleSession) -> Option<Role> {
 }
 
 /// The error for an action that the session lacks.
-pub(crate) fn forbidden(session: &ConsoleSession, action: Action) -> ConsoleError {
+pub(crate) fn forbidden(session: &ConsoleSession, action: Action) -> RestError {
     let caller = match role(session) {
         Some(role) => format!("{}, who is {},", session.name(), role.name()),
         None => format!("policy {}", session.name()),
     };
-    ConsoleError::Forbidden { caller, what: action.description() }
+    RestError::forbidden(format!("{caller} may not {}", action.description()))
 }
 
 /// The `Authorization` header for the hub's REST API, and its expiry time. A policy gets a short-lived SAS token, and an OIDC

@@ -14,31 +14,36 @@ pub(crate) mod telemetry;
 pub(crate) mod twins;
 
 use fleetline_access::console_token::ConsoleSession;
+use fleetline_hub::http::rest::{RestError, RestRequest};
 use serde_json::{Value, json};
 
 use crate::access;
-use crate::call::Call;
 use crate::console::Console;
-use crate::error::ConsoleError;
+use crate::error;
+
+/// The parameter `limit`, between 1 and `max`.
+fn limit(call: &RestRequest, default: usize, max: usize) -> Result<usize, RestError> {
+    Ok(call.query.number::<usize>("limit")?.map_or(default, |limit| limit.clamp(1, max)))
+}
 
 /// A token with which the page calls the hub's REST API as the same policy or user. Changes made in the console therefore
 /// pass the same authorization and audit as those of any service.
 pub(crate) fn hub_token(
     console: &Console,
     session: &ConsoleSession,
-    call: &Call,
-) -> Result<Value, ConsoleError> {
+    call: &RestRequest,
+) -> Result<Value, RestError> {
     let settings = console.devices.settings();
-    let own = call.token().unwrap_or_default();
+    let own = call.bearer_token().unwrap_or_default();
     let (authorization, expires) =
         access::hub_token(session, &settings, own, console.devices.credential_time_ms() / 1000)
-            .ok_or(ConsoleError::Unauthorized)?;
+            .ok_or_else(error::unauthorized)?;
     Ok(json!({ "authorization": authorization, "expires": expires, "host": settings.host_name }))
 }
 
 /// The URL of the live feed and a token for it.
-pub(crate) fn negotiate(console: &Console, session: &ConsoleSession) -> Result<Value, ConsoleError> {
-    let live = console.live.as_ref().ok_or(ConsoleError::Absent("live feed"))?;
+pub(crate) fn negotiate(console: &Console, session: &ConsoleSession) -> Result<Value, RestError> {
+    let live = console.live.as_ref().ok_or_else(|| error::absent("live feed"))?;
     let (url, token) = live.negotiate(session.name(), session.expires);
     Ok(json!({ "url": url, "accessToken": token }))
 }

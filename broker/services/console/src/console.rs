@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::HttpMount;
+use fleetline_hub::http::rest::RestError;
 use fleetline_hub::stream::Hub;
 use fleetline_runtime::resources::Resources;
 use parking_lot::Mutex;
@@ -12,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::api::status::{Counts, findings};
-use crate::error::ConsoleError;
+use crate::error;
 use crate::failures::Failures;
 use crate::feed::Feed;
 use crate::limits::{CODES_MAX, SCANS_MAX};
@@ -87,9 +88,9 @@ impl Console {
     }
 
     /// Refuses an address with too many failed sign-ins, before its credentials are checked.
-    pub(crate) fn may_try(&self, address: IpAddr) -> Result<(), ConsoleError> {
+    pub(crate) fn may_try(&self, address: IpAddr) -> Result<(), RestError> {
         match self.failures.wait(address, self.devices.now_ms()) {
-            Some(seconds) => Err(ConsoleError::Throttled(seconds)),
+            Some(seconds) => Err(error::throttled(seconds)),
             None => Ok(()),
         }
     }
@@ -141,8 +142,8 @@ impl Console {
     }
 
     /// The permit for one scan of records.
-    pub(crate) fn start_scan(&self) -> Result<SemaphorePermit<'_>, ConsoleError> {
-        self.scans.try_acquire().map_err(|_| ConsoleError::Busy("other record searches are running"))
+    pub(crate) fn start_scan(&self) -> Result<SemaphorePermit<'_>, RestError> {
+        self.scans.try_acquire().map_err(|_| error::busy("other record searches are running"))
     }
 }
 

@@ -26,7 +26,7 @@
 mod access;
 mod api;
 mod assets;
-mod call;
+mod compat;
 mod console;
 mod error;
 mod failures;
@@ -38,7 +38,7 @@ mod routes;
 
 pub use access::{sign_in_token, sign_in_url};
 pub use assets::Asset;
-pub use call::Call;
+pub use compat::Call;
 pub use console::{Console, ConsoleParts};
 pub use error::SignInError;
 pub use fleetline_access::console_token::AUDIENCE;

@@ -2,12 +2,14 @@
 
 use bytes::Bytes;
 use fleetline_access::audit::CallerName;
+use fleetline_hub::http::dispatch::HasStatus;
 use fleetline_hub::http::reply::{JSON, full, with_body};
+use fleetline_hub::http::rest::RestError;
 use http::header::{self, HeaderName};
 use http::{HeaderValue, Response, StatusCode};
 use serde_json::{Value, json};
 
-use crate::error::ConsoleError;
+use crate::error;
 
 /// A complete response.
 #[derive(Clone, PartialEq, Eq)]
@@ -23,6 +25,12 @@ pub struct Reply {
 }
 
 fleetline_types::debug_without_secrets!(Reply { status, caller });
+
+impl HasStatus for Reply {
+    fn status(&self) -> StatusCode {
+        self.status
+    }
+}
 
 impl Reply {
     /// A response without a body.
@@ -43,12 +51,11 @@ impl Reply {
     }
 
     /// A refusal as `{"error": {"status", "text"}}`.
-    pub(crate) fn error(error: &ConsoleError) -> Reply {
-        let status = error.status();
-        let text = error.to_string();
+    pub(crate) fn error(error: RestError) -> Reply {
+        let RestError { status, text, retry_after, .. } = error::for_page(error);
         let mut reply =
             Reply::json_with(status, &json!({ "error": { "status": status.as_u16(), "text": text } }));
-        if let Some(seconds) = error.retry_after() {
+        if let Some(seconds) = retry_after {
             reply.headers.push((header::RETRY_AFTER, seconds.to_string()));
         }
         if status == StatusCode::UNAUTHORIZED {
@@ -131,7 +138,7 @@ mod tests {
     /// Every response has the security headers and its own headers.
     #[test]
     fn headers() {
-        let response = Reply::error(&ConsoleError::Throttled(9)).into_response("default-src 'none'");
+        let response = Reply::error(error::throttled(9)).into_response("default-src 'none'");
         let header = |name: &str| response.headers()[name].to_str().unwrap().to_owned();
         assert_eq!(response.status(), 429);
         assert_eq!(header("retry-after"), "9");

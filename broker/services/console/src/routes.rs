@@ -2,37 +2,36 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use fleetline_access::audit::{CallerName, Kind};
 use fleetline_access::console_token::{self, ConsoleSession};
-use fleetline_access::decision::{AuditTrail, Denied};
-use fleetline_access::http_request::{self, Origin, RequestId};
-use fleetline_access::route::{self, Auth, Found, NoRoute, Params, Query, Route, Scope};
+use fleetline_access::decision::Denied;
+use fleetline_access::route::{self, Found, NoRoute, Params, Route, Scope};
 use fleetline_access::{Action, Principal};
+use fleetline_hub::http::body::{self, BodyError};
+use fleetline_hub::http::dispatch::{Protocol, dispatch};
 use fleetline_hub::http::mount::{Body, HttpMount, PeerInfo};
+use fleetline_hub::http::rest::{RestError, RestRequest};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode, header};
-use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use serde_json::Value;
 
-use crate::call::Call;
 use crate::console::Console;
-use crate::error::ConsoleError;
+use crate::error;
 use crate::limits::{BODY_BYTES_MAX, BODY_TIME};
 use crate::reply::Reply;
 use crate::{access, api, assets};
 
 const API_PREFIX: &str = "/console/api/";
 
-type Answer = Result<Reply, ConsoleError>;
+type Answer = Result<Reply, RestError>;
 
 /// An authorized request.
 #[derive(Clone, Copy)]
 struct Authorized<'a> {
     console: &'a Console,
-    call: &'a Call,
+    call: &'a RestRequest,
     params: &'a Params,
     /// Its principal is anonymous on a public route.
     session: &'a ConsoleSession,
@@ -75,7 +74,7 @@ const ROUTES: &[Endpoint] = &[
             .scope(Scope::AnyDevice),
         |r| {
             Box::pin(async move {
-                json(r.console.functions.as_ref().ok_or(ConsoleError::Absent("functions"))?.status().await)
+                json(r.console.functions.as_ref().ok_or_else(|| error::absent("functions"))?.status().await)
             })
         },
     ),
@@ -209,13 +208,6 @@ async fn sign_in(request: Authorized<'_>, step: &str) -> Answer {
     api::sign_in::answer(request.console, request.call, step).await
 }
 
-impl Console {
-    /// Answers a request whose body has been read.
-    pub async fn respond(&self, call: &Call) -> Reply {
-        respond(self, call.clone(), None, "").await
-    }
-}
-
 impl HttpMount for Console {
     fn kind(&self) -> &'static str {
         "console"
@@ -234,114 +226,125 @@ impl HttpMount for Console {
         request: Request<Incoming>,
         peer: PeerInfo,
     ) -> BoxFuture<'static, Response<Body>> {
-        let (mut parts, body) = request.into_parts();
-        let RequestId(request_id) = parts.extensions.remove().unwrap_or_default();
-        let call = Call {
-            method: parts.method,
-            path: parts.uri.path().to_owned(),
-            query: parts.uri.query().unwrap_or_default().to_owned(),
-            headers: parts.headers,
-            body: Bytes::new(),
-            address: peer.address.ip(),
-        };
-        async move { respond(&self, call, Some(body), &request_id).await.into_response(&self.policy) }.boxed()
+        let request = RestRequest::new(self.devices.clone(), peer, request);
+        async move { respond(&self, request).await.into_response(&self.policy) }.boxed()
     }
 }
 
-/// `body` is `None` if the call already contains it.
-async fn respond(console: &Console, mut call: Call, body: Option<Incoming>, request_id: &str) -> Reply {
-    if !call.path.starts_with(API_PREFIX) {
-        return asset(&call);
+pub(crate) async fn respond(console: &Console, request: RestRequest) -> Reply {
+    if !request.path().starts_with(API_PREFIX) {
+        return asset(&request);
     }
-    let routes = ROUTES.iter().map(|Endpoint(route, handler)| (route, *handler));
-    let found = match route::find(routes, call.method.as_str(), &call.path) {
-        Ok(found) => found,
-        Err(error) => return Reply::error(&no_route(console, &call, error)),
-    };
-    let hub = &console.devices;
-    let origin = Origin { headers: &call.headers, address: call.address, certificate: None, request_id };
-    let mut trail = http_request::audit_trail(hub.audit(), hub.now_ms(), &found, &Query::default(), origin);
-    let answer = perform(console, &mut call, body, &found, &mut trail).await;
-    let reply = answer.unwrap_or_else(|error| Reply::error(&error));
-    if let Some(CallerName(name)) = &reply.caller {
-        trail.set_caller(name.clone());
-    }
-    trail.finish(hub.now_ms(), http_request::outcome(reply.status)).await;
-    reply
+    let session = ConsoleSession { principal: Principal::Anonymous, expires: 0 };
+    dispatch(&mut ApiCall { console, request, session }).await
 }
 
-async fn perform(
-    console: &Console,
-    call: &mut Call,
-    body: Option<Incoming>,
-    found: &Found<Handler>,
-    trail: &mut AuditTrail,
-) -> Answer {
-    let session = if let Auth::Action(action) = found.route.auth {
-        let session = authenticate(console, call)?;
-        trail.set_caller(session.audit_name());
-        match trail.decide(Ok(session.principal.clone()), action, found.route.resource(&found.params)).await {
-            Ok(_) => session,
-            Err(Denied::Login(_)) => return Err(access::forbidden(&session, action)),
-            Err(Denied::Unaudited(error)) => return Err(error.into()),
+/// A request to the console's API.
+struct ApiCall<'a> {
+    console: &'a Console,
+    request: RestRequest,
+    session: ConsoleSession,
+}
+
+impl Protocol for ApiCall<'_> {
+    type Handler = Handler;
+    type Response = Reply;
+
+    fn request(&mut self) -> &mut RestRequest {
+        &mut self.request
+    }
+
+    fn route(&mut self) -> Result<Found<Handler>, RestError> {
+        let routes = ROUTES.iter().map(|Endpoint(route, handler)| (route, *handler));
+        route::find(routes, self.request.method.as_str(), self.request.path())
+            .map_err(|error| no_route(self.console, &self.request, error))
+    }
+
+    /// An address with too many failed sign-ins is refused before its credential is verified.
+    async fn admit(&mut self) -> Result<(), RestError> {
+        self.console.may_try(self.request.peer.address.ip())
+    }
+
+    async fn authorize(&mut self, action: Action) -> Result<(), RestError> {
+        self.session = authenticate(self.console, &self.request)?;
+        self.request.audit.set_caller(self.session.audit_name());
+        match self.request.decide(Ok(self.session.principal.clone()), action).await {
+            Ok(()) => Ok(()),
+            Err(Denied::Login(_)) => Err(access::forbidden(&self.session, action)),
+            Err(Denied::Unaudited(error)) => Err(error.into()),
         }
-    } else {
-        console.may_try(call.address)?;
-        trail.begin().await?;
-        ConsoleSession { principal: Principal::Anonymous, expires: 0 }
-    };
-    if let Some(body) = body.filter(|_| matches!(call.method, Method::PATCH | Method::POST)) {
-        call.body = read(body).await?;
     }
-    (found.handler)(Authorized { console, call, params: &found.params, session: &session }).await
+
+    async fn handle(&mut self, handler: Handler) -> Answer {
+        if matches!(self.request.method, Method::PATCH | Method::POST)
+            && let Some(mut incoming) = self.request.take_body()
+        {
+            let read = body::read(&mut incoming, BODY_BYTES_MAX, BODY_TIME).await;
+            self.request.buffered_body = read.map_err(unread_body)?;
+        }
+        let (console, call, session) = (self.console, &self.request, &self.session);
+        let reply = handler(Authorized { console, call, params: &call.params, session }).await?;
+        if let Some(CallerName(name)) = &reply.caller {
+            self.request.audit.set_caller(name.clone());
+        }
+        Ok(reply)
+    }
+
+    fn respond(&mut self, error: RestError) -> Reply {
+        Reply::error(error)
+    }
 }
 
-/// An address with too many failed sign-ins is refused before its token is verified.
-fn authenticate(console: &Console, call: &Call) -> Result<ConsoleSession, ConsoleError> {
-    console.may_try(call.address)?;
+fn authenticate(console: &Console, call: &RestRequest) -> Result<ConsoleSession, RestError> {
     // A page without a token asks once and then shows its sign-in form. That doesn't count as a failure.
-    let token = call.token().ok_or(ConsoleError::Unauthorized)?;
+    let token = call.bearer_token().ok_or_else(error::unauthorized)?;
     console_token::verify(token, &console.devices.settings(), console.devices.credential_time_ms() / 1000)
         .ok_or_else(|| {
-            console.failed(call.address);
-            ConsoleError::Unauthorized
+            console.failed(call.peer.address.ip());
+            error::unauthorized()
         })
 }
 
 /// Only a signed-in user learns which paths exist, apart from those of the sign-in.
-fn no_route(console: &Console, call: &Call, error: NoRoute) -> ConsoleError {
-    let is_sign_in = call.path.strip_prefix(API_PREFIX).is_some_and(api::sign_in::is_one);
-    if !is_sign_in && let Err(error) = authenticate(console, call) {
+fn no_route(console: &Console, call: &RestRequest, error: NoRoute) -> RestError {
+    let is_sign_in = call.path().strip_prefix(API_PREFIX).is_some_and(api::sign_in::is_one);
+    if !is_sign_in
+        && let Err(error) = console.may_try(call.peer.address.ip()).and_then(|()| authenticate(console, call))
+    {
         return error;
     }
     match error {
-        NoRoute::NotFound => ConsoleError::NotFound("this path".to_owned()),
-        NoRoute::MethodNotAllowed => ConsoleError::Method,
-        NoRoute::Invalid(text) => ConsoleError::Invalid(text),
+        NoRoute::NotFound => error::not_found("this path"),
+        NoRoute::MethodNotAllowed => error::wrong_method(),
+        NoRoute::Invalid(text) => RestError::invalid(text),
     }
 }
 
-fn asset(call: &Call) -> Reply {
+fn asset(call: &RestRequest) -> Reply {
     if call.method != Method::GET && call.method != Method::HEAD {
-        return Reply::error(&ConsoleError::Method);
+        return Reply::error(error::wrong_method());
     }
-    if call.path == "/console" {
+    if call.path() == "/console" {
         return Reply::empty(StatusCode::PERMANENT_REDIRECT).with(header::LOCATION, "/console/");
     }
     // The name is only looked up in a table, and never used as a path of the file system.
-    let name = call.path.strip_prefix("/console/").unwrap_or_default();
+    let name = call.path().strip_prefix("/console/").unwrap_or_default();
     match assets::find(if name.is_empty() { "index.html" } else { name }) {
         Some(asset) => asset.reply(call.headers.get(header::IF_NONE_MATCH)),
-        None => Reply::error(&ConsoleError::NotFound("this path".to_owned())),
+        None => Reply::error(error::not_found("this path")),
     }
 }
 
-/// Reads the whole body, within limits on size and time.
-async fn read(body: Incoming) -> Result<Bytes, ConsoleError> {
-    match tokio::time::timeout(BODY_TIME, Limited::new(body, BODY_BYTES_MAX).collect()).await {
-        Ok(Ok(collected)) => Ok(collected.to_bytes()),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(ConsoleError::TooLarge(BODY_BYTES_MAX)),
-        Ok(Err(error)) => Err(ConsoleError::Invalid(format!("the request body can't be read: {error}"))),
-        Err(_) => Err(ConsoleError::Slow),
+fn unread_body(error: BodyError) -> RestError {
+    match error {
+        BodyError::TooLarge { limit, .. } => {
+            RestError::too_large(format!("the request body is larger than {limit} bytes"))
+        }
+        BodyError::Unreadable(error) => {
+            RestError::invalid(format!("the request body can't be read: {error}"))
+        }
+        BodyError::TimedOut => {
+            RestError::new(StatusCode::REQUEST_TIMEOUT, "the request body didn't arrive in time")
+        }
     }
 }

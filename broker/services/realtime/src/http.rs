@@ -12,20 +12,23 @@
 
 use std::sync::Arc;
 
-use fleetline_access::route::Route;
+use fleetline_access::route::{Found, NoRoute, Params, Route};
+use fleetline_hub::http::dispatch::{Protocol, dispatch};
 use fleetline_hub::http::mount::{Body, HttpMount, PeerInfo};
+use fleetline_hub::http::rest::{RestError, RestRequest, RestResult};
 use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 
 use crate::log;
 use crate::service::Realtime;
+use crate::settings::Settings;
 
 mod access;
 mod cors;
+mod errors;
 mod list;
 mod negotiate;
-mod refusal;
 mod reply;
 mod rest;
 mod server;
@@ -50,6 +53,10 @@ const ROUTES: &[Route] = &[
         "Version 1 of the Azure SignalR REST API",
     ),
 ];
+
+/// The dispatcher's view of [`ROUTES`]. A request is routed by its [`Place`], because most handlers check the token before the
+/// method and the rest of the path.
+const ANY_ROUTE: Route = Route::checked_by_handler("any /*", "a SignalR token", "");
 
 /// What a path is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,29 +102,62 @@ impl HttpMount for Realtime {
         Box::pin(async move {
             let settings = self.settings();
             let origin = cors::origin(request.headers(), &settings);
-            let uri = request.uri().clone();
-            let mut response = match (place(request.uri().path()), request.method()) {
-                (Some(_), &Method::OPTIONS) => cors::preflight(request.headers()),
-                (Some(Place::Negotiate), _) => {
-                    negotiate::answer(&self, &settings, &request.into_parts().0).await
-                }
-                (Some(Place::Client), _) => transports::answer(&self, &settings, request, peer.address).await,
-                (Some(Place::Server), _) => server::answer(&self, &settings, request, peer.address),
-                (Some(Place::Rest), _) => rest::answer(&self, &settings, request).await,
-                (None, _) => reply::empty(StatusCode::NOT_FOUND),
-            };
+            let request = RestRequest::new(self.device_hub(), peer, request);
+            let mut call = SignalrCall { realtime: self, settings, request };
+            let mut response = dispatch(&mut call).await;
             // 404 is the normal answer to a question about a user or a group, and to the last poll of a connection.
             if response.status().is_client_error() && response.status() != StatusCode::NOT_FOUND
                 || response.status() == StatusCode::SERVICE_UNAVAILABLE
             {
                 let reason = response.extensions().get::<reply::Reason>().map_or(&[][..], |reason| &reason.0);
-                log::request_refused(peer.address, uri.path(), response.status(), reason);
+                log::request_refused(
+                    call.request.peer.address,
+                    call.request.path(),
+                    response.status(),
+                    reason,
+                );
             }
             if let Some(origin) = origin {
                 cors::allow(&mut response, origin);
             }
             response
         })
+    }
+}
+
+/// A request, with the settings as of its start.
+struct SignalrCall {
+    realtime: Arc<Realtime>,
+    settings: Arc<Settings>,
+    request: RestRequest,
+}
+
+impl Protocol for SignalrCall {
+    type Handler = Place;
+    type Response = Response<Body>;
+
+    fn request(&mut self) -> &mut RestRequest {
+        &mut self.request
+    }
+
+    fn route(&mut self) -> Result<Found<Place>, RestError> {
+        let handler = place(self.request.path()).ok_or(NoRoute::NotFound)?;
+        Ok(Found { route: &ANY_ROUTE, handler, params: Params::default() })
+    }
+
+    async fn handle(&mut self, place: Place) -> RestResult {
+        let (realtime, settings, request) = (&self.realtime, &*self.settings, &mut self.request);
+        match place {
+            _ if request.method == Method::OPTIONS => Ok(cors::preflight(&request.headers)),
+            Place::Negotiate => negotiate::answer(realtime, settings, request).await,
+            Place::Client => transports::answer(realtime, settings, request).await,
+            Place::Server => server::answer(realtime, settings, request),
+            Place::Rest => rest::answer(realtime, settings, request).await,
+        }
+    }
+
+    fn respond(&mut self, error: RestError) -> Response<Body> {
+        errors::response(error)
     }
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_hub::cluster::{Cluster, ServiceCallHandler, ServiceId};
+use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_realtime_protocol::Encoded;
 use fleetline_runtime::Service;
@@ -416,6 +417,10 @@ impl Realtime {
     /// The connections of clients.
     pub(crate) fn clients(&self) -> &Arc<Clients> {
         &self.parts.clients
+    }
+
+    pub(crate) fn device_hub(&self) -> Arc<dyn DeviceHub> {
+        self.cluster.devices()
     }
 
     /// Issues and verifies access tokens.

@@ -11,16 +11,14 @@ use fleetline_runtime::resources::{
 use fleetline_types::streams::is_hub_group;
 use serde_json::{Value, json};
 
-use super::group_offsets::groups;
+use super::group_offsets::{change_error, groups};
 use crate::console::Console;
-use crate::error::ConsoleError;
 
 /// The longest name that a partition accepts.
 const NAME_BYTES_MAX: usize = 256;
 
 fn failed(error: ChangeError) -> ResourceError {
-    let error = ConsoleError::from(error);
-    ResourceError::of_status(error.status().as_u16(), error.to_string())
+    change_error(error).into()
 }
 
 #[async_trait]

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use fleetline_access::{Action, Principal, Resource};
 use fleetline_devices::{Ask, AuthKind, DeviceKey, DeviceRow, DeviceView, List, Request};
 use fleetline_hub::devices::hub::answered;
+use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_iothub::names::check_module_id;
 use fleetline_twins::Section;
 use fleetline_types::{PartitionId, partition_of_key};
@@ -13,9 +14,8 @@ use serde_json::{Map, Value, json};
 
 use super::concurrent;
 use super::records::search_text;
-use crate::call::Call;
 use crate::console::Console;
-use crate::error::ConsoleError;
+use crate::error;
 use crate::limits::{LIST_ASK, LIST_SCAN_MAX, MODULES_MAX, PAGE_DEFAULT, PAGE_MAX};
 
 /// What a cursor of the device list begins with. The rest is a row key in Base64.
@@ -38,14 +38,14 @@ fn parse_cursor(text: &str) -> Option<Bytes> {
 pub(crate) async fn list(
     console: &Console,
     principal: &Principal,
-    call: &Call,
-) -> Result<Value, ConsoleError> {
-    let limit = call.number("limit", PAGE_DEFAULT, PAGE_MAX)?;
+    call: &RestRequest,
+) -> Result<Value, RestError> {
+    let limit = super::limit(call, PAGE_DEFAULT, PAGE_MAX)?;
     let search = search_text(call)?.to_lowercase();
-    let invalid = || ConsoleError::Invalid("from must be the `next` value of an earlier answer".to_owned());
-    let from = call.parameter("from").filter(|text| !text.is_empty());
+    let invalid = || RestError::invalid("from must be the `next` value of an earlier answer");
+    let from = call.query.get("from").filter(|text| !text.is_empty());
     let mut next =
-        Some(from.map(|text| parse_cursor(&text).ok_or_else(invalid)).transpose()?.unwrap_or_default());
+        Some(from.map(|text| parse_cursor(text).ok_or_else(invalid)).transpose()?.unwrap_or_default());
     let is_wanted = |view: &DeviceView| {
         let id = &view.device.key.device;
         !view.device.key.is_module()
@@ -83,7 +83,7 @@ async fn merge_partitions(
     from: Bytes,
     rows: u32,
     is_wanted: &(impl Fn(&DeviceView) -> bool + Sync),
-) -> Result<Merged, ConsoleError> {
+) -> Result<Merged, RestError> {
     let partitions = (0..console.devices.partitions()).map(PartitionId).collect();
     let pages = concurrent::all(partitions, |partition| {
         let list = List { from: from.clone(), limit: rows, device: String::new() };
@@ -91,7 +91,7 @@ async fn merge_partitions(
             let answer = answered(console.devices.ask(partition, Request::List(list)).await?)?;
             let wanted = answer.views.iter().filter(|view| is_wanted(view));
             let devices = wanted.map(|view| (view.device.key.row_key(), summary(view))).collect();
-            Ok::<_, ConsoleError>(Merged { devices, next: Some(answer.next).filter(|key| !key.is_empty()) })
+            Ok::<_, RestError>(Merged { devices, next: Some(answer.next).filter(|key| !key.is_empty()) })
         }
     });
     let pages = pages.await.into_iter().collect::<Result<Vec<Merged>, _>>()?;
@@ -106,14 +106,14 @@ async fn merge_partitions(
 pub(crate) async fn get(
     console: &Console,
     principal: &Principal,
-    call: &Call,
+    call: &RestRequest,
     device: &str,
-) -> Result<Value, ConsoleError> {
+) -> Result<Value, RestError> {
     let key = key(call, device)?;
     let partition = partition_of_key(device.as_bytes(), console.devices.partitions());
     let ask = Ask { key: key.clone(), epoch: 0, after: 0, limit: 1 };
     let answer = answered(console.devices.ask(partition, Request::Get(ask)).await?)?;
-    let view = answer.views.first().ok_or_else(|| ConsoleError::NotFound(key.text()))?;
+    let view = answer.views.first().ok_or_else(|| error::not_found(&key.text()))?;
     let modules = modules(console, partition, device).await?;
     let twin = principal.may(Action::ReadTwins, Resource::Device(device)).then(|| twin(view)).transpose()?;
     Ok(json!({
@@ -131,21 +131,17 @@ pub(crate) async fn get(
 }
 
 /// The device, or the module that the query names.
-pub(crate) fn key(call: &Call, device: &str) -> Result<DeviceKey, ConsoleError> {
-    match call.parameter("module").filter(|module| !module.is_empty()) {
+pub(crate) fn key(call: &RestRequest, device: &str) -> Result<DeviceKey, RestError> {
+    match call.query.get("module").filter(|module| !module.is_empty()) {
         None => Ok(DeviceKey::device(device)),
-        Some(module) => match check_module_id(&module) {
+        Some(module) => match check_module_id(module) {
             Ok(()) => Ok(DeviceKey::module(device, module)),
-            Err(error) => Err(ConsoleError::Invalid(error.to_string())),
+            Err(error) => Err(RestError::invalid(error.to_string())),
         },
     }
 }
 
-async fn modules(
-    console: &Console,
-    partition: PartitionId,
-    device: &str,
-) -> Result<Vec<Value>, ConsoleError> {
+async fn modules(console: &Console, partition: PartitionId, device: &str) -> Result<Vec<Value>, RestError> {
     let list = List { from: Bytes::new(), limit: MODULES_MAX, device: device.to_owned() };
     let answer = answered(console.devices.ask(partition, Request::List(list)).await?)?;
     let modules = answer.views.iter().filter(|view| view.device.key.is_module());
@@ -215,14 +211,13 @@ fn identity(view: &DeviceView) -> Value {
 }
 
 /// A twin, with metadata.
-pub(crate) fn twin(view: &DeviceView) -> Result<Value, ConsoleError> {
+pub(crate) fn twin(view: &DeviceView) -> Result<Value, RestError> {
     let twin = &view.twin;
-    let section =
-        |bytes: &[u8], what| Section::decode(bytes).map_err(|error| ConsoleError::stored(what, error));
+    let section = |bytes: &[u8], what| Section::decode(bytes).map_err(|error| error::stored(what, error));
     let tags: Map<String, Value> = if twin.tags.is_empty() {
         Map::new()
     } else {
-        serde_json::from_slice(&twin.tags).map_err(|error| ConsoleError::stored("tags", error))?
+        serde_json::from_slice(&twin.tags).map_err(|error| error::stored("tags", error))?
     };
     Ok(json!({
         // The number of the ETag, which an edit sends back as its condition. Reports must not make an edit fail.

@@ -1,21 +1,19 @@
 //! Resets the offsets of a consumer group of the device stream, or deletes the group. `fleetline_runtime::consumer_groups`
 //! does the work.
 
+use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_hub::named_streams::Source;
 use fleetline_runtime::consumer_groups::{ChangeError, ConsumerGroups};
+use http::StatusCode;
 use serde_json::{Value, json};
 
-use crate::call::Call;
 use crate::console::Console;
-use crate::error::ConsoleError;
 
-impl From<ChangeError> for ConsoleError {
-    fn from(error: ChangeError) -> ConsoleError {
-        match error {
-            ChangeError::InUse(text) => ConsoleError::Conflict(text),
-            ChangeError::Incomplete(text) => ConsoleError::Incomplete(text),
-            ChangeError::Hub(error) => ConsoleError::Hub(error),
-        }
+pub(super) fn change_error(error: ChangeError) -> RestError {
+    match error {
+        ChangeError::InUse(text) => RestError::new(StatusCode::CONFLICT, text),
+        ChangeError::Incomplete(text) => RestError::unavailable(text),
+        ChangeError::Hub(error) => error.into(),
     }
 }
 
@@ -25,12 +23,12 @@ pub(super) fn groups(console: &Console) -> ConsumerGroups {
 }
 
 /// `PATCH groups/{group}/offsets`. Answers with the new offsets.
-pub(crate) async fn reset(console: &Console, call: &Call, group: String) -> Result<Value, ConsoleError> {
-    Ok(groups(console).reset(&group, &call.body).await?)
+pub(crate) async fn reset(console: &Console, call: &RestRequest, group: String) -> Result<Value, RestError> {
+    groups(console).reset(&group, &call.buffered_body).await.map_err(change_error)
 }
 
 /// `DELETE groups/{group}`: deletes the group's checkpoint in every partition.
-pub(crate) async fn delete(console: &Console, group: String) -> Result<Value, ConsoleError> {
-    groups(console).delete(&group).await?;
+pub(crate) async fn delete(console: &Console, group: String) -> Result<Value, RestError> {
+    groups(console).delete(&group).await.map_err(change_error)?;
     Ok(json!({}))
 }

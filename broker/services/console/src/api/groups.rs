@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use fleetline_hub::http::rest::RestRequest;
 use fleetline_hub::stream::{CheckpointInfo, GroupDescription, ReadFrom};
 use fleetline_types::PartitionId;
 use fleetline_types::streams::{group_of_start_marker, is_hub_group};
 use serde_json::{Value, json};
 
 use super::concurrent::within;
-use crate::call::Call;
 use crate::console::Console;
 use crate::limits::{COUNTS_WAIT, GROUPS_MAX};
 
@@ -19,14 +19,14 @@ const CHECKPOINTS_MAX: usize = 512;
 ///
 /// `names` lists all groups, and `groups` describes as many as the limits allow. A partition that doesn't answer is left
 /// out, and the total lag of its groups is null.
-pub(crate) async fn get(console: &Console, call: &Call) -> Value {
+pub(crate) async fn get(console: &Console, call: &RestRequest) -> Value {
     let partitions: Vec<PartitionId> = (0..console.devices.partitions()).map(PartitionId).collect();
     let names = within(partitions.clone(), COUNTS_WAIT, |id| async move { console.hub.group_list(id).await });
     let mut all: BTreeSet<String> = names.await.into_iter().flatten().flatten().collect();
     all.retain(|name| group_of_start_marker(name).is_none());
-    let only = call.parameter("group");
+    let only = call.query.get("group");
     let names: Vec<&String> =
-        all.iter().filter(|name| only.as_ref().is_none_or(|only| only == *name)).collect();
+        all.iter().filter(|name| only.is_none_or(|only| only == name.as_str())).collect();
     let asked = names.len().min(GROUPS_MAX) * partitions.len();
     let more = names.len() > GROUPS_MAX || asked > CHECKPOINTS_MAX;
     let names: Vec<String> = names.into_iter().take(GROUPS_MAX).cloned().collect();

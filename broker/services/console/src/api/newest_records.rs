@@ -10,15 +10,15 @@ use std::fmt;
 use std::time::Duration;
 
 use fleetline_batch::{BatchReader, RecordView};
+use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_hub::stream::{Hub, HubError, ReadFrom, StoredBatch};
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use futures::StreamExt;
 use serde_json::{Value, json};
 
-use super::records::{self, whole_number};
-use crate::call::Call;
+use super::records;
 use crate::console::Console;
-use crate::error::ConsoleError;
+use crate::error;
 use crate::limits::{SCAN_BYTES_MAX, SCAN_RECORDS_MAX, TELEMETRY_DEFAULT, TELEMETRY_MAX};
 
 /// Partitions that are read at the same time. Each holds up to a batch beyond its share of the bytes.
@@ -87,13 +87,13 @@ struct Window {
 ///
 /// `next` is the value of `before` for the next page, and null at the oldest record. `unavailable` lists the partitions
 /// that couldn't be read.
-pub(crate) async fn get(console: &Console, call: &Call) -> Result<Value, ConsoleError> {
-    let limit = call.number("limit", TELEMETRY_DEFAULT, TELEMETRY_MAX)?;
+pub(crate) async fn get(console: &Console, call: &RestRequest) -> Result<Value, RestError> {
+    let limit = super::limit(call, TELEMETRY_DEFAULT, TELEMETRY_MAX)?;
     let text = records::search_text(call)?;
-    let invalid = || ConsoleError::Invalid("before must be the `next` value of an earlier answer".to_owned());
-    let before = call.parameter("before").filter(|before| !before.is_empty());
-    let before = before.map(|before| Position::parse(&before).ok_or_else(invalid)).transpose()?;
-    let partitions: Vec<PartitionId> = match whole_number(call, "partition")? {
+    let invalid = || RestError::invalid("before must be the `next` value of an earlier answer");
+    let before = call.query.get("before").filter(|before| !before.is_empty());
+    let before = before.map(|before| Position::parse(before).ok_or_else(invalid)).transpose()?;
+    let partitions: Vec<PartitionId> = match call.query.number::<u64>("partition")? {
         Some(number) => vec![records::partition(console, number)?],
         None => (0..console.devices.partitions()).map(PartitionId).collect(),
     };
@@ -150,7 +150,7 @@ impl Search<'_> {
         })
     }
 
-    async fn read_partition(&self, partition: PartitionId) -> Result<Window, ConsoleError> {
+    async fn read_partition(&self, partition: PartitionId) -> Result<Window, RestError> {
         let info = self.hub.partition_info(partition).await?;
         let mut end = match self.before {
             Some(before) => before.end_in(self.hub, partition).await?.min(info.high_watermark).0,
@@ -181,7 +181,7 @@ impl Search<'_> {
         partition: PartitionId,
         from: u64,
         end: u64,
-    ) -> Result<Option<Window>, ConsoleError> {
+    ) -> Result<Option<Window>, RestError> {
         let mut window = Window::default();
         let mut next = from;
         let mut bytes = 0;
@@ -219,8 +219,8 @@ impl Search<'_> {
         stored: &StoredBatch,
         offsets: std::ops::Range<u64>,
         window: &mut Window,
-    ) -> Result<(), ConsoleError> {
-        let damaged = |error| ConsoleError::stored("batch", error);
+    ) -> Result<(), RestError> {
+        let damaged = |error| error::stored("batch", error);
         let reader = BatchReader::new(stored.batch.clone()).map_err(damaged)?;
         for (offset, record) in (stored.base_offset.0..).zip(reader) {
             let record = record.map_err(damaged)?;

@@ -5,31 +5,31 @@
 use std::time::Duration;
 
 use fleetline_batch::{BatchReader, RecordView};
+use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_hub::stream::ReadFrom;
 use fleetline_runtime::page::Page;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use serde_json::{Value, json};
 
 use super::record;
-use crate::call::Call;
 use crate::console::Console;
-use crate::error::ConsoleError;
+use crate::error;
 use crate::limits::{SCAN_BYTES_MAX, SCAN_RECORDS_MAX, SEARCH_BYTES_MAX, TELEMETRY_DEFAULT, TELEMETRY_MAX};
 
 /// Bytes that one read asks for.
 const READ_BYTES: u64 = 1 << 20;
 
 /// `GET records?partition=&time=&offset=&q=&limit=`: oldest first. `next` is the offset of the next page, and null at the end.
-pub(crate) async fn search(console: &Console, call: &Call) -> Result<Value, ConsoleError> {
-    let limit = call.number("limit", TELEMETRY_DEFAULT, TELEMETRY_MAX)?;
+pub(crate) async fn search(console: &Console, call: &RestRequest) -> Result<Value, RestError> {
+    let limit = super::limit(call, TELEMETRY_DEFAULT, TELEMETRY_MAX)?;
     let text = search_text(call)?;
-    let partition = partition(console, whole_number(call, "partition")?.unwrap_or(0))?;
+    let partition = partition(console, call.query.number::<u64>("partition")?.unwrap_or(0))?;
     let _permit = console.start_scan()?;
     let hub = console.hub.as_ref();
-    let mut next = match whole_number(call, "offset")? {
+    let mut next = match call.query.number::<u64>("offset")? {
         Some(offset) => Offset(offset),
         None => {
-            let time = TimestampMs(whole_number(call, "time")?.unwrap_or(0));
+            let time = TimestampMs(call.query.number::<u64>("time")?.unwrap_or(0));
             hub.resolve(partition, ReadFrom::Time(time)).await?
         }
     };
@@ -43,7 +43,7 @@ pub(crate) async fn search(console: &Console, call: &Call) -> Result<Value, Cons
         is_end = page.batches.is_empty();
         for stored in &page.batches {
             bytes += stored.batch.len() as u64;
-            let broken = |error| ConsoleError::stored("batch", error);
+            let broken = |error| error::stored("batch", error);
             for (offset, one) in
                 (stored.base_offset.0..).zip(BatchReader::new(stored.batch.clone()).map_err(broken)?)
             {
@@ -69,25 +69,18 @@ pub(crate) async fn search(console: &Console, call: &Call) -> Result<Value, Cons
 }
 
 /// The parameter `q`.
-pub(super) fn search_text(call: &Call) -> Result<String, ConsoleError> {
-    let text = call.parameter("q").unwrap_or_default();
+pub(super) fn search_text(call: &RestRequest) -> Result<String, RestError> {
+    let text = call.query.get("q").unwrap_or_default();
     if text.len() > SEARCH_BYTES_MAX {
-        return Err(ConsoleError::Invalid(format!("the search text has more than {SEARCH_BYTES_MAX} bytes")));
+        return Err(RestError::invalid(format!("the search text has more than {SEARCH_BYTES_MAX} bytes")));
     }
-    Ok(text)
+    Ok(text.to_owned())
 }
 
 /// The partition with this number, if the hub has it.
-pub(super) fn partition(console: &Console, number: u64) -> Result<PartitionId, ConsoleError> {
+pub(super) fn partition(console: &Console, number: u64) -> Result<PartitionId, RestError> {
     let known = u32::try_from(number).ok().filter(|number| *number < console.devices.partitions());
-    known.map(PartitionId).ok_or_else(|| ConsoleError::NotFound(format!("partition {number}")))
-}
-
-/// An optional parameter that is a non-negative integer.
-pub(super) fn whole_number(call: &Call, name: &str) -> Result<Option<u64>, ConsoleError> {
-    let given = call.parameter(name).filter(|text| !text.is_empty());
-    let number = given.map(|text| text.parse::<u64>()).transpose();
-    number.map_err(|_| ConsoleError::Invalid(format!("{name} is not a number")))
+    known.map(PartitionId).ok_or_else(|| error::not_found(&format!("partition {number}")))
 }
 
 /// Whether the record's body, key or a property contains the text.

@@ -12,17 +12,17 @@
 
 use fleetline_access::audit;
 use fleetline_access::oidc::flow::{Attempt, FlowError, Session, begin, complete, renew};
+use fleetline_hub::http::rest::{RestError, RestRequest};
 use http::Method;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use crate::call::Call;
 use crate::console::Console;
-use crate::error::ConsoleError;
+use crate::error;
 use crate::reply::Reply;
 
-const TOO_MANY: ConsoleError = ConsoleError::Busy("too many users are signing in");
+const TOO_MANY: &str = "too many users are signing in";
 
 #[derive(Deserialize)]
 struct Begin {
@@ -49,7 +49,7 @@ pub(crate) fn is_one(rest: &str) -> bool {
 }
 
 /// Answers a sign-in route.
-pub(crate) async fn answer(console: &Console, call: &Call, rest: &str) -> Result<Reply, ConsoleError> {
+pub(crate) async fn answer(console: &Console, call: &RestRequest, rest: &str) -> Result<Reply, RestError> {
     let settings = console.devices.settings();
     let now_ms = console.devices.credential_time_ms();
     let get = call.method == Method::GET;
@@ -64,53 +64,51 @@ pub(crate) async fn answer(console: &Console, call: &Call, rest: &str) -> Result
         ["sign-in"] if post => {
             let Begin { ticket, page } = read(call)?;
             let attempt = Attempt { ticket: &ticket, page: &page };
-            let url = begin(&settings, now_ms, attempt).await?;
+            let url = begin(&settings, now_ms, attempt).await.map_err(flow_error)?;
             Ok(Reply::json(&json!({ "url": url })))
         }
         ["sign-in/code"] if post => {
             let Finish { ticket, page, state, code } = read(call)?;
             let attempt = Attempt { ticket: &ticket, page: &page };
-            let _permit = console.codes.try_acquire().map_err(|_| TOO_MANY)?;
+            let _permit = console.codes.try_acquire().map_err(|_| error::busy(TOO_MANY))?;
             let session = complete(&settings, now_ms, attempt, &state, &code).await;
             if matches!(session, Err(FlowError::Refused)) {
-                console.failed(call.address);
+                console.failed(call.peer.address.ip());
             }
             reply(session)
         }
         ["sign-in/renew"] if post => {
             let Renew { renewal } = read(call)?;
-            let _permit = console.codes.try_acquire().map_err(|_| TOO_MANY)?;
+            let _permit = console.codes.try_acquire().map_err(|_| error::busy(TOO_MANY))?;
             reply(renew(&settings, now_ms, &renewal).await)
         }
-        _ => Err(ConsoleError::Method),
+        _ => Err(error::wrong_method()),
     }
 }
 
 /// The audit log gets the user's name, also if the user has no role.
-fn reply(session: Result<Session, FlowError>) -> Result<Reply, ConsoleError> {
+fn reply(session: Result<Session, FlowError>) -> Result<Reply, RestError> {
     let (name, reply) = match session {
         Ok(Session { person, token, renewal }) => {
             (person.name, Reply::json(&json!({ "token": token, "renewal": renewal })))
         }
-        Err(FlowError::NoRole(name)) => (name.clone(), Reply::error(&FlowError::NoRole(name).into())),
-        Err(error) => return Err(error.into()),
+        Err(FlowError::NoRole(name)) => (name.clone(), Reply::error(flow_error(FlowError::NoRole(name)))),
+        Err(error) => return Err(flow_error(error)),
     };
     Ok(reply.by(audit::Caller(format!("person {name}"))))
 }
 
-fn read<T: DeserializeOwned>(call: &Call) -> Result<T, ConsoleError> {
-    let invalid = |error: serde_json::Error| ConsoleError::Invalid(format!("invalid request body: {error}"));
-    serde_json::from_slice(&call.body).map_err(invalid)
+fn read<T: DeserializeOwned>(call: &RestRequest) -> Result<T, RestError> {
+    let invalid = |error: serde_json::Error| RestError::invalid(format!("invalid request body: {error}"));
+    serde_json::from_slice(&call.buffered_body).map_err(invalid)
 }
 
-impl From<FlowError> for ConsoleError {
-    fn from(error: FlowError) -> ConsoleError {
-        match error {
-            FlowError::Off => ConsoleError::Absent("OIDC provider"),
-            FlowError::Invalid(text) => ConsoleError::Invalid(text.to_owned()),
-            FlowError::Away => ConsoleError::Busy("the OIDC provider is unreachable"),
-            FlowError::Refused => ConsoleError::Unauthorized,
-            FlowError::NoRole(_) => ConsoleError::NoRole(error.to_string()),
-        }
+fn flow_error(error: FlowError) -> RestError {
+    match error {
+        FlowError::Off => error::absent("OIDC provider"),
+        FlowError::Invalid(text) => RestError::invalid(text),
+        FlowError::Away => error::busy("the OIDC provider is unreachable"),
+        FlowError::Refused => error::unauthorized(),
+        FlowError::NoRole(_) => RestError::forbidden(error.to_string()),
     }
 }

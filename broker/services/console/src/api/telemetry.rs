@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use fleetline_batch::{BatchReader, RecordView};
 use fleetline_hub::devices::record_origin::sender;
+use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_hub::stream::{Hub, HubError, StoredBatch};
 use fleetline_types::{Offset, PartitionId, partition_of_key};
 use serde_json::{Value, json};
 
 use super::record;
-use crate::call::Call;
 use crate::console::Console;
-use crate::error::ConsoleError;
+use crate::error;
 use crate::limits::{SCAN_BYTES_MAX, SCAN_RECORDS_MAX, SCAN_STEP_RECORDS, TELEMETRY_DEFAULT, TELEMETRY_MAX};
 
 /// Bytes that one read asks for.
@@ -27,8 +27,8 @@ const STEP_BYTES: u64 = 4 << 20;
 const STEP_BYTES_MAX: u64 = 2 * STEP_BYTES;
 
 /// `GET devices/{id}/telemetry?limit=`: newest first.
-pub(crate) async fn get(console: &Console, call: &Call, device: &str) -> Result<Value, ConsoleError> {
-    let limit = call.number("limit", TELEMETRY_DEFAULT, TELEMETRY_MAX)?;
+pub(crate) async fn get(console: &Console, call: &RestRequest, device: &str) -> Result<Value, RestError> {
+    let limit = super::limit(call, TELEMETRY_DEFAULT, TELEMETRY_MAX)?;
     let _permit = console.start_scan()?;
     let partition = partition_of_key(device.as_bytes(), console.devices.partitions());
     let mut scan = Scan { device: device.as_bytes(), limit, records: Vec::new(), scanned: 0, bytes: 0 };
@@ -72,7 +72,7 @@ struct Scan<'a> {
 
 impl Scan<'_> {
     /// Steps backward from the end. Returns whether the result is complete, which it isn't if a scan limit was reached.
-    async fn run(&mut self, hub: &dyn Hub, partition: PartitionId) -> Result<bool, ConsoleError> {
+    async fn run(&mut self, hub: &dyn Hub, partition: PartitionId) -> Result<bool, RestError> {
         let info = hub.partition_info(partition).await?;
         let mut step_records = step_of(info.bytes, info.high_watermark.0.saturating_sub(info.start.0));
         let mut end = info.high_watermark.0;
@@ -104,7 +104,7 @@ impl Scan<'_> {
         partition: PartitionId,
         from: u64,
         end: u64,
-    ) -> Result<Step, ConsoleError> {
+    ) -> Result<Step, RestError> {
         let mut next = from;
         let mut found = VecDeque::new();
         let before = self.bytes;
@@ -139,8 +139,8 @@ impl Scan<'_> {
         from: u64,
         end: u64,
         found: &mut VecDeque<Found>,
-    ) -> Result<(), ConsoleError> {
-        let broken = |error| ConsoleError::stored("batch", error);
+    ) -> Result<(), RestError> {
+        let broken = |error| error::stored("batch", error);
         let reader = BatchReader::new(stored.batch.clone()).map_err(broken)?;
         if !reader.devices().iter().any(|device| device == self.device) {
             return Ok(());

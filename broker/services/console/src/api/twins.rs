@@ -3,15 +3,15 @@
 use bytes::Bytes;
 use fleetline_access::console_token::ConsoleSession;
 use fleetline_devices::{Condition, DeviceRow, DeviceView, Op, PatchTwin};
+use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_types::partition_of_key;
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::devices;
-use crate::call::Call;
 use crate::console::Console;
-use crate::error::ConsoleError;
+use crate::error;
 
 /// The body of the request.
 #[derive(Deserialize)]
@@ -27,14 +27,14 @@ struct Change {
 pub(crate) async fn change(
     console: &Console,
     session: &ConsoleSession,
-    call: &Call,
+    call: &RestRequest,
     device: &str,
-) -> Result<Value, ConsoleError> {
+) -> Result<Value, RestError> {
     let key = devices::key(call, device)?;
-    let change: Change = serde_json::from_slice(&call.body)
-        .map_err(|error| ConsoleError::Invalid(format!("invalid request body: {error}")))?;
+    let change: Change = serde_json::from_slice(&call.buffered_body)
+        .map_err(|error| RestError::invalid(format!("invalid request body: {error}")))?;
     if !change.desired.get().trim_start().starts_with('{') {
-        return Err(ConsoleError::Invalid("desired is not an object".to_owned()));
+        return Err(RestError::invalid("desired is not an object"));
     }
     let patch = PatchTwin {
         key,
@@ -45,7 +45,7 @@ pub(crate) async fn change(
     };
     let partition = partition_of_key(device.as_bytes(), console.devices.partitions());
     let reply = console.devices.change(partition, Op::PatchTwin(patch)).await?;
-    let twin = reply.twin.ok_or_else(|| ConsoleError::stored("twin", "the leader returned no twin"))?;
+    let twin = reply.twin.ok_or_else(|| error::stored("twin", "the leader returned no twin"))?;
     tracing::info!(policy = session.name(), device, "desired properties were changed in the console");
     devices::twin(&DeviceView { twin, device: DeviceRow::default(), session: None, commands: 0 })
 }

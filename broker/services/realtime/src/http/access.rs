@@ -1,14 +1,14 @@
 //! Authenticates clients, app servers and back ends by tokens that are signed with the access keys.
 
-use fleetline_hub::http::mount::Body;
+use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_realtime_protocol::access_key::AccessKeys;
 use fleetline_realtime_protocol::audience::Audience;
 use fleetline_realtime_protocol::names::HubName;
 use fleetline_realtime_protocol::token::{self, Claims, TokenError};
-use http::header::{AUTHORIZATION, HOST, HeaderMap, UPGRADE, WWW_AUTHENTICATE};
-use http::{Response, StatusCode, Uri};
+use http::StatusCode;
+use http::header::{HOST, HeaderMap, UPGRADE};
 
-use super::reply;
+use super::errors;
 use crate::console_hub::{self, CONSOLE_HUB};
 use crate::service::Realtime;
 use crate::settings::Settings;
@@ -38,19 +38,18 @@ pub(super) fn parameter(query: &str, wanted: &str) -> Option<String> {
 pub(super) async fn client(
     realtime: &Realtime,
     settings: &Settings,
-    uri: &Uri,
-    headers: &HeaderMap,
-) -> Result<Caller, Box<Response<Body>>> {
-    let query = uri.query().unwrap_or_default();
+    request: &RestRequest,
+) -> Result<Caller, RestError> {
+    let query = request.raw_query();
     let tokens = realtime.tokens();
     let hub = hub_of(query)?;
-    let token = bearer(headers).map(str::to_owned).or_else(|| parameter(query, "access_token"));
-    let endpoints = endpoints(tokens, settings, headers);
+    let token = request.bearer_token().map(str::to_owned).or_else(|| parameter(query, "access_token"));
+    let endpoints = endpoints(tokens, settings, &request.headers);
     let audience = Audience::Client { endpoints: &endpoints, hub: hub.as_str() };
     let mut claims = check(settings, token.as_deref(), |token, keys| tokens.verify(token, keys, audience))?;
     let mut id = parameter(query, "id");
     // Polls and posts open their connection on the node that has negotiated it.
-    let may_open = uri.path().contains("/negotiate") || headers.contains_key(UPGRADE);
+    let may_open = request.path().contains("/negotiate") || request.headers.contains_key(UPGRADE);
     let mut needs_app_server = settings.is_default_mode(hub.as_str());
     if may_open && !settings.modes.contains_key(hub.as_str()) && query.contains("&asrs.op=") {
         // An app server has sent this client, so another node may just have stored the mode.
@@ -79,12 +78,11 @@ pub(super) async fn client(
 pub(super) fn app_server(
     tokens: &Tokens,
     settings: &Settings,
-    uri: &Uri,
-    headers: &HeaderMap,
-) -> Result<(HubName, String, Claims), Box<Response<Body>>> {
-    let hub = hub_of(uri.query().unwrap_or_default())?;
-    let endpoints = endpoints(tokens, settings, headers);
-    let token = bearer(headers);
+    request: &RestRequest,
+) -> Result<(HubName, String, Claims), RestError> {
+    let hub = hub_of(request.raw_query())?;
+    let endpoints = endpoints(tokens, settings, &request.headers);
+    let token = request.bearer_token();
     let claims =
         check(settings, token, |token, keys| tokens.verify_server(token, keys, &endpoints, hub.as_str()))?;
     if hub.as_str() == CONSOLE_HUB {
@@ -93,34 +91,22 @@ pub(super) fn app_server(
     Ok((hub, token.unwrap_or_default().to_owned(), claims))
 }
 
-fn hub_of(query: &str) -> Result<HubName, Box<Response<Body>>> {
+fn hub_of(query: &str) -> Result<HubName, RestError> {
     HubName::parse(&parameter(query, "hub").unwrap_or_default())
-        .map_err(|error| Box::new(reply::text(StatusCode::BAD_REQUEST, error.to_string())))
+        .map_err(|error| RestError::invalid(error.to_string()))
 }
 
-fn reserved() -> Box<Response<Body>> {
-    let text = "this hub is reserved for the console, which issues its own tokens";
-    Box::new(reply::text(StatusCode::FORBIDDEN, text))
+fn reserved() -> RestError {
+    RestError::forbidden("this hub is reserved for the console, which issues its own tokens")
 }
 
 /// Checks a backend's request.
-pub(super) fn backend(
-    tokens: &Tokens,
-    settings: &Settings,
-    uri: &Uri,
-    headers: &HeaderMap,
-) -> Result<(), Box<Response<Body>>> {
-    let endpoints = endpoints(tokens, settings, headers);
-    let path = uri.path();
-    let query = uri.query().unwrap_or_default();
+pub(super) fn backend(tokens: &Tokens, settings: &Settings, request: &RestRequest) -> Result<(), RestError> {
+    let endpoints = endpoints(tokens, settings, &request.headers);
+    let path = request.path();
+    let query = request.raw_query();
     let audience = Audience::Rest { endpoints: &endpoints, path, query };
-    check(settings, bearer(headers), |token, keys| tokens.verify(token, keys, audience)).map(drop)
-}
-
-fn bearer(headers: &HeaderMap) -> Option<&str> {
-    let value = headers.get(AUTHORIZATION)?.to_str().ok()?;
-    let (scheme, token) = value.split_once(' ')?;
-    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
+    check(settings, request.bearer_token(), |token, keys| tokens.verify(token, keys, audience)).map(drop)
 }
 
 /// The names of this service: the configured names, and the name that the caller used. A token's audience must be one
@@ -138,18 +124,8 @@ fn check<T>(
     settings: &Settings,
     token: Option<&str>,
     verify: impl FnOnce(&str, &AccessKeys) -> Result<T, TokenError>,
-) -> Result<T, Box<Response<Body>>> {
-    let Some(keys) = &settings.keys else {
-        let text = "the SignalR access keys haven't been generated yet";
-        return Err(Box::new(reply::text(StatusCode::SERVICE_UNAVAILABLE, text)));
-    };
-    let checked = match token {
-        Some(token) => verify(token, keys).map_err(|error| error.to_string()),
-        None => Err("a token is required".to_owned()),
-    };
-    checked.map_err(|error| {
-        let mut response = reply::text(StatusCode::UNAUTHORIZED, error);
-        reply::put(&mut response, WWW_AUTHENTICATE, "Bearer");
-        Box::new(response)
-    })
+) -> Result<T, RestError> {
+    let keys = settings.keys.as_ref().ok_or_else(errors::no_keys)?;
+    let token = token.ok_or_else(|| RestError::new(StatusCode::UNAUTHORIZED, "a token is required"))?;
+    verify(token, keys).map_err(|error| RestError::new(StatusCode::UNAUTHORIZED, error.to_string()))
 }

@@ -1,12 +1,12 @@
 //! `GET …/groups/{group}/connections`: a page of a group's connections, and the address of the next one.
 
-use fleetline_realtime_protocol::rest::RestError;
+use fleetline_hub::http::rest::{RestError, RestRequest};
+use fleetline_realtime_protocol::rest;
 use fleetline_runtime::scheme;
 use http::header::HOST;
-use http::request::Parts;
 use serde_json::json;
 
-use super::refusal::Refusal;
+use super::errors;
 use crate::group_listing::Position;
 use crate::service::Realtime;
 
@@ -24,17 +24,21 @@ pub(super) struct Wanted<'a> {
 }
 
 /// The page as JSON.
-pub(super) async fn page(realtime: &Realtime, head: &Parts, wanted: Wanted<'_>) -> Result<String, Refusal> {
-    let bad = Refusal::Rest(RestError::Parameter { name: "continuationToken" });
+pub(super) async fn page(
+    realtime: &Realtime,
+    request: &RestRequest,
+    wanted: Wanted<'_>,
+) -> Result<String, RestError> {
+    let bad = || errors::invalid(rest::RestError::Parameter { name: "continuationToken" });
     let from = match wanted.continuation {
-        Some(text) => Position::parse(text).ok_or(bad)?,
+        Some(text) => Position::parse(text).ok_or_else(bad)?,
         None => Position::default(),
     };
     let top = wanted.top.unwrap_or(u64::MAX);
     let limit = wanted.page_size.min(usize::try_from(top).unwrap_or(usize::MAX));
     let (listed, next) = realtime.list_group(wanted.hub, wanted.group, from, limit).await?;
     let left = top.saturating_sub(listed.len() as u64);
-    let next = next.filter(|_| left > 0).map(|next| link(realtime, head, next, wanted.top.map(|_| left)));
+    let next = next.filter(|_| left > 0).map(|next| link(realtime, request, next, wanted.top.map(|_| left)));
     let value = listed.into_iter().map(|one| match one.user {
         Some(user) => json!({ "connectionId": one.connection, "userId": user }),
         None => json!({ "connectionId": one.connection }),
@@ -47,11 +51,13 @@ pub(super) async fn page(realtime: &Realtime, head: &Parts, wanted: Wanted<'_>) 
 }
 
 /// The address of the next page: this one's, as its caller has written it.
-fn link(realtime: &Realtime, head: &Parts, next: Position, top: Option<u64>) -> String {
+fn link(realtime: &Realtime, request: &RestRequest, next: Position, top: Option<u64>) -> String {
     let endpoint = realtime.tokens().endpoint().trim_end_matches('/');
-    let named = head.headers.get(HOST).and_then(|host| host.to_str().ok());
+    let named = request.headers.get(HOST).and_then(|host| host.to_str().ok());
     let base = match (named, endpoint.split_once("://")) {
-        (Some(host), _) if scheme::of(&head.extensions, &head.headers) == "http" => format!("http://{host}"),
+        (Some(host), _) if scheme::of(&request.extensions, &request.headers) == "http" => {
+            format!("http://{host}")
+        }
         (Some(host), Some((scheme, _))) => format!("{scheme}://{host}"),
         _ => endpoint.to_owned(),
     };
@@ -59,9 +65,9 @@ fn link(realtime: &Realtime, head: &Parts, next: Position, top: Option<u64>) -> 
         let name = part.split('=').next().unwrap_or_default().to_ascii_lowercase();
         !part.is_empty() && !OWN.contains(&name.as_str())
     };
-    let query = head.uri.query().unwrap_or_default();
+    let query = request.raw_query();
     let mut parts: Vec<String> = query.split('&').filter(is_kept).map(str::to_owned).collect();
     parts.extend(top.map(|top| format!("top={top}")));
     parts.push(format!("continuationToken={next}"));
-    format!("{base}{}?{}", head.uri.path(), parts.join("&"))
+    format!("{base}{}?{}", request.path(), parts.join("&"))
 }

@@ -3,95 +3,99 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use fleetline_hub::http::body::{self, BODY_TIMEOUT, BodyError};
 use fleetline_hub::http::mount::Body;
+use fleetline_hub::http::rest::{RestError, RestRequest, RestResult};
 use fleetline_realtime_protocol::limits::REST_BODY_BYTES_MAX;
 use fleetline_realtime_protocol::rest::{
-    Action, Notice, RestCall, RestError, RestMessage, RestRequest, Scope, ServiceResponse,
+    self, Action, ERROR_CODE_HEADER, Notice, RestCall, RestMessage, Scope, ServiceResponse,
 };
-use http::header::CONTENT_TYPE;
-use http::request::Parts;
-use http::{Request, Response, StatusCode};
-use http_body_util::{BodyExt, Limited};
-use hyper::body::{Body as _, Incoming};
+use http::header::HeaderName;
+use http::{Response, StatusCode};
 use serde_json::json;
 
-use super::refusal::{Refusal, noted};
-use super::{access, list, reply};
+use super::{access, errors, list, reply};
 use crate::console_hub::{ALARM, CONSOLE_HUB};
 use crate::groups::GroupAction;
+use crate::invoke::InvokeError;
 use crate::key::{Destination, Key};
 use crate::service::Realtime;
 use crate::settings::Settings;
 
 /// The default lifetime of a token, as in the SDKs.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(3_600);
-/// How long a body may take.
-const BODY_WAIT: Duration = Duration::from_secs(60);
 
-/// The response to a successful request.
-enum Said {
+/// The result of a request that was carried out.
+enum Outcome {
     /// Nothing but its status.
     Done,
     /// A notice for the caller.
     Noted(ServiceResponse),
     /// This JSON text.
     Json(Bytes),
+    /// The connection doesn't exist.
+    Missing(ServiceResponse),
+    /// The negative answer to an existence check, which has only the error code.
+    No(ServiceResponse),
 }
 
-impl Said {
-    fn noted(notice: Option<ServiceResponse>) -> Said {
-        notice.map_or(Said::Done, Said::Noted)
+impl Outcome {
+    fn noted(notice: Option<ServiceResponse>) -> Outcome {
+        notice.map_or(Outcome::Done, Outcome::Noted)
     }
 }
 
 pub(super) async fn answer(
     realtime: &Realtime,
     settings: &Settings,
-    request: Request<Incoming>,
-) -> Response<Body> {
-    let (head, body) = request.into_parts();
-    let query = head.uri.query().unwrap_or_default();
-    let parsed = RestRequest::parse(head.method.as_str(), head.uri.path(), query);
-    if let Ok(RestRequest { call: RestCall::Health, .. }) = parsed {
-        return reply::empty(StatusCode::OK);
+    request: &mut RestRequest,
+) -> RestResult {
+    let parsed = rest::RestRequest::parse(request.method.as_str(), request.path(), request.raw_query());
+    if let Ok(rest::RestRequest { call: RestCall::Health, .. }) = parsed {
+        return Ok(reply::empty(StatusCode::OK));
     }
-    if let Err(refusal) = access::backend(realtime.tokens(), settings, &head.uri, &head.headers) {
-        return *refusal;
-    }
-    let parsed = match parsed {
-        Ok(parsed) => parsed,
-        Err(error) => return Refusal::Rest(error).answer(),
-    };
+    access::backend(realtime.tokens(), settings, request)?;
+    let parsed = parsed.map_err(errors::invalid)?;
     let status = reply::status(parsed.success_status());
-    match perform(realtime, &head, parsed, body).await {
-        Ok(Said::Done) => reply::empty(status),
-        Ok(Said::Noted(said)) if status == StatusCode::NO_CONTENT => noted(reply::empty(status), &said),
-        Ok(Said::Noted(said)) => noted(reply::json(status, said.to_json()), &said),
-        Ok(Said::Json(text)) => reply::json(StatusCode::OK, text),
-        Err(refusal) => refusal.answer(),
-    }
+    Ok(match perform(realtime, request, parsed.call).await? {
+        Outcome::Done => reply::empty(status),
+        Outcome::Noted(notice) if status == StatusCode::NO_CONTENT => noted(reply::empty(status), &notice),
+        Outcome::Noted(notice) => noted(reply::json(status, notice.to_json()), &notice),
+        Outcome::Json(text) => reply::json(StatusCode::OK, text),
+        Outcome::Missing(notice) => noted(reply::json(StatusCode::NOT_FOUND, notice.to_json()), &notice),
+        Outcome::No(notice) => noted(reply::empty(StatusCode::NOT_FOUND), &notice),
+    })
+}
+
+/// Adds a notice to a response.
+fn noted(mut response: Response<Body>, notice: &ServiceResponse) -> Response<Body> {
+    reply::put(&mut response, HeaderName::from_static(ERROR_CODE_HEADER), &notice.code);
+    response
+}
+
+fn reserved() -> RestError {
+    RestError::forbidden("this hub is reserved for the console: only `alarm` may be called")
 }
 
 async fn perform(
     realtime: &Realtime,
-    head: &Parts,
-    request: RestRequest,
-    body: Incoming,
-) -> Result<Said, Refusal> {
-    let RestCall::Hub { hub, action } = request.call else { return Ok(Said::Done) };
+    request: &mut RestRequest,
+    call: RestCall,
+) -> Result<Outcome, RestError> {
+    let RestCall::Hub { hub, action } = call else { return Ok(Outcome::Done) };
     let hub = hub.as_str();
     if hub == CONSOLE_HUB && !matches!(action, Action::Send { .. }) {
-        return Err(Refusal::Reserved);
+        return Err(reserved());
     }
     match action {
-        Action::Send { scope, excluded } => send(realtime, hub, scope, excluded, message(head, body).await?),
-        Action::Invoke { connection } => invoke(realtime, hub, &connection, message(head, body).await?).await,
+        Action::Send { scope, excluded } => send(realtime, hub, scope, excluded, message(request).await?),
+        Action::Invoke { connection } => invoke(realtime, hub, &connection, message(request).await?).await,
         Action::GenerateToken { user, minutes } => token(realtime, hub, user.as_deref(), minutes),
         Action::ListConnections { group, page_size, top, continuation } => {
             let group = group.as_str();
             let continuation = continuation.as_deref();
             let wanted = list::Wanted { hub, group, page_size, top, continuation };
-            list::page(realtime, head, wanted).await.map(|page| Said::Json(page.into()))
+            list::page(realtime, request, wanted).await.map(|page| Outcome::Json(page.into()))
         }
         Action::CloseConnections { scope, excluded, reason } => close(realtime, hub, scope, excluded, reason),
         Action::CloseConnection { connection, reason } => {
@@ -105,16 +109,16 @@ async fn perform(
         Action::AddUserToGroup { user, group, ttl_secs } => {
             let ttl = ttl_secs.map(Duration::from_secs);
             realtime.group_action(hub, GroupAction::AddUser { user, group, ttl }).await?;
-            Ok(Said::Done)
+            Ok(Outcome::Done)
         }
         Action::RemoveUserFromGroup { user, group } => {
             let remove = GroupAction::RemoveUser { user: user.clone(), group };
             let was_in = realtime.group_action(hub, remove).await?;
-            Ok(Said::noted((!was_in).then(|| ServiceResponse::new(Notice::UserNotInGroup, &user))))
+            Ok(Outcome::noted((!was_in).then(|| ServiceResponse::new(Notice::UserNotInGroup, &user))))
         }
         Action::RemoveUserFromAllGroups { user } => {
             realtime.group_action(hub, GroupAction::RemoveUserFromAll { user }).await?;
-            Ok(Said::Done)
+            Ok(Outcome::Done)
         }
         Action::AddConnectionToGroup { connection, group } => {
             let add = GroupAction::AddConnection { connection: connection.clone(), group };
@@ -129,7 +133,7 @@ async fn perform(
             let was_there = realtime.group_action(hub, remove).await?;
             // Azure's API defines no 404 for this request.
             let notice = || ServiceResponse::new(Notice::ConnectionNotExisted, &connection);
-            Ok(Said::noted((!was_there).then(notice)))
+            Ok(Outcome::noted((!was_there).then(notice)))
         }
     }
 }
@@ -139,24 +143,25 @@ async fn change_connection(
     hub: &str,
     action: GroupAction,
     connection: &str,
-) -> Result<Said, Refusal> {
+) -> Result<Outcome, RestError> {
     if realtime.group_action(hub, action).await? {
-        Ok(Said::Done)
+        Ok(Outcome::Done)
     } else {
-        Err(Refusal::Missing(ServiceResponse::new(Notice::ConnectionNotFound, connection)))
+        Ok(Outcome::Missing(ServiceResponse::new(Notice::ConnectionNotFound, connection)))
     }
 }
 
 /// The message in a body. Back ends with their own hub protocols send it already encoded.
-async fn message(head: &Parts, body: Incoming) -> Result<RestMessage, Refusal> {
-    let media_type = head.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let media_type = media_type.split(';').next().unwrap_or_default().trim();
-    let body = read(body).await?;
-    Ok(if media_type.eq_ignore_ascii_case("application/octet-stream") {
-        RestMessage::packed(&body)?
-    } else {
-        RestMessage::parse(&body)?
-    })
+async fn message(request: &mut RestRequest) -> Result<RestMessage, RestError> {
+    let body = match request.take_body() {
+        Some(mut incoming) => {
+            body::read(&mut incoming, REST_BODY_BYTES_MAX, BODY_TIMEOUT).await.map_err(unread_body)?
+        }
+        None => Bytes::new(),
+    };
+    let is_packed = request.media_type() == "application/octet-stream";
+    let message = if is_packed { RestMessage::packed(&body) } else { RestMessage::parse(&body) };
+    message.map_err(errors::invalid)
 }
 
 fn send(
@@ -165,13 +170,13 @@ fn send(
     scope: Scope,
     excluded: Vec<String>,
     message: RestMessage,
-) -> Result<Said, Refusal> {
+) -> Result<Outcome, RestError> {
     if hub == CONSOLE_HUB && message.target != ALARM {
-        return Err(Refusal::Reserved);
+        return Err(reserved());
     }
     let notice = notice(realtime, hub, &scope);
     realtime.publish(hub, &destination(scope, excluded), message.invocation)?;
-    Ok(Said::noted(notice))
+    Ok(Outcome::noted(notice))
 }
 
 /// Calls a client and gives back what it answers.
@@ -180,18 +185,37 @@ async fn invoke(
     hub: &str,
     connection: &str,
     message: RestMessage,
-) -> Result<Said, Refusal> {
+) -> Result<Outcome, RestError> {
     let answered = realtime.invoke(hub, connection, &message.target, message.arguments).await;
-    Ok(Said::Json(match answered.map_err(|error| Refusal::of_call(connection, &error))? {
-        Some(result) => [&b"{\"result\":"[..], &result[..], &b"}"[..]].concat().into(),
-        None => Bytes::from_static(b"{}"),
-    }))
+    let error = match answered {
+        Ok(Some(result)) => {
+            return Ok(Outcome::Json([&b"{\"result\":"[..], &result[..], &b"}"[..]].concat().into()));
+        }
+        Ok(None) => return Ok(Outcome::Json(Bytes::from_static(b"{}"))),
+        Err(error) => error,
+    };
+    let (status, code) = match &error {
+        InvokeError::Gone => {
+            return Ok(Outcome::Missing(ServiceResponse::new(Notice::ConnectionNotFound, connection)));
+        }
+        InvokeError::Busy => return Err(errors::busy()),
+        InvokeError::Client(_) => (StatusCode::FAILED_DEPENDENCY, "ClientInvocationFailed"),
+        InvokeError::Arguments(_) => (StatusCode::BAD_REQUEST, "InvalidArguments"),
+        InvokeError::Late => (StatusCode::GATEWAY_TIMEOUT, "ClientInvocationTimeout"),
+        InvokeError::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "Unavailable"),
+    };
+    Err(RestError::new(status, error.to_string()).with_protocol_code(code))
 }
 
-fn token(realtime: &Realtime, hub: &str, user: Option<&str>, minutes: Option<u64>) -> Result<Said, Refusal> {
+fn token(
+    realtime: &Realtime,
+    hub: &str,
+    user: Option<&str>,
+    minutes: Option<u64>,
+) -> Result<Outcome, RestError> {
     let lifetime = minutes.map_or(TOKEN_LIFETIME, |minutes| Duration::from_secs(minutes.saturating_mul(60)));
-    let (_, token) = realtime.negotiate(hub, user, &[], lifetime).ok_or(Refusal::NoKeys)?;
-    Ok(Said::Json(json!({ "token": token }).to_string().into()))
+    let (_, token) = realtime.negotiate(hub, user, &[], lifetime).ok_or_else(errors::no_keys)?;
+    Ok(Outcome::Json(json!({ "token": token }).to_string().into()))
 }
 
 fn close(
@@ -200,17 +224,17 @@ fn close(
     scope: Scope,
     excluded: Vec<String>,
     reason: Option<String>,
-) -> Result<Said, Refusal> {
+) -> Result<Outcome, RestError> {
     let notice = notice(realtime, hub, &scope);
     if let (Scope::User(user), false) = (&scope, excluded.is_empty()) {
         realtime.close_user_except(hub, user, excluded, reason)?;
     } else {
         realtime.close(hub, &destination(scope, excluded), reason)?;
     }
-    Ok(Said::noted(notice))
+    Ok(Outcome::noted(notice))
 }
 
-async fn exists(realtime: &Realtime, hub: &str, scope: Scope) -> Result<Said, Refusal> {
+async fn exists(realtime: &Realtime, hub: &str, scope: Scope) -> Result<Outcome, RestError> {
     let (is_there, notice, name) = match scope {
         Scope::Hub => (realtime.has_members(&Key::hub(hub)).await?, Notice::GroupNotExisted, hub.to_owned()),
         Scope::User(user) => {
@@ -225,8 +249,8 @@ async fn exists(realtime: &Realtime, hub: &str, scope: Scope) -> Result<Said, Re
 }
 
 /// The response to an existence check. The .NET SDK reads a 404 as "no" only if it has the matching error code.
-fn found(is_so: bool, no: impl FnOnce() -> ServiceResponse) -> Result<Said, Refusal> {
-    if is_so { Ok(Said::Done) } else { Err(Refusal::No(no())) }
+fn found(is_so: bool, no: impl FnOnce() -> ServiceResponse) -> Result<Outcome, RestError> {
+    Ok(if is_so { Outcome::Done } else { Outcome::No(no()) })
 }
 
 fn destination(scope: Scope, excluded: Vec<String>) -> Destination {
@@ -250,17 +274,12 @@ fn notice(realtime: &Realtime, hub: &str, scope: &Scope) -> Option<ServiceRespon
     is_gone.then(|| ServiceResponse::new(notice, name))
 }
 
-async fn read(body: Incoming) -> Result<Bytes, Refusal> {
-    let limit = REST_BODY_BYTES_MAX;
-    let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-    let too_long = |bytes| Refusal::Rest(RestError::BodyTooLong { bytes, limit });
-    if announced > limit {
-        return Err(too_long(announced));
-    }
-    match tokio::time::timeout(BODY_WAIT, Limited::new(body, limit).collect()).await {
-        Ok(Ok(body)) => Ok(body.to_bytes()),
-        Ok(Err(error)) if error.is::<http_body_util::LengthLimitError>() => Err(too_long(limit + 1)),
-        Ok(Err(_)) => Err(Refusal::Body("the body can't be read")),
-        Err(_) => Err(Refusal::Body("the request body didn't arrive in time")),
+fn unread_body(error: BodyError) -> RestError {
+    match error {
+        BodyError::TooLarge { limit, announced } => {
+            errors::invalid(rest::RestError::BodyTooLong { bytes: announced.unwrap_or(limit + 1), limit })
+        }
+        BodyError::Unreadable(_) => RestError::invalid("the body can't be read"),
+        BodyError::TimedOut => RestError::invalid("the request body didn't arrive in time"),
     }
 }

@@ -13,6 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use fleetline_hub::http::mount::Body;
+use fleetline_hub::http::rest::{RestRequest, RestResult};
 use fleetline_realtime_protocol::connection_id::{ConnectionId, ConnectionToken};
 use fleetline_realtime_protocol::long_polling::NO_CACHE_HEADERS;
 use fleetline_realtime_protocol::negotiate::Transport;
@@ -25,9 +26,9 @@ use http::header::{
     ACCEPT, CACHE_CONTROL, CONNECTION, HeaderMap, HeaderName, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
     SEC_WEBSOCKET_VERSION, UPGRADE,
 };
-use http::{Request, Response, StatusCode};
-use http_body_util::{BodyExt, Limited, StreamBody};
-use hyper::body::{Frame, Incoming};
+use http::{Response, StatusCode};
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::Frame;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
@@ -43,45 +44,39 @@ use crate::settings::Settings;
 
 /// How long the upgrade to a WebSocket may take.
 const UPGRADE_WAIT: Duration = Duration::from_secs(15);
-/// How long the body of a POST may take.
-const BODY_WAIT: Duration = Duration::from_secs(60);
 
 pub(super) async fn answer(
     realtime: &Arc<Realtime>,
     settings: &Settings,
-    mut request: Request<Incoming>,
-    address: SocketAddr,
-) -> Response<Body> {
-    let caller = match access::client(realtime, settings, request.uri(), request.headers()).await {
-        Ok(caller) => caller,
-        Err(refusal) => return *refusal,
-    };
-    let key = handshake_key(request.headers());
-    let accept = request.headers().get(ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
-    let Some(wish) = Wish::of(request.method().as_str(), key.is_some(), accept) else {
-        return respond(refusal(transport::BAD_VERB));
+    request: &mut RestRequest,
+) -> RestResult {
+    let caller = access::client(realtime, settings, request).await?;
+    let key = handshake_key(&request.headers);
+    let accept = request.header(ACCEPT.as_str()).unwrap_or_default();
+    let Some(wish) = Wish::of(request.method.as_str(), key.is_some(), accept) else {
+        return Ok(respond(refusal(transport::BAD_VERB)));
     };
     let clients = realtime.clients();
     let (id, has_id) = match find_id(clients, settings, &caller, wish) {
         Ok(found) => found,
-        Err(refused) => return respond(refusal(refused)),
+        Err(refused) => return Ok(respond(refusal(refused))),
     };
     let mut call = client_call(id.as_str(), caller.hub.as_str(), &caller);
     if caller.needs_app_server {
-        match app_headers(request.headers(), address) {
+        match app_headers(&request.headers, request.peer.address) {
             Ok(headers) => call.client.app_headers = Some(headers),
-            Err(answer) => return respond(answer),
+            Err(answer) => return Ok(respond(answer)),
         }
     }
     if let Wish::Connect(asked) = wish {
         let allowed = negotiate::allowed(settings, caller.hub.as_str(), &caller.claims);
         if !allowed.contains(&asked) {
-            return respond((404, Bytes::new()));
+            return Ok(respond((404, Bytes::new())));
         }
     }
-    match (wish, key) {
+    Ok(match (wish, key) {
         (Wish::Connect(Transport::WebSockets), Some(key)) => {
-            let upgrade = hyper::upgrade::on(&mut request);
+            let upgrade = request.take_upgrade();
             let reconnect = if has_id { StatefulReconnect::Negotiated } else { StatefulReconnect::Off };
             match clients.open_socket(&id, &call, Box::pin(switched(upgrade)), reconnect).await {
                 Ok(()) => switching(&key),
@@ -99,12 +94,12 @@ pub(super) async fn answer(
             }
             response
         }
-        (Wish::Send, _) => match read(request.into_body(), clients.post_bytes_max()).await {
+        (Wish::Send, _) => match read(request, clients.post_bytes_max()).await {
             Ok(body) => respond(clients.ask(id.node(), &call, Verb::Post { body, wait: None }).await),
             Err(answer) => respond(answer),
         },
         (Wish::Delete, _) => respond(clients.ask(id.node(), &call, Verb::Delete).await),
-    }
+    })
 }
 
 /// The connection that a request names, and whether it names one. A WebSocket that names none makes one.
@@ -171,15 +166,11 @@ fn respond((status, body): StatusBody) -> Response<Body> {
     }
 }
 
-async fn read(body: Incoming, limit: usize) -> Result<Bytes, StatusBody> {
-    match tokio::time::timeout(BODY_WAIT, Limited::new(body, limit).collect()).await {
-        Ok(Ok(body)) => Ok(body.to_bytes()),
-        Ok(Err(error)) if error.is::<http_body_util::LengthLimitError>() => {
-            Err((413, format!("the body has more than {limit} bytes").into()))
-        }
-        // A body that can't be read.
-        Ok(Err(_)) | Err(_) => Err((400, Bytes::new())),
-    }
+async fn read(request: &mut RestRequest, limit: usize) -> Result<Bytes, StatusBody> {
+    request.read_body(limit).await.map_err(|error| match error.status {
+        StatusCode::PAYLOAD_TOO_LARGE => (413, format!("the body has more than {limit} bytes").into()),
+        _ => (400, Bytes::new()),
+    })
 }
 
 /// The key of a handshake (RFC 6455 §4.2.1); `None` when the request isn't one that we speak.
@@ -200,8 +191,8 @@ fn accept_key(key: &str) -> String {
     STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, text.as_bytes()))
 }
 
-pub(super) async fn switched(upgrade: OnUpgrade) -> Option<Socket> {
-    match tokio::time::timeout(UPGRADE_WAIT, upgrade).await {
+pub(super) async fn switched(upgrade: Option<OnUpgrade>) -> Option<Socket> {
+    match tokio::time::timeout(UPGRADE_WAIT, upgrade?).await {
         Ok(Ok(upgraded)) => Some(Box::new(TokioIo::new(upgraded))),
         Ok(Err(error)) => {
             tracing::debug!(%error, "the upgrade to a WebSocket failed");
