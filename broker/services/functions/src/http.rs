@@ -29,19 +29,20 @@ mod trigger;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use fleetline_access::route::Route;
+use fleetline_access::route::{Found, Params, Route};
+use fleetline_hub::http::body::{self, BodyError};
+use fleetline_hub::http::dispatch::{Protocol, dispatch};
 use fleetline_hub::http::mount::{Body, HttpMount, PeerInfo};
 use fleetline_hub::http::reserved_paths::{is_hub_path, is_reserved};
-use fleetline_hub::http::rest::RestApi;
+use fleetline_hub::http::rest::{RestApi, RestError, RestRequest, RestResult};
 use fleetline_runtime::scheme;
 use futures::future::BoxFuture;
-use http::{HeaderMap, Method, Request, Response, header};
+use http::{Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::BodyExt;
-use hyper::body::{Body as _, Incoming};
+use hyper::body::Incoming;
 
 use crate::app::{App, Outstanding};
-use crate::config::route::{query, segments};
+use crate::config::route::segments;
 use crate::context::Core;
 use crate::deploy::local::LOCAL_REVISION;
 use crate::hosting::HostedApps;
@@ -49,7 +50,7 @@ use crate::ids::same_secret;
 use admin::AdminRoute;
 use cors::Cors;
 use management::Management;
-use reply::Refusal;
+use reply::error_response;
 
 /// The size limit of the body of an `/admin` request.
 const ADMIN_BODY_MAX: usize = 16 << 10;
@@ -76,60 +77,44 @@ const APP_ROUTES: &[Route] = &[
         "the master key",
         "Run a timer function now",
     ),
-    Route::checked_by_handler(
-        "any /apps/{app}/*",
-        "anyone, a function key or the master key, as the function declares",
-        "Call an HTTP function",
-    ),
+    APP_ROUTE,
 ];
 
-/// A request with its body.
-pub(crate) struct WebRequest {
-    pub(crate) method: Method,
-    /// The path, not decoded.
-    pub(crate) path: String,
-    pub(crate) raw_query: String,
-    pub(crate) query: Vec<(String, String)>,
-    pub(crate) headers: HeaderMap,
-    pub(crate) body: Bytes,
+/// The dispatcher uses this route for every request to an app, because the app's own routes decide the rest.
+const APP_ROUTE: Route = Route::checked_by_handler(
+    "any /apps/{app}/*",
+    "anyone, a function key or the master key, as the function declares",
+    "Call an HTTP function",
+);
+
+/// `host[:port]` as the caller has written it.
+fn host(request: &RestRequest) -> &str {
+    request.header(header::HOST.as_str()).unwrap_or_default()
 }
 
-impl WebRequest {
-    pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        self.headers.get(name).and_then(|value| value.to_str().ok())
-    }
-
-    pub(crate) fn parameter(&self, name: &str) -> Option<&str> {
-        let mut found = self.query.iter().filter(|(found, _)| found.eq_ignore_ascii_case(name));
-        found.next().map(|(_, value)| value.as_str())
-    }
-
-    /// `host[:port]` as the caller has written it.
-    pub(crate) fn host(&self) -> &str {
-        self.header(header::HOST.as_str()).unwrap_or_default()
-    }
-
-    /// `scheme://host[:port]` as the caller has used it.
-    pub(crate) fn origin(&self) -> String {
-        format!("{}://{}", scheme::recorded(&self.headers), self.host())
-    }
-
-    /// The key that the caller presents.
-    pub(crate) fn key(&self) -> Option<&str> {
-        self.header("x-functions-key").or_else(|| self.parameter("code"))
-    }
-
-    /// Whether the caller has one of these keys. All keys are compared, so that the timing reveals nothing.
-    pub(crate) fn has_key<'a>(&self, keys: impl Iterator<Item = &'a String>) -> bool {
-        let Some(shown) = self.key() else { return false };
-        keys.filter(|key| !key.is_empty()).fold(false, |found, key| same_secret(shown, key) | found)
-    }
+/// `scheme://host[:port]` as the caller has used it.
+fn origin(request: &RestRequest) -> String {
+    format!("{}://{}", scheme::recorded(&request.headers), host(request))
 }
 
-/// What a path leads to.
-enum Place {
-    App { app: Arc<App>, path: Vec<String> },
-    Nobody,
+/// Whether the caller has one of these keys. All keys are compared, so that the timing reveals nothing.
+fn has_key<'a>(request: &RestRequest, keys: impl Iterator<Item = &'a String>) -> bool {
+    let Some(shown) = request.header("x-functions-key").or_else(|| request.query.get("code")) else {
+        return false;
+    };
+    keys.filter(|key| !key.is_empty()).fold(false, |found, key| same_secret(shown, key) | found)
+}
+
+/// A request's target without a host.
+fn target(path: &str, raw_query: &str) -> Result<Uri, RestError> {
+    let target = if raw_query.is_empty() { path.to_owned() } else { format!("{path}?{raw_query}") };
+    target.parse().map_err(|_| RestError::invalid("the path can't be read"))
+}
+
+/// An app, and the decoded segments of a path below it.
+struct Place {
+    app: Arc<App>,
+    path: Vec<String>,
 }
 
 /// Whether a path below `/api/` belongs to SignalR.
@@ -187,16 +172,46 @@ impl HttpMount for AppRouter {
 
     fn answer(
         self: Arc<Self>,
-        request: Request<Incoming>,
+        mut request: Request<Incoming>,
         peer: PeerInfo,
     ) -> BoxFuture<'static, Response<Body>> {
         if begins(request.uri().path(), Management::PREFIX) {
             return self.management.clone().answer(request, peer);
         }
-        Box::pin(async move {
-            let answer = self.route(request, peer).await;
-            answer.unwrap_or_else(Refusal::into_response)
-        })
+        scheme::record(&mut request);
+        let request = RestRequest::new(self.core.devices.clone(), peer, request);
+        let mut call = AppCall { router: self, request };
+        Box::pin(async move { dispatch(&mut call).await })
+    }
+}
+
+/// A request to an app.
+struct AppCall {
+    router: Arc<AppRouter>,
+    request: RestRequest,
+}
+
+impl Protocol for AppCall {
+    type Handler = Place;
+    type Response = Response<Body>;
+
+    fn request(&mut self) -> &mut RestRequest {
+        &mut self.request
+    }
+
+    fn route(&mut self) -> Result<Found<Place>, RestError> {
+        let place = self.router.place(self.request.path(), host(&self.request))?;
+        let place = place.filter(|place| is_local(&place.app) || place.app.refresh_keys());
+        let handler = place.ok_or_else(|| RestError::not_found("no function app is here"))?;
+        Ok(Found { route: &APP_ROUTE, handler, params: Params::default() })
+    }
+
+    async fn handle(&mut self, place: Place) -> RestResult {
+        Ok(self.router.serve(place, self.request.hand_over()).await)
+    }
+
+    fn respond(&mut self, error: RestError) -> Response<Body> {
+        error_response(error)
     }
 }
 
@@ -250,134 +265,100 @@ impl AppRouter {
         if is_hub { None } else { self.apps.get(&label.to_ascii_lowercase()) }
     }
 
-    async fn route(&self, mut request: Request<Incoming>, peer: PeerInfo) -> Result<Response<Body>, Refusal> {
-        scheme::record(&mut request);
-        let (parts, body) = request.into_parts();
-        let host = parts.headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-        let place = self.place(parts.uri.path(), host)?;
-        let owner = self.owner(host);
-        let raw_query = parts.uri.query().unwrap_or_default().to_owned();
-        let mut request = WebRequest {
-            method: parts.method,
-            path: parts.uri.path().to_owned(),
-            query: query(&raw_query),
-            raw_query,
-            headers: parts.headers,
-            body: Bytes::new(),
+    /// Answers a request, with the headers that every response of its app gets.
+    async fn serve(&self, Place { app, path }: Place, mut request: RestRequest) -> Response<Body> {
+        let is_own = self.owner(host(&request)).is_some_and(|owner| owner.name == app.name);
+        let settings = self.core.devices.settings();
+        tokens::withhold(&mut request.headers, &settings);
+        let is_apart = !is_own && !is_local(&app) && !settings.access.trusted_apps.contains(&app.name);
+        drop(settings);
+        let cors = Cors::of(&app, &request.headers);
+        let answer = match (sandbox::check(&request.headers), cors.preflight(&app, &request)) {
+            (Err(refusal), _) if is_apart => Err(refusal),
+            (_, Some(answer)) => answer,
+            _ => self.answer_of(&app, &path, request).await,
         };
-        match place {
-            Place::Nobody => Err(Refusal::not_found("no function app is here")),
-            Place::App { app, .. } if !is_local(&app) && !app.refresh_keys() => {
-                Err(Refusal::not_found("no function app is here"))
-            }
-            Place::App { app, path } => {
-                let settings = self.core.devices.settings();
-                tokens::withhold(&mut request.headers, &settings);
-                let is_own = owner.is_some_and(|owner| owner.name == app.name);
-                let is_apart =
-                    !is_own && !is_local(&app) && !settings.access.trusted_apps.contains(&app.name);
-                drop(settings);
-                let cors = Cors::of(&app, &request.headers);
-                let answer = match (sandbox::check(&request.headers), cors.preflight(&app, &request)) {
-                    (Err(refusal), _) if is_apart => Err(refusal),
-                    (_, Some(answer)) => answer,
-                    _ => self.answer_of(&app, &path, request, body, &peer).await,
-                };
-                let mut response = answer.unwrap_or_else(Refusal::into_response);
-                for (name, value) in &app.host.http_headers {
-                    response.headers_mut().entry(name).or_insert_with(|| value.clone());
-                }
-                cors.add_headers(response.headers_mut());
-                if is_apart {
-                    sandbox::set_apart(&mut response);
-                }
-                Ok(response)
-            }
+        let mut response = answer.unwrap_or_else(error_response);
+        for (name, value) in &app.host.http_headers {
+            response.headers_mut().entry(name).or_insert_with(|| value.clone());
         }
+        cors.add_headers(response.headers_mut());
+        if is_apart {
+            sandbox::set_apart(&mut response);
+        }
+        response
     }
 
-    /// The response of an app, or the host's error response.
-    async fn answer_of(
-        &self,
-        app: &Arc<App>,
-        path: &[String],
-        mut request: WebRequest,
-        body: Incoming,
-        peer: &PeerInfo,
-    ) -> Result<Response<Body>, Refusal> {
+    /// The response of an app, or the host's error.
+    async fn answer_of(&self, app: &Arc<App>, path: &[String], mut request: RestRequest) -> RestResult {
         let options = &self.core.options;
         if let Some(path) = durable::route(path) {
-            return durable::manage_instances(app, path, request, body).await;
+            return durable::manage_instances(app, path, request).await;
         }
         if path.first().is_some_and(|first| first.eq_ignore_ascii_case("runtime")) {
             let spec = event_grid::admit_webhook(app, &request, &path[1..])?;
             let outstanding = trigger::enter_http(app)?;
-            request.body =
-                read(body, options.http_body_max, options.http_body_timeout, Some(&outstanding)).await?;
+            buffer_body(&mut request, options.http_body_max, options.http_body_timeout, Some(&outstanding))
+                .await?;
             return event_grid::webhook(app, &spec, request).await;
         }
-        let address = peer.address.ip().to_string();
+        let address = request.peer.address.ip().to_string();
         if let Some(route) = AdminRoute::of(app, path) {
             // An unread body would close the connection.
-            read(body, ADMIN_BODY_MAX, options.http_body_timeout, None).await?;
+            buffer_body(&mut request, ADMIN_BODY_MAX, options.http_body_timeout, None).await?;
             return admin::answer(app, route, request, path, &address).await;
         }
         let admitted = trigger::admit(app, &request, path)?;
         let outstanding = trigger::enter_http(app)?;
-        if app.streams_http && app.can_run() {
+        if app.streams_http
+            && app.can_run()
+            && let Some(body) = request.take_body()
+        {
             let body = body.map_err(std::io::Error::other).boxed_unsync();
             return trigger::pass_http(app, request, body, (admitted, outstanding), &address).await;
         }
-        request.body =
-            read(body, options.http_body_max, options.http_body_timeout, Some(&outstanding)).await?;
+        buffer_body(&mut request, options.http_body_max, options.http_body_timeout, Some(&outstanding))
+            .await?;
         trigger::run_http(app, request, (admitted, outstanding), path, &address).await
     }
 
-    fn place(&self, path: &str, host: &str) -> Result<Place, Refusal> {
-        let all = segments(path).ok_or_else(|| Refusal::bad("the path can't be decoded"))?;
-        let texts: Vec<&str> = all.iter().map(String::as_str).collect();
-        if let ["apps", name, ..] = texts.as_slice() {
-            return Ok(match self.apps.get(name) {
-                Some(app) => Place::App { app, path: all[2..].to_vec() },
-                None => Place::Nobody,
-            });
+    fn place(&self, path: &str, host: &str) -> Result<Option<Place>, RestError> {
+        let all = segments(path).ok_or_else(|| RestError::invalid("the path can't be decoded"))?;
+        if let [first, name, rest @ ..] = all.as_slice()
+            && first == "apps"
+        {
+            return Ok(self.apps.get(name).map(|app| Place { app, path: rest.to_vec() }));
         }
-        Ok(match self.app_at(host) {
-            Some(app) => Place::App { app, path: all },
-            None => Place::Nobody,
-        })
+        Ok(self.app_at(host).map(|app| Place { app, path: all }))
     }
 }
 
-/// Reads a body up to its size limit. A request of an app also counts against the app's budget for request bodies.
-async fn read(
-    mut body: Incoming,
+/// Reads a body up to its size limit. With `outstanding`, it also counts against the app's budget for request bodies.
+async fn buffer_body(
+    request: &mut RestRequest,
     bytes_max: usize,
     time: Duration,
-    request: Option<&Outstanding>,
-) -> Result<Bytes, Refusal> {
-    let too_large = || Refusal::too_large(format!("the body is larger than {bytes_max} bytes"));
-    // Reject an excessive `Content-Length` before buffering anything.
-    if body.size_hint().lower() > bytes_max as u64 {
-        return Err(too_large());
-    }
-    let reading = async {
-        let mut whole = BytesMut::new();
-        while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|error| Refusal::bad(format!("the body can't be read: {error}")))?;
-            let Ok(data) = frame.into_data() else { continue };
-            if whole.len() + data.len() > bytes_max {
-                return Err(too_large());
-            }
-            if request.is_some_and(|request| !request.take_room(data.len())) {
-                return Err(Refusal::busy("the app's outstanding request bodies exceed their total limit"));
-            }
-            whole.extend_from_slice(&data);
+    outstanding: Option<&Outstanding>,
+) -> Result<(), RestError> {
+    let Some(mut incoming) = request.take_body() else { return Ok(()) };
+    let reserve = |bytes: usize| {
+        if outstanding.is_some_and(|outstanding| !outstanding.take_room(bytes)) {
+            return Err(RestError::too_many_requests(
+                "the app's outstanding request bodies exceed their total limit",
+            ));
         }
-        Ok(whole.freeze())
+        Ok(())
     };
-    match tokio::time::timeout(time, reading).await {
-        Ok(read) => read,
-        Err(_) => Err(Refusal::timed_out("the request body didn't arrive in time")),
+    request.buffered_body =
+        body::read_reserving(&mut incoming, bytes_max, time, reserve, unread_body).await?;
+    Ok(())
+}
+
+fn unread_body(error: BodyError) -> RestError {
+    match error {
+        BodyError::TimedOut => {
+            RestError::new(StatusCode::REQUEST_TIMEOUT, "the request body didn't arrive in time")
+        }
+        error => error.into(),
     }
 }

@@ -298,16 +298,6 @@ pub(crate) fn decoded(text: &str) -> Option<String> {
     percent::decode(text).ok().map(Cow::into_owned)
 }
 
-/// The pairs of a query, decoded; `+` is a space (application/x-www-form-urlencoded).
-pub(crate) fn query(text: &str) -> Vec<(String, String)> {
-    let part = |text: &str| decoded(&text.replace('+', " ")).unwrap_or_else(|| text.to_owned());
-    let pair = |pair: &str| match pair.split_once('=') {
-        Some((name, value)) => (part(name), part(value)),
-        None => (part(pair), String::new()),
-    };
-    text.split('&').filter(|part| !part.is_empty()).map(pair).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -381,12 +371,5 @@ mod tests {
         routes.sort_by(Route::by_precision);
         let texts: Vec<&str> = routes.iter().map(Route::text).collect();
         assert_eq!(texts, ["p/new", "p/{id:int}", "p/{id}", "{*all}"]);
-    }
-
-    #[test]
-    fn queries() {
-        let pairs = [("a", "1 2"), ("b", "ü"), ("c", ""), ("d", "%zz")];
-        let expected: Vec<_> = pairs.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect();
-        assert_eq!(query("a=1+2&b=%C3%BC&c&d=%zz"), expected);
     }
 }

@@ -9,10 +9,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use fleetline_access::route::Query;
+use fleetline_hub::http::body::{self, BodyError};
 use fleetline_hub::http::mount::Body;
 use fleetline_hub::http::reply::{JSON, full, text};
 use http::{Request, Response, StatusCode};
-use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -24,7 +25,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::{DURABLE_VALUE_BYTES_MAX, DurableApi, DurableRequest};
-use crate::config::route::{query, segments};
+use crate::config::route::segments;
 use crate::ids::{hex, same_secret};
 
 /// Further connections wait in the kernel's backlog.
@@ -108,26 +109,27 @@ impl Server {
 
     async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
         let refuse = |status, message: &str| text(status, JSON, json!({ "Message": message }).to_string());
-        let (head, body) = request.into_parts();
+        let (head, mut incoming) = request.into_parts();
         let path = segments(head.uri.path()).unwrap_or_default();
         let (app, path) = match path.as_slice() {
             [app, token, path @ ..] if same_secret(token, &self.token(app)) => (app.clone(), path.to_vec()),
             _ => return refuse(StatusCode::UNAUTHORIZED, "use the URL of the durableClient binding"),
         };
-        let reading = Limited::new(body, DURABLE_VALUE_BYTES_MAX).collect();
-        let body = match tokio::time::timeout(READ_TIMEOUT, reading).await {
-            Ok(Ok(body)) => body.to_bytes(),
-            Ok(Err(_)) => {
+        let body = match body::read(&mut incoming, DURABLE_VALUE_BYTES_MAX, READ_TIMEOUT).await {
+            Ok(body) => body,
+            Err(BodyError::TimedOut) => {
+                return refuse(StatusCode::REQUEST_TIMEOUT, "the request body didn't arrive in time");
+            }
+            Err(_) => {
                 let message =
                     format!("the body is incomplete, or larger than {DURABLE_VALUE_BYTES_MAX} bytes");
                 return refuse(StatusCode::PAYLOAD_TOO_LARGE, &message);
             }
-            Err(_) => return refuse(StatusCode::REQUEST_TIMEOUT, "the request body didn't arrive in time"),
         };
         let Some(api) = self.api.upgrade() else {
             return refuse(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping");
         };
-        let query = query(head.uri.query().unwrap_or_default());
+        let query = Query::parse(head.uri.query().unwrap_or_default()).to_pairs();
         let request = DurableRequest {
             app,
             origin: None,

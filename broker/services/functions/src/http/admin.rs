@@ -5,12 +5,12 @@
 use std::sync::Arc;
 
 use fleetline_hub::http::mount::Body;
+use fleetline_hub::http::reply::empty;
+use fleetline_hub::http::rest::{RestError, RestRequest, json_response};
 use http::{Method, Response, StatusCode};
 use serde_json::json;
 
-use super::WebRequest;
 use super::forwarding::pass_on;
-use super::reply::{Refusal, empty, json_reply};
 use super::trigger::{enter_http, has_route, may_call};
 use crate::app::{App, InvokeOptions};
 use crate::config::spec::{AuthLevel, Trigger};
@@ -41,30 +41,30 @@ impl<'a> AdminRoute<'a> {
 pub(super) async fn answer(
     app: &Arc<App>,
     route: AdminRoute<'_>,
-    request: WebRequest,
+    request: RestRequest,
     path: &[String],
     address: &str,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, RestError> {
     if !may_call(app, AuthLevel::Admin, "", &request) {
-        return Err(Refusal::unauthorized());
+        return Err(RestError::unauthorized());
     }
     let function = match route {
         AdminRoute::Status if request.method == Method::GET => return Ok(status(app)),
-        AdminRoute::Status => return Err(Refusal::method("use GET to read the status")),
+        AdminRoute::Status => return Err(RestError::method_not_allowed("use GET to read the status")),
         AdminRoute::Run { function } if request.method == Method::POST => function,
-        AdminRoute::Run { .. } => return Err(Refusal::method("use POST to run a function")),
+        AdminRoute::Run { .. } => return Err(RestError::method_not_allowed("use POST to run a function")),
     };
     let spec = app
         .function(function)
-        .ok_or_else(|| Refusal::not_found(format!("the app has no function {function}")))?;
+        .ok_or_else(|| RestError::not_found(format!("the app has no function {function}")))?;
     let trigger = match &spec.trigger {
         Ok(Trigger::Timer(trigger)) => trigger,
         Ok(_) => {
-            return Err(Refusal::bad(format!(
+            return Err(RestError::invalid(format!(
                 "{function} has no timer trigger, so it can't be run on request"
             )));
         }
-        Err(reason) => return Err(Refusal::bad(format!("{function} can't run: {reason}"))),
+        Err(reason) => return Err(RestError::invalid(format!("{function} can't run: {reason}"))),
     };
     let outstanding = enter_http(app)?;
     if !app.can_run() {
@@ -99,5 +99,5 @@ fn status(app: &App) -> Response<Body> {
     if !errors.is_empty() {
         status["errors"] = errors.into();
     }
-    json_reply(StatusCode::OK, &status)
+    json_response(StatusCode::OK, &status)
 }

@@ -4,13 +4,13 @@
 //! lists none, requests and responses pass unchanged, so its functions can implement CORS themselves.
 
 use fleetline_hub::http::mount::Body;
+use fleetline_hub::http::reply::empty;
+use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_values::parse_bool;
 use fleetline_worker::LogLevel;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 
-use super::WebRequest;
-use super::reply::{Refusal, empty};
 use crate::app::App;
 use crate::options::{CORS_CREDENTIALS, CORS_ORIGINS};
 
@@ -54,8 +54,8 @@ impl Cors {
     pub(super) fn preflight(
         &self,
         app: &App,
-        request: &WebRequest,
-    ) -> Option<Result<Response<Body>, Refusal>> {
+        request: &RestRequest,
+    ) -> Option<Result<Response<Body>, RestError>> {
         if request.method != Method::OPTIONS || matches!(self, Cors::Off) {
             return None;
         }
@@ -95,13 +95,13 @@ impl Cors {
 }
 
 /// A browser hides the body of a refused preflight request, so the reason also goes to the app's log.
-fn refuse(app: &App, origin: &str) -> Refusal {
+fn refuse(app: &App, origin: &str) -> RestError {
     static LOG: LogLimit = LogLimit::new();
     let reason = format!("the origin {origin:?} is not in the app setting {CORS_ORIGINS}");
     if LOG.allow((&app.name, origin)).is_some() {
         app.core.say(&app.name, "", LogLevel::Warning, format!("refused a preflight request: {reason}"));
     }
-    Refusal::forbidden(reason)
+    RestError::forbidden(reason)
 }
 
 /// The origins in a JSON array or a comma-separated list. A shell may have removed the quotes of the array's items.

@@ -5,12 +5,12 @@
 use std::sync::Arc;
 
 use fleetline_hub::http::mount::Body;
+use fleetline_hub::http::reply::full;
+use fleetline_hub::http::rest::{RestError, RestRequest};
 use http::Response;
-use hyper::body::Incoming;
 
-use super::reply::{Refusal, full};
 use super::trigger::enter_http;
-use super::{WebRequest, read};
+use super::{buffer_body, has_key, origin};
 use crate::app::App;
 use crate::durable::{DURABLE_VALUE_BYTES_MAX, DurableRequest};
 
@@ -24,24 +24,28 @@ pub(super) fn route(path: &[String]) -> Option<&[String]> {
 pub(super) async fn manage_instances(
     app: &Arc<App>,
     path: &[String],
-    request: WebRequest,
-    body: Incoming,
-) -> Result<Response<Body>, Refusal> {
+    mut request: RestRequest,
+) -> Result<Response<Body>, RestError> {
     let is_allowed = {
         let keys = app.keys.read();
-        request.has_key([&keys.master, &keys.durable].into_iter())
+        has_key(&request, [&keys.master, &keys.durable].into_iter())
     };
     if !is_allowed {
-        return Err(Refusal::unauthorized());
+        return Err(RestError::unauthorized());
     }
     let api = app.core.durable.api();
-    let api = api.ok_or_else(|| Refusal::unavailable("this node doesn't run Durable Functions"))?;
+    let api = api.ok_or_else(|| RestError::unavailable("this node doesn't run Durable Functions"))?;
     let outstanding = enter_http(app)?;
     let timeout = app.core.options.http_body_timeout;
-    let body = read(body, DURABLE_VALUE_BYTES_MAX, timeout, Some(&outstanding)).await?;
-    let origin = Some(request.origin());
-    let WebRequest { method, query, headers, .. } = request;
-    let request =
-        DurableRequest { app: app.name.clone(), origin, method, path: path.to_vec(), query, headers, body };
+    buffer_body(&mut request, DURABLE_VALUE_BYTES_MAX, timeout, Some(&outstanding)).await?;
+    let request = DurableRequest {
+        app: app.name.clone(),
+        origin: Some(origin(&request)),
+        method: request.method,
+        path: path.to_vec(),
+        query: request.query.to_pairs(),
+        headers: request.headers,
+        body: request.buffered_body,
+    };
     Ok(api.answer(request).await.map(full))
 }

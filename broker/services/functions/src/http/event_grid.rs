@@ -7,12 +7,12 @@
 use std::sync::Arc;
 
 use fleetline_hub::http::mount::Body;
+use fleetline_hub::http::reply::empty;
+use fleetline_hub::http::rest::{RestError, RestRequest, json_response};
 use fleetline_worker::Value;
 use http::{HeaderValue, Method, Response, StatusCode};
 use serde_json::{Map, Value as Json, json};
 
-use super::WebRequest;
-use super::reply::{Refusal, empty, json_reply};
 use super::trigger::may_call;
 use crate::app::{App, InvokeOptions};
 use crate::config::spec::{AuthLevel, FunctionSpec};
@@ -27,50 +27,51 @@ const DELETION: &str = "Microsoft.EventGrid.SubscriptionDeletedEvent";
 /// Finds the function of a request below `runtime/`, and authorizes the caller, before the body is read.
 pub(super) fn admit_webhook(
     app: &App,
-    request: &WebRequest,
+    request: &RestRequest,
     path: &[String],
-) -> Result<Arc<FunctionSpec>, Refusal> {
+) -> Result<Arc<FunctionSpec>, RestError> {
     let is_event_grid = matches!(path, [webhooks, kind]
             if webhooks.eq_ignore_ascii_case("webhooks") && kind.eq_ignore_ascii_case("eventgrid"));
     if !is_event_grid {
-        return Err(Refusal::not_found("there is no such webhook"));
+        return Err(RestError::not_found("there is no such webhook"));
     }
-    let name = request.parameter("functionName").ok_or_else(|| Refusal::bad("functionName is missing"))?;
+    let name =
+        request.query.get("functionName").ok_or_else(|| RestError::invalid("functionName is missing"))?;
     let spec = app.function(name).filter(|spec| spec.is_webhook && spec.active().is_some()).cloned();
     // A caller without a key can't tell whether the function exists.
     let known = spec.as_ref().map_or("", |spec| spec.name.as_str());
     if !may_call(app, AuthLevel::Function, known, request) {
-        return Err(Refusal::unauthorized());
+        return Err(RestError::unauthorized());
     }
-    spec.ok_or_else(|| Refusal::not_found("no function of this name has an Event Grid trigger"))
+    spec.ok_or_else(|| RestError::not_found("no function of this name has an Event Grid trigger"))
 }
 
 /// Answers such a request.
 pub(super) async fn webhook(
     app: &Arc<App>,
     spec: &Arc<FunctionSpec>,
-    request: WebRequest,
-) -> Result<Response<Body>, Refusal> {
+    request: RestRequest,
+) -> Result<Response<Body>, RestError> {
     match request.method {
         Method::OPTIONS => Ok(allow(&request)),
         Method::POST => events(app, spec, &request).await,
-        _ => Err(Refusal::method("webhooks take POST and OPTIONS")),
+        _ => Err(RestError::method_not_allowed("webhooks take POST and OPTIONS")),
     }
 }
 
 async fn events(
     app: &Arc<App>,
     spec: &Arc<FunctionSpec>,
-    request: &WebRequest,
-) -> Result<Response<Body>, Refusal> {
-    let bad = |error: serde_json::Error| Refusal::bad(format!("the body is not JSON: {error}"));
-    let mut events = match serde_json::from_slice(&request.body).map_err(bad)? {
+    request: &RestRequest,
+) -> Result<Response<Body>, RestError> {
+    let bad = |error: serde_json::Error| RestError::invalid(format!("the body is not JSON: {error}"));
+    let mut events = match serde_json::from_slice(&request.buffered_body).map_err(bad)? {
         Json::Array(list) => list,
         event @ Json::Object(_) => vec![event],
-        _ => return Err(Refusal::bad("the body is neither an event nor a list of events")),
+        _ => return Err(RestError::invalid("the body is neither an event nor a list of events")),
     };
     if events.len() > EVENTS_MAX {
-        return Err(Refusal::too_large(format!("more than {EVENTS_MAX} events")));
+        return Err(RestError::too_large(format!("more than {EVENTS_MAX} events")));
     }
     if let Some(event) = binary_event(request, &events) {
         events = vec![event];
@@ -78,24 +79,24 @@ async fn events(
     let is_kind = |event: &Json, kind: &str| event["eventType"].as_str() == Some(kind);
     if let Some(event) = events.iter().find(|event| is_kind(event, VALIDATION)) {
         let code = event["data"]["validationCode"].as_str().unwrap_or_default();
-        return Ok(json_reply(StatusCode::OK, &json!({ "validationResponse": code })));
+        return Ok(json_response(StatusCode::OK, &json!({ "validationResponse": code })));
     }
     if events.iter().any(|event| !event.is_object()) {
-        return Err(Refusal::bad("an event is not an object"));
+        return Err(RestError::invalid("an event is not an object"));
     }
     for event in events.into_iter().filter(|event| !is_kind(event, DELETION)) {
         match call(app, spec, event_call(app, spec, event)).await {
             Ok(_) => {}
             // The sender repeats the request.
-            Err(CallError::NotRun(reason)) => return Err(Refusal::unavailable(reason)),
-            Err(_) => return Err(Refusal::failed("the function failed")),
+            Err(CallError::NotRun(reason)) => return Err(RestError::unavailable(reason)),
+            Err(_) => return Err(RestError::internal("the function failed")),
         }
     }
     Ok(empty(StatusCode::ACCEPTED))
 }
 
 /// A CloudEvent whose attributes are headers (HTTP binding, binary mode).
-fn binary_event(request: &WebRequest, body: &[Json]) -> Option<Json> {
+fn binary_event(request: &RestRequest, body: &[Json]) -> Option<Json> {
     request.header("ce-specversion")?;
     let mut event = Map::new();
     for (name, value) in &request.headers {
@@ -131,7 +132,7 @@ fn event_call(app: &App, spec: &FunctionSpec, event: Json) -> Call {
 }
 
 /// The handshake of CloudEvents webhooks.
-fn allow(request: &WebRequest) -> Response<Body> {
+fn allow(request: &RestRequest) -> Response<Body> {
     let mut response = empty(StatusCode::OK);
     if let Some(origin) = request.headers.get("webhook-request-origin") {
         response.headers_mut().insert("webhook-allowed-origin", origin.clone());

@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_hub::http::mount::Body;
+use fleetline_hub::http::reply::full;
+use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_hub::stream::HubError;
 use fleetline_types::NodeId;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
-use super::WebRequest;
-use super::reply::{Refusal, full};
 use crate::app::{App, no_node_runs};
 use crate::context::Core;
 use crate::rpc::{FORWARD_HTTP, ForwardedRequest, Header};
@@ -50,18 +50,18 @@ pub(super) fn from_wire(headers: Vec<Header>) -> HeaderMap {
 /// Has another node run the function of a request.
 pub(super) async fn pass_on(
     app: &App,
-    request: WebRequest,
+    request: RestRequest,
     route: &[String],
     address: &str,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, RestError> {
     let passed = ForwardedRequest {
         app: app.name.clone(),
         route: route.to_vec(),
         method: request.method.as_str().to_owned(),
-        path: request.path,
-        raw_query: request.raw_query,
+        path: request.path().to_owned(),
+        raw_query: request.raw_query().to_owned(),
         headers: to_wire(&request.headers),
-        body: request.body,
+        body: request.buffered_body,
         address: address.to_owned(),
         function: String::new(),
     };
@@ -73,7 +73,7 @@ pub(super) async fn forward(
     core: &Core,
     app: Option<&App>,
     passed: ForwardedRequest,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, RestError> {
     let limit =
         app.map_or(core.options.function_timeout_max, |app| app.host.function_timeout) + FORWARDING_MARGIN;
     let cluster = &core.cluster;
@@ -87,7 +87,7 @@ pub(super) async fn forward(
             // The node doesn't support forwarding, or wasn't reached.
             Err(HubError::Unavailable(_)) => continue,
             Err(error) => {
-                return Err(Refusal::failed(format!("the node that runs the function: {error}")));
+                return Err(RestError::internal(format!("the node that runs the function: {error}")));
             }
         };
         let Some(status) = u16::try_from(answer.status).ok().and_then(|code| StatusCode::from_u16(code).ok())
@@ -102,5 +102,5 @@ pub(super) async fn forward(
         *response.headers_mut() = from_wire(answer.headers);
         return Ok(response);
     }
-    Err(Refusal::unavailable(no_node_runs(app)))
+    Err(RestError::unavailable(no_node_runs(app)))
 }

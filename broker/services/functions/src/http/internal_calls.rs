@@ -5,18 +5,18 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fleetline_hub::http::mount::Body;
+use fleetline_hub::http::mount::{Body, PeerInfo};
+use fleetline_hub::http::rest::{RestError, RestRequest};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
 
-use super::WebRequest;
 use super::admin::{self, AdminRoute};
 use super::forwarding::{forward, from_wire, to_wire};
-use super::reply::Refusal;
+use super::reply::error_response;
+use super::target;
 use super::tokens::withhold;
 use super::trigger::{Admitted, admit, enter_http, pass_http, run_http};
 use crate::app::App;
-use crate::config::route::query;
 use crate::config::spec::Trigger;
 use crate::context::Core;
 use crate::hosting::HostedApps;
@@ -72,9 +72,9 @@ impl InternalCalls {
             Some(app) if app.can_run() => self.run_forwarded(&app, passed).await,
             Some(app) => forward(&self.core, Some(&app), passed).await,
             None if self.store.manifest(app).is_ok() => forward(&self.core, None, passed).await,
-            None => Err(Refusal::not_found(format!("there is no function app {app}"))),
+            None => Err(RestError::not_found(format!("there is no function app {app}"))),
         };
-        let (head, body) = answer.unwrap_or_else(Refusal::into_response).into_parts();
+        let (head, body) = answer.unwrap_or_else(error_response).into_parts();
         match Limited::new(body, self.core.options.http_body_max).collect().await {
             Ok(body) => Response::from_parts(head, body.to_bytes()),
             Err(error) => {
@@ -92,7 +92,7 @@ impl InternalCalls {
             return Ok(ForwardedResponse::default());
         };
         let answer = self.run_forwarded(&app, passed).await;
-        let (head, body) = answer.unwrap_or_else(Refusal::into_response).into_parts();
+        let (head, body) = answer.unwrap_or_else(error_response).into_parts();
         let body = body.collect().await?.to_bytes();
         Ok(ForwardedResponse { status: head.status.as_u16().into(), headers: to_wire(&head.headers), body })
     }
@@ -101,16 +101,13 @@ impl InternalCalls {
         &self,
         app: &Arc<App>,
         passed: ForwardedRequest,
-    ) -> Result<Response<Body>, Refusal> {
-        let mut request = WebRequest {
-            method: Method::from_bytes(passed.method.as_bytes())
-                .map_err(|error| Refusal::bad(error.to_string()))?,
-            path: passed.path,
-            query: query(&passed.raw_query),
-            raw_query: passed.raw_query,
-            headers: from_wire(passed.headers),
-            body: passed.body,
-        };
+    ) -> Result<Response<Body>, RestError> {
+        let mut request = Request::new(passed.body);
+        *request.method_mut() = Method::from_bytes(passed.method.as_bytes())
+            .map_err(|error| RestError::invalid(error.to_string()))?;
+        *request.uri_mut() = target(&passed.path, &passed.raw_query)?;
+        *request.headers_mut() = from_wire(passed.headers);
+        let mut request = RestRequest::buffered(self.core.devices.clone(), PeerInfo::IN_PROCESS, request);
         // A node of an earlier release doesn't remove these headers.
         withhold(&mut request.headers, &self.core.devices.settings());
         let (path, address) = (&passed.route, &passed.address);
@@ -123,7 +120,7 @@ impl InternalCalls {
         };
         let entered = (admitted, enter_http(app)?);
         if app.streams_http {
-            let body = Full::new(std::mem::take(&mut request.body));
+            let body = Full::new(std::mem::take(&mut request.buffered_body));
             let body = body.map_err(|never| match never {}).boxed_unsync();
             return pass_http(app, request, body, entered, address).await;
         }

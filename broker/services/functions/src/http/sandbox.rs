@@ -8,9 +8,8 @@
 //! The apps that the setting `access` lists in `trustedApps` are exempt, and so is the app under local development.
 
 use fleetline_hub::http::mount::Body;
+use fleetline_hub::http::rest::RestError;
 use http::{HeaderMap, HeaderValue, Response, header};
-
-use super::reply::Refusal;
 
 /// Pages may run scripts, submit forms and open other pages, all with an opaque origin.
 const POLICY: &str = "sandbox allow-downloads allow-forms allow-modals allow-popups allow-popups-to-escape-sandbox allow-scripts";
@@ -18,9 +17,9 @@ const POLICY: &str = "sandbox allow-downloads allow-forms allow-modals allow-pop
 const FAR_REACHING: [&str; 2] = ["service-worker-allowed", "clear-site-data"];
 
 /// Rejects requests for service worker scripts.
-pub(super) fn check(headers: &HeaderMap) -> Result<(), Refusal> {
+pub(super) fn check(headers: &HeaderMap) -> Result<(), RestError> {
     if headers.contains_key("service-worker") {
-        Err(Refusal::forbidden(
+        Err(RestError::forbidden(
             "apps have no service workers under the hub's name: use the app's own host name, or trustedApps",
         ))
     } else {

@@ -10,6 +10,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use fleetline_hub::http::mount::Body;
+use fleetline_hub::http::reply::full;
+use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_types::utc::format_http_date;
 use fleetline_worker::{Cookie, HttpMessage, SameSite, Value};
 use fleetline_workers::HttpStream;
@@ -19,9 +21,8 @@ use http_body_util::{BodyExt, Limited};
 use serde_json::{Map, Value as Json, json};
 use tokio::sync::oneshot;
 
-use super::WebRequest;
 use super::forwarding::pass_on;
-use super::reply::{Refusal, full};
+use super::{has_key, origin, target};
 use crate::app::{App, InvokeOptions, Outstanding};
 use crate::bindings::outputs::Produced;
 use crate::config::spec::{AuthLevel, FunctionSpec, HttpTrigger, Trigger};
@@ -35,17 +36,17 @@ pub(crate) struct Admitted {
 
 impl Admitted {
     /// Admits a workflow's call of a function, which needs neither a route nor a key.
-    pub(super) fn by_name(app: &App, function: &str) -> Result<Admitted, Refusal> {
+    pub(super) fn by_name(app: &App, function: &str) -> Result<Admitted, RestError> {
         let spec = app.function(function).filter(|spec| matches!(spec.active(), Some(Trigger::Http(_))));
         let missing =
-            || Refusal::not_found(format!("app {} has no enabled HTTP function {function}", app.name));
+            || RestError::not_found(format!("app {} has no enabled HTTP function {function}", app.name));
         Ok(Admitted { spec: spec.ok_or_else(missing)?.clone(), parameters: Vec::new() })
     }
 }
 
 /// Finds the function of a path, and authorizes the caller.
-pub(super) fn admit(app: &Arc<App>, request: &WebRequest, path: &[String]) -> Result<Admitted, Refusal> {
-    let nothing = || Refusal::not_found("no function has this route");
+pub(super) fn admit(app: &Arc<App>, request: &RestRequest, path: &[String]) -> Result<Admitted, RestError> {
+    let nothing = || RestError::not_found("no function has this route");
     let rest = after_prefix(app, path).ok_or_else(nothing)?;
     let mut found = Vec::new();
     for spec in &app.functions {
@@ -61,36 +62,39 @@ pub(super) fn admit(app: &Arc<App>, request: &WebRequest, path: &[String]) -> Re
     found.retain(|(http, ..): &(&HttpTrigger, _, _)| allows(http, &request.method));
     found.sort_by(|(one, ..), (other, ..)| one.route.by_precision(&other.route));
     let Some((http, spec, parameters)) = found.into_iter().next() else {
-        return Err(Refusal::method(format!("no function of this route takes {}", request.method)));
+        return Err(RestError::method_not_allowed(format!(
+            "no function of this route takes {}",
+            request.method
+        )));
     };
     if may_call(app, http.level, &spec.name, request) {
         Ok(Admitted { spec: spec.clone(), parameters })
     } else {
-        Err(Refusal::unauthorized())
+        Err(RestError::unauthorized())
     }
 }
 
 /// Whether the caller's key is good for a function.
-pub(super) fn may_call(app: &App, level: AuthLevel, function: &str, request: &WebRequest) -> bool {
+pub(super) fn may_call(app: &App, level: AuthLevel, function: &str, request: &RestRequest) -> bool {
     let keys = app.keys.read();
     let master = std::iter::once(&keys.master);
     match level {
         AuthLevel::Anonymous => true,
-        AuthLevel::Admin => request.has_key(master),
+        AuthLevel::Admin => has_key(request, master),
         AuthLevel::Function => {
             let own = keys.functions.get(function).into_iter().flat_map(|own| own.values());
-            request.has_key(master.chain(keys.host.values()).chain(own))
+            has_key(request, master.chain(keys.host.values()).chain(own))
         }
     }
 }
 
 pub(super) async fn run_http(
     app: &Arc<App>,
-    request: WebRequest,
+    request: RestRequest,
     (admitted, outstanding): (Admitted, Arc<Outstanding>),
     route: &[String],
     address: &str,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, RestError> {
     if !app.can_run() {
         return pass_on(app, request, route, address).await;
     }
@@ -108,20 +112,20 @@ pub(super) async fn run_http(
 /// [waits for outputs](waits_for_outputs). If the caller disconnects, the function is notified and continues.
 pub(super) async fn pass_http(
     app: &Arc<App>,
-    request: WebRequest,
+    request: RestRequest,
     body: UnsyncBoxBody<Bytes, std::io::Error>,
     (admitted, outstanding): (Admitted, Arc<Outstanding>),
     address: &str,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, RestError> {
     let Admitted { spec, parameters } = admitted;
     let message = message(&request, parameters);
     let mut call_of = http_call(app.core.guid(), message, &request, address);
-    let WebRequest { method, path, raw_query, mut headers, .. } = request;
+    let uri = target(request.path(), request.raw_query())?;
+    let RestRequest { method, mut headers, .. } = request;
     // Function keys aren't passed to the app.
     headers.remove("x-functions-key");
-    let target = if raw_query.is_empty() { path } else { format!("{path}?{raw_query}") };
     let mut request = Request::new(body);
-    *request.uri_mut() = target.parse().map_err(|_| Refusal::bad("the path can't be read"))?;
+    *request.uri_mut() = uri;
     (*request.method_mut(), *request.headers_mut()) = (method, headers);
     // The worker's proxy passes it on as `X-Forwarded-For`.
     if let Ok(caller) = address.parse::<std::net::IpAddr>() {
@@ -139,27 +143,27 @@ pub(super) async fn pass_http(
             // The function may not end before its response has been read.
             let body = Limited::new(body, app.core.options.http_body_max).collect().await;
             let body = body.map_err(|error| {
-                Refusal::failed(format!("the function's response can't be buffered: {error}"))
+                RestError::internal(format!("the function's response can't be buffered: {error}"))
             })?;
-            called.await.map_err(|error| Refusal::failed(error.to_string()))?.map_err(refusal)?;
+            called.await.map_err(|error| RestError::internal(error.to_string()))?.map_err(refusal)?;
             Ok(Response::from_parts(head, full(body.to_bytes())))
         }
         Ok(response) => Ok(response),
         // There is no response: the function has failed, or has returned nothing.
         Err(_) => match called.await {
             Ok(outcome) => outcome.map(answer).map_err(refusal),
-            Err(error) => Err(Refusal::failed(error.to_string())),
+            Err(error) => Err(RestError::internal(error.to_string())),
         },
     }
 }
 
 /// Counts a request that runs or waits.
-pub(super) fn enter_http(app: &Arc<App>) -> Result<Arc<Outstanding>, Refusal> {
+pub(super) fn enter_http(app: &Arc<App>) -> Result<Arc<Outstanding>, RestError> {
     let most = app.host.http_outstanding.unwrap_or(app.core.options.http_outstanding);
     let most = app.host.http_concurrency.map_or(most, |limit| most.max(limit));
     let (before, outstanding) = app.count_request();
     if before >= most {
-        Err(Refusal::busy(format!("the app already has {before} outstanding requests")))
+        Err(RestError::too_many_requests(format!("the app already has {before} outstanding requests")))
     } else {
         Ok(Arc::new(outstanding))
     }
@@ -199,14 +203,12 @@ fn answer(produced: Produced) -> Response<Body> {
 }
 
 /// The error response when the function gave no response. As in Azure, it doesn't reveal the app's error message.
-fn refusal(error: CallError) -> Refusal {
+fn refusal(error: CallError) -> RestError {
     match error {
-        CallError::Failed(_) => Refusal::failed("the function failed"),
-        CallError::Crashed { .. } => Refusal::failed("the function's worker ended"),
-        CallError::TimedOut(_) => {
-            Refusal { status: StatusCode::GATEWAY_TIMEOUT, ..Refusal::failed("the function took too long") }
-        }
-        CallError::NotRun(reason) => Refusal::unavailable(reason),
+        CallError::Failed(_) => RestError::internal("the function failed"),
+        CallError::Crashed { .. } => RestError::internal("the function's worker ended"),
+        CallError::TimedOut(_) => RestError::new(StatusCode::GATEWAY_TIMEOUT, "the function took too long"),
+        CallError::NotRun(reason) => RestError::unavailable(reason),
     }
 }
 
@@ -215,27 +217,27 @@ fn allows(http: &HttpTrigger, method: &Method) -> bool {
 }
 
 /// The request as workers get it: names of headers in lower case.
-fn message(request: &WebRequest, params: Vec<(String, String)>) -> HttpMessage {
+fn message(request: &RestRequest, params: Vec<(String, String)>) -> HttpMessage {
     let header = |(name, value): (&HeaderName, &HeaderValue)| {
         let value = String::from_utf8_lossy(value.as_bytes()).into_owned();
         // Function keys aren't passed to the app.
         (name.as_str() != "x-functions-key").then(|| (name.as_str().to_owned(), value))
     };
     let query_text =
-        if request.raw_query.is_empty() { String::new() } else { format!("?{}", request.raw_query) };
+        if request.raw_query().is_empty() { String::new() } else { format!("?{}", request.raw_query()) };
     HttpMessage {
         method: request.method.as_str().to_owned(),
-        url: format!("{}{}{query_text}", request.origin(), request.path),
+        url: format!("{}{}{query_text}", origin(request), request.path()),
         headers: request.headers.iter().filter_map(header).collect(),
-        query: request.query.clone(),
+        query: request.query.to_pairs(),
         params,
-        body: (!request.body.is_empty()).then(|| Value::Bytes(request.body.clone())),
+        body: (!request.buffered_body.is_empty()).then(|| Value::Bytes(request.buffered_body.clone())),
         status: None,
         cookies: Vec::new(),
     }
 }
 
-fn http_call(id: String, message: HttpMessage, request: &WebRequest, address: &str) -> Call {
+fn http_call(id: String, message: HttpMessage, request: &RestRequest, address: &str) -> Call {
     let texts = |pairs: &[(String, String)]| -> Map<String, Json> {
         pairs.iter().map(|(name, value)| (name.clone(), Json::from(value.as_str()))).collect()
     };
@@ -249,7 +251,7 @@ fn http_call(id: String, message: HttpMessage, request: &WebRequest, address: &s
         .into_iter()
         .filter_map(|name| fields.get(name).map(|value| (name.to_owned(), Value::json(value))));
     let metadata = metadata.collect();
-    let body = match serde_json::from_slice(&request.body) {
+    let body = match serde_json::from_slice(&request.buffered_body) {
         Ok(Json::Object(body)) => body,
         _ => Map::new(),
     };
