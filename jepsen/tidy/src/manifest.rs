@@ -8,6 +8,8 @@
 //!
 //! Test dependencies may not point upward either, with one exception: the client's tests speak to
 //! the real front.
+//!
+//! Inside `broker`, no service depends on a front end, except in its tests.
 
 use std::collections::BTreeMap;
 
@@ -179,6 +181,11 @@ fn arrow(path: &str, ends: (&str, &str), test: bool, problems: &mut Vec<Problem>
             format!("{} may not depend on {}: arrows between layers point downward", ends.0, ends.1);
         problems.push(Problem::new(path, 0, message));
     }
+    if !test && ends.0.starts_with("broker/services/") && ends.1.starts_with("broker/frontends/") {
+        let message =
+            format!("{} may not depend on the front end {}: move the shared code below both", ends.0, ends.1);
+        problems.push(Problem::new(path, 0, message));
+    }
 }
 
 fn reserved(path: &str, from: &str, package: &str, test: bool, problems: &mut Vec<Problem>) {
@@ -209,6 +216,7 @@ mod tests {
         x-log = { path = "storage/log" }
         x-group = { path = "raft/group" }
         x-node = { path = "broker/node" }
+        x-mqtt = { path = "broker/frontends/mqtt" }
         x-client = { path = "client/service" }
         x-sim = { path = "jepsen/sim" }
         tokio = "1"
@@ -272,6 +280,13 @@ mod tests {
         assert_eq!(count("broker/node", "dependencies.x-client.workspace = true\n"), 1);
         assert_eq!(count("client/service", "dev-dependencies.x-node.workspace = true\n"), 0);
         assert_eq!(count("client/service", "dependencies.x-node.workspace = true\n"), 1);
+    }
+
+    #[test]
+    fn services_use_front_ends_only_in_tests() {
+        assert_eq!(count("broker/services/a", "dependencies.x-mqtt.workspace = true\n"), 1);
+        assert_eq!(count("broker/services/a", "dev-dependencies.x-mqtt.workspace = true\n"), 0);
+        assert_eq!(count("broker/node", "dependencies.x-mqtt.workspace = true\n"), 0);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use fleetline_amqp::{Error, condition};
 use fleetline_batch::{BatchReader, RecordView};
+use fleetline_hub::amqp_event::Metric;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::{Hub, HubError, ReadFrom, ReadReply, StoredBatch};
@@ -17,7 +18,6 @@ use futures::future::AbortHandle;
 use tokio::time::Instant;
 
 use crate::epoch_receivers::{self, Claim, Held, Unclaimed};
-use crate::outgoing::Metric;
 
 /// The long-poll time of a read. The read is then repeated, which limits the cost of a lost read.
 const READ_WAIT: Duration = Duration::from_secs(20);

@@ -73,8 +73,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
 pub use documents::DOCUMENTS;
+pub use fleetline_hub::amqp_event::encode_event;
 pub use limits::AmqpLimits;
-pub use outgoing::encode_event;
 
 /// The WebSocket subprotocol of AMQP, as most clients name it.
 pub const WEBSOCKET_PROTOCOL: &str = "AMQPWSB10";

@@ -2,7 +2,7 @@
 //!
 //! A record holds text properties and bytes, which functions, browsers and all protocols can read. An Event Hubs
 //! event may also have typed properties, custom annotations, AMQP fields, or a body that is not a single data
-//! section. [`keep`] stores these parts in an additional system property, and [`Original`] gives AMQP receivers the
+//! section. [`keep`] stores these parts in an additional system property, and `fleetline_hub::amqp_event` gives AMQP receivers the
 //! event as it was sent. Other messages, including all device messages, store nothing extra.
 //!
 //! ```text
@@ -20,15 +20,14 @@
 use std::borrow::Cow;
 
 use fleetline_amqp::message::{Body, Message, MessageWriter, Properties, Section, SectionKind, sections};
-use fleetline_amqp::value::{Map, Value};
+use fleetline_amqp::value::Value;
 use fleetline_amqp::{DecodeError, Writer};
 use fleetline_batch::limits::{PROPERTIES_MAX, PROPERTY_BYTES_MAX};
+use fleetline_hub::amqp_event::{ORIGINAL_VERSION, write_pairs};
 use fleetline_iothub::bag::is_stamped_name;
 
 use crate::incoming::known_property;
 use crate::{idempotent, value_text};
-
-const VERSION: u8 = 1;
 
 /// Which values of an event also get a text, for readers that don't speak AMQP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,7 +142,7 @@ pub(crate) fn keep(
             }
         }
     }
-    let mut kept = vec![VERSION];
+    let mut kept = vec![ORIGINAL_VERSION];
     Writer::new(&mut kept).list(|w| {
         w.opt_binary(header);
         if message.message_annotations.iter().all(|(name, _)| is_of_hub(&name)) {
@@ -162,13 +161,6 @@ pub(crate) fn keep(
         }
     });
     Ok(kept)
-}
-
-fn write_pairs(w: &mut Writer<'_>, pairs: Map<'_>, wanted: impl Fn(&Value<'_>) -> bool) {
-    for (name, value) in pairs.iter().filter(|(name, _)| wanted(name)) {
-        w.value(&name);
-        w.value(&value);
-    }
 }
 
 /// Splits a body section into the bytes that are not in the record's body, and the number of body bytes that follow
@@ -217,71 +209,10 @@ fn structure(payload: &[u8], message: &Message<'_>, wanted: Texts) -> Option<Str
     }
 }
 
-/// The preserved parts of an event.
-#[derive(Debug)]
-pub(crate) struct Original(Vec<u8>);
-
-impl Original {
-    /// Decodes the bytes of the properties. `None` if there are none, or if a later release wrote them.
-    pub(crate) fn of(kept: Vec<u8>) -> Option<Original> {
-        let is_known =
-            kept.first() == Some(&VERSION) && matches!(Value::read_all(&kept[1..]), Ok(Value::List(_)));
-        is_known.then_some(Original(kept))
-    }
-
-    fn field(&self, at: usize) -> Value<'_> {
-        match Value::read_all(&self.0[1..]) {
-            Ok(Value::List(fields)) => fields.iter().nth(at).unwrap_or(Value::Null),
-            _ => Value::Null,
-        }
-    }
-
-    fn bytes(&self, at: usize) -> &[u8] {
-        match self.field(at) {
-            Value::Binary(bytes) => bytes,
-            _ => &[],
-        }
-    }
-
-    /// The header's section, if it had one.
-    pub(crate) fn header(&self) -> &[u8] {
-        self.bytes(0)
-    }
-
-    /// Appends its own annotations.
-    pub(crate) fn annotations(&self, w: &mut Writer<'_>) {
-        write_pairs(w, self.field(1).as_map().unwrap_or_default(), |_| true);
-    }
-
-    /// The sections between annotations and body.
-    pub(crate) fn head(&self) -> &[u8] {
-        self.bytes(2)
-    }
-
-    /// Whether the record's body is its one data section.
-    pub(crate) fn is_data(&self) -> bool {
-        self.field(3).is_null()
-    }
-
-    /// The payload: what was written before the body, then the body as it was sent.
-    pub(crate) fn parts<'a>(&'a self, before: &'a [u8], mut body: &'a [u8]) -> Vec<&'a [u8]> {
-        let mut parts = vec![before];
-        let Value::List(pieces) = self.field(3) else {
-            parts.push(body);
-            return parts;
-        };
-        let mut pieces = pieces.iter();
-        while let (Some(Value::Binary(before)), Some(Value::Ulong(count))) = (pieces.next(), pieces.next()) {
-            let (piece, rest) = body.split_at(body.len().min(count as usize));
-            parts.extend([before, piece]);
-            body = rest;
-        }
-        parts
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use fleetline_hub::amqp_event::Original;
+
     use super::*;
 
     /// What plain producers send costs nothing; the stored form.

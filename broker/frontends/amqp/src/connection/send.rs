@@ -1,12 +1,13 @@
 //! Sends deliveries. Links with pending messages take turns, a few messages each, while the output buffer has space.
 
 use fleetline_amqp::{Blocked, LinkId, Send};
+use fleetline_hub::amqp_event::{Stored, event_head};
 use fleetline_hub::visible::Last;
 
 use super::{Front, Node};
 use crate::address::DeviceNode;
 use crate::device::call_head;
-use crate::outgoing::{Stored, command_head, event_head};
+use crate::outgoing::command_head;
 
 /// Messages of a link in one turn.
 const MESSAGES_PER_TURN: usize = 16;

@@ -28,6 +28,7 @@ use bytes::Bytes;
 use fleetline_batch::RecordView;
 use fleetline_bindings::records::{HUB_SOURCES, ORIGIN_PROPERTY, POISON_SOURCE, TWIN_SOURCE};
 use fleetline_bindings::twins::twin_change;
+use fleetline_hub::amqp_event::encode_event;
 use fleetline_hub::devices::record_origin::{OUTPUT_SOURCE, TOPICS_SOURCE, event_hubs, is_for, sender};
 use fleetline_hub::grid::{self, GridSource};
 use fleetline_hub::visible::is_hub_event;
@@ -206,9 +207,8 @@ pub(crate) fn amqp(
     origin: &Origin,
     records: &[StreamRecord],
 ) -> TriggerData {
-    let encode = |record: &StreamRecord| {
-        Bytes::from(fleetline_amqp_frontend::encode_event(&record.view, record.offset, record.enqueued_ms))
-    };
+    let encode =
+        |record: &StreamRecord| Bytes::from(encode_event(&record.view, record.offset, record.enqueued_ms));
     let mut given = match records {
         [record] if !trigger.many => TriggerData {
             trace_parent: trace_parent(record),
