@@ -19,7 +19,7 @@ use hyper::upgrade::OnUpgrade;
 
 use crate::devices::hub::{DeviceHub, LeaseState};
 use crate::devices::settings_lease;
-use crate::http::body::{self, BODY_TIMEOUT};
+use crate::http::body::{self, BODY_TIMEOUT, BodyError};
 use crate::http::error::RestError;
 use crate::http::mount::PeerInfo;
 use crate::log_limit::LogLimit;
@@ -174,8 +174,13 @@ impl RestRequest {
         bytes_max: usize,
         timeout: Duration,
     ) -> Result<Bytes, RestError> {
-        let Some(mut incoming) = self.body.take() else { return Ok(Bytes::new()) };
-        Ok(body::read(&mut incoming, bytes_max, timeout).await?)
+        if let Some(mut incoming) = self.body.take() {
+            return Ok(body::read(&mut incoming, bytes_max, timeout).await?);
+        }
+        if self.buffered_body.len() > bytes_max {
+            return Err(BodyError::TooLarge { limit: bytes_max, announced: None }.into());
+        }
+        Ok(take(&mut self.buffered_body))
     }
 
     /// Takes the body as a stream, for a body that is too large for memory. The handler must limit its size and time.

@@ -305,7 +305,37 @@ fn shown(name: &str, client: &Client) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use fleetline_hub::devices::connections::Connections;
+    use fleetline_hub::http::mount::PeerInfo;
+    use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+    use fleetline_topics::partitioning::PARTITIONS_SETTING;
+
     use super::*;
+    use crate::service::TopicsOptions;
+
+    /// Python's `requests` writes `True`, and a plus sign for a space.
+    #[tokio::test]
+    async fn a_publish_accepts_the_usual_spellings_of_its_parameters() {
+        let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
+        hub.put(PARTITIONS_SETTING, "1".to_owned());
+        let topics = Topics::new(hub.node(1), Connections::new(1), TopicsOptions::default());
+        let publish = |query: &str| {
+            let request = http::Request::post(format!("/hub/mqtt/publish?{query}"));
+            let request = request.body(Bytes::from_static(b"on")).unwrap();
+            topics.clone().publish_body(RestRequest::buffered(hub.node(1), PeerInfo::IN_PROCESS, request))
+        };
+        for query in ["topic=a%2Fliving+room&retain=True", "topic=a/hall&retain=1", "topic=a/cellar&retain=0"]
+        {
+            assert_eq!(publish(query).await.unwrap().status(), StatusCode::NO_CONTENT, "{query}");
+        }
+        let error = publish("topic=a/attic&retain=maybe").await.unwrap_err();
+        assert!(error.status == StatusCode::BAD_REQUEST && error.text.contains("maybe"), "{error:?}");
+        let rows = topics.retained_page("a/+", None).await.unwrap();
+        let mut retained: Vec<&str> = rows.iter().filter_map(|row| row["topic"].as_str()).collect();
+        retained.sort_unstable();
+        assert_eq!(retained, ["a/hall", "a/living room"]);
+    }
 
     #[test]
     fn a_filter_has_wildcards_and_form_encoded_spaces() {

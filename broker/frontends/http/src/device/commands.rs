@@ -33,7 +33,7 @@ pub(super) async fn receive(call: &Call) -> Answer {
 /// Completes a message, or rejects it with the parameter `reject`.
 pub(super) async fn complete(call: &Call) -> Answer {
     // Node and .NET send the parameter without a value, and Java sends `true`.
-    let rejects = call.query.flag("reject")?.unwrap_or(call.query.get("reject").is_some());
+    let rejects = call.query.get("reject").is_some() && call.query.flag("reject") != Ok(Some(false));
     settle(call, if rejects { Settle::Reject } else { Settle::Complete }).await
 }
 

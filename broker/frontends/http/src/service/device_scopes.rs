@@ -45,7 +45,7 @@ struct ScopeRequest {
 /// GET `…/devicesAndModulesInDeviceScope`: the gateway and its children.
 pub(crate) async fn list_own(call: &Call) -> Answer {
     let gateway = gateway(call).await?;
-    let size = call.query.number::<usize>("deviceCount")?;
+    let size = call.query.number::<usize>("deviceCount").unwrap_or_default();
     let link = |token: String| {
         let version = call.query.get("api-version").unwrap_or_default();
         let size = size.unwrap_or(PAGE_SIZE_DEFAULT);

@@ -27,7 +27,8 @@ pub(crate) const SYSTEM_MODULES: [&str; 2] = ["$edgeAgent", "$edgeHub"];
 
 /// GET `/devices`.
 pub(super) async fn list(call: &Call) -> Answer {
-    let top = call.query.number::<usize>("top")?;
+    // An invalid or excessive value means the default.
+    let top = call.query.number::<usize>("top").unwrap_or_default();
     let top = top.filter(|top| (1..=LIST_MAX).contains(top)).unwrap_or(LIST_MAX);
     let mut walk = Walk::from_start();
     let mut devices: Vec<Device> = Vec::new();

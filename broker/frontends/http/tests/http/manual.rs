@@ -27,6 +27,28 @@ async fn the_manual_has_all_routes() {
     );
 }
 
+/// A function app can hide a path that isn't reserved, and the list of reserved paths can't grow. The manual has the routes of all
+/// services. Add a line to `routes_outside_hub.txt` only if another product's clients dictate the path.
+#[test]
+fn new_routes_are_below_hub() {
+    let manual =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/security.md")).unwrap();
+    let cells = manual.lines().filter_map(|line| line.strip_prefix("| ")?.split_once("` | "));
+    let routes = cells.filter_map(|(request, _)| request.split_once(" `/"));
+    let outside: BTreeSet<String> = routes
+        .filter(|(method, _)| *method == "any" || method.bytes().all(|byte| byte.is_ascii_uppercase()))
+        .filter(|(_, path)| !path.starts_with("hub/") && !path.starts_with("console/"))
+        .map(|(method, path)| format!("{method} /{path}"))
+        .collect();
+    let allowed: BTreeSet<String> =
+        include_str!("routes_outside_hub.txt").lines().map(str::to_owned).collect();
+    let different: Vec<_> = outside.symmetric_difference(&allowed).collect();
+    assert!(
+        different.is_empty(),
+        "new routes belong below /hub/, and existing routes must stay: {different:?}"
+    );
+}
+
 /// A policy can name exactly the actions that are enforced.
 #[test]
 fn the_manual_has_all_actions() {

@@ -166,7 +166,7 @@ fn respond(
 /// Runs no metric queries, because a thousand configurations could mean thousands of scans.
 async fn list(service: Arc<Configurations>, request: RestRequest) -> RestResult {
     service.fleet.require_level("configurations")?;
-    let top = request.query.number::<usize>("top")?.filter(|top| *top > 0);
+    let top = request.query.number::<usize>("top").unwrap_or_default().filter(|top| *top > 0);
     let snapshot = service.catalog.read().await?;
     // The definitions stay readable while a partition has no leader.
     let assigned = counts::assigned(&service.fleet, &[]).await.ok();
