@@ -4,6 +4,7 @@ pub use fleetline_access::{audit, networks, oidc as people};
 
 pub use crate::devices::feedback;
 pub use crate::http::{mount, reply, reserved_paths as paths};
+pub use crate::memory_pool::compat as budgets;
 
 pub mod conversation {
     pub use crate::session::{DeviceSession as Conversation, *};

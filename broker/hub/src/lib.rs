@@ -22,7 +22,7 @@
 //! | [`settings`] | a node's snapshot of the hub settings |
 //! | [`session`], [`socket_io`] | a device's session and socket, for MQTT and AMQP |
 //! | [`twin_secrets`] | hides registry passwords and signed URLs from callers who may only look |
-//! | [`budgets`] | how much memory front ends and services may use |
+//! | [`memory_pool`] | how much memory front ends and services may use |
 //! | `memory` | an in-memory hub for tests (feature `testkit`) |
 //!
 //! Invariant: this crate has no durable state. Everything durable is behind the traits, which `broker/node` implements.
@@ -32,7 +32,6 @@
 #![deny(missing_docs)]
 
 pub mod amqp_event;
-pub mod budgets;
 pub mod cluster;
 #[allow(missing_docs)]
 mod compat;
@@ -44,6 +43,7 @@ pub mod log_limit;
 pub mod manual;
 #[cfg(feature = "testkit")]
 pub mod memory;
+pub mod memory_pool;
 pub mod named_streams;
 pub mod outbound;
 pub mod provisioning;

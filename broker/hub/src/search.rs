@@ -6,7 +6,7 @@
 //! Invariants:
 //! 1. Rows are in the order of partition and key, so a row is on at most one page.
 //! 2. In each partition, a query sees every write that was acknowledged before the query began. It is not a snapshot.
-//! 3. Memory doesn't depend on the number of devices.
+//! 3. Memory doesn't depend on the number of devices. A page waits for room in the node's memory pool, but the hub's own searches don't.
 
 mod jobs;
 mod paging;
@@ -78,13 +78,14 @@ pub struct Selected {
 /// Reads one page of a query's result.
 ///
 /// # Errors
-/// If the query exceeds a limit, too many scans wait, or a partition has no leader.
+/// If the query exceeds a limit, too many scans wait, the node has no memory for it, or a partition has no leader.
 pub async fn page(
     hub: &dyn DeviceHub,
     statement: &Statement,
     options: &PageOptions,
 ) -> Result<QueryPage, SearchError> {
     let run = Run::new(hub, statement, Output::Selected, options).await?;
+    run.reserve_memory().await?;
     let size = if options.size == 0 { PAGE_ROWS_DEFAULT } else { options.size.min(PAGE_ROWS_MAX) };
     let page = if statement.is_aggregate() {
         paging::of_groups(&run, statement, size, &options.from).await?
@@ -156,4 +157,33 @@ pub async fn select_query(
 
 fn select_all(table: Table, filter: &Filter) -> String {
     format!("SELECT * FROM {table} WHERE {}", filter.text())
+}
+
+#[cfg(all(test, feature = "testkit"))]
+mod tests {
+    use fleetline_iothub::errors::ErrorCode;
+
+    use super::*;
+    use crate::memory::{MemoryHub, MemoryOptions};
+    use crate::memory_pool::Purpose;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_page_needs_memory_but_the_searches_of_the_hub_do_not() {
+        let hub = MemoryHub::new(MemoryOptions::default());
+        hub.raise_level(fleetline_types::Feature::Fleet.level());
+        let node = hub.node(1);
+        node.memory_pool().set_limit(Purpose::Queries, 1000);
+        let account = node.memory_pool().account(Purpose::Queries);
+        let others = account.charge(1000);
+        let (statement, options) =
+            (Statement::parse("SELECT * FROM devices").unwrap(), PageOptions::default());
+        let refusal = page(&*node, &statement, &options).await.unwrap_err();
+        assert!(
+            matches!(refusal, SearchError::Refused(reply) if reply.code == ErrorCode::ThrottlingException.number())
+        );
+        assert_eq!(count_rows(&*node, &statement).await.unwrap(), 0);
+        drop(others);
+        assert!(page(&*node, &statement, &options).await.is_ok());
+        assert_eq!(account.used(), 0);
+    }
 }

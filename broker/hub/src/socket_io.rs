@@ -6,6 +6,9 @@
 //!
 //! This module knows nothing about protocols, timeouts or TLS.
 
+#[allow(missing_docs)]
+mod compat;
+
 use std::cell::RefCell;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -13,9 +16,11 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
-use crate::budgets::INPUT;
-use crate::budgets::input::InputShare;
-use crate::budgets::output::Stall;
+#[doc(hidden)]
+pub use self::compat::{poll_into, trim};
+use crate::memory_pool::MemoryPool;
+use crate::memory_pool::input::{InputShare, is_limited};
+use crate::memory_pool::output::Stall;
 
 /// Bytes read at a time.
 const READ_BYTES: usize = 64 << 10;
@@ -31,18 +36,6 @@ thread_local! {
 
 /// Appends the available bytes to `input`, and returns their number, which is 0 at the end of the stream. A pending
 /// read holds no buffer.
-///
-/// # Errors
-/// The stream has failed.
-pub fn poll_into<IO: AsyncRead + Unpin>(
-    io: &mut IO,
-    input: &mut Vec<u8>,
-    cx: &mut Context<'_>,
-) -> Poll<std::io::Result<usize>> {
-    poll_within(&mut InputShare::default(), io, input, cx)
-}
-
-/// As [`poll_into`], within the node's budget for input.
 ///
 /// # Errors
 /// The stream has failed, or the peer has taken too long for a large message while memory is short.
@@ -62,8 +55,8 @@ pub fn poll_within<IO: AsyncRead + Unpin>(
 
 /// Under a memory limit, frees the capacity that `input` has needed for a large message.
 #[inline]
-pub fn trim(input: &mut Vec<u8>) {
-    if input.capacity() > READ_BYTES / 2 && input.len() < input.capacity() / 4 && INPUT.is_set() {
+pub fn trim_within(pool: &MemoryPool, input: &mut Vec<u8>) {
+    if input.capacity() > READ_BYTES / 2 && input.len() < input.capacity() / 4 && is_limited(pool) {
         input.shrink_to_fit();
     }
 }
@@ -172,9 +165,14 @@ pub struct Wire<IO> {
 }
 
 impl<IO> Wire<IO> {
-    /// Wraps a stream.
-    pub fn new(io: IO) -> Wire<IO> {
-        Wire { io, written: 0, unflushed: false, share: InputShare::default(), stall: Stall::default() }
+    /// Wraps a stream, whose large messages and blocked output count against `pool`.
+    pub fn within(pool: MemoryPool, io: IO) -> Wire<IO> {
+        Wire { io, written: 0, unflushed: false, share: InputShare::new(pool), stall: Stall::default() }
+    }
+
+    /// The pool that it counts against.
+    pub fn pool(&self) -> &MemoryPool {
+        self.share.pool()
     }
 
     /// How much of `output` still has to be written.
@@ -191,7 +189,7 @@ impl<IO: AsyncWrite + Unpin> Wire<IO> {
     pub fn poll_write(&mut self, output: &mut Vec<u8>, cx: &mut Context<'_>) -> Result<(), Broken> {
         while self.written < output.len() {
             match Pin::new(&mut self.io).poll_write(cx, &output[self.written..]) {
-                Poll::Pending if self.stall.is_over(output.len() - self.written, cx) => {
+                Poll::Pending if self.stall.is_over(self.share.pool(), output.len() - self.written, cx) => {
                     return Err(Broken::Socket);
                 }
                 Poll::Pending => break,
@@ -271,7 +269,7 @@ mod tests {
     #[test]
     fn a_stream_that_takes_nothing() {
         let cx = &mut Context::from_waker(noop_waker_ref());
-        let mut wire = Wire::new(Taking(vec![0, 2], Vec::new()));
+        let mut wire = Wire::within(MemoryPool::default(), Taking(vec![0, 2], Vec::new()));
         assert_eq!(wire.poll_write(&mut b"abc".to_vec(), cx), Err(Broken::Socket));
         assert_eq!(wire.io.1, b"ab");
     }
@@ -281,7 +279,7 @@ mod tests {
     fn writing_in_parts() {
         let cx = &mut Context::from_waker(noop_waker_ref());
         let bytes: Vec<u8> = (0..300_000u32).map(|at| (at % 251) as u8).collect();
-        let mut wire = Wire::new(Taking(Vec::new(), Vec::new()));
+        let mut wire = Wire::within(MemoryPool::default(), Taking(Vec::new(), Vec::new()));
         let mut output = Vec::new();
         for part in bytes.chunks(100_000) {
             output.extend_from_slice(part);

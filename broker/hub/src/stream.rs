@@ -22,6 +22,8 @@ pub use fleetline_native::model::{
 };
 pub use fleetline_native::{HubError, Reply, Request};
 
+use crate::memory_pool::MemoryPool;
+
 /// Unwraps the reply variant that a request must have.
 macro_rules! expect {
     ($reply:expr, $kind:ident) => {
@@ -147,6 +149,11 @@ pub trait Hub: Send + Sync + 'static {
     /// Reads a checkpoint (linearizable).
     async fn checkpoint_read(&self, partition: PartitionId, group: &str) -> Result<CheckpointInfo, HubError> {
         expect!(self.call(Request::CheckpointRead { partition, group: group.to_owned() }).await?, Checkpoint)
+    }
+
+    /// The node's memory pool. All hubs that keep this default share one pool, which has no limits.
+    fn memory_pool(&self) -> MemoryPool {
+        crate::memory_pool::compat::POOL.clone()
     }
 
     /// The audit log.

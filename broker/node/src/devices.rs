@@ -36,9 +36,10 @@ use fleetline_devices::{ConnectionPlace, DeviceAnswer, Request};
 use fleetline_env::Clock as _;
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::{DeviceHub, GatewayAnswer, GatewayCall, Leaders, LeaseState};
+use fleetline_hub::memory_pool::{MemoryPool, Purpose};
 use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::{Appended, HubError};
-use fleetline_hub::{budgets, traces};
+use fleetline_hub::traces;
 use fleetline_outbound::AddressRule;
 use fleetline_partition::HubTime;
 use fleetline_raft_driver::{CallError, Driver};
@@ -53,7 +54,7 @@ use tracing::{Instrument, Span};
 
 use crate::control_group::Control;
 use crate::control_view::is_leased;
-use crate::memory::throttle::AppendWindow;
+use crate::memory::throttle::admit_append;
 use crate::replicas::LocalReplicas;
 use crate::settings_lease::SettingsLease;
 use crate::{hub_name, peer_operation};
@@ -98,10 +99,7 @@ pub(crate) struct NodeDevices {
     late: notifications::DeferredWakes,
     refusals: shared_barrier::SharedBarriers,
     searches: searches::Searches,
-    /// The appends of this node's front ends and services.
-    own_appends: AppendWindow,
-    /// The appends that other nodes forward. With one window for both, two nodes could block each other.
-    peer_appends: AppendWindow,
+    pool: MemoryPool,
 }
 
 /// The dependencies of [`NodeDevices`].
@@ -115,6 +113,7 @@ pub(crate) struct DevicesParts {
     pub(crate) partitions: u32,
     pub(crate) config: NodeConfig,
     pub(crate) host_names: Vec<String>,
+    pub(crate) pool: MemoryPool,
     pub(crate) audit: Arc<Audit>,
     pub(crate) address_rule: Arc<AddressRule>,
 }
@@ -133,6 +132,7 @@ impl NodeDevices {
             host_names,
             audit,
             address_rule,
+            pool,
         } = parts;
         let devices = Arc::new_cyclic(|this| NodeDevices {
             // Later settings inherit this cache of the OIDC provider's keys.
@@ -151,8 +151,7 @@ impl NodeDevices {
             late: notifications::DeferredWakes::default(),
             refusals: shared_barrier::SharedBarriers::default(),
             searches: searches::Searches::new(),
-            own_appends: AppendWindow::default(),
-            peer_appends: AppendWindow::default(),
+            pool,
             connections,
             driver,
             control,
@@ -436,6 +435,10 @@ async fn refresh_across_elections(control: Control) -> Result<(), HubError> {
 
 #[async_trait]
 impl DeviceHub for NodeDevices {
+    fn memory_pool(&self) -> MemoryPool {
+        self.pool.clone()
+    }
+
     fn partitions(&self) -> u32 {
         self.partitions
     }
@@ -517,7 +520,7 @@ impl DeviceHub for NodeDevices {
     }
 
     async fn append(&self, partition: PartitionId, batch: Bytes) -> Result<(Appended, u32), HubError> {
-        let _appending = self.own_appends.admit(&batch)?;
+        let _appending = admit_append(&self.pool, Purpose::OwnAppends, &batch)?;
         let this = self.driver.node();
         let span = tracing::info_span!(
             target: traces::TARGET,
@@ -547,7 +550,7 @@ impl DeviceHub for NodeDevices {
         }
         let once = matches!(request, Request::Change(_) | Request::Commit(_) | Request::GuardedAppend(_));
         let admitted = if matches!(request, Request::Connect(_)) {
-            Some(self.logins.admit(partition, budgets::is_under_pressure()).await?)
+            Some(self.logins.admit(partition, self.pool.is_under_pressure()).await?)
         } else {
             None
         };
@@ -635,7 +638,7 @@ impl NodeDevices {
 
     /// Appends a gateway's batch to a partition that this node leads.
     pub(crate) async fn on_append(&self, partition: PartitionId, batch: Bytes) -> Bytes {
-        wire_format::write_appended(match self.peer_appends.admit(&batch) {
+        wire_format::write_appended(match admit_append(&self.pool, Purpose::PeerAppends, &batch) {
             Ok(_appending) => self.append_here(partition, batch).await,
             Err(busy) => Err(busy),
         })

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use fleetline_access::audit::Audit;
 use fleetline_batch::BatchHeader;
 use fleetline_devices::OUTBOX_PRODUCER;
-use fleetline_hub::budgets;
 use fleetline_hub::log_limit::LogLimit;
+use fleetline_hub::memory_pool::{MemoryPool, Purpose};
 use fleetline_hub::named_streams;
 use fleetline_hub::stream::{Appended, Hub, HubError, Metadata, ReadReply, Reply, Request, leading};
 use fleetline_native::model::Release;
@@ -28,7 +28,7 @@ use crate::backup::export::Exports;
 use crate::control_group::Control;
 use crate::hub::admin::Admin;
 use crate::hub::partition_end::{catch_up, resolve};
-use crate::memory::throttle::{AppendWindow, ReadThrottle};
+use crate::memory::throttle::{ReadThrottle, admit_append};
 use crate::replicas::LocalReplicas;
 
 /// How long a request for an unknown stream waits for the current catalog.
@@ -45,7 +45,7 @@ pub(crate) struct NodeHub {
     pub(crate) era: u32,
     pub(crate) archives: Exports,
     pub(crate) admin: Admin,
-    pub(crate) appends: AppendWindow,
+    pub(crate) pool: MemoryPool,
     pub(crate) reads: ReadThrottle,
 }
 
@@ -134,11 +134,15 @@ fn check_client_batch(batch: &[u8]) -> Result<(), HubError> {
 
 #[async_trait]
 impl Hub for NodeHub {
+    fn memory_pool(&self) -> MemoryPool {
+        self.pool.clone()
+    }
+
     async fn append(&self, partition: PartitionId, batch: Bytes) -> Result<Appended, HubError> {
         check_client_batch(&batch)?;
         let hosted = self.find_partition(partition).await?;
         self.control.check_room(&hosted)?;
-        let _appending = self.appends.admit(&batch)?;
+        let _appending = admit_append(&self.pool, Purpose::NativeAppends, &batch)?;
         hosted.append(batch).await
     }
 
@@ -152,7 +156,7 @@ impl Hub for NodeHub {
         let hosted = self.find_partition(partition).await?;
         let read = std::pin::pin!(hosted.read(from, max_bytes.min(self.reads.bytes_max), wait));
         // Readers at the end of a partition share the new batches, which are in memory anyway.
-        if budgets::is_under_pressure() && from < hosted.head().next {
+        if self.pool.is_under_pressure() && from < hosted.head().next {
             return self.reads.pace(read).await;
         }
         read.await

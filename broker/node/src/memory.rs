@@ -4,7 +4,7 @@
 //! limit, and 0 means that there is none.
 //!
 //! - `cgroup`: reads the limit of the container or service
-//! - `sizes`: derives every cache, queue and window from the limit
+//! - `sizes`: derives the memory pool and every other cache, queue and window from the limit
 //! - `pressure`: measures the usage
 //! - `throttle`: slows producers and consumers down near the limit
 
@@ -57,12 +57,11 @@ pub fn check_memory(config: &NodeConfig) -> Result<(), NodeError> {
     }
 }
 
-/// Sets the budgets of this process, and logs the limit. Call it before anything else starts.
+/// Checks and logs the limit. Call it before anything else starts.
 pub(crate) fn apply(config: &NodeConfig) -> Result<(), NodeError> {
     check_memory(config)?;
     let sizes = Sizes::of(config);
     if sizes.limit().is_some() {
-        sizes.set_budgets();
         let connections = sizes.connections();
         tracing::info!(limit = %config.memory_limit, connections, "caches and queues follow the memory limit");
     }

@@ -43,7 +43,6 @@ pub(crate) use self::worker_kinds::Kinds;
 use crate::health::issues::ServiceIssues;
 use crate::hub::read_counter::ReadTotals;
 use crate::hub_name;
-use crate::memory::sizes::Sizes;
 use crate::storage::data_dir::FrontPorts;
 
 /// The services of this node.
@@ -85,15 +84,13 @@ impl NodeServices {
             ports,
             driver,
         } = parts;
-        let realtime = Realtime::new(
-            cluster.clone(),
-            Sizes::of(config).realtime(RealtimeOptions::new(endpoint(&config.hub_host(), ports))),
-        );
+        let realtime =
+            Realtime::new(cluster.clone(), RealtimeOptions::new(endpoint(&config.hub_host(), ports)));
         let functions = Functions::new(
             cluster.clone(),
             Arc::new(signalr_output::Out(realtime.clone())),
             kinds.kinds.clone(),
-            Sizes::of(config).functions(FunctionsOptions::new(scratch.join("apps"))),
+            FunctionsOptions::new(scratch.join("apps")),
         );
         functions.set_origin(endpoint(&config.hub_host(), ports));
         realtime.on_client_event(Arc::new(signalr_trigger::ToFunctions(functions.clone())));

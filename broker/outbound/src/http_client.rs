@@ -22,6 +22,8 @@ use reqwest::{Client, Proxy, Url, redirect};
 use crate::address_rule::destination;
 use crate::{AddressRule, OutboundError, Scope, tls_config};
 
+/// The size from which a response body is large.
+const LARGE_BODY_BYTES: usize = 16 << 10;
 /// How long the node tries to resolve a name that the proxy will resolve. Networks with a proxy often have no public DNS.
 const PROXIED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -100,10 +102,26 @@ impl HttpClient {
         request: Request<Bytes>,
         scope: Scope,
     ) -> Result<Response<Bytes>, OutboundError> {
+        self.send_with(request, scope, std::future::ready(())).await
+    }
+
+    /// Like [`HttpClient::send`], but waits for `has_memory` before it reads more than the start of a large body. That wait counts
+    /// towards the timeout.
+    ///
+    /// # Errors
+    /// [`OutboundError`].
+    pub async fn send_with(
+        &self,
+        request: Request<Bytes>,
+        scope: Scope,
+        has_memory: impl Future<Output = ()>,
+    ) -> Result<Response<Bytes>, OutboundError> {
         if self.fails_while_paused && self.rule.is_paused() {
             return Err(OutboundError::Paused);
         }
         self.rule.unpaused().await;
+        let began = tokio::time::Instant::now();
+        let mut has_memory = Some(has_memory);
         let request = reqwest::Request::try_from(request).map_err(|_| OutboundError::InvalidUrl)?;
         let client = self.client_for(request.url(), scope).await?;
         let mut incoming = client.execute(request).await?;
@@ -118,6 +136,14 @@ impl HttpClient {
                 return Err(OutboundError::TooLarge(self.options.response_bytes_max));
             }
             body.extend_from_slice(&chunk);
+            if let Some(has_memory) = has_memory.take_if(|_| body.len() >= LARGE_BODY_BYTES) {
+                let left = self.options.timeout.saturating_sub(began.elapsed());
+                if tokio::time::timeout(left, has_memory).await.is_err() {
+                    return Err(OutboundError::Failed(
+                        "the node had no memory for the response in time".to_owned(),
+                    ));
+                }
+            }
         }
         let mut response = Response::new(Bytes::from(body));
         *response.status_mut() = incoming.status();

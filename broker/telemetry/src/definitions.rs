@@ -138,6 +138,8 @@ pub const DEFINITIONS: &[Definition] = &[
     gauge("fleetline_memory_bytes_max", Unit::Bytes, "The node's memory limit; near the limit, clients are slowed down"),
     gauge("fleetline_memory_input_bytes", Unit::Bytes, "Large messages that are being received, under a memory limit"),
     gauge("fleetline_memory_output_bytes", Unit::Bytes, "Output that waits for slow clients, under a memory limit"),
+    gauge("fleetline_memory_pool_bytes", Unit::Bytes, "Memory that is reserved in the node's pool, by service"),
+    gauge("fleetline_memory_pool_capacity_bytes", Unit::Bytes, "Capacity of the memory pool; beyond it, each service gets only its minimum"),
     gauge("fleetline_memory_pressure", Unit::Count, "1 while the node is close to its memory limit"),
     counter("fleetline_memory_shed_total", Unit::Count, "Requests refused and slow clients disconnected to save memory"),
     histogram("fleetline_move_phase_seconds", Unit::Seconds, "Duration of replica moves led by this node, by phase: preparing, sending, installing, catching-up, joining"),

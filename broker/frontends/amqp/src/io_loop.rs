@@ -78,8 +78,8 @@ where
         let review = Box::pin(context.gateway.connections.reviews().turn());
         IoLoop {
             front: Front::new(context.clone(), peer, 0),
+            wire: Wire::within(context.gateway.hub.memory_pool(), io),
             context,
-            wire: Wire::new(io),
             input: Vec::new(),
             started: now,
             stopping,
@@ -193,7 +193,7 @@ where
         self.input = bytes;
         let gone = self.input.len() - left;
         self.input.drain(..gone);
-        socket_io::trim(&mut self.input);
+        socket_io::trim_within(self.wire.pool(), &mut self.input);
         any
     }
 

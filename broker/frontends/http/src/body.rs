@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_hub::budgets::input::{self, Reservation};
 use fleetline_hub::http::body::BodyError;
 use fleetline_hub::http::rest::RestError;
+use fleetline_hub::memory_pool::MemoryPool;
+use fleetline_hub::memory_pool::input::{self, RequestMemory};
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use http_body_util::BodyExt;
@@ -23,10 +24,11 @@ const RESERVED_BYTES_MAX: u64 = 1 << 20;
 
 /// Waits until the node has memory for the request's body, or answers "try again".
 pub(super) async fn reserve(
+    pool: &MemoryPool,
     request: Request<Incoming>,
-) -> Result<(Request<Incoming>, Reservation), RestError> {
+) -> Result<(Request<Incoming>, RequestMemory), RestError> {
     let bytes = request.body().size_hint().upper().unwrap_or(CHUNKED_BYTES).min(RESERVED_BYTES_MAX);
-    if let Some(reservation) = input::reserve(bytes as usize).await {
+    if let Some(reservation) = input::reserve(pool, bytes as usize).await {
         return Ok((request, reservation));
     }
     drain(request.into_body()).await;

@@ -250,6 +250,7 @@ fn span_of(request: &Request<Incoming>) -> Span {
 async fn respond(context: Arc<HttpContext>, peer: PeerInfo, request: Request<Incoming>) -> Response<Body> {
     let tracking = call::tracking_id(&context.gateway);
     let gateway = context.gateway.clone();
+    let pool = gateway.hub.memory_pool();
     let strict_transport = context.limits.strict_transport;
     let is_head = request.method() == Method::HEAD;
     let method = request.method();
@@ -259,7 +260,7 @@ async fn respond(context: Arc<HttpContext>, peer: PeerInfo, request: Request<Inc
     let mount = owner.or_else(|| context.mounts.iter().find(|mount| mount.claims(method, path)));
     let mount = mount.filter(|_| !websocket::opens_default_path(path, request.headers()));
     let refuse = |error| errors::for_sdk(error).iot_hub_response(&tracking);
-    let (kind, mut response) = match (mount.cloned(), body::reserve(request).await) {
+    let (kind, mut response) = match (mount.cloned(), body::reserve(&pool, request).await) {
         (_, Err(error)) => ("none", refuse(error)),
         (Some(mount), Ok((request, memory))) => {
             let kind = mount.kind();

@@ -18,7 +18,6 @@ use std::time::Duration;
 use fleetline_access::Action;
 use fleetline_batch::limits::BATCH_BYTES_MAX;
 use fleetline_batch::{BatchError, BatchReader};
-use fleetline_hub::budgets;
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::{Hub, HubError, ReadFrom, ReadReply, StoredBatch};
 use fleetline_kafka::{
@@ -111,11 +110,12 @@ impl Fetcher {
         let front = client.front;
         let deadline =
             Instant::now() + Duration::from_millis(request.max_wait_ms.max(0) as u64).min(WAIT_MAX);
-        let room = (request.max_bytes.max(1) as usize).min(budgets::KAFKA.cap(RESPONSE_BYTES_MAX));
+        let bytes_max = RESPONSE_BYTES_MAX.min(front.memory.limit(Kind::Responses));
+        let room = (request.max_bytes.max(1) as usize).min(bytes_max);
         let read_bytes = cursors.iter().map(Cursor::read_bytes).max().unwrap_or(0);
         let mut memory = client.account.reserve(Kind::Responses, read_bytes).await;
         read_available(front, &mut cursors, room, &mut memory).await;
-        let min_bytes = (request.min_bytes.max(0) as usize).min(budgets::KAFKA.cap(RESPONSE_BYTES_MAX));
+        let min_bytes = (request.min_bytes.max(0) as usize).min(bytes_max);
         if opened.iter().all(Result::is_ok) && !is_enough(&cursors, min_bytes) {
             wait_for_records(front, &mut cursors, min_bytes, deadline, &mut memory).await;
             refuse_unreachable(front.hub.as_ref(), &mut cursors);

@@ -100,7 +100,7 @@ impl KafkaFront {
             topics: Topics::new(cluster.clone()),
             groups: Groups::new(cluster.clone()),
             ends: LastEnqueuedCache::new(false),
-            memory: Memory::new(),
+            memory: Memory::new(&cluster.devices().memory_pool()),
             cluster,
         })
     }

@@ -39,6 +39,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use fleetline_hub::log_limit::LogLimit;
+use fleetline_hub::memory_pool::MemoryPool;
 use fleetline_hub::stream::Hub;
 use fleetline_native::connection::CloseCode;
 use quinn::{Endpoint, Incoming, VarInt};
@@ -137,6 +138,7 @@ impl QuicFront {
         let shared = Arc::new(Shared {
             meters: Meters::new(&options.limits),
             limits: options.limits,
+            pool: hub.memory_pool(),
             hub,
             authorizer,
             forwarder,
@@ -178,6 +180,7 @@ pub(crate) struct Shared {
     pub limits: QuicLimits,
     pub meters: Meters,
     pub hub: Arc<dyn Hub>,
+    pub pool: MemoryPool,
     pub authorizer: Arc<dyn Authorizer>,
     pub forwarder: Option<Forwarder>,
     /// Turns true once, at shutdown.

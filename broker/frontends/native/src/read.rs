@@ -16,7 +16,8 @@ use std::collections::VecDeque;
 use std::pin::Pin;
 
 use bytes::Bytes;
-use fleetline_hub::budgets::output::unless_stalled;
+use fleetline_hub::memory_pool::MemoryPool;
+use fleetline_hub::memory_pool::output::unless_stalled;
 use fleetline_hub::stream::{Hub, ReadReply};
 use fleetline_native::connection::ResetCode;
 use fleetline_native::frame::{Frame, FrameKind, frame_bytes};
@@ -57,6 +58,7 @@ pub(super) async fn run(
     }
     let mut stream = Stream {
         hub: &*shared.hub,
+        pool: &shared.pool,
         limits: &shared.limits,
         meters: &shared.meters,
         partition,
@@ -94,6 +96,7 @@ async fn overdue(share: Option<&Share<'_>>) {
 /// The state of one read stream.
 struct Stream<'a> {
     hub: &'a dyn Hub,
+    pool: &'a MemoryPool,
     limits: &'a QuicLimits,
     meters: &'a Meters,
     partition: PartitionId,
@@ -119,7 +122,7 @@ impl<'a> Stream<'a> {
                 reading = Some(self.read());
             }
             tokio::select! {
-                written = unless_stalled(self.backlog_bytes as usize, send.write_chunks(self.backlog.make_contiguous())),
+                written = unless_stalled(self.pool, self.backlog_bytes as usize, send.write_chunks(self.backlog.make_contiguous())),
                     if !self.backlog.is_empty() =>
                 {
                     // Without a result, the node is short of memory.
@@ -167,7 +170,10 @@ impl<'a> Stream<'a> {
         let room = self.share.as_ref().filter(|_| bytes > 0).and_then(|share| share.room_for(bytes));
         match (result, room) {
             (Ok(reply), Some(room)) => {
-                Some(Box::pin(async move { Some((reply, unless_stalled(bytes as usize, room).await??)) }))
+                let pool = self.pool;
+                Some(Box::pin(
+                    async move { Some((reply, unless_stalled(pool, bytes as usize, room).await??)) },
+                ))
             }
             (result, _) => {
                 self.on_read(result);

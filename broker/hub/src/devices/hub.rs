@@ -14,6 +14,7 @@ use fleetline_types::{NodeId, PartitionId, Term};
 use tokio::sync::watch;
 
 use super::refusals::DeviceRefusal;
+use crate::memory_pool::MemoryPool;
 use crate::settings::HubSettings;
 use crate::stream::{Appended, HubError};
 
@@ -85,6 +86,11 @@ pub trait DeviceHub: Send + Sync + 'static {
     /// clock was corrected, it is right sooner than [`DeviceHub::now_ms`].
     fn credential_time_ms(&self) -> u64 {
         self.now_ms()
+    }
+
+    /// The node's memory pool. All hubs that keep this default share one pool, which has no limits.
+    fn memory_pool(&self) -> MemoryPool {
+        crate::memory_pool::compat::POOL.clone()
     }
 
     /// The audit log.

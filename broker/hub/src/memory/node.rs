@@ -23,6 +23,7 @@ use super::MemoryHub;
 use super::partition::Partition;
 use crate::cluster::{Cluster, RawSetting, ServiceCallHandler, ServiceId, Tier};
 use crate::devices::hub::{DeviceHub, GatewayAnswer, GatewayCall, Leaders, LeaseState, MethodAnswer};
+use crate::memory_pool::MemoryPool;
 use crate::settings::HubSettings;
 use crate::stream::{
     Appended, GroupAssignment, Hub, HubError, Metadata, NodeInfo, PartitionInfo, ReadFrom, ReadReply, Reply,
@@ -41,6 +42,7 @@ pub struct MemoryNode {
     /// The same settings in their parsed form.
     stale_parsed: Mutex<Option<Arc<HubSettings>>>,
     lease: Mutex<LeaseState>,
+    pool: MemoryPool,
     this: Weak<MemoryNode>,
 }
 
@@ -59,6 +61,7 @@ impl MemoryNode {
             stale_settings: Mutex::default(),
             stale_parsed: Mutex::default(),
             lease: Mutex::new(LeaseState::Held),
+            pool: MemoryPool::default(),
             this: this.clone(),
         })
     }
@@ -182,6 +185,10 @@ fn resolve(partition: &Partition, from: ReadFrom) -> Result<Offset, HubError> {
 
 #[async_trait]
 impl Hub for MemoryNode {
+    fn memory_pool(&self) -> MemoryPool {
+        self.pool.clone()
+    }
+
     async fn append(&self, partition: PartitionId, batch: Bytes) -> Result<Appended, HubError> {
         DeviceHub::append(self, partition, batch).await.map(|(appended, _)| appended)
     }
@@ -265,6 +272,10 @@ impl Hub for MemoryNode {
 
 #[async_trait]
 impl DeviceHub for MemoryNode {
+    fn memory_pool(&self) -> MemoryPool {
+        self.pool.clone()
+    }
+
     fn partitions(&self) -> u32 {
         self.hub.count
     }

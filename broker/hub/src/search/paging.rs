@@ -12,11 +12,11 @@ use fleetline_types::PartitionId;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::run::{Run, invalid};
+use super::run::{ANSWER_BYTES, Run, invalid};
 use super::{Position, QueryPage};
 use crate::devices::hub::AskError;
 
-/// A page ends after the row that exceeds this size.
+/// A page ends after the row that exceeds this size. While other queries fill the memory, the size is that of one answer.
 const PAGE_BYTES_MAX: usize = 4 << 20;
 /// How long one page may scan. Clients give up after about a minute.
 const SCAN_TIME_MAX: Duration = Duration::from_secs(30);
@@ -46,12 +46,21 @@ pub(super) async fn of_rows(
     from: &Position,
 ) -> Result<QueryPage, AskError> {
     let allowed = statement.top().map_or(usize::MAX, |top| top.saturating_sub(from.returned as usize));
-    let mut page = Filling { size, wanted: allowed.min(size + 1), rows: Vec::new(), bytes: 0, from };
+    let mut page = Filling {
+        size,
+        wanted: allowed.min(size + 1),
+        rows: Vec::new(),
+        bytes: 0,
+        bytes_max: PAGE_BYTES_MAX,
+        from,
+    };
     let deadline = Instant::now() + SCAN_TIME_MAX;
     let mut partitions = &run.partitions[run.partitions.partition_point(|other| other.0 < from.partition)..];
     let mut waves = WAVES.into_iter();
     while !partitions.is_empty() && !page.is_full() {
-        let width = waves.next().unwrap_or(WAVES[2]).min(partitions.len());
+        let affordable = 1 + run.memory.lock().account().free() / 2 / ANSWER_BYTES;
+        let width = waves.next().unwrap_or(WAVES[2]).min(partitions.len()).min(affordable);
+        page.count_memory(run, width * ANSWER_BYTES);
         let (wave, rest) = partitions.split_at(width);
         partitions = rest;
         let asked = wave.iter().map(|&partition| {
@@ -59,9 +68,12 @@ pub(super) async fn of_rows(
             run.ask(partition, key, page.missing(), false)
         });
         let answers = join_all(asked).await;
+        let wave_bytes: usize =
+            answers.iter().flatten().flat_map(|found| &found.rows).map(|row| row.json.len()).sum();
         for (&partition, found) in wave.iter().zip(answers) {
             let mut found = found?;
             loop {
+                page.count_memory(run, wave_bytes + ANSWER_BYTES);
                 page.extend(partition, found.rows);
                 if page.is_full() {
                     return Ok(page.finish());
@@ -84,6 +96,7 @@ struct Filling<'a> {
     wanted: usize,
     rows: Vec<(PartitionId, FoundRow)>,
     bytes: usize,
+    bytes_max: usize,
     from: &'a Position,
 }
 
@@ -96,12 +109,22 @@ impl Filling<'_> {
         self.missing() == 0
     }
 
+    /// Counts the rows and further answers in the run's reservation, and shortens the page if memory is short.
+    fn count_memory(&mut self, run: &Run<'_>, answer_bytes: usize) {
+        let mut memory = run.memory.lock();
+        // The caller copies the rows into its response.
+        memory.resize(2 * self.bytes + answer_bytes);
+        if !memory.fits() {
+            self.bytes_max = ANSWER_BYTES;
+        }
+    }
+
     fn extend(&mut self, partition: PartitionId, rows: Vec<FoundRow>) {
         for row in rows {
             if self.is_full() {
                 return;
             }
-            if self.bytes >= PAGE_BYTES_MAX {
+            if self.bytes >= self.bytes_max {
                 self.size = self.rows.len();
                 self.wanted = self.size + 1;
             }
@@ -154,7 +177,8 @@ mod tests {
     use super::*;
 
     fn filled(from: &Position, count: u8, row_bytes: usize) -> Filling<'_> {
-        let mut page = Filling { size: 100, wanted: 101, rows: Vec::new(), bytes: 0, from };
+        let mut page =
+            Filling { size: 100, wanted: 101, rows: Vec::new(), bytes: 0, bytes_max: PAGE_BYTES_MAX, from };
         let row = |number| FoundRow { key: vec![number].into(), json: vec![0; row_bytes].into() };
         page.extend(PartitionId(2), (0..count).map(row).collect());
         page

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_devices::search::{Found, Output, Search};
@@ -15,10 +16,17 @@ use parking_lot::Mutex;
 
 use super::{PageOptions, QueryPage, jobs};
 use crate::devices::hub::{AskError, DeviceHub, answered};
+use crate::memory_pool::{Purpose, Reservation};
 use crate::stream::HubError;
 
 /// The partitions that an aggregate reads at the same time.
 const PARALLEL_SCANS: usize = 4;
+/// A partition ends its answer at about this size.
+pub(super) const ANSWER_BYTES: usize = 512 << 10;
+/// Merged groups take at most about this much.
+const GROUPS_BYTES_MAX: usize = 4 << 20;
+/// How long a query waits for memory.
+const MEMORY_WAIT: Duration = Duration::from_secs(20);
 
 pub(super) struct Run<'a> {
     hub: &'a dyn DeviceHub,
@@ -28,6 +36,7 @@ pub(super) struct Run<'a> {
     pub(super) partitions: Vec<PartitionId>,
     /// The plans that partitions have used, and the rows that they have examined.
     statistics: Mutex<(BTreeSet<String>, u64)>,
+    pub(super) memory: Mutex<Reservation>,
 }
 
 impl<'a> Run<'a> {
@@ -52,13 +61,30 @@ impl<'a> Run<'a> {
             Some(ids) => ids.iter().map(|id| partition_of_key(id.as_bytes(), count)).collect(),
             None => (0..count).map(PartitionId).collect(),
         };
-        Ok(Run { hub, request, partitions: Vec::from_iter(partitions), statistics: Mutex::default() })
+        Ok(Run::with(hub, request, Vec::from_iter(partitions)))
+    }
+
+    fn with(hub: &'a dyn DeviceHub, request: Search, partitions: Vec<PartitionId>) -> Run<'a> {
+        let memory = Mutex::new(hub.memory_pool().account(Purpose::Queries).charge(0));
+        Run { hub, request, partitions, statistics: Mutex::default(), memory }
+    }
+
+    /// Waits for the memory of one answer. The run never waits for more.
+    pub(super) async fn reserve_memory(&self) -> Result<(), AskError> {
+        let account = self.hub.memory_pool().account(Purpose::Queries);
+        let reserved =
+            account.reserve_within(ANSWER_BYTES, MEMORY_WAIT, "a query was told to try again").await;
+        *self.memory.lock() = reserved.ok_or_else(|| {
+            let text = "other queries use all memory for queries: try again later".to_owned();
+            AskError::Refused(ErrorReply { code: ErrorCode::ThrottlingException.number(), text })
+        })?;
+        Ok(())
     }
 
     /// A run that asks single partitions for whole identities.
     pub(super) fn of_views(hub: &'a dyn DeviceHub, query: &str) -> Run<'a> {
         let request = Search { text: query.to_owned(), output: Output::Views as i32, ..Search::default() };
-        Run { hub, request, partitions: Vec::new(), statistics: Mutex::default() }
+        Run::with(hub, request, Vec::new())
     }
 
     /// Sends one request to a partition's leader.
@@ -87,6 +113,7 @@ impl<'a> Run<'a> {
         let mut running = FuturesUnordered::new();
         let mut groups = Groups::new(statement);
         let mut matched = 0;
+        let mut groups_bytes = 0;
         loop {
             while running.len() < PARALLEL_SCANS
                 && let Some(partition) = waiting.next()
@@ -96,6 +123,8 @@ impl<'a> Run<'a> {
             let Some((partition, found)) = running.next().await else { return Ok((groups, matched)) };
             let found = found?;
             matched += found.matched;
+            groups_bytes = GROUPS_BYTES_MAX.min(groups_bytes + found.groups.len());
+            self.memory.lock().resize(ANSWER_BYTES + groups_bytes);
             groups.merge(&found.groups).map_err(|error| match error {
                 GroupError::TooMany => invalid(error),
                 GroupError::Malformed => HubError::Internal(error.to_string()).into(),

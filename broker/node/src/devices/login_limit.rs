@@ -5,11 +5,12 @@
 
 use std::time::Duration;
 
+use fleetline_hub::memory_pool::Pace;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::health::{Outages, logins_deferred};
 use fleetline_types::PartitionId;
-use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout_at};
 
 /// The logins in progress for each partition.
 const RUNNING_MAX: usize = 128;
@@ -17,13 +18,11 @@ const RUNNING_MAX: usize = 128;
 const WAITING_MAX: usize = 32_768;
 /// How long a login may wait.
 const WAIT_MAX: Duration = Duration::from_secs(20);
-/// The same under memory pressure, or when clients give up. If the node waited longer than its clients, each turn would go
+/// The same when clients give up. If the node waited longer than its clients, each turn would go
 /// to a client that is about to disconnect, and no login would finish.
 const SHORT_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long the short wait applies after a client has given up.
 const SHORT_WAIT_PERIOD: Duration = Duration::from_secs(60);
-/// The time between logins under memory pressure. They don't stop, because the allocator may keep freed memory for long.
-const INTERVAL_UNDER_PRESSURE: Duration = Duration::from_millis(10);
 /// The time between two pages of background scans: normally, and during a burst of logins.
 const SCAN_INTERVALS: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(500));
 /// When a refused device should try again.
@@ -37,22 +36,6 @@ pub(super) struct LoginLimit {
     partitions: Vec<Permits>,
     under_pressure: Pace,
     scans: Pace,
-}
-
-/// Lets callers pass one by one, in the order of their arrival. It holds the time at which the next caller may pass.
-struct Pace(Mutex<Instant>);
-
-impl Pace {
-    fn new() -> Pace {
-        Pace(Mutex::new(Instant::now()))
-    }
-
-    /// Waits for a turn, and delays the next caller by `interval`. A caller that leaves delays nobody.
-    async fn pass(&self, interval: Duration) {
-        let mut next = self.0.lock().await;
-        sleep_until(*next).await;
-        *next = Instant::now() + interval;
-    }
 }
 
 struct Permits {
@@ -94,8 +77,8 @@ impl LoginLimit {
         };
         LoginLimit {
             partitions: (0..partitions).map(permits).collect(),
-            under_pressure: Pace::new(),
-            scans: Pace::new(),
+            under_pressure: Pace::default(),
+            scans: Pace::default(),
         }
     }
 
@@ -111,10 +94,8 @@ impl LoginLimit {
         let now = Instant::now();
         let is_short = now < *permits.short_wait_until.lock();
         let deadline = now + if is_short { SHORT_WAIT_MAX } else { WAIT_MAX };
-        if is_under_pressure {
-            timeout_at(now + SHORT_WAIT_MAX, self.under_pressure.pass(INTERVAL_UNDER_PRESSURE))
-                .await
-                .map_err(|_| refuse(partition, "memory"))?;
+        if is_under_pressure && !self.under_pressure.admit_login().await {
+            return Err(refuse(partition, "memory"));
         }
         let waiting = Waiting { permits, since: Some(now) };
         let turn = timeout_at(deadline, permits.running.acquire()).await;

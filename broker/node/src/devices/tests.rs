@@ -28,6 +28,7 @@ async fn devices_on(hosting: &Arc<LocalReplicas>) -> Arc<NodeDevices> {
         partitions: 2,
         config: NodeConfig::default(),
         host_names: Vec::new(),
+        pool: MemoryPool::default(),
         audit: Audit::off(),
         address_rule: Arc::default(),
     })

@@ -25,7 +25,7 @@ impl Health {
         }
         self.record_cluster();
         crate::storage::file_descriptors::record();
-        crate::memory::pressure::record();
+        crate::memory::pressure::record(&self.pool);
         last_backup::record_metrics(&self.control, self.clock.as_ref());
         self.certificates.record_expiries();
         crate::health::quorum::record(&self.driver);

@@ -11,8 +11,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use fleetline_health::{Bound, Cluster, Finding, Node, Watch};
-use fleetline_hub::budgets;
 use fleetline_hub::devices::connections::Connections;
+use fleetline_hub::memory_pool::MemoryPool;
 use fleetline_hub::stream::{Hub, Metadata};
 use fleetline_partition::HubTime;
 use fleetline_raft_driver::Driver;
@@ -64,6 +64,7 @@ pub(crate) struct Health {
     /// Set when the services have been constructed.
     pub(crate) services: OnceLock<ServiceIssues>,
     pub(crate) sizes: Sizes,
+    pub(crate) pool: MemoryPool,
     pub(crate) reserve_bytes: u64,
     /// The remedy for a group that has lost writes and has no other replica.
     pub(crate) recovery_advice: String,
@@ -222,7 +223,7 @@ impl Health {
         found.extend(crate::health::quorum::finding(&self.driver));
         found.extend(crate::health::snapshot_space::finding(&self.driver));
         found.extend(crate::memory::health_issue(self.sizes, this, partitions.len()));
-        found.extend(budgets::is_under_pressure().then(|| fleetline_health::memory_pressure(this)));
+        found.extend(self.pool.is_under_pressure().then(|| fleetline_health::memory_pressure(this)));
         found.extend(DEFERRED_LOGINS.issues_of_node(this));
         found.extend(retained_messages::findings(&self.hosting, this));
         found.extend(crate::health::consumer_groups::findings(&self.hosting, &self.control.streams(), this));

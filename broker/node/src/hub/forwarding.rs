@@ -18,6 +18,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_hub::cluster::{Cluster, RawSetting, ServiceCallHandler, ServiceId, Tier};
 use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::memory_pool::MemoryPool;
 use fleetline_hub::stream::{
     Appended, Hub, HubError, Metadata, ReadReply, Reply, Request, StoredBatch, leading,
 };
@@ -296,6 +297,10 @@ fn stored_batch(row: BatchRow) -> StoredBatch {
 
 #[async_trait]
 impl Hub for ForwardingHub {
+    fn memory_pool(&self) -> MemoryPool {
+        self.hub.memory_pool()
+    }
+
     async fn append(&self, partition: PartitionId, batch: Bytes) -> Result<Appended, HubError> {
         self.devices.append(partition, batch).await.map(|(appended, _)| appended)
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_access::audit::Audit;
+use fleetline_hub::memory_pool::MemoryPool;
 use fleetline_hub::stream::{Appended, Hub, HubError, Metadata, ReadReply, Reply, Request};
 use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{Offset, PartitionId};
@@ -43,6 +44,10 @@ pub(crate) struct CountingHub {
 
 #[async_trait]
 impl Hub for CountingHub {
+    fn memory_pool(&self) -> MemoryPool {
+        self.hub.memory_pool()
+    }
+
     async fn append(&self, partition: PartitionId, batch: Bytes) -> Result<Appended, HubError> {
         self.hub.append(partition, batch).await
     }

@@ -1,30 +1,31 @@
 //! Measures the memory of the process, and signals when it is close to the limit.
 //!
-//! `throttle` and the front ends react to that signal (`fleetline_hub::budgets`).
+//! `throttle` and the users of the memory pool react to that signal.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use fleetline_hub::budgets;
+use fleetline_hub::memory_pool::{MemoryPool, Purpose};
 
 use super::sizes::Sizes;
 
 /// Measures until the future is dropped. It uses a thread, because tasks are late exactly when a burst arrives.
-pub(crate) async fn watch(sizes: Sizes) {
+pub(crate) async fn watch(sizes: Sizes, pool: MemoryPool) {
     let Some(limit) = sizes.limit() else { return };
     metrics::gauge!("fleetline_memory_bytes_max").set(limit as f64);
+    metrics::gauge!("fleetline_memory_pool_capacity_bytes").set(pool.capacity() as f64);
     let (_running, stopped) = mpsc::channel::<()>();
     let measure = move || {
         loop {
             let headroom = sizes.pressure().saturating_sub(used_bytes().unwrap_or(0));
-            budgets::set_pressure(headroom == 0);
+            pool.set_pressure(headroom == 0);
             // A burst allocates less than a MiB per millisecond.
             let pause = Duration::from_millis((headroom >> 20).clamp(10, 1000));
             if stopped.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
                 break;
             }
         }
-        budgets::set_pressure(false);
+        pool.set_pressure(false);
     };
     match std::thread::Builder::new().name("memory".to_owned()).spawn(measure) {
         Ok(_) => std::future::pending().await,
@@ -33,11 +34,14 @@ pub(crate) async fn watch(sizes: Sizes) {
 }
 
 /// Sets the gauges; called before metrics are rendered.
-pub(crate) fn record() {
+pub(crate) fn record(pool: &MemoryPool) {
     metrics::gauge!("fleetline_memory_bytes").set(used_bytes().unwrap_or(0) as f64);
-    metrics::gauge!("fleetline_memory_input_bytes").set(budgets::INPUT.used() as f64);
-    metrics::gauge!("fleetline_memory_output_bytes").set(budgets::OUTPUT.used() as f64);
-    metrics::gauge!("fleetline_memory_pressure").set(f64::from(u8::from(budgets::is_under_pressure())));
+    metrics::gauge!("fleetline_memory_input_bytes").set(pool.account(Purpose::Input).used() as f64);
+    metrics::gauge!("fleetline_memory_output_bytes").set(pool.account(Purpose::Output).used() as f64);
+    metrics::gauge!("fleetline_memory_pressure").set(f64::from(u8::from(pool.is_under_pressure())));
+    for (service, bytes) in pool.used_by_service() {
+        metrics::gauge!("fleetline_memory_pool_bytes", "service" => service).set(bytes as f64);
+    }
 }
 
 /// The resident memory without mapped files, which the kernel can reclaim.

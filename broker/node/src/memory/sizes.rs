@@ -9,12 +9,10 @@
 
 use fleetline_amqp_frontend::AmqpLimits;
 use fleetline_config::{Given, NodeConfig};
-use fleetline_functions::FunctionsOptions;
-use fleetline_hub::budgets;
+use fleetline_hub::memory_pool::MemoryPool;
 use fleetline_mqtt_frontend::MqttLimits;
 use fleetline_native_frontend::limits::QuicLimits;
 use fleetline_raft_group::GroupConfig;
-use fleetline_realtime::RealtimeOptions;
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
@@ -42,7 +40,6 @@ pub(super) fn threads(limit: u64) -> usize {
 pub(crate) struct Sizes {
     /// `u64::MAX` if there is none.
     limit: u64,
-    partitions: u64,
     /// The sum of the options for caches and queues.
     option_bytes: u64,
     connections_max: u32,
@@ -53,7 +50,6 @@ impl Sizes {
         let options = [config.log_cache, config.log_queue, config.state_cache, config.state_memtable];
         Sizes {
             limit: if config.memory_limit.0 == 0 { u64::MAX } else { config.memory_limit.0 },
-            partitions: config.partitions.max(32).into(),
             option_bytes: options.iter().fold(0, |sum, size| sum.saturating_add(size.0)),
             connections_max: config.connections_max,
         }
@@ -100,18 +96,9 @@ impl Sizes {
         }
     }
 
-    pub(super) fn set_budgets(self) {
-        for (budget, at_minimum) in [
-            (&budgets::INPUT, 4 * MIB),
-            (&budgets::OUTPUT, 4 * MIB),
-            (&budgets::INGEST, 6 * MIB / self.partitions),
-            (&budgets::APPENDS, 2 * MIB),
-            (&budgets::KAFKA, 4 * MIB),
-            (&budgets::SERVICE, 8 * MIB),
-            (&budgets::PARTITION_CACHE, 256 * KIB),
-        ] {
-            budget.set(self.fitted(usize::MAX, at_minimum));
-        }
+    /// A new pool for the node's front ends and services.
+    pub(crate) fn pool(self) -> MemoryPool {
+        MemoryPool::new(|at_minimum| self.fitted(usize::MAX, at_minimum))
     }
 
     /// The most connections of devices and services.
@@ -187,16 +174,6 @@ impl Sizes {
         limits
     }
 
-    pub(crate) fn realtime(self, mut options: RealtimeOptions) -> RealtimeOptions {
-        self.fit(&mut options.limits.publish_bytes_max, 8 * MIB);
-        options
-    }
-
-    pub(crate) fn functions(self, mut options: FunctionsOptions) -> FunctionsOptions {
-        self.fit(&mut options.http_bodies_max, 16 * MIB);
-        options
-    }
-
     /// The memory of one function worker. If all workers together exceed the limit, the kernel kills a worker.
     pub(crate) fn worker(self, default: u64) -> u64 {
         default.min(self.limit - WORKER_LEAVES_BYTES.min(self.limit / 2))
@@ -223,6 +200,11 @@ mod tests {
             assert_eq!(sizes.group(GroupConfig::default()), GroupConfig::default());
             assert_eq!(sizes.socket_buffer(), None);
         }
+    }
+
+    #[test]
+    fn the_pool_is_a_quarter_of_the_limit() {
+        assert_eq!([0, 256].map(|mib| sizes(mib).pool().capacity()), [usize::MAX, 64 << 20]);
     }
 
     #[test]

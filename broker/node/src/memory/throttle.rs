@@ -3,12 +3,10 @@
 //! Invariant: every kind of request still makes progress under pressure, because the allocator may keep freed memory for long.
 
 use std::pin::Pin;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use fleetline_batch::BatchHeader;
-use fleetline_hub::budgets;
+use fleetline_hub::memory_pool::{MemoryPool, Purpose, Reservation, report_shed};
 use fleetline_hub::stream::{HubError, ReadReply};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -25,38 +23,20 @@ const READ_TURN: Duration = Duration::from_millis(20);
 /// When a refused producer should try again.
 const RETRY_AFTER_MS: u64 = 200;
 
-/// Limits the bytes in flight of the appends that began under pressure.
-#[derive(Default)]
-pub(crate) struct AppendWindow(AtomicUsize);
-
-/// Counts an append until it is dropped.
-pub(crate) struct Appending<'a> {
-    window: &'a AppendWindow,
-    bytes: usize,
-}
-
-impl Drop for Appending<'_> {
-    fn drop(&mut self) {
-        self.window.0.fetch_sub(self.bytes, Relaxed);
+/// Admits a batch, or answers `Busy`. Only the appends that begin under pressure are counted.
+pub(crate) fn admit_append(
+    pool: &MemoryPool,
+    purpose: Purpose,
+    batch: &[u8],
+) -> Result<Option<Reservation>, HubError> {
+    // Only the ingest sets a fence. It has its own budget, and would keep a refused batch in memory.
+    if !pool.is_under_pressure() || BatchHeader::parse(batch).is_ok_and(|header| header.fence != 0) {
+        return Ok(None);
     }
-}
-
-impl AppendWindow {
-    /// Admits a batch, or answers `Busy`.
-    pub(crate) fn admit(&self, batch: &[u8]) -> Result<Option<Appending<'_>>, HubError> {
-        // Only the ingest sets a fence. It has its own budget, and would keep a refused batch in memory.
-        if !budgets::is_under_pressure() || BatchHeader::parse(batch).is_ok_and(|header| header.fence != 0) {
-            return Ok(None);
-        }
-        let before = self.0.fetch_add(batch.len(), Relaxed);
-        let appending = Appending { window: self, bytes: batch.len() };
-        if before >= budgets::APPENDS.cap(usize::MAX) {
-            budgets::report_shed("a producer was told to try again");
-            let reason = "the node is short of memory".to_owned();
-            return Err(HubError::Busy { reason, retry_after_ms: RETRY_AFTER_MS });
-        }
-        Ok(Some(appending))
-    }
+    pool.account(purpose).try_reserve(batch.len()).map(Some).ok_or_else(|| {
+        report_shed("a producer was told to try again");
+        HubError::Busy { reason: "the node is short of memory".to_owned(), retry_after_ms: RETRY_AFTER_MS }
+    })
 }
 
 /// Limits the bytes per second that are read from this node's partitions.

@@ -21,7 +21,7 @@ use crate::membership::decommission::Decommissioner;
 use crate::membership::join_tokens::JoinTokens;
 use crate::membership::membership_check::MembershipCheck;
 use crate::memory::sizes::Sizes;
-use crate::memory::throttle::{AppendWindow, ReadThrottle};
+use crate::memory::throttle::ReadThrottle;
 use crate::placement::conditions::NodeConditions;
 use crate::placement::moves::Moves;
 use crate::repair::replica_comparison::ReplicaComparison;
@@ -46,6 +46,7 @@ impl Replication {
             partitions: self.identity.partitions,
             config: config.clone(),
             host_names: certificate_hosts(config),
+            pool: self.pool.clone(),
             audit,
             address_rule: Arc::new(address_rule),
         })
@@ -85,7 +86,7 @@ impl Replication {
             moves: Moves { driver: driver.clone(), hosting: hosting.clone(), newcomers: Arc::default() },
         };
         Ok(Arc::new(NodeHub {
-            appends: AppendWindow::default(),
+            pool: self.pool.clone(),
             reads: ReadThrottle::new(Sizes::of(&self.config)),
             driver: driver.clone(),
             control: control.clone(),
@@ -124,6 +125,7 @@ impl Replication {
             gauges: Arc::new(move || metrics.gauges()),
             services: Default::default(),
             sizes: Sizes::of(&self.config),
+            pool: self.pool.clone(),
             reserve_bytes: self.config.disk_reserve.0,
             recovery_advice: crate::health::lost_data::recovery_advice(&self.config),
             short_keys: Arc::default(),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use fleetline_config::NodeConfig;
 use fleetline_env::Clock;
 use fleetline_env::real::{RealClock, RealEntropy};
+use fleetline_hub::memory_pool::MemoryPool;
 use fleetline_log::SegLog;
 use fleetline_partition::HubTime;
 use fleetline_pki::Authority;
@@ -46,6 +47,7 @@ pub(super) struct Replication {
     pub(super) data: DataDir,
     pub(super) identity: Identity,
     pub(super) memory: Arc<HistoryFiles>,
+    pub(super) pool: MemoryPool,
     pub(super) objects: uploads::Objects,
     pub(super) certs: Arc<Certificates>,
     pub(super) rights: Arc<Authenticator>,
@@ -127,6 +129,7 @@ impl Replication {
         }
         let spare_keeper = SpareKeeper::new(storage.tables, &data, &identity);
         Ok(Replication {
+            pool: Sizes::of(&config).pool(),
             config,
             data,
             identity,

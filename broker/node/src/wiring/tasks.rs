@@ -43,7 +43,7 @@ pub(super) fn start(
         failed: node.failed.clone(),
     };
     let sizes = Sizes::of(config);
-    tasks.spawn(crate::memory::pressure::watch(sizes));
+    tasks.spawn(crate::memory::pressure::watch(sizes, node.pool.clone()));
     supervisor.start(config.flush_every.duration(), sizes.unflushed_log(), &mut tasks);
     let reserve = config.disk_reserve.0;
     tasks.spawn(retention::run(

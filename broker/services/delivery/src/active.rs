@@ -6,13 +6,14 @@
 use std::sync::Arc;
 
 use fleetline_hub::cluster::Cluster;
+use fleetline_hub::memory_pool::Account;
 use fleetline_routes::setting::{BUILT_IN, Endpoint, EndpointKind, ROUTING, Routing};
 use fleetline_routes::{FALLBACK_ROUTE, Origin, Rules};
 use fleetline_runtime::cursor::Start;
 use fleetline_runtime::leader::wait_for;
 use fleetline_types::TimestampMs;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::destination::{Context, OwnFollower, Sink};
@@ -152,7 +153,7 @@ impl ActiveEndpoint {
         definition: &Endpoint,
         opener: Opener,
         progress: Arc<Progress>,
-        node_memory: Arc<Semaphore>,
+        node_memory: Account,
     ) -> Arc<ActiveEndpoint> {
         let planner = Planner { context: context.clone(), opener, progress: progress.clone() };
         Arc::new(ActiveEndpoint {
@@ -161,7 +162,7 @@ impl ActiveEndpoint {
             generation: context.generation,
             start: Start::At(TimestampMs(definition.start_ms)),
             progress,
-            gate: Gate::new(node_memory),
+            gate: Gate::new(&node_memory),
             wakeups: watch::Sender::new(()),
             plan: Mutex::new((planner.plan(routing, definition, None), 0)),
             planner,

@@ -9,8 +9,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_hub::budgets;
 use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::memory_pool::Purpose;
 use fleetline_hub::stream::{Hub, HubError};
 use fleetline_routes::{Origin, Output, Position};
 use fleetline_runtime::cursor::{Checkpoint, Cursor, Start};
@@ -364,11 +364,10 @@ impl Follower {
 
     /// With a route that rarely matches, the page of a failing message has no later message that could be tried.
     async fn look_ahead(&mut self, pipeline: &Pipeline, work: &mut Work) -> Result<(), HubError> {
+        let bytes_max =
+            LOOK_AHEAD_BYTES.min(self.devices.memory_pool().account(Purpose::PartitionCache).limit());
         for _ in 0..LOOK_AHEAD_PAGES {
-            if work.outputs.len() > self.streak.tried + 2
-                || work.lag == 0
-                || work.memory >= budgets::PARTITION_CACHE.cap(LOOK_AHEAD_BYTES)
-            {
+            if work.outputs.len() > self.streak.tried + 2 || work.lag == 0 || work.memory >= bytes_max {
                 break;
             }
             let page = Page::read(&*self.hub, self.partition, work.next, READ_BYTES, Duration::ZERO).await?;

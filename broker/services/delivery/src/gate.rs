@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_hub::budgets;
+use fleetline_hub::memory_pool::{Account, Reservation};
 use fleetline_types::Backoff;
-use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep_until};
 
 /// The pauses between attempts at a failing endpoint.
@@ -18,7 +18,7 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(60 * 60);
 /// The memory for the deliveries of all endpoints on one node.
 pub(crate) const NODE_BYTES_MAX: usize = 64 << 20;
 /// The share of that memory that one endpoint can take.
-const ENDPOINT_BYTES_MAX: u32 = 16 << 20;
+const ENDPOINT_BYTES_MAX: usize = 16 << 20;
 
 /// The pause before the next attempt.
 pub(crate) fn pause(backoff: &mut Backoff, retry_after: Option<Duration>) -> Duration {
@@ -36,16 +36,14 @@ pub(crate) struct Gate {
     closed: watch::Sender<Option<Closed>>,
     /// The follower that probes holds this. The mutex is fair, so one partition's bad message can't keep the gate closed.
     turn: Arc<Mutex<()>>,
-    endpoint_memory: Arc<Semaphore>,
-    node_memory: Arc<Semaphore>,
     /// Admits one attempt while other endpoints hold the node's memory, so that slow endpoints can't hold up this endpoint.
-    reserve: Arc<Semaphore>,
+    memory: Account,
 }
 
 /// The permission for one attempt.
 pub(crate) struct Pass {
     turn: Option<OwnedMutexGuard<()>>,
-    _memory: [Option<OwnedSemaphorePermit>; 2],
+    _memory: Reservation,
 }
 
 impl Pass {
@@ -55,19 +53,13 @@ impl Pass {
     }
 }
 
-fn permits(bytes: usize) -> u32 {
-    u32::try_from(budgets::SERVICE.cap(bytes)).unwrap_or(u32::MAX).min(ENDPOINT_BYTES_MAX)
-}
-
 impl Gate {
-    /// An open gate. `node_memory` has a permit for each byte.
-    pub(crate) fn new(node_memory: Arc<Semaphore>) -> Gate {
+    /// An open gate.
+    pub(crate) fn new(node_memory: &Account) -> Gate {
         Gate {
             closed: watch::Sender::new(None),
             turn: Arc::default(),
-            endpoint_memory: Arc::new(Semaphore::new(ENDPOINT_BYTES_MAX as usize)),
-            node_memory,
-            reserve: Arc::new(Semaphore::new(1)),
+            memory: node_memory.guaranteed_share(ENDPOINT_BYTES_MAX),
         }
     }
 
@@ -76,25 +68,16 @@ impl Gate {
         if self.is_closed() {
             return None;
         }
-        let endpoint = self.endpoint_memory.clone().try_acquire_many_owned(permits(bytes)).ok()?;
-        let node = self.node_memory.clone().try_acquire_many_owned(permits(bytes));
-        let node = node.or_else(|_| self.reserve.clone().try_acquire_owned()).ok()?;
-        Some(Pass { turn: None, _memory: [Some(endpoint), Some(node)] })
+        Some(Pass { turn: None, _memory: self.memory.try_reserve(bytes)? })
     }
 
     /// Waits until the gate is open or it is the caller's turn to probe, and until the memory is free.
     pub(crate) async fn pass(&self, bytes: usize) -> Pass {
         loop {
             let turn = self.turn().await;
-            // The semaphores are never closed.
-            let endpoint = self.endpoint_memory.clone().acquire_many_owned(permits(bytes)).await.ok();
-            let node = tokio::select! {
-                biased;
-                shared = self.node_memory.clone().acquire_many_owned(permits(bytes)) => shared.ok(),
-                reserved = self.reserve.clone().acquire_owned() => reserved.ok(),
-            };
+            let memory = self.memory.reserve(bytes).await;
             if turn.is_some() || !self.is_closed() {
-                return Pass { turn, _memory: [endpoint, node] };
+                return Pass { turn, _memory: memory };
             }
         }
     }
@@ -147,27 +130,32 @@ impl Gate {
 
 #[cfg(test)]
 mod tests {
+    use fleetline_hub::memory_pool::{MemoryPool, Purpose};
     use futures::FutureExt;
 
     use super::*;
 
+    fn node_memory() -> Account {
+        MemoryPool::default().account(Purpose::Deliveries).share(NODE_BYTES_MAX)
+    }
+
     #[tokio::test]
     async fn one_endpoint_cannot_take_all_memory() {
-        let memory = Arc::new(Semaphore::new(NODE_BYTES_MAX));
-        let [greedy, other] = [(); 2].map(|()| Gate::new(memory.clone()));
-        let held = greedy.try_pass(usize::MAX).unwrap();
+        let memory = node_memory();
+        let [greedy, other] = [(); 2].map(|()| Gate::new(&memory));
+        let held = greedy.try_pass(ENDPOINT_BYTES_MAX).unwrap();
         assert!(greedy.try_pass(1).is_none() && greedy.pass(1).now_or_never().is_none());
         assert!(other.try_pass(1 << 20).is_some());
         drop(held);
-        assert_eq!(memory.available_permits(), NODE_BYTES_MAX);
+        assert_eq!(memory.used(), 0);
     }
 
     #[tokio::test]
     async fn an_endpoint_gets_one_pass_while_other_endpoints_hold_all_memory() {
-        let memory = Arc::new(Semaphore::new(NODE_BYTES_MAX));
-        let _held = [(); 4].map(|()| Gate::new(memory.clone()).try_pass(usize::MAX).unwrap());
-        assert_eq!(memory.available_permits(), 0);
-        let gate = Gate::new(memory);
+        let memory = node_memory();
+        let _held = [(); 4].map(|()| Gate::new(&memory).try_pass(ENDPOINT_BYTES_MAX).unwrap());
+        assert_eq!(memory.used(), NODE_BYTES_MAX);
+        let gate = Gate::new(&memory);
         let only = gate.try_pass(1 << 20).unwrap();
         assert!(gate.try_pass(1).is_none() && gate.pass(1).now_or_never().is_none());
         drop(only);
@@ -176,7 +164,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_closed_gate_admits_one_probe_at_a_time() {
-        let gate = Gate::new(Arc::new(Semaphore::new(NODE_BYTES_MAX)));
+        let gate = Gate::new(&node_memory());
         let closed_at = Instant::now();
         assert!(gate.close(Some(Duration::from_secs(90))) && !gate.close(None));
         assert!(gate.try_pass(1).is_none());

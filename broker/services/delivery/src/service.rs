@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fleetline_hub::budgets;
 use fleetline_hub::cluster::{Cluster, ServiceId};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::HttpMount;
+use fleetline_hub::memory_pool::{Account, Purpose};
 use fleetline_routes::Origin;
 use fleetline_routes::setting::ROUTING;
 use fleetline_runtime::health::Finding;
@@ -71,7 +71,7 @@ pub struct Delivery {
     pub(crate) tests: Semaphore,
     options: Arc<DeliveryOptions>,
     opener: Opener,
-    memory: Arc<Semaphore>,
+    memory: Account,
     endpoints: Mutex<BTreeMap<String, Arc<ActiveEndpoint>>>,
     full_streams: Mutex<Vec<String>>,
 }
@@ -89,11 +89,11 @@ impl Delivery {
     ) -> Arc<Delivery> {
         let delivery = Arc::new(Delivery {
             devices: cluster.devices(),
+            memory: cluster.devices().memory_pool().account(Purpose::Deliveries).share(NODE_BYTES_MAX),
             cluster,
             tests: Semaphore::new(CONCURRENT_TESTS),
             options: Arc::new(options),
             opener,
-            memory: Arc::new(Semaphore::new(budgets::SERVICE.cap(NODE_BYTES_MAX))),
             endpoints: Mutex::default(),
             full_streams: Mutex::default(),
         });
@@ -213,9 +213,8 @@ impl Delivery {
             }
             gauge!("fleetline_routing_parked_messages").set(most_parked as f64);
             gauge!("fleetline_routing_parked_messages_max").set(PARKED_MAX as f64);
-            gauge!("fleetline_routing_memory_bytes")
-                .set((budgets::SERVICE.cap(NODE_BYTES_MAX) - self.memory.available_permits()) as f64);
-            gauge!("fleetline_routing_memory_bytes_max").set(budgets::SERVICE.cap(NODE_BYTES_MAX) as f64);
+            gauge!("fleetline_routing_memory_bytes").set(self.memory.used() as f64);
+            gauge!("fleetline_routing_memory_bytes_max").set(self.memory.limit() as f64);
             let full_streams = issues::full_streams(&*self.cluster).await;
             *self.full_streams.lock() = full_streams;
             tokio::time::sleep(MONITOR_INTERVAL).await;

@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 
 use fleetline_bindings::blob_store::BlobRef;
 use fleetline_bindings::delivery::Appender;
+use fleetline_hub::memory_pool::{Account, Purpose, Reservation};
 use fleetline_hub::named_streams::NamedStream;
 use fleetline_hub::traces;
 use fleetline_worker::{Events, Invocation, InvocationResult, LogLine};
@@ -105,22 +106,20 @@ pub(crate) enum InvokeError {
 /// An HTTP request of an app that is running or queued.
 pub(crate) struct Outstanding {
     app: Arc<App>,
-    /// Bytes of its body.
-    bytes: AtomicUsize,
+    body: Mutex<Reservation>,
 }
 
 impl Outstanding {
     /// Reserves more bytes of the app's budget for request bodies. Returns `false` if the budget is exhausted.
     pub(crate) fn take_room(&self, bytes: usize) -> bool {
-        self.bytes.fetch_add(bytes, Ordering::AcqRel);
-        let before = self.app.body_bytes.fetch_add(bytes, Ordering::AcqRel);
-        before.saturating_add(bytes) <= self.app.core.options.http_bodies_max
+        let mut body = self.body.lock();
+        body.grow(bytes);
+        body.account().used() <= self.app.core.options.http_bodies_max && body.fits()
     }
 }
 
 impl Drop for Outstanding {
     fn drop(&mut self) {
-        self.app.body_bytes.fetch_sub(self.bytes.load(Ordering::Acquire), Ordering::AcqRel);
         self.app.outstanding.fetch_sub(1, Ordering::AcqRel);
     }
 }
@@ -158,9 +157,10 @@ pub(crate) struct App {
     pub(crate) activities: Semaphore,
     /// Idle appenders for invocations that don't come from the stream. The pool grows to the peak concurrency.
     pub(crate) appenders: Mutex<Vec<Appender>>,
-    /// The HTTP requests that are running or queued, and the bytes of their bodies.
+    /// The HTTP requests that are running or queued.
     outstanding: AtomicUsize,
-    body_bytes: AtomicUsize,
+    /// The memory for the bodies of HTTP requests.
+    bodies: Account,
     /// The node that last ran an HTTP function on behalf of this node.
     pub(crate) helper: AtomicU64,
     /// The invocations in progress, with their function names.
@@ -250,7 +250,11 @@ impl App {
             apart: WorkerSlot::new(&core, 1),
             appenders: Mutex::default(),
             outstanding: AtomicUsize::new(0),
-            body_bytes: AtomicUsize::new(0),
+            bodies: core
+                .devices
+                .memory_pool()
+                .account(Purpose::FunctionRequests)
+                .guaranteed_share(usize::MAX),
             helper: AtomicU64::new(0),
             running: Arc::default(),
             cold_starts: AtomicU64::new(0),
@@ -323,7 +327,7 @@ impl App {
     pub(crate) fn count_request(self: &Arc<Self>) -> (usize, Outstanding) {
         (
             self.outstanding.fetch_add(1, Ordering::AcqRel),
-            Outstanding { app: self.clone(), bytes: AtomicUsize::new(0) },
+            Outstanding { app: self.clone(), body: Mutex::new(self.bodies.charge(0)) },
         )
     }
 

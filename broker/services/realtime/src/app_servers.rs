@@ -19,6 +19,7 @@
 
 use std::sync::Arc;
 
+use fleetline_hub::memory_pool::MemoryPool;
 use fleetline_runtime::health::{Finding, Outages};
 use fleetline_types::NodeId;
 use futures::future::{Either, Ready, ready};
@@ -87,13 +88,13 @@ pub(crate) struct AppServers {
 }
 
 impl AppServers {
-    pub(crate) fn new(parts: Parts, queue_bytes_max: usize) -> AppServers {
+    pub(crate) fn new(parts: Parts, queue_bytes_max: usize, memory: &MemoryPool) -> AppServers {
         AppServers {
             links: Links::new(parts.peers.clone()),
             parts,
             pool: Pool::default(),
             results: Results::default(),
-            budget: QueueBudget::new(queue_bytes_max),
+            budget: QueueBudget::new(memory, queue_bytes_max),
             refusals: health::refusals(),
             storing_mode: tokio::sync::Mutex::default(),
         }
@@ -157,6 +158,7 @@ impl AppServers {
 
     /// Checks the links, and ends whatever depends on a failed link. Call it every second.
     pub(crate) fn maintain(&self) {
+        self.budget.refresh(&self.parts.registry, &self.parts.stats);
         if self.links.check() {
             for (connection, route) in self.pool.clients(|client| !self.links.is_current(client.route)) {
                 self.pool.close(route.node, &connection, CLIENT_LOST);

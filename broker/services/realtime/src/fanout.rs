@@ -4,13 +4,14 @@
 //! publisher never iterates over members, and the commands of a hub stay in order. Consecutive commands for the same
 //! key are handed to each member together, so that the member wakes once. A lane's task ends when the lane is empty.
 //!
-//! A lane has a byte limit. A full lane returns the command ([`Fanout::offer`]), and a caller may wait for room
+//! A lane has a byte limit, and counts against the node's memory pool. A full lane returns the command ([`Fanout::offer`]), and a caller may wait for room
 //! ([`Fanout::room`]).
 
 use std::collections::{HashSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
+use fleetline_hub::memory_pool::{MemoryPool, Purpose, Reservation};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -25,15 +26,13 @@ use crate::stats::Stats;
 /// The most commands of one key that are handed over together.
 const RUN_MAX: usize = 64;
 
-#[derive(Default)]
 struct Queue {
     commands: VecDeque<Command>,
     /// The weight of the queued commands, and of those that the task hasn't finished.
-    bytes: usize,
+    memory: Reservation,
     is_running: bool,
 }
 
-#[derive(Default)]
 struct Lane {
     queue: Mutex<Queue>,
     room: Notify,
@@ -49,8 +48,18 @@ pub(crate) struct Fanout {
 }
 
 impl Fanout {
-    pub(crate) fn new(registry: Arc<Registry>, stats: Arc<Stats>, limits: &RealtimeLimits) -> Fanout {
-        let lanes = (0..limits.lanes()).map(|_| Arc::default()).collect();
+    pub(crate) fn new(
+        registry: Arc<Registry>,
+        stats: Arc<Stats>,
+        limits: &RealtimeLimits,
+        pool: &MemoryPool,
+    ) -> Fanout {
+        let lane = |_| {
+            let memory = pool.account(Purpose::RealtimeQueues).charge(0);
+            let queue = Mutex::new(Queue { commands: VecDeque::new(), memory, is_running: false });
+            Arc::new(Lane { queue, room: Notify::new() })
+        };
+        let lanes = (0..limits.lanes()).map(lane).collect();
         let bytes_max = limits.publish_bytes_max;
         Fanout { registry, stats, lanes, hasher: RandomState::new(), bytes_max }
     }
@@ -63,11 +72,9 @@ impl Fanout {
     pub(crate) fn offer(self: &Arc<Self>, command: Command) -> Result<(), Command> {
         let lane = self.lane(command.target.hub());
         let mut queue = lane.queue.lock();
-        let weight = command.weight();
-        if queue.bytes > 0 && queue.bytes + weight > self.bytes_max {
+        if !enqueue(&mut queue.memory, command.weight(), self.bytes_max) {
             return Err(command);
         }
-        queue.bytes += weight;
         queue.commands.push_back(command);
         let starts = !std::mem::replace(&mut queue.is_running, true);
         drop(queue);
@@ -82,7 +89,7 @@ impl Fanout {
         let lane = self.lane(hub);
         let mut notified = std::pin::pin!(lane.room.notified());
         notified.as_mut().enable();
-        if lane.queue.lock().bytes == 0 {
+        if lane.queue.lock().memory.bytes() == 0 {
             return;
         }
         notified.await;
@@ -90,8 +97,19 @@ impl Fanout {
 
     /// Bytes that wait in all lanes.
     pub(crate) fn bytes(&self) -> usize {
-        self.lanes.iter().map(|lane| lane.queue.lock().bytes).sum()
+        self.lanes.iter().map(|lane| lane.queue.lock().memory.bytes()).sum()
     }
+}
+
+/// Counts a command in the memory of a lane, unless the lane or the node's account is full. An empty lane takes any command, so
+/// no lane depends on another.
+pub(crate) fn enqueue(memory: &mut Reservation, weight: usize, bytes_max: usize) -> bool {
+    let has_room =
+        memory.bytes() == 0 || (memory.bytes() + weight <= bytes_max && memory.account().has_room());
+    if has_room {
+        memory.grow(weight);
+    }
+    has_room
 }
 
 /// Drains a lane.
@@ -126,7 +144,7 @@ async fn work(fanout: Arc<Fanout>, lane: Arc<Lane>) {
                 }
                 Action::Close(reason) => fanout.close(&command.target, &command.excluded, &reason).await,
             }
-            lane.queue.lock().bytes -= weight;
+            lane.queue.lock().memory.shrink(weight);
             lane.room.notify_waiters();
         }
     }

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use fleetline_hub::memory_pool::{Account, Reservation};
 use fleetline_types::NodeId;
 use parking_lot::Mutex;
 use prost::Message;
@@ -21,7 +22,7 @@ use crate::peer_messages::Batch;
 struct Queue {
     /// The first one is on its way.
     batches: VecDeque<(Batch, usize)>,
-    bytes: usize,
+    memory: Reservation,
     /// When the node last accepted a batch, or when the backlog started.
     moved: Instant,
 }
@@ -30,6 +31,7 @@ struct Queue {
 pub(crate) struct Backlog {
     queues: Mutex<BTreeMap<NodeId, Queue>>,
     moved: Notify,
+    memory: Account,
     bytes_max: usize,
     /// How long a full backlog may make no progress before new batches are dropped.
     patience: Duration,
@@ -47,8 +49,9 @@ pub(crate) enum Kept {
 }
 
 impl Backlog {
-    pub(crate) fn new(bytes_max: usize, patience: Duration) -> Backlog {
-        Backlog { queues: Mutex::default(), moved: Notify::new(), bytes_max, patience }
+    pub(crate) fn new(memory: Account, bytes_max: usize, patience: Duration) -> Backlog {
+        let bytes_max = bytes_max.min(memory.limit());
+        Backlog { queues: Mutex::default(), moved: Notify::new(), memory, bytes_max, patience }
     }
 
     /// The nodes that have a backlog.
@@ -62,7 +65,7 @@ impl Backlog {
 
     /// Bytes that wait for all nodes.
     pub(crate) fn bytes(&self) -> usize {
-        self.queues.lock().values().map(|queue| queue.bytes).sum()
+        self.queues.lock().values().map(|queue| queue.memory.bytes()).sum()
     }
 
     /// Queues a batch for a node. Waits for room while the node is making progress.
@@ -75,11 +78,14 @@ impl Backlog {
                 let mut queues = self.queues.lock();
                 let Some(queue) = queues.get_mut(&node) else {
                     let batches = VecDeque::from([(batch, bytes)]);
-                    queues.insert(node, Queue { batches, bytes, moved: Instant::now() });
+                    queues.insert(
+                        node,
+                        Queue { batches, memory: self.memory.charge(bytes), moved: Instant::now() },
+                    );
                     return Kept::First;
                 };
-                if queue.bytes + bytes <= self.bytes_max {
-                    queue.bytes += bytes;
+                if queue.memory.bytes() + bytes <= self.bytes_max {
+                    queue.memory.grow(bytes);
                     queue.batches.push_back((batch, bytes));
                     return Kept::Behind;
                 }
@@ -101,7 +107,7 @@ impl Backlog {
     pub(crate) fn move_on(&self, node: NodeId) -> bool {
         let mut queues = self.queues.lock();
         let Some(queue) = queues.get_mut(&node) else { return false };
-        queue.bytes -= queue.batches.pop_front().map_or(0, |(_, bytes)| bytes);
+        queue.memory.shrink(queue.batches.pop_front().map_or(0, |(_, bytes)| bytes));
         queue.moved = Instant::now();
         let has_more = !queue.batches.is_empty();
         if !has_more {
@@ -121,6 +127,8 @@ impl Backlog {
 
 #[cfg(test)]
 mod tests {
+    use fleetline_hub::memory_pool::{MemoryPool, Purpose};
+
     use super::*;
 
     const N: NodeId = NodeId(3);
@@ -132,7 +140,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_full_one_waits_for_who_moves_only() {
         let bytes = batch(1).encoded_len();
-        let backlog = Backlog::new(2 * bytes, Duration::from_secs(5));
+        let backlog = Backlog::new(
+            MemoryPool::default().account(Purpose::RealtimeBacklogs),
+            2 * bytes,
+            Duration::from_secs(5),
+        );
         assert_eq!(backlog.keep(N, batch(1)).await, Kept::First);
         assert_eq!(backlog.keep(N, batch(2)).await, Kept::Behind);
         assert_eq!((backlog.nodes(), backlog.bytes()), (vec![3], 2 * bytes));

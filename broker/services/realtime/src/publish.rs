@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use fleetline_hub::memory_pool::{Account, MemoryPool, Purpose, Reservation};
 use fleetline_realtime_protocol::connection_id::ConnectionId;
 use fleetline_types::{NodeId, PartitionId, Term};
 use futures::future::join_all;
@@ -33,7 +34,7 @@ use thiserror::Error;
 
 use crate::command::{Command, Target};
 use crate::dedup::{BATCH_COMMANDS_MAX, SeenNumbers};
-use crate::fanout::Fanout;
+use crate::fanout::{Fanout, enqueue};
 use crate::limits::RealtimeLimits;
 use crate::lookup::Lookup;
 use crate::peer_backlog::{Backlog, Kept};
@@ -85,10 +86,9 @@ impl LaneId {
     }
 }
 
-#[derive(Default)]
 struct Lane {
     commands: VecDeque<Command>,
-    bytes: usize,
+    memory: Reservation,
     last_number: u64,
     is_running: bool,
 }
@@ -113,6 +113,7 @@ pub(crate) struct Publisher {
     lanes: Mutex<HashMap<LaneId, Lane>>,
     backlog: Backlog,
     origins: Mutex<HashMap<NodeId, Arc<Mutex<Origin>>>>,
+    memory: Account,
     bytes_max: usize,
     batch_bytes: usize,
     lost: AtomicU64,
@@ -125,9 +126,15 @@ impl Publisher {
         lookup: Arc<Lookup>,
         fanout: Arc<Fanout>,
         limits: &RealtimeLimits,
+        pool: &MemoryPool,
     ) -> Publisher {
         Publisher {
-            backlog: Backlog::new(limits.publish_bytes_max, peers.call_wait),
+            backlog: Backlog::new(
+                pool.account(Purpose::RealtimeBacklogs),
+                limits.publish_bytes_max,
+                peers.call_wait,
+            ),
+            memory: pool.account(Purpose::RealtimeQueues),
             peers,
             registry,
             fanout,
@@ -154,16 +161,19 @@ impl Publisher {
         let is_direct = self.peers.is_alone()
             || (id == LaneId::Node(self.peers.me) && self.has_connection(&command.target));
         let mut lanes = self.lanes.lock();
-        let lane = lanes.entry(id).or_default();
+        let lane = lanes.entry(id).or_insert_with(|| Lane {
+            commands: VecDeque::new(),
+            memory: self.memory.charge(0),
+            last_number: 0,
+            is_running: false,
+        });
         if is_direct && !lane.is_running {
             drop(lanes);
             return self.fanout.offer(command).map_err(|_| PublishError::Busy);
         }
-        let weight = command.weight();
-        if lane.bytes > 0 && lane.bytes + weight > self.bytes_max {
+        if !enqueue(&mut lane.memory, command.weight(), self.bytes_max) {
             return Err(PublishError::Busy);
         }
-        lane.bytes += weight;
         lane.commands.push_back(command);
         if !std::mem::replace(&mut lane.is_running, true) {
             tokio::spawn(self.clone().work(id));
@@ -186,7 +196,7 @@ impl Publisher {
 
     /// Bytes that wait in lanes and backlogs.
     pub(crate) fn bytes(&self) -> usize {
-        let lanes: usize = self.lanes.lock().values().map(|lane| lane.bytes).sum();
+        let lanes: usize = self.lanes.lock().values().map(|lane| lane.memory.bytes()).sum();
         lanes + self.backlog.bytes()
     }
 
@@ -212,7 +222,7 @@ impl Publisher {
                 LaneId::Node(node) => self.send_to_connections(node, &batch).await,
             }
             if let Some(lane) = self.lanes.lock().get_mut(&id) {
-                lane.bytes -= bytes;
+                lane.memory.shrink(bytes);
             }
         }
     }

@@ -106,9 +106,10 @@ impl Realtime {
         };
 
         // From publishers to clients.
-        let fanout = Arc::new(Fanout::new(registry.clone(), stats.clone(), &limits));
+        let pool = devices.memory_pool();
+        let fanout = Arc::new(Fanout::new(registry.clone(), stats.clone(), &limits, &pool));
         let publisher =
-            Publisher::new(peers.clone(), registry.clone(), lookup.clone(), fanout.clone(), &limits);
+            Publisher::new(peers.clone(), registry.clone(), lookup.clone(), fanout.clone(), &limits, &pool);
         let publisher = Arc::new(publisher);
         let bridges = Bridges::new(settings.clone(), publisher.clone(), &limits);
 
@@ -135,6 +136,7 @@ impl Realtime {
                 stats: stats.clone(),
             },
             limits.queue_bytes_max,
+            &pool,
         ));
         let shared = Shared::new(
             settings.clone(),

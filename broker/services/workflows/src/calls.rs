@@ -83,6 +83,7 @@ impl Connectors {
     }
 
     fn try_prepare(self: Arc<Self>, context: &CallContext, call: &Call) -> Result<Prepared, Failure> {
+        let memory = context.memory.clone();
         Ok(match Attempt::of(call, &|name| context.app.connection(name))? {
             Attempt::Nothing => Prepared::Done(for_interpreter(Ok(done()))),
             Attempt::Http { inputs, is_host_computed } => {
@@ -91,7 +92,9 @@ impl Connectors {
             Attempt::Function { app, name, inputs } => {
                 let request = function::request(&name, &inputs, step_headers(context, call))?;
                 let destination = format!("function/{}/{name}", app.as_deref().unwrap_or_default());
-                remote(destination, async move { function::call(&self.functions, app, &name, request).await })
+                remote(destination, async move {
+                    function::call(&self.functions, app, &name, request, &memory).await
+                })
             }
             Attempt::Mail(mail) => remote(format!("smtp/{}", mail.0.host), async move {
                 let (server, message) = *mail;
@@ -102,12 +105,9 @@ impl Connectors {
             Attempt::Hub(HubCall::GetTwin(parameters)) => {
                 remote("hub/twins", async move { hub::get_twin(&*self.cluster.devices(), &parameters).await })
             }
-            Attempt::Hub(HubCall::QueryTwins(parameters)) => {
-                remote(
-                    "hub/queries",
-                    async move { hub::query_twins(&*self.cluster.devices(), &parameters).await },
-                )
-            }
+            Attempt::Hub(HubCall::QueryTwins(parameters)) => remote("hub/queries", async move {
+                hub::query_twins(&*self.cluster.devices(), &parameters, &memory).await
+            }),
             // A method can take minutes, so one workflow's slow devices must not delay the methods of other workflows.
             Attempt::Hub(HubCall::InvokeMethod(parameters)) => {
                 remote(format!("hub/methods/{}", context.workflow), async move {
@@ -135,13 +135,13 @@ impl Connectors {
                 None
             },
         };
-        let app = context.app.clone();
+        let (app, memory) = (context.app.clone(), context.memory.clone());
         Ok(remote(http_call.url.origin().ascii_serialization(), async move {
             let identity = match app.connection(IDENTITY_CONNECTION) {
                 Some(Connection::OAuth(client)) => Some(client),
                 _ => None,
             };
-            self.web.call(http_call, identity).await
+            self.web.call(http_call, identity, &memory).await
         }))
     }
 

@@ -31,6 +31,7 @@ mod plans;
 mod planted;
 mod requests;
 mod resources;
+mod responses;
 mod retention;
 mod run;
 mod slice;
@@ -58,6 +59,10 @@ use self::leader::Leaders;
 use self::limits::Limits;
 pub(crate) use self::messages::EngineError;
 use self::resources::Resources;
+#[cfg(test)]
+pub(crate) use self::responses::RunResponses;
+pub(crate) use self::responses::{NoMemory, ResponseMemory, parsed_bytes};
+pub(crate) use self::stored::loaded_bytes;
 use crate::apps::Apps;
 
 /// The engine of one node.
@@ -76,8 +81,7 @@ impl Engine {
         durable: Arc<dyn Decider>,
         threads: usize,
     ) -> Arc<Engine> {
-        let limits = Limits::DEFAULT.capped();
-        Engine::with(Resources::new(cluster, apps, caller, durable, Compute::new(threads), limits))
+        Engine::with(Resources::new(cluster, apps, caller, durable, Compute::new(threads), Limits::DEFAULT))
     }
 
     fn with(resources: Arc<Resources>) -> Arc<Engine> {

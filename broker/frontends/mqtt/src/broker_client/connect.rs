@@ -127,7 +127,8 @@ async fn begin(
     if connect.client_id.len() > CLIENT_ID_BYTES_MAX {
         return Err(BAD_CLIENT_ID.into());
     }
-    let _waiting = context.logins.enter().ok_or(BUSY)?;
+    let is_under_pressure = gateway.hub.memory_pool().is_under_pressure();
+    let _waiting = context.logins.enter(is_under_pressure).await.ok_or(BUSY)?;
     authentication::confirm_settings(context, peer, connect).await?;
     let sign_in = gateway.hub.settings().sign_in_version;
     let assigned = connect.client_id.is_empty().then(|| {

@@ -9,8 +9,8 @@ use std::mem::take;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 
-use fleetline_hub::budgets::input::InputShare;
-use fleetline_hub::budgets::output::unless_stalled;
+use fleetline_hub::memory_pool::input::InputShare;
+use fleetline_hub::memory_pool::output::unless_stalled;
 use fleetline_hub::socket_io;
 use fleetline_mqtt::reason;
 use futures::future::BoxFuture;
@@ -51,7 +51,7 @@ impl Connection {
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send,
     {
-        let mut share = InputShare::default();
+        let mut share = InputShare::new(self.client.context.gateway.hub.memory_pool());
         let mut timer = pin!(sleep_until(self.deadline()));
         loop {
             let mut output = socket_io::buffer();
@@ -65,7 +65,7 @@ impl Connection {
                     .pause_during(Box::pin(self.wait_and_handle_input(wait, hands_over, input, &mut output)))
                     .await?;
             }
-            socket_io::trim(input);
+            socket_io::trim_within(share.pool(), input);
             share.hold(input.len());
             // The packets that the client sent before it reconnected have been handled.
             if hands_over {
@@ -164,7 +164,8 @@ impl Connection {
             io.write_all(rest).await?;
             io.flush().await
         });
-        let written = unless_stalled(rest.len(), written);
+        let pool = share.pool().clone();
+        let written = unless_stalled(&pool, rest.len(), written);
         let (client, lifetime) = (&self.client, &mut self.lifetime);
         let ended = poll_fn(move |cx| {
             if share.pause(cx).is_err() {

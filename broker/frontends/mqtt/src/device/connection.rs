@@ -114,8 +114,8 @@ where
             expires,
             shutdown_deadline: None,
             timer: Box::pin(tokio::time::sleep_until(first)),
+            wire: Wire::within(context.gateway.hub.memory_pool(), io),
             context,
-            wire: Wire::new(io),
             address,
         }
     }

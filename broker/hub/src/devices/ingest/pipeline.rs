@@ -20,10 +20,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::rebuild::{Run, rebuild};
 use super::{IngestOptions, Pushed};
-use crate::budgets;
 use crate::devices::connections::{Connections, Link};
 use crate::devices::fair_queue::{DeviceShare, FairQueue};
 use crate::devices::hub::{DeviceHub, answered};
+use crate::memory_pool::Purpose;
 use crate::stream::{Appended, HubError};
 
 /// The number of fences per request.
@@ -32,6 +32,8 @@ const FENCES_PAGE: u32 = 4096;
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 /// The smallest size at which a memory limit makes a batch count as full.
 const FULL_BYTES_MIN: usize = 16 << 10;
+/// The number of partitions that [`Purpose::Ingest`] is sized for.
+const PARTITIONS_OF_BUDGET: usize = 32;
 
 /// The open batch.
 struct Open {
@@ -53,6 +55,12 @@ impl Open {
 fn new_builder(partition: PartitionId, options: IngestOptions) -> BatchBuilder {
     let builder = BatchBuilder::new(options.batch_bytes);
     if partition.number_of_topics().is_some() { builder.with_large_records() } else { builder }
+}
+
+/// The memory for one partition's batches. A hub with more than [`PARTITIONS_OF_BUDGET`] partitions gets no more in total.
+fn budget(hub: &dyn DeviceHub) -> usize {
+    let total = hub.memory_pool().account(Purpose::Ingest).limit().saturating_mul(PARTITIONS_OF_BUDGET);
+    total / PARTITIONS_OF_BUDGET.max(hub.partitions() as usize)
 }
 
 /// A batch that is in flight, or must be sent again.
@@ -89,7 +97,7 @@ impl Pipeline {
         mut options: IngestOptions,
     ) -> Arc<Pipeline> {
         // The budget is for the open batch and the batches in flight. The window shrinks first.
-        let budget = budgets::INGEST.cap(usize::MAX);
+        let budget = budget(&*hub);
         let full_bytes = options.batch_bytes.min((budget / 2).max(FULL_BYTES_MIN));
         options.window = options.window.min((budget / full_bytes.max(1)).max(2) - 1);
         let builder = new_builder(partition, options);
@@ -550,4 +558,20 @@ fn bytes_of(record: &RecordRef<'_>) -> usize {
 /// Whether the error proves that nothing was stored.
 fn is_definite(error: &HubError) -> bool {
     !matches!(error, HubError::Unknown(_) | HubError::Internal(_))
+}
+
+#[cfg(all(test, feature = "testkit"))]
+mod tests {
+    use super::*;
+    use crate::memory::{MemoryHub, MemoryOptions};
+
+    #[tokio::test]
+    async fn the_budget_is_divided_by_the_partitions_of_the_hub() {
+        let budgets = [4, 32, 64].map(|partitions| {
+            let node = MemoryHub::new(MemoryOptions { partitions, ..MemoryOptions::default() }).node(1);
+            node.memory_pool().set_limit(Purpose::Ingest, 200);
+            budget(&*node)
+        });
+        assert_eq!(budgets, [200, 200, 100]);
+    }
 }

@@ -58,7 +58,7 @@ fn batch(fence: u32) -> Bytes {
     builder.finish(Producer::default(), Compression::None).unwrap()
 }
 
-/// Kafka, AMQP and HTTP all append through the gateway's hub. Pressure is global, so no other test here may depend on it.
+/// Kafka, AMQP and HTTP all append through the gateway's hub.
 #[tokio::test]
 async fn front_ends_get_busy_beyond_the_window_under_pressure() {
     drop(rustls::crypto::ring::default_provider().install_default());
@@ -80,11 +80,12 @@ async fn front_ends_get_busy_beyond_the_window_under_pressure() {
     let node = Box::pin(Node::start(config, Metrics::install().unwrap())).await.unwrap();
     node.ready().await;
     let hub = node.http.gateway.hub.clone();
-    budgets::APPENDS.set(2 * batch(0).len());
+    let pool = hub.memory_pool();
+    pool.set_limit(Purpose::OwnAppends, 2 * batch(0).len());
     for (is_under_pressure, fence, expected) in
         [(true, 0, (2, 3)), (true, 0, (2, 3)), (true, 1, (5, 0)), (false, 0, (5, 0))]
     {
-        budgets::set_pressure(is_under_pressure);
+        pool.set_pressure(is_under_pressure);
         let answers = join_all((0..5).map(|_| hub.append(PartitionId(0), batch(fence)))).await;
         let busy = answers.iter().filter(|answer| matches!(answer, Err(HubError::Busy { .. }))).count();
         assert_eq!((answers.iter().flatten().count(), busy), expected, "{answers:?}");

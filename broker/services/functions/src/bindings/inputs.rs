@@ -19,6 +19,7 @@ use fleetline_bindings::signalr_api::ConnectionInfo;
 use fleetline_bindings::twins::twin_json;
 use fleetline_devices::{Ask, DeviceKey, Request};
 use fleetline_hub::devices::hub::answered;
+use fleetline_hub::memory_pool::Reservation;
 use fleetline_runtime::retry::retry;
 use fleetline_types::partition_of_key;
 use fleetline_worker::{Binding, Value};
@@ -30,7 +31,6 @@ use crate::config::expression::Scope;
 use crate::context::Core;
 use crate::durable::{ManagementUrls, client_binding, is_client};
 use crate::external::ExternalError;
-use crate::external::input_budget::Reservation;
 use crate::options::REQUEST_RETRIES;
 
 /// The lifetime of the access token in a connection info.
@@ -54,15 +54,15 @@ pub(crate) async fn read(
     caller: Caller<'_>,
     scope: &Scope,
     metadata: &mut Vec<(String, Value)>,
-) -> Result<(Vec<(String, Value)>, Reservation), InputError> {
+) -> Result<(Vec<(String, Value)>, Option<Reservation>), InputError> {
     let Caller { core, spec, .. } = caller;
-    let mut reservation = Reservation::default();
+    let mut reservation = None;
     if let Some(external) = spec.external.values().flatten().next() {
         // A function doesn't start if its outputs couldn't be delivered.
         core.external.check_allowed().map_err(|error| external_error(&external.binding, error))?;
         let bytes: usize = spec.external.values().flatten().map(|input| input.input_bytes_max()).sum();
-        let reserved = spec.input_budget.reserve(bytes).await;
-        reservation = reserved.map_err(|error| external_error(&external.binding, error))?;
+        let reserved = spec.input_budget.reserve(&core.devices.memory_pool(), bytes).await;
+        reservation = Some(reserved.map_err(|error| external_error(&external.binding, error))?);
     }
     if caller.is_dotnet {
         dotnet::unquote(metadata);
@@ -93,7 +93,9 @@ pub(crate) async fn read(
         };
         values.push((binding.name.clone(), value));
     }
-    reservation.shrink_to(values.iter().map(|(_, value)| value.size()).sum());
+    if let Some(reservation) = &mut reservation {
+        reservation.resize(values.iter().map(|(_, value)| value.size()).sum());
+    }
     Ok((values, reservation))
 }
 

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use fleetline_batch::{BatchHeader, BatchIndex};
-use fleetline_hub::budgets;
+use fleetline_hub::memory_pool::{MemoryPool, Purpose, Reservation};
 use fleetline_hub::stream::{ReadReply, StoredBatch};
 use fleetline_topics::Message;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
@@ -67,15 +67,19 @@ impl Batch {
 }
 
 /// The cached batches, by their first offsets.
-#[derive(Default)]
 pub(crate) struct BatchCache {
     batches: BTreeMap<u64, Arc<Batch>>,
     /// The order in which batches are considered for eviction.
     eviction_order: VecDeque<u64>,
-    bytes: usize,
+    memory: Reservation,
 }
 
 impl BatchCache {
+    pub(crate) fn new(pool: &MemoryPool) -> BatchCache {
+        let memory = pool.account(Purpose::PartitionCache).charge(0);
+        BatchCache { batches: BTreeMap::new(), eviction_order: VecDeque::new(), memory }
+    }
+
     /// The batch that contains an offset.
     pub(crate) fn at(&self, place: Offset) -> Option<Arc<Batch>> {
         let (_, batch) = self.batches.range(..=place.0).next_back()?;
@@ -91,22 +95,23 @@ impl BatchCache {
         let ends = reply.batches.iter().skip(1).map(|next| next.base_offset).chain([reply.next]);
         let ends: Vec<Offset> = ends.collect();
         let stored = reply.batches.into_iter().zip(ends);
-        let before = self.bytes;
+        let before = self.memory.bytes();
         let all: Vec<Arc<Batch>> = stored.map(|(stored, end)| Arc::new(Batch::new(stored, end))).collect();
         for batch in &all {
-            self.bytes += batch.bytes;
+            self.memory.grow(batch.bytes);
             match self.batches.insert(batch.base, batch.clone()) {
-                Some(before) => self.bytes -= before.bytes,
+                Some(before) => self.memory.shrink(before.bytes),
                 None => self.eviction_order.push_back(batch.base),
             }
         }
         self.evict(reply.start);
-        metrics::gauge!("fleetline_topics_read_bytes").increment(self.bytes as f64 - before as f64);
+        metrics::gauge!("fleetline_topics_read_bytes").increment(self.memory.bytes() as f64 - before as f64);
         all
     }
 
     fn evict(&mut self, start: Offset) {
-        while self.bytes > budgets::PARTITION_CACHE.cap(BYTES_MAX) && self.eviction_order.len() > 1
+        let bytes_max = BYTES_MAX.min(self.memory.account().limit());
+        while self.memory.bytes() > bytes_max && self.eviction_order.len() > 1
             || self.eviction_order.front().is_some_and(|base| *base < start.0)
         {
             let Some(base) = self.eviction_order.pop_front() else { return };
@@ -115,7 +120,7 @@ impl BatchCache {
                 self.eviction_order.push_back(base);
                 continue;
             }
-            self.bytes -= batch.bytes;
+            self.memory.shrink(batch.bytes);
             self.batches.remove(&base);
         }
     }
@@ -146,18 +151,18 @@ mod tests {
     #[test]
     fn the_cache_is_bounded() {
         for (count, payload) in [(100, vec![7; 60_000]), (20_000, vec![7; 10])] {
-            let mut cache = BatchCache::default();
+            let mut cache = BatchCache::new(&MemoryPool::default());
             read(&mut cache, 0..count, &payload);
             let kept = cache.batches.len();
-            assert!(cache.bytes <= BYTES_MAX && kept * (payload.len() + BATCH_BYTES) <= BYTES_MAX);
+            assert!(cache.memory.bytes() <= BYTES_MAX && kept * (payload.len() + BATCH_BYTES) <= BYTES_MAX);
             assert!(cache.at(Offset(0)).is_none() && cache.at(Offset(count - 1)).is_some());
             assert_eq!(
                 (cache.eviction_order.len(), cache.batches.values().map(|batch| batch.bytes).sum()),
-                (kept, cache.bytes)
+                (kept, cache.memory.bytes())
             );
             // Retention deletes the rest.
             cache.evict(Offset(count));
-            assert_eq!((cache.batches.len(), cache.bytes), (0, 0));
+            assert_eq!((cache.batches.len(), cache.memory.bytes()), (0, 0));
         }
     }
 }

@@ -38,7 +38,7 @@ impl Tails {
         placement: Arc<Placement>,
         tasks: &Tasks,
     ) -> Tails {
-        let index_bytes = IndexBytes::default();
+        let index_bytes = IndexBytes::new(&cluster.devices().memory_pool());
         let slow = MailboxWatcher::default();
         tasks.spawn(slow.clone().sweep());
         let start = |partition| {

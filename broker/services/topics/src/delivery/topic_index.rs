@@ -15,10 +15,10 @@
 use std::collections::BTreeMap;
 use std::hash::RandomState;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use fleetline_hub::budgets;
+use fleetline_hub::memory_pool::{Account, MemoryPool, Purpose, Reservation};
 use fleetline_hub::stream::{Hub, HubError, ReadReply};
 use fleetline_topics::Message;
 use fleetline_types::{Offset, PartitionId, situation};
@@ -41,18 +41,27 @@ const FOUND_MAX: usize = 32;
 /// If that many lie within so many offsets, reading everything is cheaper than picking them.
 const DENSE: u64 = 512;
 
-/// The bytes of a node's indexes, over all partitions.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct IndexBytes(Arc<AtomicUsize>);
+/// The memory of a node's indexes, over all partitions.
+#[derive(Clone, Debug)]
+pub(crate) struct IndexBytes(Account);
+
+impl IndexBytes {
+    pub(crate) fn new(pool: &MemoryPool) -> IndexBytes {
+        IndexBytes(pool.account(Purpose::TopicIndex).share(BYTES_MAX))
+    }
+}
 
 /// The segments of a partition, by their first offsets.
-#[derive(Default)]
 struct Segments {
     all: BTreeMap<u64, Arc<Segment>>,
-    bytes: usize,
+    memory: Reservation,
 }
 
 impl Segments {
+    fn is_over_limit(&self) -> bool {
+        self.memory.bytes() > OWN_BYTES && !self.memory.account().has_room()
+    }
+
     /// The last segment that begins at or before an offset.
     fn before(&self, offset: u64) -> Option<&Arc<Segment>> {
         self.all.range(..=offset).next_back().map(|(_, segment)| segment)
@@ -62,17 +71,15 @@ impl Segments {
         self.before(offset).filter(|segment| segment.offsets.contains(&offset))
     }
 
-    fn insert(&mut self, segment: Segment, node: &IndexBytes) {
-        self.bytes += segment.bytes();
-        node.0.fetch_add(segment.bytes(), Ordering::Relaxed);
+    fn insert(&mut self, segment: Segment) {
+        self.memory.grow(segment.bytes());
         metrics::gauge!("fleetline_topics_noted").increment(segment.span() as f64);
         self.all.insert(segment.offsets.start, Arc::new(segment));
     }
 
-    fn remove(&mut self, start: u64, node: &IndexBytes) {
+    fn remove(&mut self, start: u64) {
         let Some(segment) = self.all.remove(&start) else { return };
-        self.bytes -= segment.bytes();
-        node.0.fetch_sub(segment.bytes(), Ordering::Relaxed);
+        self.memory.shrink(segment.bytes());
         metrics::gauge!("fleetline_topics_noted").decrement(segment.span() as f64);
     }
 }
@@ -84,7 +91,6 @@ pub(crate) struct TopicIndex {
     /// A random hash seed, because clients choose the topics.
     seed: RandomState,
     segments: RwLock<Segments>,
-    node: IndexBytes,
     /// The highest known end of the log.
     end: AtomicU64,
     /// Held by the one reader that changes the segments.
@@ -113,13 +119,12 @@ impl TopicIndex {
     pub(crate) fn new(partition: PartitionId, hub: Arc<dyn Hub>, node: IndexBytes) -> TopicIndex {
         TopicIndex {
             partition,
+            cache: parking_lot::Mutex::new(BatchCache::new(&hub.memory_pool())),
             hub,
             seed: RandomState::new(),
-            segments: RwLock::default(),
-            node,
+            segments: RwLock::new(Segments { all: BTreeMap::new(), memory: node.0.charge(0) }),
             end: AtomicU64::new(0),
             indexing: Mutex::new(()),
-            cache: parking_lot::Mutex::default(),
         }
     }
 
@@ -223,14 +228,10 @@ impl TopicIndex {
         Ok(reply)
     }
 
-    fn is_over_limit(&self, segments: &Segments) -> bool {
-        segments.bytes > OWN_BYTES && self.node.0.load(Ordering::Relaxed) > budgets::SERVICE.cap(BYTES_MAX)
-    }
-
     /// Whether a segment at this offset is worth making. Newer ones take the place of older ones, as every reader needs the newest.
     fn has_room(&self, at: Offset) -> bool {
         let segments = self.segments.read();
-        !self.is_over_limit(&segments) || segments.before(at.0).is_some()
+        !segments.is_over_limit() || segments.before(at.0).is_some()
     }
 
     /// Adds a segment that covers `at`, which no segment covers yet. `reply` was read from there.
@@ -258,13 +259,13 @@ impl TopicIndex {
         situation("it is noted where messages of topics lie");
         let mut segments = self.segments.write();
         let new = segment.offsets.start;
-        replaced.into_iter().for_each(|start| segments.remove(start, &self.node));
-        segments.insert(segment, &self.node);
+        replaced.into_iter().for_each(|start| segments.remove(start));
+        segments.insert(segment);
         while let Some(oldest) = segments.all.values().next().map(|oldest| oldest.offsets.clone())
             && oldest.start < new
-            && (oldest.end <= log_start || self.is_over_limit(&segments))
+            && (oldest.end <= log_start || segments.is_over_limit())
         {
-            segments.remove(oldest.start, &self.node);
+            segments.remove(oldest.start);
         }
     }
 
@@ -368,7 +369,7 @@ mod tests {
         let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
         let partition = PartitionId::of_topics(0);
         store(&hub, partition);
-        let topic_index = TopicIndex::new(partition, hub.node(1), IndexBytes::default());
+        let topic_index = TopicIndex::new(partition, hub.node(1), IndexBytes::new(&MemoryPool::default()));
         let wanted: [&[&str]; 6] = [
             &["site/18/temp"],
             &["site/17/#", "site/3/+"],
@@ -403,10 +404,10 @@ mod tests {
         let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
         let partition = PartitionId::of_topics(0);
         store(&hub, partition);
-        let topic_index = TopicIndex::new(partition, hub.node(1), IndexBytes::default());
+        let topic_index = TopicIndex::new(partition, hub.node(1), IndexBytes::new(&MemoryPool::default()));
         let expected = all(&topic_index, Offset(0), &["site/17/#"]).await;
         hub.trim(1, 3000);
-        let fresh = TopicIndex::new(partition, hub.node(1), IndexBytes::default());
+        let fresh = TopicIndex::new(partition, hub.node(1), IndexBytes::new(&MemoryPool::default()));
         let gone = fresh.read(Offset(0), ["site/17/#"].into_iter()).await.err();
         let Some(HubError::OffsetGone { start, .. }) = gone else { panic!("{gone:?}") };
         let left: Vec<u64> = expected.iter().copied().filter(|offset| *offset >= start.0).collect();
@@ -422,12 +423,12 @@ mod tests {
         let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
         let partition = PartitionId::of_topics(0);
         store(&hub, partition);
-        let earlier = TopicIndex::new(partition, hub.node(1), IndexBytes::default());
+        let earlier = TopicIndex::new(partition, hub.node(1), IndexBytes::new(&MemoryPool::default()));
         let mut expected = all(&earlier, Offset(0), &["site/17/#"]).await;
-        *earlier.cache.lock() = BatchCache::default();
+        *earlier.cache.lock() = BatchCache::new(&MemoryPool::default());
         hub.lose_records(1, 400..900);
         expected.retain(|offset| !(400..900).contains(offset));
-        let later = TopicIndex::new(partition, hub.node(1), IndexBytes::default());
+        let later = TopicIndex::new(partition, hub.node(1), IndexBytes::new(&MemoryPool::default()));
         for topic_index in [&earlier, &later, &later] {
             let mut at = Offset(0);
             let mut found = Vec::new();
@@ -468,7 +469,7 @@ mod tests {
         let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
         let partition = PartitionId::of_topics(0);
         store_plant(&hub, partition, 100, 100);
-        let topic_index = TopicIndex::new(partition, hub.node(1), IndexBytes::default());
+        let topic_index = TopicIndex::new(partition, hub.node(1), IndexBytes::new(&MemoryPool::default()));
         for device in (0..100).rev() {
             let found =
                 all(&topic_index, Offset(device * 100), &[&format!("acme/plant1/hall/dev{device}/cmd")])
@@ -488,7 +489,8 @@ mod tests {
         let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
         let partition = PartitionId::of_topics(0);
         store_plant(&hub, partition, 20_000, 7);
-        let node = IndexBytes(Arc::new(AtomicUsize::new(BYTES_MAX)));
+        let node = IndexBytes::new(&MemoryPool::default());
+        let _other_partitions = node.0.charge(BYTES_MAX);
         let topic_index = TopicIndex::new(partition, hub.node(1), node.clone());
         let expected = Vec::from_iter((0..7).map(|round| round * 20_000 + 7));
         for _ in 0..2 {
@@ -496,8 +498,8 @@ mod tests {
             let segments = topic_index.segments.read();
             assert!(segments.covering(0).is_none() && segments.covering(139_999).is_some());
             // A partition may exceed its share by one segment, which has less than 400 KiB here.
-            assert!(segments.bytes < OWN_BYTES + (400 << 10));
-            assert_eq!(node.0.load(Relaxed), BYTES_MAX + segments.bytes);
+            assert!(segments.memory.bytes() < OWN_BYTES + (400 << 10));
+            assert_eq!(node.0.used(), BYTES_MAX + segments.memory.bytes());
         }
     }
 }

@@ -5,7 +5,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use fleetline_hub::budgets;
+use fleetline_hub::memory_pool::{MemoryPool, Purpose, Reservation};
 use fleetline_topics::{Message, matching, message};
 use fleetline_types::{Offset, PartitionId, mutant};
 use parking_lot::Mutex;
@@ -77,20 +77,28 @@ impl CachedEntry {
 }
 
 /// Pages that were read lately.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct PageCache {
     pub(super) state: Mutex<State>,
     pub(super) is_used: AtomicBool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct State {
     /// The pages, each with its size.
     pub(super) known: HashMap<Key, (Arc<CachedEntry>, usize)>,
-    pub(super) bytes: usize,
+    pub(super) memory: Reservation,
 }
 
 impl PageCache {
+    pub(super) fn new(pool: &MemoryPool) -> PageCache {
+        let memory = pool.account(Purpose::RetainedMessages).share(BYTES_MAX).charge(0);
+        PageCache {
+            state: Mutex::new(State { known: HashMap::new(), memory }),
+            is_used: AtomicBool::new(false),
+        }
+    }
+
     /// Frees all pages if none was used since the last call.
     pub(crate) fn evict_if_idle(&self) {
         if !self.is_used.swap(false, Ordering::Relaxed) {
@@ -99,7 +107,8 @@ impl PageCache {
     }
 
     pub(super) fn forget(&self, state: &mut State) {
-        *state = State::default();
+        state.known = HashMap::new();
+        state.memory.resize(0);
         metrics::gauge!("fleetline_topics_retained_bytes").set(0.0);
     }
 
@@ -120,7 +129,7 @@ impl PageCache {
         }
         let known = Arc::new(CachedEntry { as_of: now, page: OnceCell::new() });
         if let Some((_, bytes)) = state.known.insert(key.clone(), (known.clone(), 0)) {
-            state.bytes -= bytes;
+            state.memory.shrink(bytes);
         }
         (known, false)
     }
@@ -132,9 +141,9 @@ impl PageCache {
             return;
         };
         *bytes = page.bytes();
-        state.bytes += page.bytes();
-        metrics::gauge!("fleetline_topics_retained_bytes").set(state.bytes as f64);
-        if state.bytes > budgets::SERVICE.cap(BYTES_MAX) {
+        state.memory.grow(page.bytes());
+        metrics::gauge!("fleetline_topics_retained_bytes").set(state.memory.bytes() as f64);
+        if !state.memory.account().has_room() {
             self.forget(&mut state);
         }
     }

@@ -39,7 +39,8 @@ pub struct RetainedReader {
 
 impl RetainedReader {
     pub(crate) fn new(devices: Arc<dyn DeviceHub>, tails: Arc<Tails>, tasks: Tasks) -> RetainedReader {
-        RetainedReader { devices, tails, cache: PageCache::default(), tasks }
+        let cache = PageCache::new(&devices.memory_pool());
+        RetainedReader { devices, tails, cache, tasks }
     }
 
     /// A cursor before the first retained message that matches a filter.
@@ -331,10 +332,11 @@ mod tests {
         let (_, after) = come(&topics, "#").await;
         assert!(
             !Arc::ptr_eq(&first, &after)
-                && topics.opened().unwrap().retained.cache.state.lock().bytes > TOPICS * size_of::<Message>()
+                && topics.opened().unwrap().retained.cache.state.lock().memory.bytes()
+                    > TOPICS * size_of::<Message>()
         );
         topics.opened().unwrap().retained.cache.evict_if_idle();
         topics.opened().unwrap().retained.cache.evict_if_idle();
-        assert_eq!(topics.opened().unwrap().retained.cache.state.lock().bytes, 0);
+        assert_eq!(topics.opened().unwrap().retained.cache.state.lock().memory.bytes(), 0);
     }
 }

@@ -10,6 +10,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use fleetline_hub::log_limit::LogLimit;
+use fleetline_hub::memory_pool::{Account, Purpose};
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::documents::Versioned;
 use fleetline_topics::Message as Stored;
@@ -282,9 +283,12 @@ impl ActiveShare {
         let mut checked_at = Instant::now();
         let mut saved = Instant::now();
         let mut last_member_at = Instant::now();
+        let account = context.documents.devices.memory_pool().account(Purpose::SharedSubscriptions);
+        let mut memory = account.charge(0);
         loop {
             let has_reloaded = self.reload(context, &stored).await;
-            self.fill(context, &stored).await;
+            self.fill(context, &stored, &account).await;
+            memory.resize(self.state.lock().dispatcher.memory_bytes());
             self.state.lock().dispatcher.distribute();
             let is_awaited = Some(self.state.lock().waiters) > *self.written.borrow();
             if is_awaited || checked_at.elapsed() >= SAVE_INTERVAL {
@@ -330,7 +334,7 @@ impl ActiveShare {
                 tokio::task::yield_now().await;
                 continue;
             }
-            let may_read = self.state.lock().dispatcher.has_room();
+            let may_read = self.may_read(&account);
             let filled = poll_fn(|cx| if may_read { self.mailbox.poll_filled(cx) } else { Poll::Pending });
             tokio::select! {
                 () = filled => {}
@@ -366,10 +370,16 @@ impl ActiveShare {
         true
     }
 
+    /// While the node's memory for shares is full, a share reads only when its queue is empty.
+    fn may_read(&self, account: &Account) -> bool {
+        let state = self.state.lock();
+        state.dispatcher.has_room() && (state.dispatcher.is_drained() || account.has_room())
+    }
+
     /// Fills the queue from the mailbox or from the log, as long as it has room.
-    async fn fill(&self, context: &ShareContext, stored: &StoredShare) {
+    async fn fill(&self, context: &ShareContext, stored: &StoredShare, account: &Account) {
         let mut pages = 0;
-        while self.state.lock().dispatcher.has_room() && pages < PAGES_MAX {
+        while self.may_read(account) && pages < PAGES_MAX {
             if let Some(next) = self.mailbox.take() {
                 self.push(SharedMessage::new(next.partition, next.message));
                 continue;

@@ -195,6 +195,16 @@ impl Dispatcher {
         self.bytes < QUEUE_BYTES && self.queue.len() < QUEUE_MAX
     }
 
+    /// Whether no message waits for a member.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// The bytes of the messages that wait, and of those that members haven't acknowledged.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.bytes + self.held.values().map(|held| held.bytes).sum::<usize>()
+    }
+
     fn member_limits(&self) -> MemberLimits {
         MemberLimits {
             held: if self.given.len() < GIVEN_MAX { HELD_MAX } else { HELD_MIN },

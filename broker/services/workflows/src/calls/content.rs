@@ -11,6 +11,7 @@ use http::{HeaderMap, HeaderValue, Response};
 use url::form_urlencoded;
 
 use super::outcome::{Failure, Outcome};
+use crate::engine::{ResponseMemory, parsed_bytes};
 
 /// A parsed field takes hundreds of bytes of memory, however short its text is.
 pub(crate) const FORM_FIELDS_MAX: usize = 10_000;
@@ -118,6 +119,17 @@ pub(crate) fn headers_value(headers: &HeaderMap) -> Value {
         (name.as_str().to_owned(), Value::from(values.join(",")))
     });
     entries.collect::<Object>().into()
+}
+
+/// Waits for the memory to parse a response, and then returns its [`outputs`].
+pub(super) async fn parse(response: Response<Bytes>, bytes_max: usize, memory: &ResponseMemory) -> Outcome {
+    // The response waits in its compressed form. `outputs` reports a body that can't be unpacked.
+    let bytes = match unpack(&mut response.headers().clone(), response.body().clone(), bytes_max) {
+        Ok(Some(body)) => parsed_bytes(&body),
+        _ => 0,
+    };
+    memory.before_parsing(bytes).await?;
+    outputs(response, bytes_max)
 }
 
 /// A response as the outputs of a step.

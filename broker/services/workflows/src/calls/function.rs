@@ -10,6 +10,7 @@ use super::content;
 use super::outcome::{Failure, Outcome};
 use super::request::{from_inputs, query};
 use super::web::RESPONSE_BYTES_MAX;
+use crate::engine::ResponseMemory;
 
 /// The request for the inputs of a `Function` action.
 pub(super) fn request(
@@ -33,6 +34,7 @@ pub(super) async fn call(
     app: Option<String>,
     name: &str,
     request: Request<Bytes>,
+    memory: &ResponseMemory,
 ) -> Outcome {
     let app = match app {
         Some(app) => app,
@@ -55,5 +57,5 @@ pub(super) async fn call(
         },
     };
     let response = functions.call_http_function(&app, name, request).await;
-    content::outputs(response, RESPONSE_BYTES_MAX)
+    content::parse(response, RESPONSE_BYTES_MAX, memory).await
 }

@@ -16,6 +16,7 @@ use fleetline_workflow::connectors::HubAction;
 
 use super::effect::{Effect, with_encoded};
 use super::outcome::{Failure, Outcome, done_with};
+use crate::engine::{ResponseMemory, parsed_bytes};
 
 /// A hub action with checked parameters.
 pub(super) enum HubCall {
@@ -73,7 +74,11 @@ pub(super) async fn get_twin(devices: &dyn DeviceHub, parameters: &Value) -> Out
     Ok(done_with(twin_json(view).map_err(unreadable)?.into()))
 }
 
-pub(super) async fn query_twins(devices: &dyn DeviceHub, parameters: &Value) -> Outcome {
+pub(super) async fn query_twins(
+    devices: &dyn DeviceHub,
+    parameters: &Value,
+    memory: &ResponseMemory,
+) -> Outcome {
     let statement = Statement::parse(&parameters["query"].to_text()).map_err(Failure::invalid)?;
     let from = match parameters["continuationToken"].as_str() {
         None | Some("") => Position::default(),
@@ -85,6 +90,8 @@ pub(super) async fn query_twins(devices: &dyn DeviceHub, parameters: &Value) -> 
         usize::try_from(parameters["maxItemCount"].as_i64().unwrap_or_default()).unwrap_or(PAGE_ROWS_MAX);
     let page =
         search::page(devices, &statement, &PageOptions { size, from, ..PageOptions::default() }).await?;
+    let bytes: usize = page.rows.iter().map(|row| parsed_bytes(row)).sum();
+    memory.before_parsing(bytes).await?;
     let rows: Value = page.rows.iter().map(Value::from_json).collect::<Result<_, _>>().map_err(unreadable)?;
     // An empty string, unlike null, fits into a string variable.
     let token =

@@ -7,6 +7,8 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_outbound::OutboundError;
 use fleetline_runtime::retry::is_transient;
 
+use crate::engine::NoMemory;
+
 /// The step's outputs `{statusCode, headers, body}` with any status, or why there are no outputs.
 pub(super) type Outcome = Result<Value, Failure>;
 
@@ -43,6 +45,12 @@ impl From<OutboundError> for Failure {
             OutboundError::TooLarge(_) => Failure::permanent("ResponseTooLarge", error),
             _ => Failure::transient("ConnectionFailed", error),
         }
+    }
+}
+
+impl From<NoMemory> for Failure {
+    fn from(error: NoMemory) -> Failure {
+        Failure::transient("ServiceUnavailable", error)
     }
 }
 

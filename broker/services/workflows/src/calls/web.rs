@@ -21,6 +21,7 @@ use super::content;
 use super::oauth::{Grant, Tokens};
 use super::outcome::{Failure, Outcome};
 use super::request::{self, set_header};
+use crate::engine::ResponseMemory;
 
 /// How long one request, or one conversation with a mail server, may take.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
@@ -56,7 +57,12 @@ impl Web {
     }
 
     /// Sends the request of an `Http` action, or polls for its result. `identity` stands in for a managed identity.
-    pub(super) async fn call(&self, call: HttpCall, identity: Option<&OAuth>) -> Outcome {
+    pub(super) async fn call(
+        &self,
+        call: HttpCall,
+        identity: Option<&OAuth>,
+        memory: &ResponseMemory,
+    ) -> Outcome {
         let HttpCall { mut url, ref inputs, step_headers: mut headers, .. } = call;
         let scope = if call.is_host_computed { Scope::PublicOrListed } else { Scope::Standard };
         let login = take_login(&mut url);
@@ -65,7 +71,7 @@ impl Web {
                 .join(location)
                 .map_err(|_| Failure::invalid("the Location of the response is not a valid URL"))?;
             if next.origin() != url.origin() {
-                return self.send(&next, Request::default(), Scope::PublicOrListed).await;
+                return self.send(&next, Request::default(), Scope::PublicOrListed, memory).await;
             }
             url = next;
             request::add_headers(&mut headers, inputs)?;
@@ -85,16 +91,24 @@ impl Web {
         if let Some(value) = authorization {
             set_header(request.headers_mut(), AUTHORIZATION.as_str(), &value)?;
         }
-        let outputs = self.send(&url, request, scope).await?;
+        let outputs = self.send(&url, request, scope, memory).await?;
         if let Some(grant) = grant.filter(|_| outputs["statusCode"].as_i64() == Some(401)) {
             self.tokens.forget(&grant);
         }
         Ok(outputs)
     }
 
-    async fn send(&self, url: &Url, mut request: Request<Bytes>, scope: Scope) -> Outcome {
+    async fn send(
+        &self,
+        url: &Url,
+        mut request: Request<Bytes>,
+        scope: Scope,
+        memory: &ResponseMemory,
+    ) -> Outcome {
         *request.uri_mut() = url.as_str().parse().map_err(|_| OutboundError::InvalidUrl)?;
-        content::outputs(self.client.send(request, scope).await?, RESPONSE_BYTES_MAX)
+        let response =
+            self.client.send_with(request, scope, memory.before_reading(RESPONSE_BYTES_MAX)).await?;
+        content::parse(response, RESPONSE_BYTES_MAX, memory).await
     }
 }
 
@@ -153,11 +167,13 @@ fn basic(user: &[u8], password: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use fleetline_hub::memory_pool::MemoryPool;
     use serde_json::json;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::engine::RunResponses;
 
     /// Answers one request, and returns its head.
     async fn serve(listener: &TcpListener) -> String {
@@ -189,7 +205,9 @@ mod tests {
                 is_host_computed: true,
                 location: Some(url(polled)),
             };
-            let (head, _) = tokio::join!(serve(polled), async { web.call(call, None).await.unwrap() });
+            let memory = RunResponses::new(MemoryPool::default()).for_call();
+            let (head, _) =
+                tokio::join!(serve(polled), async { web.call(call, None, &memory).await.unwrap() });
             assert_eq!(head.matches("s3cret").count(), secrets, "{head}");
         }
     }

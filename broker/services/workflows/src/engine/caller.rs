@@ -9,6 +9,7 @@ use fleetline_runs::RunId;
 use fleetline_workflow::{Call, Outcome};
 use futures::future::BoxFuture;
 
+use super::responses::ResponseMemory;
 use crate::apps::App;
 
 /// Executes the calls of steps. Both methods run on a compute thread, outside the async runtime, and do no I/O.
@@ -20,7 +21,7 @@ pub(crate) trait Caller: Send + Sync + 'static {
     fn changed(&self, call: &Call, replies: &[DeviceReply]) -> Outcome;
 }
 
-/// The run that makes a call.
+/// The run that makes a call. Each call has its own context.
 #[derive(Clone)]
 pub(crate) struct CallContext {
     /// The current version of the run's app, with its connections.
@@ -31,6 +32,8 @@ pub(crate) struct CallContext {
     pub(crate) run: RunId,
     /// The time of the turn.
     pub(crate) now_ms: u64,
+    /// Where the call reserves the memory for its response.
+    pub(crate) memory: Arc<ResponseMemory>,
 }
 
 /// How a call is made.

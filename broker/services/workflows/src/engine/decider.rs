@@ -13,6 +13,8 @@ use fleetline_devices::{DeviceReply, Op};
 use fleetline_runs::{RunHead, RunId, RunStatus};
 use futures::future::BoxFuture;
 
+use super::responses::ResponseAdmission;
+
 /// The result of a [`Work`]. The engine passes it to the execution unchanged, and never stores it.
 pub(crate) type Payload = Box<dyn Any + Send>;
 
@@ -83,6 +85,8 @@ pub(crate) struct Decision {
     pub(crate) restart: bool,
     /// The parent run, which is woken if nobody waits for this response or end. That is best effort.
     pub(crate) notify: Option<RunId>,
+    /// Set if the turn has taken a large response.
+    pub(crate) admission: Option<ResponseAdmission>,
 }
 
 /// A call. The engine doesn't retry it, and sets no timeout.

@@ -121,6 +121,13 @@ pub(crate) struct Handle {
     starts: Arc<AtomicUsize>,
 }
 
+/// A [`Start`] that is ready to be sent to its partition.
+pub(crate) struct EncodedStart {
+    partition: PartitionId,
+    request: StartRequest,
+    wait: Duration,
+}
+
 impl Handle {
     pub(crate) fn new(cluster: Arc<dyn Cluster>) -> Handle {
         Handle { cluster, starts: Arc::default() }
@@ -128,6 +135,16 @@ impl Handle {
 
     /// Fires a trigger, and returns when its runs are stored and the wait for the response is over.
     pub(crate) async fn start(&self, start: Start<'_>) -> Result<Started, EngineError> {
+        self.start_encoded(self.encode(start).await?).await
+    }
+
+    /// The second half of [`Handle::start`].
+    pub(crate) async fn start_encoded(&self, start: EncodedStart) -> Result<Started, EngineError> {
+        self.start_in(start.partition, start.request, start.wait).await
+    }
+
+    /// The first half of [`Handle::start`]. A caller can then free the parsed outputs before it waits.
+    pub(crate) async fn encode(&self, start: Start<'_>) -> Result<EncodedStart, EngineError> {
         let request = StartRequest {
             workflow: start.workflow.id.clone(),
             version: start.app.version,
@@ -144,7 +161,7 @@ impl Handle {
             Some(key) => self.keyed_partition(&start, key, &request.key).await?,
             None => self.limited_partition(start.workflow).unwrap_or_else(|| self.any_partition()),
         };
-        self.start_in(partition, request, start.wait).await
+        Ok(EncodedStart { partition, request, wait: start.wait })
     }
 
     /// The partition of a request with a key. A deployment that adds or removes a concurrency limit moves the keys, so
@@ -228,8 +245,8 @@ impl Handle {
 
     /// Completes a step that waits for a callback. Only the first callback counts; others get `Conflict` or `Ended`.
     pub(crate) async fn callback(&self, run: RunId, step: StepId, outputs: Value) -> Result<(), EngineError> {
-        let signal = Value::object([("step", Value::from(step.0)), ("outputs", outputs)]);
-        self.signal(run, signal.to_json().into()).await
+        let signal = Value::object([("step", Value::from(step.0)), ("outputs", outputs)]).to_json();
+        self.signal(run, signal.into()).await
     }
 
     /// Passes a message to a run's execution, and returns when the resulting turn is stored.

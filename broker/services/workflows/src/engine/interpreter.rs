@@ -17,6 +17,7 @@ use super::children::ChildCall;
 use super::decider::{Decision, Execution, Input, Payload, Work};
 use super::planted::Bug;
 use super::resources::{Deployed, Resources};
+use super::responses::{ResponseMemory, RunResponses};
 use super::slice::Slice;
 use super::stored::Detail;
 
@@ -70,7 +71,7 @@ impl Host for TurnHost<'_> {
 
 /// The payload of a call.
 enum Finished {
-    Outcome(Outcome),
+    Outcome(Outcome, Option<Arc<ResponseMemory>>),
     ChildPending(Box<Call>),
 }
 
@@ -85,6 +86,9 @@ pub(super) struct Interpreter {
     run: language::Run,
     /// The outcomes that the run hasn't got yet.
     outcomes: VecDeque<(CallId, Outcome)>,
+    /// The memory of those outcomes that are responses.
+    response_memory: BTreeMap<u64, Arc<ResponseMemory>>,
+    responses: Arc<RunResponses>,
     /// The open calls that may have been made before, and that the next turn makes again.
     repeated: Vec<Call>,
     /// The device changes that didn't fit into their turn.
@@ -105,6 +109,8 @@ impl Interpreter {
         run: language::Run,
     ) -> Interpreter {
         Interpreter {
+            responses: RunResponses::new(resources.pool.clone()),
+            response_memory: BTreeMap::new(),
             resources,
             id: head.id,
             workflow: head.workflow.as_str().into(),
@@ -142,7 +148,10 @@ impl Interpreter {
             match input {
                 Input::Result { id, payload } => {
                     match *payload.downcast().expect("invariant: all calls return `Finished`") {
-                        Finished::Outcome(outcome) => self.outcomes.push_back((CallId(id), outcome)),
+                        Finished::Outcome(outcome, memory) => {
+                            self.outcomes.push_back((CallId(id), outcome));
+                            self.response_memory.extend(memory.map(|memory| (id, memory)));
+                        }
                         Finished::ChildPending(call) => {
                             let age_ms = now_ms.saturating_sub(self.id.started_ms);
                             self.child_check_ms.get_or_insert(
@@ -168,6 +177,11 @@ impl Interpreter {
             && let Some((call, outcome)) = self.outcomes.pop_front()
         {
             bytes += outcome.outputs.size();
+            if let Some(admission) =
+                self.response_memory.remove(&call.0).and_then(|memory| memory.hand_over())
+            {
+                decision.admission = Some(admission);
+            }
             accepted.push(language::Input::Result { call, outcome });
         }
         accepted.extend(is_cancelled.then_some(language::Input::Cancel));
@@ -197,9 +211,10 @@ impl Interpreter {
             };
             let future = Box::pin(async move {
                 let outcome = child.outcome().await;
-                Box::new(
-                    outcome.map_or_else(|| Finished::ChildPending(Box::new(child.call)), Finished::Outcome),
-                ) as Payload
+                Box::new(outcome.map_or_else(
+                    || Finished::ChildPending(Box::new(child.call)),
+                    |outcome| Finished::Outcome(outcome, None),
+                )) as Payload
             });
             // Parents that held permits for calls could keep their children from making any.
             return Some(Work { id, host: None, bytes: 0, at_most_once: false, future });
@@ -220,7 +235,9 @@ impl Interpreter {
                 Outcome::unknown()
             }
             Prepared::Remote { host, work } => {
-                let future = work.map(|outcome| Box::new(Finished::Outcome(outcome)) as Payload).boxed();
+                let memory = Some(context.memory.clone());
+                let future =
+                    work.map(move |outcome| Box::new(Finished::Outcome(outcome, memory)) as Payload).boxed();
                 return Some(Work {
                     id,
                     host: Some(host),
@@ -282,10 +299,17 @@ impl Execution for Interpreter {
         self.pending_children.retain(is_open);
         self.queued_changes.retain(|(call, _)| is_open(call));
         if let Some(Deployed { app, .. }) = &self.deployed {
-            let context =
-                CallContext { app: app.clone(), workflow: self.workflow.clone(), run: self.id, now_ms };
+            let app = app.clone();
             let repeated = std::mem::take(&mut self.repeated).into_iter().map(|call| (call, true));
             for (call, is_repeated) in repeated.chain(turn.calls.into_iter().map(|call| (call, false))) {
+                let memory = self.responses.for_call();
+                let context = CallContext {
+                    app: app.clone(),
+                    workflow: self.workflow.clone(),
+                    run: self.id,
+                    now_ms,
+                    memory,
+                };
                 decision.calls.extend(self.dispatch(&context, call, is_repeated));
             }
         }

@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fleetline_hub::log_limit::LogLimit;
+use fleetline_hub::memory_pool::Purpose;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::retry::is_transient;
 use fleetline_types::{Backoff, PartitionId, Term};
@@ -46,7 +47,8 @@ struct Leadership {
 
 impl Leaders {
     pub(super) fn new(resources: Arc<Resources>) -> Leaders {
-        let requests = Memory::new(resources.limits.request_bytes, metrics::Gauge::noop());
+        let account = resources.pool.account(Purpose::WorkflowRequests).share(resources.limits.request_bytes);
+        let requests = Memory::new(account, metrics::Gauge::noop());
         Leaders { resources, led: Mutex::default(), requests }
     }
 

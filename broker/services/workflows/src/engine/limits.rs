@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use fleetline_hub::budgets::SERVICE;
+use fleetline_hub::memory_pool::{Account, MemoryPool, Purpose, Reservation};
 use metrics::{Gauge, gauge};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -23,7 +23,7 @@ const RUN_OVERHEAD_BYTES: usize = 16 << 10;
 pub(super) const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// The limits that tests lower.
+/// The limits that tests lower. The node's memory pool can lower the bytes too.
 #[derive(Clone, Copy)]
 pub(super) struct Limits {
     /// The live runs of a partition. One workflow can have half of them.
@@ -38,32 +38,27 @@ impl Limits {
     pub(super) const DEFAULT: Limits =
         Limits { live_runs: 100_000, memory_bytes: 64 << 20, request_bytes: 128 << 20 };
 
-    /// Lowers the limits to what the node's memory limit allows.
-    pub(super) fn capped(self) -> Limits {
-        Limits {
-            memory_bytes: SERVICE.cap(self.memory_bytes),
-            request_bytes: SERVICE.cap(self.request_bytes),
-            ..self
-        }
-    }
-
-    pub(super) fn publish(&self) {
+    pub(super) fn publish(&self, memory: &Memory) {
         gauge!("fleetline_workflow_live_runs_max").set(self.live_runs as f64);
-        gauge!("fleetline_workflow_memory_bytes_max").set(self.memory_bytes as f64);
+        gauge!("fleetline_workflow_memory_bytes_max").set(memory.account.limit() as f64);
         gauge!("fleetline_workflow_calls_max").set(CALLS_MAX as f64);
     }
 }
 
+/// The most memory of one run, which is 3/16 of the node's limit. Showing the run's history takes twice as much.
+pub(super) fn run_bytes_max(pool: &MemoryPool) -> usize {
+    (pool.account(Purpose::WorkflowRuns).limit() / 2).saturating_mul(9)
+}
+
 /// Accounts for the runs in memory, or for the open requests. A workflow may use as much as remains free, so the first gets half.
 pub(super) struct Memory {
-    limit: usize,
+    account: Account,
     usage: Mutex<Usage>,
     gauge: Gauge,
 }
 
-#[derive(Default)]
 struct Usage {
-    total: usize,
+    total: Reservation,
     workflows: BTreeMap<Arc<str>, Share>,
 }
 
@@ -77,14 +72,15 @@ struct Share {
 }
 
 impl Memory {
-    pub(super) fn new(limit: usize, gauge: Gauge) -> Arc<Memory> {
-        Arc::new(Memory { limit, usage: Mutex::default(), gauge })
+    pub(super) fn new(account: Account, gauge: Gauge) -> Arc<Memory> {
+        let usage = Mutex::new(Usage { total: account.charge(0), workflows: BTreeMap::new() });
+        Arc::new(Memory { account, usage, gauge })
     }
 
     /// The bytes that a workflow uses, and the bytes that are free.
     pub(super) fn used_and_free(&self, workflow: &str) -> (usize, usize) {
         let usage = self.usage.lock();
-        (usage.workflows.get(workflow).map_or(0, |share| share.bytes), self.limit.saturating_sub(usage.total))
+        (usage.workflows.get(workflow).map_or(0, |share| share.bytes), self.account.free())
     }
 
     /// Whether another run may be loaded. One run of each workflow always may.
@@ -124,7 +120,7 @@ impl Lease {
     /// limit, or by one run.
     pub(super) async fn reserve(&mut self, bytes: usize) {
         if !self.has_room() {
-            let total_kib = (self.memory.limit / 8).div_ceil(1024);
+            let total_kib = (self.memory.account.limit() / 8).div_ceil(1024);
             let overdraft = {
                 let mut usage = self.memory.usage.lock();
                 let share = usage.workflows.entry(self.workflow.clone()).or_default();
@@ -155,8 +151,9 @@ impl Lease {
 
     fn set(&mut self, bytes: usize) {
         let mut usage = self.memory.usage.lock();
-        usage.total = usage.total - self.bytes + bytes;
-        self.memory.gauge.set(usage.total as f64);
+        let total = usage.total.bytes() - self.bytes + bytes;
+        usage.total.resize(total);
+        self.memory.gauge.set(total as f64);
         let share = usage.workflows.entry(self.workflow.clone()).or_default();
         share.bytes = share.bytes - self.bytes + bytes;
         if share.bytes == 0 {
@@ -171,9 +168,14 @@ impl Lease {
         used - self.bytes > 2 * free
     }
 
+    /// Whether the other runs of all workflows leave room for this run.
+    pub(super) fn fits(&self) -> bool {
+        self.memory.account.used() - self.bytes < self.memory.account.allowance()
+    }
+
     /// Whether so little memory is in use that a run may stay in memory while it waits.
     pub(super) fn is_plentiful(&self) -> bool {
-        self.memory.usage.lock().total < self.memory.limit / 8
+        self.memory.account.used() < self.memory.account.allowance() / 8
     }
 
     /// When a looping run may continue after a turn that took `cost`. The pauses of a workflow's runs add up, so
@@ -202,8 +204,7 @@ impl Drop for Lease {
 /// Makes calls wait while too many are in flight.
 pub(super) struct CallLimits {
     calls: Semaphore,
-    bytes: Semaphore,
-    bytes_max: usize,
+    memory: Account,
     hosts: Mutex<BTreeMap<String, Weak<Semaphore>>>,
     waiting: Gauge,
     in_flight: Gauge,
@@ -226,12 +227,10 @@ impl Drop for Counted<'_> {
 }
 
 impl CallLimits {
-    pub(super) fn new() -> Arc<CallLimits> {
-        let bytes_max = SERVICE.cap(CALL_BYTES_MAX);
+    pub(super) fn new(pool: &MemoryPool) -> Arc<CallLimits> {
         Arc::new(CallLimits {
             calls: Semaphore::new(CALLS_MAX),
-            bytes: Semaphore::new(bytes_max),
-            bytes_max,
+            memory: pool.account(Purpose::WorkflowCalls).share(CALL_BYTES_MAX),
             hosts: Mutex::default(),
             waiting: gauge!("fleetline_workflow_calls_waiting"),
             in_flight: gauge!("fleetline_workflow_calls"),
@@ -245,11 +244,11 @@ impl CallLimits {
         // The host comes first, so that the queue of a slow host holds no shared permits.
         let host = self.host(host);
         // A large call takes several permits, so one host gets at most a quarter of the bytes.
-        let permit_bytes = self.bytes_max / 4 / CALLS_PER_HOST_MAX;
+        let permit_bytes = (self.memory.limit() / 4 / CALLS_PER_HOST_MAX).max(1);
         let permits = work.bytes.div_ceil(permit_bytes).clamp(1, CALLS_PER_HOST_MAX);
         let _host = host.acquire_many(permits as u32).await;
         let _call = self.calls.acquire().await;
-        let _bytes = self.bytes.acquire_many(work.bytes.min(self.bytes_max) as u32).await;
+        let _memory = self.memory.reserve(work.bytes).await;
         drop(waiting);
         let _in_flight = Counted::new(&self.in_flight);
         (work.id, work.future.await)

@@ -174,7 +174,7 @@ impl Partition {
         };
         let live_gauge = metrics::gauge!("fleetline_workflow_live_runs", "partition" => id.to_string());
         live_gauge.increment(state.live as f64);
-        resources.limits.publish();
+        resources.limits.publish(&resources.memory);
         let partition = Partition {
             clock: (state.workflow(CLOCK_ROW).triggers.history_clock_s, Instant::now()),
             state: Mutex::new(state),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_expression::Value;
+use fleetline_hub::memory_pool::{Purpose, Reservation};
 use fleetline_hub::stream::ReadFrom;
 use fleetline_runs::{RunHead, RunId};
 use tokio::sync::oneshot;
@@ -17,10 +18,14 @@ use super::limits::Lease;
 use super::messages::{Answer, EngineError, Operation, Request, StartRequest, TriggerReport};
 use super::partition::{Message, Partition, changed, received};
 use super::resources::Deployed;
+use super::responses::{LARGE_VALUE_BYTES, parsed_bytes};
 use super::run::{ask, cancel, deliver};
 use super::start::{NewRuns, Origin, start};
 use super::stored::{self, CLOCK_ROW, Detail};
 use super::turn::Run;
+
+/// How long a large input waits for the memory to parse it.
+const INPUT_WAIT: Duration = Duration::from_secs(15);
 
 /// An error means that nothing has changed, and that the caller should look for the leader again.
 pub(super) async fn answer(partition: &Arc<Partition>, request: Request) -> Result<Answer, String> {
@@ -49,6 +54,7 @@ async fn execute(partition: &Arc<Partition>, request: Request) -> Result<Answer,
         Operation::Triggers(()) => return trigger_reports(partition).await,
         Operation::Signal(signal) => {
             partition.check_disk()?;
+            let _memory = reserve_input(partition, &signal).await?;
             ask(partition, &live_head(partition, request.run).await?, |ack| Message::Signal(signal, ack))
                 .await?;
         }
@@ -86,6 +92,21 @@ async fn reserve(partition: &Partition, head: &RunHead) -> Lease {
     lease
 }
 
+/// Waits for the memory to parse a request's input. The caller keeps it until the input is stored.
+async fn reserve_input(partition: &Partition, input: &[u8]) -> Result<Option<Reservation>, EngineError> {
+    let bytes = parsed_bytes(input);
+    if bytes < LARGE_VALUE_BYTES {
+        return Ok(None);
+    }
+    let account = partition.resources.pool.account(Purpose::WorkflowInputs);
+    let reserved = account
+        .reserve_within(bytes, INPUT_WAIT, "a large request to a workflow was told to try again")
+        .await;
+    reserved
+        .map(Some)
+        .ok_or_else(|| EngineError::Busy("other requests use all memory for large inputs".to_owned()))
+}
+
 async fn start_requested(
     partition: &Arc<Partition>,
     request: StartRequest,
@@ -114,6 +135,7 @@ async fn start_requested(
             None => {}
         }
     }
+    let memory = reserve_input(partition, &request.input).await?;
     let new = if has_own_decider {
         instance(partition, request).await?
     } else if let Some(old) = request.resubmit {
@@ -125,7 +147,7 @@ async fn start_requested(
     let Some(first) = runs.first() else { return Ok(Answer::default()) };
     let waiter = Waiter::new(partition, *first);
     received(start(partition, new, submission, None).await?).await;
-    drop(key_lock);
+    drop((key_lock, memory));
     Ok(Answer { runs, ..waiter.wait(wait).await })
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::memory_pool::{MemoryPool, Purpose};
 use fleetline_hub::outbound;
 
 use super::caller::Caller;
@@ -26,6 +27,7 @@ pub(super) struct Resources {
     pub(super) decider: Arc<dyn Decider>,
     pub(super) compute: Compute,
     pub(super) limits: Limits,
+    pub(super) pool: MemoryPool,
     pub(super) memory: Arc<Memory>,
     pub(super) calls: Arc<CallLimits>,
     pub(super) plans: Plans,
@@ -64,11 +66,14 @@ impl Resources {
         compute: Compute,
         limits: Limits,
     ) -> Arc<Resources> {
+        let pool = cluster.devices().memory_pool();
+        let runs = pool.account(Purpose::WorkflowRuns).share(limits.memory_bytes);
         Arc::new(Resources {
             devices: cluster.devices(),
             handle: Handle::new(cluster.clone()),
-            memory: Memory::new(limits.memory_bytes, metrics::gauge!("fleetline_workflow_memory_bytes")),
-            calls: CallLimits::new(),
+            memory: Memory::new(runs, metrics::gauge!("fleetline_workflow_memory_bytes")),
+            calls: CallLimits::new(&pool),
+            pool,
             plans: Plans::default(),
             failures: Failures::new(),
             cluster,

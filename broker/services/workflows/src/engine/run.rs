@@ -18,11 +18,12 @@ use super::commits::{Submission, TurnReceipt};
 use super::compute::isolated;
 use super::decider::{Execution, Input, Payload, Work};
 use super::interpreter::Interpreter;
-use super::limits::{Lease, PAUSE_MIN};
+use super::limits::{Lease, PAUSE_MIN, run_bytes_max};
 use super::messages::{EngineError, Operation};
 use super::partition::{Ack, Message, Partition, State, received};
 use super::planted::Bug;
 use super::resources::Deployed;
+use super::responses::ResponseAdmission;
 use super::stored::{self, Detail};
 use super::turn::{Cause, Run, Taken};
 
@@ -140,6 +141,8 @@ pub(super) struct RunTask {
     id: RunId,
     mailbox: Mailbox,
     lease: Lease,
+    /// Keeps other runs from parsing large responses while there is no room for this run.
+    admission: Option<ResponseAdmission>,
     calls: JoinSet<(u64, Payload)>,
     /// The calls in flight, by ID.
     aborts: BTreeMap<u64, AbortHandle>,
@@ -165,6 +168,7 @@ impl RunTask {
             id,
             mailbox,
             lease,
+            admission: None,
             calls: JoinSet::new(),
             aborts: BTreeMap::new(),
             unstarted: Vec::new(),
@@ -245,6 +249,13 @@ impl RunTask {
     }
 
     async fn take_turn(&mut self, mut run: Box<Run>) -> (Box<Run>, Submitted) {
+        let bytes_max = run_bytes_max(&self.partition.resources.pool);
+        if run.memory_bytes() > bytes_max && !self.inputs.iter().any(|input| matches!(input, Input::Cancel)) {
+            run.execution = Err(format!(
+                "the run's values take more than {} MiB of memory, which is the most that the node's memory limit allows",
+                bytes_max >> 20
+            ));
+        }
         let cause = Cause::Inputs(std::mem::take(&mut self.inputs));
         let partition = self.partition.clone();
         let job = move || {
@@ -267,7 +278,7 @@ impl RunTask {
     pub(super) async fn drive(mut self, mut run: Box<Run>, mut submitted: Submitted, mut lacks_memory: bool) {
         loop {
             self.lease.resize(run.memory_bytes());
-            let Some(taken) = self.committed(&run.head, submitted).await else {
+            let Some(mut taken) = self.committed(&run.head, submitted).await else {
                 drop(run);
                 (run, submitted) = match self.load_to_cancel().await {
                     Ok(run) => self.take_turn(run).await,
@@ -278,6 +289,8 @@ impl RunTask {
             if run.head.status().has_ended() {
                 return self.finish(&run, taken.decision.calls);
             }
+            self.admission =
+                taken.decision.admission.take().or(self.admission.take()).filter(|_| !self.lease.fits());
             self.unstarted.retain(|work| run.open_calls.contains(&work.id));
             self.unstarted.extend(taken.decision.calls);
             // Without new events, the run has only been reloaded, and must get to make its calls.

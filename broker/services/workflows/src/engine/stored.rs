@@ -65,7 +65,7 @@ pub(super) struct Detail {
 }
 
 /// The memory to reserve before a run's journal is read.
-pub(super) fn loaded_bytes(head: &RunHead) -> usize {
+pub(crate) fn loaded_bytes(head: &RunHead) -> usize {
     Detail::of(head).memory_bytes.max(head.bytes) as usize
 }
 

@@ -4,6 +4,7 @@ mod failures;
 mod kit;
 mod limits;
 mod reloading;
+mod responses;
 mod runs;
 mod simulation;
 mod triggers;

@@ -1,7 +1,10 @@
 //! Reads a run's journal into the JSON that the routes show. The language has already hidden all secrets in it.
 
+use std::time::Duration;
+
 use fleetline_expression::Value;
 use fleetline_hub::http::rest::RestError;
+use fleetline_hub::memory_pool::{Purpose, Reservation};
 use fleetline_hub::outbound::is_paused;
 use fleetline_runs::{RunHead, RunId};
 use fleetline_workflow::{Firing, History, Plan};
@@ -13,6 +16,10 @@ use super::filter::shown_status;
 use super::messages::{reference, resource, timestamp};
 use crate::apps::internal;
 use crate::durable;
+use crate::engine::{EngineError, loaded_bytes};
+
+/// How long a request waits for the memory of a history.
+const MEMORY_WAIT: Duration = Duration::from_secs(30);
 
 /// A run with its steps.
 pub(super) struct RunView {
@@ -25,6 +32,8 @@ pub(super) struct RunView {
     /// Null for an instance of Durable Functions.
     definition: Value,
     has_content: bool,
+    /// The memory of a stored run's values.
+    _memory: Option<Reservation>,
 }
 
 /// The properties of a run that need no journal.
@@ -47,6 +56,17 @@ pub(super) fn summary(head: &RunHead, is_paused: bool) -> Value {
 }
 
 pub(super) async fn read(api: &Api, run: RunId, with_content: bool) -> Result<RunView, RestError> {
+    // The values exist twice: in the history, and in the view.
+    let bytes = 2 * loaded_bytes(&api.runs.head(run).await?);
+    let account = api.cluster.devices().memory_pool().account(Purpose::WorkflowHistories);
+    let memory = account
+        .reserve_within(bytes, MEMORY_WAIT, "a request for a run's history was told to try again")
+        .await;
+    if memory.is_none() {
+        return Err(
+            EngineError::Busy("other requests use all memory for the histories of runs".to_owned()).into()
+        );
+    }
     let permit = api.journal_permit().await?;
     let journal = api.runs.read(run).await?;
     let plan = if journal.head.plan.is_empty() { None } else { Some(api.runs.plan(&journal.head).await?) };
@@ -68,7 +88,8 @@ pub(super) async fn read(api: &Api, run: RunId, with_content: bool) -> Result<Ru
         if let Some(message) = journal.engine_error {
             properties.insert("error", json!({ "code": "RunAborted", "message": message }));
         }
-        Ok(RunView::new(journal.head.workflow, run.to_string(), properties, definition, with_content))
+        let view = RunView::new(journal.head.workflow, run.to_string(), properties, definition, with_content);
+        Ok(RunView { _memory: memory, ..view })
     };
     spawn_blocking(fold).await.map_err(internal)?
 }
@@ -86,7 +107,7 @@ impl RunView {
             trigger.insert("originHistoryName", run.as_str());
             properties.insert("trigger", trigger);
         }
-        RunView { workflow, run, properties, steps, definition, has_content }
+        RunView { workflow, run, properties, steps, definition, has_content, _memory: None }
     }
 
     /// A run on mocks.

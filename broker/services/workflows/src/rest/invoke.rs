@@ -125,7 +125,11 @@ async fn start(api: &Api, app: &App, request: &mut RestRequest) -> RestResult {
     let plan = &workflow.compiled.plan;
     let waits = plan.has_response() && !plan.has_async_response();
     let wait = if waits { RESPONSE_WAIT } else { Duration::ZERO };
-    let started = api.runs.start(Start { key: key.or(header(request, "webhook-id")), wait, ..start }).await?;
+    let encoded =
+        api.runs.encode(Start { key: key.or(header(request, "webhook-id")), wait, ..start }).await?;
+    // The parsed body can take forty times its text.
+    drop(outputs);
+    let started = api.runs.start_encoded(encoded).await?;
     let Some(&run) = started.runs.first() else { return Ok(empty(StatusCode::ACCEPTED)) };
     let mut response = if waits {
         run_response(started.response)

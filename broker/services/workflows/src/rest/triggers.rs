@@ -105,7 +105,9 @@ pub(super) async fn fire(api: Arc<Api>, mut request: RestRequest) -> RestResult 
     let key = header(&request, "idempotency-key");
     let start =
         Start { app: &app, workflow: &workflow, trigger, outputs: &outputs, key, wait: Duration::ZERO };
-    ok(&started_json(&api.runs.start(start).await?.runs))
+    let encoded = api.runs.encode(start).await?;
+    drop(outputs);
+    ok(&started_json(&api.runs.start_encoded(encoded).await?.runs))
 }
 
 fn trigger_json(api: &Api, workflow: &Workflow, trigger: &Trigger) -> Value {

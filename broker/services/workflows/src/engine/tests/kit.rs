@@ -29,7 +29,8 @@ use crate::engine::{
 pub(super) const APP: &str = "app";
 pub(super) const FIRST: PartitionId = PartitionId(0);
 
-/// Answers each call with 200 after the delay that [`http`] states. Every hub action emits an event.
+/// Answers each call with 200 after the delay that [`http`] states, and with as many `readings` as its body asks for.
+/// Every hub action emits an event.
 pub(super) struct Outside {
     hub: Arc<MemoryHub>,
     pub(super) calls: Mutex<Vec<(RunId, Call)>>,
@@ -52,11 +53,16 @@ impl Caller for Outside {
         }
         let call = call.clone();
         let host = call.inputs["uri"].to_text().into_owned();
+        let memory = context.memory.clone();
         let work = Box::pin(async move {
+            let readings = call.inputs["body"]["readings"].as_i64();
             let delay_ms = call.inputs["body"]["delay"].as_i64().unwrap_or(0);
             self.calls.lock().push((run, call));
             sleep(Duration::from_millis(delay_ms as u64)).await;
-            ok()
+            let Some(readings) = readings else { return ok() };
+            let outputs = json!({"statusCode": 200, "body": vec![json!({"t": 0}); readings as usize]});
+            memory.before_parsing(crate::engine::parsed_bytes(outputs.to_string().as_bytes())).await.unwrap();
+            Outcome::response(outputs.into())
         });
         Prepared::Remote { host, work }
     }

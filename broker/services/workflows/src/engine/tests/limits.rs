@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use fleetline_hub::memory_pool::MemoryPool;
 use fleetline_hub::stream::HubError;
 use fleetline_runs::RunStatus::{Cancelled, Running, Succeeded, Waiting};
 use serde_json::json;
@@ -235,7 +236,7 @@ async fn the_runs_of_many_records_share_their_commits() {
 
 #[tokio::test(start_paused = true)]
 async fn large_calls_to_a_slow_host_delay_no_other_host() {
-    let limits = CallLimits::new();
+    let limits = CallLimits::new(&MemoryPool::default());
     let call = |host: &str, seconds| {
         let future = Box::pin(async move {
             pass(seconds).await;

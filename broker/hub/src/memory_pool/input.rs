@@ -1,13 +1,13 @@
 //! Limits the memory of large messages that are being received.
 //!
-//! Connections read freely until they together exceed [`INPUT`]. From then on, a connection needs one of a few turns to
+//! Connections read freely until they together exceed the account [`Purpose::Input`]. From then on, a connection needs one of a few turns to
 //! continue with a large message, and TCP slows the other senders down. Small messages never wait, and are not counted.
 //!
 //! Invariants:
 //! 1. A connection with a turn can complete its message, so incomplete messages can't block each other.
 //! 2. A sender that doesn't use its turn within [`TURN_TIMEOUT`] is disconnected, if memory is still short.
 //! 3. A connection that isn't being read takes no turn, and passes its turn on after [`PAUSED_TURN`]. Its message stays in
-//!    memory, so under pressure such messages may together be only as large as [`INPUT`]. Beyond that, rule 2 applies.
+//!    memory, so under pressure such messages may together be only as large as the account. Beyond that, rule 2 applies.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -17,10 +17,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, ReadBuf};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
-use super::{Budget, Charge, INPUT, is_under_pressure, report_shed};
+use super::{Account, MemoryPool, Purpose, Reservation, report_shed};
 
 /// The size from which a message is large. It is also the size of a read while memory is short.
 const LARGE_BYTES: usize = 8 << 10;
@@ -32,21 +32,27 @@ pub const PAUSED_TURN: Duration = Duration::from_secs(1);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an HTTP request keeps its turn.
 const REQUEST_TURN: Duration = Duration::from_secs(2);
+/// The connections that may continue with large messages while memory is short.
+pub(super) const TURNS: usize = 4;
 
-static TURNS: Semaphore = Semaphore::const_new(4);
-/// The messages whose connections have passed their turn on. They count towards [`INPUT`] too.
-static PARKED: Budget = Budget::new();
+type Permit = OwnedSemaphorePermit;
 
-type Permit = SemaphorePermit<'static>;
+/// Whether the pool has a limit for input.
+#[inline]
+pub(crate) fn is_limited(pool: &MemoryPool) -> bool {
+    pool.counter(Purpose::Input).is_limited()
+}
 
-fn is_short() -> bool {
-    INPUT.is_exceeded() || is_under_pressure()
+/// The use of other accounts doesn't matter here, so that no service slows devices down.
+#[inline]
+fn is_short(pool: &MemoryPool) -> bool {
+    pool.counter(Purpose::Input).is_exceeded() || pool.is_under_pressure()
 }
 
 /// Waits for a turn. `None`: memory isn't short any more.
-async fn wait_for_turn() -> Option<Permit> {
-    let mut acquiring = pin!(TURNS.acquire());
-    while is_short() {
+async fn wait_for_turn(pool: MemoryPool) -> Option<Permit> {
+    let mut acquiring = pin!(pool.0.turns.clone().acquire_owned());
+    while is_short(&pool) {
         if let Ok(permit) = timeout(RECHECK_INTERVAL, &mut acquiring).await {
             return permit.ok();
         }
@@ -56,12 +62,12 @@ async fn wait_for_turn() -> Option<Permit> {
 
 /// The memory of a message whose size is known in advance. Dropping it frees the memory.
 #[derive(Debug, Default)]
-pub struct Reservation {
-    _charge: Option<Charge>,
+pub struct RequestMemory {
+    _charge: Option<Reservation>,
     turn: Option<Permit>,
 }
 
-impl Reservation {
+impl RequestMemory {
     /// Runs a request. A slow request stays counted, but gives up its turn so that it doesn't block other senders.
     pub async fn run<F: Future>(mut self, mut request: Pin<&mut F>) -> F::Output {
         if let Some(_turn) = self.turn.take()
@@ -74,25 +80,26 @@ impl Reservation {
 }
 
 /// Waits until a message of this size may be received. `None`: the sender has to try again later.
-pub async fn reserve(bytes: usize) -> Option<Reservation> {
-    if bytes < LARGE_BYTES || !INPUT.is_set() {
-        return Some(Reservation::default());
+pub async fn reserve(pool: &MemoryPool, bytes: usize) -> Option<RequestMemory> {
+    if bytes < LARGE_BYTES || !is_limited(pool) {
+        return Some(RequestMemory::default());
     }
-    let Ok(turn) = Box::pin(timeout(TURN_TIMEOUT, wait_for_turn())).await else {
+    let Ok(turn) = Box::pin(timeout(TURN_TIMEOUT, wait_for_turn(pool.clone()))).await else {
         report_shed("a large request was told to try again");
         return None;
     };
-    Some(Reservation { _charge: Some(INPUT.charge(bytes)), turn })
+    Some(RequestMemory { _charge: Some(pool.account(Purpose::Input).charge(bytes)), turn })
 }
 
-/// One connection's share of the budget.
-#[derive(Default)]
-pub struct InputShare(Option<Box<LargeMessage>>);
+/// One connection's share of the memory for input.
+pub struct InputShare {
+    pool: MemoryPool,
+    large: Option<Box<LargeMessage>>,
+}
 
 struct LargeMessage {
-    charge: Charge,
+    charge: Reservation,
     turn: Turn,
-    parked: Option<Charge>,
 }
 
 enum Turn {
@@ -128,23 +135,31 @@ impl TurnClock {
 
 impl fmt::Debug for InputShare {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("InputShare").field(&self.0.as_ref().map(|large| large.charge.bytes)).finish()
+        f.debug_tuple("InputShare").field(&self.large.as_ref().map(|large| large.charge.bytes())).finish()
     }
 }
 
 impl InputShare {
+    /// The share of a new connection.
+    pub fn new(pool: MemoryPool) -> InputShare {
+        InputShare { pool, large: None }
+    }
+
+    /// The pool that it belongs to.
+    #[inline]
+    pub fn pool(&self) -> &MemoryPool {
+        &self.pool
+    }
+
     /// Records how many received bytes the connection holds. Its turn ends when it has handled a large message.
     #[inline]
     pub fn hold(&mut self, bytes: usize) {
-        match &mut self.0 {
-            _ if bytes < LARGE_BYTES || !INPUT.is_set() => self.0 = None,
-            Some(large) if bytes + LARGE_BYTES > large.charge.bytes => large.charge = INPUT.charge(bytes),
+        match &mut self.large {
+            _ if bytes < LARGE_BYTES || !is_limited(&self.pool) => self.large = None,
+            Some(large) if bytes + LARGE_BYTES > large.charge.bytes() => large.charge.resize(bytes),
             _ => {
-                self.0 = Some(Box::new(LargeMessage {
-                    charge: INPUT.charge(bytes),
-                    turn: Turn::None,
-                    parked: None,
-                }))
+                let charge = self.pool.account(Purpose::Input).charge(bytes);
+                self.large = Some(Box::new(LargeMessage { charge, turn: Turn::None }));
             }
         }
     }
@@ -155,8 +170,8 @@ impl InputShare {
     /// The connection must close to free its memory.
     #[inline]
     pub fn pause(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        let Some(large) = &mut self.0 else { return Ok(()) };
-        large.pause(cx);
+        let Some(large) = &mut self.large else { return Ok(()) };
+        large.pause(&self.pool, cx);
         large.turn.check()
     }
 
@@ -165,26 +180,26 @@ impl InputShare {
         poll_fn(move |cx| {
             let polled = Pin::new(&mut step).poll(cx);
             if polled.is_pending()
-                && let Some(large) = &mut self.0
+                && let Some(large) = &mut self.large
             {
-                large.pause(cx);
+                large.pause(&self.pool, cx);
             }
             polled
         })
     }
 
-    /// Reads as much as the budget allows, and returns the number of bytes, which is 0 at the end of the stream.
+    /// Reads as much as the pool allows, and returns the number of bytes, which is 0 at the end of the stream.
     pub(crate) fn poll_read<IO: AsyncRead + Unpin>(
         &mut self,
         io: &mut IO,
         buffer: &mut [u8],
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
-        let is_short = is_short();
-        match &mut self.0 {
+        let is_short = is_short(&self.pool);
+        match &mut self.large {
             Some(large) if is_short => {
                 large.turn.check()?;
-                ready!(large.turn.poll_take(cx));
+                ready!(large.turn.poll_take(&self.pool, cx));
             }
             Some(large) => large.turn = Turn::None,
             None => {}
@@ -193,7 +208,7 @@ impl InputShare {
         if Pin::new(io).poll_read(cx, &mut buffer)?.is_ready() {
             return Poll::Ready(Ok(buffer.filled().len()));
         }
-        if let Some(large) = &mut self.0
+        if let Some(large) = &mut self.large
             && let Turn::Taken { clock, .. } = &mut large.turn
             && clock.has_reached(TURN_TIMEOUT, cx)
         {
@@ -205,7 +220,7 @@ impl InputShare {
 }
 
 impl LargeMessage {
-    fn pause(&mut self, cx: &mut Context<'_>) {
+    fn pause(&mut self, pool: &MemoryPool, cx: &mut Context<'_>) {
         match &mut self.turn {
             Turn::None | Turn::Expired => {}
             // The connection keeps its place in the queue, because most pauses are short.
@@ -218,8 +233,10 @@ impl LargeMessage {
                 if !clock.has_reached(PAUSED_TURN, cx) {
                     return;
                 }
-                if !is_under_pressure() || PARKED.used() < INPUT.cap(usize::MAX) {
-                    self.parked.replace(PARKED.charge(self.charge.bytes));
+                let parked = &pool.0.parked;
+                if !pool.is_under_pressure() || parked.counter.used() < pool.counter(Purpose::Input).limit() {
+                    let parked = Account::new(pool.clone(), Purpose::Input, Some(parked.clone()));
+                    self.charge = parked.charge(self.charge.bytes());
                     self.turn = Turn::None;
                 } else if clock.has_reached(TURN_TIMEOUT, cx) {
                     self.turn = Turn::Expired;
@@ -239,9 +256,9 @@ impl Turn {
         Ok(())
     }
 
-    fn poll_take(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_take(&mut self, pool: &MemoryPool, cx: &mut Context<'_>) -> Poll<()> {
         if matches!(self, Turn::None) {
-            *self = Turn::Waiting(Box::pin(wait_for_turn()));
+            *self = Turn::Waiting(Box::pin(wait_for_turn(pool.clone())));
         }
         if let Turn::Waiting(waiting) = self {
             *self = match ready!(waiting.as_mut().poll(cx)) {

@@ -1,7 +1,7 @@
 //! Gives up on slow readers when the process is close to its memory limit.
 //!
 //! A blocked write keeps its messages in memory. Under pressure such a write fails after [`STALL_TIMEOUT`], or immediately if
-//! all blocked writes together exceed [`OUTPUT`]. The messages stay in the log, so the client can resume where it was.
+//! all blocked writes together exceed [`Purpose::Output`]. The messages stay in the log, so the client can resume where it was.
 
 use std::fmt;
 use std::pin::Pin;
@@ -10,22 +10,22 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::{OUTPUT, is_under_pressure, report_shed};
+use super::{MemoryPool, Purpose, report_shed};
 
 /// How long a write may be blocked under pressure.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Giving up on a smaller write frees too little.
 const LARGE_BYTES: usize = 16 << 10;
 
-fn is_counted(bytes: usize) -> bool {
-    bytes >= LARGE_BYTES && OUTPUT.is_set()
+fn is_counted(pool: &MemoryPool, bytes: usize) -> bool {
+    bytes >= LARGE_BYTES && pool.counter(Purpose::Output).is_limited()
 }
 
 /// Returns when a blocked write of this size has to be given up.
-async fn stalled(bytes: usize) {
-    let _charge = OUTPUT.charge(bytes);
-    let mut is_due = OUTPUT.is_exceeded();
-    while !(is_due && is_under_pressure()) {
+async fn stalled(pool: &MemoryPool, bytes: usize) {
+    let _charge = pool.account(Purpose::Output).charge(bytes);
+    let mut is_due = pool.counter(Purpose::Output).is_exceeded();
+    while !(is_due && pool.is_under_pressure()) {
         sleep(STALL_TIMEOUT).await;
         is_due = true;
     }
@@ -33,11 +33,11 @@ async fn stalled(bytes: usize) {
 }
 
 /// Runs a write that keeps `bytes` in memory. `None`: it was given up, and the caller must close the stream.
-pub async fn unless_stalled<T>(bytes: usize, write: impl Future<Output = T>) -> Option<T> {
+pub async fn unless_stalled<T>(pool: &MemoryPool, bytes: usize, write: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
         written = write => Some(written),
-        () = stalled(bytes), if is_counted(bytes) => None,
+        () = stalled(pool, bytes), if is_counted(pool, bytes) => None,
     }
 }
 
@@ -59,9 +59,15 @@ impl Stall {
     }
 
     /// The socket is blocked with `bytes` left. Returns whether the connection must close.
-    pub(crate) fn is_over(&mut self, bytes: usize, cx: &mut Context<'_>) -> bool {
-        let is_over = is_counted(bytes)
-            && self.0.get_or_insert_with(|| Box::pin(stalled(bytes))).as_mut().poll(cx).is_ready();
+    pub(crate) fn is_over(&mut self, pool: &MemoryPool, bytes: usize, cx: &mut Context<'_>) -> bool {
+        if !is_counted(pool, bytes) {
+            return false;
+        }
+        let stall = self.0.get_or_insert_with(|| {
+            let pool = pool.clone();
+            Box::pin(async move { stalled(&pool, bytes).await })
+        });
+        let is_over = stall.as_mut().poll(cx).is_ready();
         if is_over {
             self.reset();
         }
