@@ -43,6 +43,7 @@ class Commands:
             "contexts": [os.path.join(node.folder, "client") for node in self.hub.nodes],
             "processes": [node.process and node.process.pid for node in self.hub.nodes],
             "numbers": [node.number() for node in self.hub.nodes],
+            "limitProblem": self.hub.limit_problem,
             "store": self.hub.store and self.hub.store.place,
             "files": os.path.join(self.hub.home, "files"),
         }

@@ -21,6 +21,7 @@ from pathlib import Path
 
 from .balancer import Balancer, configuration
 from .catalog import DOTNET
+from .cgroup import MemoryGroup
 from .proxy import Relay
 from .records import Reader
 from .rest import Rest
@@ -37,10 +38,13 @@ KINDS = {
     "cluster": (3, True),
     "balanced": (3, True),
     "five-nodes": (5, True),
+    "limited": (3, True),
     "tiers": (1, False),
     "tiers-cluster": (3, True),
 }
 REPLICAS = 3
+# The memory of each node of the kind `limited`.
+MEMORY_LIMIT_BYTES = 256 << 20
 # Their cases break nothing that others need: many run at a time.
 SHARED = {"single"}
 # Where Python and Node functions find their packages (`broker/services/workers/setup.sh`); a kind named `tiers` runs them.
@@ -90,6 +94,7 @@ class Node:
             ("127.0.0.1", _free_port()) for _ in range(8)
         )
         self.process, self.workers = None, None
+        self.memory_group: MemoryGroup | None = None
 
     def start(self, *more):
         arguments = [self.binary, "serve", "--data", self.folder]
@@ -108,6 +113,8 @@ class Node:
             arguments += [f"--{flag}", "%s:%d" % address]
         if self.workers:
             arguments += ["--workers", self.workers]
+        if self.memory_group:
+            arguments = self.memory_group.command(arguments)
         with open(f"{self.folder}.log", "ab") as log:
             self.process = subprocess.Popen(
                 [*arguments, *more], stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=self.environment
@@ -152,6 +159,8 @@ class Hub:
         self.deployed = {}
         self.nodes, self.relays, self.reader, self.rest, self.store = [], {}, None, None, None
         self.balancer = None
+        # Why the nodes of the kind `limited` run without their limit, if they do.
+        self.limit_problem: str | None = None
 
     def start(self):
         count, relayed = KINDS[self.kind]
@@ -171,7 +180,10 @@ class Hub:
             node = Node(self.binary, os.path.join(self.home, f"n{number}"), mqtt, https, amqp, environment)
             node.workers = os.path.realpath(WORKERS) if self.kind.startswith("tiers") else None
             self.nodes.append(node)
-            node.start(*(["--join", self._token()] if number > 1 else ["--partitions", "4"]))
+            if self.kind == "limited":
+                self._limit_memory(node)
+            partitions = "32" if node.memory_group else "4"
+            node.start(*(["--join", self._token()] if number > 1 else ["--partitions", partitions]))
             node.wait_ready()
         if self.kind == "balanced":
             self._start_balancer()
@@ -189,6 +201,12 @@ class Hub:
         self.wait_rest()
         self.write_endpoints()
         self.reader = Reader(self.binary, self.context, os.path.join(self.home, "reader.log"))
+
+    def _limit_memory(self, node: Node) -> None:
+        try:
+            node.memory_group = MemoryGroup(os.path.basename(node.folder), MEMORY_LIMIT_BYTES)
+        except OSError as error:
+            self.limit_problem = str(error)
 
     def _start_balancer(self):
         own = {"mqtt": MQTT, "https": HTTPS, "amqp": AMQP}
@@ -329,5 +347,7 @@ class Hub:
         for node in self.nodes:
             if node.process is not None and node.process.poll() is None:
                 node.kill()
+            if node.memory_group:
+                node.memory_group.remove()
         if self.store:
             self.store.close()

@@ -80,6 +80,7 @@ RELEASE = {
         tuple(f"functions.cluster.{language}.node_killed" for language in ("node_v3", "java", "dotnet", "custom")),
         kept="functions.cluster.python.node_killed",
     ),
+    "a cluster under a memory limit": Feature(("cluster.memory.*",), kept="cluster.python.mqtt.telemetry_survives"),
     "the console": Feature(
         ("browser.console.themes_and_phone", "browser.console.cluster"), kept="browser.console.overview"
     ),
