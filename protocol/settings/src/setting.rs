@@ -35,10 +35,13 @@ struct Rules {
     schema: Schema,
     check: fn(&Value, &mut Vec<Problem>),
     on_write: fn(&mut Value, &Value),
-    level: Option<LevelRequirement>,
+    levels: [Option<LevelRequirement>; LEVEL_REQUIREMENTS_MAX],
     initial: Option<&'static str>,
     is_verbatim: bool,
 }
+
+/// The most calls of [`Setting::needs_level`] for one setting.
+const LEVEL_REQUIREMENTS_MAX: usize = 6;
 
 /// The feature level that a cluster must have before it stores some values of a setting, because older nodes would ignore them.
 #[derive(Clone, Copy, Debug)]
@@ -74,7 +77,7 @@ impl<T> Setting<T> {
             schema,
             check: |_, _| {},
             on_write: |_, _| {},
-            level: None,
+            levels: [None; LEVEL_REQUIREMENTS_MAX],
             initial: None,
             is_verbatim: false,
         };
@@ -119,9 +122,13 @@ impl<T> Setting<T> {
         self
     }
 
-    /// Refuses some values below a feature level.
+    /// Refuses some values below a feature level. Each call adds a requirement.
     pub const fn needs_level(mut self, requirement: LevelRequirement) -> Setting<T> {
-        self.rules.level = Some(requirement);
+        let mut index = 0;
+        while self.rules.levels[index].is_some() {
+            index += 1;
+        }
+        self.rules.levels[index] = Some(requirement);
         self
     }
 
@@ -198,7 +205,11 @@ impl<T> Setting<T> {
 
     /// The requirement that keeps a cluster at this feature level from storing the value, if any.
     pub fn unmet_level(&self, value: &Value, level: u32) -> Option<LevelRequirement> {
-        self.rules.level.filter(|required| level < required.level && (required.applies_to)(value))
+        self.rules
+            .levels
+            .into_iter()
+            .flatten()
+            .find(|required| level < required.level && (required.applies_to)(value))
     }
 
     /// Converts the booleans, durations and sizes that a user has written as text. Call it before validating the value.
