@@ -38,6 +38,7 @@ fn size(expr: &Expr) -> usize {
         Expr::Call(Function::Lower | Function::Upper | Function::Substring, arguments) => {
             arguments.first().map_or(0, size)
         }
+        Expr::Coalesce(parts) => parts.iter().map(size).max().unwrap_or(0),
         _ => 0,
     }
 }

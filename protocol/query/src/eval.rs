@@ -18,6 +18,19 @@ pub trait Row {
     fn indexed_field(&self, path: &Path) -> Option<Cow<'_, Value>> {
         self.field(path)
     }
+
+    /// Whether the names after an array index at `path` are looked up with [`member_ignoring_case`].
+    fn ignores_case(&self, _path: &Path) -> bool {
+        false
+    }
+}
+
+/// The member of an object with exactly this name, or else the first member whose name differs only in case.
+pub fn member_ignoring_case<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
+    let object = object.as_object()?;
+    let is_similar =
+        |key: &str| key.chars().flat_map(char::to_lowercase).eq(name.chars().flat_map(char::to_lowercase));
+    object.get(name).or_else(|| object.iter().find(|(key, _)| is_similar(key)).map(|(_, value)| value))
 }
 
 impl Row for Value {
@@ -37,9 +50,10 @@ impl Expr {
             Expr::Constant(literal) => return literal.0.as_ref().map(Cow::Borrowed),
             Expr::Field(path) => return row.field(path),
             Expr::Element(path, steps) => {
+                let ignores_case = row.ignores_case(path);
                 return match row.indexed_field(path)? {
-                    Cow::Borrowed(value) => follow(value, steps).map(Cow::Borrowed),
-                    Cow::Owned(value) => follow(&value, steps).cloned().map(Cow::Owned),
+                    Cow::Borrowed(value) => follow(value, steps, ignores_case).map(Cow::Borrowed),
+                    Cow::Owned(value) => follow(&value, steps, ignores_case).cloned().map(Cow::Owned),
                 };
             }
             Expr::Arithmetic(first, rest) => {
@@ -51,6 +65,7 @@ impl Expr {
                 let arguments: Vec<_> = arguments.iter().map(|argument| argument.value(row)).collect();
                 return function.call(&arguments).map(Cow::Owned);
             }
+            Expr::Coalesce(parts) => return parts.iter().find_map(|part| part.value(row)),
             Expr::Or(any) => any.iter().any(|part| part.holds(row)),
             Expr::And(all) => all.iter().all(|part| part.holds(row)),
             Expr::Not(inner) => !inner.holds(row),
@@ -63,9 +78,10 @@ impl Expr {
     }
 }
 
-fn follow<'a>(value: &'a Value, steps: &[Step]) -> Option<&'a Value> {
+fn follow<'a>(value: &'a Value, steps: &[Step], ignores_case: bool) -> Option<&'a Value> {
     steps.iter().try_fold(value, |value, step| match step {
         Step::Index(index) => value.get(*index),
+        Step::Name(name) if ignores_case => member_ignoring_case(value, name),
         Step::Name(name) => value.get(name),
     })
 }

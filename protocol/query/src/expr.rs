@@ -27,6 +27,8 @@ pub(crate) enum Expr {
     /// Operators of equal precedence, applied from left to right.
     Arithmetic(Box<Expr>, Vec<(Operator, Expr)>),
     Call(Function, Vec<Expr>),
+    /// The first value that is defined.
+    Coalesce(Vec<Expr>),
 }
 
 /// One step into an array or an object.

@@ -23,18 +23,22 @@ pub(super) enum Token {
 const SIGNS: [&str; 20] =
     ["!=", "<>", "<=", ">=", "=", "<", ">", "(", ")", "[", "]", ",", ".", "*", "-", "+", "/", "%", "{", "}"];
 
+/// The signs that only expressions over messages have.
+const MESSAGE_SIGNS: [&str; 2] = ["??", "||"];
+
 /// A cursor over the text.
+#[derive(Clone)]
 pub(super) struct Lexer<'a> {
     text: &'a str,
     /// Behind the word that was read last.
     at: usize,
-    /// Whether a hyphen that a letter follows continues a name, as in `$dt-subject`.
-    joins_hyphens: bool,
+    /// Whether the text is about messages. A hyphen that a letter follows then continues a name, as in `$dt-subject`.
+    is_message: bool,
 }
 
 impl<'a> Lexer<'a> {
-    pub fn new(text: &'a str, joins_hyphens: bool) -> Lexer<'a> {
-        Lexer { text, at: 0, joins_hyphens }
+    pub fn new(text: &'a str, is_message: bool) -> Lexer<'a> {
+        Lexer { text, at: 0, is_message }
     }
 
     /// Skips a byte order mark at the current position.
@@ -66,6 +70,27 @@ impl<'a> Lexer<'a> {
         Some(Ok(inside[..len].to_owned()))
     }
 
+    /// Reads the next word as a name, if it begins with a digit and follows without a space.
+    pub fn numeric_name(&mut self) -> Option<(Token, usize)> {
+        let start = self.at;
+        starts_with_digit(self.rest()).then(|| (Token::Word(self.word().to_owned()), start))
+    }
+
+    /// Whether a hyphen and a digit follow without a space.
+    pub fn is_at_hyphen_and_digit(&self) -> bool {
+        self.rest().strip_prefix('-').is_some_and(starts_with_digit)
+    }
+
+    /// Reads the rest of a name in which digits can follow a hyphen, such as `-1-left` of `sensor-1-left`.
+    pub fn rest_of_name(&mut self) -> &'a str {
+        let start = self.at;
+        while self.is_at_hyphen_and_digit() {
+            self.at += 1;
+            self.word();
+        }
+        &self.text[start..self.at]
+    }
+
     fn rest(&self) -> &'a str {
         &self.text[self.at..]
     }
@@ -80,7 +105,7 @@ impl<'a> Lexer<'a> {
     fn word(&mut self) -> &'a str {
         let start = self.at;
         self.take_while(in_word);
-        while self.joins_hyphens
+        while self.is_message
             && self.rest().strip_prefix('-').is_some_and(|rest| rest.starts_with(char::is_alphabetic))
         {
             self.at += 1;
@@ -102,15 +127,19 @@ impl<'a> Lexer<'a> {
 
     fn sign(&mut self) -> Result<&'static str, QueryError> {
         let rest = self.rest();
-        let sign = SIGNS.into_iter().find(|sign| rest.starts_with(sign)).ok_or_else(|| {
-            // An error's text can't contain a semicolon, which often ends a query.
-            let found = if rest.starts_with(';') {
-                "a semicolon".to_owned()
-            } else {
-                shown(&rest.chars().take(1).collect::<String>())
-            };
-            QueryError::Syntax { at: self.at, expected: "a word of the query language", found }
-        })?;
+        let extra: &[&'static str] = if self.is_message { &MESSAGE_SIGNS } else { &[] };
+        let sign =
+            SIGNS.into_iter().chain(extra.iter().copied()).find(|sign| rest.starts_with(sign)).ok_or_else(
+                || {
+                    // An error's text can't contain a semicolon, which often ends a query.
+                    let found = if rest.starts_with(';') {
+                        "a semicolon".to_owned()
+                    } else {
+                        shown(&rest.chars().take(1).collect::<String>())
+                    };
+                    QueryError::Syntax { at: self.at, expected: "a word of the query language", found }
+                },
+            )?;
         self.at += sign.len();
         Ok(sign)
     }
@@ -169,6 +198,10 @@ impl<'a> Lexer<'a> {
     fn bad(&self, what: &'static str, reason: &'static str) -> QueryError {
         QueryError::BadToken { at: self.at, what, reason }
     }
+}
+
+fn starts_with_digit(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_digit())
 }
 
 /// Characters of names and keywords: those of identifiers, `$`, and whatever isn't ASCII.

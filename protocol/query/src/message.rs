@@ -1,8 +1,12 @@
 //! The language over messages, for routes: single expressions, select lists and text templates.
 //!
-//! The grammar is that of queries, with three differences. Names keep their spelling, because the [`Row`] decides what they
-//! mean. A hyphen that a letter follows belongs to the name, as in `$dt-subject`. A name can stand in braces, as Azure IoT
-//! Hub writes system properties: `{$contentType}`.
+//! The grammar is that of queries, with these differences:
+//! - Names keep their spelling, because the [`Row`] decides what they mean.
+//! - A hyphen that a letter follows belongs to the name, as in `$dt-subject`.
+//! - `sensor-1` is a subtraction. Where that has no value, it is a name.
+//! - A name after a dot can begin with a digit.
+//! - A name can stand in braces, as Azure IoT Hub writes system properties: `{$contentType}`.
+//! - `a || b` joins strings, and binds less tightly than `+`. `a ?? b` is `b` if `a` is undefined, and binds less tightly than `OR`.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -23,9 +27,15 @@ pub struct Paths {
     text: String,
     /// Each path with its byte offset in `text`.
     found: Vec<(Path, usize)>,
+    has_extended_syntax: bool,
 }
 
 impl Paths {
+    /// Whether the text has syntax that release 0.3.0 refuses: `??`, `||`, or a name as in `a.3303` or `sensor-01`.
+    pub fn has_extended_syntax(&self) -> bool {
+        self.has_extended_syntax
+    }
+
     /// Whether a path begins with this name, in any case.
     pub fn has_root(&self, name: &str) -> bool {
         self.found.iter().any(|(path, _)| path.0.first().is_some_and(|root| root.eq_ignore_ascii_case(name)))
@@ -58,7 +68,10 @@ fn parse<'a, T>(
     let mut parser = Parser::new(text, Dialect::Message).map_err(invalid)?;
     let parsed = rule(&mut parser).map_err(invalid)?;
     cost::total(text, &parser.costs)?;
-    Ok((parsed, Paths { text: text.to_owned(), found: parser.paths }))
+    Ok((
+        parsed,
+        Paths { text: text.to_owned(), found: parser.paths, has_extended_syntax: parser.has_extended_syntax },
+    ))
 }
 
 /// A condition or another expression over a message.
@@ -181,6 +194,7 @@ impl TextTemplate {
         check_length(text)?;
         let mut parts = Vec::new();
         let mut found = Vec::new();
+        let mut has_extended_syntax = false;
         let mut rest = text;
         while let Some((before, inside)) = rest.split_once("${") {
             let start = text.len() - inside.len();
@@ -189,11 +203,12 @@ impl TextTemplate {
             };
             let expression = Expression::parse(source).map_err(|error| moved(error, text, start))?;
             found.extend(expression.paths.found.iter().map(|(path, at)| (path.clone(), start + at)));
+            has_extended_syntax |= expression.paths.has_extended_syntax;
             parts.extend([TemplatePart::Text(before.to_owned()), TemplatePart::Value(expression)]);
             rest = after;
         }
         parts.push(TemplatePart::Text(rest.to_owned()));
-        Ok(TextTemplate { parts, paths: Paths { text: text.to_owned(), found } })
+        Ok(TextTemplate { parts, paths: Paths { text: text.to_owned(), found, has_extended_syntax } })
     }
 
     /// The pieces in their order.
@@ -225,6 +240,50 @@ mod tests {
         let row = json!({ "id": "a", "Status": "b", "$dt-subject": "c", "n": 3, "$m": 1 });
         for text in ["id = 'a'", "Status = 'b'", "$dt-subject = 'c'", "n-1 = 2", "n-{$m} = 2", "n - n = 0"] {
             assert!(Expression::parse(text).unwrap().holds(&row), "{text}");
+        }
+    }
+
+    /// Each text holds for the row, and has extended syntax or not.
+    fn assert_hold(row: &Value, texts: &[&str], is_extended: bool) {
+        for text in texts {
+            let expression = Expression::parse(text).unwrap_or_else(|error| panic!("{text}: {error}"));
+            assert!(expression.holds(row), "{text}");
+            assert_eq!(expression.paths().has_extended_syntax(), is_extended, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_hyphen_before_a_digit_is_part_of_a_name_only_if_the_subtraction_has_no_value() {
+        let row =
+            json!({ "n": 3, "n-1": 7, "s-1": 9, "s-01": 1, "s-2": { "v": 4 }, "s-3": [5], "s-1-top": 6 });
+        let subtractions = ["n-1 = 2", "n-1*2 = 1", "n-0.5 = 2.5", "n-1e+1 = -7", "NOT-1 > n-1"];
+        assert_hold(&row, &subtractions, false);
+        let names =
+            ["s-1 > 5", "2*s-1 = 18", "ABS(s-1) = 9 AND n-1 = 2", "s-1-top = 6", "NOT IS_DEFINED(s-9)"];
+        assert_hold(&row, &names, false);
+        assert_hold(&row, &["s-01 = 1", "(s-2.v + 1) = 5", "s-3[0] = 5 AND n-1 = 2"], true);
+    }
+
+    #[test]
+    fn names_can_be_numbers_and_azures_operators_are_known() {
+        let row = json!({ "a": { "3303": { "0": { "5700": 21, "1st": true } } }, "s": "x", "none": null });
+        let texts = [
+            "a.3303.0.5700 = 21",
+            "a.3303.0.1st",
+            "s || '-' || s = 'x-x'",
+            "NOT IS_DEFINED(s || missing)",
+            "(missing ?? absent ?? 'y') = 'y'",
+            "(s ?? 'y') = 'x' AND IS_NULL(none ?? 1)",
+            "missing ?? s = 'x'",
+        ];
+        assert_hold(&row, &texts, true);
+        assert!(TextTemplate::parse("${a.1}/${s}").unwrap().paths().has_extended_syntax());
+        assert!(Expression::parse("a = 1 || b = 2").is_err());
+        for text in ["tags.a.1 = 1", "tags.a ?? true", "tags.a || 'b' = 'ab'"] {
+            assert!(
+                crate::Statement::parse(&format!("SELECT * FROM devices WHERE {text}")).is_err(),
+                "{text}"
+            );
         }
     }
 

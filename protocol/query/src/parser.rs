@@ -4,6 +4,7 @@
 //! The parser has three dialects. The basic dialect is the subset that [`parse`] and [`parse_condition`] accept. It must not
 //! grow, because settings that nodes of earlier releases read contain such conditions.
 
+mod message;
 mod select;
 
 use serde_json::Value;
@@ -68,6 +69,12 @@ pub(crate) struct Parser<'a> {
     pub(crate) paths: Vec<(Path, usize)>,
     /// The cost of every function call that has been read, with its byte offset.
     pub(crate) costs: Vec<(usize, usize)>,
+    /// See [`Paths::has_extended_syntax`](crate::Paths::has_extended_syntax).
+    pub(crate) has_extended_syntax: bool,
+    /// Whether `sensor-1` is read as a name, and not as a subtraction.
+    joins_numbers: bool,
+    /// Whether the current sum has such a hyphen, outside the sums that it contains.
+    has_ambiguous_hyphen: bool,
 }
 
 impl<'a> Parser<'a> {
@@ -80,7 +87,18 @@ impl<'a> Parser<'a> {
             lexer.skip_byte_order_mark();
         }
         let (token, at) = lexer.next()?;
-        Ok(Parser { lexer, dialect, token, at, nesting: 0, paths: Vec::new(), costs: Vec::new() })
+        Ok(Parser {
+            lexer,
+            dialect,
+            token,
+            at,
+            nesting: 0,
+            paths: Vec::new(),
+            costs: Vec::new(),
+            has_extended_syntax: false,
+            joins_numbers: false,
+            has_ambiguous_hyphen: false,
+        })
     }
 
     /// Parses the whole text as a condition.
@@ -179,7 +197,8 @@ impl<'a> Parser<'a> {
     }
 
     fn or(&mut self) -> Result<Expr, QueryError> {
-        self.chain("OR", Self::and, Expr::Or)
+        let parts = self.joined_by("??", |parser| parser.chain("OR", Self::and, Expr::Or))?;
+        Ok(<[Expr; 1]>::try_from(parts).map_or_else(Expr::Coalesce, |[only]| only))
     }
 
     fn and(&mut self) -> Result<Expr, QueryError> {
@@ -202,7 +221,7 @@ impl<'a> Parser<'a> {
         if self.is_word("NOT") {
             return Ok(Expr::Not(Box::new(self.nested(Self::not)?)));
         }
-        let left = self.sum()?;
+        let left = self.concatenation()?;
         self.test(left)
     }
 
@@ -271,7 +290,7 @@ impl<'a> Parser<'a> {
     /// The right side of a comparison, or an argument. In the basic dialect it is a path or a constant.
     fn operand(&mut self) -> Result<Expr, QueryError> {
         if !self.is_basic() {
-            return self.sum();
+            return self.concatenation();
         }
         let value = self.value(false)?;
         if self.operator(&ADDITIVE).or(self.operator(&MULTIPLICATIVE)).is_some() {
@@ -281,6 +300,14 @@ impl<'a> Parser<'a> {
     }
 
     fn sum(&mut self) -> Result<Expr, QueryError> {
+        if self.dialect == Dialect::Message && !self.joins_numbers {
+            self.terms_in_both_readings()
+        } else {
+            self.terms()
+        }
+    }
+
+    fn terms(&mut self) -> Result<Expr, QueryError> {
         self.arithmetic(&ADDITIVE, Self::product)
     }
 
@@ -317,8 +344,7 @@ impl<'a> Parser<'a> {
         let at = self.at;
         match &self.token {
             Token::Word(word) if !is_keyword(word) => {
-                let word = word.clone();
-                self.advance()?;
+                let word = self.take_name(word.clone())?;
                 if self.is_sign("(") { self.call(&word, at, allows_call) } else { self.named(word, at) }
             }
             Token::Text(text) => self.constant(Value::String(text.clone())),
@@ -415,7 +441,8 @@ impl<'a> Parser<'a> {
 
     /// `.name`, `['name']` or `[0]`
     fn step(&mut self) -> Result<Option<Step>, QueryError> {
-        if self.take_sign(".")? {
+        if self.is_sign(".") {
+            self.take_dot()?;
             return Ok(Some(Step::Name(self.name()?)));
         }
         if !self.take_sign("[")? {
@@ -443,12 +470,9 @@ impl<'a> Parser<'a> {
 
     /// A name behind a dot: any word, keywords too, or `[[anything]]`.
     fn name(&mut self) -> Result<String, QueryError> {
-        if !matches!(self.token, Token::Word(_)) {
-            return self.quoted_name("a name");
-        }
-        match self.advance()? {
-            Token::Word(word) => Ok(word),
-            _ => Err(self.unexpected("a name")),
+        match &self.token {
+            Token::Word(word) => self.take_name(word.clone()),
+            _ => self.quoted_name("a name"),
         }
     }
 

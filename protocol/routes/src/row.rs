@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::cell::{Cell, OnceCell};
 
-use fleetline_query::{Path, Row};
+use fleetline_query::{Path, Row, member_ignoring_case};
 use serde_json::Value;
 
 use crate::message::SystemField;
@@ -58,7 +58,9 @@ impl Row for MessageRow<'_> {
             None => self.property(&path.to_string()),
             Some(name) if name.eq_ignore_ascii_case("body") => return self.body_field(names),
             Some(name) if name.eq_ignore_ascii_case("twin") => {
-                return find(self.twin?, names).map(Cow::Borrowed);
+                let found =
+                    names.iter().try_fold(self.twin?, |value, name| member_ignoring_case(value, name));
+                return found.map(Cow::Borrowed);
             }
             // An application property never stands in for a system property, or a sender could pose as another device.
             Some(name) => match SystemField::named(name) {
@@ -76,6 +78,10 @@ impl Row for MessageRow<'_> {
             }
             _ => self.field(path),
         }
+    }
+
+    fn ignores_case(&self, path: &Path) -> bool {
+        path.0.first().is_some_and(|root| root.eq_ignore_ascii_case("$twin"))
     }
 }
 
@@ -96,6 +102,10 @@ impl Row for ItemRow<'_> {
 
     fn indexed_field(&self, path: &Path) -> Option<Cow<'_, Value>> {
         if is_item(path) { self.field(path) } else { self.message.indexed_field(path) }
+    }
+
+    fn ignores_case(&self, path: &Path) -> bool {
+        self.message.ignores_case(path)
     }
 }
 

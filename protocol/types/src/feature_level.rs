@@ -105,6 +105,8 @@ pub enum Feature {
     MaintenanceMode,
     /// The replication factor can be changed, and a removal keeps an even number of copies.
     ReplicationFactor,
+    /// Expressions of routes with `??`, `||` and names that begin with a digit.
+    RouteSyntax,
     /// The hub's own consumer groups are counted separately.
     SeparateGroupRoom,
     /// Closing a session can leave a fence.
@@ -167,6 +169,7 @@ impl Feature {
             | Feature::LongQueues
             | Feature::MaintenanceMode
             | Feature::ReplicationFactor
+            | Feature::RouteSyntax
             | Feature::SeparateGroupRoom
             | Feature::SessionFences
             | Feature::SettingsLease

@@ -122,6 +122,24 @@ fn testall_lists_the_matching_routes_or_the_fallback_route() {
 }
 
 #[test]
+fn names_in_conditions_are_read_as_in_azure() {
+    let body = json!({ "lwm2m": { "3303": { "0": { "5700": { "value": 21 } } } }, "sensor-1": 9, "n": 9 });
+    let twin = json!({ "tags": { "company": "north", "site": "a", "Site": "b", "list": [{ "id": 1 }] } });
+    for (condition, expected) in [
+        ("IS_DEFINED($body.lwm2m.3303.0.5700.value)", "true"),
+        ("$body.sensor-1 > 5 AND $body.n-1 = 8", "true"),
+        ("$twin.Tags.Company = 'north' AND $twin.tags.List[0].ID = 1", "true"),
+        ("$twin.tags.site = 'a' AND $twin.tags.Site = 'b'", "true"),
+        ("$body.N = 9 OR $body.type <> 'x' OR $body.type = null", "false"),
+    ] {
+        let request =
+            json!({ "route": { "condition": condition }, "message": { "body": body }, "twin": twin });
+        let response = test_new(request.to_string().as_bytes(), TimestampMs(0)).unwrap();
+        assert_eq!(response, json!({ "result": expected }), "{condition}");
+    }
+}
+
+#[test]
 fn testnew_evaluates_a_route_or_locates_its_mistake() {
     let test = |route: Value, system: Value| {
         let request = json!({ "route": route, "message": { "systemProperties": system } });

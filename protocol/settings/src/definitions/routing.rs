@@ -34,11 +34,14 @@ pub const BUILT_IN: &str = "events";
 const START_MARGIN_MS: u64 = 5_000;
 
 /// Routes, endpoints and enrichments.
-pub const ROUTING: Setting<Routing> =
-    Setting::new("routing", "message routes, their endpoints and enrichments", Routing::SCHEMA)
-        .with_remarks("A changed route applies to all messages that its endpoints have not read yet.")
-        .with_example(
-            r#"{
+pub const ROUTING: Setting<Routing> = Setting::new(
+    "routing",
+    "message routes, their endpoints and enrichments",
+    Routing::SCHEMA,
+)
+.with_remarks("A changed route applies to all messages that its endpoints have not read yet.")
+.with_example(
+    r#"{
   "routes": [
     { "name": "hot", "source": "DeviceMessages", "endpointNames": ["pager"],
       "condition": "$body.temp > 80 AND $twin.tags.site = 'b'" },
@@ -50,14 +53,19 @@ pub const ROUTING: Setting<Routing> =
     "db": { "kind": "postgres", "url": "postgres://hub@db.example/plant", "table": "power" }
   }
 }"#,
-        )
-        .with_check(validation::check)
-        .on_write(update_built_in_endpoint)
-        .needs_level(LevelRequirement {
-            level: Feature::Routes.level(),
-            feature: "message routes",
-            applies_to: |_| true,
-        });
+)
+.with_check(validation::check)
+.on_write(update_built_in_endpoint)
+.needs_level(LevelRequirement {
+    level: Feature::Routes.level(),
+    feature: "message routes",
+    applies_to: |_| true,
+})
+.needs_level(LevelRequirement {
+    level: Feature::RouteSyntax.level(),
+    feature: "expressions with ??, ||, names as in $body.3303 or sensor-01, or capitals as in $twin.Tags",
+    applies_to: expressions::has_extended_syntax,
+});
 
 setting_struct! {
     /// The value of [`ROUTING`].

@@ -4,7 +4,8 @@
 
 use std::fmt;
 
-use fleetline_query::{Expression, InvalidQuery, Path, Projection, TextTemplate, shown};
+use fleetline_query::{Expression, InvalidQuery, Path, Paths, Projection, TextTemplate, shown};
+use serde_json::Value;
 
 use super::{Route, Source};
 
@@ -93,7 +94,7 @@ fn check_path(path: &Path, has_twin: bool, has_item: bool) -> Result<(), String>
     let Some((root, rest)) = path.0.split_first() else { return Ok(()) };
     match root.to_ascii_lowercase().as_str() {
         "$twin" if !has_twin => Err("$twin is available only for messages and events of devices".to_owned()),
-        "$twin" if !is_twin_path(rest) => Err(twin_path_error()),
+        "$twin" if !is_twin_path(rest, str::eq_ignore_ascii_case) => Err(twin_path_error()),
         "$item" if !has_item => {
             Err("$item is available only in the condition and select of a route with each".to_owned())
         }
@@ -105,10 +106,37 @@ fn check_path(path: &Path, has_twin: bool, has_item: bool) -> Result<(), String>
     }
 }
 
-fn is_twin_path(names: &[String]) -> bool {
+/// Whether a value of the setting has an expression that release 0.3.0 refuses.
+pub(super) fn has_extended_syntax(routing: &Value) -> bool {
+    let check_spelling = |path: &Path| match path.0.split_first() {
+        Some((root, rest)) if root.eq_ignore_ascii_case("$twin") && !is_twin_path(rest, str::eq) => {
+            Err(twin_path_error())
+        }
+        _ => Ok(()),
+    };
+    let is_extended = |paths: &Paths| paths.has_extended_syntax() || paths.check(check_spelling).is_err();
+    let in_expression =
+        |value: &Value| Expression::parse(text_of(value)).is_ok_and(|found| is_extended(found.paths()));
+    let in_select =
+        |value: &Value| Projection::parse(text_of(value)).is_ok_and(|found| is_extended(found.paths()));
+    let in_template =
+        |value: &Value| TextTemplate::parse(text_of(value)).is_ok_and(|found| is_extended(found.paths()));
+    let mut routes = routing["routes"].as_array().into_iter().flatten().chain([&routing["fallbackRoute"]]);
+    let mut endpoints = routing["endpoints"].as_object().into_iter().flatten();
+    routes.any(|route| {
+        in_expression(&route["condition"]) || in_expression(&route["each"]) || in_select(&route["select"])
+    }) || endpoints
+        .any(|(_, endpoint)| in_template(&endpoint["topic"]) || in_template(&endpoint["measurement"]))
+}
+
+fn text_of(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn is_twin_path(names: &[String], is_same: fn(&str, &str) -> bool) -> bool {
     TWIN_PARTS.iter().any(|part| {
         let mut names = names.iter();
-        part.split('.').all(|name| names.next().is_some_and(|found| found == name))
+        part.split('.').all(|name| names.next().is_some_and(|found| is_same(found, name)))
     })
 }
 
@@ -138,6 +166,10 @@ impl EnrichmentValue {
         }
         let Some(path) = text.strip_prefix("$twin.") else { return Ok(EnrichmentValue::Text) };
         let names: Vec<String> = path.split('.').map(str::to_owned).collect();
-        if is_twin_path(&names) { Ok(EnrichmentValue::Twin(Path(names))) } else { Err(twin_path_error()) }
+        if is_twin_path(&names, str::eq) {
+            Ok(EnrichmentValue::Twin(Path(names)))
+        } else {
+            Err(twin_path_error())
+        }
     }
 }

@@ -47,6 +47,26 @@ fn invalid_routes_name_their_field_and_position() {
 }
 
 #[test]
+fn syntax_that_release_0_3_refuses_needs_level_4() {
+    for value in [
+        with_route(&json!({ "condition": "$body.3303.0 > 1" })),
+        with_route(&json!({ "condition": "$twin.Tags.a = 1" })),
+        with_route(&json!({ "each": "$body.list-01", "select": "$item AS a" })),
+        with_route(&json!({ "select": "$body.a ?? 0 AS a" })),
+        json!({ "fallbackRoute": { "condition": "a || b = 'ab'" } }),
+        json!({ "endpoints": { "e": { "kind": "topic", "topic": "a/${$body.1}" } } }),
+    ] {
+        assert!(problems(&value).is_empty(), "{value}");
+        assert!(
+            ROUTING.unmet_level(&value, 3).is_some() && ROUTING.unmet_level(&value, 4).is_none(),
+            "{value}"
+        );
+    }
+    let released = with_route(&json!({ "condition": "$body.a-1 > $twin.tags.Limit AND b = '||'" }));
+    assert!(ROUTING.unmet_level(&released, 2).is_some() && ROUTING.unmet_level(&released, 3).is_none());
+}
+
+#[test]
 fn invalid_endpoints_name_their_field() {
     for (endpoint, expected) in [
         (json!({ "kind": "webhook" }), "url: is missing"),

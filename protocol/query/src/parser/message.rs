@@ -1,0 +1,89 @@
+//! Parses what only expressions over messages have: the operators `??` and `||`, and names with digits.
+//!
+//! Invariant: a text that release 0.3.0 accepts doesn't set `has_extended_syntax`, and a subtraction in it keeps its value.
+
+use std::mem;
+
+use super::{Dialect, Parser, Rule};
+use crate::expr::Expr;
+use crate::functions::Function;
+use crate::{QueryError, cost};
+
+impl<'a> Parser<'a> {
+    /// One or more operands with `sign` between them.
+    pub(super) fn joined_by(&mut self, sign: &str, part: Rule<'a>) -> Result<Vec<Expr>, QueryError> {
+        let mut parts = vec![part(self)?];
+        while self.take_sign(sign)? {
+            self.has_extended_syntax = true;
+            parts.push(part(self)?);
+        }
+        Ok(parts)
+    }
+
+    /// `a || b` is `CONCAT(a, b)`.
+    pub(super) fn concatenation(&mut self) -> Result<Expr, QueryError> {
+        let at = self.at;
+        match <[Expr; 1]>::try_from(self.joined_by("||", Self::sum)?) {
+            Ok([only]) => Ok(only),
+            Err(parts) => {
+                self.costs.push((cost::of_call(Function::Concat, &parts), at));
+                Ok(Expr::Call(Function::Concat, parts))
+            }
+        }
+    }
+
+    /// Parses a sum in which `sensor-1` can be a subtraction or a name. The subtraction counts wherever it has a value.
+    pub(super) fn terms_in_both_readings(&mut self) -> Result<Expr, QueryError> {
+        let mut joining = Parser {
+            lexer: self.lexer.clone(),
+            token: self.token.clone(),
+            paths: Vec::new(),
+            costs: Vec::new(),
+            joins_numbers: true,
+            ..*self
+        };
+        let (paths, costs) = (self.paths.len(), self.costs.len());
+        let of_outer_sum = mem::take(&mut self.has_ambiguous_hyphen);
+        let subtraction = self.terms();
+        if !mem::replace(&mut self.has_ambiguous_hyphen, of_outer_sum) {
+            return subtraction;
+        }
+        let Ok(with_names) = joining.terms() else { return subtraction };
+        if let Ok(subtraction) = subtraction
+            && joining.at == self.at
+        {
+            return Ok(Expr::Coalesce(vec![subtraction, with_names]));
+        }
+        // A text such as `sensor-01` or `sensor-1.value` can only be a name.
+        self.paths.truncate(paths);
+        self.paths.extend(joining.paths);
+        self.costs.truncate(costs);
+        self.costs.extend(joining.costs);
+        (self.lexer, self.token) = (joining.lexer, joining.token);
+        (self.at, self.nesting) = (joining.at, joining.nesting);
+        self.has_extended_syntax = true;
+        Ok(with_names)
+    }
+
+    /// Takes the next word, which is `name`.
+    pub(super) fn take_name(&mut self, mut name: String) -> Result<String, QueryError> {
+        if self.joins_numbers {
+            name.push_str(self.lexer.rest_of_name());
+        }
+        self.has_ambiguous_hyphen |= self.lexer.is_at_hyphen_and_digit();
+        self.advance()?;
+        Ok(name)
+    }
+
+    /// Takes the dot of a path. In a message, the name after it can begin with a digit, as in `$body.3303.0`.
+    pub(super) fn take_dot(&mut self) -> Result<(), QueryError> {
+        if self.dialect == Dialect::Message
+            && let Some(name) = self.lexer.numeric_name()
+        {
+            (self.token, self.at) = name;
+            self.has_extended_syntax = true;
+            return Ok(());
+        }
+        self.advance().map(drop)
+    }
+}
