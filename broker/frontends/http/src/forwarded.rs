@@ -3,35 +3,44 @@
 //! Only the proxies in the node's options are trusted. The client's address is the last entry of `X-Forwarded-For` that is not
 //! such a proxy, because the client may have written the entries before it. `Forwarded` is ignored: a proxy that appends to one
 //! header passes the other header on unchanged.
+//!
+//! Invariant: only a request without such an entry is the proxy's own. A request whose entry can't be read is refused.
 
 use std::net::{IpAddr, SocketAddr};
 
 use fleetline_access::networks::Networks;
 use fleetline_hub::http::mount::PeerInfo;
+use fleetline_hub::http::rest::RestError;
 use http::HeaderMap;
 
 const HEADER: &str = "x-forwarded-for";
 
 /// The client of this request.
-pub(super) fn caller(proxies: &Networks, peer: &PeerInfo, headers: &HeaderMap) -> PeerInfo {
+pub(super) fn caller(
+    proxies: &Networks,
+    peer: &PeerInfo,
+    headers: &HeaderMap,
+) -> Result<PeerInfo, RestError> {
     let mut found = peer.address.ip();
+    // A proxy appends to the client's line, which may contain any bytes.
     let lines = headers.get_all(HEADER).iter().rev();
-    let mut told = lines.flat_map(|line| line.to_str().unwrap_or_default().rsplit(','));
+    let mut entries = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','));
     while proxies.contains(found) {
-        // If there is no further valid entry, the request counts as the proxy's own.
-        let Some(next) = told.next().and_then(address) else { break };
-        found = next;
+        let Some(entry) = entries.next() else { break };
+        found = address(entry).ok_or_else(|| {
+            RestError::invalid("the client's entry in X-Forwarded-For is not an IP address")
+        })?;
     }
     let mut peer = peer.clone();
     if found != peer.address.ip() {
         peer.address = SocketAddr::new(found, 0);
     }
-    peer
+    Ok(peer)
 }
 
 /// Parses an address. Some proxies append the port.
-fn address(text: &str) -> Option<IpAddr> {
-    let text = text.trim();
+fn address(entry: &[u8]) -> Option<IpAddr> {
+    let text = std::str::from_utf8(entry.trim_ascii()).ok()?;
     let with_port = || text.parse().ok().map(|address: SocketAddr| address.ip());
     text.trim_matches(['[', ']']).parse().ok().or_else(with_port)
 }
@@ -40,32 +49,40 @@ fn address(text: &str) -> Option<IpAddr> {
 mod tests {
     use std::sync::Arc;
 
+    use http::HeaderValue;
+
     use super::*;
 
     /// What a trusted proxy has added counts, and nothing that a caller has written.
     #[test]
     fn callers() {
-        let rows: [(&str, &[&str], &str); 9] = [
-            ("10.0.0.1", &["1.2.3.4"], "1.2.3.4"),
-            ("10.0.0.1", &["9.9.9.9, 1.2.3.4"], "1.2.3.4"),
-            ("10.0.0.1", &["9.9.9.9", "1.2.3.4:567, 10.0.0.2"], "1.2.3.4"),
-            ("10.0.0.1", &["[2001:db8::1]:5"], "2001:db8::1"),
-            ("10.0.0.1", &[], "10.0.0.1"),
-            ("10.0.0.1", &["1.2.3.4, unknown"], "10.0.0.1"),
-            ("10.0.0.1", &["10.0.0.3"], "10.0.0.3"),
-            ("5.6.7.8", &["1.2.3.4"], "5.6.7.8"),
-            ("::ffff:10.0.0.1", &["1.2.3.4"], "1.2.3.4"),
+        let rows: [(&str, &[&[u8]], Option<&str>); 15] = [
+            ("10.0.0.1", &[b"1.2.3.4"], Some("1.2.3.4")),
+            ("10.0.0.1", &[b"9.9.9.9, 1.2.3.4"], Some("1.2.3.4")),
+            ("10.0.0.1", &[b"9.9.9.9", b"1.2.3.4:567, 10.0.0.2"], Some("1.2.3.4")),
+            ("10.0.0.1", &[b"[2001:db8::1]:5"], Some("2001:db8::1")),
+            ("10.0.0.1", &[], Some("10.0.0.1")),
+            ("10.0.0.1", &[b"10.0.0.3"], Some("10.0.0.3")),
+            ("5.6.7.8", &[b"1.2.3.4"], Some("5.6.7.8")),
+            ("::ffff:10.0.0.1", &[b"1.2.3.4"], Some("1.2.3.4")),
+            ("10.0.0.1", &[b"\xe9, 1.2.3.4"], Some("1.2.3.4")),
+            ("10.0.0.1", &[b"\xe9", b"1.2.3.4"], Some("1.2.3.4")),
+            ("5.6.7.8", &[b"\xe9"], Some("5.6.7.8")),
+            ("10.0.0.1", &[b"1.2.3.4, unknown"], None),
+            ("10.0.0.1", &[b"1.2.3.4, \xe9"], None),
+            ("10.0.0.1", &[b"1.2.3.4,"], None),
+            ("10.0.0.1", &[b"unknown, 10.0.0.2"], None),
         ];
         let proxies = "10.0.0.0/8".parse().unwrap();
         for (peer, lines, expected) in rows {
             let mut headers = HeaderMap::new();
             for line in lines {
-                headers.append(HEADER, line.parse().unwrap());
+                headers.append(HEADER, HeaderValue::from_bytes(line).unwrap());
             }
             let address = SocketAddr::new(peer.parse().unwrap(), 1);
             let peer = PeerInfo { address, certificate: None, chained: Arc::new(|_| false) };
-            let found = caller(&proxies, &peer, &headers).address.ip();
-            assert_eq!(found, expected.parse::<IpAddr>().unwrap(), "{lines:?}");
+            let found = caller(&proxies, &peer, &headers).ok().map(|peer| peer.address.ip());
+            assert_eq!(found, expected.map(|address| address.parse::<IpAddr>().unwrap()), "{lines:?}");
         }
     }
 }

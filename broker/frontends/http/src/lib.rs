@@ -54,6 +54,7 @@ use fleetline_access::networks::Networks;
 use fleetline_access::route::{self, Query};
 use fleetline_hub::devices::DeviceGateway;
 use fleetline_hub::http::mount::Unencrypted;
+use fleetline_hub::http::rest::RestError;
 use fleetline_hub::traces;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
@@ -189,7 +190,7 @@ async fn serve_connection<I>(
         let context = context.clone();
         let asked = asked.clone();
         let cased = cased.clone();
-        let peer = forwarded::caller(&context.limits.proxies, &peer, request.headers());
+        let peer = identify(&context, &peer, &request);
         async move {
             let span = span_of(&request);
             let has_body = !hyper::body::Body::is_end_stream(request.body());
@@ -247,7 +248,26 @@ fn span_of(request: &Request<Incoming>) -> Span {
     span
 }
 
-async fn respond(context: Arc<HttpContext>, peer: PeerInfo, request: Request<Incoming>) -> Response<Body> {
+/// The client of a request. Refuses a request whose client or host can't be read, because both decide about access.
+fn identify(
+    context: &HttpContext,
+    peer: &PeerInfo,
+    request: &Request<Incoming>,
+) -> Result<PeerInfo, RestError> {
+    let headers = request.headers();
+    let client = if headers.get_all(header::HOST).iter().all(|host| host.to_str().is_ok()) {
+        forwarded::caller(&context.limits.proxies, peer, headers)
+    } else {
+        Err(RestError::invalid("the Host header is not ASCII"))
+    };
+    client.inspect_err(|error| refusal_log::log_if_malformed(peer.address, request.uri().path(), error))
+}
+
+async fn respond(
+    context: Arc<HttpContext>,
+    peer: Result<PeerInfo, RestError>,
+    request: Request<Incoming>,
+) -> Response<Body> {
     let tracking = call::tracking_id(&context.gateway);
     let gateway = context.gateway.clone();
     let pool = gateway.hub.memory_pool();
@@ -260,14 +280,18 @@ async fn respond(context: Arc<HttpContext>, peer: PeerInfo, request: Request<Inc
     let mount = owner.or_else(|| context.mounts.iter().find(|mount| mount.claims(method, path)));
     let mount = mount.filter(|_| !websocket::opens_default_path(path, request.headers()));
     let refuse = |error| errors::for_sdk(error).iot_hub_response(&tracking);
-    let (kind, mut response) = match (mount.cloned(), body::reserve(&pool, request).await) {
+    let accepted = match peer {
+        Ok(peer) => body::reserve(&pool, request).await.map(|(request, memory)| (peer, request, memory)),
+        Err(error) => Err(error),
+    };
+    let (kind, mut response) = match (mount.cloned(), accepted) {
         (_, Err(error)) => ("none", refuse(error)),
-        (Some(mount), Ok((request, memory))) => {
+        (Some(mount), Ok((peer, request, memory))) => {
             let kind = mount.kind();
             let answer = std::pin::pin!(mounted(&context, mount, peer, request, &tracking));
             (kind, memory.run(answer).await.unwrap_or_else(refuse))
         }
-        (None, Ok((request, memory))) => {
+        (None, Ok((peer, request, memory))) => {
             let answer = std::pin::pin!(router::answer(Call::new(context, peer, request, &tracking)));
             memory.run(answer).await
         }

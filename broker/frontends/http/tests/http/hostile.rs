@@ -254,3 +254,18 @@ async fn slow_readers() {
         assert_eq!(read >= size, bytes_per_s == 1024);
     }
 }
+
+/// An unreadable host or client is never treated as a missing header.
+#[tokio::test]
+async fn unreadable_hosts_and_clients_are_refused() {
+    let limits = HttpLimits { proxies: "10.1.2.3".parse().unwrap(), ..HttpLimits::default() };
+    let world = World::with(Arc::new(InMemory::new()), ObjectLimits::default(), limits);
+    for (headers, expected) in [
+        ("host: hub.example\r\nx-forwarded-for: é, 192.0.2.1", "401"),
+        ("host: hub.example\r\nx-forwarded-for: 192.0.2.1, é", "400"),
+        ("host: é.example", "400"),
+    ] {
+        let text = format!("GET /devices?{VERSION} HTTP/1.1\r\nconnection: close\r\n{headers}\r\n\r\n");
+        assert_eq!(status(&world.connect().raw(text.as_bytes()).await), expected, "{headers}");
+    }
+}

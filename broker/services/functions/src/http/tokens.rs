@@ -22,7 +22,8 @@ const PLATFORM_PREFIXES: [&str; 2] = ["x-ms-client-principal", "x-ms-token-"];
 
 /// Removes tokens for the hub, and App Service's authentication headers.
 pub(crate) fn withhold(headers: &mut HeaderMap, settings: &HubSettings) {
-    let opens_hub = |value: &HeaderValue| value.to_str().is_ok_and(|text| is_for_hub(text.trim(), settings));
+    let opens_hub =
+        |value: &HeaderValue| is_for_hub(String::from_utf8_lossy(value.as_bytes()).trim(), settings);
     if headers.get_all(AUTHORIZATION).iter().any(opens_hub) {
         headers.remove(AUTHORIZATION);
     }
@@ -119,6 +120,7 @@ mod tests {
         };
         for token in [
             sas("hub.example"),
+            sas("hub.example/devices/d").replace("devices", "dévices"),
             sas("HUB.example:443/devices/d"),
             sas("sb://hub.example/messages/events"),
             jwt(json!({ "aud": "console", "sub": "service" })),
