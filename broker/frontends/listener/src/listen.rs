@@ -6,7 +6,8 @@
 
 mod connection_limits;
 mod handshake_limit;
-mod proxy_protocol;
+pub(crate) mod proxy_protocol;
+mod quic;
 mod reserved_descriptors;
 mod rsa;
 
@@ -35,6 +36,7 @@ pub use connection_limits::ConnectionLimits;
 pub use connection_limits::ConnectionLimits as Places;
 use connection_limits::Permit;
 use handshake_limit::Handshakes;
+pub use quic::{accept_quic, accept_quic_in};
 use reserved_descriptors::is_for_clients;
 pub use reserved_descriptors::keep_from_clients;
 pub use rsa::WaitForRsa;
@@ -42,12 +44,8 @@ pub use rsa::WaitForRsa;
 /// Long enough for several round trips over NB-IoT. An attacker gains nothing by it, because the oldest handshake is dropped
 /// when there are too many.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A load balancer knows the client's address before it connects, so its header comes at once.
-const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Shorter than for TCP, because QUIC handshakes are not dropped for newer ones.
-const QUIC_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a QUIC peer may take to read the last bytes.
-const QUIC_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Some load balancers, such as AWS's NLB, send the header only with the client's first bytes.
+const PROXY_HEADER_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
 /// The usual limit on a listener's concurrent handshakes. They take about 30 MiB, and are more than a machine completes in a
 /// second. Beyond the limit the oldest is dropped.
 pub const HANDSHAKES_MAX: usize = 1024;
@@ -291,28 +289,32 @@ impl Shared {
         if let Some(permit) = permit {
             return Some((socket, address, permit));
         }
-        let hub = &self.listening.hub;
-        let name = self.listening.name;
-        let reported = if name == HTTP_PLAIN {
-            Ok(Ok(None))
-        } else {
-            tokio::time::timeout(PROXY_HEADER_TIMEOUT, proxy_protocol::read(&mut socket)).await
-        };
-        let Ok(Ok(reported)) = reported else {
-            refused(name, "proxy");
-            return None;
-        };
-        let permit = match reported {
-            Some(caller) => admit(hub, &self.limits, caller),
-            // The balancer's own connection: a health check, or the requests of many clients.
-            None => self.limits.take_any().map(Arc::new),
-        };
-        match permit {
-            Ok(permit) => Some((socket, reported.unwrap_or(address), permit)),
+        match self.admit_proxied(&mut socket, address).await {
+            Ok((address, permit)) => Some((socket, address, permit)),
             Err(reason) => {
-                refused(name, reason);
+                refused(self.listening.name, reason);
                 None
             }
+        }
+    }
+
+    /// Applies the IP rules and the connection limits to the client that a load balancer reports. The error is the metric's reason.
+    async fn admit_proxied(
+        &self,
+        socket: &mut TcpStream,
+        proxy: SocketAddr,
+    ) -> Result<(SocketAddr, Arc<Permit>), &'static str> {
+        let name = self.listening.name;
+        // The connection counts while it waits for its header.
+        let permit = self.limits.take_any()?;
+        let client = if name == HTTP_PLAIN { None } else { read_proxy_header(name, socket, proxy).await? };
+        match client {
+            Some(client) => {
+                drop(permit);
+                Ok((client, admit(&self.listening.hub, &self.limits, client)?))
+            }
+            // The balancer's own connection: a health check, or the requests of many clients.
+            None => Ok((proxy, Arc::new(permit))),
         }
     }
 
@@ -341,6 +343,28 @@ impl Shared {
         let chained = holding(&permit, peer.chained);
         Some((tls, PeerInfo { chained, ..peer }, permit))
     }
+}
+
+/// Reads a load balancer's header, and logs why it is missing. The error is the metric's reason.
+async fn read_proxy_header(
+    front: &'static str,
+    socket: &mut (impl AsyncRead + Unpin),
+    proxy: SocketAddr,
+) -> Result<Option<SocketAddr>, &'static str> {
+    static LOG: LogLimit = LogLimit::new();
+    let reason = match tokio::time::timeout(PROXY_HEADER_TIMEOUT, proxy_protocol::read(socket)).await {
+        Ok(Ok(client)) => return Ok(client),
+        Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
+            "it begins with no valid PROXY header"
+        }
+        // Health checks connect and hang up.
+        Ok(Err(_)) => return Err("proxy"),
+        Err(_) => "its PROXY header didn't arrive in time",
+    };
+    if let Some(suppressed) = LOG.allow((proxy.ip(), front, reason)) {
+        tracing::warn!(front, %proxy, reason, suppressed, "refused a connection from an address in the option `proxies`");
+    }
+    Err("proxy")
 }
 
 async fn handshake(
@@ -414,63 +438,23 @@ fn refused(front: &'static str, reason: &'static str) {
     metrics::counter!("fleetline_front_refused_total", "front" => front, "reason" => reason).increment(1);
 }
 
-/// Accepts MQTT over QUIC: each connection's first bidirectional stream is one MQTT connection.
-pub async fn accept_quic<T, TF>(hub: Arc<dyn DeviceHub>, endpoint: quinn::Endpoint, serve: T)
-where
-    T: Fn(tokio::io::Join<quinn::RecvStream, quinn::SendStream>, PeerInfo) -> TF + Clone + Send + 'static,
-    TF: Future<Output = ()> + Send + 'static,
-{
-    accept_quic_in(ConnectionLimits::unbounded(), hub, endpoint, serve).await;
-}
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
 
-/// As [`accept_quic`], with connection limits that are shared with other listeners.
-pub async fn accept_quic_in<T, TF>(
-    limits: Arc<ConnectionLimits>,
-    hub: Arc<dyn DeviceHub>,
-    endpoint: quinn::Endpoint,
-    serve: T,
-) where
-    T: Fn(tokio::io::Join<quinn::RecvStream, quinn::SendStream>, PeerInfo) -> TF + Clone + Send + 'static,
-    TF: Future<Output = ()> + Send + 'static,
-{
-    let mut connections = JoinSet::new();
-    while let Some(incoming) = endpoint.accept().await {
-        while connections.try_join_next().is_some() {}
-        if !hub.settings().admits(incoming.remote_address().ip()) {
-            refused("mqtt-quic", "address");
-            incoming.refuse();
-            continue;
-        }
-        // Under load the client must first prove its address, so that a spoofed address costs no state and no permit.
-        let is_proved = incoming.remote_address_validated();
-        if !is_proved && (endpoint.open_connections() > HANDSHAKES_MAX || limits.is_crowded()) {
-            drop(incoming.retry());
-            continue;
-        }
-        let hub = hub.clone();
-        let limits = limits.clone();
-        let serve = serve.clone();
-        connections.spawn(async move {
-            let opened = tokio::time::timeout(QUIC_HANDSHAKE_TIMEOUT, async {
-                let connection = incoming.await.map_err(|_| "handshake")?;
-                let permit = limits.take(connection.remote_address().ip())?;
-                let stream = connection.accept_bi().await.map_err(|_| "handshake")?;
-                Ok((connection, stream, permit))
-            });
-            let (connection, (send, receive), _permit) = match opened.await.unwrap_or(Err("handshake")) {
-                Ok(opened) => opened,
-                Err(reason) => return refused("mqtt-quic", reason),
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_proxy_header_may_come_with_the_first_bytes_of_a_slow_client() {
+        let proxy = "10.0.0.1:1".parse().unwrap();
+        for (seconds, expected) in [(20, Ok(Some("10.1.2.3:4".parse().unwrap()))), (40, Err("proxy"))] {
+            let (mut near, mut far) = tokio::io::duplex(256);
+            let send = async {
+                tokio::time::sleep(Duration::from_secs(seconds)).await;
+                near.write_all(b"PROXY TCP4 10.1.2.3 10.0.0.1 4 8883\r\n").await.unwrap();
             };
-            let certificates = connection
-                .peer_identity()
-                .and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
-            let peer =
-                peer_info(&hub, connection.remote_address(), certificates.as_deref().map(Vec::as_slice));
-            drop((hub, limits));
-            serve(tokio::io::join(receive, send), peer).await;
-            // Closing at once would discard the last bytes, such as the reason for a refusal.
-            drop(tokio::time::timeout(QUIC_CLOSE_TIMEOUT, connection.closed()).await);
-            connection.close(0u32.into(), b"");
-        });
+            let (found, ()) = tokio::join!(read_proxy_header("test", &mut far, proxy), send);
+            assert_eq!(found, expected);
+        }
     }
 }

@@ -11,6 +11,8 @@
 //! `broker/node` supplies the answers as closures. There is no authentication, because the port is for agents on the same machine.
 //! The node warns if it listens elsewhere. On loopback it answers only requests whose host is an IP address or `localhost`,
 //! which prevents DNS rebinding. Connections are limited, and idle connections are closed.
+//!
+//! A trusted load balancer may begin a connection with a PROXY header. Some send it with every health check, and others don't.
 
 use std::future::Future;
 use std::io;
@@ -29,11 +31,14 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::serve::Listener;
 use axum::{Json, Router};
+use fleetline_access::networks::Networks;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, Sleep};
+
+use crate::listen::proxy_protocol;
 
 /// Connections at once; more wait in the kernel's queue.
 const CONNECTIONS_MAX: usize = 64;
@@ -76,6 +81,14 @@ impl OpsServer {
     /// # Errors
     /// When the address can't be listened on.
     pub async fn start(options: OpsOptions) -> io::Result<OpsServer> {
+        OpsServer::start_behind(Networks::default(), options).await
+    }
+
+    /// As [`OpsServer::start`], and accepts an optional PROXY header from the addresses in `proxies`.
+    ///
+    /// # Errors
+    /// When the address can't be listened on.
+    pub async fn start_behind(proxies: Networks, options: OpsOptions) -> io::Result<OpsServer> {
         let listener = TcpListener::bind(options.listen).await?;
         let local = listener.local_addr()?;
         let router = Router::new()
@@ -87,7 +100,8 @@ impl OpsServer {
             .with_state(options);
         let router = if local.ip().is_loopback() { router.layer(from_fn(check_host)) } else { router };
         let (stop, mut stopped) = watch::channel(false);
-        let bounded = Bounded { listener, room: Arc::new(Semaphore::new(CONNECTIONS_MAX)) };
+        let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let bounded = Bounded { listener, room, proxies, proxied: JoinSet::new() };
         let serving = tokio::spawn(async move {
             let until = async move {
                 let _ = stopped.wait_for(|stop| *stop).await;
@@ -117,8 +131,8 @@ impl Drop for OpsServer {
 
 /// Refuses requests with any other host name.
 async fn check_host(request: Request, next: Next) -> Response {
-    let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
-    if host.is_none_or(is_local_name) {
+    let is_local = request.headers().get(HOST).is_none_or(|host| host.to_str().is_ok_and(is_local_name));
+    if is_local {
         next.run(request).await
     } else {
         (StatusCode::MISDIRECTED_REQUEST, "call this port by an address or as localhost\n").into_response()
@@ -156,6 +170,9 @@ async fn health(State(options): State<OpsOptions>) -> Json<serde_json::Value> {
 struct Bounded {
     listener: TcpListener,
     room: Arc<Semaphore>,
+    proxies: Networks,
+    /// Connections of proxies whose first bytes haven't arrived yet.
+    proxied: JoinSet<Option<(BoundedStream, SocketAddr)>>,
 }
 
 impl Listener for Bounded {
@@ -163,10 +180,29 @@ impl Listener for Bounded {
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (BoundedStream, SocketAddr) {
-        let permit = self.room.clone().acquire_owned().await.expect("the semaphore is never closed");
-        let (stream, remote) = Listener::accept(&mut self.listener).await;
-        let idle = Box::pin(tokio::time::sleep(IDLE_TIMEOUT));
-        (BoundedStream { stream, idle, _permit: permit }, remote)
+        loop {
+            let accept = async {
+                let permit = self.room.clone().acquire_owned().await.expect("the semaphore is never closed");
+                let (stream, remote) = Listener::accept(&mut self.listener).await;
+                let idle = Box::pin(tokio::time::sleep(IDLE_TIMEOUT));
+                (BoundedStream { stream, idle, _permit: permit }, remote)
+            };
+            let (mut connection, remote) = tokio::select! {
+                accepted = accept => accepted,
+                Some(opened) = self.proxied.join_next() => match opened {
+                    Ok(Some(opened)) => return opened,
+                    _ => continue,
+                },
+            };
+            if !self.proxies.contains(remote.ip()) {
+                return (connection, remote);
+            }
+            self.proxied.spawn(async move {
+                let skipped =
+                    tokio::time::timeout(IDLE_TIMEOUT, proxy_protocol::skip(&mut connection.stream)).await;
+                matches!(skipped, Ok(Ok(()))).then_some((connection, remote))
+            });
+        }
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -256,13 +292,47 @@ mod tests {
         assert!(fetch(address, "/readyz").await.starts_with("HTTP/1.1 200"));
         assert!(fetch(address, "/other").await.starts_with("HTTP/1.1 404"));
         // Another name that leads here.
-        for (host, status) in
-            [("127.0.0.1:4480", 200), ("[::1]", 200), ("rebound.example", 421), ("1.2.3.4.example", 421)]
-        {
+        for (host, status) in [
+            ("127.0.0.1:4480", 200),
+            ("[::1]", 200),
+            ("rebound.example", 421),
+            ("1.2.3.4.example", 421),
+            ("é.example", 421),
+        ] {
             let answer = fetch_as(address, host, "/metrics").await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{host}: {answer}");
         }
         server.shutdown(Duration::from_secs(5)).await;
         assert!(TcpStream::connect(address).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn only_proxies_may_send_a_proxy_header() {
+        let options = OpsOptions {
+            listen: "127.0.0.1:0".parse().unwrap(),
+            metrics: Arc::new(String::new),
+            ready: Arc::new(|| Ok(())),
+            status: Arc::new(|| Box::pin(async { serde_json::Value::Null })),
+        };
+        let line = "PROXY TCP4 10.1.2.3 10.0.0.1 4 4480\r\n";
+        let local = "\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
+        for (proxies, header, is_answered) in [
+            ("127.0.0.1", "", true),
+            ("127.0.0.1", line, true),
+            ("127.0.0.1", local, true),
+            ("10.0.0.1", line, false),
+        ] {
+            let server = OpsServer::start_behind(proxies.parse().unwrap(), options.clone()).await.unwrap();
+            // A silent connection delays no other.
+            let _silent = TcpStream::connect(server.local_addr()).await.unwrap();
+            let mut stream = TcpStream::connect(server.local_addr()).await.unwrap();
+            let request =
+                format!("{header}GET /readyz HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
+            stream.write_all(request.as_bytes()).await.unwrap();
+            let mut answer = String::new();
+            // A refusal may end with a reset.
+            let _ = stream.read_to_string(&mut answer).await;
+            assert_eq!(answer.starts_with("HTTP/1.1 200"), is_answered, "{header:?}: {answer}");
+        }
     }
 }

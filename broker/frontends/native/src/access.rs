@@ -106,8 +106,8 @@ pub trait Authorizer: Send + Sync + 'static {
     /// or who showed none.
     fn identify(&self, certs: Option<&[CertificateDer<'_>]>) -> Access;
 
-    /// The caller with this chain, at this address. Called when a connection begins and after each change
-    /// of [`Authorizer::changes`].
+    /// The caller with this chain, at this address. Called when a connection begins, when it has moved, and after each
+    /// change of [`Authorizer::changes`].
     fn caller(&self, certs: Option<&[CertificateDer<'_>]>, _address: IpAddr) -> Caller {
         Caller::new(self.identify(certs))
     }

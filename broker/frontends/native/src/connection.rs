@@ -29,6 +29,8 @@ const LAST_ANSWERS_TIMEOUT: Duration = Duration::from_millis(500);
 const STREAMS_AT_FIRST: u32 = 512;
 /// How often a certificate's expiry is compared with the clock, which may have been set forward.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(20);
+/// How often a connection's address is checked, because quinn doesn't report moves.
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The QUIC error codes that carry TLS alerts (RFC 9000, section 20.1).
 const TLS_ALERTS: std::ops::Range<u64> = 0x100..0x200;
 
@@ -58,7 +60,8 @@ pub(super) async fn serve(incoming: Incoming, shared: Arc<Shared>, handshaking: 
     };
     // Subscribe before the caller is authenticated, so that no change in between is missed.
     let changes = shared.authorizer.changes();
-    let caller = identify(&connection, &shared);
+    let address = connection.remote_address().ip();
+    let caller = identify(&connection, address, &shared);
     if let Some(reason) = caller.refusal() {
         log_refusal(&shared, remote, &format!("the certificate is not accepted: {reason}"));
     }
@@ -80,7 +83,7 @@ pub(super) async fn serve(incoming: Incoming, shared: Arc<Shared>, handshaking: 
     if caller.access > Access::Anonymous {
         connection.set_receive_window(VarInt::from_u32(shared.limits.connection_window));
     }
-    let peer = (connection.remote_address().ip(), connection.stable_id());
+    let peer = (address, connection.stable_id());
     let context =
         StreamContext { shared, connection: connection.clone(), caller, peer, upstream, safeguards };
     serve_streams(&connection, Arc::new(context), changes).await;
@@ -124,15 +127,27 @@ fn grant_streams(context: &StreamContext, granted: u32, open: usize) -> u32 {
     more
 }
 
-/// Returns when the caller's identity or permissions have changed.
-async fn changed(connection: &Connection, context: &StreamContext, changes: Option<watch::Receiver<u64>>) {
-    let Some(mut changes) = changes else { return std::future::pending().await };
-    while changes.changed().await.is_ok() {
-        if identify(connection, &context.shared) != context.caller {
+/// Returns when the caller's identity or permissions have changed, with the settings or with a move to another address.
+async fn changed(
+    connection: &Connection,
+    context: &StreamContext,
+    mut changes: Option<watch::Receiver<u64>>,
+) {
+    let mut checked = context.peer.0;
+    loop {
+        let next_change = async { changes.as_mut()?.changed().await.ok() };
+        let has_new_settings = tokio::select! {
+            Some(()) = next_change => true,
+            () = tokio::time::sleep(ADDRESS_CHECK_INTERVAL) => false,
+        };
+        let address = connection.remote_address().ip();
+        if (has_new_settings || address != checked)
+            && identify(connection, address, &context.shared) != context.caller
+        {
             return;
         }
+        checked = address;
     }
-    std::future::pending().await
 }
 
 /// Why a connection is closed at hello.

@@ -25,7 +25,7 @@ pub(super) struct StreamContext {
     pub shared: Arc<Shared>,
     pub connection: Connection,
     pub caller: Caller,
-    /// Where the connection began, and its number.
+    /// The address at which the caller was identified, and the connection's number.
     pub peer: (IpAddr, usize),
     /// Set if the client has asked for another node.
     pub upstream: Option<Upstream>,
@@ -51,9 +51,9 @@ impl Safeguards {
     }
 }
 
-/// The caller of a connection, according to the node's current settings.
-pub(super) fn identify(connection: &Connection, shared: &Shared) -> Caller {
-    shared.authorizer.caller(certificates(connection).as_deref(), connection.remote_address().ip())
+/// The caller of a connection at this address, according to the node's current settings.
+pub(super) fn identify(connection: &Connection, address: IpAddr, shared: &Shared) -> Caller {
+    shared.authorizer.caller(certificates(connection).as_deref(), address)
 }
 
 fn certificates(connection: &Connection) -> Option<Vec<CertificateDer<'static>>> {
@@ -123,7 +123,7 @@ impl StreamContext {
 
     /// A connection closes when its caller changes, but its next request can arrive sooner.
     fn check_unchanged(&self) -> Result<(), HubError> {
-        if identify(&self.connection, &self.shared) == self.caller {
+        if identify(&self.connection, self.connection.remote_address().ip(), &self.shared) == self.caller {
             Ok(())
         } else {
             Err(HubError::Forbidden("the caller's permissions have changed".to_owned()))

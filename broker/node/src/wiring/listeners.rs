@@ -40,11 +40,16 @@ pub(crate) struct Listeners {
     pub(super) strict_transport: bool,
 }
 
+/// The trusted load balancers.
+pub(crate) fn proxies(config: &NodeConfig) -> Result<Networks, NodeError> {
+    let wrong = |error: String| NodeError::Config(format!("proxies = {}: {error}", config.proxies));
+    config.proxies.parse().map_err(wrong)
+}
+
 impl Listeners {
     /// Opens every port that is configured.
     pub(crate) fn open(config: &NodeConfig) -> Result<Listeners, NodeError> {
-        let wrong = |error: String| NodeError::Config(format!("proxies = {}: {error}", config.proxies));
-        let proxies: Networks = config.proxies.parse().map_err(wrong)?;
+        let proxies = proxies(config)?;
         let all = DescriptorLimits::of_clients().min(Sizes::of(config).connections());
         let per_address = match config.connections_per_address {
             0 => all / 2,

@@ -37,7 +37,7 @@ use crate::storage::data_dir::FrontPorts;
 use crate::wiring::development_http::DevelopmentHttp;
 use crate::wiring::development_setup;
 use crate::wiring::frontends::{FrontendParts, Frontends};
-use crate::wiring::listeners::Listeners;
+use crate::wiring::listeners::{Listeners, proxies};
 use crate::wiring::peer_calls::PeerCalls;
 use crate::wiring::replication::Replication;
 use crate::wiring::tasks;
@@ -223,7 +223,7 @@ async fn start_ops(config: &NodeConfig, hub: Arc<NodeHub>, metrics: Metrics) -> 
             Box::pin(async move { status::status(&hub.admin.health, &hub.metadata()) })
         }),
     };
-    OpsServer::start(options).await.map_err(|error| NodeError::Listen {
+    OpsServer::start_behind(proxies(config)?, options).await.map_err(|error| NodeError::Listen {
         address: format!("{} (operations)", config.ops_listen),
         reason: error.to_string(),
     })

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use fleetline_client::{Client, ClientOptions, NodeId};
 use fleetline_hub::stream::Hub;
-use fleetline_native_frontend::access::{Access, Authorizer};
+use fleetline_native_frontend::access::{Access, Authorizer, Caller};
 use fleetline_native_frontend::forward::{Forwarding, Members};
 use fleetline_native_frontend::limits::QuicLimits;
 use fleetline_native_frontend::{QuicFront, QuicOptions};
@@ -80,6 +80,9 @@ fn certificate(pem: &str) -> CertificateDer<'static> {
     CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()
 }
 
+/// No caller has access from this address.
+pub const DENIED_ADDRESS: std::net::Ipv4Addr = std::net::Ipv4Addr::new(127, 0, 0, 66);
+
 /// Knows the two certificates that the test's authority gave out.
 struct Known {
     client: CertificateDer<'static>,
@@ -88,6 +91,10 @@ struct Known {
 }
 
 impl Authorizer for Known {
+    fn caller(&self, certs: Option<&[CertificateDer<'_>]>, address: std::net::IpAddr) -> Caller {
+        Caller::new(if address == DENIED_ADDRESS { Access::Anonymous } else { self.identify(certs) })
+    }
+
     fn expiry(&self, _: &CertificateDer<'_>) -> Option<SystemTime> {
         self.expiry
     }

@@ -12,7 +12,7 @@ use fleetline_native::proto;
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, TransportConfig};
 
-use crate::integration::nodes::{Authority, Nodes};
+use crate::integration::nodes::{Authority, DENIED_ADDRESS, Nodes};
 
 fn config(authority: &Authority, known: bool) -> quinn::ClientConfig {
     let crypto = QuicClientConfig::try_from(authority.client_tls(known, ALPN)).unwrap();
@@ -156,6 +156,17 @@ async fn a_client_may_move() {
         let answer: proto::Appended = answer.decode_head().unwrap();
         assert_eq!((answer.sequence, answer.base_offset, answer.duplicate), (sequence, sequence, false));
     }
+}
+
+#[tokio::test]
+async fn a_move_to_a_denied_address_closes_the_connection() {
+    let nodes = Nodes::start(1, 1);
+    let (endpoint, connection) = connect(&nodes, true).await;
+    greet(&connection).await;
+    endpoint.rebind(std::net::UdpSocket::bind((DENIED_ADDRESS, 0)).unwrap()).unwrap();
+    let ended = connection.closed().await;
+    let ConnectionError::ApplicationClosed(close) = ended else { panic!("{ended}") };
+    assert_eq!(close.error_code.into_inner(), u64::from(CloseCode::AccessChanged.code()));
 }
 
 /// A node that was killed and started again resets the connections of its former life (the socket

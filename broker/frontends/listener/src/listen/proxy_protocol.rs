@@ -2,11 +2,13 @@
 //!
 //! The header is read only from addresses in the option `proxies`, and there it is required. If it were optional, a client behind
 //! a balancer that sends none could forge it ("must not try to guess", haproxy.org/download/3.2/doc/proxy-protocol.txt).
+//! Only the operations port, which ignores addresses, takes connections with and without a header.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::net::TcpStream;
 
 /// How version 2 begins.
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
@@ -14,9 +16,21 @@ const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 const LINE_MAX: usize = 107;
 /// Bytes behind the head of version 2: addresses, and what balancers add.
 const REST_MAX: usize = 4096;
+/// The address of a client whose IP address the proxy doesn't report. It has none of the privileges of the proxy's address.
+const UNKNOWN_CLIENT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 fn malformed() -> io::Error {
     io::Error::new(ErrorKind::InvalidData, "no PROXY header")
+}
+
+/// Discards the header, if the connection begins with one. No GET or HEAD request begins like a header.
+pub(crate) async fn skip(socket: &mut TcpStream) -> io::Result<()> {
+    let mut first = [0; 5];
+    let count = socket.peek(&mut first).await?;
+    if SIGNATURE.starts_with(&first[..count]) || b"PROXY".starts_with(&first[..count]) {
+        read(socket).await?;
+    }
+    Ok(())
 }
 
 /// Reads the header and nothing behind it. `None`: the connection is the proxy's own.
@@ -43,7 +57,8 @@ pub(super) async fn read(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option
     let mut rest = vec![0; length];
     io.read_exact(&mut rest).await?;
     match (command & 15, family >> 4) {
-        (0, _) | (1, 0 | 3) => Ok(None),
+        (0, _) => Ok(None),
+        (1, 0 | 3) => Ok(Some(UNKNOWN_CLIENT)),
         (1, 1) => read_addresses::<4>(&rest).map(|(ip, port)| Some((Ipv4Addr::from(ip), port).into())),
         (1, 2) => read_addresses::<16>(&rest).map(|(ip, port)| Some((Ipv6Addr::from(ip), port).into())),
         _ => Err(malformed()),
@@ -61,7 +76,7 @@ fn read_addresses<const N: usize>(rest: &[u8]) -> io::Result<([u8; N], u16)> {
 fn read_line(line: &str) -> io::Result<Option<SocketAddr>> {
     let words: Vec<&str> = line.trim_end_matches("\r\n").split(' ').collect();
     match words.as_slice() {
-        ["PROXY", "UNKNOWN", ..] => Ok(None),
+        ["PROXY", "UNKNOWN", ..] => Ok(Some(UNKNOWN_CLIENT)),
         ["PROXY", family @ ("TCP4" | "TCP6"), source, _, port, _] => {
             let source: IpAddr = source.parse().map_err(|_| malformed())?;
             let port = port.parse().map_err(|_| malformed())?;
@@ -94,10 +109,11 @@ mod tests {
     async fn headers() {
         let addresses = [10, 1, 2, 3, 10, 0, 0, 1, 0x12, 0x34, 0, 1, 4, 0, 1, 9];
         let six = [[0xfd; 16], [0xfe; 16]].concat();
-        let rows: [(Vec<u8>, Option<&str>); 7] = [
+        let rows: [(Vec<u8>, Option<&str>); 8] = [
             (b"PROXY TCP4 10.1.2.3 10.0.0.1 4660 8883\r\nnext".to_vec(), Some("10.1.2.3:4660")),
             (b"PROXY TCP6 fd00::1 fd00::2 1 2\r\nnext".to_vec(), Some("[fd00::1]:1")),
-            (b"PROXY UNKNOWN\r\nnext".to_vec(), None),
+            (b"PROXY UNKNOWN\r\nnext".to_vec(), Some("0.0.0.0:0")),
+            (v2(0x21, 0x00, b""), Some("0.0.0.0:0")),
             (v2(0x21, 0x11, &addresses), Some("10.1.2.3:4660")),
             (
                 v2(0x21, 0x21, &[six.as_slice(), &[0, 7, 0, 8]].concat()),

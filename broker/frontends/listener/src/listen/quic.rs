@@ -1,0 +1,140 @@
+//! Accepts MQTT over QUIC.
+//!
+//! A QUIC connection can move to another address. The front end knows only the address at login, so this module applies the IP
+//! rules to later addresses.
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::http::mount::PeerInfo;
+use fleetline_hub::log_limit::LogLimit;
+use rustls::pki_types::CertificateDer;
+use tokio::task::JoinSet;
+
+use super::{ConnectionLimits, HANDSHAKES_MAX, peer_info, refused};
+
+/// Shorter than for TCP, because QUIC handshakes are not dropped for newer ones.
+const QUIC_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a QUIC peer may take to read the last bytes.
+const QUIC_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a connection's address is checked, because quinn doesn't report moves. Revocations take at most 10 seconds.
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Accepts MQTT over QUIC: each connection's first bidirectional stream is one MQTT connection.
+pub async fn accept_quic<T, TF>(hub: Arc<dyn DeviceHub>, endpoint: quinn::Endpoint, serve: T)
+where
+    T: Fn(tokio::io::Join<quinn::RecvStream, quinn::SendStream>, PeerInfo) -> TF + Clone + Send + 'static,
+    TF: Future<Output = ()> + Send + 'static,
+{
+    accept_quic_in(ConnectionLimits::unbounded(), hub, endpoint, serve).await;
+}
+
+/// As [`accept_quic`], with connection limits that are shared with other listeners.
+pub async fn accept_quic_in<T, TF>(
+    limits: Arc<ConnectionLimits>,
+    hub: Arc<dyn DeviceHub>,
+    endpoint: quinn::Endpoint,
+    serve: T,
+) where
+    T: Fn(tokio::io::Join<quinn::RecvStream, quinn::SendStream>, PeerInfo) -> TF + Clone + Send + 'static,
+    TF: Future<Output = ()> + Send + 'static,
+{
+    let mut connections = JoinSet::new();
+    while let Some(incoming) = endpoint.accept().await {
+        while connections.try_join_next().is_some() {}
+        if !hub.settings().admits(incoming.remote_address().ip()) {
+            refused("mqtt-quic", "address");
+            incoming.refuse();
+            continue;
+        }
+        // Under load the client must first prove its address, so that a spoofed address costs no state and no permit.
+        let is_proved = incoming.remote_address_validated();
+        if !is_proved && (endpoint.open_connections() > HANDSHAKES_MAX || limits.is_crowded()) {
+            drop(incoming.retry());
+            continue;
+        }
+        let hub = hub.clone();
+        let limits = limits.clone();
+        let serve = serve.clone();
+        connections.spawn(async move {
+            let opened = tokio::time::timeout(QUIC_HANDSHAKE_TIMEOUT, async {
+                let connection = incoming.await.map_err(|_| "handshake")?;
+                let permit = limits.take(connection.remote_address().ip())?;
+                let stream = connection.accept_bi().await.map_err(|_| "handshake")?;
+                // The client may have moved meanwhile.
+                let address = connection.remote_address();
+                if hub.settings().admits(address.ip()) {
+                    Ok((connection, address, stream, permit))
+                } else {
+                    Err("address")
+                }
+            });
+            let (connection, address, (send, receive), _permit) =
+                match opened.await.unwrap_or(Err("handshake")) {
+                    Ok(opened) => opened,
+                    Err(reason) => return refused("mqtt-quic", reason),
+                };
+            let certificates = connection
+                .peer_identity()
+                .and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
+            let peer = peer_info(&hub, address, certificates.as_deref().map(Vec::as_slice));
+            let serving = Box::pin(serve(tokio::io::join(receive, send), peer));
+            tokio::select! {
+                () = serving => {}
+                never = enforce_ip_rules(&*hub, &connection, address.ip()) => match never {},
+            }
+            // Closing at once would discard the last bytes, such as the reason for a refusal.
+            drop(tokio::time::timeout(QUIC_CLOSE_TIMEOUT, connection.closed()).await);
+            connection.close(0u32.into(), b"");
+        });
+    }
+}
+
+/// Closes the connection when it has left its `first` address for a denied one. The front end then sees a broken stream.
+async fn enforce_ip_rules(hub: &dyn DeviceHub, connection: &quinn::Connection, first: IpAddr) -> Infallible {
+    static LOG: LogLimit = LogLimit::new();
+    let client = denied_move(hub, first, || connection.remote_address().ip()).await;
+    if let Some(suppressed) = LOG.allow(client) {
+        tracing::warn!(%client, %first, suppressed, "closed a QUIC connection that moved to an address which the IP rules deny");
+    }
+    connection.close(0u32.into(), b"the IP rules deny this address");
+    std::future::pending().await
+}
+
+/// Returns the `current` address once it isn't the `first` and the IP rules deny it.
+async fn denied_move(hub: &dyn DeviceHub, first: IpAddr, current: impl Fn() -> IpAddr) -> IpAddr {
+    loop {
+        tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
+        let address = current();
+        if address != first && !hub.settings().admits(address) {
+            return address;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetline_access::ip_filter::{Access, IpRule};
+    use fleetline_hub::devices::revocation::REVOCATION_DELAY_MAX;
+    use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+    use fleetline_hub::settings::HubSettings;
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_move_to_a_denied_address_ends_a_connection() {
+        let ip_rules = vec![IpRule { mask: "10.66.0.0/16".to_owned(), allow: false }];
+        let settings =
+            HubSettings { access: Access { ip_rules, ..Access::default() }, ..HubSettings::default() };
+        let hub = MemoryHub::new(MemoryOptions { settings, ..MemoryOptions::default() }).node(1);
+        let [first, allowed, denied] = [[10, 1, 0, 1], [10, 2, 0, 1], [10, 66, 0, 1u8]].map(IpAddr::from);
+        let second_move = Instant::now() + Duration::from_secs(61);
+        let current = || if Instant::now() < second_move { allowed } else { denied };
+        assert_eq!(denied_move(&*hub, first, current).await, denied);
+        assert!(second_move.elapsed() < REVOCATION_DELAY_MAX);
+    }
+}
