@@ -194,7 +194,7 @@ impl Claims {
     }
 
     pub(super) fn is_from_provider(&self, settings: &dyn AccessSettings) -> bool {
-        self.text("iss") == Some(settings.sign_in().issuer.as_str())
+        self.text("iss").is_some_and(|found| is_same_issuer(found, &settings.sign_in().issuer))
     }
 
     /// Whether the token has one of these audiences. A trailing slash is ignored, because Event Hubs SDKs add one.
@@ -295,6 +295,17 @@ impl Claims {
             ))),
         }
     }
+}
+
+/// Entra ID signs a tenant's tokens with the same keys under two issuer names, one for each token version. The console gets
+/// version 2, and Azure's SDKs get version 1.
+fn is_same_issuer(one: &str, other: &str) -> bool {
+    fn entra_tenant(issuer: &str) -> Option<&str> {
+        let version_1 =
+            issuer.strip_prefix("https://sts.windows.net/").and_then(|rest| rest.strip_suffix('/'));
+        version_1.or_else(|| issuer.strip_prefix("https://login.microsoftonline.com/")?.strip_suffix("/v2.0"))
+    }
+    one == other || entra_tenant(one).is_some_and(|tenant| entra_tenant(other) == Some(tenant))
 }
 
 fn texts(value: Option<&Value>) -> Vec<&str> {

@@ -6,8 +6,8 @@
 //! | was cached more than [`REFRESH_AFTER_MS`] ago | the keys are fetched in the background |
 //! | is unknown, or was cached more than [`STALE_AFTER_MS`] ago | the request waits for the keys |
 //!
-//! A node fetches at most once in [`FETCH_INTERVAL_MS`]. While the provider is unreachable, the cached keys stay valid and
-//! requests with those keys don't wait. Writing the setting `oidc` empties the cache.
+//! A node fetches at most once in [`FETCH_INTERVAL_MS`]. While the provider is unreachable, the cached keys stay valid. Requests
+//! with those keys don't wait for [`UNREACHABLE_FOR_MS`] after a failed fetch. Writing the setting `oidc` empties the cache.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,6 +31,8 @@ const FETCH_INTERVAL_MS: u64 = 30_000;
 const REFRESH_AFTER_MS: u64 = 300_000;
 /// The age at which keys are no longer used before they have been fetched again. Only an idle node's keys get this old.
 const STALE_AFTER_MS: u64 = 600_000;
+/// How long a failed fetch counts as proof that the provider is unreachable. A busy node fetches again before it ends.
+const UNREACHABLE_FOR_MS: u64 = 2 * FETCH_INTERVAL_MS;
 /// The shortest time between two warnings about tokens.
 const WARNING_INTERVAL_SECS: u64 = 10;
 
@@ -78,14 +80,18 @@ struct Cache {
     keys: Arc<Vec<Key>>,
     fetched_ms: u64,
     attempted_ms: Option<u64>,
-    /// Whether the last attempt failed.
-    is_unreachable: bool,
+    /// When the last completed attempt began, if it failed.
+    failed_ms: Option<u64>,
 }
 
 impl Cache {
     /// A request that began before the setting changed may use the newer cache.
     fn serves(&self, provider: Provider<'_>) -> bool {
         self.issuer == provider.issuer && self.setting_version >= provider.setting_version
+    }
+
+    fn is_unreachable(&self, now_ms: u64) -> bool {
+        self.failed_ms.is_some_and(|failed| now_ms.abs_diff(failed) < UNREACHABLE_FOR_MS)
     }
 
     fn may_fetch(&self, now_ms: u64) -> bool {
@@ -156,7 +162,7 @@ impl Issuer {
             let cache = self.0.cache.lock();
             let is_known = cache.serves(provider) && cache.keys.iter().any(|key| key.matches(key_id));
             let age_ms = now_ms.abs_diff(cache.fetched_ms);
-            if is_known && (age_ms <= STALE_AFTER_MS || cache.is_unreachable) {
+            if is_known && (age_ms <= STALE_AFTER_MS || cache.is_unreachable(now_ms)) {
                 if age_ms > REFRESH_AFTER_MS && cache.may_fetch(now_ms) {
                     drop(self.spawn_fetch(provider, now_ms));
                 }
@@ -208,13 +214,13 @@ impl Issuer {
                     *cache = Cache { issuer: issuer.clone(), setting_version, ..Cache::default() };
                 }
                 if !cache.may_fetch(now_ms) {
-                    return !cache.is_unreachable;
+                    return cache.failed_ms.is_none();
                 }
                 cache.attempted_ms = Some(now_ms);
             }
             let fetched = this.fetch(&issuer).await;
             let mut cache = this.0.cache.lock();
-            cache.is_unreachable = fetched.is_err();
+            cache.failed_ms = fetched.is_err().then_some(now_ms);
             match fetched {
                 Ok((metadata, keys)) => {
                     debug!(issuer, keys = keys.len(), "fetched the OIDC provider's signing keys");
@@ -226,7 +232,7 @@ impl Issuer {
                     warn!(issuer, %error, "cannot fetch the OIDC provider's metadata and signing keys")
                 }
             }
-            !cache.is_unreachable
+            cache.failed_ms.is_none()
         })
     }
 

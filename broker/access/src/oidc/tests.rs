@@ -171,6 +171,40 @@ async fn withdrawn_keys() {
 }
 
 #[tokio::test]
+async fn a_past_outage_does_not_keep_a_withdrawn_key_valid() {
+    let issuer = TestIssuer::start().await;
+    let settings = settings(&issuer);
+    let token = issuer.service(NOW, &["IoT Hub Data Reader"]);
+    login(&settings, NOW, &token).await.unwrap();
+    issuer.set_away(true);
+    login(&settings, NOW + 601, &token).await.unwrap();
+    issuer.set_away(false);
+    issuer.roll_key();
+    // The second request arrives while the first is fetching.
+    let both = tokio::join!(login(&settings, NOW + 700, &token), login(&settings, NOW + 700, &token));
+    assert_eq!(both, (Err(LoginError::Issuer), Err(LoginError::Issuer)));
+}
+
+#[test]
+fn both_issuer_names_of_an_entra_tenant_are_accepted() {
+    let names = ["https://sts.windows.net/t1/", "https://login.microsoftonline.com/t1/v2.0"];
+    for issuer in names {
+        let sign_in = SignIn { issuer: issuer.to_owned(), ..SignIn::default() };
+        let settings = TestSettings { sign_in, ..TestSettings::default() };
+        let accepts = |iss: &str| {
+            Claims(json!({ "iss": iss }).as_object().unwrap().clone()).is_from_provider(&settings)
+        };
+        for name in names {
+            assert!(accepts(name), "{name}");
+            assert!(
+                !accepts(&name.replace("t1", "t2")) && !accepts(&name.replace("/t1", ".example/t1")),
+                "{name}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
 async fn the_address_rule_applies_to_the_provider() {
     let issuer = TestIssuer::start().await;
     let rule = fleetline_outbound::AddressRule::new("10.0.0.0/8", &[]).unwrap();
