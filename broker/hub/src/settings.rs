@@ -67,7 +67,7 @@ pub struct HubSettings {
     pub topic_streams: BTreeMap<String, Vec<String>>,
     /// The version of `topic_streams`.
     pub topic_streams_version: u64,
-    /// The groups of MQTT clients without their deny rules. To authorize a client, use `get(&MQTT_GROUPS)`.
+    /// The groups of MQTT clients without their deny rules. To authorize a client, use `try_get(&MQTT_GROUPS)`.
     pub mqtt_groups: BTreeMap<String, MqttGroup>,
     /// The version of `mqtt_groups`.
     pub mqtt_groups_version: u64,
@@ -138,13 +138,35 @@ impl HubSettings {
     }
 
     /// The value of a setting, parsed once per snapshot. A value that was never stored, or can't be parsed, is the default.
+    /// Read restrictions with [`HubSettings::try_get`], because their default restricts nothing.
     ///
     /// # Panics
     /// If the setting is not listed in [`SETTINGS`].
     pub fn get<T: DeserializeOwned + Default + Send + Sync + 'static>(&self, setting: &Setting<T>) -> &T {
+        let (Ok(value) | Err(value)) = self.parsed(setting);
+        value
+    }
+
+    /// Like [`HubSettings::get`], but `None` if the stored value can't be parsed.
+    ///
+    /// # Panics
+    /// If the setting is not listed in [`SETTINGS`].
+    pub fn try_get<T: DeserializeOwned + Default + Send + Sync + 'static>(
+        &self,
+        setting: &Setting<T>,
+    ) -> Option<&T> {
+        self.parsed(setting).as_ref().ok()
+    }
+
+    /// The value of a setting, or the default as the error.
+    fn parsed<T: DeserializeOwned + Default + Send + Sync + 'static>(
+        &self,
+        setting: &Setting<T>,
+    ) -> &Result<T, T> {
         let entry = self.judges.entry(setting.name);
-        let value =
-            entry.parsed.get_or_init(|| Box::new(parse::<T>(setting.name, &entry.bytes).unwrap_or_default()));
+        let value = entry
+            .parsed
+            .get_or_init(|| Box::new(parse::<T>(setting.name, &entry.bytes).ok_or_else(T::default)));
         value.downcast_ref().expect("invariant: a setting has one declaration")
     }
 
@@ -367,6 +389,8 @@ mod tests {
             let settings = with(ACCESS.name, unreadable);
             assert_eq!((admitted(&settings), settings.access_version), ([false; 2], 3));
         }
+        assert!(with(MQTT_GROUPS.name, "").try_get(&MQTT_GROUPS).is_some());
+        assert!(with(MQTT_GROUPS.name, "[1]").try_get(&MQTT_GROUPS).is_none());
         assert!(with(POLICIES.name, r#"{"owner":1}"#).policies.is_empty());
         assert!(with(AUTHORITIES.name, r#"{"one":1}"#).authorities.is_empty());
     }

@@ -279,7 +279,9 @@ pub(super) async fn sweep(
 /// Checks that the manifest describes the update. If the hub has keys, the manifest must exist and be signed with one.
 pub(super) fn check_manifest(hub: &dyn DeviceHub, update: &Update) -> Result<(), RestError> {
     let settings = hub.settings();
-    let pems = &settings.get(&FLEET).update_keys;
+    let unreadable =
+        || RestError::unavailable("this node can't read the setting fleet, which has the signing keys");
+    let pems = &settings.try_get(&FLEET).ok_or_else(unreadable)?.update_keys;
     let Some(text) = &update.manifest else {
         let text = "this hub takes only signed updates: sign the file with `fleetline update sign`, and add it with \
                     its manifest";

@@ -1,4 +1,6 @@
 //! The permissions of one connection, from its client and that client's groups, or from the setting `mqtt-anonymous`.
+//!
+//! Invariant: a stored value that this release can't read grants nothing, and lifts no deny rule.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
@@ -63,39 +65,50 @@ impl Rights {
 
     /// The permissions of a stored client and its groups.
     pub(crate) fn of(client: &Client, name: &str, client_id: &str, settings: &HubSettings) -> Rights {
-        let facts = json!({ "name": name, "clientId": client_id, "attributes": client.row.attributes() });
-        let mut rules = client.rules();
-        for group in settings.get(&MQTT_GROUPS).values() {
-            if parse_condition(&group.r#where).is_ok_and(|condition| condition.matches(&facts)) {
-                rules.publish.extend_from_slice(&group.publish);
-                rules.subscribe.extend_from_slice(&group.subscribe);
-                rules.deny_publish.extend_from_slice(&group.deny_publish);
-                rules.deny_subscribe.extend_from_slice(&group.deny_subscribe);
+        let attributes = client.row.try_attributes();
+        let facts = json!({ "name": name, "clientId": client_id, "attributes": attributes });
+        let mut rules = Rules::default();
+        if let Some(groups) = settings.try_get(&MQTT_GROUPS).filter(|_| attributes.is_some()) {
+            rules = client.rules();
+            for group in groups.values() {
+                let is_member =
+                    parse_condition(&group.r#where).ok().map(|condition| condition.matches(&facts));
+                if is_member == Some(true) {
+                    rules.publish.extend_from_slice(&group.publish);
+                    rules.subscribe.extend_from_slice(&group.subscribe);
+                }
+                if is_member != Some(false) {
+                    rules.deny_publish.extend_from_slice(&group.deny_publish);
+                    rules.deny_subscribe.extend_from_slice(&group.deny_subscribe);
+                }
             }
         }
-        let attributes = facts["attributes"].as_object();
         Rights::new(
             &rules,
-            Subject { name: Some(name), client_id: Some(client_id), attributes },
+            Subject { name: Some(name), client_id: Some(client_id), attributes: attributes.as_ref() },
             &client.encode(),
         )
     }
 
     /// The permissions of a client without credentials; `None` if the hub accepts none from this address.
     pub fn anonymous(settings: &HubSettings, address: IpAddr, client_id: &str) -> Option<Rights> {
-        let mut rules = None;
-        let contains_address = |mask: &String| mask_contains(mask, address) == Some(true);
-        for rule in
-            settings.get(&MQTT_ANONYMOUS).values().filter(|rule| rule.networks.iter().any(contains_address))
-        {
-            let rules: &mut Rules = rules.get_or_insert_default();
-            rules.publish.extend_from_slice(&rule.publish);
-            rules.subscribe.extend_from_slice(&rule.subscribe);
-            rules.deny_publish.extend_from_slice(&rule.deny_publish);
-            rules.deny_subscribe.extend_from_slice(&rule.deny_subscribe);
+        let mut rules = Rules::default();
+        let mut is_admitted = false;
+        for rule in settings.get(&MQTT_ANONYMOUS).values() {
+            let matches = || rule.networks.iter().map(|mask| mask_contains(mask, address));
+            if matches().any(|found| found == Some(true)) {
+                is_admitted = true;
+                rules.publish.extend_from_slice(&rule.publish);
+                rules.subscribe.extend_from_slice(&rule.subscribe);
+            }
+            if matches().any(|found| found != Some(false)) {
+                rules.deny_publish.extend_from_slice(&rule.deny_publish);
+                rules.deny_subscribe.extend_from_slice(&rule.deny_subscribe);
+            }
         }
         let subject = Subject { client_id: Some(client_id), ..Subject::default() };
-        Some(Rights { origin: Origin::Anonymous(address), ..Rights::new(&rules?, subject, &[]) })
+        is_admitted
+            .then(|| Rights { origin: Origin::Anonymous(address), ..Rights::new(&rules, subject, &[]) })
     }
 
     /// The name of the client that has logged in.
@@ -195,5 +208,40 @@ mod tests {
         assert!(!from("10.9.0.1").unwrap().may_publish("sensors/s1"));
         assert_eq!(from("192.168.0.1"), None);
         assert_eq!(Rights::anonymous(&HubSettings::default(), "10.1.2.3".parse().unwrap(), "s1"), None);
+    }
+
+    #[test]
+    fn unreadable_values_lift_no_deny_rule() {
+        let allowed = |groups: Value, attributes: &str| {
+            let row = ClientRow {
+                publish: vec!["#".to_owned()],
+                attributes: attributes.to_owned(),
+                ..ClientRow::default()
+            };
+            let rights = Rights::of(
+                &Client { row, ..Client::default() },
+                "p7",
+                "x",
+                &settings("mqtt-groups", &groups),
+            );
+            ["lamp", "lock"].map(|topic| rights.may_publish(topic))
+        };
+        assert_eq!(allowed(json!({}), ""), [true, true]);
+        assert_eq!(allowed(json!({}), "{"), [false, false]);
+        assert_eq!(allowed(json!({ "a": { "where": "name = 'p7'", "denyPublish": 7 } }), ""), [false, false]);
+        assert_eq!(
+            allowed(json!({ "a": { "where": "name = = (", "denyPublish": ["lock"] } }), ""),
+            [true, false]
+        );
+
+        let rules = json!({
+            "plant": { "networks": ["10.0.0.0/8"], "publish": ["#"] },
+            "guests": { "networks": ["guest-network"], "denyPublish": ["lock"] },
+        });
+        let settings = settings("mqtt-anonymous", &rules);
+        let from = |address: &str| Rights::anonymous(&settings, address.parse().unwrap(), "s1");
+        let plant = from("10.1.2.3").unwrap();
+        assert!(plant.may_publish("lamp") && !plant.may_publish("lock"));
+        assert_eq!(from("192.0.2.1"), None);
     }
 }

@@ -60,7 +60,16 @@ fleetline_types::debug_without_secrets!(ClientRow {
 impl ClientRow {
     /// The client's attributes.
     pub fn attributes(&self) -> Map<String, Value> {
-        serde_json::from_str(&self.attributes).unwrap_or_default()
+        self.try_attributes().unwrap_or_default()
+    }
+
+    /// The client's attributes, or `None` if they can't be parsed.
+    pub(super) fn try_attributes(&self) -> Option<Map<String, Value>> {
+        if self.attributes.is_empty() {
+            Some(Map::new())
+        } else {
+            serde_json::from_str(&self.attributes).ok()
+        }
     }
 
     pub(super) fn takes(&self, name: &str, shown: &CertificateProof) -> bool {
