@@ -3,14 +3,12 @@
 //!
 //! Invariant: wrong credentials never fall back to anonymous access.
 
-use fleetline_access::oidc;
 use fleetline_devices::CertificateProof;
 use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_iothub::mqtt_login;
 use fleetline_mqtt::Connect;
 use fleetline_settings::definitions::mqtt_anonymous::MQTT_ANONYMOUS;
-use fleetline_settings::definitions::mqtt_groups::MQTT_GROUPS;
 use fleetline_topics_service::clients::{Proof, Rights};
 use fleetline_topics_service::{Topics, TopicsError};
 
@@ -39,8 +37,8 @@ pub(crate) fn accepts_strangers(context: &MqttContext, topics: &Topics) -> bool 
     topics.options().open || !context.gateway.hub.settings().get(&MQTT_ANONYMOUS).is_empty()
 }
 
-/// Waits for the lease on the settings if they can grant this login anything: by a CA, an OIDC provider, a group or a rule for
-/// anonymous clients.
+/// Waits for the lease on the settings if they can decide this login's permissions. That holds for every stored client, because a
+/// node without a lease may have missed the first group and its deny rules.
 pub(super) async fn confirm_settings(
     context: &MqttContext,
     peer: &PeerInfo,
@@ -48,13 +46,10 @@ pub(super) async fn confirm_settings(
 ) -> Result<(), Refused> {
     let hub = &*context.gateway.hub;
     let uses_settings = || {
-        let settings = hub.settings();
-        let password = std::str::from_utf8(connect.password.unwrap_or_default()).unwrap_or_default();
-        settings_lease::uses_settings(None, peer)
+        has_credentials(connect)
+            || peer.certificate.is_some()
             || connect.properties.authentication_method.is_some()
-            || oidc::jwt(password).is_some()
-            || !settings.get(&MQTT_GROUPS).is_empty()
-            || (!has_credentials(connect) && !settings.get(&MQTT_ANONYMOUS).is_empty())
+            || !hub.settings().get(&MQTT_ANONYMOUS).is_empty()
     };
     let confirmed = settings_lease::confirm_if(hub, uses_settings).await;
     confirmed.map_err(|error| unavailable("the settings can't be confirmed", &error))

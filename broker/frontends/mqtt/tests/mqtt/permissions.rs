@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use fleetline_hub::devices::connections::Connections;
+use fleetline_hub::devices::hub::LeaseState;
 use fleetline_mqtt::{Connect, Publish, QoS, Version, Will, encode};
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
 use fleetline_topics_service::clients::ClientRow;
@@ -74,6 +75,18 @@ async fn topic(client: &mut Client) -> String {
 fn deny_guests(world: &World, filter: &str) {
     let group = json!({ "where": "name = 'guest'", "denyPublish": [filter], "denySubscribe": [filter] });
     world.hub.put("mqtt-groups", json!({ "guests": group }).to_string());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_may_have_missed_the_first_group_serves_only_devices() {
+    let (world, _) = world().await;
+    world.node.fall_behind();
+    world.node.set_lease(LeaseState::Lost);
+    deny_guests(&world, "#");
+    assert_eq!(knock(&world, &login("guest", "guest")).await.1, "0x03");
+    world.connect("a").await;
+    world.node.set_lease(LeaseState::Expired);
+    assert_eq!(knock(&world, &login("guest", "guest")).await.1, "0x00");
 }
 
 #[tokio::test(start_paused = true)]

@@ -14,7 +14,7 @@ use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::devices::ingest::{Ingest, IngestOptions};
 use fleetline_hub::http::mount::PeerInfo;
-use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+use fleetline_hub::memory::{MemoryHub, MemoryNode, MemoryOptions};
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::limits::SAS_CLOCK_SKEW_SECS;
 use fleetline_iothub::sas::{SasKey, generate_token};
@@ -34,13 +34,15 @@ pub const DEVICE_KEY: &str = "BBECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 /// A hub with its front.
 pub struct World {
     pub hub: Arc<MemoryHub>,
+    /// The node of the front end.
+    pub node: Arc<MemoryNode>,
     pub context: Arc<MqttContext>,
     pub connections: Arc<Connections>,
     ingest: JoinSet<()>,
     serving: Mutex<Vec<AbortHandle>>,
 }
 
-type Front = (Arc<MqttContext>, Arc<Connections>, JoinSet<()>);
+type Front = (Arc<MemoryNode>, Arc<MqttContext>, Arc<Connections>, JoinSet<()>);
 
 /// A node's front, as of a process that has just started.
 fn front(hub: &Arc<MemoryHub>, incarnation: u64, limits: MqttLimits, ingest: IngestOptions) -> Front {
@@ -48,10 +50,11 @@ fn front(hub: &Arc<MemoryHub>, incarnation: u64, limits: MqttLimits, ingest: Ing
     let ingest = IngestOptions { follow_bytes: 0, ..ingest };
     let connections = Connections::new(incarnation);
     hub.connect(1, connections.clone());
-    let shared: Arc<dyn DeviceHub> = hub.node(1);
+    let node = hub.node(1);
+    let shared: Arc<dyn DeviceHub> = node.clone();
     let (ingest, tasks) = Ingest::start(&shared, &connections, ingest);
     let gateway = DeviceGateway { hub: shared, connections: connections.clone(), ingest };
-    (MqttContext::new(Arc::new(gateway), limits), connections, tasks)
+    (node, MqttContext::new(Arc::new(gateway), limits), connections, tasks)
 }
 
 impl World {
@@ -69,8 +72,8 @@ impl World {
             ..HubSettings::default()
         };
         let hub = MemoryHub::new(MemoryOptions { settings, topics: 1, ..MemoryOptions::default() });
-        let (context, connections, ingest) = front(&hub, 1, limits, ingest);
-        let world = World { hub, context, connections, ingest, serving: Mutex::default() };
+        let (node, context, connections, ingest) = front(&hub, 1, limits, ingest);
+        let world = World { hub, node, context, connections, ingest, serving: Mutex::default() };
         world.add("a");
         world.add("b");
         settle().await;
@@ -88,7 +91,7 @@ impl World {
         self.ingest.abort_all();
         let incarnation = self.connections.incarnation() + 1;
         let new = front(&self.hub, incarnation, MqttLimits::default(), IngestOptions::default());
-        (self.context, self.connections, self.ingest) = new;
+        (self.node, self.context, self.connections, self.ingest) = new;
         settle().await;
     }
 

@@ -237,7 +237,7 @@ async fn a_due_will_waits_for_confirmed_settings() {
 
 /// `pump` may publish its will only as a member of a group, and `fan` by its own permissions.
 #[tokio::test(start_paused = true)]
-async fn a_node_that_has_missed_the_first_group_discards_no_will() {
+async fn a_node_that_has_missed_the_first_group_decides_on_no_will() {
     let world = World::new(3).await;
     world.put("pump", Some(ClientRow::default())).await;
     let node = world.hub.node(1);
@@ -245,7 +245,7 @@ async fn a_node_that_has_missed_the_first_group_discards_no_will() {
     world.hub.put("mqtt-groups", r#"{"pumps":{"where":"name = 'pump'","publish":["status"]}}"#.to_owned());
     let sessions = Sessions { devices: node.clone(), ..world.sessions.clone() };
     for (lease, login, is_decided) in [
-        (LeaseState::Lost, "fan", true),
+        (LeaseState::Lost, "fan", false),
         (LeaseState::Lost, "pump", false),
         (LeaseState::Expired, "pump", true),
     ] {

@@ -8,7 +8,6 @@
 use fleetline_devices::Once;
 use fleetline_hub::devices::settings_lease;
 use fleetline_hub::stream::HubError;
-use fleetline_runtime::settings::are_confirmed;
 use fleetline_topics::message;
 use fleetline_topics::message::{ONCE, of_document};
 use fleetline_types::{PartitionId, mutant, situation};
@@ -56,9 +55,11 @@ impl Sessions {
         let is_allowed = |rights: &Rights, will: &WillRow| {
             of_document(&will.batch).is_some_and(|will| rights.may_publish(will.topic()))
         };
-        if let Ok(address) = extension.anonymous_from.parse() {
+        if !extension.anonymous_from.is_empty() {
             settings_lease::confirm(&*self.devices).await?;
-            let rights = Rights::anonymous(&self.devices.settings(), address, client_id);
+            let address = extension.anonymous_from.parse().ok();
+            let rights =
+                address.and_then(|address| Rights::anonymous(&self.devices.settings(), address, client_id));
             row.due.retain(|will| rights.as_ref().is_some_and(|rights| is_allowed(rights, will)));
         }
         if row.due.is_empty() || row.login.is_empty() {
@@ -67,17 +68,9 @@ impl Sessions {
         match self.login(&row.login).await? {
             Some(login) if login.row.disabled => row.due.clear(),
             Some(login) => {
-                let current_rights = || Rights::of(&login, &row.login, client_id, &self.devices.settings());
-                if !are_confirmed(&*self.devices).await {
-                    // Without a lease, a node that knows no groups serves the client by its own permissions. It can't
-                    // conclude that a will is forbidden, because it may have missed the first group.
-                    let needs_groups = || {
-                        !self.devices.settings().mqtt_groups.is_empty()
-                            || row.due.iter().any(|will| !is_allowed(&current_rights(), will))
-                    };
-                    settings_lease::confirm_if(&*self.devices, needs_groups).await?;
-                }
-                let rights = current_rights();
+                // A node without a lease may have missed a group that allows or denies the will.
+                settings_lease::confirm(&*self.devices).await?;
+                let rights = Rights::of(&login, &row.login, client_id, &self.devices.settings());
                 row.due.retain(|will| is_allowed(&rights, will));
             }
             // Before feature level 3, the name may be a user name that an anonymous client made up.
