@@ -11,21 +11,21 @@ groups:
           summary: "{{ $labels.instance }} isn't scraped"
           description: "Start the node again. `fleetline cluster status` shows the remaining nodes, and what to do if this node is permanently lost."
       - alert: FleetlineUnavailable
-        expr: max by (id) (fleetline_finding{state="unavailable"}) == 1
+        expr: max by (job, id) (fleetline_finding{state="unavailable"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "a part of the hub is unavailable: {{ $labels.id }}"
           description: "`fleetline cluster health` says what to do."
       - alert: FleetlineDegraded
-        expr: max by (id) (fleetline_finding{state="degraded"}) == 1
+        expr: max by (job, id) (fleetline_finding{state="degraded"}) == 1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "the hub is degraded: {{ $labels.id }}"
           description: "`fleetline cluster health` says what to do."
       - alert: FleetlinePartitionWithoutLeader
-        expr: sum by (partition) (fleetline_partition_leads) == 0
+        expr: sum by (job, partition) (fleetline_partition_leads) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -192,7 +192,7 @@ groups:
           summary: "invocations of a function have failed"
           description: "`fleetline functions logs APP` says why."
       - alert: FleetlineDependencyFailing
-        expr: max by (id) (max_over_time(fleetline_finding{id=~"binding-failing|provisioning-failing|signalr-no-app-server"}[5m])) == 1
+        expr: max by (job, id) (max_over_time(fleetline_finding{id=~"binding-failing|provisioning-failing|signalr-no-app-server"}[5m])) == 1
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -17,7 +17,7 @@ mod test_sources;
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
 
-use metrics_exporter_prometheus::PrometheusHandle;
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tracing_subscriber::filter::{FilterExt, filter_fn};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
@@ -50,6 +50,17 @@ impl Metrics {
     pub fn render(&self) -> String {
         self.handle.run_upkeep();
         self.handle.render()
+    }
+
+    /// Like [`Metrics::render`], and adds the gauges that `record` sets to this text only. The process's recorder never forgets a
+    /// series, so this is for gauges whose subjects can disappear.
+    pub fn render_with(&self, record: impl FnOnce()) -> String {
+        let recorder = PrometheusBuilder::new().build_recorder();
+        metrics::with_local_recorder(&recorder, || {
+            definitions::describe();
+            record();
+        });
+        self.render() + recorder.handle().render().as_str()
     }
 
     /// The gauges that have no labels, by name.
@@ -178,7 +189,20 @@ fn with_fronts(level: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{LogFormat, gauges_of, init_logs, with_fronts};
+    use super::{LogFormat, Metrics, PrometheusBuilder, gauges_of, init_logs, with_fronts};
+
+    #[test]
+    fn a_gauge_of_one_scrape_is_missing_from_the_next() {
+        let served = Metrics { handle: PrometheusBuilder::new().build_recorder().handle() };
+        let leading = |partition: &'static str| {
+            served.render_with(|| {
+                metrics::gauge!("fleetline_partition_leads", "partition" => partition).set(1.0)
+            })
+        };
+        assert!(leading("7").contains("fleetline_partition_leads{partition=\"7\"} 1\n"));
+        let next = leading("8");
+        assert!(next.contains("# HELP fleetline_partition_leads ") && !next.contains("\"7\""), "{next}");
+    }
 
     #[test]
     fn gauges_without_labels() {

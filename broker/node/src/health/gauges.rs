@@ -1,13 +1,19 @@
 //! Sets the gauges that are read from the node's state just before metrics are rendered.
 
+use fleetline_telemetry::Metrics;
 use fleetline_types::streams::HUB_PARTITIONS_MAX;
 
 use crate::backup::last_backup;
 use crate::health::issues::Health;
 
 impl Health {
-    /// Sets the gauges of all local partitions.
-    pub(crate) fn record_gauges(&self) {
+    /// The node's metrics as Prometheus text. A partition has series only while this node has a replica of it.
+    pub(crate) fn render_metrics(&self, metrics: &Metrics) -> String {
+        self.record_gauges();
+        metrics.render_with(|| self.record_partitions())
+    }
+
+    fn record_partitions(&self) {
         for partition in self.hosting.all() {
             let info = partition.info();
             let label = info.partition.0.to_string();
@@ -23,6 +29,10 @@ impl Health {
             set("fleetline_partition_apply_lag_entries", info.apply_lag as f64);
             set("fleetline_partition_damaged_entries", info.damaged as f64);
         }
+    }
+
+    /// Sets the gauges of the node.
+    pub(crate) fn record_gauges(&self) {
         self.record_cluster();
         crate::storage::file_descriptors::record();
         crate::memory::pressure::record(&self.pool);

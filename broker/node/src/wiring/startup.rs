@@ -213,10 +213,7 @@ async fn start_ops(config: &NodeConfig, hub: Arc<NodeHub>, metrics: Metrics) -> 
     let readiness = hub.admin.readiness.clone();
     let options = OpsOptions {
         listen: config.ops_listen,
-        metrics: Arc::new(move || {
-            health.record_gauges();
-            metrics.render()
-        }),
+        metrics: Arc::new(move || health.render_metrics(&metrics)),
         ready: Arc::new(move || readiness.check_ready()),
         status: Arc::new(move || {
             let hub = hub.clone();

@@ -142,7 +142,12 @@ async fn forward_partition(
         };
         let stop = wait_for(&*cluster, || (forwarding_term() != Some(term)).then_some(()));
         follower.run_until(cluster.clone(), store, forwarder, stop).await;
+        set_lag(partition, 0);
     }
+}
+
+fn set_lag(partition: PartitionId, lag: u64) {
+    metrics::gauge!("fleetline_topics_stream_lag", "partition" => partition.to_string()).set(lag as f64);
 }
 
 /// Copies the messages of one topic partition into the stream.
@@ -159,7 +164,7 @@ struct StreamForwarder {
 impl Handler for StreamForwarder {
     async fn handle(&mut self, page: Page) -> Result<Offset, HubError> {
         let Page { partition, first, next, lag, batches, .. } = page;
-        metrics::gauge!("fleetline_topics_stream_lag", "partition" => partition.to_string()).set(lag as f64);
+        set_lag(partition, lag);
         let devices = self.cluster.devices();
         let is_confirmed = are_confirmed(&*devices).await;
         let settings = devices.settings();
