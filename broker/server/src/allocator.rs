@@ -4,8 +4,8 @@
 //! a variable changes that. mimalloc reads it before `main`, so the process executes itself again.
 
 use std::env;
-use std::os::unix::process::CommandExt;
-use std::process::Command;
+
+use crate::environment;
 
 const PURGE_DELAY: &str = "MIMALLOC_PURGE_DELAY";
 /// From this limit on, the delay is worth its memory, because it saves page faults.
@@ -17,9 +17,6 @@ pub fn fit_to_memory_limit() {
     if !is_small || env::var_os(PURGE_DELAY).is_some() {
         return;
     }
-    let error = match env::current_exe() {
-        Ok(program) => Command::new(program).args(env::args_os().skip(1)).env(PURGE_DELAY, "0").exec(),
-        Err(error) => error,
-    };
+    let error = environment::restart_with(&[(PURGE_DELAY.to_owned(), Some("0".to_owned()))]);
     eprintln!("warning: the node can't restart with {PURGE_DELAY}=0, so it needs more memory: {error}");
 }

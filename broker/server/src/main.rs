@@ -11,6 +11,7 @@ mod command_line;
 mod dev;
 mod dev_summary;
 mod empty_values;
+mod environment;
 mod free_ports;
 mod functions_start;
 mod man_pages;
@@ -132,6 +133,7 @@ fn failed(error: impl std::fmt::Display) -> CliError {
 }
 
 fn main() -> ExitCode {
+    environment::clean();
     let arguments: Arguments = command_line::parse();
     let is_node = matches!(arguments.command, Command::Serve(_) | Command::Dev(_));
     if is_node {
