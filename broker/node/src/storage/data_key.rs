@@ -20,7 +20,9 @@ use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::Path;
-use std::sync::Arc;
+use std::process::{Command, Stdio};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -28,6 +30,7 @@ use fleetline_config::{KeySource, NodeConfig};
 use fleetline_env::Entropy;
 use fleetline_env::real::RealEntropy;
 use fleetline_seal::Sealer;
+use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
 use crate::error::NodeError;
@@ -40,6 +43,8 @@ pub(super) const WHOLE: &str = "data-key.whole";
 /// The files that a node writes into `client`.
 const CLIENT_FILES: [&str; 6] =
     ["endpoints", "authority.pem", "client.pem", "client.key", "hub.json", "hub-authority.pem"];
+/// How long a key command may run. It leaves time for the retries of a cloud's CLI, or for typing a passphrase.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The content of [`FILES`].
 #[derive(Serialize, Deserialize)]
@@ -151,7 +156,7 @@ fn key(source: &str) -> Result<[u8; 32], String> {
         }
         Some(KeySource::Variable(name)) => fleetline_saved::secret(name, fleetline_saved::variable)?
             .ok_or_else(|| format!("there is no variable {name}"))?,
-        Some(KeySource::Command(line)) => printed(line)?,
+        Some(KeySource::Command(line)) => printed(line, COMMAND_TIMEOUT)?,
         None => return Err("name it by file:PATH, env:NAME or command:PROGRAM ARGUMENTS".to_owned()),
     };
     let bytes = STANDARD
@@ -163,12 +168,26 @@ fn key(source: &str) -> Result<[u8; 32], String> {
     })
 }
 
-/// Runs a command, and returns its output.
-fn printed(line: &str) -> Result<String, String> {
+/// Runs a command, and returns its output. Kills the command after `timeout`.
+fn printed(line: &str, timeout: Duration) -> Result<String, String> {
     let mut words = line.split_whitespace();
     let program = words.next().unwrap_or_default();
     tracing::info!(program, "asking for the data key");
-    let done = std::process::Command::new(program).args(words).stdin(std::process::Stdio::null()).output();
+    let child = Command::new(program)
+        .args(words)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn();
+    let child = child.map_err(|error| format!("{program}: {error}"))?;
+    let pid = Pid::from_child(&child);
+    let (sender, output) = mpsc::sync_channel(1);
+    std::thread::spawn(move || drop(sender.send(child.wait_with_output())));
+    let Ok(done) = output.recv_timeout(timeout) else {
+        // This fails only if the command has just ended.
+        let _ = kill_process(pid, Signal::KILL);
+        return Err(format!("{program}: it didn't end within {} seconds", timeout.as_secs()));
+    };
     let done = done.map_err(|error| format!("{program}: {error}"))?;
     if !done.status.success() {
         let said = String::from_utf8_lossy(&done.stderr).trim().to_owned();

@@ -333,3 +333,9 @@ fn keys() {
         assert!(error.contains(part), "{error}");
     }
 }
+
+#[test]
+fn a_hanging_key_command_is_given_up() {
+    let error = printed("sleep 600", Duration::ZERO).unwrap_err();
+    assert!(error.starts_with("sleep: it didn't end within"), "{error}");
+}
