@@ -4,8 +4,8 @@
 //! policies' connection strings. `--connection-string` (or its environment variable), `--ca-file` and `--https` override
 //! them.
 //!
-//! Invariants: only a command whose purpose is to show a secret prints it. Without a CA certificate, no server is
-//! trusted.
+//! Invariants: only a command whose purpose is to show a secret prints it. The system's CAs are trusted only if neither
+//! `--ca-file` nor the context names a CA.
 //!
 //! Not here: requests (`rest`), streams (`ContextArgs::connect`).
 
@@ -50,7 +50,7 @@ pub struct HubArgs {
     /// Use this policy from `hub.json`. Overrides --connection-string.
     #[arg(long, global = true, value_name = "NAME")]
     pub policy: Option<String>,
-    /// The CA certificate (PEM) that verifies the hub. Default: the CA in the context directory.
+    /// The CA certificate (PEM) that verifies the hub. Default: the CA in the context directory, or else the system's CAs.
     #[arg(long = "ca-file", alias = "authority", global = true, value_name = "FILE")]
     pub authority: Option<PathBuf>,
     /// The address to connect to. Default: the hub's host name, with the port in `hub.json` or 443. `:PORT` changes
@@ -187,12 +187,33 @@ impl HubArgs {
     }
 
     fn trust(&self, folder: &Path) -> Result<Arc<ClientConfig>, CliError> {
-        let path = self.authority_path(folder)?;
+        let roots = self.roots(folder, || rustls_native_certs::load_native_certs().certs)?;
+        let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .map_err(|error| CliError::Failed(format!("TLS can't be set up: {error}")))?;
+        Ok(Arc::new(config.with_root_certificates(roots).with_no_client_auth()))
+    }
+
+    /// The CAs to trust. A node with `front_certificate` names none, because that certificate is usually from a public CA.
+    fn roots(
+        &self,
+        folder: &Path,
+        system: impl FnOnce() -> Vec<CertificateDer<'static>>,
+    ) -> Result<RootCertStore, CliError> {
+        let mut roots = RootCertStore::empty();
+        let path = match self.authority_path(folder) {
+            Ok(path) => path,
+            Err(missing) => {
+                if !HubFile::read(folder).is_ok_and(|file| file.authority.is_some()) {
+                    roots.add_parsable_certificates(system());
+                }
+                return if roots.is_empty() { Err(missing) } else { Ok(roots) };
+            }
+        };
         let wrong = |error: &dyn std::fmt::Display| {
             CliError::Failed(format!("CA certificate {} can't be read: {error}", path.display()))
         };
         let pem = fleetline_saved::read(&path).map_err(|error| wrong(&error))?;
-        let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
             let certificate = certificate.map_err(|error| wrong(&error))?;
             roots.add(certificate).map_err(|error| wrong(&error))?;
@@ -200,10 +221,7 @@ impl HubArgs {
         if roots.is_empty() {
             return Err(wrong(&"the file contains no certificate"));
         }
-        let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| wrong(&error))?;
-        Ok(Arc::new(config.with_root_certificates(roots).with_no_client_auth()))
+        Ok(roots)
     }
 
     pub(crate) fn authority_path(&self, folder: &Path) -> Result<PathBuf, CliError> {
@@ -449,6 +467,19 @@ mod tests {
         let empty = tempfile::tempdir().unwrap();
         let nowhere = ContextArgs { context: empty.path().to_owned() };
         assert!(error(owner(), &nowhere).to_string().contains("fleetline serve"));
-        assert!(error(with(OWNER), &nowhere).to_string().contains("--ca-file"));
+        assert!(with(OWNER).roots(empty.path(), Vec::new).unwrap_err().to_string().contains("--ca-file"));
+    }
+
+    #[test]
+    fn the_system_is_trusted_only_if_no_ca_is_named() {
+        let (folder, _) = folder();
+        let public = rcgen::generate_simple_self_signed(["public".to_owned()]).unwrap();
+        let system = || vec![public.cert.der().clone(); 2];
+        let count = || owner().roots(folder.path(), system).ok().map(|roots| roots.len());
+        assert_eq!(count(), Some(1));
+        std::fs::remove_file(folder.path().join("hub-authority.pem")).unwrap();
+        assert_eq!(count(), None);
+        std::fs::write(folder.path().join("hub.json"), r#"{"connectionStrings":{}}"#).unwrap();
+        assert_eq!(count(), Some(2));
     }
 }

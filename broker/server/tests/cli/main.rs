@@ -98,6 +98,8 @@ fn variables_as_people_set_them() {
         ("FLEETLINE_HUB_CONNECTION_STRING_FILE", "/nonexistent", "_FILE = /nonexistent".to_owned()),
     ] {
         let mut list = command(&["device", "list"]);
+        // The system has no CAs either.
+        list.env("SSL_CERT_FILE", "'/dev/null'").env("SSL_CERT_DIR", "");
         let ended =
             list.env("FLEETLINE_CONTEXT", format!("\"{context}\"")).env(name, value).output().unwrap();
         assert!(text(&ended.stderr).contains(&told), "{name}={value}: {ended:?}");

@@ -225,8 +225,8 @@ async fn create(
     if let Some(password) = generated {
         say!("password: {password}");
         let port = hub.mqtt_port(folder).unwrap_or(MQTT_PORT);
-        let authority = hub.authority_path(folder)?;
-        let broker = Broker { host: &rest.hub().name, port, authority: &authority };
+        let authority = hub.authority_path(folder).ok();
+        let broker = Broker { host: &rest.hub().name, port, authority: authority.as_deref() };
         if let Some(command) = try_it::command(&broker, name, &password, &client) {
             say!("try it:   {command}");
         }

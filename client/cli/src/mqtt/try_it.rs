@@ -16,7 +16,8 @@ const CLIENT_ID: &str = "try-it";
 pub(super) struct Broker<'a> {
     pub(super) host: &'a str,
     pub(super) port: u16,
-    pub(super) authority: &'a Path,
+    /// `None` if the system's CAs verify the hub.
+    pub(super) authority: Option<&'a Path>,
 }
 
 fn quoted(word: &str) -> String {
@@ -52,12 +53,12 @@ pub(super) fn command(broker: &Broker<'_>, name: &str, password: &str, client: &
     };
     let needs_id = client.rules.filters().any(|filter| filter.contains("%c"));
     let id = if needs_id { format!(" -i {CLIENT_ID}") } else { String::new() };
-    let [host, authority, name, password] =
-        [broker.host, &broker.authority.to_string_lossy(), name, password].map(quoted);
-    Some(format!(
-        "{program} -h {host} -p {} --cafile {authority} -u {name} -P {password}{id} {action}",
-        broker.port
-    ))
+    let [host, name, password] = [broker.host, name, password].map(quoted);
+    let trust = match broker.authority {
+        Some(path) => format!("--cafile {}", quoted(&path.to_string_lossy())),
+        None => "--tls-use-os-certs".to_owned(),
+    };
+    Some(format!("{program} -h {host} -p {} {trust} -u {name} -P {password}{id} {action}", broker.port))
 }
 
 #[cfg(test)]
@@ -68,7 +69,7 @@ mod tests {
 
     #[test]
     fn the_command_does_what_the_client_may_do() {
-        let broker = Broker { host: "hub", port: 18883, authority: Path::new("my data/ca.pem") };
+        let broker = Broker { host: "hub", port: 18883, authority: Some(Path::new("my data/ca.pem")) };
         let login = r"-h hub -p 18883 --cafile 'my data/ca.pem' -u 'o'\''k' -P pw";
         let cases = [
             (
