@@ -22,6 +22,9 @@
 // A target that can't go on has found something: it panics, as a test does.
 #![allow(clippy::unwrap_used)]
 
+// The included test files of the MQTT front end use its package name.
+extern crate fleetline_mqtt_frontend as fleetline_mqtt_front;
+
 mod amqp;
 mod batch;
 pub mod corpus;

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use crate::level::Levels;
 use crate::published::{Effects, Published};
-use crate::quota::{self, Documents, Quota, Upkeep};
+use crate::quota::{Documents, Quota, Upkeep};
 use crate::recent_batches::Recent;
 use crate::replica_digest::Marks;
 use crate::salvage::{Contents, Loss};

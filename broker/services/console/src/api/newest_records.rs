@@ -133,9 +133,7 @@ impl Search<'_> {
                     newest.sort_unstable_by_key(|(position, _)| Reverse(*position));
                     newest.truncate(self.limit);
                 }
-                Err(error) => {
-                    unavailable.push(json!({ "partition": partition.0, "error": error.to_string() }))
-                }
+                Err(error) => unavailable.push(json!({ "partition": partition.0, "error": error.text })),
             }
         }
         if newest.len() == self.limit {

@@ -135,8 +135,8 @@ pub(super) async fn pass_http(
     let stream = Some(HttpStream { request, answer: sender });
     call_of.terms = InvokeOptions { request: Some(outstanding), stream, ..InvokeOptions::default() };
     let is_held = waits_for_outputs(app, &spec);
-    let app = app.clone();
-    let called = tokio::spawn(async move { call(&app, &spec, call_of).await });
+    let called_app = app.clone();
+    let called = tokio::spawn(async move { call(&called_app, &spec, call_of).await });
     match begun.await {
         Ok(response) if is_held => {
             let (head, body) = response.into_parts();
