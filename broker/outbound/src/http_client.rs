@@ -20,7 +20,7 @@ use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Client, Proxy, Url, redirect};
 
 use crate::address_rule::destination;
-use crate::{AddressRule, OutboundError, Scope, tls_config};
+use crate::{AddressRule, OutboundError, Scope, execute_while_progressing, tls_config};
 
 /// The size from which a response body is large.
 const LARGE_BODY_BYTES: usize = 16 << 10;
@@ -57,6 +57,8 @@ pub struct HttpClient {
     /// Whether a response body over the limit is cut instead of being an error.
     cuts_responses: bool,
     fails_while_paused: bool,
+    /// Whether the timeout limits the time without progress, instead of the whole request.
+    waits_while_progressing: bool,
     clients: Mutex<HashMap<Route, Client>>,
 }
 
@@ -70,6 +72,7 @@ impl HttpClient {
             authority: None,
             cuts_responses: false,
             fails_while_paused: false,
+            waits_while_progressing: false,
             clients: Mutex::default(),
         }
     }
@@ -90,6 +93,12 @@ impl HttpClient {
     #[must_use]
     pub fn failing_while_paused(self) -> HttpClient {
         HttpClient { fails_while_paused: true, ..self }
+    }
+
+    /// Applies the timeout only to the time without progress, for callers that upload large bodies.
+    #[must_use]
+    pub fn waiting_while_progressing(self) -> HttpClient {
+        HttpClient { waits_while_progressing: true, clients: Mutex::default(), ..self }
     }
 
     /// Sends a request and reads the whole response, whatever its status is. This waits while the rule is paused, and the
@@ -124,7 +133,11 @@ impl HttpClient {
         let mut has_memory = Some(has_memory);
         let request = reqwest::Request::try_from(request).map_err(|_| OutboundError::InvalidUrl)?;
         let client = self.client_for(request.url(), scope).await?;
-        let mut incoming = client.execute(request).await?;
+        let mut incoming = if self.waits_while_progressing {
+            execute_while_progressing(&client, request, self.options.timeout).await?
+        } else {
+            client.execute(request).await?
+        };
         let mut body = Vec::new();
         while let Some(chunk) = incoming.chunk().await? {
             let room = self.options.response_bytes_max - body.len();
@@ -198,9 +211,11 @@ impl HttpClient {
             .tls_backend_preconfigured(tls_config(self.authority.as_deref())?)
             .redirect(redirect::Policy::none())
             .no_proxy()
-            .timeout(self.options.timeout)
             .pool_max_idle_per_host(self.options.idle_connections_per_host)
             .user_agent("fleetline");
+        if !self.waits_while_progressing {
+            builder = builder.timeout(self.options.timeout);
+        }
         if let Route::Direct { scope, port } = *route {
             builder =
                 builder.dns_resolver(Arc::new(CheckingResolver { rule: self.rule.clone(), scope, port }));

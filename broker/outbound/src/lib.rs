@@ -8,7 +8,8 @@
 //! 2. Redirects are not followed, and a response body has a size limit.
 //! 3. No name is resolved and no request is sent while the rule's [`Pause`] is on.
 //!
-//! Destinations that the node's operator configures (object stores, OTLP) use only the TLS configuration.
+//! Destinations that the node's operator configures (object stores, OTLP) use only the TLS configuration and
+//! [`execute_while_progressing`].
 //!
 //! Not here: the setting that pauses a hub (`fleetline_hub::outbound`).
 #![deny(missing_docs)]
@@ -17,11 +18,13 @@ mod address_rule;
 mod error;
 mod http_client;
 mod pause;
+mod progress;
 mod tls;
 
 pub use address_rule::{AddressRule, Refusal, Scope};
 pub use error::OutboundError;
 pub use http_client::{HttpClient, HttpOptions};
 pub use pause::Pause;
+pub use progress::execute_while_progressing;
 pub use reqwest::Url;
 pub use tls::{TlsError, check_authority, mutual_tls_config, tls_config};
