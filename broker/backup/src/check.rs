@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use object_store::ObjectMeta;
 
-use crate::fetch::read;
+use crate::fetch::{read, read_first_byte};
 use crate::manifest::{Backup, Piece};
 use crate::{ArchiveError, Store, names};
 
@@ -14,8 +14,8 @@ pub enum Check {
     /// Every piece is read and compared with its hash.
     #[default]
     Content,
-    /// A piece is read only if its ETag has changed or `verify` has found it damaged. This relies on the store to keep
-    /// unchanged files intact.
+    /// A piece is read in full only if its ETag has changed or `verify` has found it damaged. Otherwise one byte is read.
+    /// This relies on the store to keep unchanged files intact.
     Metadata,
 }
 
@@ -48,7 +48,7 @@ impl Listing {
 /// Checks the pieces that `backup` has of a group, and returns the listing that they were checked against.
 ///
 /// # Errors
-/// [`ArchiveError::Unusable`] names a piece that is missing or damaged. Other errors say nothing about the pieces.
+/// [`ArchiveError::Unusable`] names a piece that is missing, damaged or archived. Other errors say nothing about the pieces.
 pub(crate) async fn check_group(
     store: &Store,
     backup: &Backup,
@@ -62,6 +62,8 @@ pub(crate) async fn check_group(
         let is_suspect = listing.0.contains_key(&names::damage_note(&piece.object));
         if check == Check::Content || !is_unchanged || is_suspect {
             read(store, piece, async |_| Ok(())).await?;
+        } else {
+            read_first_byte(store, piece).await?;
         }
     }
     Ok(listing)

@@ -8,12 +8,13 @@
 //! copied in full. They are listed once more just before the manifest is written.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::time::Duration;
 
 use fleetline_native::model::{ArchivePiece, ArchiveRequest, Metadata, NodeInfo};
 use fleetline_types::{GroupId, LogId, PartitionId};
 use futures::{StreamExt, TryStreamExt, stream};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::Catalog;
 use crate::check::{Check, Listing, check_group};
@@ -30,6 +31,8 @@ const RETRY_PERIOD: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time for which a broken transfer is continued from the same node, before it starts over.
 const RESUME_PERIOD_MAX: Duration = Duration::from_secs(600);
+/// How often a node hears from a backup that is waiting for the store. A node closes an export after 30 idle minutes.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(300);
 /// A group with more pieces is copied in full again, because a restore reads all pieces.
 const PIECES_MAX: usize = 100;
 
@@ -411,14 +414,31 @@ async fn copy(
     let mut offset = 0;
     let begun = Instant::now();
     loop {
-        writer.write(&part.bytes).await?;
         if part.is_last {
-            return Ok(());
+            return writer.write(&part.bytes).await;
         }
+        let again = || nodes.part(node, ArchiveRequest { id: id.clone(), offset, ..request.clone() });
+        keeping_export_open(writer.write(&part.bytes), again).await?;
         offset += part.bytes.len() as u64;
         let request = ArchiveRequest { id: id.clone(), offset, ..request.clone() };
         // Waiting is worth as much time as starting over would cost.
         part = next(nodes, node, request, begun.elapsed().min(RESUME_PERIOD_MAX)).await?;
+    }
+}
+
+/// Waits for a write. Meanwhile it keeps requesting the part that is being written, which changes nothing on the node.
+async fn keeping_export_open<F: Future<Output = Result<ArchivePiece, Refusal>>>(
+    write: impl Future<Output = Result<(), ArchiveError>>,
+    request_again: impl Fn() -> F,
+) -> Result<(), ArchiveError> {
+    let mut write = pin!(write);
+    loop {
+        if let Ok(written) = timeout(KEEP_ALIVE_INTERVAL, &mut write).await {
+            return written;
+        }
+        if let Err(refusal) = request_again().await {
+            tracing::debug!(%refusal, "a node did not keep its export open");
+        }
     }
 }
 
@@ -459,6 +479,7 @@ mod tests {
     use bytes::Bytes;
     use fleetline_types::{LogIndex, Term};
     use object_store::memory::InMemory;
+    use object_store::throttle::{ThrottleConfig, ThrottledStore};
 
     use super::*;
 
@@ -552,6 +573,37 @@ mod tests {
         let nodes = Slow { failures: u32::MAX.into(), refusal: Refusal::Missing, begun: 0.into() };
         let error = create(&nodes, &store, None, 5, drop).await.unwrap_err().to_string();
         assert!(error.contains("ended the transfer after 8 bytes"), "{error}");
+    }
+
+    /// A node that closes an export after 30 minutes without a request.
+    struct Closing(parking_lot::Mutex<Instant>);
+
+    impl Nodes for Closing {
+        async fn metadata(&self) -> Result<Metadata, Refusal> {
+            Ok(crate::model_tests::metadata("c", 0, 0))
+        }
+
+        async fn part(&self, node: &NodeInfo, request: ArchiveRequest) -> Result<ArchivePiece, Refusal> {
+            let asked = std::mem::replace(&mut *self.0.lock(), Instant::now());
+            if !request.id.is_empty() && asked.elapsed() > Duration::from_secs(1800) {
+                return Err(Refusal::Missing);
+            }
+            let is_last = request.offset > 0;
+            Ok(ArchivePiece { is_last, ..Young(AtomicU32::new(3)).part(node, request).await? })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_export_stays_open_while_a_part_takes_hours() {
+        let slow =
+            ThrottleConfig { wait_put_per_call: Duration::from_secs(7200), ..ThrottleConfig::default() };
+        let store: Store = Arc::new(ThrottledStore::new(InMemory::new(), slow));
+        let nodes = Closing(Instant::now().into());
+        let metadata = nodes.metadata().await.unwrap();
+        let target =
+            Target { store: &store, key: None, made_ms: 5, part_bytes: 4, base: None, check: Check::Content };
+        let (_, bytes) = take_from(&nodes, target, &metadata.nodes[0], GroupId::CONTROL, None).await.unwrap();
+        assert_eq!(bytes, 8);
     }
 
     /// A backup waits for nodes that have just started.

@@ -87,16 +87,29 @@ pub async fn fetch(
     Ok(files)
 }
 
+fn read_error(piece: &Piece, error: object_store::Error) -> ArchiveError {
+    match Fault::from(error) {
+        Fault::File(reason) => ArchiveError::Unusable(format!("{} {reason}", piece.object)),
+        Fault::Store(error) => error.into(),
+    }
+}
+
+/// Reads one byte of a piece. A piece keeps its size and its ETag in an archive tier, so only a read shows that it is there.
+pub(crate) async fn read_first_byte(store: &Store, piece: &Piece) -> Result<(), ArchiveError> {
+    if piece.bytes > 0 {
+        let path = Path::from(piece.object.as_str());
+        store.get_range(&path, 0..1).await.map_err(|error| read_error(piece, error))?;
+    }
+    Ok(())
+}
+
 /// Streams the bytes of a piece, and checks their size and hash at the end.
 pub(crate) async fn read(
     store: &Store,
     piece: &Piece,
     mut take: impl AsyncFnMut(&[u8]) -> Result<(), ArchiveError>,
 ) -> Result<(), ArchiveError> {
-    let failed = |error: object_store::Error| match Fault::from(error) {
-        Fault::File(reason) => ArchiveError::Unusable(format!("{} {reason}", piece.object)),
-        Fault::Store(error) => error.into(),
-    };
+    let failed = |error| read_error(piece, error);
     let mut bytes = store.get(&Path::from(piece.object.as_str())).await.map_err(failed)?.into_stream();
     let mut hash = Context::new(&SHA256);
     while let Some(some) = bytes.next().await {

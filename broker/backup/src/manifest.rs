@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::names::{self, BACKUPS};
+use crate::store::failure::{is_archived, lacks_object_key};
 use crate::writer::hex;
 use crate::{ArchiveError, Sealer, Store};
 
@@ -26,7 +27,7 @@ const FILE_BYTES_MAX: u64 = 512 << 20;
 pub(crate) enum Fault {
     /// Something is wrong with this file. The text continues a sentence that begins with the file's name.
     File(String),
-    /// The store doesn't answer, which says nothing about the file.
+    /// The store doesn't answer or refuses the credentials, which says nothing about the file.
     Store(Error),
 }
 
@@ -34,10 +35,13 @@ impl From<Error> for Fault {
     fn from(error: Error) -> Fault {
         match error {
             Error::NotFound { .. } => Fault::File("is missing".to_owned()),
-            // In a directory, a bad sector or a wrong permission concerns one file. A bucket forbids reading an archived
-            // object.
-            Error::Generic { store: "LocalFileSystem", .. } | Error::PermissionDenied { .. } => {
+            // In a directory, a bad sector or a wrong permission concerns one file.
+            Error::Generic { store: "LocalFileSystem", .. } => {
                 Fault::File(format!("can't be read ({error})"))
+            }
+            error if lacks_object_key(&error) => Fault::File(format!("can't be read ({error})")),
+            error if is_archived(&error) => {
+                Fault::File("is in an archive tier, and can't be read until you rehydrate it".to_owned())
             }
             error => Fault::Store(error),
         }

@@ -5,6 +5,7 @@
 //! 1. A backup goes only if a later, intact backup of the same hub stays.
 //! 2. A piece stays while any backup may need it: a listed one, a running one, or one whose manifest can't be read.
 //! 3. Files of other programs stay, and so do manifests that can't be read.
+//! 4. Nothing is removed before all directories have been listed.
 
 use std::collections::BTreeSet;
 
@@ -15,6 +16,7 @@ use crate::catalog::Catalog;
 use crate::check::{Check, check_group};
 use crate::manifest::Backup;
 use crate::names::{self, BACKUPS, GROUPS, Name, RUNNING};
+use crate::store::failure::is_locked;
 use crate::{ArchiveError, Store, running};
 
 /// A file that no manifest names is a leftover once it is this old. Until then its backup may still be running.
@@ -54,8 +56,13 @@ pub async fn prune_with(
         warn(format!("{unreadable}; pieces up to that time are kept until you repair or delete that file"));
     }
     let expired = expired(store, &catalog.backups, before_ms, check, &warn).await?;
+    let stored = group_files(store).await?;
+    let manifests = names::files(store, BACKUPS).await?;
+    let announcements = names::files(store, RUNNING).await?;
+    let mut removals = Removals { store, locked: Vec::new() };
+    let mut pruned = Pruned::default();
     for backup in &expired {
-        remove(store, &backup.object()).await?;
+        pruned.backups += usize::from(removals.remove(&backup.object()).await?);
     }
     let released: BTreeSet<&str> =
         expired.iter().flat_map(|backup| backup.pieces()).map(|piece| piece.object.as_str()).collect();
@@ -63,36 +70,45 @@ pub async fn prune_with(
         let modified_ms = u64::try_from(file.last_modified.timestamp_millis()).unwrap_or_default();
         now_ms.saturating_sub(modified_ms) > LEFTOVER_MS
     };
+    // This includes the pieces of a backup whose manifest is locked.
     let needed = Needed::read(store, is_old).await?;
-    let mut pieces = 0;
-    for folder in store.list_with_delimiter(Some(&Path::from(GROUPS))).await?.common_prefixes {
-        if !folder.filename().is_some_and(names::is_number) {
-            continue;
-        }
-        for file in names::files(store, folder.as_ref()).await? {
-            let piece = names::noted_piece(file.location.as_ref());
-            let is_unused = match Name::of(&file.location) {
-                _ if needed.pieces.contains(piece) => false,
-                Some(Name::Piece(time)) if needed.covers(time) => false,
-                Some(Name::Unfinished(time)) if needed.running.contains(&time) => false,
-                Some(Name::Piece(_) | Name::Unfinished(_)) => released.contains(piece) || is_old(&file),
-                Some(Name::Json(_)) | None => released.contains(piece),
-            };
-            if is_unused {
-                remove(store, &file.location).await?;
-                pieces += usize::from(piece == file.location.as_ref());
-            }
+    for file in &stored {
+        let piece = names::noted_piece(file.location.as_ref());
+        let is_unused = match Name::of(&file.location) {
+            _ if needed.pieces.contains(piece) => false,
+            Some(Name::Piece(time)) if needed.covers(time) => false,
+            Some(Name::Unfinished(time)) if needed.running.contains(&time) => false,
+            Some(Name::Piece(_) | Name::Unfinished(_)) => released.contains(piece) || is_old(file),
+            Some(Name::Json(_)) | None => released.contains(piece),
+        };
+        if is_unused && removals.remove(&file.location).await? {
+            pruned.pieces += usize::from(piece == file.location.as_ref());
         }
     }
-    for folder in [BACKUPS, RUNNING] {
-        for file in names::files(store, folder).await?.iter().filter(|file| is_old(file)) {
+    for (folder, files) in [(BACKUPS, manifests), (RUNNING, announcements)] {
+        for file in files.iter().filter(|file| is_old(file)) {
             let name = Name::of(&file.location);
             if matches!((folder, name), (_, Some(Name::Unfinished(_))) | (RUNNING, Some(Name::Json(_)))) {
-                remove(store, &file.location).await?;
+                removals.remove(&file.location).await?;
             }
         }
     }
-    Ok(Pruned { backups: expired.len(), pieces })
+    if let Some(first) = removals.locked.first() {
+        let count = removals.locked.len();
+        warn(format!("the store has locked {count} files, such as {first}; they stay until a later prune"));
+    }
+    Ok(pruned)
+}
+
+/// The files of all groups.
+async fn group_files(store: &Store) -> Result<Vec<ObjectMeta>, ArchiveError> {
+    let mut files = Vec::new();
+    for folder in store.list_with_delimiter(Some(&Path::from(GROUPS))).await?.common_prefixes {
+        if folder.filename().is_some_and(names::is_number) {
+            files.extend(names::files(store, folder.as_ref()).await?);
+        }
+    }
+    Ok(files)
 }
 
 /// The backups that began before `before_ms` and have an intact successor.
@@ -169,10 +185,22 @@ impl Needed {
     }
 }
 
-/// Removes a file, unless another `prune` was faster.
-async fn remove(store: &Store, path: &Path) -> Result<(), ArchiveError> {
-    match store.delete(path).await {
-        Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
-        Err(error) => Err(error.into()),
+/// Removes files, and notes those that the store has locked.
+struct Removals<'a> {
+    store: &'a Store,
+    locked: Vec<Path>,
+}
+
+impl Removals<'_> {
+    /// Returns whether the file is gone. Another `prune` may have been faster.
+    async fn remove(&mut self, path: &Path) -> Result<bool, ArchiveError> {
+        match self.store.delete(path).await {
+            Ok(()) | Err(Error::NotFound { .. }) => Ok(true),
+            Err(error) if is_locked(&error) => {
+                self.locked.push(path.clone());
+                Ok(false)
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 }

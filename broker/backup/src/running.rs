@@ -18,6 +18,8 @@ use crate::{ArchiveError, Store};
 
 /// How often an announcement is rewritten.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60 * 60);
+/// How long the removal may delay the result of a backup, which may have failed because the store is down.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The announcement of the backup that this process is making.
 pub(crate) struct Announcement<'a> {
@@ -56,8 +58,9 @@ impl<'a> Announcement<'a> {
 
     /// Removes the announcement. If the store forbids that, a later `prune` removes it.
     pub(crate) async fn remove(self) {
-        if let Err(error) = self.store.delete(&self.path).await {
-            tracing::debug!(%error, "the announcement of a finished backup is left in the store");
+        let removed = tokio::time::timeout(REMOVAL_TIMEOUT, self.store.delete(&self.path)).await;
+        if !matches!(removed, Ok(Ok(()))) {
+            tracing::debug!(?removed, "the announcement of a finished backup is left in the store");
         }
     }
 }

@@ -5,6 +5,11 @@ mod cloud;
 mod connector;
 mod credentials;
 mod directory;
+pub(crate) mod failure;
+mod paging;
+mod retrying;
+#[cfg(test)]
+mod tests;
 
 use std::io;
 use std::path::Path;
@@ -12,8 +17,11 @@ use std::sync::Arc;
 
 use fleetline_config::ObjectPlace;
 
-pub use self::cloud::{CloudStore, open_cloud, open_container};
+use self::cloud::open_cloud_with;
+pub use self::cloud::{CloudStore, open_bucket, open_cloud, open_container};
 use self::directory::DirectoryStore;
+pub use self::failure::METADATA_SERVICE;
+use self::retrying::Patience;
 use crate::{ArchiveError, Store};
 
 /// Opens a backup location for writing. A missing directory is created.
@@ -45,7 +53,7 @@ pub async fn open_existing_backups(place: &ObjectPlace) -> Result<Store, Archive
         std::fs::read_dir(path).map_err(|error| unreadable(&error))?;
         return Ok(Arc::new(DirectoryStore::of_backups(path).map_err(|error| unreadable(&error))?));
     }
-    let CloudStore { store, warning } = open_cloud(place).await.map_err(unusable)?;
+    let CloudStore { store, warning } = open_cloud_with(place, Patience::BACKUP).await.map_err(unusable)?;
     if let Some(warning) = warning {
         tracing::warn!("{place} doesn't answer: {warning}");
     }

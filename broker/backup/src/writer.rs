@@ -5,11 +5,13 @@
 
 use bytes::{Bytes, BytesMut};
 use data_encoding::HEXLOWER;
+use futures::TryStreamExt;
 use object_store::path::Path;
-use object_store::{MultipartUpload, ObjectStore};
+use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt};
 use ring::digest::{Context, SHA256};
 
 use crate::encryption::Sealing;
+use crate::store::failure::may_be_completed;
 use crate::{ArchiveError, Sealer, Store};
 
 /// The smallest part. S3 takes none below 5 MiB.
@@ -30,6 +32,8 @@ pub(crate) fn part_bytes(retention_bytes: u64) -> usize {
 
 /// Uploads an object incrementally.
 pub(crate) struct Writer<'a> {
+    store: Store,
+    path: Path,
     upload: Box<dyn MultipartUpload>,
     sealing: Option<Sealing<'a>>,
     buffer: BytesMut,
@@ -45,11 +49,12 @@ impl<'a> Writer<'a> {
         key: Option<&'a Sealer>,
         part_bytes: usize,
     ) -> Result<Writer<'a>, ArchiveError> {
-        let upload = store.put_multipart_opts(&Path::from(object), Default::default()).await?;
+        let path = Path::from(object);
+        let upload = store.put_multipart_opts(&path, Default::default()).await?;
         let sealing = key.map(|key| Sealing::new(key, object));
         let buffer = BytesMut::new();
         let hash = Context::new(&SHA256);
-        Ok(Writer { upload, sealing, buffer, part_bytes, hash, bytes: 0 })
+        Ok(Writer { store: store.clone(), path, upload, sealing, buffer, part_bytes, hash, bytes: 0 })
     }
 
     pub(crate) async fn write(&mut self, bytes: &Bytes) -> Result<(), ArchiveError> {
@@ -88,8 +93,22 @@ impl<'a> Writer<'a> {
         if !self.buffer.is_empty() {
             self.upload.put_part(self.buffer.split().freeze().into()).await?;
         }
-        self.upload.complete().await?;
-        Ok(())
+        let Err(error) = self.upload.complete().await else { return Ok(()) };
+        // If the response to a completion is lost, the store refuses its repetition although it has the piece.
+        if may_be_completed(&error) && self.is_stored().await.unwrap_or(false) {
+            return Ok(());
+        }
+        Err(error.into())
+    }
+
+    /// Whether the store has exactly the bytes that were written.
+    async fn is_stored(&mut self) -> object_store::Result<bool> {
+        let mut stored = self.store.get(&self.path).await?.into_stream();
+        let mut hash = Context::new(&SHA256);
+        while let Some(bytes) = stored.try_next().await? {
+            hash.update(&bytes);
+        }
+        Ok(hash.finish().as_ref() == self.hash.clone().finish().as_ref())
     }
 
     /// Aborts the upload. Stores keep, and charge for, the parts of an upload until it is completed or aborted.
@@ -108,7 +127,6 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use object_store::ObjectStoreExt;
     use object_store::memory::InMemory;
 
     use super::*;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand, ValueEnum};
+use fleetline_backup::store::METADATA_SERVICE;
 use fleetline_backup::{
     ArchiveError, Backup, Catalog, Check, CreateOptions, Made, Schedule, Sealer, Store, Throttle,
     create_with, open_backups, open_existing_backups, prune_with, verify,
@@ -15,6 +16,7 @@ use fleetline_client::Admin;
 use fleetline_client::model::ClusterChange;
 use fleetline_config::{KeySource, ObjectPlace};
 use fleetline_node::{NodeError, sealer_of};
+use fleetline_telemetry::{LogFormat, init_logs};
 use fleetline_types::Feature;
 use fleetline_types::utc::format_time;
 use fleetline_values::{parse_duration, parse_size, parse_time};
@@ -24,8 +26,6 @@ use self::nodes::Cluster;
 
 /// The minimum rate limit, in bytes per second.
 const RATE_MIN: u64 = 100 << 10;
-/// How errors of an object store show that it had no credentials.
-const METADATA_SERVICE: &str = "169.254.169.254";
 
 /// What to do with backups.
 #[derive(Subcommand, Debug)]
@@ -130,7 +130,15 @@ impl Place {
         }
     }
 
+    /// Requests to an object store are retried for minutes, so the user must see why a command waits.
+    fn show_warnings(&self) {
+        if !self.is_folder() {
+            let _already_set_up = init_logs("error,fleetline_archive=warn", LogFormat::Text);
+        }
+    }
+
     pub async fn open_existing(&self) -> Result<Store, CliError> {
+        self.show_warnings();
         open_existing_backups(&self.place).await.map_err(failed)
     }
 }
@@ -255,6 +263,7 @@ fn line(backup: &Backup) -> String {
 
 async fn create(context: &ContextArgs, args: &CreateArgs) -> Result<(), CliError> {
     let key = args.key.sealer()?;
+    args.place.show_warnings();
     let store = open_backups(&args.place.place).await.map_err(failed)?;
     if key.is_none() {
         eprintln!(

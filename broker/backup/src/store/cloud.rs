@@ -1,31 +1,32 @@
 //! Opens S3 buckets and Azure containers.
 //!
 //! The endpoint, the region and the keys come from the environment (`credentials`). `connector` provides the HTTP
-//! client. The check at the start only reads, so a key that may not write fails at the first upload.
+//! client, and `retrying` the retries. The check at the start only reads, so a key that may not write fails at the first upload.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_config::ObjectPlace;
 use fleetline_values::parse_bool;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as S3Key};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as S3Key, Checksum};
 use object_store::azure::{AzureConfigKey as AzureKey, MicrosoftAzureBuilder};
 use object_store::client::HttpConnector;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ClientConfigKey as ClientKey, Error, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{
+    ClientConfigKey as ClientKey, ClientOptions, Error, ObjectStore, ObjectStoreExt, RetryConfig,
+};
 
 use super::connector::Connector;
 use super::credentials;
+use super::paging::Paging;
+use super::retrying::{Cloud, Patience, Retrying};
 use crate::Store;
 
 /// How long a store may take to answer the first request.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The name of an object that never exists. Requesting it shows whether the store accepts the credentials.
 const PROBE_OBJECT: &str = "blocks/-";
-/// A request may take long with a large file and a slow reader, but fails after 30 seconds without progress. Environment
-/// variables override these values.
-const CLIENT_TIMEOUTS: [(ClientKey, &str); 2] = [(ClientKey::Timeout, "1h"), (ClientKey::ReadTimeout, "30s")];
 const S3_FIX: &str = "set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, and AWS_ENDPOINT_URL for a \
                       store that isn't Amazon's; the key must be allowed to read, write, list and delete";
 const AZURE_FIX: &str = "set AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY, and \
@@ -60,14 +61,21 @@ pub struct CloudStore {
     pub warning: Option<String>,
 }
 
-/// Opens an S3 bucket or an Azure container, and checks that it accepts the credentials.
+/// Opens an S3 bucket or an Azure container, and checks that it accepts the credentials. Its retries are short, because a
+/// device waits for the response.
 ///
 /// # Errors
 /// What is missing or was refused, and which variables to set.
 pub async fn open_cloud(place: &ObjectPlace) -> Result<CloudStore, String> {
+    open_cloud_with(place, Patience::DEVICE).await
+}
+
+pub(super) async fn open_cloud_with(place: &ObjectPlace, patience: Patience) -> Result<CloudStore, String> {
     let (store, fix) = match place {
-        ObjectPlace::S3 { bucket, prefix } => (s3(environment(), bucket, prefix), S3_FIX),
-        ObjectPlace::Azure { container, prefix } => (azure(environment(), container, prefix), AZURE_FIX),
+        ObjectPlace::S3 { bucket, prefix } => (s3(environment(), bucket, prefix, patience), S3_FIX),
+        ObjectPlace::Azure { container, prefix } => {
+            (azure(environment(), container, prefix, patience), AZURE_FIX)
+        }
         ObjectPlace::Data | ObjectPlace::Folder(_) => {
             return Err("name a directory, a bucket or a container".to_owned());
         }
@@ -83,11 +91,13 @@ fn environment() -> impl Iterator<Item = (String, String)> {
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
 }
 
-fn s3(vars: impl Iterator<Item = (String, String)>, bucket: &str, prefix: &str) -> Result<Store, String> {
-    let mut builder = AmazonS3Builder::new().with_http_connector(Connector).with_retry(retries());
-    for (key, value) in CLIENT_TIMEOUTS {
-        builder = builder.with_config(S3Key::Client(key), value);
-    }
+fn s3(
+    vars: impl Iterator<Item = (String, String)>,
+    bucket: &str,
+    prefix: &str,
+    patience: Patience,
+) -> Result<Store, String> {
+    let mut builder = AmazonS3Builder::new().with_client_options(client_options()).with_retry(retries());
     for (name, value) in credentials::aws(vars)? {
         if let Ok(key) = name.to_ascii_lowercase().parse() {
             credentials::check_value(&name, &value)?;
@@ -98,16 +108,50 @@ fn s3(vars: impl Iterator<Item = (String, String)>, bucket: &str, prefix: &str) 
     let allows_http = builder.get_config_value(&S3Key::Client(ClientKey::AllowHttp));
     check_endpoint("AWS", "AWS_ENDPOINT_URL", endpoint, allows_http)?;
     choose_tls_provider();
-    let store = builder.with_bucket_name(bucket).build().map_err(|error| error.to_string())?;
-    Ok(prefixed(store, prefix))
+    let store = build_bucket(builder.with_bucket_name(bucket), Connector, patience);
+    Ok(prefixed(store.map_err(|error| error.to_string())?, prefix))
+}
+
+/// Opens the S3 bucket that `builder` describes, for the files of a route. All requests go through `connector`, and none is
+/// sent yet.
+///
+/// # Errors
+/// When the builder's settings are invalid.
+pub fn open_bucket(builder: AmazonS3Builder, connector: impl HttpConnector + Clone) -> Result<Store, Error> {
+    Ok(Arc::new(build_bucket(builder, connector, Patience::ROUTE)?))
+}
+
+pub(super) fn build_bucket(
+    mut builder: AmazonS3Builder,
+    connector: impl HttpConnector + Clone,
+    patience: Patience,
+) -> Result<Retrying, Error> {
+    let is_set = |key: S3Key| builder.get_config_value(&key).is_some();
+    let is_amazon = !is_set(S3Key::S3Endpoint) && !is_set(S3Key::Endpoint);
+    let has_checksums = is_set(S3Key::Checksum);
+    let region = builder.get_config_value(&S3Key::Region).unwrap_or_else(|| "us-east-1".to_owned());
+    // Only a finished store shows the credentials that the builder has chosen.
+    let credentials = builder.clone().with_http_connector(connector.clone()).build()?.credentials().clone();
+    let paging = Paging { inner: connector, credentials: credentials.clone(), region: region.into() };
+    builder = builder.with_credentials(credentials).with_http_connector(paging);
+    if has_checksums {
+        return Ok(Retrying::new(Arc::new(builder.build()?), None, patience));
+    }
+    let with_checksums: Arc<dyn Cloud> =
+        Arc::new(builder.clone().with_checksum_algorithm(Checksum::SHA256).build()?);
+    if is_amazon {
+        return Ok(Retrying::new(with_checksums, None, patience));
+    }
+    Ok(Retrying::new(Arc::new(builder.build()?), Some(with_checksums), patience))
 }
 
 fn azure(
     vars: impl Iterator<Item = (String, String)>,
     container: &str,
     prefix: &str,
+    patience: Patience,
 ) -> Result<Store, String> {
-    azure_with(MicrosoftAzureBuilder::new().with_http_connector(Connector), vars, container, prefix)
+    azure_with(MicrosoftAzureBuilder::new().with_http_connector(Connector), vars, container, prefix, patience)
 }
 
 /// Opens an Azure container with only the credentials in `connection_string`. All requests go through `connector`, and none
@@ -127,7 +171,8 @@ pub fn open_container(
     let vars = [(VARIABLE, connection_string), ("AZURE_ALLOW_HTTP", "true")];
     let vars = vars.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned()));
     let builder = MicrosoftAzureBuilder::new().with_http_connector(connector);
-    azure_with(builder, vars, container, "").map_err(|error| error.replace(VARIABLE, "the connection string"))
+    azure_with(builder, vars, container, "", Patience::ROUTE)
+        .map_err(|error| error.replace(VARIABLE, "the connection string"))
 }
 
 fn azure_with(
@@ -135,11 +180,9 @@ fn azure_with(
     vars: impl Iterator<Item = (String, String)>,
     container: &str,
     prefix: &str,
+    patience: Patience,
 ) -> Result<Store, String> {
-    let mut builder = builder.with_retry(retries());
-    for (key, value) in CLIENT_TIMEOUTS {
-        builder = builder.with_config(AzureKey::Client(key), value);
-    }
+    let mut builder = builder.with_client_options(client_options()).with_retry(retries());
     for (name, value) in credentials::azure(vars)? {
         if let Ok(key) = name.to_ascii_lowercase().parse() {
             credentials::check_value(&name, &value)?;
@@ -151,10 +194,15 @@ fn azure_with(
     check_endpoint("AZURE", "AZURE_STORAGE_ENDPOINT", endpoint, allows_http)?;
     choose_tls_provider();
     let store = builder.with_container_name(container).build().map_err(|error| error.to_string())?;
-    Ok(prefixed(store, prefix))
+    Ok(prefixed(Retrying::new(Arc::new(store), None, patience), prefix))
 }
 
-/// A device waits for the response, so the retries must end before the device times out.
+/// A request may take any time while it makes progress, unless `AWS_TIMEOUT` or `AZURE_TIMEOUT` is set.
+fn client_options() -> ClientOptions {
+    ClientOptions::new().with_timeout_disabled()
+}
+
+/// The library's own retries. They must end before a waiting device times out.
 fn retries() -> RetryConfig {
     RetryConfig { max_retries: 5, retry_timeout: Duration::from_secs(20), ..RetryConfig::default() }
 }
@@ -272,7 +320,7 @@ mod tests {
             ("AWS_ENDPOINT_URL", address),
             ("AWS_ALLOW_HTTP", "true"),
         ]);
-        s3(set, "fleet", prefix).unwrap()
+        s3(set, "fleet", prefix, Patience::DEVICE).unwrap()
     }
 
     fn azure_at(address: &str) -> Store {
@@ -282,7 +330,7 @@ mod tests {
             ("AZURE_STORAGE_ENDPOINT", address),
             ("AZURE_ALLOW_HTTP", "true"),
         ]);
-        azure(set, "files", "hub").unwrap()
+        azure(set, "files", "hub", Patience::DEVICE).unwrap()
     }
 
     /// Probes a mock S3 store that sends this response.
@@ -319,7 +367,7 @@ mod tests {
             ("AWS_ENDPOINT_URL", &address),
             ("AWS_ALLOW_HTTP", "true\n"),
         ]);
-        s3(set, "fleet", "").unwrap().delete(&Path::from("file")).await.unwrap();
+        s3(set, "fleet", "", Patience::DEVICE).unwrap().delete(&Path::from("file")).await.unwrap();
         let head = served.await.unwrap();
         assert!(
             head.starts_with("delete /fleet/file http/1.1") && head.contains("credential=fleet-key/"),
@@ -381,10 +429,11 @@ mod tests {
             (vec![id, secret, ("AWS_ENDPOINT", "http://minio:9000")], "AWS_ALLOW_HTTP=true"),
             (vec![id, secret, ("AWS_ALLOW_HTTP", "perhaps")], "perhaps"),
         ] {
-            let error = s3(vars(&set), "fleet", "").unwrap_err();
+            let error = s3(vars(&set), "fleet", "", Patience::DEVICE).unwrap_err();
             assert!(error.contains(hint), "{set:?}: {error}");
         }
-        s3(vars(&[id, secret, ("AWS_ENDPOINT_URL_S3", "https://minio:9000")]), "fleet", "").unwrap();
+        s3(vars(&[id, secret, ("AWS_ENDPOINT_URL_S3", "https://minio:9000")]), "fleet", "", Patience::DEVICE)
+            .unwrap();
         for (set, hint) in [
             (vec![], "Account"),
             (
@@ -392,7 +441,7 @@ mod tests {
                 "AZURE_ALLOW_HTTP=true",
             ),
         ] {
-            let error = azure(vars(&set), "files", "").unwrap_err();
+            let error = azure(vars(&set), "files", "", Patience::DEVICE).unwrap_err();
             assert!(error.contains(hint), "{set:?}: {error}");
         }
     }

@@ -1,62 +1,114 @@
-//! Gives `object_store` an HTTP client with the node's outbound TLS configuration.
+//! Gives `object_store` an HTTP client that has the node's outbound TLS configuration, and that times out only without progress.
 //!
-//! The library's own client can't take that configuration. It is used only if the operator has set a variable that this client
-//! doesn't have, such as `AWS_ALLOW_INVALID_CERTIFICATES`. The operator chooses the store, so the address rule doesn't apply.
+//! The library's own client can do neither, so its options are applied here. The operator chooses the store, so the address rule
+//! doesn't apply.
 
+use std::error::Error;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fleetline_outbound::{OutboundError, execute_while_progressing, tls_config};
 use fleetline_values::parse_bool;
-use object_store::client::{HttpClient, HttpConnector, ReqwestConnector};
+use http_body_util::BodyExt;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
+    HttpService,
+};
 use object_store::{ClientConfigKey as Key, ClientOptions};
+use reqwest::{Certificate, NoProxy, Proxy};
 
-/// The options that only the library's client has.
-const LIBRARY_OPTIONS: [Key; 8] = [
-    Key::AllowInvalidCertificates,
-    Key::NoSystemCertificates,
-    Key::ProxyUrl,
-    Key::Http1Only,
-    Key::Http2Only,
-    Key::PoolIdleTimeout,
-    Key::PoolMaxIdlePerHost,
-    Key::UserAgent,
-];
+/// How long a request may be without progress, unless `AWS_READ_TIMEOUT` or `AZURE_READ_TIMEOUT` is set.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates the HTTP clients of a store that the operator has configured.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Connector;
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let defaults = ClientOptions::default();
-        if LIBRARY_OPTIONS.iter().any(|key| options.get_config_value(key) != defaults.get_config_value(key)) {
-            return ReqwestConnector::default().connect(options);
-        }
-        let client = client(options)
+        let client = Client::new(options)
             .map_err(|source| object_store::Error::Generic { store: "HTTP client", source })?;
         Ok(HttpClient::new(client))
     }
 }
 
-fn client(options: &ClientOptions) -> Result<reqwest::Client, Box<dyn std::error::Error + Send + Sync>> {
-    let duration =
-        |key: Key| options.get_config_value(&key).as_deref().map(humantime::parse_duration).transpose();
-    let mut builder = reqwest::Client::builder()
-        .tls_backend_preconfigured(fleetline_outbound::tls_config(None)?)
-        .https_only(
-            !options.get_config_value(&Key::AllowHttp).is_some_and(|text| parse_bool(&text).unwrap_or(false)),
-        )
-        .user_agent("fleetline")
-        // A decompressed object would differ from its `Content-Length`.
-        .no_gzip()
-        .no_brotli()
-        .no_zstd()
-        .no_deflate();
-    if let Some(timeout) = duration(Key::Timeout)? {
-        builder = builder.timeout(timeout);
+#[derive(Debug)]
+struct Client {
+    http: reqwest::Client,
+    idle: Duration,
+}
+
+impl Client {
+    fn new(options: &ClientOptions) -> Result<Client, Box<dyn Error + Send + Sync>> {
+        let text = |key: Key| options.get_config_value(&key);
+        let duration = |key: Key| text(key).as_deref().map(humantime::parse_duration).transpose();
+        let is_set = |key: Key| text(key).map_or(Ok(false), |text| parse_bool(&text));
+        let mut builder = reqwest::Client::builder()
+            .https_only(!is_set(Key::AllowHttp)?)
+            .user_agent(text(Key::UserAgent).unwrap_or_else(|| "fleetline".to_owned()))
+            // A decompressed object would differ from its `Content-Length`.
+            .no_gzip()
+            .no_brotli()
+            .no_zstd()
+            .no_deflate();
+        let mut proxy_ca = None;
+        if let Some(url) = text(Key::ProxyUrl) {
+            let excluded = text(Key::ProxyExcludes).and_then(|hosts| NoProxy::from_string(&hosts));
+            builder = builder.proxy(Proxy::all(url)?.no_proxy(excluded));
+            proxy_ca =
+                text(Key::ProxyCaCertificate).map(|pem| Certificate::from_pem(pem.as_bytes())).transpose()?;
+        }
+        builder = if is_set(Key::AllowInvalidCertificates)? {
+            builder.tls_danger_accept_invalid_certs(true)
+        } else if is_set(Key::NoSystemCertificates)? {
+            builder.tls_certs_only(proxy_ca)
+        } else if proxy_ca.is_some() {
+            builder.tls_certs_merge(proxy_ca)
+        } else {
+            builder.tls_backend_preconfigured(tls_config(None)?)
+        };
+        if is_set(Key::Http2Only)? {
+            builder = builder.http2_prior_knowledge();
+        } else if is_set(Key::Http1Only)? {
+            builder = builder.http1_only();
+        }
+        if let Some(timeout) = duration(Key::Timeout)? {
+            builder = builder.timeout(timeout);
+        }
+        if let Some(timeout) = duration(Key::ConnectTimeout)? {
+            builder = builder.connect_timeout(timeout);
+        }
+        if let Some(timeout) = duration(Key::PoolIdleTimeout)? {
+            builder = builder.pool_idle_timeout(timeout);
+        }
+        if let Some(count) = text(Key::PoolMaxIdlePerHost) {
+            builder = builder.pool_max_idle_per_host(count.parse()?);
+        }
+        Ok(Client { http: builder.build()?, idle: duration(Key::ReadTimeout)?.unwrap_or(IDLE_TIMEOUT) })
     }
-    if let Some(timeout) = duration(Key::ConnectTimeout)? {
-        builder = builder.connect_timeout(timeout);
+}
+
+#[async_trait]
+impl HttpService for Client {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let request = request.map(|body| match body.as_bytes().cloned() {
+            Some(bytes) => reqwest::Body::from(bytes),
+            None => reqwest::Body::wrap(body),
+        });
+        let request = reqwest::Request::try_from(request)
+            .map_err(|error| HttpError::new(HttpErrorKind::Unknown, error.without_url()))?;
+        let response = execute_while_progressing(&self.http, request, self.idle).await.map_err(failed)?;
+        let response = http::Response::<reqwest::Body>::from(response);
+        Ok(response.map(|body| HttpResponseBody::new(body.map_err(interrupted))))
     }
-    if let Some(timeout) = duration(Key::ReadTimeout)? {
-        builder = builder.read_timeout(timeout);
-    }
-    Ok(builder.build()?)
+}
+
+/// A failed request may be repeated, unless the store's certificate was refused.
+fn failed(error: OutboundError) -> HttpError {
+    let is_permanent = error.to_string().contains("invalid peer certificate");
+    HttpError::new(if is_permanent { HttpErrorKind::Unknown } else { HttpErrorKind::Request }, error)
+}
+
+fn interrupted(error: reqwest::Error) -> HttpError {
+    HttpError::new(HttpErrorKind::Interrupted, OutboundError::from(error))
 }

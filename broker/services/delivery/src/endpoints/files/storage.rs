@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fleetline_backup::Store;
-use fleetline_backup::store::{open_container, open_directory};
+use fleetline_backup::store::{self, open_container, open_directory};
 use fleetline_outbound::{HttpClient, HttpOptions, OutboundError, Scope, Url};
 use fleetline_routes::setting::Files;
 use http_body_util::BodyExt;
@@ -24,8 +24,8 @@ use object_store::{ClientOptions, ObjectStoreExt, RetryConfig};
 use crate::destination::Context;
 
 const HTTP_OPTIONS: HttpOptions = HttpOptions {
-    // Enough for a part at 250 kbit/s.
-    timeout: Duration::from_secs(300),
+    // The time without progress.
+    timeout: Duration::from_secs(60),
     response_bytes_max: 1 << 20,
     idle_connections_per_host: super::UPLOADS_MAX,
 };
@@ -49,7 +49,7 @@ impl Storage {
                 root.ok_or("an endpoint with a folder needs the node option files_folder on every node")?;
             return Ok(Storage::Directory { root, folder: setting.folder.trim_end_matches('/').to_owned() });
         }
-        let mut client = HttpClient::new(context.address_rule(), HTTP_OPTIONS);
+        let mut client = HttpClient::new(context.address_rule(), HTTP_OPTIONS).waiting_while_progressing();
         if !setting.authority.is_empty() {
             client = client.trusting(&setting.authority);
         }
@@ -116,8 +116,7 @@ fn open_bucket(setting: &Files, connector: Outbound) -> Result<Store, String> {
         .with_bucket_name(&setting.bucket)
         .with_access_key_id(&setting.access_key_id)
         .with_secret_access_key(&setting.secret_access_key)
-        .with_retry(retries)
-        .with_http_connector(connector);
+        .with_retry(retries);
     if !setting.region.is_empty() {
         builder = builder.with_region(&setting.region);
     }
@@ -126,7 +125,7 @@ fn open_bucket(setting: &Files, connector: Outbound) -> Result<Store, String> {
         let url = Url::parse(&setting.url).map_err(|error| format!("url: {error}"))?;
         builder = builder.with_endpoint(url.as_str());
     }
-    Ok(Arc::new(builder.build().map_err(|error| describe(&error))?))
+    store::open_bucket(builder, connector).map_err(|error| describe(&error))
 }
 
 /// Sends the requests of `object_store` through the node's outbound client.

@@ -1,0 +1,64 @@
+//! What the error of an object store means.
+//!
+//! `object_store` shows the status and the store's error code only in an error's text. The tests of `store` pin those texts.
+
+use object_store::Error;
+use object_store::client::{HttpError, HttpErrorKind};
+
+/// The address at which the library asks for credentials when it has none.
+pub const METADATA_SERVICE: &str = "169.254.169.254";
+
+fn says(error: &Error, phrases: &[&str]) -> bool {
+    let text = error.to_string();
+    phrases.iter().any(|phrase| text.contains(phrase))
+}
+
+/// Whether the same request may succeed later: the link has failed, or the store is busy.
+pub(super) fn is_transient(error: &Error) -> bool {
+    // Outside a cloud, the metadata service never answers. 501 is "not implemented".
+    if says(error, &[METADATA_SERVICE, "status code: 501"]) {
+        return false;
+    }
+    let first: &(dyn std::error::Error + 'static) = error;
+    let mut causes = std::iter::successors(Some(first), |&cause| cause.source());
+    if let Some(http) = causes.find_map(|cause| cause.downcast_ref::<HttpError>()) {
+        return !matches!(http.kind(), HttpErrorKind::Unknown | HttpErrorKind::Decode);
+    }
+    let busy = [
+        "status code: 5",
+        "status code: 408",
+        "status code: 429",
+        // One deletion in a batch of Azure.
+        "(code: 5",
+        // S3 can send these with status 200 or 400.
+        "<Code>InternalError<",
+        "<Code>SlowDown<",
+        "<Code>RequestTimeout<",
+    ];
+    says(error, &busy)
+}
+
+/// Whether an S3 bucket accepts uploads only with a checksum, as it does with Object Lock.
+pub(super) fn demands_checksum(error: &Error) -> bool {
+    says(error, &["status code: 400"]) && says(error, &["x-amz-checksum", "Content-MD5", "Content-Md5"])
+}
+
+/// Whether the completion of an upload was refused in the way in which a store refuses a second completion.
+pub(crate) fn may_be_completed(error: &Error) -> bool {
+    says(error, &["NoSuchUpload", "InvalidBlockList", "BlobImmutableDueToPolicy"])
+}
+
+/// Whether an object is in an archive tier, where it can't be read.
+pub(crate) fn is_archived(error: &Error) -> bool {
+    says(error, &["InvalidObjectState", "BlobArchived", "BlobBeingRehydrated"])
+}
+
+/// Whether S3 can't use the key with which it has encrypted this object. Other objects may have other keys.
+pub(crate) fn lacks_object_key(error: &Error) -> bool {
+    says(error, &["kms:Decrypt", "KMS.DisabledException"])
+}
+
+/// Whether a deletion was refused because of a retention policy, a legal hold or a lease on this object.
+pub(crate) fn is_locked(error: &Error) -> bool {
+    says(error, &["(code: 409)", "(code: 412)", "WORM", "ObjectLocked", "object lock"])
+}
