@@ -36,6 +36,7 @@ moto_pins="moto[s3]==5.2.5 flask==3.1.3 flask-cors==6.0.5"
 # Installed without scripts: they would compile a binding that only Windows uses.
 tpm_pins="azure-iot-security-tpm@1.9.3 tss.js@2.0.0"
 azurite_pins="azurite@3.35.0"
+minio_pin="minio-server=2025.01.20.14.49.07"
 storage_client_pins="@azure/storage-blob@12.28.0 @azure/storage-queue@12.27.0 @azure/data-tables@13.3.1"
 # Vouches for people and services.
 issuer_pins="oidc-provider@9.13.3"
@@ -264,6 +265,8 @@ install_release() {
   job benches/load/src/live/apps/build.sh check >&2
   job node_packages node-red "$node_red_pins"
   job jepsen/interop/unpack.sh "$home/victoria-metrics" victoria-metrics
+  # Without MinIO, its case is skipped.
+  .ci/conda-forge.sh "$home/minio" "$minio_pin" >&2 || true
   # Without Apache Kafka, only its two cases fail.
   maven_packages kafka || echo "setup: Apache Kafka can't be installed" >&2
   finish_jobs

@@ -100,13 +100,13 @@ class Commands:
         """Runs `fleetline functions` with these arguments. Gives what it prints."""
         return self.hub.functions(*arguments)
 
-    def fleetline(self, arguments):
+    def fleetline(self, arguments, variables=None):
         """Runs `fleetline` with these arguments, and with the keys of the store. Gives what it prints."""
-        return self.hub.fleetline(*arguments)
+        return self.hub.fleetline(*arguments, variables=variables)
 
-    def lose_all(self, place, resumes=True):
+    def lose_all(self, place, resumes=True, variables=None):
         """See `Hub.lose_all`."""
-        self.hub.lose_all(place, resumes)
+        self.hub.lose_all(place, resumes, variables)
 
     def judge(self, operations):
         """What the checkers say of a history's operations (`docs/history-format.md`), by the checker's name."""

@@ -34,6 +34,8 @@ KINDS = {
     "lone": (1, False),
     "stored-s3": (1, False),
     "stored-azure": (1, False),
+    "backup-s3": (1, False),
+    "backup-azure": (1, False),
     "relayed": (1, True),
     "cluster": (3, True),
     "balanced": (3, True),
@@ -200,7 +202,9 @@ class Hub:
         self.rest = Rest(hub, keeps=not relayed)
         self.wait_rest()
         self.write_endpoints()
-        self.reader = Reader(self.binary, self.context, os.path.join(self.home, "reader.log"))
+        # The reader keeps all records in memory, and these hubs get a gigabyte.
+        if not self.kind.startswith("backup-"):
+            self.reader = Reader(self.binary, self.context, os.path.join(self.home, "reader.log"))
 
     def _limit_memory(self, node: Node) -> None:
         try:
@@ -234,21 +238,21 @@ class Hub:
         with open(os.path.join(self.context, "endpoints"), "w", encoding="utf-8") as file:
             file.writelines("%s:%d\n" % node.native for node in self.nodes)
 
-    def fleetline(self, *arguments):
+    def fleetline(self, *arguments, variables=None):
         """Runs `fleetline` as an administrator, and with the keys of the store. Gives what it prints."""
         command = [self.binary, *arguments, "--context", self.context]
-        environment = self.store and self.store.environment()
+        environment = self.store and self.store.environment() | (variables or {})
         done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
         if done.returncode != 0:
             raise RuntimeError(f"fleetline {arguments}: {done.stdout}{done.stderr}")
         return done.stdout
 
-    def lose_all(self, place, resumes=True):
+    def lose_all(self, place, resumes=True, variables=None):
         """The only node loses its disk, and a new one goes on from the backup at `place`."""
         node = self.nodes[0]
         node.kill()
         os.rename(node.folder, tempfile.mkdtemp(prefix="lost-", dir=self.home))
-        self.fleetline("restore", place, "--data", node.folder)
+        self.fleetline("restore", place, "--data", node.folder, variables=variables)
         node.start()
         node.wait_ready()
         if resumes:

@@ -42,6 +42,7 @@ SECONDS_BY_END = {
     "getting_started": 20.0,
     "hub_export": 20.0,
     "openapi": 20.0,
+    "bad_link": 600.0,
 }
 SECONDS = {"single": 2.0, "balanced": 2.0, "stored-s3": 5.0, "stored-azure": 5.0, "tiers/wasm": 20.0, "tiers": 6.0}
 SECONDS_OTHERS = 12.0

@@ -2,6 +2,7 @@
 
 `hub.py` starts one before the nodes of a kind that names one in `STORES`. Both keep everything in memory. Azurite
 checks the signatures of requests, moto does not. Cases look into a store over plain HTTP, at `place`.
+Large backups go to MinIO, a real S3 server.
 """
 
 import base64
@@ -48,6 +49,34 @@ class S3:
             "AWS_ENDPOINT_URL": self.endpoint,
             "AWS_ALLOW_HTTP": "true",
         }
+
+
+class MinIO(S3):
+    """MinIO, with its data in the hub's directory. If it isn't installed, moto runs instead and `place` says so."""
+
+    def __init__(self, packages, port):
+        super().__init__(packages, port)
+        program = f"{packages}/minio/bin/minio"
+        if not os.path.exists(program):
+            self.place["missing"] = "MinIO isn't installed: setup.sh needs micromamba, mamba or conda for it"
+            return
+        self.command = [
+            *["env", "MINIO_ROOT_USER=interop", "MINIO_ROOT_PASSWORD=interop-secret", "MINIO_BROWSER=off", "MINIO_UPDATE=off"],
+            *[program, "server", "--address", f"127.0.0.1:{port}", "--certs-dir", "minio-certs", "minio"],
+        ]
+
+    def make(self):
+        """The request that makes the bucket, with a signature of version 4."""
+        now, empty = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()), hashlib.sha256().hexdigest()
+        headers = {"host": self.endpoint.removeprefix("http://"), "x-amz-content-sha256": empty, "x-amz-date": now}
+        names, scope = ";".join(headers), f"{now[:8]}/us-east-1/s3/aws4_request"
+        lines = "".join(f"{name}:{value}\n" for name, value in headers.items())
+        request = hashlib.sha256(f"PUT\n/{NAME}\n\n{lines}\n{names}\n{empty}".encode()).hexdigest()
+        mac = b"AWS4interop-secret"
+        for text in (*scope.split("/"), f"AWS4-HMAC-SHA256\n{now}\n{scope}\n{request}"):
+            mac = hmac.digest(mac, text.encode(), "sha256")
+        headers["Authorization"] = f"AWS4-HMAC-SHA256 Credential=interop/{scope}, SignedHeaders={names}, Signature={mac.hex()}"
+        return urllib.request.Request(self.place["files"], headers=headers, method="PUT")
 
 
 class Azure:
@@ -101,7 +130,7 @@ class Azure:
 
 
 # The store of a kind of hub.
-STORES = {"stored-s3": S3, "stored-azure": Azure}
+STORES = {"stored-s3": S3, "stored-azure": Azure, "backup-s3": MinIO, "backup-azure": Azure}
 
 
 class Store:
@@ -110,7 +139,9 @@ class Store:
     def __init__(self, what, log_path):
         self.what, self.place = what, what.place
         with open(log_path, "ab") as log:
-            self._process = subprocess.Popen(what.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            self._process = subprocess.Popen(
+                what.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=os.path.dirname(log_path)
+            )
 
     def wait_ready(self):
         """Waits until the store answers, and makes the bucket or container."""

@@ -81,6 +81,7 @@ RELEASE = {
         kept="functions.cluster.python.node_killed",
     ),
     "a cluster under a memory limit": Feature(("cluster.memory.*",), kept="cluster.python.mqtt.telemetry_survives"),
+    "backups through a bad link": Feature(("stored.*.bad_link",), kept="stored.*.backup"),
     "the console": Feature(
         ("browser.console.themes_and_phone", "browser.console.cluster"), kept="browser.console.overview"
     ),
