@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::compare::{compares, is_in};
 use crate::expr::{Expr, Step};
 use crate::number::calculate;
-use crate::{Condition, Operand, Path, Query};
+use crate::{Condition, JsonText, Operand, Path, Query};
 
 /// A document that a query reads. An implementation needs to decode only the parts that are asked for.
 pub trait Row {
@@ -17,6 +17,11 @@ pub trait Row {
     /// The value at `path` when an array index follows it. A row can offer a field both as a string and as an array.
     fn indexed_field(&self, path: &Path) -> Option<Cow<'_, Value>> {
         self.field(path)
+    }
+
+    /// The value at `path` as it was written, if the row has that text. Otherwise [`Row::field`] is used.
+    fn original(&self, _path: &Path) -> Option<&JsonText> {
+        None
     }
 
     /// Whether the names after an array index at `path` are looked up with [`member_ignoring_case`].
@@ -43,6 +48,27 @@ impl Expr {
     /// Whether the value is the boolean `true`.
     pub(crate) fn holds(&self, row: &dyn Row) -> bool {
         matches!(self.value(row).as_deref(), Some(Value::Bool(true)))
+    }
+
+    /// The value as it was written, if the expression only passes on a value whose text the row has.
+    pub(crate) fn original<'a>(&self, row: &'a dyn Row) -> Option<&'a JsonText> {
+        match self {
+            Expr::Field(path) => row.original(path),
+            Expr::Element(path, steps) => {
+                steps.iter().try_fold(row.original(path)?, |value, step| match step {
+                    Step::Index(index) => value.elements()?.get(*index),
+                    Step::Name(name) => value.member(name),
+                })
+            }
+            Expr::Coalesce(parts) => {
+                let defined = |part: &Expr| match part.original(row) {
+                    Some(original) => Some(Some(original)),
+                    None => part.value(row).map(|_| None),
+                };
+                parts.iter().find_map(defined).flatten()
+            }
+            _ => None,
+        }
     }
 
     pub(crate) fn value<'a>(&'a self, row: &'a dyn Row) -> Option<Cow<'a, Value>> {

@@ -16,7 +16,7 @@ use serde_json::Value;
 use crate::expr::Expr;
 use crate::parser::{Dialect, Parser};
 use crate::statement::{Column, columns, last_name};
-use crate::{InvalidQuery, Path, QueryError, Row, cost};
+use crate::{InvalidQuery, JsonText, Path, QueryError, Row, cost};
 
 /// The length of an expression, a select list or a template in bytes.
 const BYTES_MAX: usize = 8 << 10;
@@ -106,6 +106,11 @@ impl Expression {
         self.expr.value(row)
     }
 
+    /// The value as it was written, if the expression only passes on a value of [`Row::original`].
+    pub fn original<'a>(&self, row: &'a dyn Row) -> Option<&'a JsonText> {
+        self.expr.original(row)
+    }
+
     /// Whether the value is `true`.
     pub fn holds(&self, row: &dyn Row) -> bool {
         self.expr.holds(row)
@@ -151,15 +156,16 @@ impl Projection {
     }
 
     /// The selected values as a JSON object, in the order of the list and without undefined values. Returns `None` if the
-    /// object has more than `bytes_max` bytes.
+    /// object has more than `bytes_max` bytes. A value of [`Row::original`] is copied as it was written.
     pub fn project(&self, row: &dyn Row, bytes_max: usize) -> Option<String> {
         let mut object = String::from("{");
         for column in &self.columns {
-            let Some(value) = column.expr.value(row) else { continue };
-            if object.len() > 1 {
-                object.push(',');
+            let separator = if object.len() > 1 { "," } else { "" };
+            if let Some(original) = column.expr.original(row) {
+                object.extend([separator, column.name.as_str(), ":", original.as_str()]);
+            } else if let Some(value) = column.expr.value(row) {
+                write!(object, "{separator}{}:{value}", column.name).ok()?;
             }
-            write!(object, "{}:{value}", column.name).ok()?;
             if object.len() >= bytes_max {
                 return None;
             }

@@ -2,11 +2,31 @@
 //!
 //! A body counts as JSON if its content type says so, or if it has no content type. MQTT 3.1.1 clients can't set one.
 
+use std::borrow::Cow;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use fleetline_iothub::model::json_text;
+use fleetline_query::JsonText;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::Message;
+
+/// The start of the JSON object that stands for a binary body.
+pub(crate) const BINARY_PREFIX: &str = r#"{"base64":""#;
+
+/// Why a body has no fields.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BodyError {
+    #[error("its content type is not JSON")]
+    ContentType,
+    #[error("it doesn't have the content encoding that it declares")]
+    Encoding,
+    #[error("it is not JSON in UTF-8: {0}")]
+    Syntax(#[from] serde_json::Error),
+}
 
 fn may_be_json(message: &Message) -> bool {
     let declared = std::str::from_utf8(message.content_type().unwrap_or_default()).unwrap_or_default();
@@ -26,28 +46,80 @@ fn utf8(body: &[u8]) -> &[u8] {
     }
 }
 
+/// Whether a JSON text has an escape such as `\ud800` without its other half. That is no character, and strict parsers
+/// refuse the whole text.
+fn has_unpaired_surrogate(json: &[u8]) -> bool {
+    if !json.contains(&b'\\') {
+        return false;
+    }
+    let unit = |text: &[u8]| {
+        let digits = text.strip_prefix(b"\\u")?.get(..4)?;
+        u16::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
+    };
+    let mut rest = json;
+    while let Some(at) = rest.iter().position(|byte| *byte == b'\\') {
+        let length = match unit(&rest[at..]) {
+            Some(0xd800..=0xdbff) if matches!(unit(&rest[at + 6..]), Some(0xdc00..=0xdfff)) => 12,
+            Some(0xd800..=0xdfff) => return true,
+            _ => 2,
+        };
+        rest = rest.get(at + length..).unwrap_or_default();
+    }
+    false
+}
+
 /// The body unchanged, if it is JSON in UTF-8.
 pub(crate) fn raw(message: &Message) -> Option<&RawValue> {
-    if may_be_json(message) { serde_json::from_slice(utf8(&message.record.body)).ok() } else { None }
+    let text = utf8(&message.record.body);
+    if may_be_json(message) && !has_unpaired_surrogate(text) {
+        serde_json::from_slice(text).ok()
+    } else {
+        None
+    }
 }
 
 /// The parsed body, if it is JSON in UTF-8, or in UTF-16 or UTF-32 as its content encoding says.
-pub(crate) fn parse(message: &Message) -> Option<Value> {
+pub(crate) fn parse(message: &Message) -> Result<Value, BodyError> {
+    Ok(serde_json::from_slice(&decode(message)?)?)
+}
+
+/// The same JSON as it was written.
+pub(crate) fn original(message: &Message) -> Option<JsonText> {
+    let text = match decode(message).ok()? {
+        Cow::Borrowed(part) => message.record.body.slice_ref(part),
+        Cow::Owned(converted) => Bytes::from(converted),
+    };
+    if has_unpaired_surrogate(&text) { None } else { JsonText::parse(&text) }
+}
+
+/// What `select` makes of a whole body that isn't JSON: a string for a text, and `{"base64":"…"}` for other bytes.
+pub(crate) fn wrapped(message: &Message) -> Option<JsonText> {
+    let body = &message.record.body[..];
+    let json = match std::str::from_utf8(body) {
+        Ok(text) => Value::from(text).to_string(),
+        Err(_) => format!("{BINARY_PREFIX}{}\"}}", STANDARD.encode(body)),
+    };
+    JsonText::parse(&Bytes::from(json))
+}
+
+/// The bytes that the JSON parser gets.
+fn decode(message: &Message) -> Result<Cow<'_, [u8]>, BodyError> {
     if !may_be_json(message) {
-        return None;
+        return Err(BodyError::ContentType);
     }
     let body = &message.record.body[..];
     let has_encoding = |name: &str| {
         message.content_encoding().is_some_and(|encoding| encoding.eq_ignore_ascii_case(name.as_bytes()))
     };
     let text = if has_encoding("utf-16") {
-        char::decode_utf16(units(body, 2)?.map(|unit| unit as u16)).collect::<Result<String, _>>().ok()?
+        let characters = units(body, 2).map(|units| char::decode_utf16(units.map(|unit| unit as u16)));
+        characters.and_then(|characters| characters.collect::<Result<String, _>>().ok())
     } else if has_encoding("utf-32") {
-        units(body, 4)?.map(char::from_u32).collect::<Option<String>>()?
+        units(body, 4).and_then(|units| units.map(char::from_u32).collect::<Option<String>>())
     } else {
-        return serde_json::from_slice(utf8(body)).ok();
+        return Ok(Cow::Borrowed(utf8(body)));
     };
-    serde_json::from_slice(utf8(text.as_bytes())).ok()
+    Ok(Cow::Owned(utf8(text.ok_or(BodyError::Encoding)?.as_bytes()).to_vec()))
 }
 
 /// The code units of a text. JSON begins with an ASCII character or a byte order mark, which gives the byte order.

@@ -13,7 +13,8 @@
 //! Invariants:
 //! 1. The outputs depend only on the rules, the record and the twin, so a repeated read gives the same outputs.
 //! 2. A message that matches always has an output. If the output can't be made, it has a [`defect`](Output::defect).
-//! 3. A body is parsed only if an expression reads it, and then once for each endpoint.
+//! 3. A body is parsed only if an expression reads it. The routes of an endpoint share the result.
+//! 4. A selected value of the body keeps its text. If the body can't be read, the output has a defect (P43).
 //!
 //! Not here: I/O, and the declaration and validation of the setting, which are in `protocol/settings`.
 #![deny(missing_docs)]
@@ -34,6 +35,7 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
+pub use fleetline_query::JsonText;
 pub use fleetline_settings::definitions::routing as setting;
 pub use message::{Message, Origin};
 pub use output::{Output, Scope};

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use fleetline_query::JsonText;
 use fleetline_types::utc::format_time;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -79,6 +80,33 @@ impl Output {
             Some(selected) => serde_json::from_slice(selected).ok(),
             None => body::raw(&self.message),
         }
+    }
+
+    /// The selected object or the JSON body, for an endpoint that takes its values apart.
+    pub fn json_text(&self) -> Option<JsonText> {
+        match &self.selected {
+            Some(selected) => JsonText::parse(selected),
+            None => body::original(&self.message),
+        }
+    }
+
+    /// Whether a selected field stands for the message's whole body, as that of `$body AS payload` does.
+    pub fn is_whole_body(&self, field: &JsonText) -> bool {
+        let whole = body::original(&self.message).or_else(|| body::wrapped(&self.message));
+        whole.is_some_and(|whole| whole.as_str() == field.as_str())
+    }
+
+    /// Whether a selected field stands for a body that is neither JSON nor text.
+    pub fn is_binary_body(&self, field: &JsonText) -> bool {
+        field.as_str().starts_with(body::BINARY_PREFIX)
+            && body::original(&self.message).is_none()
+            && self.is_whole_body(field)
+    }
+
+    /// The enrichment with this name in any case.
+    pub fn enrichment(&self, name: &str) -> Option<&str> {
+        let found = self.enrichments.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
+        found.map(|(_, value)| value.as_str())
     }
 
     /// The application properties, followed by the enrichments.

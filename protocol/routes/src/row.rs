@@ -3,9 +3,10 @@
 use std::borrow::Cow;
 use std::cell::{Cell, OnceCell};
 
-use fleetline_query::{Path, Row, member_ignoring_case};
+use fleetline_query::{JsonText, Path, Row, member_ignoring_case};
 use serde_json::Value;
 
+use crate::body::BodyError;
 use crate::message::SystemField;
 use crate::{Message, body};
 
@@ -13,13 +14,22 @@ use crate::{Message, body};
 pub(crate) struct MessageRow<'a> {
     pub(crate) message: &'a Message,
     pub(crate) twin: Option<&'a Value>,
-    body: OnceCell<Option<Value>>,
+    body: OnceCell<Result<Value, BodyError>>,
+    original: OnceCell<Option<JsonText>>,
+    wrapped: OnceCell<Option<JsonText>>,
     has_error: Cell<bool>,
 }
 
 impl<'a> MessageRow<'a> {
     pub(crate) fn new(message: &'a Message, twin: Option<&'a Value>) -> MessageRow<'a> {
-        MessageRow { message, twin, body: OnceCell::new(), has_error: Cell::new(false) }
+        MessageRow {
+            message,
+            twin,
+            body: OnceCell::new(),
+            original: OnceCell::new(),
+            wrapped: OnceCell::new(),
+            has_error: Cell::new(false),
+        }
     }
 
     /// Records that the message doesn't have the form that the current route expects.
@@ -32,8 +42,13 @@ impl<'a> MessageRow<'a> {
         self.has_error.take()
     }
 
+    /// The parsed body, or why it has no fields.
+    pub(crate) fn body(&self) -> Result<&Value, &BodyError> {
+        self.body.get_or_init(|| body::parse(self.message)).as_ref()
+    }
+
     fn body_field(&self, names: &[String]) -> Option<Cow<'_, Value>> {
-        if let Some(body) = self.body.get_or_init(|| body::parse(self.message)) {
+        if let Ok(body) = self.body() {
             return find(body, names).map(Cow::Borrowed);
         }
         // `$body` alone also reads a plain text, such as the payload `ON`.
@@ -76,6 +91,10 @@ impl Row for MessageRow<'_> {
             [root] if root.eq_ignore_ascii_case("$topic") => {
                 Some(Cow::Owned(self.message.topic()?.split('/').collect()))
             }
+            [root] if root.eq_ignore_ascii_case("$body") && self.body().is_err() => {
+                self.set_error();
+                None
+            }
             _ => self.field(path),
         }
     }
@@ -83,12 +102,23 @@ impl Row for MessageRow<'_> {
     fn ignores_case(&self, path: &Path) -> bool {
         path.0.first().is_some_and(|root| root.eq_ignore_ascii_case("$twin"))
     }
+
+    fn original(&self, path: &Path) -> Option<&JsonText> {
+        let (_, names) = path.0.split_first().filter(|(root, _)| root.eq_ignore_ascii_case("$body"))?;
+        match self.original.get_or_init(|| body::original(self.message)) {
+            Some(json) => json.find(names),
+            None if names.is_empty() => self.wrapped.get_or_init(|| body::wrapped(self.message)).as_ref(),
+            None => None,
+        }
+    }
 }
 
 /// A message with one element of the array that `each` names.
 pub(crate) struct ItemRow<'a> {
     pub(crate) message: &'a MessageRow<'a>,
     pub(crate) item: &'a Value,
+    /// The element as it was written, if the array is in the body.
+    pub(crate) original: Option<&'a JsonText>,
 }
 
 impl Row for ItemRow<'_> {
@@ -106,6 +136,10 @@ impl Row for ItemRow<'_> {
 
     fn ignores_case(&self, path: &Path) -> bool {
         self.message.ignores_case(path)
+    }
+
+    fn original(&self, path: &Path) -> Option<&JsonText> {
+        if is_item(path) { self.original?.find(&path.0[1..]) } else { self.message.original(path) }
     }
 }
 

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fleetline_query::{Projection, Row};
+use fleetline_query::{JsonText, Projection, Row};
 use fleetline_topics::matching;
 use fleetline_types::partition_of_key;
 use serde_json::Value;
 
+use crate::body::BodyError;
 use crate::row::{ItemRow, MessageRow};
 use crate::setting::{InvalidField, ParsedRoute, Route, Source};
 use crate::{Message, Origin};
@@ -39,7 +40,7 @@ pub(crate) enum Outcome {
     Unchanged,
     /// One JSON object for each output, with the index of its array element. The list is not empty.
     Selected(Vec<(Option<u32>, Bytes)>),
-    /// The message matches, but its outputs exceed a limit.
+    /// The message matches, but its body can't be read, or its outputs exceed a limit.
     Defect(String),
 }
 
@@ -101,14 +102,21 @@ impl Rule {
         }
         let Some(select) = &self.parsed.select else { return Outcome::Unchanged };
         let Some(each) = &self.parsed.each else {
-            let selected = select.project(row, SELECTED_BYTES_MAX);
-            return selected
-                .map_or_else(|| self.too_large(), |object| Outcome::Selected(vec![(None, object.into())]));
+            let selected = self.project(select, row, row, SELECTED_BYTES_MAX);
+            return selected.map_or_else(Outcome::Defect, |object| Outcome::Selected(vec![(None, object)]));
         };
         if let Some(Value::Array(items)) = each.value(row).as_deref() {
-            return self.select_items(select, row, items);
+            let originals = each.original(row).and_then(JsonText::elements).unwrap_or_default();
+            return self.select_items(select, row, items, originals);
         }
         row.set_error();
+        // A condition that reads the elements hasn't been evaluated, so the message may not be meant for this route.
+        if !self.filters_items
+            && each.paths().has_root("$body")
+            && let Err(error) = row.body()
+        {
+            return Outcome::Defect(self.unreadable(error));
+        }
         Outcome::NoMatch
     }
 
@@ -116,10 +124,17 @@ impl Rule {
         self.parsed.condition.as_ref().is_none_or(|condition| condition.holds(row))
     }
 
-    fn select_items(&self, select: &Projection, message: &MessageRow<'_>, items: &[Value]) -> Outcome {
+    fn select_items(
+        &self,
+        select: &Projection,
+        message: &MessageRow<'_>,
+        items: &[Value],
+        originals: &[JsonText],
+    ) -> Outcome {
         let mut objects = Vec::new();
         let mut room = SELECTED_BYTES_MAX;
-        let rows = items.iter().map(|item| ItemRow { message, item });
+        let rows =
+            items.iter().enumerate().map(|(at, item)| ItemRow { message, item, original: originals.get(at) });
         for (item, row) in (0..).zip(rows).filter(|(_, row)| !self.filters_items || self.holds(row)) {
             if objects.len() == OUTPUTS_MAX {
                 return Outcome::Defect(format!(
@@ -127,17 +142,39 @@ impl Rule {
                     self.name
                 ));
             }
-            let Some(object) = select.project(&row, room) else { return self.too_large() };
+            let object = match self.project(select, message, &row, room) {
+                Ok(object) => object,
+                Err(reason) => return Outcome::Defect(reason),
+            };
             room -= object.len();
-            objects.push((Some(item), object.into()));
+            objects.push((Some(item), object));
         }
         if objects.is_empty() { Outcome::NoMatch } else { Outcome::Selected(objects) }
     }
 
-    fn too_large(&self) -> Outcome {
-        Outcome::Defect(format!(
-            "the route {} selects more than {SELECTED_BYTES_MAX} bytes from this message",
-            self.name
-        ))
+    /// The selected object, or why there is none. `row` is `message` or one of its elements.
+    fn project(
+        &self,
+        select: &Projection,
+        message: &MessageRow<'_>,
+        row: &dyn Row,
+        bytes_max: usize,
+    ) -> Result<Bytes, String> {
+        let had_error = message.take_error();
+        let object = select.project(row, bytes_max);
+        let has_error = message.take_error();
+        if had_error || has_error {
+            message.set_error();
+        }
+        if has_error && let Err(error) = message.body() {
+            return Err(self.unreadable(error));
+        }
+        object.map(Bytes::from).ok_or_else(|| {
+            format!("the route {} selects more than {SELECTED_BYTES_MAX} bytes from this message", self.name)
+        })
+    }
+
+    fn unreadable(&self, error: &BodyError) -> String {
+        format!("the route {} selects from the body, but {error}", self.name)
     }
 }

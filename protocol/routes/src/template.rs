@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::cell::OnceCell;
 
-use fleetline_query::{Expression, Path, Row, TemplatePart, TextTemplate, shown};
+use fleetline_query::{Expression, JsonText, Path, Row, TemplatePart, TextTemplate, shown};
 use fleetline_topics::message::TOPIC_BYTES_MAX;
 use serde_json::Value;
 
@@ -70,19 +70,19 @@ impl Template {
         output: &Output,
         check: impl Fn(&Expression, &str) -> Result<(), String>,
     ) -> Result<String, String> {
-        let row =
-            OutputRow { output, message: MessageRow::new(&output.message, None), selected: OnceCell::new() };
+        let row = OutputRow {
+            output,
+            message: MessageRow::new(&output.message, None),
+            selected: OnceCell::new(),
+            original: OnceCell::new(),
+        };
         let mut rendered = String::new();
         for part in self.0.parts() {
             match part {
                 TemplatePart::Text(text) => rendered.push_str(text),
                 TemplatePart::Value(expression) => {
-                    let value = expression
-                        .value(&row)
-                        .filter(|value| value.is_string() || value.is_number() || value.is_boolean());
-                    let value = value
+                    let value = text_of(expression, &row)
                         .ok_or_else(|| format!("{} is not a string, number or boolean", named(expression)))?;
-                    let value = into_text(value.into_owned());
                     check(expression, &value)?;
                     rendered.push_str(&value);
                 }
@@ -95,6 +95,15 @@ impl Template {
     }
 }
 
+/// The text of a string, number or boolean.
+fn text_of<'a>(expression: &Expression, row: &'a dyn Row) -> Option<Cow<'a, str>> {
+    if let Some(original) = expression.original(row) {
+        return original.unquoted();
+    }
+    let value = expression.value(row)?.into_owned();
+    (value.is_string() || value.is_number() || value.is_boolean()).then(|| Cow::Owned(into_text(value)))
+}
+
 fn named(expression: &Expression) -> String {
     format!("the value of ${{{}}}", shown(expression.text()))
 }
@@ -103,6 +112,7 @@ struct OutputRow<'a> {
     output: &'a Output,
     message: MessageRow<'a>,
     selected: OnceCell<Option<Value>>,
+    original: OnceCell<Option<JsonText>>,
 }
 
 impl OutputRow<'_> {
@@ -116,9 +126,7 @@ impl OutputRow<'_> {
         if let Some(value) = selected.as_ref().and_then(|selected| path.find(selected)) {
             return Some(Cow::Borrowed(value));
         }
-        let name = path.to_string();
-        let (_, value) = self.output.enrichments.iter().find(|(key, _)| key.eq_ignore_ascii_case(&name))?;
-        Some(Cow::Owned(value.as_str().into()))
+        Some(Cow::Owned(self.output.enrichment(&path.to_string())?.into()))
     }
 }
 
@@ -129,5 +137,13 @@ impl Row for OutputRow<'_> {
 
     fn indexed_field(&self, path: &Path) -> Option<Cow<'_, Value>> {
         self.own_field(path).or_else(|| self.message.indexed_field(path))
+    }
+
+    fn original(&self, path: &Path) -> Option<&JsonText> {
+        if path.0.first()?.starts_with('$') {
+            return self.message.original(path);
+        }
+        let selected = self.original.get_or_init(|| JsonText::parse(self.output.selected.as_ref()?));
+        selected.as_ref()?.find(&path.0)
     }
 }
