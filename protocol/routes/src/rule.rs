@@ -77,6 +77,10 @@ impl Rule {
         }
     }
 
+    pub(crate) fn selected_names(&self) -> impl Iterator<Item = String> {
+        self.parsed.select.iter().flat_map(Projection::names)
+    }
+
     /// Whether the route reads a message whose [`Message::source`] is `source`.
     pub(crate) fn reads(&self, source: Source, message: &Message) -> bool {
         source == self.source

@@ -1,6 +1,6 @@
 //! [`Rules`], the routes and enrichments of one endpoint.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -111,6 +111,12 @@ impl Rules {
             }
         }
         origins
+    }
+
+    /// The names that the routes select, each once, in the order of the routes.
+    pub fn selected_names(&self) -> Vec<String> {
+        let mut known = BTreeSet::new();
+        self.routes.iter().flat_map(Rule::selected_names).filter(|name| known.insert(name.clone())).collect()
     }
 
     /// Whether [`Rules::evaluate`] can read the twin of the message's sender.

@@ -12,6 +12,7 @@
 
 mod boolean;
 pub mod connection_string;
+mod decimal;
 mod error;
 mod log_level;
 mod quantity;
@@ -20,6 +21,7 @@ pub mod time;
 mod time_span;
 
 pub use boolean::parse_bool;
+pub use decimal::Decimal;
 pub use error::InvalidValue;
 pub use log_level::{LogLevel, parse_log_filter, parse_log_level};
 pub use quantity::{Unit, parse_duration, parse_size, parse_timeout};

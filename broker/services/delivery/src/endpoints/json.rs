@@ -4,6 +4,7 @@ use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use fleetline_routes::Output;
 use serde::{Serialize, Serializer};
+use serde_json::value::RawValue;
 
 /// The system properties as an object.
 pub(super) struct SystemProperties<'a>(pub(super) &'a Output);
@@ -15,13 +16,27 @@ impl Serialize for SystemProperties<'_> {
 }
 
 /// The body itself if it is JSON, and otherwise a string with its base64 encoding.
-pub(super) struct Body<'a>(pub(super) &'a Output);
+pub(super) enum Body<'a> {
+    Json(&'a RawValue),
+    Base64(&'a [u8]),
+}
+
+impl<'a> Body<'a> {
+    pub(super) fn of(output: &'a Output) -> Body<'a> {
+        output.json_body().map_or_else(|| Body::Base64(&output.body()[..]), Body::Json)
+    }
+
+    /// The mark that tells an encoded body from a JSON string. Store it next to the body.
+    pub(super) fn encoding(&self) -> Option<&'static str> {
+        matches!(self, Body::Base64(_)).then_some("base64")
+    }
+}
 
 impl Serialize for Body<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self.0.json_body() {
-            Some(json) => json.serialize(serializer),
-            None => serializer.collect_str(&Base64Display::new(&self.0.body()[..], &STANDARD)),
+        match self {
+            Body::Json(json) => json.serialize(serializer),
+            Body::Base64(bytes) => serializer.collect_str(&Base64Display::new(bytes, &STANDARD)),
         }
     }
 }

@@ -8,6 +8,7 @@
 //! 1. Message data reaches the server only as a parameter. Names in statements are quoted.
 //! 2. A connection returns to the pool only outside a transaction. A cancelled delivery closes its connection.
 
+mod columns;
 mod connection;
 mod rows;
 #[cfg(test)]
@@ -23,6 +24,7 @@ use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 
+use self::columns::Columns;
 use self::connection::{Connection, Connector};
 use self::rows::{Rows, quote};
 use crate::destination::{Batch, Context, Destination, Failure, Limits};
@@ -128,7 +130,12 @@ impl PostgresTable {
             self.advance(client, batch).await.map_err(failed)?
         };
         let first = batch.outputs.partition_point(|output| stored.covers(output));
-        let groups = rows::group(&batch.outputs[first..])
+        let columns = if batch.outputs[first..].iter().any(|output| output.selected.is_some()) {
+            Columns::of(client, &self.table).await.map_err(failed)?
+        } else {
+            Columns::default()
+        };
+        let groups = rows::group(&batch.outputs[first..], &columns)
             .map_err(|(index, reason)| Failure::refused_at(first + index, reason))?;
         for rows in groups {
             self.insert(client, rows).await.map_err(refused_or_failed)?;

@@ -20,7 +20,7 @@ static AVRO_SCHEMA: LazyLock<Result<Schema, String>> = LazyLock::new(|| {
         {"name": "EnqueuedTimeUtc", "type": "string"},
         {"name": "Properties", "type": {"type": "map", "values": "string"}},
         {"name": "SystemProperties", "type": {"type": "map", "values": "string"}},
-        {"name": "Body", "type": "bytes"}]}"#;
+        {"name": "Body", "type": ["null", "bytes"]}]}"#;
     Schema::parse_str(schema).map_err(|error| error.to_string())
 });
 
@@ -33,13 +33,13 @@ pub(super) trait Encoder: Send {
     fn finish(&mut self) -> io::Result<Vec<u8>>;
 }
 
-/// The encoder of a new file.
-pub(super) fn encoder(encoding: Encoding) -> io::Result<Box<dyn Encoder>> {
+/// The encoder of a new file. `selected` has the names that the endpoint's routes select.
+pub(super) fn encoder(encoding: Encoding, selected: Vec<String>) -> io::Result<Box<dyn Encoder>> {
     Ok(match encoding {
         Encoding::Json => Box::new(JsonLines),
         Encoding::Avro => Box::new(AvroFile::new(Codec::Null)?),
         Encoding::AvroDeflate => Box::new(AvroFile::new(Codec::Deflate(DeflateSettings::default()))?),
-        Encoding::Parquet => Box::new(ParquetFile::new()?),
+        Encoding::Parquet => Box::new(ParquetFile::new(selected)?),
     })
 }
 
@@ -51,6 +51,8 @@ struct JsonLine<'a> {
     enqueued_time_utc: String,
     properties: BTreeMap<Cow<'a, str>, Cow<'a, str>>,
     system_properties: SystemProperties<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    body_encoding: Option<&'static str>,
     body: Body<'a>,
 }
 
@@ -58,11 +60,13 @@ impl Encoder for JsonLines {
     fn append(&mut self, outputs: &[Output]) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         for output in outputs {
+            let body = Body::of(output);
             let line = JsonLine {
                 enqueued_time_utc: format_time(output.message.enqueued.0),
                 properties: output.text_properties(),
                 system_properties: SystemProperties(output),
-                body: Body(output),
+                body_encoding: body.encoding(),
+                body,
             };
             let start = bytes.len();
             serde_json::to_writer(&mut bytes, &line)?;
@@ -101,7 +105,7 @@ impl Encoder for AvroFile {
                 ("EnqueuedTimeUtc".to_owned(), Value::String(format_time(output.message.enqueued.0))),
                 ("Properties".to_owned(), Value::Map(properties.collect())),
                 ("SystemProperties".to_owned(), Value::Map(system.collect())),
-                ("Body".to_owned(), Value::Bytes(output.body().to_vec())),
+                ("Body".to_owned(), Value::Union(1, Box::new(Value::Bytes(output.body().to_vec())))),
             ]);
             self.0.unvalidated_append_value_ref(&record).map_err(avro_error)?;
         }

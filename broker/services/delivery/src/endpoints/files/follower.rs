@@ -174,7 +174,7 @@ impl FileFollower {
     async fn write(&mut self, store: Store, plan: &Plan, from: Offset) -> Result<(), Interruption> {
         let uploads = self.endpoint.uploads.clone();
         let _permit = uploads.acquire().await;
-        let mut upload = Upload::new(&self.endpoint, store, plan)?;
+        let mut upload = Upload::new(&self.endpoint, store, plan, self.source.rules.selected_names())?;
         match self.fill(&mut upload, from, Offset(plan.next)).await {
             Ok(lost) => {
                 let (messages, bytes) = upload.finish().await?;

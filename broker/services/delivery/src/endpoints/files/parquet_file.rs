@@ -1,15 +1,21 @@
 //! Encodes messages as a Parquet file with zstd. Only one row group is in memory at a time.
+//!
+//! Each selected name is also a column of strings. A file's schema is fixed before its values are known, and only a string
+//! holds every value unchanged (P43).
 
+use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use fleetline_routes::Output;
-use parquet::basic::{Compression, ZstdLevel};
+use fleetline_routes::{JsonText, Output};
+use parquet::basic::{Compression, LogicalType, Repetition, Type as PhysicalType, ZstdLevel};
 use parquet::data_type::{ByteArray, ByteArrayType, DataType, Int64Type};
 use parquet::errors::ParquetError;
 use parquet::file::properties::WriterProperties;
 use parquet::file::writer::{SerializedFileWriter, SerializedRowGroupWriter};
 use parquet::schema::parser::parse_message_type;
+use parquet::schema::types::Type;
 
 use super::encoding::Encoder;
 use crate::endpoints::json::SystemProperties;
@@ -27,6 +33,16 @@ const SCHEMA: &str = "message fleetline {
 /// The memory of a row group before it is compressed.
 const ROW_GROUP_BYTES: usize = 8 << 20;
 
+/// The column of a selected name in a row group.
+#[derive(Default)]
+struct SelectedColumn {
+    name: String,
+    /// The values that aren't null.
+    values: Vec<ByteArray>,
+    /// For each row, 1 if it has a value, and otherwise 0.
+    levels: Vec<i16>,
+}
+
 /// The columns of a row group. Their values are copies, so they don't keep the log's batches in memory.
 #[derive(Default)]
 struct Columns {
@@ -38,10 +54,16 @@ struct Columns {
     properties: Vec<ByteArray>,
     system: Vec<ByteArray>,
     body: Vec<ByteArray>,
+    selected: Vec<SelectedColumn>,
     bytes: usize,
 }
 
 impl Columns {
+    fn new(selected: impl Iterator<Item = String>) -> Columns {
+        let selected = selected.map(|name| SelectedColumn { name, ..SelectedColumn::default() }).collect();
+        Columns { selected, ..Columns::default() }
+    }
+
     fn push(&mut self, output: &Output) -> io::Result<()> {
         let message = &output.message;
         let key = || (String::from_utf8_lossy(message.key()).into_owned(), String::new());
@@ -60,6 +82,20 @@ impl Columns {
             self.bytes += size_of::<ByteArray>() + value.capacity();
             column.push(ByteArray::from(value));
         }
+        let object = output.selected.as_ref().and_then(JsonText::parse);
+        for column in &mut self.selected {
+            let value = object
+                .as_ref()
+                .and_then(|object| object.member(&column.name))
+                .filter(|value| !value.is_null());
+            column.levels.push(i16::from(value.is_some()));
+            self.bytes += size_of::<i16>();
+            if let Some(value) = value {
+                let text = value.unquoted().unwrap_or(Cow::Borrowed(value.as_str()));
+                self.bytes += size_of::<ByteArray>() + text.len();
+                column.values.push(ByteArray::from(text.into_owned().into_bytes()));
+            }
+        }
         Ok(())
     }
 }
@@ -72,15 +108,16 @@ pub(super) struct ParquetFile {
 }
 
 impl ParquetFile {
-    pub(super) fn new() -> io::Result<ParquetFile> {
-        let schema = Arc::new(parse_message_type(SCHEMA)?);
+    pub(super) fn new(selected: Vec<String>) -> io::Result<ParquetFile> {
+        let schema = Arc::new(schema(&selected)?);
         let properties = WriterProperties::builder().set_compression(Compression::ZSTD(ZstdLevel::default()));
         let writer = SerializedFileWriter::new(Vec::new(), schema, Arc::new(properties.build()))?;
-        Ok(ParquetFile { writer, columns: Columns::default() })
+        Ok(ParquetFile { writer, columns: Columns::new(selected.into_iter()) })
     }
 
     fn write_row_group(&mut self) -> Result<(), ParquetError> {
-        let columns = std::mem::take(&mut self.columns);
+        let empty = Columns::new(self.columns.selected.iter().map(|column| column.name.clone()));
+        let columns = std::mem::replace(&mut self.columns, empty);
         let mut group = self.writer.next_row_group()?;
         write_column::<Int64Type>(&mut group, &columns.enqueued)?;
         write_column::<ByteArrayType>(&mut group, &columns.device)?;
@@ -90,6 +127,9 @@ impl ParquetFile {
         write_column::<ByteArrayType>(&mut group, &columns.properties)?;
         write_column::<ByteArrayType>(&mut group, &columns.system)?;
         write_column::<ByteArrayType>(&mut group, &columns.body)?;
+        for column in &columns.selected {
+            write_values::<ByteArrayType>(&mut group, &column.values, Some(&column.levels[..]))?;
+        }
         group.close().map(drop)
     }
 }
@@ -114,12 +154,39 @@ impl Encoder for ParquetFile {
     }
 }
 
+/// The fixed columns and the selected columns. A selected name that is taken, in any case, gets the prefix `selected_`.
+fn schema(selected: &[String]) -> Result<Type, ParquetError> {
+    let fixed = parse_message_type(SCHEMA)?;
+    let mut fields = fixed.get_fields().to_vec();
+    let mut taken: BTreeSet<String> = fields.iter().map(|field| field.name().to_owned()).collect();
+    for name in selected {
+        let mut name = name.clone();
+        while !taken.insert(name.to_lowercase()) {
+            name.insert_str(0, "selected_");
+        }
+        let field = Type::primitive_type_builder(&name, PhysicalType::BYTE_ARRAY)
+            .with_repetition(Repetition::OPTIONAL)
+            .with_logical_type(Some(LogicalType::String));
+        fields.push(Arc::new(field.build()?));
+    }
+    Type::group_type_builder(fixed.name()).with_fields(fields).build()
+}
+
+/// Writes a column without nulls.
 fn write_column<T: DataType>(
     group: &mut SerializedRowGroupWriter<'_, Vec<u8>>,
     values: &[T::T],
 ) -> Result<(), ParquetError> {
+    write_values::<T>(group, values, None)
+}
+
+fn write_values<T: DataType>(
+    group: &mut SerializedRowGroupWriter<'_, Vec<u8>>,
+    values: &[T::T],
+    levels: Option<&[i16]>,
+) -> Result<(), ParquetError> {
     let missing = || ParquetError::General("the schema has too few columns".to_owned());
     let mut column = group.next_column()?.ok_or_else(missing)?;
-    column.typed::<T>().write_batch(values, None, None)?;
+    column.typed::<T>().write_batch(values, levels, None)?;
     column.close()
 }

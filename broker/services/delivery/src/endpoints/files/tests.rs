@@ -237,11 +237,17 @@ fn the_number_of_a_name_precedes_its_extension() {
     let format = "x/{iothub}/{partition}/{YYYY}/{MM}/{DD}/{HH}.{mm}.avro";
     assert_eq!(file_name(format, "hub", PartitionId(3), minute, 0), "x/hub/3/2026/03/04/05.06.avro");
     assert_eq!(file_name(format, "hub", PartitionId(3), minute, 2), "x/hub/3/2026/03/04/05.06_2.avro");
+    for (format, expected) in [
+        ("minute={mm}/data.zstd.parquet", "minute=06/data_1.zstd.parquet"),
+        ("minute={mm}/v1.0/data", "minute=06/v1.0/data_1"),
+    ] {
+        assert_eq!(file_name(format, "hub", PartitionId(3), minute, 1), expected);
+    }
 }
 
 /// Encodes the outputs one by one.
 fn encode(encoding: Encoding, outputs: &[Output]) -> Vec<u8> {
-    let mut encoder = encoder(encoding).unwrap();
+    let mut encoder = encoder(encoding, Vec::new()).unwrap();
     let mut bytes: Vec<u8> = outputs.chunks(1).flat_map(|one| encoder.append(one).unwrap()).collect();
     bytes.extend(encoder.finish().unwrap());
     bytes
@@ -255,11 +261,12 @@ fn a_json_body_stays_on_its_line() {
     let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!((&lines[0]["Body"], &lines[1]["Body"]), (&json!({"a": "\n"}), &json!("dGV4dA==")));
     assert_eq!(lines[0]["SystemProperties"]["connectionDeviceId"], "pump");
+    assert_eq!([&lines[0]["BodyEncoding"], &lines[1]["BodyEncoding"]], [&Value::Null, &json!("base64")]);
 }
 
 #[test]
 fn the_pieces_of_an_avro_file_fit_together() {
-    use apache_avro::types::Value::{Bytes as AvroBytes, Record};
+    use apache_avro::types::Value::{Bytes as AvroBytes, Record, Union};
 
     let bodies = ["a".repeat(20_000), "b".repeat(20_000), "c".to_owned()];
     let outputs: Vec<Output> = bodies.iter().map(|body| output(0, "pump", body)).collect();
@@ -269,7 +276,10 @@ fn the_pieces_of_an_avro_file_fit_together() {
         assert_eq!(records.len(), bodies.len());
         for (record, body) in records.iter().zip(&bodies) {
             let Record(fields) = record else { panic!("{record:?}") };
-            assert_eq!(fields[3], ("Body".to_owned(), AvroBytes(body.clone().into_bytes())));
+            assert_eq!(
+                fields[3],
+                ("Body".to_owned(), Union(1, Box::new(AvroBytes(body.clone().into_bytes()))))
+            );
         }
     }
 }
@@ -286,4 +296,19 @@ fn the_row_groups_of_a_parquet_file_fit_together() {
         assert_eq!((row.get_string(1).unwrap().as_str(), row.get_long(4).unwrap()), ("pump", offset));
         assert_eq!(row.get_bytes(7).unwrap().data(), body.as_bytes());
     }
+}
+
+#[test]
+fn selected_values_are_parquet_columns() {
+    let selected = Some(Bytes::from(r#"{"version":1.10,"Device":"a","none":null}"#));
+    let outputs = [Output { selected, ..output(0, "pump", "") }, output(1, "pump", r#"{"version":2}"#)];
+    let names = ["version", "Device", "none"].map(str::to_owned);
+    let mut encoder = encoder(Encoding::Parquet, names.into()).unwrap();
+    let bytes = [encoder.append(&outputs).unwrap(), encoder.finish().unwrap()].concat();
+    let reader = SerializedFileReader::new(Bytes::from(bytes)).unwrap();
+    let rows: Vec<_> = reader.get_row_iter(None).unwrap().map(Result::unwrap).collect();
+    let names: Vec<_> = rows[0].get_column_iter().skip(8).map(|(name, _)| name.as_str()).collect();
+    assert_eq!(names, ["version", "selected_Device", "none"]);
+    let texts = |row: usize| [8, 9, 10].map(|column| rows[row].get_string(column).ok().map(String::as_str));
+    assert_eq!([texts(0), texts(1)], [[Some("1.10"), Some("a"), None], [None; 3]]);
 }

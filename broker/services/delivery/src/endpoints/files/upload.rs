@@ -23,7 +23,12 @@ pub(super) struct Upload {
 }
 
 impl Upload {
-    pub(super) fn new(endpoint: &FileEndpoint, store: Store, plan: &Plan) -> Result<Upload, String> {
+    pub(super) fn new(
+        endpoint: &FileEndpoint,
+        store: Store,
+        plan: &Plan,
+        selected: Vec<String>,
+    ) -> Result<Upload, String> {
         let path = endpoint.storage.path(&plan.name)?;
         let mut writer = BufWriter::with_capacity(store, path, PART_BYTES).with_max_concurrency(1);
         if endpoint.storage.has_metadata() {
@@ -32,7 +37,7 @@ impl Upload {
             metadata.insert(Attribute::Metadata("nextoffset".into()), plan.next.to_string().into());
             writer = writer.with_attributes(metadata);
         }
-        let encoder = encoder(endpoint.setting.encoding).map_err(|error| error.to_string())?;
+        let encoder = encoder(endpoint.setting.encoding, selected).map_err(|error| error.to_string())?;
         Ok(Upload { encoder: Some(encoder), writer, messages: 0, bytes: 0 })
     }
 

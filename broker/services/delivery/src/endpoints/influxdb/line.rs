@@ -3,12 +3,13 @@
 //! Invariant: message data can't end a line or start another part of it. A value that the protocol can't express is
 //! refused.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use fleetline_routes::setting::Influxdb;
-use fleetline_routes::{Output, Template};
+use fleetline_routes::{JsonText, Output, Template};
+use fleetline_values::Decimal;
 use fleetline_values::time::ParsedTime;
-use serde_json::{Map, Value};
 
 /// The tag with the device ID or topic, for messages without `select`.
 const SENDER_TAG: &str = "sender";
@@ -19,8 +20,11 @@ const INDEX_STEP: u64 = 618_033;
 const PARTITION_STEP: u64 = 414_213;
 /// A nested field repeats the names above it. These repetitions may be this many times as large as the body.
 const NAME_GROWTH_MAX: usize = 32;
-/// Floats up to this size hold every integer exactly.
-const EXACT_FLOAT_MAX: f64 = 9_007_199_254_740_992.0;
+/// A float holds every integer with up to this many digits.
+const EXACT_FLOAT_DIGITS: usize = 15;
+/// InfluxDB silently drops a field with the first name, so the field is written under the second name.
+const RESERVED_FIELD: &str = "time";
+const RENAMED_FIELD: &str = "time_";
 
 /// How an endpoint maps outputs to points.
 pub(super) struct LineFormat {
@@ -46,23 +50,26 @@ impl LineFormat {
     /// # Errors
     /// Why the output makes no point. `out` may then end with a part of a line.
     pub(super) fn write(&self, output: &Output, out: &mut String) -> Result<(), String> {
-        let mut fields = fields_of(output)?;
+        let body = output.json_text();
+        let mut fields = fields_of(output, body.as_ref())?;
         let time = match self.time_field.as_ref().and_then(|name| fields.remove(name)) {
             Some(value) => {
-                given_time(&value).ok_or("the time field is neither an ISO 8601 time nor a Unix time")?
+                given_time(value).ok_or("the time field is neither an ISO 8601 time nor a Unix time")?
             }
             None => default_time(output),
         };
         let mut tags = BTreeMap::new();
         if output.selected.is_none() {
-            tags.insert(SENDER_TAG, String::from_utf8_lossy(output.message.key()).into_owned());
+            tags.insert(SENDER_TAG, String::from_utf8_lossy(output.message.key()));
         }
         for name in &self.tags {
-            match fields.remove(name) {
-                Some(Value::String(text)) => tags.insert(name.as_str(), text),
-                Some(value) => tags.insert(name.as_str(), value.to_string()),
-                None => continue,
-            };
+            let field = fields.remove(name).and_then(JsonText::unquoted);
+            if let Some(value) = field.or_else(|| output.enrichment(name).map(Cow::Borrowed)) {
+                tags.insert(name.as_str(), value);
+            }
+        }
+        if fields.contains_key(RESERVED_FIELD) && fields.contains_key(RENAMED_FIELD) {
+            return Err(same_name(RENAMED_FIELD));
         }
         if fields.is_empty() {
             return Err("the message has no value for a field of the point".to_owned());
@@ -80,7 +87,7 @@ impl LineFormat {
         }
         for (index, (name, value)) in fields.iter().enumerate() {
             out.push(if index == 0 { ' ' } else { ',' });
-            write_key(name, out)?;
+            write_key(if name == RESERVED_FIELD { RENAMED_FIELD } else { name.as_str() }, out)?;
             self.write_value(name, value, out)?;
         }
         out.push(' ');
@@ -89,42 +96,66 @@ impl LineFormat {
         Ok(())
     }
 
-    fn write_value(&self, name: &str, value: &Value, out: &mut String) -> Result<(), String> {
+    fn write_value(&self, name: &str, value: &JsonText, out: &mut String) -> Result<(), String> {
+        let json = value.as_str();
         if self.integers.iter().any(|integer| integer == name) {
-            let whole = value.as_f64().filter(|float| float.fract() == 0.0 && float.abs() <= EXACT_FLOAT_MAX);
-            let integer = value.as_i64().or(whole.map(|float| float as i64));
+            let integer = Decimal::parse(json).and_then(Decimal::to_integer);
             let integer = integer.ok_or_else(|| format!("the field {name:?} is not a 64-bit integer"))?;
             out.push_str(&integer.to_string());
             out.push('i');
-        } else if let Value::String(text) = value {
-            write_string(text, out);
-        } else {
+        } else if value.is_string() {
+            write_string(&value.unquoted().unwrap_or_default(), out);
+        } else if fits_float(json) {
             // A number without a suffix is a float. Booleans are spelled as in JSON.
-            out.push_str(&value.to_string());
+            out.push_str(json);
+        } else {
+            return Err(format!("a float can't hold the field {name:?}: list it in integers or in tags"));
         }
         Ok(())
     }
 }
 
+/// Whether a float keeps all digits before the decimal point. This is also true for a boolean.
+fn fits_float(json: &str) -> bool {
+    if json.contains(['e', 'E']) {
+        return !json.parse::<f64>().is_ok_and(f64::is_infinite);
+    }
+    let whole = json.split_once('.').map_or(json, |(whole, _)| whole);
+    // A sender writes a large float either with all its digits, or with the fewest digits that identify it.
+    let is_written = |float: f64| format!("{float:.0}") == whole || float.to_string().as_str() == whole;
+    whole.len() <= EXACT_FLOAT_DIGITS || whole.parse::<f64>().is_ok_and(is_written)
+}
+
+fn same_name(name: &str) -> String {
+    format!("two values would have the field name {name:?}: give them other names with select")
+}
+
 /// The strings, numbers and booleans of the body. The name of a nested value is its path, joined by underscores.
-fn fields_of(output: &Output) -> Result<BTreeMap<String, Value>, String> {
-    let object =
-        output.json_body().and_then(|json| serde_json::from_str::<Map<String, Value>>(json.get()).ok());
-    let mut pending: Vec<(String, Value)> =
-        object.ok_or("the body is not a JSON object")?.into_iter().collect();
+fn fields_of<'a>(
+    output: &Output,
+    body: Option<&'a JsonText>,
+) -> Result<BTreeMap<String, &'a JsonText>, String> {
+    let members = body.and_then(JsonText::members).ok_or("the body is not a JSON object")?;
+    if members.iter().any(|(_, value)| output.is_binary_body(value)) {
+        return Err("the line protocol can't hold a binary body".to_owned());
+    }
+    let mut pending: Vec<_> = members.iter().map(|(name, value)| (name.clone(), value)).collect();
     let mut fields = BTreeMap::new();
     let mut name_bytes = 0;
     while let Some((name, value)) = pending.pop() {
-        let children: Vec<(String, Value)> = match value {
-            Value::Null => continue,
-            Value::Object(members) => members.into_iter().collect(),
-            Value::Array(items) => {
-                items.into_iter().enumerate().map(|(at, item)| (at.to_string(), item)).collect()
-            }
-            scalar => {
-                fields.insert(name, scalar);
-                continue;
-            }
+        let children: Vec<(String, &JsonText)> = if let Some(members) = value.members() {
+            members.iter().map(|(key, child)| (key.clone(), child)).collect()
+        } else if let Some(elements) = value.elements() {
+            elements.iter().enumerate().map(|(at, child)| (at.to_string(), child)).collect()
+        } else if value.is_null() {
+            continue;
+        } else if value.as_str().starts_with(['{', '[']) {
+            return Err("the body is nested too deeply".to_owned());
+        } else if fields.contains_key(&name) {
+            return Err(same_name(&name));
+        } else {
+            fields.insert(name, value);
+            continue;
         };
         name_bytes += name.len() * children.len();
         if name_bytes > NAME_GROWTH_MAX * output.body().len() {
@@ -146,16 +177,15 @@ fn default_time(output: &Output) -> i64 {
     i64::try_from(time).unwrap_or(i64::MAX)
 }
 
-/// A time field's value in nanoseconds. The size of a Unix time tells its unit, which is right for the years 1973 to 2262.
-fn given_time(value: &Value) -> Option<i64> {
-    if let Value::String(text) = value {
-        return i64::try_from(ParsedTime::parse(text).ok()?.since_1970().as_nanos()).ok();
+/// A time field's value in nanoseconds. A Unix time can be a number or a string.
+fn given_time(value: &JsonText) -> Option<i64> {
+    let text = value.unquoted()?;
+    if value.is_string()
+        && let Ok(time) = ParsedTime::parse(&text)
+    {
+        return i64::try_from(time.since_1970().as_nanos()).ok();
     }
-    let number = value.as_f64().filter(|number| (0.0..9e18).contains(number))?;
-    let units: [(f64, i64); 3] = [(1e11, 1_000_000_000), (1e14, 1_000_000), (1e17, 1_000)];
-    let unit = units.into_iter().find(|(below, _)| number < *below).map_or(1, |(_, unit)| unit);
-    let whole = value.as_i64().unwrap_or(number as i64);
-    whole.checked_mul(unit)?.checked_add((number.fract() * unit as f64) as i64)
+    Decimal::parse(text.trim())?.to_unix_nanos()
 }
 
 fn write_key(name: &str, out: &mut String) -> Result<(), String> {

@@ -49,6 +49,24 @@ fn text_is_escaped_in_every_part_of_the_line() {
 }
 
 #[test]
+fn values_keep_their_text_and_none_is_dropped() {
+    let format = json!({"tags": ["version", "sim", "site"], "integers": ["n"]});
+    let fields = r#"{"version":1.10,"sim":89490200001234567890,"n":9007199254740993.0,"time":"noon","v":100000000000000000000}"#;
+    let enrichments = vec![("site".to_owned(), "b".to_owned())];
+    let output = Output { selected: Some(fields.into()), enrichments, ..message(&json!({})) };
+    let expected = "telemetry,sim=89490200001234567890,site=b,version=1.10 \
+        n=9007199254740993i,time_=\"noon\",v=100000000000000000000 1000000007\n";
+    assert_eq!(line_of(format, &output).unwrap(), expected);
+}
+
+#[test]
+fn a_binary_body_is_refused() {
+    let mut output = selected(&json!({"v": {"base64": "/w=="}}));
+    output.message.record.body = Bytes::from_static(b"\xff");
+    assert!(line_of(json!({}), &output).unwrap_err().contains("binary"));
+}
+
+#[test]
 fn what_the_protocol_cannot_express_is_refused() {
     let format = json!({"measurement": "${m}", "tags": ["m", "t"], "integers": ["n"], "timeField": "at"});
     let long_name = "x".repeat(1000);
@@ -61,6 +79,9 @@ fn what_the_protocol_cannot_express_is_refused() {
         (json!({"m": "a", "n": 1.5}), "not a 64-bit integer"),
         (json!({"m": "a", "v": 1, "at": "noon"}), "time field"),
         (json!({"m": "a", long_name: vec![0; 1000]}), "too long"),
+        (json!({"m": "a", "color": {"temp": 1}, "color_temp": 2}), "two values"),
+        (json!({"m": "a", "time": 1, "time_": 2}), "two values"),
+        (json!({"m": "a", "v": 9_007_199_254_740_993_u64}), "a float can't hold"),
         (json!([1]), "not a JSON object"),
     ] {
         let error = line_of(format.clone(), &selected(&fields)).unwrap_err();
@@ -92,6 +113,8 @@ fn the_time_field_takes_iso_times_and_unix_times() {
     for (at, expected) in [
         (json!("2023-11-14T23:13:20.000000123+01:00"), 1_700_000_000_000_000_123_i64),
         (json!("2023-11-14T22:13:20"), 1_700_000_000_000_000_000),
+        (json!("2023-11-14 22:13:20"), 1_700_000_000_000_000_000),
+        (json!("1700207501"), 1_700_207_501_000_000_000),
         (json!(1_700_000_000.5), 1_700_000_000_500_000_000),
         (json!(1_700_000_000_123_u64), 1_700_000_000_123_000_000),
         (json!(1_700_000_000_123_456_u64), 1_700_000_000_123_456_000),

@@ -6,15 +6,19 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 
-use fleetline_routes::Output;
+use fleetline_routes::{JsonText, Output};
 use fleetline_types::utc::format_time;
 use serde::Serialize;
-use serde::de::IgnoredAny;
+use serde_json::Value;
 
+use super::columns::Columns;
 use crate::endpoints::json::Body;
 
 /// The columns of [`MessageRow`].
 const MESSAGE_COLUMNS: &str = r#""body", "properties", "sender", "time""#;
+
+/// The property that marks the row of a message without `select` whose body is in Base64.
+const ENCODING_PROPERTY: &str = "$bodyEncoding";
 
 /// The row of a message without `select`.
 #[derive(Serialize)]
@@ -35,10 +39,12 @@ pub(super) struct Rows {
 
 impl Rows {
     /// The statement whose only parameter is [`Rows::into_json`]. `table` must be quoted.
+    ///
+    /// The base record is a row of nulls. With a null record, the server would check the domains of unselected columns.
     pub(super) fn statement(&self, table: &str) -> String {
         let columns = &self.columns;
         format!(
-            "INSERT INTO {table} ({columns}) SELECT {columns} FROM json_populate_recordset(NULL::{table}, $1::json)"
+            "INSERT INTO {table} ({columns}) SELECT {columns} FROM json_populate_recordset(ROW((NULL::{table}).*)::{table}, $1::json)"
         )
     }
 
@@ -56,11 +62,11 @@ pub(super) fn quote(name: &str) -> String {
 ///
 /// # Errors
 /// The index of an output that makes no row, and the reason.
-pub(super) fn group(outputs: &[Output]) -> Result<Vec<Rows>, (usize, String)> {
+pub(super) fn group(outputs: &[Output], types: &Columns) -> Result<Vec<Rows>, (usize, String)> {
     let mut groups: Vec<Rows> = Vec::new();
     let mut last_group_of_sender: HashMap<&[u8], usize> = HashMap::new();
     for (index, output) in outputs.iter().enumerate() {
-        let (columns, json) = row(output).map_err(|reason| (index, reason))?;
+        let (columns, json) = row(output, types).map_err(|reason| (index, reason))?;
         let earliest = last_group_of_sender.entry(&output.message.key()[..]).or_insert(0);
         match groups[*earliest..].iter().position(|rows| rows.columns == columns) {
             Some(distance) => {
@@ -79,23 +85,42 @@ pub(super) fn group(outputs: &[Output]) -> Result<Vec<Rows>, (usize, String)> {
 }
 
 /// The column list and the JSON object of an output.
-fn row(output: &Output) -> Result<(Cow<'static, str>, Cow<'_, str>), String> {
+fn row<'a>(output: &'a Output, types: &Columns) -> Result<(Cow<'static, str>, Cow<'a, str>), String> {
     let Some(selected) = &output.selected else {
+        let body = Body::of(output);
+        let mut properties = output.text_properties();
+        if let Some(encoding) = body.encoding() {
+            properties.insert(ENCODING_PROPERTY.into(), encoding.into());
+        }
         let row = MessageRow {
             time: format_time(output.message.enqueued.0),
             sender: String::from_utf8_lossy(output.message.key()),
-            properties: output.text_properties(),
-            body: Body(output),
+            properties,
+            body,
         };
         let json = serde_json::to_string(&row).map_err(|error| error.to_string())?;
         return Ok((Cow::Borrowed(MESSAGE_COLUMNS), Cow::Owned(json)));
     };
-    let json = std::str::from_utf8(selected).map_err(|error| error.to_string())?;
-    let fields: BTreeMap<String, IgnoredAny> =
-        serde_json::from_str(json).map_err(|error| error.to_string())?;
+    let object = JsonText::parse(selected);
+    let fields = object.as_ref().and_then(JsonText::members).unwrap_or_default();
     if fields.is_empty() {
         return Err("the message has none of the selected fields".to_owned());
     }
-    let columns: Vec<String> = fields.keys().map(|name| quote(name)).collect();
-    Ok((Cow::Owned(columns.join(", ")), Cow::Borrowed(json)))
+    let mut rewritten = BTreeMap::new();
+    for (name, value) in fields {
+        if let Some(json) = types.rewrite(name, value, output)? {
+            rewritten.insert(name, json);
+        }
+    }
+    let json = if rewritten.is_empty() {
+        Cow::Borrowed(std::str::from_utf8(selected).map_err(|error| error.to_string())?)
+    } else {
+        let members = fields.iter().map(|(name, value)| {
+            let json = rewritten.get(name).map_or(value.as_str(), String::as_str);
+            format!("{}:{json}", Value::from(name.as_str()))
+        });
+        Cow::Owned(format!("{{{}}}", members.collect::<Vec<_>>().join(",")))
+    };
+    let columns: Vec<String> = fields.iter().map(|(name, _)| quote(name)).collect();
+    Ok((Cow::Owned(columns.join(", ")), json))
 }

@@ -17,7 +17,7 @@ fn selected(offset: u64, device: &str, fields: &'static str) -> Output {
 fn inserts(outputs: &[Output]) -> Vec<(String, Value)> {
     let insert =
         |rows: Rows| (rows.statement("t"), serde_json::from_str::<Value>(&rows.into_json()).unwrap());
-    rows::group(outputs).unwrap().into_iter().map(insert).collect()
+    rows::group(outputs, &Columns::default()).unwrap().into_iter().map(insert).collect()
 }
 
 fn table(setting: Value) -> PostgresTable {
@@ -28,7 +28,8 @@ fn table(setting: Value) -> PostgresTable {
 #[test]
 fn values_stay_out_of_the_statement_and_names_are_quoted() {
     let found = inserts(&[selected(0, "a", r#"{"a\"b":"'); DROP TABLE t"}"#)]);
-    let statement = r#"INSERT INTO t ("a""b") SELECT "a""b" FROM json_populate_recordset(NULL::t, $1::json)"#;
+    let statement =
+        r#"INSERT INTO t ("a""b") SELECT "a""b" FROM json_populate_recordset(ROW((NULL::t).*)::t, $1::json)"#;
     assert_eq!(found, [(statement.to_owned(), json!([{"a\"b": "'); DROP TABLE t"}]))]);
 }
 
@@ -59,11 +60,60 @@ fn a_message_without_select_has_the_default_columns() {
     );
     assert_eq!((&rows[0]["sender"], &rows[0]["body"]), (&json!("a"), &json!({"kw": 1})));
     assert_eq!(rows[1]["body"], "dGV4dA==");
+    assert_eq!(
+        [&rows[0]["properties"], &rows[1]["properties"]],
+        [&json!({}), &json!({"$bodyEncoding": "base64"})]
+    );
+}
+
+/// The JSON that a column gets for a value that is selected from this body.
+fn stored(column: &Type, is_array: bool, value: &str, body: &'static [u8]) -> Result<String, String> {
+    let mut columns = Columns::default();
+    columns.add("v".to_owned(), column.oid(), is_array);
+    let mut output =
+        Output { selected: Some(format!(r#"{{"v":{value},"w":1.10}}"#).into()), ..output(0, "a", "") };
+    output.message.record.body = Bytes::from_static(body);
+    let json = rows::group(&[output], &columns).map_err(|(_, reason)| reason)?.remove(0).into_json();
+    Ok(json.strip_prefix(r#"[{"v":"#).unwrap().strip_suffix(r#","w":1.10}]"#).unwrap().to_owned())
+}
+
+#[test]
+fn values_are_rewritten_only_where_the_server_would_misread_them() {
+    for (column, value, expected) in [
+        (Type::INT4, "1.0", "1"),
+        (Type::INT8, "9007199254740993.0", "9007199254740993"),
+        (Type::INT4, "1.5", "1.5"),
+        (Type::TEXT, "1.0", "1.0"),
+        (Type::TIMESTAMPTZ, "1700000000", r#""2023-11-14T22:13:20.000000000Z""#),
+        (Type::TIMESTAMP, r#""1700000000123456""#, r#""2023-11-14T22:13:20.123456000Z""#),
+        (Type::TIMESTAMPTZ, r#""2023-11-14 22:13""#, r#""2023-11-14 22:13""#),
+        (Type::DATE, "20260131", "20260131"),
+        (Type::BYTEA, r#""a\\\\""#, r#""\\x615c5c""#),
+        (Type::BYTEA, r#""\\x00""#, r#""\\x00""#),
+        (Type::BYTEA, "null", "null"),
+    ] {
+        assert_eq!(stored(&column, false, value, b"{}").as_deref(), Ok(expected), "{column}: {value}");
+    }
+    assert_eq!(stored(&Type::INT4, true, "[1.0, null, 2]", b"{}").as_deref(), Ok("[1,null,2]"));
+    for value in ["0", "120101", "-1700000000", "20260131120000"] {
+        let reason = stored(&Type::TIMESTAMPTZ, false, value, b"{}").unwrap_err();
+        assert!(reason.contains("not a Unix time"), "{value}: {reason}");
+    }
+}
+
+#[test]
+fn a_whole_body_reaches_a_bytea_column_byte_for_byte() {
+    let binary = r#"{"base64":"/wA="}"#;
+    assert_eq!(stored(&Type::BYTEA, false, binary, b"\xff\x00").as_deref(), Ok(r#""\\xff00""#));
+    assert_eq!(stored(&Type::BYTEA, false, "1", b"1\n").as_deref(), Ok(r#""\\x310a""#));
+    assert!(stored(&Type::TEXT, false, binary, b"\xff\x00").unwrap_err().contains("bytea"));
+    assert_eq!(stored(&Type::JSONB, false, binary, binary.as_bytes()).as_deref(), Ok(binary));
 }
 
 #[test]
 fn an_output_without_fields_is_refused() {
-    let refused = rows::group(&[selected(0, "a", r#"{"x":0}"#), selected(1, "a", "{}")]).err();
+    let refused =
+        rows::group(&[selected(0, "a", r#"{"x":0}"#), selected(1, "a", "{}")], &Columns::default()).err();
     assert_eq!(refused, Some((1, "the message has none of the selected fields".to_owned())));
 }
 
