@@ -3,8 +3,11 @@
 //! A [`Template`] is a JSON value whose strings may contain expressions. It is parsed once, and then evaluated against a
 //! [`Context`], which supplies the run's data, the time and random numbers. A [`Budget`] limits every evaluation.
 //!
+//! [`arm`] evaluates ARM templates, which have the same grammar and most of the same functions.
+//!
 //! This crate does no I/O, and knows nothing about actions or their order.
 
+pub mod arm;
 mod budget;
 mod compat;
 mod context;

@@ -11,6 +11,7 @@ mod parameters;
 use std::collections::BTreeSet;
 use std::fmt;
 
+use fleetline_expression::arm::is_word;
 pub use fleetline_expression::document::Lines;
 use fleetline_expression::{Budget, Object, Value, document};
 pub use parameters::parameter_values;
@@ -201,11 +202,6 @@ pub fn ignored_access_control(workflow: &str, properties: &Value) -> Option<Stri
     (rules.as_str().is_some() || rules.entries().next().is_some()).then(|| {
         format!("accessControl of {workflow}: its signed URLs work from any address, and without a token")
     })
-}
-
-/// Whether `value` is this word, in any case.
-fn is_word(value: &Value, word: &str) -> bool {
-    value.as_str().is_some_and(|text| text.trim().eq_ignore_ascii_case(word))
 }
 
 impl Project {

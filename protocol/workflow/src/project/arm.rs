@@ -2,25 +2,20 @@
 //!
 //! Only what the workflows need is evaluated, so parameters of other resources need no values.
 
-mod functions;
-mod scope;
 mod secrets;
 
+use fleetline_expression::arm::{DEPLOYMENT, Resolved, Scope, has_copy_loop, is_secure};
 use fleetline_expression::{Object, Value};
 
-use self::scope::{Resolved, Scope};
 use super::parameters::{CONNECTIONS, Given};
 use super::{Found, Node, Reader, UNKNOWN, is_word};
 
 const WORKFLOW: &str = "Microsoft.Logic/workflows";
-const DEPLOYMENT: &str = "Microsoft.Resources/deployments";
 
 /// Adds the template's workflows to the project. `default_name` is for a workflow whose name is empty.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, template: &Node<'a>, default_name: &str) {
     let values = reader.shared.values().into_iter().chain(reader.inputs.parameters.clone());
-    let given =
-        values.map(|(name, value)| (name.to_lowercase(), Ok(Resolved { value, is_secret: false }))).collect();
-    let mut scope = Scope::new(&template.value, &reader.inputs.app, given);
+    let mut scope = Scope::new(&template.value, &reader.inputs.app, values);
     let parameters = &template.value["parameters"];
     Deployment { reader, scope: &mut scope, default_name, parameters }.resources(template);
     reader.known_parameters.extend(scope.parameter_names());
@@ -68,22 +63,9 @@ impl<'a> Deployment<'a, '_> {
 
     fn nested(&mut self, properties: &Node<'a>) {
         let template = properties.get("template");
-        if !is_word(&properties.value["expressionEvaluationOptions"]["scope"], "inner") {
+        let Some(mut scope) = self.scope.nested(&properties.value, &mut self.reader.budget) else {
             return self.resources(&template);
-        }
-        let given = properties.value["parameters"].entries().map(|(name, entry)| {
-            let entry = self.scope.resolve(entry, &mut self.reader.budget).and_then(|entry| {
-                match entry.value.get("value") {
-                    Some(value) => Ok(Resolved { value: value.clone(), ..entry }),
-                    None => Err(vec![format!(
-                        "only Azure knows the nested template's parameter {name}: give it a value"
-                    )]),
-                }
-            });
-            (name.to_lowercase(), entry)
-        });
-        let given = given.collect();
-        let mut scope = Scope::new(&template.value, &self.reader.inputs.app, given);
+        };
         Deployment { reader: self.reader, scope: &mut scope, ..*self }.resources(&template);
     }
 
@@ -149,7 +131,7 @@ impl<'a> Deployment<'a, '_> {
             entries.push((self.key(name, &entry), self.resolve(&entry).unwrap_or_else(failed)));
         }
         for (name, Resolved { value, is_secret }) in &entries {
-            let is_secret = *is_secret || super::parameters::is_secure(&value["type"]);
+            let is_secret = *is_secret || is_secure(&value["type"]);
             given.push(Given {
                 name: name.clone(),
                 node: list.child(name, &value[field]),
@@ -177,8 +159,10 @@ impl<'a> Deployment<'a, '_> {
         match &node.value {
             Value::Array(_) => node.items().map(|item| self.expand(&item, secrets)).collect(),
             Value::Object(_) => {
-                if scope::has_copy_loop(&node.value) {
-                    self.reader.project.report(&node.get("copy"), scope::COPY_LOOP);
+                if has_copy_loop(&node.value) {
+                    self.reader
+                        .project
+                        .report(&node.get("copy"), "copy loops are not supported: write out the array");
                 }
                 Value::object(
                     node.entries().map(|(key, child)| (self.key(key, &child), self.expand(&child, secrets))),

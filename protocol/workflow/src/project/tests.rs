@@ -115,7 +115,7 @@ fn problems_of_all_files_are_reported() {
 /// `INPUTS` is on line 9.
 const TEMPLATE: &str = r#"{
     parameters: {site: {type: 'string', defaultValue: "[toUpper('north')]"}, limit: {type: 'int'}, key: {type: 'securestring'}, x: {}, y: {}},
-    variables: {cycle: "[variables('cycle')]", login: {type: 'Basic', password: "[parameters('key')]"}},
+    variables: {copy: [{name: 'steps', count: 2, input: "[copyIndex('steps', 1)]"}], cycle: "[variables('cycle')]", login: {type: 'Basic', password: "[parameters('key')]"}},
     resources: [{type: 'Microsoft.Web/connections', name: "[parameters('site')]", location: "[parameters('x')]"},
         {type: 'Microsoft.Logic/workflows', name: 'off', condition: '[false()]'},
         {type: 'Microsoft.Logic/workflows', name: "[concat('alarm-', parameters('site'))]", properties: {state: 'Disabled',
@@ -163,6 +163,7 @@ fn template_expressions_are_evaluated() {
         ),
         ("[uri('https://a/b/c.json', padLeft(7, 3, '0'))]", "https://a/b/007"),
         ("[tryGet(union(createObject('a', 1), createObject('b', 2)), 'b')]", "2"),
+        ("[variables('steps')]", "[1,2]"),
         ("[uniqueString('plant')]", "qpdc3gupita4g"),
     ] {
         assert_eq!(only(&template(source)).definition["actions"]["A"]["inputs"].to_text(), expected);

@@ -5,10 +5,9 @@
 
 use std::collections::BTreeSet;
 
+use fleetline_expression::arm::unique_string;
 use fleetline_expression::syntax::{self, Expression, Operand, Text};
 use fleetline_expression::{Object, Value};
-
-use super::functions::unique_string;
 
 /// Rewrites `value`, the result of the ARM expression `source`, and adds the new parameters to `secrets`.
 pub(super) fn extract(value: &Value, source: &str, public: &BTreeSet<String>, secrets: &mut Object) -> Value {

@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fleetline_expression::syntax::{self, Call, Expression, Operand};
-use fleetline_expression::{Budget, Error, Object, Value, access};
-
-use super::functions;
-use crate::project::parameters::{convert, is_secure};
+use super::unknown::{check_arguments, marker, require_known};
+use super::{convert, functions, is_secure, is_word};
+use crate::syntax::{self, Call, Expression, Operand};
+use crate::{Budget, Error, Object, Value, access};
 
 /// The deepest nesting of values, calls and references to variables, counted together.
 const DEPTH_MAX: usize = 128;
@@ -14,13 +13,16 @@ const DEPTH_MAX: usize = 128;
 /// The most causes that one expression reports.
 const CAUSES_MAX: usize = 16;
 
-pub(super) const COPY_LOOP: &str = "copy loops are not supported: write out the array";
+/// The most iterations of a `copy` loop, as in Azure.
+const ITERATIONS_MAX: i64 = 800;
 
 /// An evaluation goes on after an error, so that it names all missing parameters at once.
 type Outcome<T> = Result<T, Vec<String>>;
 
+/// The result of an evaluation.
 #[derive(Clone)]
-pub(super) struct Resolved {
+pub struct Resolved {
+    /// The value, without expressions.
     pub value: Value,
     /// Whether it was computed from a secure parameter.
     pub is_secret: bool,
@@ -32,9 +34,10 @@ enum Kind {
     Variable,
 }
 
-/// All names are in lower case.
-pub(super) struct Scope {
-    app: String,
+/// The parameters and variables of one template. All names are in lower case.
+pub struct Scope {
+    /// The name that stands in for the resource group. A [partial](Scope::partial) scope has none.
+    app: Option<String>,
     declared: BTreeMap<(Kind, String), Value>,
     given: BTreeMap<String, Outcome<Resolved>>,
     known: BTreeMap<(Kind, String), Outcome<Resolved>>,
@@ -42,7 +45,42 @@ pub(super) struct Scope {
 }
 
 impl Scope {
-    pub fn new(template: &Value, app: &str, given: BTreeMap<String, Outcome<Resolved>>) -> Self {
+    /// A scope for deploying a template here as the app `app`, with values for its parameters. Functions such as
+    /// `resourceGroup` and `uniqueString` return substitutes.
+    pub fn new(template: &Value, app: &str, values: impl IntoIterator<Item = (String, Value)>) -> Self {
+        let given = values
+            .into_iter()
+            .map(|(name, value)| (name.to_lowercase(), Ok(Resolved { value, is_secret: false })));
+        Self::with(template, Some(app.to_owned()), given.collect())
+    }
+
+    /// A scope for finding out what a template deploys in Azure. It makes up no values. An element or a property that
+    /// can't be evaluated is marked instead, and [`unknown_cause`](super::unknown_cause) finds it.
+    pub fn partial(template: &Value) -> Self {
+        Self::with(template, None, BTreeMap::new())
+    }
+
+    /// The scope of the template in the `properties` of a nested deployment, or `None` if that template uses this scope.
+    pub fn nested(&mut self, properties: &Value, budget: &mut Budget) -> Option<Scope> {
+        if !is_word(&properties["expressionEvaluationOptions"]["scope"], "inner") {
+            return None;
+        }
+        let given = properties["parameters"].entries().map(|(name, entry)| {
+            let entry = self.resolve(entry, budget).and_then(|entry| match entry.value.get("value") {
+                Some(value) => {
+                    Ok(Resolved { value: require_known(value.clone())?, is_secret: entry.is_secret })
+                }
+                None => Err(vec![format!(
+                    "only Azure knows the nested template's parameter {name}: give it a value"
+                )]),
+            });
+            (name.to_lowercase(), entry)
+        });
+        let given = given.collect();
+        Some(Self::with(&properties["template"], self.app.clone(), given))
+    }
+
+    fn with(template: &Value, app: Option<String>, given: BTreeMap<String, Outcome<Resolved>>) -> Self {
         let section = |kind, key: &str| {
             template[key].entries().map(move |(name, value)| ((kind, name.to_lowercase()), value.clone()))
         };
@@ -50,7 +88,7 @@ impl Scope {
             section(Kind::Parameter, "parameters").chain(section(Kind::Variable, "variables")).collect();
         let mut written_strings = BTreeSet::new();
         collect_strings(&template["variables"], &mut written_strings);
-        Self { app: app.to_owned(), declared, given, known: BTreeMap::new(), written_strings }
+        Self { app, declared, given, known: BTreeMap::new(), written_strings }
     }
 
     /// The parameters that are declared or have been read.
@@ -62,14 +100,20 @@ impl Scope {
             .map(|(_, name)| name.clone())
     }
 
+    /// The element of `variables.copy` that builds the variable with this name.
+    fn variable_loop(&self, name: &str) -> Option<Value> {
+        let loops = self.declared.get(&(Kind::Variable, "copy".to_owned()))?;
+        loops.items().iter().find(|found| is_word(&found["name"], name)).cloned()
+    }
+
     /// The strings in the template's variables. They are not secret, even next to a secret.
     pub fn written_strings(&self) -> &BTreeSet<String> {
         &self.written_strings
     }
 
-    /// Evaluates all expressions in `value`.
+    /// Evaluates all expressions and `copy` loops in `value`. The error lists the causes.
     pub fn resolve(&mut self, value: &Value, budget: &mut Budget) -> Outcome<Resolved> {
-        let mut evaluation = Evaluation { scope: self, budget, is_secret: false };
+        let mut evaluation = Evaluation { scope: self, budget, is_secret: false, loops: Vec::new() };
         let value = evaluation.value(value, 0)?;
         let charged = evaluation.budget.read(&value).and_then(|size| evaluation.budget.allocate(size));
         charged.map_err(|error| vec![error.message])?;
@@ -87,7 +131,7 @@ fn collect_strings(value: &Value, strings: &mut BTreeSet<String>) {
 }
 
 /// Whether the object builds one of its properties with a loop.
-pub(super) fn has_copy_loop(object: &Value) -> bool {
+pub fn has_copy_loop(object: &Value) -> bool {
     ["name", "count", "input"].iter().all(|key| object["copy"][0].get(key).is_some())
 }
 
@@ -107,6 +151,8 @@ struct Evaluation<'a> {
     scope: &'a mut Scope,
     budget: &'a mut Budget,
     is_secret: bool,
+    /// The name and the current index of each enclosing `copy` loop.
+    loops: Vec<(Value, i64)>,
 }
 
 impl Evaluation<'_> {
@@ -127,19 +173,67 @@ impl Evaluation<'_> {
         let depth = self.enter(depth)?;
         match value {
             Value::String(text) => self.text(text, depth),
-            Value::Array(items) => all(items.iter().map(|item| self.value(item, depth))).map(Value::from),
-            Value::Object(_) if has_copy_loop(value) => Err(vec![COPY_LOOP.to_owned()]),
+            Value::Array(items) => all(items.iter().map(|item| self.part(item, depth))).map(Value::from),
             Value::Object(object) => {
-                let entries = object.iter().map(|(key, value)| {
+                let loops = if has_copy_loop(value) { value["copy"].items() } else { &[] };
+                let written =
+                    object.iter().filter(|(key, _)| loops.is_empty() || !key.eq_ignore_ascii_case("copy"));
+                let entries = written.map(|(key, value)| {
                     let key = self.text(key, depth)?;
                     let key = key.as_str().ok_or_else(|| self.causes("a key must be a string".into()))?;
                     self.budget.allocate(key.len()).map_err(|error| vec![error.message])?;
-                    Ok((key.to_owned(), self.value(value, depth)?))
+                    Ok((key.to_owned(), self.part(value, depth)?))
                 });
-                Ok(Object::from_iter(all(entries)?).into())
+                let mut evaluated = Object::from_iter(all(entries)?);
+                for copy in loops {
+                    let array = self.repeat(copy, depth);
+                    evaluated.insert(copy["name"].to_text().into_owned(), self.or_marker(array)?);
+                }
+                Ok(evaluated.into())
             }
             other => Ok(other.clone()),
         }
+    }
+
+    /// Evaluates an element of an array, or a property of an object.
+    fn part(&mut self, value: &Value, depth: usize) -> Outcome<Value> {
+        let outcome = self.value(value, depth);
+        self.or_marker(outcome)
+    }
+
+    /// In a partial scope, replaces a failure by a marker.
+    fn or_marker(&mut self, outcome: Outcome<Value>) -> Outcome<Value> {
+        match outcome {
+            Err(causes) if self.scope.app.is_none() => {
+                let value = marker(&causes);
+                self.budget.allocate(value.size()).map_err(|error| vec![error.message])?;
+                Ok(value)
+            }
+            other => other,
+        }
+    }
+
+    /// The array that a `copy` loop builds.
+    fn repeat(&mut self, copy: &Value, depth: usize) -> Outcome<Value> {
+        let count = self.value(&copy["count"], depth)?.to_integer();
+        let count = count
+            .filter(|count| (0..=ITERATIONS_MAX).contains(count))
+            .ok_or_else(|| vec![format!("the count of a copy loop must be 0 to {ITERATIONS_MAX}")])?;
+        let element = |index| {
+            self.loops.push((copy["name"].clone(), index));
+            let value = self.part(&copy["input"], depth);
+            self.loops.pop();
+            value
+        };
+        (0..count).map(element).collect()
+    }
+
+    /// `copyIndex(name)` or `copyIndex(name, offset)`, inside the loop with that name.
+    fn copy_index(&self, arguments: &[Value]) -> Option<Value> {
+        let name = arguments.first()?.as_str()?;
+        let offset = arguments.get(1).map_or(Some(0), Value::as_i64)?;
+        let (_, index) = self.loops.iter().rfind(|(found, _)| is_word(found, name))?;
+        index.checked_add(offset).map(Value::Int)
     }
 
     fn text(&mut self, text: &str, depth: usize) -> Outcome<Value> {
@@ -164,12 +258,13 @@ impl Evaluation<'_> {
         let depth = self.enter(depth)?;
         let mut value = match &expression.operand {
             Operand::Literal(value) => value.clone(),
-            Operand::Call(call) => self.call(call, depth)?,
+            Operand::Call(call) => require_known(self.call(call, depth)?)?,
         };
         for step in &expression.accesses {
             let key = self.expression(&step.key, depth)?;
-            value =
-                access(&value, &key, step.optional, self.budget).map_err(|error| self.causes(error))?.clone();
+            let part =
+                access(&value, &key, step.optional, self.budget).map_err(|error| self.causes(error))?;
+            value = require_known(part.clone())?;
         }
         Ok(value)
     }
@@ -178,8 +273,10 @@ impl Evaluation<'_> {
         let name = call.name.to_ascii_lowercase();
         if name.starts_with("list")
             || matches!(name.as_str(), "reference" | "references" | "providers" | "pickzones" | "deployer")
+            || (self.scope.app.is_none() && functions::is_substituted(&name))
         {
-            return Err(vec![format!("only Azure knows {}(…): make it a parameter", call.name)]);
+            let remedy = if self.scope.app.is_some() { ": make it a parameter" } else { "" };
+            return Err(vec![format!("only Azure knows {}(…){remedy}", call.name)]);
         }
         if let ("if", [condition, then, otherwise]) = (name.as_str(), call.arguments.as_slice()) {
             let condition = self
@@ -188,12 +285,27 @@ impl Evaluation<'_> {
                 .ok_or_else(|| self.causes("the condition of if() must be a boolean".into()))?;
             return self.expression(if condition { then } else { otherwise }, depth);
         }
-        let arguments = all(call.arguments.iter().map(|argument| self.expression(argument, depth)))?;
+        let is_constructor = matches!(name.as_str(), "createarray" | "createobject");
+        let arguments = all(call.arguments.iter().enumerate().map(|(index, argument)| {
+            let value = self.expression(argument, depth);
+            let is_key = name == "createobject" && index.is_multiple_of(2);
+            if is_constructor && !is_key { self.or_marker(value) } else { value }
+        }))?;
+        if name == "copyindex"
+            && let Some(index) = self.copy_index(&arguments)
+        {
+            return Ok(index);
+        }
         match (name.as_str(), arguments.as_slice()) {
             ("parameters", [Value::String(name)]) => self.named(Kind::Parameter, name, depth),
             ("variables", [Value::String(name)]) => self.named(Kind::Variable, name, depth),
-            _ => functions::call(&call.name, &arguments, &self.scope.app, self.budget)
-                .map_err(|error| self.causes(error)),
+            _ => {
+                let app = self.scope.app.as_deref().unwrap_or_default();
+                let result = functions::call(&call.name, &arguments, app, self.budget);
+                let result = result.map_err(|error| self.causes(error))?;
+                // The call has limited the size of the arguments.
+                check_arguments(&name, &arguments).map(|()| result)
+            }
         }
     }
 
@@ -206,16 +318,17 @@ impl Evaluation<'_> {
         if !self.scope.known.contains_key(&key) {
             self.scope.known.insert(key.clone(), Err(vec![format!("{name} is defined in terms of itself")]));
             let declared = self.scope.declared.get(&key).cloned();
-            let mut inner = Evaluation { scope: self.scope, budget: self.budget, is_secret: false };
+            let mut inner =
+                Evaluation { scope: self.scope, budget: self.budget, is_secret: false, loops: Vec::new() };
             let value = match (kind, declared) {
                 (Kind::Parameter, declaration) => {
                     inner.parameter(name, &declaration.unwrap_or_default(), depth)
                 }
                 (Kind::Variable, Some(value)) => inner.value(&value, depth),
-                (Kind::Variable, None) if inner.scope.declared.contains_key(&(kind, "copy".to_owned())) => {
-                    Err(vec![COPY_LOOP.to_owned()])
-                }
-                (Kind::Variable, None) => Err(vec![format!("the template has no variable {name}")]),
+                (Kind::Variable, None) => match inner.scope.variable_loop(name) {
+                    Some(copy) => inner.repeat(&copy, depth),
+                    None => Err(vec![format!("the template has no variable {name}")]),
+                },
             };
             let resolved = value.and_then(|value| {
                 inner.budget.read(&value).map_err(|error| vec![error.message])?;
@@ -240,6 +353,9 @@ impl Evaluation<'_> {
             }
             (None, Some(default)) => self.value(default, depth),
             (None, None) if declaration["nullable"].as_bool() == Some(true) => Ok(Value::Null),
+            (None, None) if self.scope.app.is_none() => {
+                Err(vec![format!("parameter {name} has no defaultValue")])
+            }
             (None, None) => Err(vec![format!("parameter {name} has no value: --set {name}=…")]),
         }
     }

@@ -3,8 +3,9 @@
 //! There is no Azure subscription, so IDs use fixed values, with the app as the resource group. All results are
 //! deterministic: deploying a template again gives the same names.
 
-use fleetline_expression::{Budget, Error, FixedContext, Value, call_within};
 use serde_json::json;
+
+use crate::{Budget, Error, FixedContext, Value, call_within};
 
 /// The ID of the subscription and of the tenant.
 const ZERO_ID: &str = "00000000-0000-0000-0000-000000000000";
@@ -16,6 +17,15 @@ const SHARED: &str = "add and array base64 base64ToJson base64ToString bool coal
     lastIndexOf length less lessOrEquals max min mod mul not or range replace skip split startsWith string sub substring take \
     toLower toUpper trim union uriComponent uriComponentToString";
 
+/// The functions whose results differ from Azure's, in lower case.
+const SUBSTITUTED: &str = "deployment environment guid newguid resourcegroup resourceid subscription \
+    subscriptionresourceid tenant uniquestring utcnow";
+
+/// Whether only Azure knows the true result of a function. `name` is in lower case.
+pub(super) fn is_substituted(name: &str) -> bool {
+    SUBSTITUTED.split(' ').any(|known| known == name)
+}
+
 pub(super) fn call(name: &str, arguments: &[Value], app: &str, budget: &mut Budget) -> Result<Value, Error> {
     let all = Value::from(arguments.to_vec());
     let size = budget.read(&all)?;
@@ -24,11 +34,7 @@ pub(super) fn call(name: &str, arguments: &[Value], app: &str, budget: &mut Budg
         call_within(name, arguments, &mut FixedContext::default(), budget)
     };
     let guid = |seed: &str| {
-        fleetline_expression::call(
-            "guid",
-            &[],
-            &mut FixedContext { seed: hash(seed), ..FixedContext::default() },
-        )
+        crate::call("guid", &[], &mut FixedContext { seed: hash(seed), ..FixedContext::default() })
     };
     let lower = name.to_ascii_lowercase();
     Ok(match (lower.as_str(), arguments) {
@@ -45,10 +51,9 @@ pub(super) fn call(name: &str, arguments: &[Value], app: &str, budget: &mut Budg
         ("createobject", _) if arguments.len().is_multiple_of(2) => {
             Value::object(arguments.chunks(2).map(|pair| (pair[0].to_text(), pair[1].clone())))
         }
-        ("tryget", [from, keys @ ..]) => keys
-            .iter()
-            .try_fold(from, |from, key| fleetline_expression::access(from, key, true, budget))?
-            .clone(),
+        ("tryget", [from, keys @ ..]) => {
+            keys.iter().try_fold(from, |from, key| crate::access(from, key, true, budget))?.clone()
+        }
         ("format", [Value::String(pattern), values @ ..]) => format(pattern, values, budget)?,
         ("padleft", [value, Value::Int(width @ 0..=1024), padding @ ..]) => {
             let text = value.to_text();
@@ -128,7 +133,7 @@ fn hash(text: &str) -> u64 {
 }
 
 /// 13 characters as on Azure, but not the same ones.
-pub(super) fn unique_string(text: &str) -> String {
+pub fn unique_string(text: &str) -> String {
     let hash = hash(text);
     (0..13)
         .map(|index| char::from(b"abcdefghijklmnopqrstuvwxyz234567"[(hash >> (5 * index)) as usize % 32]))
