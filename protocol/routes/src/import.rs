@@ -2,19 +2,25 @@
 //!
 //! Every part that is skipped or changed gets a note. An endpoint whose service doesn't exist here becomes a named stream,
 //! so its messages are kept and don't fall back to the built-in endpoint.
+//!
+//! The import has substitutes for destinations and keys that only Azure can evaluate, but not for names and rules. It reads
+//! the file's field names in any case, as Azure does.
 
-use std::collections::BTreeSet;
-use std::iter::successors;
+mod condition;
+mod template;
 
+use std::collections::BTreeMap;
+
+use fleetline_expression::Value as Azure;
+use fleetline_expression::arm::unknown_cause;
 use serde_json::{Map, Value, json};
 
+use self::template::not_evaluated;
 use crate::setting::{BUILT_IN, ROUTING};
 
 const SOURCES: [&str; 4] =
     ["DeviceMessages", "TwinChangeEvents", "DeviceLifecycleEvents", "DeviceConnectionStateEvents"];
 const ENCODINGS: [&str; 3] = ["avro", "avroDeflate", "json"];
-/// The longest chain of variables and parameters that is followed. It ends a cycle.
-const REFERENCES_MAX: usize = 16;
 
 /// The result of an import.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,34 +36,41 @@ pub struct Imported {
 /// Reads an ARM template, the output of `az iot hub show` or `az iot hub state export`, or only its object `routing`.
 ///
 /// # Errors
-/// The file doesn't have exactly one routing configuration, or has an invalid route.
+/// The file doesn't have exactly one routing configuration, or has a route that is invalid or can't be evaluated.
 pub fn from_azure(file: &Value) -> Result<Imported, String> {
-    let mut routing = find_routing(file)?.clone();
-    fill_references(&mut routing, file);
-    check_expressions(&routing)?;
+    let routing = template::routing(&Azure::from(file))?;
+    let endpoints = &object("routing", &routing)?["endpoints"];
     let mut import = Import::default();
-    for (kind, endpoints) in routing["endpoints"].as_object().into_iter().flatten() {
-        for endpoint in items(endpoints) {
+    for (kind, list) in object("endpoints", endpoints)?.entries() {
+        for endpoint in objects(kind, list)? {
+            require_known(&format!("the name of an endpoint in {kind}"), &endpoint["name"])?;
             import.endpoint(kind, endpoint);
         }
     }
-    let routes: Vec<Value> = items(&routing["routes"]).filter_map(|route| import.route(route)).collect();
-    let enrichments: Vec<Value> =
-        items(&routing["enrichments"]).filter_map(|found| import.enrichment(found)).collect();
-    let fallback = &routing["fallbackRoute"];
-    let setting = json!({
+    for part in ["routes", "enrichments", "fallbackRoute"] {
+        require_known(part, &routing[part])?;
+    }
+    let routes: Vec<Value> =
+        objects("routes", &routing["routes"])?.into_iter().filter_map(|route| import.route(route)).collect();
+    let enrichments: Vec<Value> = objects("enrichments", &routing["enrichments"])?
+        .into_iter()
+        .filter_map(|found| import.enrichment(found))
+        .collect();
+    let fallback = import.fallback(object("fallbackRoute", &routing["fallbackRoute"])?);
+    let mut setting = json!({
         "builtIn": "routed",
         "routes": routes,
         "endpoints": import.endpoints,
         "enrichments": enrichments,
-        "fallbackRoute": { "isEnabled": is_enabled(fallback), "condition": string(fallback, "condition") },
+        "fallbackRoute": fallback,
     });
+    ROUTING.parse_texts(&mut setting);
     let problems: Vec<String> =
         ROUTING.problems(&setting).iter().map(|problem| named(&setting, &problem.to_string())).collect();
     if !problems.is_empty() {
         return Err(problems.join("\n"));
     }
-    Ok(Imported { setting, notes: import.notes, streams: import.streams.into_iter().collect() })
+    Ok(Imported { setting, notes: import.notes, streams: import.streams.into_keys().collect() })
 }
 
 /// Replaces the position of a route in an error by its name, because skipped routes shift the positions.
@@ -69,92 +82,40 @@ fn named(setting: &Value, problem: &str) -> String {
     renamed.unwrap_or_else(|| problem.to_owned())
 }
 
-fn find_routing(file: &Value) -> Result<&Value, String> {
-    if file["routes"].is_array() {
-        return Ok(file);
+fn require_known(place: &str, value: &Azure) -> Result<(), String> {
+    unknown_cause(value).map_or(Ok(()), |cause| Err(not_evaluated(place, cause)))
+}
+
+/// The value, if it is an object or is missing.
+fn object<'a>(place: &str, value: &'a Azure) -> Result<&'a Azure, String> {
+    if value.is_null() || value.as_object().is_some() {
+        return Ok(value);
     }
-    let mut found = Vec::new();
-    collect_routing(file, &mut found);
-    match found[..] {
-        [routing] => Ok(routing),
-        [] => Err("this has no routing configuration: export the hub's template, or run `az iot hub show`"
-            .to_owned()),
-        _ => Err(format!("this has the routing configurations of {} hubs: export only one hub", found.len())),
+    require_known(place, value)?;
+    Err(format!("{place} has {} where an object is expected", value.type_name()))
+}
+
+/// The objects in an array, which can be missing.
+fn objects<'a>(place: &str, list: &'a Azure) -> Result<Vec<&'a Azure>, String> {
+    if list.is_null() || list.as_array().is_some() {
+        return list.items().iter().filter(|item| !item.is_null()).map(|item| object(place, item)).collect();
     }
+    require_known(place, list)?;
+    Err(format!("{place} must be an array, but is {}", list.type_name()))
 }
 
-/// The JSON parser limits the depth of this recursion.
-fn collect_routing<'a>(value: &'a Value, found: &mut Vec<&'a Value>) {
-    let routing = &value["routing"];
-    if routing.get("routes").or(routing.get("endpoints")).is_some() {
-        found.push(routing);
-        return;
-    }
-    for inner in items(value).chain(value.as_object().into_iter().flat_map(Map::values)) {
-        collect_routing(inner, found);
-    }
+/// The text of a field, unless it is empty or only Azure knows it.
+fn text<'a>(object: &'a Azure, field: &str) -> Option<&'a str> {
+    object[field].as_str().filter(|text| !text.is_empty() && unknown_cause(&object[field]).is_none())
 }
 
-/// Replaces each `[parameters('name')]` by the parameter's default, and each `[variables('name')]` by the variable's value.
-fn fill_references(value: &mut Value, template: &Value) {
-    match value {
-        Value::Array(items) => items.iter_mut().for_each(|item| fill_references(item, template)),
-        Value::Object(fields) => fields.values_mut().for_each(|field| fill_references(field, template)),
-        _ => {
-            let chain = successors(referenced(value, template), |found| referenced(found, template));
-            if let Some(last) = chain.take(REFERENCES_MAX).last() {
-                *value = last.clone();
-            }
-        }
-    }
+fn string<'a>(object: &'a Azure, field: &str) -> &'a str {
+    text(object, field).unwrap_or_default()
 }
 
-fn referenced<'a>(value: &Value, template: &'a Value) -> Option<&'a Value> {
-    let (function, name) = value.as_str()?.strip_prefix('[')?.strip_suffix("')]")?.split_once("('")?;
-    match function {
-        "parameters" => template["parameters"][name].get("defaultValue"),
-        "variables" => template["variables"].get(name),
-        _ => None,
-    }
-}
-
-/// Whether a text is an expression of an ARM template, such as `[concat('a', 'b')]`.
-fn is_expression(text: &str) -> bool {
-    let call = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')?.split_once('('));
-    call.is_some_and(|(function, _)| !function.is_empty() && function.chars().all(char::is_alphanumeric))
-}
-
-fn first_expression(value: &Value) -> Option<&str> {
-    match value {
-        Value::Array(items) => items.iter().find_map(first_expression),
-        Value::Object(fields) => fields.values().find_map(first_expression),
-        _ => value.as_str().filter(|text| is_expression(text)),
-    }
-}
-
-/// Only Azure can evaluate the remaining expressions. The import has substitutes for destinations and keys, but not for rules.
-fn check_expressions(routing: &Value) -> Result<(), String> {
-    let endpoints = routing["endpoints"].as_object().into_iter().flat_map(Map::values).flat_map(items);
-    let rules = ["routes", "enrichments", "fallbackRoute"].map(|part| &routing[part]);
-    match endpoints.map(|endpoint| &endpoint["name"]).chain(rules).find_map(first_expression) {
-        Some(text) => Err(format!(
-            "the template's expression {text:?} can't be evaluated here: replace it by its value, or import the output of \
-             `az iot hub show`"
-        )),
-        None => Ok(()),
-    }
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
-fn string<'a>(object: &'a Value, field: &str) -> &'a str {
-    object[field].as_str().unwrap_or_default()
-}
-
-fn is_enabled(route: &Value) -> bool {
-    route["isEnabled"].as_bool().unwrap_or(true)
+/// A text such as `"false"` is converted and checked with the rest of the setting.
+fn is_enabled(route: &Azure) -> Value {
+    if route["isEnabled"].is_null() { true.into() } else { route["isEnabled"].to_serde() }
 }
 
 fn spelled(names: &[&'static str], name: &str) -> Option<&'static str> {
@@ -162,22 +123,28 @@ fn spelled(names: &[&'static str], name: &str) -> Option<&'static str> {
 }
 
 /// A value in a connection string.
-fn connection_part<'a>(endpoint: &'a Value, name: &str) -> Option<&'a str> {
-    let text = Some(string(endpoint, "connectionString")).filter(|text| !is_expression(text))?;
-    fleetline_values::connection_string::field(text, name)
+fn connection_part<'a>(endpoint: &'a Azure, name: &str) -> Option<&'a str> {
+    fleetline_values::connection_string::field(text(endpoint, "connectionString")?, name)
+}
+
+/// The host name of an endpoint's Event Hubs namespace.
+fn namespace(endpoint: &Azure) -> Option<&str> {
+    let url = text(endpoint, "endpointUri").or_else(|| connection_part(endpoint, "Endpoint"))?;
+    url.split_once("://").map_or(url, |(_, rest)| rest).split([':', '/']).next()
 }
 
 #[derive(Default)]
 struct Import {
     endpoints: Map<String, Value>,
-    streams: BTreeSet<String>,
+    /// Each stream, with the address of the event hub that it replaces, if that is known.
+    streams: BTreeMap<String, Option<String>>,
     notes: Vec<String>,
 }
 
 impl Import {
-    fn endpoint(&mut self, kind: &str, azure: &Value) {
+    fn endpoint(&mut self, kind: &str, azure: &Azure) {
         let name = string(azure, "name");
-        let endpoint = if kind == "storageContainers" {
+        let endpoint = if kind.eq_ignore_ascii_case("storageContainers") {
             self.files(name, azure)
         } else {
             self.stream(name, kind, azure)
@@ -185,21 +152,39 @@ impl Import {
         self.endpoints.insert(name.to_owned(), endpoint);
     }
 
-    fn stream(&mut self, name: &str, kind: &str, azure: &Value) -> Value {
-        let event_hub = azure["entityPath"].as_str().or_else(|| connection_part(azure, "EntityPath"));
-        // A path that is still an expression of the template, or the name of the built-in stream, can't be used.
-        let is_usable =
-            |path: &&str| kind == "eventHubs" && !is_expression(path) && !path.eq_ignore_ascii_case(BUILT_IN);
-        let stream = event_hub.filter(is_usable).unwrap_or(name).to_ascii_lowercase();
+    /// Two endpoints share a stream only if they are known to write to the same event hub.
+    fn stream(&mut self, name: &str, kind: &str, azure: &Azure) -> Value {
+        let event_hub = text(azure, "entityPath")
+            .or_else(|| connection_part(azure, "EntityPath"))
+            .filter(|_| kind.eq_ignore_ascii_case("eventHubs"));
+        let address =
+            namespace(azure).zip(event_hub).map(|(host, path)| format!("{host}/{path}").to_ascii_lowercase());
+        let is_free = |stream: &str| {
+            stream != BUILT_IN
+                && self.streams.get(stream).is_none_or(|taken| address.is_some() && *taken == address)
+        };
+        let wanted = event_hub.unwrap_or(name).to_ascii_lowercase();
+        let mut stream = wanted.clone();
+        let mut attempt = 1;
+        while !is_free(&stream) {
+            let suffix = if attempt == 1 { String::new() } else { format!("-{attempt}") };
+            stream = format!("{name}{suffix}").to_ascii_lowercase();
+            attempt += 1;
+        }
+        let reason = if stream == wanted {
+            String::new()
+        } else {
+            format!(" Another destination has the name {wanted:?}.")
+        };
         self.notes.push(format!(
-            "The endpoint {name:?} ({kind}) now writes to the named stream {stream:?} of this hub, and no longer to Azure."
+            "The endpoint {name:?} ({kind}) now writes to the named stream {stream:?} of this hub, and no longer to Azure.{reason}"
         ));
-        self.streams.insert(stream.clone());
+        self.streams.insert(stream.clone(), address);
         json!({ "kind": "stream", "stream": stream })
     }
 
-    fn files(&mut self, name: &str, azure: &Value) -> Value {
-        let container = Some(string(azure, "containerName")).filter(|text| !is_expression(text));
+    fn files(&mut self, name: &str, azure: &Azure) -> Value {
+        let container = text(azure, "containerName");
         let key =
             connection_part(azure, "AccountKey").or_else(|| connection_part(azure, "SharedAccessSignature"));
         let mut endpoint = if let Some(container) = container
@@ -208,7 +193,7 @@ impl Import {
             self.notes.push(format!(
                 "The endpoint {name:?} keeps writing to the container {container:?} in Azure."
             ));
-            json!({ "kind": "files", "containerName": container, "connectionString": azure["connectionString"] })
+            json!({ "kind": "files", "containerName": container, "connectionString": string(azure, "connectionString") })
         } else {
             let folder = container.unwrap_or(name);
             self.notes.push(format!(
@@ -218,8 +203,10 @@ impl Import {
             json!({ "kind": "files", "folder": folder })
         };
         for field in ["fileNameFormat", "batchFrequencyInSeconds", "maxChunkSizeInBytes", "encoding"] {
-            if !azure[field].is_null() {
-                endpoint[field] = azure[field].clone();
+            if let Some(cause) = unknown_cause(&azure[field]) {
+                self.notes.push(format!("The endpoint {name:?} has the default {field}, because {cause}."));
+            } else if !azure[field].is_null() {
+                endpoint[field] = azure[field].to_serde();
             }
         }
         if let Some(encoding) = spelled(&ENCODINGS, string(azure, "encoding")) {
@@ -228,7 +215,7 @@ impl Import {
         endpoint
     }
 
-    fn route(&mut self, azure: &Value) -> Option<Value> {
+    fn route(&mut self, azure: &Azure) -> Option<Value> {
         let name = string(azure, "name");
         let Some(source) = spelled(&SOURCES, string(azure, "source")) else {
             self.notes.push(format!(
@@ -237,26 +224,53 @@ impl Import {
             ));
             return None;
         };
-        let endpoint_names = self.endpoint_names(&format!("route {name:?}"), azure)?;
+        let owner = format!("route {name:?}");
+        let endpoint_names = self.endpoint_names(&owner, azure)?;
         Some(json!({
             "name": name,
             "source": source,
-            "condition": string(azure, "condition"),
+            "condition": self.condition(&owner, azure),
             "endpointNames": endpoint_names,
             "isEnabled": is_enabled(azure),
         }))
     }
 
-    fn enrichment(&mut self, azure: &Value) -> Option<Value> {
+    fn fallback(&mut self, azure: &Azure) -> Value {
+        if azure.is_null() {
+            self.notes.push(
+                "The fallback route is disabled, because this file has none. Messages that match no route don't reach the \
+                 built-in endpoint. To change that, set fallbackRoute.isEnabled to true."
+                    .to_owned(),
+            );
+            return json!({ "isEnabled": false, "condition": "" });
+        }
+        json!({ "isEnabled": is_enabled(azure), "condition": self.condition("fallback route", azure) })
+    }
+
+    fn condition(&mut self, owner: &str, route: &Azure) -> String {
+        let azure = route["condition"].to_text();
+        let translated = condition::translate(&azure);
+        if translated != azure {
+            self.notes.push(format!(
+                "The condition of the {owner} became {translated:?}, so that its names and numbers are read as in Azure."
+            ));
+        }
+        for difference in condition::differences(&azure) {
+            self.notes.push(format!("Check the condition of the {owner}. {difference}"));
+        }
+        translated
+    }
+
+    fn enrichment(&mut self, azure: &Azure) -> Option<Value> {
         let key = string(azure, "key");
         let endpoint_names = self.endpoint_names(&format!("enrichment {key:?}"), azure)?;
-        Some(json!({ "key": key, "value": azure["value"], "endpointNames": endpoint_names }))
+        Some(json!({ "key": key, "value": azure["value"].to_serde(), "endpointNames": endpoint_names }))
     }
 
     /// The endpoints of a route or enrichment that exist here. Azure compares their names without case.
-    fn endpoint_names(&mut self, owner: &str, azure: &Value) -> Option<Vec<String>> {
+    fn endpoint_names(&mut self, owner: &str, azure: &Azure) -> Option<Vec<String>> {
         let mut names = Vec::new();
-        for name in items(&azure["endpointNames"]).filter_map(Value::as_str) {
+        for name in azure["endpointNames"].items().iter().filter_map(Azure::as_str) {
             let found = self
                 .endpoints
                 .keys()

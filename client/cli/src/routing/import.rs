@@ -2,9 +2,10 @@
 //!
 //! `fleetline_routes::import` converts the file. This module merges the result, and creates the named streams that it needs.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
+use fleetline_expression::document;
 use fleetline_routes::import::from_azure;
 use fleetline_saved::escape;
 use fleetline_settings::definitions::routing::ROUTING;
@@ -14,7 +15,7 @@ use serde_json::Value;
 use super::{Edit, read_file};
 use crate::rest::{Call, Rest};
 use crate::table::items;
-use crate::{CliError, json_input, preview};
+use crate::{CliError, preview};
 
 #[derive(Args, Debug)]
 pub struct ImportArgs {
@@ -29,7 +30,7 @@ pub struct ImportArgs {
 }
 
 pub(super) async fn run(rest: &mut Rest, args: &ImportArgs) -> Result<String, CliError> {
-    let imported = json_input::json(&read_file(&args.file)?)
+    let imported = parse(&args.file, &read_file(&args.file)?)
         .and_then(|file| from_azure(&file))
         .map_err(|error| CliError::Usage(format!("{}: {error}", args.file.display())))?;
     for note in &imported.notes {
@@ -61,6 +62,20 @@ pub(super) async fn run(rest: &mut Rest, args: &ImportArgs) -> Result<String, Cl
     edit.save(rest).await?;
     let endpoints = imported.setting["endpoints"].as_object().map_or(0, serde_json::Map::len);
     Ok(format!("imported routes: {}, endpoints: {endpoints}", items(&imported.setting["routes"]).count()))
+}
+
+/// Parses JSON as Azure Resource Manager does: it can have comments, trailing commas, and line breaks in strings.
+fn parse(path: &Path, text: &str) -> Result<Value, String> {
+    let parsed = document::parse(text).map_err(|error| match path.extension() {
+        Some(extension) if extension == "bicep" => {
+            "convert a Bicep file to JSON with `az bicep build`".to_owned()
+        }
+        _ => error.to_string(),
+    })?;
+    match parsed.repeated_keys.first() {
+        Some(key) => Err(format!("line {}: the key {:?} appears twice", key.line, key.name)),
+        None => Ok(parsed.value.to_serde()),
+    }
 }
 
 fn merge(edit: &mut Edit, imported: &Value) -> Result<(), CliError> {

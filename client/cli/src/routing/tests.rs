@@ -125,6 +125,18 @@ async fn an_import_keeps_the_existing_routes() {
 }
 
 #[tokio::test]
+async fn an_import_reads_a_template_with_comments_in_utf_16() {
+    let template = "\u{feff}// The hub\r\n{ \"routes\": [ /* one */ { \"name\": \"[concat('a',\r\n 'b')]\",\r\n\
+        \"source\": \"DeviceMessages\", \"condition\": \"url = 'http://a/*'\", \"endpointNames\": [\"events\"], }, ] }";
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), template.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>())
+        .unwrap();
+    let merged = written(&setting(), &format!("route|import|{}|--yes", file.path().display())).await;
+    let route = &merged["routes"][1];
+    assert_eq!([&route["name"], &route["condition"]], ["ab", "url = 'http://a/*'"]);
+}
+
+#[tokio::test]
 async fn a_test_sends_an_exported_setting_without_its_version() {
     let result = json!({
         "records": 9, "isComplete": false,

@@ -78,9 +78,95 @@ fn expressions_of_a_template_are_never_taken_for_values() {
     let setting = import("[parameters('name')]").unwrap().setting;
     assert_eq!(setting["endpoints"], json!({ "archive": { "kind": "files", "folder": "archive" } }));
     assert_eq!(setting["routes"][0]["endpointNames"], json!(["archive"]));
-    for expression in ["[concat('a', 'b')]", "[variables('name')]"] {
+    for (expression, cause) in [
+        ("[concat('a', uniqueString('b'))]", "only Azure knows uniqueString"),
+        ("[variables('name')]", "name is defined in terms of itself"),
+        ("[parameters('other')]", "parameter other has no defaultValue"),
+        ("[string(createArray(reference('a')))]", "only Azure knows reference"),
+        ("[if(equals(createObject('a', reference('a')).a, 'x'), 'b', 'c')]", "only Azure knows reference"),
+    ] {
         let error = import(expression).unwrap_err();
-        assert!(error.contains(expression) && error.contains("az iot hub show"), "{error}");
+        assert!(error.contains(cause) && error.contains("az iot hub show"), "{error}");
+    }
+}
+
+fn hub(routing: &Value) -> Value {
+    json!({ "type": "Microsoft.Devices/IotHubs", "properties": { "routing": routing } })
+}
+
+#[test]
+fn modules_loops_and_functions_of_a_template_are_evaluated() {
+    let route = json!({
+        "name": "[format('{0}-{1}', variables('prefix'), copyIndex('routes', 1))]",
+        "source": "DeviceMessages",
+        "condition": "[format('site = ''{0}''', parameters('sites')[copyIndex('routes')])]",
+        "endpointNames": ["[variables('prefix')]"],
+        "IsEnabled": "false",
+    });
+    let routing = json!({
+        "endpoints": {
+            "eventHubs": "[createArray(createObject('name', variables('prefix'), 'connectionString', listKeys('a').key))]",
+        },
+        "copy": [{ "name": "routes", "count": "[length(parameters('sites'))]", "input": route }],
+    });
+    let mut unused = hub(&azure_routing());
+    unused["condition"] = "[empty(variables('prefix'))]".into();
+    let module = json!({
+        "expressionEvaluationOptions": { "scope": "inner" },
+        "parameters": { "project": { "value": "[variables('prefix')]" }, "sites": { "value": ["a", "b"] } },
+        "template": {
+            "parameters": { "project": { "type": "string" }, "sites": { "type": "array" } },
+            "variables": { "prefix": "[toLower(parameters('project'))]" },
+            "resources": { "hub": hub(&routing) },
+        },
+    });
+    let template = json!({
+        "variables": { "prefix": "Plant" },
+        "resources": [unused, { "type": "Microsoft.Resources/deployments", "properties": module }],
+    });
+    let imported = from_azure(&template).unwrap();
+    let expected = |name: &str, condition: &str| json!({ "name": name, "source": "DeviceMessages", "condition": condition, "endpointNames": ["plant"], "isEnabled": false });
+    assert_eq!(
+        imported.setting["routes"],
+        json!([expected("plant-1", "site = 'a'"), expected("plant-2", "site = 'b'")])
+    );
+    assert_eq!(imported.streams, ["plant"]);
+}
+
+#[test]
+fn a_missing_fallback_route_is_disabled() {
+    let imported = from_azure(&json!({ "routes": [] })).unwrap();
+    assert_eq!(imported.setting["fallbackRoute"]["isEnabled"], false);
+    assert!(imported.notes[0].starts_with("The fallback route is disabled"), "{:?}", imported.notes);
+}
+
+#[test]
+fn only_endpoints_of_the_same_event_hub_share_a_stream() {
+    let endpoints = json!({
+        "eventHubs": [
+            { "name": "east", "endpointUri": "sb://east.example", "entityPath": "Alarms" },
+            { "name": "west", "connectionString": "Endpoint=sb://west.example/;EntityPath=alarms" },
+            { "name": "again", "connectionString": "Endpoint=sb://East.example:5671/;EntityPath=alarms" },
+            { "name": "hidden", "endpointUri": "[parameters('uri')]", "entityPath": "alarms" },
+        ],
+        "serviceBusQueues": [{ "name": "alarms" }],
+    });
+    let setting = from_azure(&json!({ "endpoints": endpoints, "routes": [] })).unwrap().setting;
+    let streams =
+        ["east", "west", "again", "hidden", "alarms"].map(|name| &setting["endpoints"][name]["stream"]);
+    assert_eq!(streams, ["alarms", "west", "alarms", "hidden", "alarms-2"]);
+}
+
+#[test]
+fn conditions_are_translated_and_their_differences_are_noted() {
+    let mut routing = azure_routing();
+    routing["routes"][1]["condition"] = "$body.sensor-1 <> 5".into();
+    let imported = from_azure(&routing).unwrap();
+    assert_eq!(imported.setting["routes"][0]["condition"], "$body.[[sensor-1]] <> 5");
+    for start in
+        ["The condition of the route \"hot\" became", "Check the condition of the route \"hot\". Here, <>"]
+    {
+        assert!(imported.notes.iter().any(|note| note.starts_with(start)), "{:?}", imported.notes);
     }
 }
 
@@ -93,6 +179,8 @@ fn an_import_names_what_is_wrong() {
     assert!(from_azure(&json!([])).unwrap_err().contains("no routing configuration"));
     let two = json!([{ "routing": routing }, { "routing": routing }]);
     assert!(from_azure(&two).unwrap_err().contains("of 2 hubs"));
+    let unknown = json!({ "resources": [hub(&json!({ "routes": "[parameters('routes')]" }))] });
+    assert!(from_azure(&unknown).unwrap_err().starts_with("routes can't be evaluated here"));
 }
 
 #[test]
