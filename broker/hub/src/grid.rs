@@ -11,6 +11,9 @@ use serde_json::{Map, Value, json};
 
 use crate::devices::record_origin::sender;
 
+/// The `dataVersion` of the hub's own events. That of telemetry is empty, as in Azure.
+pub const HUB_DATA_VERSION: &str = "1";
+
 /// Where a record is stored.
 #[derive(Clone, Copy, Debug)]
 pub struct GridSource<'a> {
@@ -74,7 +77,7 @@ pub fn grid_event(source: GridSource<'_>, record: &RecordView) -> Value {
         "eventType": event_type(record).unwrap_or("Microsoft.Devices.Event"),
         "eventTime": format_time(record.time.0),
         "data": event_data(source.host, record),
-        "dataVersion": "",
+        "dataVersion": HUB_DATA_VERSION,
         "metadataVersion": "1",
     })
 }

@@ -30,6 +30,9 @@ const GRID_NAMES: [(&str, &str); 10] = [
 #[serde(rename_all = "camelCase")]
 struct MessageData<'a> {
     body: Body<'a>,
+    /// Tells an encoded body from a JSON string.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    body_encoding: Option<&'static str>,
     properties: BTreeMap<Cow<'a, str>, Cow<'a, str>>,
     system_properties: BTreeMap<&'static str, String>,
 }
@@ -51,5 +54,6 @@ pub fn message_data(output: &Output) -> impl Serialize {
         system_properties.insert("iothub-message-source", "Telemetry".to_owned());
     }
     let body = output.json_body().map_or_else(|| Body::Base64(STANDARD.encode(output.body())), Body::Json);
-    MessageData { body, properties: output.text_properties(), system_properties }
+    let body_encoding = matches!(body, Body::Base64(_)).then_some("base64");
+    MessageData { body, body_encoding, properties: output.text_properties(), system_properties }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use fleetline_batch::RecordView;
 use fleetline_iothub::bag::SystemProperty;
+use fleetline_iothub::bag::internal::MQTT_OPTIONS;
 use fleetline_topics::message::{self as mqtt, property};
 use fleetline_types::utc::format_time;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
@@ -120,9 +121,9 @@ impl Message {
         &self.record.device
     }
 
-    /// The topic of an MQTT message.
+    /// The topic of an MQTT message, or of its copy in a named stream.
     pub fn topic(&self) -> Option<&str> {
-        if self.is_mqtt() { std::str::from_utf8(self.key()).ok() } else { None }
+        if self.is_mqtt_or_copy() { std::str::from_utf8(self.key()).ok() } else { None }
     }
 
     /// The system properties under the names that Azure IoT Hub writes to storage, such as `connectionDeviceId`.
@@ -172,11 +173,9 @@ impl Message {
     }
 
     pub(crate) fn system_value(&self, field: SystemField) -> Option<Value> {
-        let as_mqtt =
-            || self.is_mqtt().then(|| mqtt::Message::new(self.offset, self.enqueued, self.record.clone()));
         Some(match field {
             SystemField::Stored(property) => text(self.stored(property)?).into(),
-            SystemField::Mqtt(number) => text(self.numbered(number).filter(|_| self.is_mqtt())?).into(),
+            SystemField::Mqtt(number) => text(self.mqtt_property(number)?).into(),
             SystemField::DeviceId => text(&self.device()?).into(),
             SystemField::AuthMethod => {
                 let is_module = self.stored(SystemProperty::ConnectionModuleId).is_some();
@@ -192,9 +191,33 @@ impl Message {
                 text(self.key()).into()
             }
             SystemField::Topic => self.topic()?.into(),
-            SystemField::Qos => as_mqtt()?.qos().into(),
-            SystemField::Retain => as_mqtt()?.retain().into(),
+            SystemField::Qos => self.mqtt_options()?.0.into(),
+            SystemField::Retain => self.mqtt_options()?.1.into(),
         })
+    }
+
+    /// The QoS and the retain flag of an MQTT message, or of its copy in a named stream.
+    pub fn mqtt_options(&self) -> Option<(u8, bool)> {
+        if self.is_mqtt() {
+            let message = mqtt::Message::new(self.offset, self.enqueued, self.record.clone());
+            return Some((message.qos(), message.retain()));
+        }
+        let &[qos, retain] = self.mqtt_property(MQTT_OPTIONS)? else { return None };
+        Some((qos, retain != 0))
+    }
+
+    fn mqtt_property(&self, number: u8) -> Option<&[u8]> {
+        if self.is_mqtt_or_copy() { self.numbered(number) } else { None }
+    }
+
+    fn is_mqtt_or_copy(&self) -> bool {
+        match self.origin {
+            Origin::Topics => true,
+            Origin::Stream(_) => {
+                self.stored(SystemProperty::MessageSource) == Some(stamps::TOPICS_SOURCE.as_bytes())
+            }
+            Origin::Devices => false,
+        }
     }
 
     fn is_mqtt(&self) -> bool {

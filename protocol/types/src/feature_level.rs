@@ -99,10 +99,14 @@ pub enum Feature {
     FirstVoters,
     /// Unused consumer groups can expire.
     GroupExpiry,
+    /// The twin in a device's lifecycle event has its `status`.
+    LifecycleStatus,
     /// Commands see all cloud-to-device messages of a queue that exceeds its limit.
     LongQueues,
     /// Maintenance mode, pinned leaders, and the reports of a node's condition.
     MaintenanceMode,
+    /// The copy of an MQTT message in a named stream keeps its client, its response topic, its QoS and its retain flag.
+    MqttCopies,
     /// The replication factor can be changed, and a removal keeps an even number of copies.
     ReplicationFactor,
     /// Expressions of routes with `??`, `||` and names that begin with a digit.
@@ -166,8 +170,10 @@ impl Feature {
             | Feature::FirstStreams
             | Feature::FirstVoters
             | Feature::GroupExpiry
+            | Feature::LifecycleStatus
             | Feature::LongQueues
             | Feature::MaintenanceMode
+            | Feature::MqttCopies
             | Feature::ReplicationFactor
             | Feature::RouteSyntax
             | Feature::SeparateGroupRoom

@@ -9,3 +9,6 @@ pub const HOPS: u8 = 28;
 pub const KAFKA_KEY: u8 = 29;
 /// Which parts of a Kafka record are null. The Kafka front end defines its bytes.
 pub const KAFKA_NULLS: u8 = 30;
+/// Two bytes: the QoS and the retain flag of an MQTT message that a route has copied to a named stream. It is written from
+/// feature level 4 on.
+pub const MQTT_OPTIONS: u8 = 31;

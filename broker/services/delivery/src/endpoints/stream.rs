@@ -13,11 +13,11 @@ use fleetline_hub::named_streams::{
     self, BUILT_IN_STREAM, ChangeError, NamedStream, STREAM_PARTITIONS_MAX, StreamError, StreamRetention,
 };
 use fleetline_iothub::bag::SystemProperty;
-use fleetline_iothub::bag::internal::{HOPS, KAFKA_NULLS};
+use fleetline_iothub::bag::internal::{HOPS, KAFKA_NULLS, MQTT_OPTIONS};
 use fleetline_routes::setting::StreamTarget;
 use fleetline_routes::{Origin, Output};
 use fleetline_topics::message::property;
-use fleetline_types::PartitionId;
+use fleetline_types::{Feature, PartitionId};
 
 use super::copies::Copies;
 use crate::destination::{Batch, Context, Destination, Failure};
@@ -60,8 +60,10 @@ impl Destination for StreamDestination {
     async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {
         let stream = self.stream().await?;
         let partition = PartitionId::of_stream(stream.number, batch.partition.index() % stream.partitions);
-        let push =
-            |builder: &mut BatchBuilder, at: usize, hops: &[u8]| push_copy(builder, &batch.outputs[at], hops);
+        let keeps_mqtt = self.context.cluster.devices().feature_level() >= Feature::MqttCopies.level();
+        let push = |builder: &mut BatchBuilder, at: usize, hops: &[u8]| {
+            push_copy(builder, &batch.outputs[at], hops, keeps_mqtt)
+        };
         let copies = Copies { context: &self.context, batch, push: &push };
         copies.store(BTreeMap::from([(partition, (0..batch.outputs.len()).collect())])).await
     }
@@ -92,9 +94,16 @@ fn is_outdated(number: u8, output: &Output) -> bool {
     }
 }
 
-fn push_copy(builder: &mut BatchBuilder, output: &Output, hops: &[u8]) -> Result<(), PushError> {
+/// With `keeps_mqtt`, the copy of an MQTT message has all that routes can read of the original.
+fn push_copy(
+    builder: &mut BatchBuilder,
+    output: &Output,
+    hops: &[u8],
+    keeps_mqtt: bool,
+) -> Result<(), PushError> {
     let record = &output.message.record;
     let id;
+    let options;
     let mut system: Vec<(u8, &[u8])> = Vec::new();
     // The bits of an MQTT message mean its QoS and its retain flag.
     let mut endpoints = endpoints::TELEMETRY;
@@ -103,6 +112,13 @@ fn push_copy(builder: &mut BatchBuilder, output: &Output, hops: &[u8]) -> Result
         system.push((SystemProperty::MessageSource.number(), TOPICS_SOURCE.as_bytes()));
         system.push((SystemProperty::MessageId.number(), id.as_bytes()));
         system.extend(record.system_slices().filter_map(from_mqtt));
+        if keeps_mqtt && let Some((qos, retain)) = output.message.mqtt_options() {
+            options = [qos, u8::from(retain)];
+            system.push((MQTT_OPTIONS, options.as_slice()));
+            let is_kept =
+                |(number, _): &(u8, &[u8])| matches!(*number, property::CLIENT | property::RESPONSE_TOPIC);
+            system.extend(record.system_slices().filter(is_kept));
+        }
     } else {
         system.extend(record.system_slices());
         endpoints |= record.endpoints;

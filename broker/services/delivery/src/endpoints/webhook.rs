@@ -2,9 +2,11 @@
 //!
 //! Invariants:
 //! 1. In the formats `cloudevents` and `eventgrid`, no message is sent before the receiver has agreed in a handshake.
-//! 2. Message data appears only in the request body, never in the URL or a header.
+//! 2. Message data appears only in the request body, never in the URL or a header. The only exception is a published
+//!    event's `dataVersion`, if it is a plain word.
 //! 3. An event has the same ID in every attempt.
 
+mod delivery_counts;
 mod events;
 pub(crate) mod handshake;
 mod sender;
@@ -22,9 +24,10 @@ use http::Response;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-use self::events::Encoder;
+use self::delivery_counts::DeliveryCounts;
+use self::events::{Encoder, data_version};
 use self::handshake::Handshake;
-use self::sender::Sender;
+use self::sender::{GridHeaders, Sender};
 use crate::destination::{Batch, Context, Destination, Failure, Limits};
 use crate::failure::retry_after;
 
@@ -46,6 +49,7 @@ pub(crate) struct WebhookDestination {
     handshake: Option<Handshake>,
     /// When the rate that the receiver has allowed permits the next request.
     next_request: Mutex<Instant>,
+    delivery_counts: DeliveryCounts,
 }
 
 impl WebhookDestination {
@@ -55,6 +59,7 @@ impl WebhookDestination {
             handshake: (setting.format != WebhookFormat::Json)
                 .then(|| Handshake::new(context.clone(), setting)),
             next_request: Mutex::new(Instant::now()),
+            delivery_counts: DeliveryCounts::default(),
             setting: setting.clone(),
             context,
         })
@@ -105,7 +110,13 @@ impl Destination for WebhookDestination {
             let (sent, later) = rest.split_at(count);
             self.wait_for_rate(requests_per_minute).await;
             let id = self.request_id(sent);
-            outcome(&self.sender.post("Notification", &id, encoder.content_type(), body).await?)?;
+            let grid = GridHeaders {
+                event_type: "Notification",
+                data_version: &data_version(&sent[0]),
+                delivery_count: self.delivery_counts.attempt(&sent[0]),
+            };
+            outcome(&self.sender.post(grid, &id, encoder.content_type(), body).await?)?;
+            self.delivery_counts.delivered(&sent[0]);
             rest = later;
         }
         Ok(())

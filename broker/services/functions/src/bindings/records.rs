@@ -190,6 +190,7 @@ fn telemetry_event(origin: &Origin, record: &StreamRecord) -> TriggerData {
     let source = GridSource { host: &origin.host, partition: origin.partition, offset: record.offset };
     let mut event = grid::grid_event(source, &record.view);
     event["eventType"] = TELEMETRY_TYPE.into();
+    event["dataVersion"] = "".into();
     // This fails only for JSON that is nested too deeply or has a number out of range.
     event["data"] = serde_json::to_value(fleetline_routes::grid::message_data(&message))
         .unwrap_or_else(|_| json!({ "body": data_encoding::BASE64.encode(&record.view.body) }));

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use fleetline_iothub::names::{check_device_id, check_module_id};
 use fleetline_state::{KeyKind, StateBatch, StateError};
 use fleetline_twins::Section;
-use fleetline_types::mutant;
-use serde_json::json;
+use fleetline_types::{Feature, mutant};
+use serde_json::{Value, json};
 
 use super::Applied;
 use super::events::EventKind;
@@ -144,7 +144,7 @@ impl DeviceState {
             }
         }
         let twin = twin.map_or_else(|| self.new_twin(&put.tags, &put.desired), Ok)?;
-        let body = twin_body(&key, &twin)?;
+        let body = self.lifecycle_body(&key, &twin, &spec)?;
         let row = DeviceRow {
             key: key.clone(),
             generation: self.generation(),
@@ -168,6 +168,15 @@ impl DeviceState {
             self.make_edge_modules(&key.device, out)?;
         }
         Ok(row)
+    }
+
+    /// The body of the event for a created or deleted identity.
+    fn lifecycle_body(&self, key: &DeviceKey, twin: &TwinRow, spec: &DeviceSpec) -> Result<Value, Fail> {
+        let mut body = twin_body(key, twin)?;
+        if self.level >= Feature::LifecycleStatus.level() && !key.is_module() {
+            body["status"] = json!(if spec.disabled { "disabled" } else { "enabled" });
+        }
+        Ok(body)
     }
 
     /// The hub's own modules of an edge device, where they don't exist.
@@ -223,7 +232,7 @@ impl DeviceState {
             self.change_device(row, spec, out)?;
             return Ok(DeviceReply::default());
         }
-        let body = twin_body(key, &self.twin(key)?.ok_or_else(|| missing(key))?)?;
+        let body = self.lifecycle_body(key, &self.twin(key)?.ok_or_else(|| missing(key))?, &row.spec)?;
         // Before the rows go: it ends the sessions that it finds.
         self.fence(key, true, out)?;
         let modules = if key.is_module() { Vec::new() } else { self.modules_of(&key.device)? };

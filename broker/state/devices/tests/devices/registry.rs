@@ -244,6 +244,16 @@ fn first_twin() {
     assert_eq!(hub.query().twin(&d()).unwrap().unwrap(), twin);
 }
 
+#[test]
+fn lifecycle_events_have_the_status_from_its_feature_level_on() {
+    let mut hub = Hub::with(&["d"]);
+    hub.state.set_level(Feature::LifecycleStatus.level());
+    hub.ok(delete(d(), Condition::any()));
+    hub.ok(put(d(), Condition::absent()));
+    let statuses: Vec<_> = hub.events().iter().map(|event| json(&event.body)["status"].clone()).collect();
+    assert_eq!(statuses, [json!(null), json!("enabled"), json!("enabled")]);
+}
+
 /// Modules have the operations of devices with a module id; the body is the twin.
 #[test]
 fn lifecycle_events() {

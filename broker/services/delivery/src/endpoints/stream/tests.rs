@@ -6,7 +6,7 @@ use bytes::Bytes;
 use fleetline_batch::RecordView;
 use fleetline_hub::devices::record_origin::sender;
 use fleetline_hub::memory::{Fate, MemoryHub};
-use fleetline_routes::Message;
+use fleetline_routes::{Message, Template};
 use serde_json::json;
 
 use super::*;
@@ -111,6 +111,25 @@ async fn a_copy_keeps_its_sender_and_a_topic_names_no_sender() {
     assert_eq!((sender(&copies[0]), sender(&copies[1])), (Some(Bytes::from_static(b"d")), None));
     assert_eq!(system_value(&copies[0], SystemProperty::ContentType), Some(b"application/json".as_slice()));
     assert_eq!(system_value(&copies[1], SystemProperty::ContentType), Some(b"text/csv".as_slice()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn routes_read_the_topic_and_the_client_of_a_copy() {
+    let (hub, partition) = hub();
+    let destination = destination(context(&hub, "e"));
+    let system = [(property::CLIENT, b"meter".as_slice())];
+    let record = RecordRef { device: b"site/b", system: &system, ..RecordRef::default() }.alone().unwrap();
+    destination.deliver(batch(&[with_record(0, Origin::Topics, record.clone())])).await.unwrap();
+    hub.raise_level(Feature::MqttCopies.level());
+    destination.deliver(batch(&[with_record(1, Origin::Topics, record)])).await.unwrap();
+    let copies = hub.records_in(partition);
+    let render = |template: &str, at: usize| {
+        let copy = with_record(0, Origin::Stream("copies".into()), copies[at].clone());
+        Template::parse(template).unwrap().render(&copy).ok()
+    };
+    assert_eq!((render("${$topic[1]}", 0).as_deref(), render("${$clientId}", 0)), (Some("b"), None));
+    let all = render("${$topic} ${$clientId} ${$qos} ${$retain}", 1);
+    assert_eq!(all.as_deref(), Some("site/b meter 0 false"));
 }
 
 #[tokio::test(start_paused = true)]

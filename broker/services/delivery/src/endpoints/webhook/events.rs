@@ -1,6 +1,6 @@
 //! Encodes outputs as the body of a webhook's request: plain JSON, CloudEvents 1.0 or Event Grid's schema.
 
-use fleetline_hub::grid::{event_data, event_type, guid_of};
+use fleetline_hub::grid::{HUB_DATA_VERSION, event_data, event_type, guid_of};
 use fleetline_routes::grid::message_data;
 use fleetline_routes::setting::{Source, Webhook, WebhookFormat};
 use fleetline_routes::{Origin, Output};
@@ -11,6 +11,9 @@ use serde_json::value::{RawValue, to_raw_value};
 use crate::destination::Context;
 
 pub(super) const JSON: &str = "application/json; charset=utf-8";
+
+/// The longest `dataVersion` of a publisher that is repeated in a header.
+const DATA_VERSION_BYTES_MAX: usize = 64;
 
 /// The attributes that both event schemas have. It can be read from either schema.
 #[derive(Deserialize)]
@@ -68,7 +71,7 @@ impl Event {
         }
     }
 
-    pub(super) fn as_grid_event(&self) -> GridEvent<'_> {
+    pub(super) fn as_grid_event(&self, data_version: &'static str) -> GridEvent<'_> {
         GridEvent {
             id: &self.id,
             topic: &self.source,
@@ -76,7 +79,7 @@ impl Event {
             event_type: &self.kind,
             event_time: self.time.as_deref(),
             data: self.data.as_deref(),
-            data_version: "",
+            data_version,
             metadata_version: "1",
         }
     }
@@ -147,7 +150,7 @@ impl<'a> Encoder<'a> {
         if self.format == WebhookFormat::Cloudevents {
             serde_json::to_writer(body, &event.as_cloud_event())
         } else {
-            serde_json::to_writer(body, &event.as_grid_event())
+            serde_json::to_writer(body, &event.as_grid_event(own_data_version(output)))
         }
     }
 
@@ -177,6 +180,26 @@ impl<'a> Encoder<'a> {
         let id = guid_of(&[&self.context.cluster_id, &self.context.name, &output.id()]);
         Ok(Event { id, source, subject: Some(subject), kind: kind.to_owned(), time: None, data: Some(data) })
     }
+}
+
+/// The `dataVersion` of an event that the hub makes or converts.
+fn own_data_version(output: &Output) -> &'static str {
+    match output.message.source() {
+        Some(Source::DeviceMessages | Source::Topics | Source::Stream) => "",
+        _ => HUB_DATA_VERSION,
+    }
+}
+
+/// The value of the header `aeg-data-version`. It is empty if a publisher's version has unusual characters.
+pub(super) fn data_version(output: &Output) -> String {
+    let Some((WebhookFormat::Eventgrid, _)) = published(output) else {
+        return own_data_version(output).to_owned();
+    };
+    let event = output.json_text();
+    let version =
+        event.as_ref().and_then(|event| event.member("dataVersion")?.unquoted()).unwrap_or_default();
+    let is_plain = version.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    if is_plain && version.len() <= DATA_VERSION_BYTES_MAX { version.into_owned() } else { String::new() }
 }
 
 /// The schema and the JSON of an event that an Event Grid publisher has sent to a named stream.

@@ -22,6 +22,20 @@ const OPTIONS: HttpOptions = HttpOptions {
     idle_connections_per_host: REQUESTS_MAX,
 };
 
+/// The values of Event Grid's headers that differ between requests. The format `json` doesn't send them.
+#[derive(Clone, Copy)]
+pub(super) struct GridHeaders<'a> {
+    pub(super) event_type: &'static str,
+    pub(super) data_version: &'a str,
+    /// The number of earlier attempts.
+    pub(super) delivery_count: u32,
+}
+
+impl GridHeaders<'static> {
+    pub(super) const VALIDATION: GridHeaders<'static> =
+        GridHeaders { event_type: "SubscriptionValidation", data_version: "", delivery_count: 0 };
+}
+
 pub(super) struct Sender {
     client: HttpClient,
     devices: Arc<dyn DeviceHub>,
@@ -55,10 +69,10 @@ impl Sender {
         })
     }
 
-    /// Posts a body. `purpose` is the value of Event Grid's header `aeg-event-type`.
+    /// Posts a body.
     pub(super) async fn post(
         &self,
-        purpose: &str,
+        grid: GridHeaders<'_>,
         id: &str,
         content_type: &str,
         body: Vec<u8>,
@@ -73,7 +87,18 @@ impl Sender {
             request = request.header("webhook-signature", signatures(&self.keys, id, &timestamp, &body));
         }
         if self.format != WebhookFormat::Json {
-            request = request.header("aeg-event-type", purpose);
+            let count = grid.delivery_count.to_string();
+            for (name, value) in [
+                ("aeg-event-type", grid.event_type),
+                ("aeg-delivery-count", count.as_str()),
+                ("aeg-data-version", grid.data_version),
+                ("aeg-metadata-version", "1"),
+            ] {
+                // A header of the endpoint's setting takes precedence.
+                if !self.headers.contains_key(name) {
+                    request = request.header(name, value);
+                }
+            }
         }
         self.send(request, body.into()).await
     }

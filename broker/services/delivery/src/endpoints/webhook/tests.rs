@@ -317,7 +317,31 @@ async fn telemetry_and_hub_events_have_the_form_of_event_grid() {
         [&text["data"]["body"], &system["iothub-connection-device-id"], &system["iothub-message-source"]],
         ["T04=", "pump", "Telemetry"]
     );
+    assert_eq!(
+        [&created["dataVersion"], &text["dataVersion"], &text["data"]["bodyEncoding"]],
+        ["1", "", "base64"]
+    );
     assert_eq!(text["eventTime"], system["iothub-enqueuedtime"]);
+}
+
+#[tokio::test]
+async fn requests_have_the_headers_of_event_grid() {
+    let receiver = Receiver::start(|request| {
+        let is_first = header(request, "aeg-event-type") == "Notification"
+            && header(request, "aeg-delivery-count") == "0";
+        if is_first { reply(503, &[], "") } else { agree(request) }
+    })
+    .await;
+    let webhook = receiver.webhook(&memory_hub(1, 1), json!({ "format": "eventgrid" }));
+    webhook.prepare().await.unwrap();
+    let schema = [("eventSchema", "EventGridSchema")];
+    let outputs = [record(Origin::Stream("orders".into()), &[], &schema, &json!({ "dataVersion": "2.0" }))];
+    assert!(webhook.deliver(batch(&outputs)).await.is_err());
+    webhook.deliver(batch(&outputs)).await.unwrap();
+    let requests = receiver.take();
+    let names = ["aeg-delivery-count", "aeg-data-version", "aeg-metadata-version"];
+    let found: Vec<_> = requests.iter().map(|request| names.map(|name| header(request, name))).collect();
+    assert_eq!(found, [["0", "", "1"], ["0", "2.0", "1"], ["1", "2.0", "1"]]);
 }
 
 #[tokio::test]

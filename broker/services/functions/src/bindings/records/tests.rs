@@ -235,7 +235,7 @@ fn hub_events_in_event_grid_form() {
             "id": event["id"], "topic": "/hubs/hub.example", "subject": "devices/pump-7",
             "eventType": "Microsoft.Devices.DeviceCreated", "eventTime": "2026-11-24T06:15:38.0000000Z",
             "data": { "hubName": "hub", "deviceId": "pump-7", "twin": { "deviceId": "pump-7" } },
-            "dataVersion": "", "metadataVersion": "1",
+            "dataVersion": "1", "metadataVersion": "1",
         })
     );
     let record = lifecycle("deviceConnected", "deviceConnectionStateEvents");
