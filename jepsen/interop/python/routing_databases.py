@@ -31,6 +31,7 @@ def messages():
         bodies = [{"text": AWKWARD}, base64.b64encode(b"\xff\x00").decode(), {"n": 1}, {"n": 2}]
         common = {"sender": device["deviceId"], "properties": {"line": "7"}, "recent": True}
         wanted = [{**common, "body": body} for body in bodies]
+        wanted[1]["properties"] = {"line": "7", "$bodyEncoding": "base64"}
         equal(sorted(server.rows(query), key=str), sorted(wanted, key=str), "rows")
         [letter] = dead_letters("all")
         assert "SQLSTATE 54001" in letter["reason"], letter["reason"]
@@ -73,6 +74,33 @@ def columns():
             query = "SELECT n FROM plant.sites ORDER BY n"
             until("the rows with unique keys", lambda: len(server.rows(query)) >= 2)
             equal((server.rows(query), dead_letters("unique")), ([{"n": 1}, {"n": 5}], []), "ignored conflicts")
+
+
+@case("routing.postgres.values", "lone")
+def values():
+    """Values arrive unchanged in columns of their types, and an unreadable body becomes a dead letter."""
+    device = runner.device(prefix="pg-values")
+    routes = [
+        route(device, "fields", select="$body.version, $body.sim, $body.n, $body.at"),
+        route(device, "bodies", select="$body AS payload"),
+    ]
+    with postgres() as server:
+        server.execute(
+            "CREATE DOMAIN required AS text NOT NULL; CREATE DOMAIN whole AS int; CREATE TABLE bodies (payload bytea);"
+            "CREATE TABLE fields (version text, sim numeric, n whole, at timestamptz, site required DEFAULT 'a');"
+            "GRANT CREATE ON SCHEMA public TO hub; GRANT INSERT ON fields, bodies TO hub"
+        )
+        with routing(routes, {name: server.endpoint(name) for name in ("fields", "bodies")}):
+            sent = [b"\xff\x00", b'{"version": 1.10, "sim": 89490200001234567890, "n": 1.0, "at": 1798510101}']
+            send(device, *sent)
+            query = "SELECT version, sim::text, n, extract(epoch FROM at)::bigint AS at, site FROM fields"
+            wanted = {"version": "1.10", "sim": "89490200001234567890", "n": 1, "at": 1798510101, "site": "a"}
+            equal(until("the row", lambda: server.rows(query)), [wanted], "fields")
+            [letter] = until("the dead letter", lambda: dead_letters("fields"))
+            assert "not JSON" in letter["reason"], letter["reason"]
+            payloads = "SELECT encode(payload, 'hex') AS hex FROM bodies"
+            until("the bodies", lambda: len(server.rows(payloads)) >= 2)
+            equal({bytes.fromhex(row["hex"]) for row in server.rows(payloads)}, set(sent), "bodies")
 
 
 # Holds each commit while the table `gate` has a row.

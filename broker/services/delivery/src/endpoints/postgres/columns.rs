@@ -10,9 +10,7 @@ use fleetline_types::utc::format_time;
 use fleetline_values::Decimal;
 use serde_json::Value;
 use tokio_postgres::Client;
-use tokio_postgres::types::Type;
-
-use super::Parameter;
+use tokio_postgres::types::{ToSql, Type};
 
 /// The type of each column, and the types that it is a domain over or an array of.
 const TYPES: &str = "WITH RECURSIVE typed (name, type, is_array) AS (\
@@ -39,7 +37,7 @@ pub(super) struct Columns(BTreeMap<String, (Kind, bool)>);
 impl Columns {
     /// Reads the catalog. Each transaction does this, because a table can be altered at any time. `table` must be quoted.
     pub(super) async fn of(client: &Client, table: &str) -> Result<Columns, tokio_postgres::Error> {
-        let parameters: [Parameter<'_>; 1] = [(&table, Type::TEXT)];
+        let parameters: [(&(dyn ToSql + Sync), Type); 1] = [(&table, Type::TEXT)];
         let mut columns = Columns::default();
         for row in client.query_typed(TYPES, &parameters).await? {
             columns.add(row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
