@@ -98,7 +98,10 @@ impl Output {
 
     /// Whether a selected field stands for a body that is neither JSON nor text.
     pub fn is_binary_body(&self, field: &JsonText) -> bool {
-        field.as_str().starts_with(body::BINARY_PREFIX)
+        // Only one length can match, so a body with many similar fields isn't read again for each of them.
+        let encoded =
+            field.as_str().strip_prefix(body::BINARY_PREFIX).and_then(|rest| rest.strip_suffix("\"}"));
+        encoded.is_some_and(|encoded| encoded.len() == self.message.record.body.len().div_ceil(3) * 4)
             && body::original(&self.message).is_none()
             && self.is_whole_body(field)
     }
