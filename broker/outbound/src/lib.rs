@@ -10,6 +10,7 @@
 //!
 //! Destinations that the node's operator configures (object stores, OTLP) use only the TLS configuration and
 //! [`execute_while_progressing`].
+//! Credentials and CAs that come from files are kept current by [`reload`].
 //!
 //! Not here: the setting that pauses a hub (`fleetline_hub::outbound`).
 #![deny(missing_docs)]
@@ -19,6 +20,7 @@ mod error;
 mod http_client;
 mod pause;
 mod progress;
+pub mod reload;
 mod tls;
 
 pub use address_rule::{AddressRule, Refusal, Scope};
@@ -27,4 +29,4 @@ pub use http_client::{HttpClient, HttpOptions};
 pub use pause::Pause;
 pub use progress::execute_while_progressing;
 pub use reqwest::Url;
-pub use tls::{TlsError, check_authority, mutual_tls_config, tls_config};
+pub use tls::{TlsError, check_authority, mutual_tls_config, tls_config, tls_config_from_file};

@@ -6,7 +6,10 @@
 //!
 //! Not here: connections between nodes (`broker/pki`), and which addresses are allowed (`address_rule`).
 
+use std::io;
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WantsClientCert, verify_server_cert_signed_by_trust_anchor, verify_server_name};
@@ -22,6 +25,12 @@ use rustls::{
 use x509_parser::certificate::X509Certificate;
 
 use crate::OutboundError;
+use crate::reload::{FileWatch, Reloading};
+
+/// How often a file with CAs is checked.
+const FILE_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the system's CAs are checked. They can be hundreds of files.
+const SYSTEM_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Why the TLS settings of a destination can't be used. The texts quote no key.
 #[derive(Debug, thiserror::Error)]
@@ -56,6 +65,16 @@ pub fn tls_config(authority: Option<&str>) -> Result<ClientConfig, OutboundError
     Ok(builder(authority)?.with_no_client_auth())
 }
 
+/// Like [`tls_config`], with the CAs that a PEM file holds at the time of each handshake. `option` is the option or variable that
+/// names the file.
+///
+/// # Errors
+/// When the file can't be read, or fails [`check_authority`].
+pub fn tls_config_from_file(option: &str, path: PathBuf) -> io::Result<ClientConfig> {
+    let verifier = Verifier::new(Trusted::of_file(option, path)?);
+    Ok(builder_with(verifier).map_err(io::Error::other)?.with_no_client_auth())
+}
+
 /// Like [`tls_config`], for a client that logs in with a certificate chain and its key, both in PEM.
 ///
 /// # Errors
@@ -81,35 +100,88 @@ fn certificates_in(pem: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> 
 }
 
 fn builder(authority: Option<&str>) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, TlsError> {
-    let verifier = authority.map_or_else(Verifier::of_system, |pem| Arc::new(Verifier::of_pem(pem)));
+    builder_with(authority.map_or_else(Verifier::of_system, Verifier::of_pem))
+}
+
+fn builder_with(verifier: Verifier) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, TlsError> {
+    let verifier = Arc::new(verifier);
     let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
     Ok(builder.with_safe_default_protocol_versions()?.dangerous().with_custom_certificate_verifier(verifier))
+}
+
+/// A set of trusted certificates.
+struct Trusted {
+    certificates: Vec<CertificateDer<'static>>,
+    /// The same certificates, as the ends of chains.
+    roots: RootCertStore,
+}
+
+impl Trusted {
+    fn new(certificates: Vec<CertificateDer<'static>>) -> Trusted {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(certificates.iter().cloned());
+        Trusted { certificates, roots }
+    }
+
+    fn of_pem(pem: &str) -> Trusted {
+        Trusted::new(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect())
+    }
+
+    /// Follows a PEM file.
+    fn of_file(option: &str, path: PathBuf) -> io::Result<Reloading<Trusted>> {
+        let pem = fleetline_saved::read(&path)?;
+        let parse =
+            |pem: &String| check_authority(pem).map(|()| Trusted::of_pem(pem)).map_err(io::Error::other);
+        let first = parse(&pem)?;
+        // A pipe can be read only once.
+        if !path.is_file() {
+            return Ok(Reloading::fixed(first));
+        }
+        let read = move || fleetline_saved::read(&path);
+        Ok(Reloading::start(FileWatch::new(option), FILE_INTERVAL, (pem, first), read, parse))
+    }
+
+    /// Follows the system's CAs, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`.
+    fn of_system() -> Reloading<Trusted> {
+        let first = rustls_native_certs::load_native_certs();
+        // Some systems always have a file that can't be read. Any further error means a missing or truncated file.
+        let known: Vec<String> = first.errors.iter().map(ToString::to_string).collect();
+        let read = move || {
+            let found = rustls_native_certs::load_native_certs();
+            let new_error = found.errors.iter().map(ToString::to_string).find(|error| !known.contains(error));
+            new_error.map_or(Ok(found.certs), Err)
+        };
+        let parse = |certificates: &Vec<CertificateDer<'static>>| {
+            if certificates.is_empty() {
+                return Err(TlsError::NoCertificate.to_string());
+            }
+            Ok(Trusted::new(certificates.clone()))
+        };
+        let first = (first.certs.clone(), Trusted::new(first.certs));
+        Reloading::start(FileWatch::new("the system's CAs"), SYSTEM_INTERVAL, first, read, parse)
+    }
 }
 
 /// Decides which servers are trusted.
 #[derive(Debug)]
 struct Verifier {
-    certificates: Vec<CertificateDer<'static>>,
-    /// The same certificates, as the ends of chains.
-    roots: RootCertStore,
+    trusted: Reloading<Trusted>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Verifier {
-    fn new(certificates: Vec<CertificateDer<'static>>) -> Verifier {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates.iter().cloned());
-        Verifier { certificates, roots, algorithms: default_provider().signature_verification_algorithms }
+    fn new(trusted: Reloading<Trusted>) -> Verifier {
+        Verifier { trusted, algorithms: default_provider().signature_verification_algorithms }
     }
 
     fn of_pem(pem: &str) -> Verifier {
-        Verifier::new(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect())
+        Verifier::new(Reloading::fixed(Trusted::of_pem(pem)))
     }
 
-    /// The system's CAs, or those in `SSL_CERT_FILE`. They are read once, at their first use, because that takes a while.
-    fn of_system() -> Arc<Verifier> {
-        static SYSTEM: OnceLock<Arc<Verifier>> = OnceLock::new();
-        SYSTEM.get_or_init(|| Arc::new(Verifier::new(rustls_native_certs::load_native_certs().certs))).clone()
+    /// All clients share the system's CAs. They are read at their first use, because that takes a while.
+    fn of_system() -> Verifier {
+        static SYSTEM: OnceLock<Reloading<Trusted>> = OnceLock::new();
+        Verifier::new(SYSTEM.get_or_init(Trusted::of_system).clone())
     }
 }
 
@@ -123,7 +195,8 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let parsed = ParsedCertificate::try_from(end_entity)?;
-        if self.certificates.iter().any(|trusted| trusted[..] == end_entity[..]) {
+        let trusted = self.trusted.get();
+        if trusted.certificates.iter().any(|known| known[..] == end_entity[..]) {
             let (_, certificate) =
                 x509_parser::parse_x509_certificate(end_entity).map_err(|_| CertificateError::BadEncoding)?;
             check_validity(&certificate, now)?;
@@ -133,7 +206,7 @@ impl ServerCertVerifier for Verifier {
         } else {
             verify_server_cert_signed_by_trust_anchor(
                 &parsed,
-                &self.roots,
+                &trusted.roots,
                 intermediates,
                 now,
                 self.algorithms.all,

@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use fleetline_outbound::{check_authority, tls_config};
+use fleetline_outbound::{tls_config, tls_config_from_file};
 use opentelemetry::KeyValue;
 use opentelemetry::propagation::TextMapPropagator;
 use opentelemetry::trace::{TraceContextExt, TracerProvider};
@@ -19,6 +19,8 @@ use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
+
+use crate::collector::CollectorClient;
 
 /// The default of `OTEL_EXPORTER_OTLP_TIMEOUT`.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -135,30 +137,14 @@ fn configured<B: WithExportConfig + WithHttpConfig>(
     if let Some(endpoint) = endpoint {
         builder = builder.with_endpoint(endpoint);
     }
-    let authority = otlp_option(signal, "CERTIFICATE", variable)
-        .map(|(name, path)| read_authority(&path).map_err(|error| format!("{name} = {path}: {error}")))
-        .transpose()?;
+    let tls = match otlp_option(signal, "CERTIFICATE", variable) {
+        Some((name, path)) => tls_config_from_file(&name, path.as_str().into())
+            .map_err(|error| format!("{name} = {path}: {error}"))?,
+        None => tls_config(None).map_err(|error| error.to_string())?,
+    };
     let millis = otlp_option(signal, "TIMEOUT", variable).and_then(|(_, millis)| millis.parse().ok());
-    let client = http_client(authority.as_deref(), millis.map_or(EXPORT_TIMEOUT, Duration::from_millis))?;
+    let client = CollectorClient::new(signal, tls, millis.map_or(EXPORT_TIMEOUT, Duration::from_millis))?;
     Ok(builder.with_http_client(client))
-}
-
-/// Reads the trusted certificates from a PEM file.
-fn read_authority(path: &str) -> Result<String, Box<dyn std::error::Error>> {
-    let pem = fleetline_saved::read(path)?;
-    check_authority(&pem)?;
-    Ok(pem)
-}
-
-/// An HTTP client that trusts only `authority`, or the system's CAs if there is none.
-fn http_client(authority: Option<&str>, timeout: Duration) -> Result<reqwest::blocking::Client, String> {
-    let tls = tls_config(authority).map_err(|error| error.to_string())?;
-    // A blocking client can't be built on a thread of the async runtime.
-    let build =
-        move || reqwest::blocking::Client::builder().tls_backend_preconfigured(tls).timeout(timeout).build();
-    let built =
-        std::thread::spawn(build).join().map_err(|_| "the HTTP client can't be created".to_owned())?;
-    built.map_err(|error| error.to_string())
 }
 
 /// Rejects gRPC, which isn't supported and would fail silently.

@@ -6,6 +6,7 @@
 #![deny(missing_docs)]
 
 mod buckets;
+pub mod collector;
 pub mod definitions;
 mod escaping;
 pub mod export;

@@ -25,6 +25,7 @@ use fleetline_env::Entropy;
 use fleetline_env::real::RealEntropy;
 use fleetline_native::HubError;
 use fleetline_native::connection::ALPN;
+use fleetline_outbound::reload::{FileWatch, Reloading};
 use fleetline_pki::{
     Authority, ClientAuth, Fingerprint, Role, TlsBundle, fingerprint_of, join_client, read_pem,
 };
@@ -178,18 +179,16 @@ pub async fn gather_with_key_file(config: &NodeConfig) -> Result<(Next, ClusterK
 
 /// Waits until the file holds a valid key of a different CA.
 async fn replaced_key(path: &Path, current: Fingerprint) -> ClusterKey {
-    let mut seen = None;
+    let file = path.to_owned();
+    let read = move || ClusterKey::read(&file).map(|key| key.fingerprint);
+    let watch = FileWatch::new("cluster_key");
+    let fingerprint = Reloading::start(watch, POLL_INTERVAL, (current, current), read, |found| Ok(*found));
     loop {
         sleep(POLL_INTERVAL).await;
-        // Reading the key may warn about the file's mode, so it is only read after a change.
-        let content = std::fs::read(path).ok();
-        if content != seen
-            && let Ok(key) = ClusterKey::read(path)
-            && key.fingerprint != current
-        {
+        let has_changed = *fingerprint.get() != current;
+        if has_changed && let Ok(key) = ClusterKey::read(path) {
             return key;
         }
-        seen = content;
     }
 }
 

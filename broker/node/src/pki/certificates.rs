@@ -6,7 +6,7 @@
 //! long absence.
 //!
 //! Invariants:
-//! 1. New files are validated completely before they are used. Invalid files change nothing and cause one warning.
+//! 1. New files are validated completely before they are used. Invalid files change nothing, and `FileWatch` reports them.
 //! 2. `node.json` holds the cluster id and node id before certificates are loaded. So the name that an external certificate
 //!    must have is known and fixed. A node that has lost its data directory gets a new cluster id, and can't create an empty
 //!    cluster under the old one.
@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use fleetline_config::NodeConfig;
+use fleetline_outbound::reload::FileWatch;
 use fleetline_pki::{
     AuthError, Authority, CertFolder, DataCerts, Lifetime, LiveKey, LiveTls, Role, RsaPair, TlsBundle,
     hosts_of,
@@ -44,6 +45,7 @@ const TLS_RECORD_MAX: usize = 16 << 10;
 /// The certificates in use.
 pub(crate) struct Certificates {
     files: Files,
+    file_watch: FileWatch,
     cluster: String,
     node: NodeId,
     /// The host names that the node's certificate must contain.
@@ -105,6 +107,7 @@ impl Certificates {
         Ok(Arc::new_cyclic(|this| Certificates {
             apps: Arc::new(AppCertificates::new(front.clone(), this.clone())),
             files,
+            file_watch: FileWatch::new("this node's certificates"),
             rsa: Mutex::new(rsa),
             rsa_wanted,
             rsa_attempted: watch::Sender::new(()),
@@ -177,19 +180,23 @@ impl Certificates {
         hosts.iter().find(|host| !named.iter().any(|name| is(name, host))).cloned()
     }
 
-    /// Reloads the files. Returns whether they have changed.
+    /// Reloads the files. Returns whether they have changed. This call blocks.
     ///
     /// # Errors
     /// If the files are invalid. The previous certificates stay in use.
     pub(crate) fn reload(&self, now: SystemTime) -> Result<bool, NodeError> {
-        let mut texts = self.texts.lock();
-        let found = self.files.read(self.files.own.is_none().then_some(&texts.bundle))?;
-        if found == *texts {
-            return Ok(false);
-        }
-        self.take(&found, now)?;
-        *texts = found;
-        Ok(true)
+        let in_use = self.texts.lock().clone();
+        let read = || self.files.read(self.files.own.is_none().then_some(&in_use.bundle));
+        self.file_watch.check(&in_use, read, |mut found| {
+            let mut texts = self.texts.lock();
+            if self.files.own.is_none() {
+                // It may have been renewed meanwhile.
+                found.bundle = texts.bundle.clone();
+            }
+            self.take(&found, now)?;
+            *texts = found;
+            Ok(())
+        })
     }
 
     /// Adopts the cluster's trusted CAs, and renews the node's certificate if it is due or the signing CA has changed. Does
@@ -255,11 +262,7 @@ impl Certificates {
     pub(crate) fn refresh(&self, authorities: Option<&Authorities>, now: SystemTime) {
         self.apps.forget_due(now);
         let mut warning = String::new();
-        match self.reload(now) {
-            Ok(true) => tracing::info!("the changed certificates are now in use"),
-            Ok(false) => {}
-            Err(error) => warning = format!("{error}; the previous certificates stay in use"),
-        }
+        drop(self.reload(now));
         let ours = authorities.filter(|found| !found.signing.key.is_empty() && self.files.own.is_none());
         if let Some(authorities) = ours {
             match self.renew(authorities, now) {

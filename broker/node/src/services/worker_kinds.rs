@@ -9,6 +9,7 @@ use fleetline_config::NodeConfig;
 use fleetline_raft_group::Blocking;
 use fleetline_workers::{Options as WorkerOptions, RunAs, WorkerKind, Workers};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::memory::sizes::Sizes;
 use crate::pki::ca_rotation::Authorities;
@@ -69,7 +70,7 @@ impl Kinds {
         let FrontPorts { mqtt, mqtt_plain, amqp, amqp_plain, kafka, kafka_plain, https, http_plain } = ports;
         let public = [mqtt, mqtt_plain, amqp, amqp_plain, kafka, kafka_plain, https, http_plain];
         workers.open_ports(&public.into_iter().flatten().collect::<Vec<_>>());
-        let mut trust = Trust { workers, certificates, written: String::new() };
+        let mut trust = Trust { workers, certificates, written: String::new(), written_at: Instant::now() };
         let state = changes.borrow_and_update().clone();
         trust.update(&state).await;
         Some(async move {
@@ -100,13 +101,17 @@ struct Trust {
     workers: Arc<Workers>,
     certificates: Arc<Certificates>,
     written: String,
+    written_at: Instant,
 }
 
 impl Trust {
     async fn update(&mut self, state: &ControlState) {
         let of_cluster = || Authorities::of(state).ok().map(|authorities| authorities.trusted);
         let current = self.certificates.own_authority().or_else(of_cluster);
-        let Some(pem) = current.filter(|pem| *pem != self.written) else { return };
+        // The workers' bundle includes the machine's CAs, which can change too.
+        let is_due = self.written_at.elapsed() >= TRUST_INTERVAL;
+        let Some(pem) = current.filter(|pem| is_due || *pem != self.written) else { return };
+        self.written_at = Instant::now();
         let workers = self.workers.clone();
         match Blocking::Pool.run(move || workers.trust(&pem).map(|()| pem)).await {
             Ok(pem) => self.written = pem,

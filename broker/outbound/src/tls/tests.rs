@@ -70,6 +70,24 @@ fn the_common_name_counts_only_for_a_certificate_that_equals_the_authority() {
 }
 
 #[test]
+fn a_changed_ca_file_replaces_the_trusted_certificates() {
+    let [old, new] = ["old", "new"].map(|common_name| self_signed(&parameters(common_name, &["db"])));
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), old.pem()).unwrap();
+    let verifier = Verifier::new(Trusted::of_file("ca", file.path().to_owned()).unwrap());
+    let name = ServerName::try_from("db").unwrap();
+    let in_2025 = UnixTime::since_unix_epoch(Duration::from_secs(1_750_000_000));
+    let trusts =
+        |shown: &Certificate| verifier.verify_server_cert(shown.der(), &[], &name, &[], in_2025).is_ok();
+    assert!(trusts(&old) && !trusts(&new));
+    std::fs::write(file.path(), new.pem()).unwrap();
+    while !trusts(&new) {
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    assert!(!trusts(&old));
+}
+
+#[test]
 fn unusable_settings_are_errors() {
     let key = KeyPair::generate().unwrap();
     let pem = parameters("hub", &["hub"]).self_signed(&key).unwrap().pem();

@@ -29,15 +29,18 @@ const SYSTEM_BUNDLES: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// Writes or replaces the files. This call blocks.
+/// Writes the files whose contents have changed. This call blocks.
 pub(crate) fn write(launchers: &Path, authority_pem: &str) -> io::Result<()> {
     let system = SYSTEM_BUNDLES.iter().find_map(|path| fs::read(path).ok());
     write_files(launchers, authority_pem.as_bytes(), system.as_deref())
 }
 
 fn write_files(launchers: &Path, hub: &[u8], system: Option<&[u8]>) -> io::Result<()> {
-    // A worker may be reading the file.
     let replace = |name: &str, content: &[u8]| {
+        if fs::read(launchers.join(name)).is_ok_and(|found| found == content) {
+            return Ok(());
+        }
+        // A worker may be reading the file.
         write_file(launchers, "ca.new", content)?;
         fs::rename(launchers.join("ca.new"), launchers.join(name))
     };
