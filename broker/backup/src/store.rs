@@ -6,6 +6,8 @@ mod connector;
 mod credentials;
 mod directory;
 pub(crate) mod failure;
+mod key_files;
+mod monitored;
 mod paging;
 mod retrying;
 #[cfg(test)]
@@ -21,6 +23,7 @@ use self::cloud::open_cloud_with;
 pub use self::cloud::{CloudStore, open_bucket, open_cloud, open_container};
 use self::directory::DirectoryStore;
 pub use self::failure::METADATA_SERVICE;
+pub use self::monitored::{MonitoredStore, StoreFailure};
 use self::retrying::Patience;
 use crate::{ArchiveError, Store};
 

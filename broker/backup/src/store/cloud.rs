@@ -18,7 +18,8 @@ use object_store::{
 };
 
 use super::connector::Connector;
-use super::credentials;
+use super::credentials::{self, Variables};
+use super::key_files;
 use super::paging::Paging;
 use super::retrying::{Cloud, Patience, Retrying};
 use crate::Store;
@@ -71,6 +72,13 @@ pub async fn open_cloud(place: &ObjectPlace) -> Result<CloudStore, String> {
 }
 
 pub(super) async fn open_cloud_with(place: &ObjectPlace, patience: Patience) -> Result<CloudStore, String> {
+    let (store, fix) = build_cloud(place, patience)?;
+    let warning = check(&store).await.into_warning().map_err(|error| format!("{error}; {fix}"))?;
+    Ok(CloudStore { store, warning: warning.map(|why| format!("{why}; if this lasts, {fix}")) })
+}
+
+/// Opens a bucket or a container without sending a request. Also returns the remedy for a refusal.
+pub(super) fn build_cloud(place: &ObjectPlace, patience: Patience) -> Result<(Store, &'static str), String> {
     let (store, fix) = match place {
         ObjectPlace::S3 { bucket, prefix } => (s3(environment(), bucket, prefix, patience), S3_FIX),
         ObjectPlace::Azure { container, prefix } => {
@@ -80,10 +88,7 @@ pub(super) async fn open_cloud_with(place: &ObjectPlace, patience: Patience) -> 
             return Err("name a directory, a bucket or a container".to_owned());
         }
     };
-    let with_fix = |error: String| format!("{error}; {fix}");
-    let store = store.map_err(with_fix)?;
-    let warning = check(&store).await.into_warning().map_err(with_fix)?;
-    Ok(CloudStore { store, warning: warning.map(|why| format!("{why}; if this lasts, {fix}")) })
+    Ok((store.map_err(|error| format!("{error}; {fix}"))?, fix))
 }
 
 fn environment() -> impl Iterator<Item = (String, String)> {
@@ -98,11 +103,16 @@ fn s3(
     patience: Patience,
 ) -> Result<Store, String> {
     let mut builder = AmazonS3Builder::new().with_client_options(client_options()).with_retry(retries());
-    for (name, value) in credentials::aws(vars)? {
+    let environment: Variables = vars.collect();
+    let settings = credentials::aws(environment.clone().into_iter())?;
+    for (name, value) in &settings {
         if let Ok(key) = name.to_ascii_lowercase().parse() {
-            credentials::check_value(&name, &value)?;
+            credentials::check_value(name, value)?;
             builder = builder.with_config(key, value);
         }
+    }
+    if let Some(keys) = key_files::aws(environment, settings) {
+        builder = builder.with_credentials(keys);
     }
     let endpoint = [S3Key::S3Endpoint, S3Key::Endpoint].iter().find_map(|key| builder.get_config_value(key));
     let allows_http = builder.get_config_value(&S3Key::Client(ClientKey::AllowHttp));
@@ -182,17 +192,17 @@ fn azure_with(
     prefix: &str,
     patience: Patience,
 ) -> Result<Store, String> {
-    let mut builder = builder.with_client_options(client_options()).with_retry(retries());
-    for (name, value) in credentials::azure(vars)? {
-        if let Ok(key) = name.to_ascii_lowercase().parse() {
-            credentials::check_value(&name, &value)?;
-            builder = builder.with_config(key, value);
-        }
-    }
+    let environment: Variables = vars.collect();
+    let settings = credentials::azure(environment.clone().into_iter())?;
+    let builder = builder.with_client_options(client_options()).with_retry(retries());
+    let mut builder = credentials::configure_azure(builder, &settings)?;
     let endpoint = builder.get_config_value(&AzureKey::Endpoint);
     let allows_http = builder.get_config_value(&AzureKey::Client(ClientKey::AllowHttp));
     check_endpoint("AZURE", "AZURE_STORAGE_ENDPOINT", endpoint, allows_http)?;
     choose_tls_provider();
+    if let Some(keys) = key_files::azure(environment, settings) {
+        builder = builder.with_credentials(keys);
+    }
     let store = builder.with_container_name(container).build().map_err(|error| error.to_string())?;
     Ok(prefixed(Retrying::new(Arc::new(store), None, patience), prefix))
 }
@@ -243,6 +253,11 @@ fn choose_tls_provider() {
     }
 }
 
+/// Checks that the store answers, and accepts the credentials. The error can quote the store's response.
+pub(super) async fn probe(store: &Store) -> Result<(), String> {
+    check(store).await.into_warning()?.map_or(Ok(()), Err)
+}
+
 /// Requests an object that doesn't exist.
 async fn check(store: &Store) -> Probe {
     match tokio::time::timeout(PROBE_TIMEOUT, store.get(&Path::from(PROBE_OBJECT))).await {
@@ -273,7 +288,7 @@ fn finding(error: Option<Error>) -> Probe {
 }
 
 /// An error with its root cause, which the wrapping errors don't always include.
-fn with_cause(error: &dyn std::error::Error) -> String {
+pub(super) fn with_cause(error: &dyn std::error::Error) -> String {
     let text = error.to_string();
     let causes = std::iter::successors(error.source(), |error| error.source());
     match causes.last().map(ToString::to_string) {
@@ -394,7 +409,7 @@ mod tests {
         served.await.unwrap();
     }
 
-    /// Only a rejection keeps the node from starting.
+    /// Only a rejection keeps a new node from starting.
     #[tokio::test]
     async fn a_silent_store_stops_nothing() {
         let moved = asked("301 Moved Permanently", "<Error><Code>PermanentRedirect</Code></Error>").await;

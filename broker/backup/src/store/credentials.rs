@@ -2,13 +2,14 @@
 //!
 //! The result is a map of variables, which `cloud` passes to `object_store`. That library reads neither AWS profiles nor
 //! Azure connection strings. Without credentials it asks the machine's metadata service, which is right only when the user
-//! has named no credentials at all.
+//! has named no credentials at all. `key_files` calls this module again to find rotated keys.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use fleetline_values::connection_string;
+use object_store::azure::MicrosoftAzureBuilder;
 
 /// Values by the name of their variable.
 pub(crate) type Variables = BTreeMap<String, String>;
@@ -27,7 +28,7 @@ const AWS_CREDENTIALS: [&str; 6] = [
 const UNSUPPORTED: [&str; 4] = ["role_arn", "sso_session", "sso_start_url", "credential_process"];
 
 /// The variables that hold secrets. Each has a form that ends in `_FILE` and names a file.
-const SECRETS: [&str; 8] = [
+pub(super) const SECRETS: [&str; 8] = [
     "AWS_ACCESS_KEY_ID",
     "AWS_SECRET_ACCESS_KEY",
     "AWS_SESSION_TOKEN",
@@ -188,6 +189,23 @@ pub(crate) fn azure(vars: impl Iterator<Item = (String, String)>) -> Result<Vari
         }
     }
     Ok(vars)
+}
+
+/// Passes the result of [`azure`] to the library.
+///
+/// # Errors
+/// Those of [`check_value`].
+pub(super) fn configure_azure(
+    mut builder: MicrosoftAzureBuilder,
+    settings: &Variables,
+) -> Result<MicrosoftAzureBuilder, String> {
+    for (name, value) in settings {
+        if let Ok(key) = name.to_ascii_lowercase().parse() {
+            check_value(name, value)?;
+            builder = builder.with_config(key, value);
+        }
+    }
+    Ok(builder)
 }
 
 #[cfg(test)]
