@@ -9,6 +9,7 @@ mod console_meters;
 mod console_peers;
 mod mqtt_output;
 mod oidc_provider;
+mod outside;
 mod public_keys;
 mod route_topics;
 mod signalr_output;
@@ -18,6 +19,7 @@ mod worker_kinds;
 use std::path::Path;
 use std::sync::Arc;
 
+use fleetline_backup::store::MonitoredStore;
 use fleetline_cluster::ControlState;
 use fleetline_config::NodeConfig;
 use fleetline_console::{Console, ConsoleParts, FeedScope};
@@ -65,6 +67,8 @@ pub(crate) struct ServiceParts<'a> {
     pub(crate) kinds: &'a Kinds,
     pub(crate) updates: UpdateStorage,
     pub(crate) uploads: &'a Arc<ObjectFront>,
+    /// The store of uploads and updates, unless it is in the data directory.
+    pub(crate) outside_store: Option<Arc<MonitoredStore>>,
     pub(crate) ports: FrontPorts,
     pub(crate) driver: Arc<Driver>,
 }
@@ -81,9 +85,11 @@ impl NodeServices {
             kinds,
             updates,
             uploads,
+            outside_store,
             ports,
             driver,
         } = parts;
+        let outside_services = outside::OutsideServices::new(driver.node(), outside_store);
         let realtime =
             Realtime::new(cluster.clone(), RealtimeOptions::new(endpoint(&config.hub_host(), ports)));
         let functions = Functions::new(
@@ -151,6 +157,7 @@ impl NodeServices {
         let delivery = Delivery::new(cluster.clone(), delivery);
         delivery.services().into_iter().for_each(|service| all.add(service));
         all.add(workflows);
+        all.add(outside_services);
         all.add(oidc_provider::OidcProvider::new(cluster.clone()));
         if !config.development {
             hub_file.public_keys = &public_keys::PUBLIC_KEYS;

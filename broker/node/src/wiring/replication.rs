@@ -78,7 +78,7 @@ impl Replication {
         recovery::check_finished(&data)?;
         let storage = open_storage(&config, &data, clock.clone(), life.past(known.as_ref()));
         let storage = storage.map_err(|error| lost_data::with_remedy(error, &config))?;
-        let objects = uploads::open(&config, &data).await?;
+        let objects = uploads::open(&config, &data, known.is_none()).await?;
         let identity = match known {
             Some(identity) => identity,
             None => bootstrap::create_identity(&config, &data, storage.log.as_ref(), authority)?,

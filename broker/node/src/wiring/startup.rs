@@ -98,6 +98,7 @@ impl Node {
             kinds: &kinds,
             updates: node.objects.updates.clone(),
             uploads: &node.objects.uploads,
+            outside_store: node.objects.outside.clone(),
             ports: public_ports,
             driver: driver.clone(),
         });
