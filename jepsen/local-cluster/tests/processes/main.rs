@@ -21,6 +21,7 @@ mod logins;
 mod named_streams;
 mod one_address;
 mod operations;
+mod outside;
 mod partition_end;
 mod point_in_time;
 mod recovery;
