@@ -109,6 +109,8 @@ pub enum Feature {
     MqttCopies,
     /// The replication factor can be changed, and a removal keeps an even number of copies.
     ReplicationFactor,
+    /// Partitions keep the earlier versions of routes and twins, and endpoints can be paused.
+    RouteHistory,
     /// Expressions of routes with `??`, `||` and names that begin with a digit.
     RouteSyntax,
     /// The hub's own consumer groups are counted separately.
@@ -175,6 +177,7 @@ impl Feature {
             | Feature::MaintenanceMode
             | Feature::MqttCopies
             | Feature::ReplicationFactor
+            | Feature::RouteHistory
             | Feature::RouteSyntax
             | Feature::SeparateGroupRoom
             | Feature::SessionFences

@@ -46,6 +46,7 @@ pub mod search;
 mod short_keys;
 mod state;
 pub mod strict_decode;
+pub mod twin_history;
 mod urgency;
 
 pub use apply::EDGE_MODULES;

@@ -19,7 +19,7 @@ use crate::limits::DeviceLimits;
 use crate::lost_entries::{Doubt, LostEntries};
 use crate::message_expiry::Expiries;
 use crate::rows::{DeviceHead, DeviceKey, DeviceRow, QueueRow, SessionRow, TwinRow};
-use crate::strict_decode;
+use crate::{strict_decode, twin_history};
 
 /// Rows read at a time.
 const PAGE: usize = 256;
@@ -68,6 +68,7 @@ pub struct DeviceState {
     /// The keys of all feedback, by whose it is; for the entry that is being applied, once it asks.
     pub(crate) feedback: Option<BTreeMap<DeviceKey, Vec<Vec<u8>>>>,
     pub(crate) lost: LostEntries,
+    pub(crate) twin_history: twin_history::Context,
 }
 
 impl DeviceState {
@@ -102,6 +103,7 @@ impl DeviceState {
             expiries: Expiries::default(),
             feedback: None,
             lost: LostEntries::default(),
+            twin_history: twin_history::Context::default(),
         })
     }
 

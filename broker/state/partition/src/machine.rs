@@ -8,6 +8,7 @@ use fleetline_batch::BatchHeader;
 use fleetline_codec::DecodeError;
 use fleetline_devices::{
     Commit, CommitReply, DeviceCommand, DeviceHead, DeviceState, GuardedAppend, OUTBOX_PRODUCER, Once,
+    twin_history,
 };
 use fleetline_raft_group::{Command, Machine, MachineError, Reply, Spare};
 use fleetline_runs::{RunCommit, RunState};
@@ -366,7 +367,14 @@ impl Machine for PartitionMachine {
             self.restore_level(id, command, out)?;
         }
         let mut quota = self.take_quota()?;
+        let (streams, devices) = self.state();
+        let before = streams.head();
+        twin_history::set_stream(devices, before.start, before.next);
         let reply = self.apply_entry(id, command, quota.as_mut(), out)?;
+        let (streams, devices) = self.state();
+        if streams.head().start != before.start {
+            twin_history::trim(devices, streams.head().start, out)?;
+        }
         if let Some(quota) = &mut quota {
             quota.store(&mut Documents { devices: &mut self.state().1, id, out })?;
         }

@@ -8,6 +8,7 @@ use crate::document::{Emit, PutDocument};
 use crate::error::DeviceError;
 use crate::rows::DocumentRow;
 use crate::state::DeviceState;
+use crate::twin_history;
 
 impl DeviceState {
     /// A document, as of the last applied command.
@@ -49,6 +50,9 @@ impl DeviceState {
                 return wrong(put.condition.tag);
             }
             _ => {}
+        }
+        if put.name == twin_history::WATCH {
+            self.twin_history.paths = None;
         }
         if put.delete {
             if before.is_some() {

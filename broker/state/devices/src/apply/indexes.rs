@@ -13,6 +13,7 @@ use crate::command::{DeviceReply, REINDEX_MAX, SetIndexes};
 use crate::index::{DeclaredIndex, Entries, FIRST_DECLARED, IndexesRow, identity_entries};
 use crate::rows::{DeviceKey, DeviceRow, TwinRow};
 use crate::state::DeviceState;
+use crate::twin_history;
 
 impl DeviceState {
     /// Replaces the row `old` of an identity with `new`. `None` stands for no row.
@@ -42,6 +43,7 @@ impl DeviceState {
         new: Option<&TwinRow>,
         out: &mut StateBatch,
     ) -> Result<(), StateError> {
+        twin_history::record(self, key, old, new, out)?;
         let row_key = key.row_key();
         if self.has_fleet_level() {
             let entries = |twin: Option<&TwinRow>, other: Option<&TwinRow>| {

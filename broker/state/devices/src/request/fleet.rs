@@ -5,7 +5,7 @@ use prost::{Message, Oneof};
 
 use super::DeviceView;
 use crate::index::IndexesRow;
-use crate::rows::{Counted, DeviceKey, JobResultRow};
+use crate::rows::{Counted, DeviceKey, JobResultRow, TwinRow};
 
 /// The number of a partition's results or assignments in one state.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -38,7 +38,7 @@ pub struct JobResult {
 /// Asks a partition's leader about the state of fleet management.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct FleetAsk {
-    #[prost(oneof = "Question", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "Question", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub(crate) question: Option<Question>,
 }
 
@@ -56,6 +56,31 @@ pub(crate) enum Question {
     Assigned(AskAssigned),
     #[prost(message, tag = "6")]
     Twins(AskTwins),
+    #[prost(message, tag = "7")]
+    TwinsAt(AskTwinsAt),
+}
+
+/// The two lists have the same length.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct AskTwinsAt {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) keys: Vec<DeviceKey>,
+    #[prost(uint64, repeated, tag = "2")]
+    pub(crate) offsets: Vec<u64>,
+}
+
+/// The twin that an identity had when a record was stored.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct TwinAt {
+    /// Its tags and properties; `None` if the identity is unknown.
+    #[prost(message, optional, tag = "1")]
+    pub twin: Option<TwinRow>,
+    /// The answer also holds for the stored records up to this offset, which is excluded.
+    #[prost(uint64, tag = "2")]
+    pub until: u64,
+    /// Records before this offset may have had another twin, which the history had no room for.
+    #[prost(uint64, tag = "3")]
+    pub exact_from: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -145,9 +170,16 @@ impl FleetAsk {
         FleetAsk { question: Some(Question::Twins(AskTwins { keys })) }
     }
 
+    /// Asks for the twins that these identities had at these offsets, from feature level 4 on. If the answer reaches its size
+    /// limit, it has only the first twins.
+    pub fn twins_at(senders: impl IntoIterator<Item = (DeviceKey, u64)>) -> FleetAsk {
+        let (keys, offsets) = senders.into_iter().unzip();
+        FleetAsk { question: Some(Question::TwinsAt(AskTwinsAt { keys, offsets })) }
+    }
+
     /// Whether the leader answers without confirming its leadership with a quorum.
     pub fn allows_stale_answer(&self) -> bool {
-        matches!(self.question, Some(Question::Twins(_)))
+        matches!(self.question, Some(Question::Twins(_) | Question::TwinsAt(_)))
     }
 }
 
@@ -169,4 +201,7 @@ pub struct FleetAnswer {
     /// The row key at which the next page begins; empty at the end.
     #[prost(bytes = "bytes", tag = "5")]
     pub next: Bytes,
+    /// The answers to [`FleetAsk::twins_at`], in the order of the request.
+    #[prost(message, repeated, tag = "6")]
+    pub twins_at: Vec<TwinAt>,
 }

@@ -4,13 +4,16 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use fleetline_state::StateError;
+use prost::Message as _;
 
 use super::{Answers, PAGE_BYTES_MAX, PAGE_MAX, whole_views};
 use crate::query::Page;
 use crate::request::{
-    AskAssigned, AskResultsOf, DeviceAnswer, DeviceView, FleetAnswer, FleetAsk, JobResult, Question,
+    AskAssigned, AskResultsOf, AskTwinsAt, DeviceAnswer, DeviceView, FleetAnswer, FleetAsk, JobResult,
+    Question, TwinAt,
 };
 use crate::rows::{Counted, DeviceKey};
+use crate::twin_history::twin_at;
 
 impl Answers<'_> {
     pub(super) fn fleet(&self, ask: &FleetAsk) -> Result<DeviceAnswer, StateError> {
@@ -25,6 +28,7 @@ impl Answers<'_> {
             }
             Some(Question::Assigned(ask)) => (answer.views, answer.next) = self.assigned_views(ask)?,
             Some(Question::Twins(ask)) => (answer.views, answer.next) = self.views_of(&ask.keys)?,
+            Some(Question::TwinsAt(ask)) => answer.twins_at = self.twins_at(ask)?,
             None => {
                 let refusal = crate::DeviceError::invalid("this node doesn't know the request").reply();
                 return Ok(DeviceAnswer { error: refusal.error, ..DeviceAnswer::default() });
@@ -50,6 +54,20 @@ impl Answers<'_> {
             rows.extend(self.query.device(key)?);
         }
         whole_views(Page { rows, next: None }, PAGE_BYTES_MAX, |device| self.view(device))
+    }
+
+    fn twins_at(&self, ask: &AskTwinsAt) -> Result<Vec<TwinAt>, StateError> {
+        let mut twins = Vec::with_capacity(ask.keys.len());
+        let mut bytes = 0;
+        for (key, offset) in ask.keys.iter().zip(&ask.offsets) {
+            let twin = twin_at(self.query, key, *offset)?;
+            bytes += twin.encoded_len();
+            twins.push(twin);
+            if bytes >= PAGE_BYTES_MAX {
+                break;
+            }
+        }
+        Ok(twins)
     }
 
     fn assigned_views(&self, ask: &AskAssigned) -> Result<(Vec<DeviceView>, Bytes), StateError> {

@@ -22,6 +22,7 @@ mod later;
 mod limits;
 mod model;
 
+mod old_twins;
 mod outbox;
 mod reads;
 mod registry;
