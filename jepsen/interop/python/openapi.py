@@ -368,6 +368,7 @@ def routing(api: Api) -> None:
     for action in ("resend", "delete"):
         api.call(f"POST {endpoint}/dead-letters/{action}", 200, "out", body={"all": True})
     api.call(f"POST {endpoint}/skip", 200, "out")
+    api.call(f"POST /hub{endpoint}/pause", 204, "out")
     api.call(f"POST {endpoint}/resume", 204, "out")
     api.call(f"POST {endpoint}/replay", 200, "out", body={"sinceMs": 0})
     api.call("PUT /hub/settings/routing", 204, body={}, headers=ANY_VERSION)

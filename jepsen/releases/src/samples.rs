@@ -55,9 +55,18 @@ pub(crate) fn settings() -> Vec<(&'static str, &'static str)> {
 pub(crate) fn check(store: &dyn StateStore) -> usize {
     let mut stored: Vec<(String, Bytes)> = Vec::new();
     for partition in (0..PARTITIONS).map(PartitionId) {
-        for prefix in
-            ["apply/", "audit/", "dps/", "fleet/", "group-expiry/", "kafka/", "route/", "uploads/", "wf/"]
-        {
+        for prefix in [
+            "apply/",
+            "audit/",
+            "dps/",
+            "fleet/",
+            "group-expiry/",
+            "kafka/",
+            "route-history/",
+            "route/",
+            "uploads/",
+            "wf/",
+        ] {
             let rows = DeviceQuery::new(store, partition).documents(prefix, "", 1000).unwrap();
             stored.extend(rows.into_iter().map(|(name, row)| (name, row.value)));
         }

@@ -41,6 +41,12 @@ impl Paths {
         self.found.iter().any(|(path, _)| path.0.first().is_some_and(|root| root.eq_ignore_ascii_case(name)))
     }
 
+    /// The names after the root, of each path that begins with this root in any case.
+    pub fn below(&self, root: &str) -> Vec<Vec<String>> {
+        let split = self.found.iter().filter_map(|(path, _)| path.0.split_first());
+        split.filter(|(first, _)| first.eq_ignore_ascii_case(root)).map(|(_, rest)| rest.to_vec()).collect()
+    }
+
     /// Applies `check` to every path.
     ///
     /// # Errors

@@ -40,5 +40,5 @@ pub use fleetline_settings::definitions::routing as setting;
 pub use message::{Message, Origin};
 pub use output::{Output, Scope};
 pub use position::Position;
-pub use rules::{Counts, FALLBACK_ROUTE, InvalidRule, RouteCount, Rules};
+pub use rules::{Counts, FALLBACK_ROUTE, InvalidRule, RouteCount, Rules, twin_paths};
 pub use template::Template;

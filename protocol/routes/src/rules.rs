@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::message::into_text;
 use crate::row::MessageRow;
 use crate::rule::{Outcome, Rule, stable_hash};
-use crate::setting::{BUILT_IN, BuiltIn, Enrichment, EnrichmentValue, Route, Routing, Source};
+use crate::setting::{BUILT_IN, BuiltIn, Enrichment, EnrichmentValue, ParsedRoute, Route, Routing, Source};
 use crate::{Message, Origin, Output, Scope};
 
 /// The name under which the fallback route is counted.
@@ -127,6 +127,14 @@ impl Rules {
         message.origin == Origin::Devices && rules.any(|rule| message.source() == Some(rule.source))
     }
 
+    /// Whether a message without outputs counts as unmatched. An event of the hub does so only if a route reads its source.
+    pub fn could_match(&self, message: &Message) -> bool {
+        message.source().is_some_and(|source| {
+            matches!(source, Source::DeviceMessages | Source::Topics | Source::Stream)
+                || self.delivering().any(|rule| rule.source == source)
+        })
+    }
+
     /// Appends the outputs of a message. `twin` has the sender's `tags` and `properties`.
     ///
     /// All matching routes without `select` share one output. Each route with `select` makes its own outputs.
@@ -180,6 +188,24 @@ impl Rules {
         };
         self.enrichments.iter().map(resolve).collect()
     }
+}
+
+/// The paths in twins that the routes and enrichments can read, such as `["tags", "site"]`. A path may be repeated.
+pub fn twin_paths(routing: &Routing) -> Vec<Vec<String>> {
+    let fallback = Route { condition: routing.fallback_route.condition.clone(), ..Route::default() };
+    let mut paths = Vec::new();
+    for route in routing.routes.iter().chain([&fallback]).filter_map(|route| ParsedRoute::new(route).ok()) {
+        for expression in [&route.condition, &route.each].into_iter().flatten() {
+            paths.extend(expression.paths().below("$twin"));
+        }
+        paths.extend(route.select.iter().flat_map(|select| select.paths().below("$twin")));
+    }
+    for enrichment in &routing.enrichments {
+        if let Ok(EnrichmentValue::Twin(path)) = EnrichmentValue::parse(&enrichment.value) {
+            paths.push(path.0);
+        }
+    }
+    paths
 }
 
 fn parse(route: &Route) -> Result<Rule, InvalidRule> {

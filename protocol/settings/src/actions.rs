@@ -39,7 +39,7 @@ pub const ACTIONS: &[(&str, &str)] = &[
     ("enrollments/read", "See enrollments and registrations. Their keys also need devices/read."),
     ("enrollments/write", "Change enrollments and delete registrations."),
     ("routes/read", "See routes, their counts and the health of their endpoints."),
-    ("routes/write", "Replay and resume endpoints, and skip, resend or delete their messages."),
+    ("routes/write", "Replay, pause and resume endpoints, and skip, resend or delete their messages."),
     ("streams/write", "Create, change and delete named streams."),
     ("workflows/read", "See workflows, their runs and the status of each step."),
     ("workflows/content/read", "Read workflow definitions, and the inputs and outputs of runs."),

@@ -1,9 +1,10 @@
 //! [`ActiveEndpoint`], one generation of an endpoint on one node. Its followers in all partitions share it.
 //!
-//! A change of the endpoint or of its routes doesn't restart the followers. They ask for the current [`Plan`] after each read, so
-//! a record is evaluated with the newest rules that the node knows.
+//! A change of the endpoint or of its routes doesn't restart the followers. They ask for the current [`Plan`] after each read.
+//! Its rules apply to new records. A [`Reader`] finds the rules of earlier records.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::memory_pool::Account;
@@ -19,6 +20,8 @@ use tokio::time::sleep;
 use crate::destination::{Context, OwnFollower, Sink};
 use crate::failure::Failure;
 use crate::gate::{self, Gate};
+use crate::history::History;
+use crate::history::reader::Reader;
 use crate::outlet::Outlet;
 use crate::pause;
 use crate::progress::Progress;
@@ -41,9 +44,9 @@ pub(crate) struct Pipeline {
 }
 
 impl Pipeline {
-    /// Whether an enabled route reads the partitions of this origin.
-    pub(crate) fn reads(&self, origin: &Origin) -> bool {
-        self.origins.contains(origin)
+    /// Whether an enabled route reads this partition, or has read it and may have left a backlog.
+    pub(crate) fn reads(&self, reader: &Reader) -> bool {
+        reader.is_routed().unwrap_or_else(|| self.origins.contains(&reader.origin))
     }
 }
 
@@ -134,6 +137,8 @@ pub(crate) struct ActiveEndpoint {
     pub(crate) gate: Gate,
     /// Ends the waits of followers, because the endpoint has changed or an operator has acted.
     pub(crate) wakeups: watch::Sender<()>,
+    /// Whether a partition's history lists the endpoint, which then no longer waits for its first route.
+    has_started: AtomicBool,
     planner: Planner,
     /// The plan, and the version of the setting that it was checked against.
     plan: Mutex<(Arc<Plan>, u64)>,
@@ -164,6 +169,7 @@ impl ActiveEndpoint {
             progress,
             gate: Gate::new(&node_memory),
             wakeups: watch::Sender::new(()),
+            has_started: AtomicBool::new(false),
             plan: Mutex::new((planner.plan(routing, definition, None), 0)),
             planner,
         })
@@ -207,24 +213,63 @@ impl ActiveEndpoint {
         self.wakeups.send_replace(());
     }
 
+    /// The endpoint's view of one partition.
+    pub(crate) fn reader(&self, origin: Origin, history: Option<Arc<History>>) -> Arc<Reader> {
+        Arc::new(Reader {
+            devices: self.cluster.devices(),
+            origin,
+            history,
+            endpoint: self.name.clone(),
+            generation: self.generation,
+            hub_name: self.planner.context.hub_name.clone(),
+            parsed: Mutex::new(None),
+        })
+    }
+
+    /// Notes that the endpoint has had its first route. It may have a backlog, also if it has no route now.
+    pub(crate) fn mark_started(&self) {
+        if !self.has_started.swap(true, Ordering::Relaxed) && self.plan().lacks_routes() {
+            self.wakeups.send_replace(());
+        }
+    }
+
     /// Whether the endpoint is outside the hub, and waits for an operator after a restore.
-    pub(crate) fn is_paused(&self) -> bool {
+    pub(crate) fn is_paused_by_restore(&self) -> bool {
         pause::holds_back(&*self.cluster, &self.name) && self.plan().definition.kind.is_external()
+    }
+
+    pub(crate) fn is_paused_by_operator(&self) -> bool {
+        self.plan().definition.paused
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.is_paused_by_operator() || self.is_paused_by_restore()
     }
 
     /// The current plan, if messages may be read for it.
     pub(crate) fn usable_plan(&self) -> Option<Arc<Plan>> {
-        Some(self.plan()).filter(|plan| plan.pipeline.is_ok() && !plan.lacks_routes() && !self.is_paused())
+        let has_started = |plan: &Plan| !plan.lacks_routes() || self.has_started.load(Ordering::Relaxed);
+        Some(self.plan()).filter(|plan| plan.pipeline.is_ok() && has_started(plan) && !self.is_paused())
     }
 
     /// Waits for [`ActiveEndpoint::usable_plan`].
     pub(crate) async fn ready(&self) -> Arc<Plan> {
-        wait_for(&*self.cluster, || self.usable_plan()).await
+        let mut wakeups = self.wakeups.subscribe();
+        loop {
+            tokio::select! {
+                biased;
+                plan = wait_for(&*self.cluster, || self.usable_plan()) => return plan,
+                _ = wakeups.changed() => {}
+            }
+        }
     }
 
     /// Prepares the destination after each change, and reports an endpoint that can't be opened. Never returns.
     pub(crate) async fn keep_prepared(&self) {
         loop {
+            if self.is_paused() {
+                self.progress.set_up(&Ok(()));
+            }
             let plan = wait_for(&*self.cluster, || (!self.is_paused()).then(|| self.plan())).await;
             tokio::select! {
                 biased;

@@ -32,7 +32,7 @@ const BODY_BYTES_MAX: usize = 2 << 20;
 
 impl RestApi for Delivery {
     const KIND: &'static str = "hub";
-    const PREFIX: &'static str = "/routing";
+    const PREFIX: &'static str = "/";
     const IOT_HUB_ERRORS: bool = true;
     const ROUTES: &'static [Endpoint<Self>] = &[
         Endpoint(
@@ -59,6 +59,11 @@ impl RestApi for Delivery {
             )
             .audited(Kind::Hub, "replay endpoint"),
             |delivery, request| Box::pin(control::replay(delivery, request)),
+        ),
+        Endpoint(
+            Route::new("POST /hub/routing/endpoints/{name}/pause", Action::WriteRoutes, "Pause an endpoint")
+                .audited(Kind::Hub, "pause endpoint"),
+            |delivery, request| Box::pin(control::pause(delivery, request)),
         ),
         Endpoint(
             Route::new("POST /routing/endpoints/{name}/resume", Action::WriteRoutes, "Resume an endpoint")

@@ -31,7 +31,7 @@ pub(crate) async fn run(cluster: Arc<dyn Cluster>, partition: PartitionId, term:
 
 async fn clean(cluster: &dyn Cluster, partition: PartitionId, term: Term) -> Result<(), HubError> {
     forget_checkpoints(cluster, partition, term).await?;
-    for kind in DOCUMENTS {
+    for kind in DOCUMENTS.iter().filter(|kind| kind.prefix.starts_with("route/")) {
         delete_documents(cluster, partition, Table::new(kind.prefix, Codec::RAW)).await?;
     }
     Ok(())

@@ -4,16 +4,19 @@ use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
 
 use crate::endpoints::webhook::handshake::VALIDATIONS;
 use crate::endpoints::{copied, files};
+use crate::history::index;
 use crate::parked;
 
-/// The kinds of documents that endpoints store. Each key starts with the name of its endpoint, and the documents of a deleted
-/// endpoint are deleted too.
+/// The kinds of documents that routing stores. Below `route/`, each key starts with the name of its endpoint, and the documents
+/// of a deleted endpoint are deleted too.
 pub const DOCUMENTS: &[DocumentKind] = &[
     copied::POSITIONS.after_restore(AfterRestore::Rewrite(copied::move_position)),
     parked::PARKED.after_restore(AfterRestore::Rewrite(parked::after_restore)),
     VALIDATIONS.after_restore(AfterRestore::Keep),
     // The endpoint continues at its checkpoint, and chooses names that no file has.
     files::PLANS.after_restore(AfterRestore::Delete),
+    index::INDEX.after_restore(AfterRestore::Rewrite(index::after_restore)),
+    index::PARTS.after_restore(AfterRestore::Keep),
 ];
 
 #[cfg(test)]
@@ -44,6 +47,7 @@ mod tests {
         assert_pinned(parked::PARKED);
         assert_pinned(VALIDATIONS);
         assert_pinned(files::PLANS);
+        assert_pinned(index::INDEX);
         for kind in DOCUMENTS {
             let has_sample = samples::DOCUMENTS.iter().any(|(name, _)| name.starts_with(kind.prefix));
             assert!(has_sample, "{} has no sample", kind.prefix);

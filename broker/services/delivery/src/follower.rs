@@ -12,10 +12,9 @@ use std::time::Duration;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::memory_pool::Purpose;
 use fleetline_hub::stream::{Hub, HubError};
-use fleetline_routes::{Origin, Output, Position};
+use fleetline_routes::{Output, Position};
 use fleetline_runtime::cursor::{Checkpoint, Cursor, Start};
 use fleetline_runtime::page::Page;
-use fleetline_runtime::settings::are_confirmed;
 use fleetline_types::{Backoff, Offset, PartitionId, Term, mutant};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -25,6 +24,7 @@ use crate::attempt::{Attempt, Lane, Stop};
 use crate::destination::OwnFollower;
 use crate::failure::Failure;
 use crate::gate::{self, Pass};
+use crate::history::reader::Reader;
 use crate::outlet::Outlet;
 use crate::parked::{Parking, Retry};
 use crate::partitions::group_name;
@@ -55,19 +55,28 @@ const LOOK_AHEAD_PAGES: usize = 64;
 const LOOK_AHEAD_BYTES: usize = 8 << 20;
 
 /// Follows a partition and resends its parked messages, until it is cancelled.
-pub(crate) async fn run(endpoint: Arc<ActiveEndpoint>, partition: PartitionId, origin: Origin, term: Term) {
+pub(crate) async fn run(
+    endpoint: Arc<ActiveEndpoint>,
+    partition: PartitionId,
+    reader: Arc<Reader>,
+    term: Term,
+) {
     let devices = endpoint.cluster.devices();
     let progress = endpoint.progress.add_partition(partition, term);
     let parking = Parking::new(devices.clone(), progress.clone());
-    let resender =
-        Resender { endpoint: endpoint.clone(), partition, origin: origin.clone(), parking: parking.clone() };
+    let resender = Resender {
+        endpoint: endpoint.clone(),
+        partition,
+        origin: reader.origin.clone(),
+        parking: parking.clone(),
+    };
     let follower = Follower {
         hub: endpoint.cluster.hub(),
         wakeups: endpoint.wakeups.subscribe(),
         endpoint,
         devices,
         partition,
-        origin,
+        reader,
         term,
         progress,
         parking,
@@ -122,7 +131,7 @@ struct Follower {
     hub: Arc<dyn Hub>,
     devices: Arc<dyn DeviceHub>,
     partition: PartitionId,
-    origin: Origin,
+    reader: Arc<Reader>,
     term: Term,
     progress: Arc<PartitionProgress>,
     parking: Arc<Parking>,
@@ -236,6 +245,11 @@ impl Follower {
         self.save_if_due(cursor).await?;
         let Some(plan) = self.endpoint.usable_plan() else {
             drop(pass);
+            // A paused endpoint isn't failing, and its wait can be long.
+            if self.endpoint.is_paused() {
+                self.progress.recovered();
+            }
+            self.save(cursor).await?;
             self.endpoint.ready().await;
             return Ok(Wait::Nothing);
         };
@@ -270,14 +284,13 @@ impl Follower {
 
     /// The endpoint's own follower, if it has such a follower and a route reads this partition.
     fn own_follower(&self, plan: &Arc<Plan>) -> Option<(Arc<dyn OwnFollower>, Source)> {
-        let pipeline = plan.pipeline.as_ref().ok().filter(|pipeline| pipeline.reads(&self.origin))?;
+        let pipeline = plan.pipeline.as_ref().ok().filter(|pipeline| pipeline.reads(&self.reader))?;
         let Target::Own(follower) = &pipeline.target else { return None };
         let (endpoint, planned) = (self.endpoint.clone(), plan.clone());
         let source = Source {
-            devices: self.devices.clone(),
+            reader: self.reader.clone(),
             rules: pipeline.rules.clone(),
             is_current: Arc::new(move || Arc::ptr_eq(&planned, &endpoint.plan())),
-            origin: self.origin.clone(),
             start: self.endpoint.start,
             parking: self.parking.clone(),
             progress: self.progress.clone(),
@@ -291,7 +304,7 @@ impl Follower {
             if self.has_delivered && !cursor.is_saved() { SAVE_INTERVAL } else { IDLE_READ_TIMEOUT };
         let page = Page::read(&*self.hub, self.partition, cursor.next, READ_BYTES, timeout).await?;
         // The setting may have changed during the read.
-        let is_confirmed = are_confirmed(&*self.devices).await;
+        let is_confirmed = self.reader.confirm(&page).await?;
         let Some(plan) = self.endpoint.usable_plan() else { return Ok(Wait::Nothing) };
         let previous = std::mem::replace(&mut self.unconfirmed_plan, (!is_confirmed).then(|| plan.clone()));
         if let Some(limit) = cursor.save_limit()
@@ -304,7 +317,7 @@ impl Follower {
         }
         let limit = cursor.save_limit().unwrap_or(cursor.next);
         cursor.set_save_limit((!is_confirmed).then_some(limit));
-        let Some(pipeline) = plan.pipeline.as_ref().ok().filter(|pipeline| pipeline.reads(&self.origin))
+        let Some(pipeline) = plan.pipeline.as_ref().ok().filter(|pipeline| pipeline.reads(&self.reader))
         else {
             self.move_cursor(cursor, page.next);
             self.recovered();
@@ -344,10 +357,10 @@ impl Follower {
         let selector = Selector {
             outputs_max: self.outputs_max + self.finished.len(),
             count_from: self.counted,
-            ..Selector::new(&*self.devices, &pipeline.rules, &self.origin)
+            ..Selector::of(&self.reader, &pipeline.rules)
         };
         let mut selection = selector.select(&page, page.first).await?;
-        self.endpoint.progress.count_routes(&selection.counts);
+        self.progress.count(&selection);
         self.counted = self.counted.max(selection.next);
         work.next = selection.next;
         work.lag = page.lag + (page.next.0 - selection.next.0);

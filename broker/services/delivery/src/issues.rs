@@ -129,7 +129,7 @@ pub(crate) fn of_endpoint(name: &str, report: &Report, now_ms: u64) -> Vec<Findi
     }
     if report.last_lost_ms.is_some_and(|lost_ms| now_ms < lost_ms + LOSS_REPORTED_MS) {
         let what = format!(
-            "{} records were deleted by retention or lost to disk damage before the endpoint {name} read them",
+            "{} records were deleted by retention or lost before the endpoint {name} read them",
             report.lost
         );
         let todo = "unless a disk was damaged, raise the retention above the longest expected outage; this issue ends an hour after the last loss";
@@ -148,6 +148,12 @@ pub(crate) fn paused(endpoints: &[&str]) -> Finding {
     let todo =
         "run `fleetline endpoint resume NAME` for one endpoint, or `fleetline cluster resume` for everything";
     issue("endpoints-paused", "", what, todo)
+}
+
+pub(crate) fn paused_by_operator(name: &str) -> Finding {
+    let what = format!("the endpoint {name} is paused, and its messages wait in the log");
+    let todo = format!("run `fleetline endpoint resume {name}` before retention deletes them");
+    issue("endpoint-paused", name, what, todo)
 }
 
 pub(crate) fn stream_full(name: &str) -> Finding {

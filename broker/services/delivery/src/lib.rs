@@ -14,6 +14,7 @@
 //! 2. In one lane, an output is stored as parked before a later output is delivered. Only the search for a message that causes
 //!    server errors deviates from this, and destinations that store positions never start that search.
 //! 3. A follower holds no records while it waits for a failing endpoint.
+//! 4. All endpoints evaluate a record with the same routes (`history`) and the same twin, however late they read it.
 //!
 //! Not here: the setting `routing`, and the evaluation of routes (`protocol/routes`).
 #![deny(missing_docs)]
@@ -28,6 +29,7 @@ mod endpoints;
 mod failure;
 mod follower;
 mod gate;
+mod history;
 mod issues;
 mod outlet;
 mod parked;

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
+use crate::selection::Selection;
 
 /// An endpoint that has failed for this long is unhealthy.
 const UNHEALTHY_AFTER_MS: u64 = 10_000;
@@ -91,6 +92,9 @@ pub(crate) struct RouteReport {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
+    /// The messages with and without outputs, as [`Selection`] counts them.
+    pub(crate) matched: u64,
+    pub(crate) unmatched: u64,
     pub(crate) delivered: u64,
     pub(crate) delivered_bytes: u64,
     pub(crate) failures: u64,
@@ -108,6 +112,8 @@ pub(crate) struct Report {
 impl Report {
     /// Adds the report of another node.
     pub(crate) fn merge(&mut self, other: Report) {
+        self.matched += other.matched;
+        self.unmatched += other.unmatched;
         self.delivered += other.delivered;
         self.delivered_bytes += other.delivered_bytes;
         self.failures += other.failures;
@@ -320,7 +326,7 @@ impl Progress {
         }
     }
 
-    pub(crate) fn count_routes(&self, counts: &Counts) {
+    fn count_routes(&self, counts: &Counts) {
         for (route, count) in counts.iter().filter(|(_, count)| count.matched + count.errors > 0) {
             let labels = [("endpoint", self.name.to_string()), ("route", route.to_owned())];
             counter!("fleetline_routing_matched_total", &labels).increment(count.matched);
@@ -388,8 +394,23 @@ impl PartitionProgress {
         self.wants_skip.store(false, Ordering::Relaxed);
     }
 
+    /// Counts the messages of a selection. Call this once for each record.
+    pub(crate) fn count(&self, selection: &Selection) {
+        self.endpoint.count_routes(&selection.counts);
+        if selection.undecided > 0 {
+            self.count_lost(selection.undecided, "the history had no room for their routes or their twins");
+        }
+        let mut totals = self.endpoint.totals.lock();
+        totals.matched += selection.matched;
+        totals.unmatched += selection.unmatched;
+    }
+
     /// Counts records that were deleted or lost before the endpoint read them.
     pub(crate) fn lost(&self, records: u64) {
+        self.count_lost(records, "they were deleted by retention or lost to disk damage");
+    }
+
+    fn count_lost(&self, records: u64, reason: &str) {
         let endpoint = &self.endpoint;
         if let Some(suppressed) = LOG.allow((&endpoint.name, "lost")) {
             let (endpoint, partition) = (&*endpoint.name, self.partition.0);
@@ -398,7 +419,7 @@ impl PartitionProgress {
                 partition,
                 records,
                 suppressed,
-                "records were deleted by retention or lost to disk damage before their delivery"
+                "records were not delivered, because {reason}"
             );
         }
         endpoint.lost.increment(records);

@@ -1,17 +1,21 @@
 //! Evaluates the routes of one endpoint on a page of the log, with the twins of the senders.
 //!
-//! A twin is read when its sender's message is evaluated, so it may be newer than the message.
+//! Invariant: from feature level 4 on, [`Selector::of`] evaluates a record with the routes and the twin of the time when it was
+//! stored. The same records therefore match whenever, and on whichever node, they are read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use fleetline_devices::{DeviceKey, FleetAsk, Request, json};
+use fleetline_devices::{DeviceKey, FleetAnswer, FleetAsk, Request, TwinAt, twin_history};
 use fleetline_hub::devices::hub::{DeviceHub, answered};
 use fleetline_hub::stream::HubError;
+use fleetline_routes::setting::Source;
 use fleetline_routes::{Counts, Message, Origin, Output, Rules};
 use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::page::Page;
-use fleetline_types::{Offset, PartitionId};
+use fleetline_types::{Feature, Offset, PartitionId};
 use serde_json::Value;
+
+use crate::history::reader::{Reader, Span};
 
 /// The records whose twins are read in one request. The task yields after each such chunk.
 const CHUNK_RECORDS: usize = 256;
@@ -29,6 +33,12 @@ pub(crate) struct Selection {
     /// The size of the outputs.
     pub(crate) bytes: usize,
     pub(crate) counts: Counts,
+    /// The messages that have outputs.
+    pub(crate) matched: u64,
+    /// The messages without outputs. The hub's events count only if a route reads their source.
+    pub(crate) unmatched: u64,
+    /// The messages without outputs that may have matched, because the history has had no room for their routes or their twin.
+    pub(crate) undecided: u64,
 }
 
 /// The rules of one endpoint, applied to one kind of partition.
@@ -37,20 +47,36 @@ pub(crate) struct Selector<'a> {
     pub(crate) devices: &'a dyn DeviceHub,
     pub(crate) rules: &'a Rules,
     pub(crate) origin: &'a Origin,
+    /// Finds the rules of each record, which replace `rules`.
+    pub(crate) reader: Option<&'a Reader>,
     /// The selection ends at the first record after it has this many outputs.
     pub(crate) outputs_max: usize,
-    /// Earlier records are left out of [`Selection::counts`], because they were evaluated before.
+    /// Earlier records are left out of the counts of the [`Selection`], because they were evaluated before.
     pub(crate) count_from: Offset,
 }
 
 impl<'a> Selector<'a> {
+    /// Applies these rules to all records, as a test and a resent dead letter do. Deliveries must use [`Selector::of`].
     pub(crate) fn new(devices: &'a dyn DeviceHub, rules: &'a Rules, origin: &'a Origin) -> Selector<'a> {
-        Selector { devices, rules, origin, outputs_max: SELECTION_OUTPUTS_MAX, count_from: Offset(0) }
+        let (outputs_max, count_from) = (SELECTION_OUTPUTS_MAX, Offset(0));
+        Selector { devices, rules, origin, reader: None, outputs_max, count_from }
     }
 
-    /// Evaluates the page's records from `from` on, until the page ends or the selection is full.
+    /// Applies to each record the routes of its time. Without a history, those are the `current` rules.
+    pub(crate) fn of(reader: &'a Reader, current: &'a Rules) -> Selector<'a> {
+        Selector { reader: Some(reader), ..Selector::new(&*reader.devices, current, &reader.origin) }
+    }
+
+    /// Evaluates the page's records from `from` on, until the page ends, the routes change, or the selection is full.
     pub(crate) async fn select(self, page: &Page, from: Offset) -> Result<Selection, HubError> {
-        let page = rest_of(page, from);
+        let mut page = rest_of(page, from);
+        let span = match self.reader {
+            Some(reader) if page.first < page.next => reader.span(&page).await?,
+            _ => Span::CURRENT,
+        };
+        page.next = page.next.min(span.until);
+        page.batches.truncate(page.batches.partition_point(|batch| batch.base_offset < span.until));
+        let rules = span.rules.as_deref().unwrap_or(self.rules);
         let mut messages = messages_of(&page, self.origin);
         let mut selection = Selection { next: page.next, ..Selection::default() };
         let mut uncounted = Counts::default();
@@ -58,19 +84,41 @@ impl<'a> Selector<'a> {
         loop {
             chunk.clear();
             chunk.extend(messages.by_ref().take(CHUNK_RECORDS));
-            let twins = self.twins(page.partition, &chunk).await?;
-            for message in &chunk {
+            let mut twins =
+                Twins { devices: self.devices, partition: page.partition, known: BTreeMap::new() };
+            for (at, message) in chunk.iter().enumerate() {
                 let known = selection.outputs.len();
                 if known >= self.outputs_max || selection.bytes >= SELECTION_BYTES_MAX {
                     selection.next = message.offset;
                     return Ok(selection);
                 }
-                let twin =
-                    if twins.is_empty() { None } else { sender(message).and_then(|key| twins.get(&key)) };
-                let counts =
-                    if message.offset < self.count_from { &mut uncounted } else { &mut selection.counts };
-                self.rules.evaluate(message, twin, &mut selection.outputs, counts);
+                let of_event;
+                let (twin, is_exact) = match twin_source(rules, message) {
+                    TwinSource::None => (None, true),
+                    TwinSource::Body => {
+                        of_event = serde_json::from_slice::<Value>(&message.record.body).ok();
+                        (of_event.as_ref(), true)
+                    }
+                    TwinSource::Sender(key) => {
+                        if !twins.covers(&key, message.offset) {
+                            twins.read(rules, &chunk[at..]).await?;
+                        }
+                        let found = twins.known.get(&key);
+                        let is_exact = found.is_some_and(|found| found.exact_from <= message.offset.0);
+                        (found.and_then(|found| found.twin.as_ref()), is_exact)
+                    }
+                };
+                let is_counted = message.offset >= self.count_from;
+                let counts = if is_counted { &mut selection.counts } else { &mut uncounted };
+                rules.evaluate(message, twin, &mut selection.outputs, counts);
                 selection.bytes += selection.outputs[known..].iter().map(Output::size).sum::<usize>();
+                if selection.outputs.len() > known {
+                    selection.matched += u64::from(is_counted);
+                } else if is_counted && rules.could_match(message) {
+                    let is_decided = is_exact && span.is_exact;
+                    selection.unmatched += u64::from(is_decided);
+                    selection.undecided += u64::from(!is_decided);
+                }
             }
             if chunk.len() < CHUNK_RECORDS {
                 return Ok(selection);
@@ -78,35 +126,96 @@ impl<'a> Selector<'a> {
             tokio::task::yield_now().await;
         }
     }
+}
 
-    /// The twins that the rules need for these messages. A sender's twin is in the partition of its messages, unless it was deleted.
-    async fn twins(
-        &self,
-        partition: PartitionId,
-        messages: &[Message],
-    ) -> Result<BTreeMap<DeviceKey, Value>, HubError> {
-        let mut keys: BTreeSet<DeviceKey> =
-            messages.iter().filter(|message| self.rules.needs_twin(message)).filter_map(sender).collect();
-        let mut twins = BTreeMap::new();
-        while !keys.is_empty() {
-            let ask = Request::Fleet(FleetAsk::twins(keys.iter().cloned().collect()));
-            let answer = answered(self.devices.ask(partition, ask).await?).map_err(hub_error)?;
-            let page = answer.fleet.unwrap_or_default();
-            for view in page.views {
-                let twin = json::twin(&view).map_err(|error| HubError::Internal(error.to_string()))?;
-                keys.remove(&view.device.key);
-                twins.insert(view.device.key, twin);
+/// Where the twin for a message comes from.
+enum TwinSource {
+    None,
+    /// The event of a creation or a deletion contains the twin.
+    Body,
+    /// A sender's twin is in the partition of its messages.
+    Sender(DeviceKey),
+}
+
+fn twin_source(rules: &Rules, message: &Message) -> TwinSource {
+    if !rules.needs_twin(message) {
+        return TwinSource::None;
+    }
+    if message.source() == Some(Source::DeviceLifecycleEvents) {
+        return TwinSource::Body;
+    }
+    message
+        .sender()
+        .map_or(TwinSource::None, |(device, module)| TwinSource::Sender(DeviceKey { device, module }))
+}
+
+/// A parsed [`TwinAt`].
+struct KnownTwin {
+    twin: Option<Value>,
+    until: u64,
+    exact_from: u64,
+}
+
+/// The twins of the senders in one chunk.
+struct Twins<'a> {
+    devices: &'a dyn DeviceHub,
+    partition: PartitionId,
+    known: BTreeMap<DeviceKey, KnownTwin>,
+}
+
+impl Twins<'_> {
+    fn covers(&self, key: &DeviceKey, offset: Offset) -> bool {
+        self.known.get(key).is_some_and(|known| offset.0 < known.until)
+    }
+
+    /// Reads the twin for each sender's first message, unless it is known.
+    async fn read(&mut self, rules: &Rules, messages: &[Message]) -> Result<(), HubError> {
+        let mut firsts = BTreeMap::new();
+        for message in messages {
+            if let TwinSource::Sender(key) = twin_source(rules, message) {
+                firsts.entry(key).or_insert(message.offset.0);
             }
-            if page.next.is_empty() {
+        }
+        firsts.retain(|key, offset| !self.covers(key, Offset(*offset)));
+        let mut wanted: Vec<(DeviceKey, u64)> = firsts.into_iter().collect();
+        while !wanted.is_empty() {
+            let found = if self.devices.feature_level() >= Feature::RouteHistory.level() {
+                self.ask(FleetAsk::twins_at(wanted.clone())).await?.twins_at
+            } else {
+                self.current(&wanted).await?
+            };
+            if found.is_empty() || found.len() > wanted.len() {
+                return Err(HubError::Internal("the leader has answered with other twins".to_owned()));
+            }
+            for ((key, _), TwinAt { twin, until, exact_from }) in wanted.drain(..found.len()).zip(found) {
+                let twin = twin.as_ref().map(twin_history::to_json).transpose();
+                let twin = twin.map_err(|error| HubError::Internal(error.to_string()))?;
+                self.known.insert(key, KnownTwin { twin, until, exact_from });
+            }
+        }
+        Ok(())
+    }
+
+    /// The current twins of the first senders. A leader of release 0.3.0 has no others.
+    async fn current(&self, senders: &[(DeviceKey, u64)]) -> Result<Vec<TwinAt>, HubError> {
+        let keys = senders.iter().map(|(key, _)| key.clone()).collect();
+        let answer = self.ask(FleetAsk::twins(keys)).await?;
+        let mut views = answer.views.into_iter().peekable();
+        let mut twins = Vec::new();
+        for (key, _) in senders {
+            if views.peek().is_none() && !answer.next.is_empty() {
                 break;
             }
+            let twin = views.next_if(|view| view.device.key == *key).map(|view| view.twin);
+            twins.push(TwinAt { twin, until: u64::MAX, exact_from: 0 });
         }
         Ok(twins)
     }
-}
 
-fn sender(message: &Message) -> Option<DeviceKey> {
-    message.sender().map(|(device, module)| DeviceKey { device, module })
+    async fn ask(&self, ask: FleetAsk) -> Result<FleetAnswer, HubError> {
+        let answer = self.devices.ask(self.partition, Request::Fleet(ask)).await?;
+        Ok(answered(answer).map_err(hub_error)?.fleet.unwrap_or_default())
+    }
 }
 
 /// The page without the batches before `from`, which would otherwise be decoded.

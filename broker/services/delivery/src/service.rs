@@ -14,21 +14,22 @@ use fleetline_hub::http::mount::HttpMount;
 use fleetline_hub::memory_pool::{Account, Purpose};
 use fleetline_routes::Origin;
 use fleetline_routes::setting::ROUTING;
-use fleetline_runtime::health::Finding;
-use fleetline_runtime::leader::{leading_term, supervise, wait_for};
+use fleetline_runtime::health::{Description, Finding, Outages};
+use fleetline_runtime::leader::{leading_term, supervise_on, wait_for};
 use fleetline_runtime::rpc::{Method, Router};
 use fleetline_runtime::{Codec, Service};
-use fleetline_types::{PartitionId, Term};
+use fleetline_types::{Feature, PartitionId, Term};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use metrics::gauge;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 use crate::active::{ActiveEndpoint, Opener};
 use crate::api::ResourceManager;
 use crate::destination::{Context, DeliveryOptions};
 use crate::gate::NODE_BYTES_MAX;
+use crate::history::History;
 use crate::parked::PARKED_MAX;
 use crate::progress::{Progress, Report};
 use crate::{cleanup, endpoints, follower, issues, partitions};
@@ -53,13 +54,15 @@ enum TaskKey {
     Prepare(Arc<str>),
     Follow(PartitionId, Arc<str>),
     Clean(PartitionId),
+    Record(PartitionId),
 }
 
 /// A task is replaced when any of its values changes.
 #[derive(Clone, PartialEq)]
 enum Task {
     Prepare(Arc<ActiveEndpoint>),
-    Follow(Arc<ActiveEndpoint>, PartitionId, Origin, Term),
+    Follow(Arc<ActiveEndpoint>, PartitionId, Origin, Term, Option<Arc<History>>),
+    Record(Arc<History>),
     /// The last value is the version of the setting.
     Clean(PartitionId, Term, u64),
 }
@@ -73,6 +76,11 @@ pub struct Delivery {
     opener: Opener,
     memory: Account,
     endpoints: Mutex<BTreeMap<String, Arc<ActiveEndpoint>>>,
+    /// Those of the partitions that this node leads.
+    histories: Mutex<BTreeMap<PartitionId, Arc<History>>>,
+    /// Notified when a history lists other endpoints.
+    history_changes: watch::Sender<()>,
+    history_outages: Arc<Outages>,
     full_streams: Mutex<Vec<String>>,
 }
 
@@ -95,6 +103,15 @@ impl Delivery {
             options: Arc::new(options),
             opener,
             endpoints: Mutex::default(),
+            histories: Mutex::default(),
+            history_changes: watch::Sender::new(()),
+            history_outages: Arc::new(Outages::new("route-history-failing", |partition, reason| {
+                let what = format!("the routes of partition {partition} can't be recorded: {reason}");
+                Description::new(
+                    what,
+                    "its messages wait; check the partition's replicas and their disk space",
+                )
+            })),
             full_streams: Mutex::default(),
         });
         Router::new(ServiceId::DELIVERY, Arc::downgrade(&delivery))
@@ -173,12 +190,31 @@ impl Delivery {
         for endpoint in &endpoints {
             tasks.insert(TaskKey::Prepare(endpoint.name.clone()), Task::Prepare(endpoint.clone()));
         }
+        let has_history = self.devices.feature_level() >= Feature::RouteHistory.level();
+        let mut histories = self.histories.lock();
+        let mut previous = std::mem::take(&mut *histories);
         for (partition, origin) in partitions::all(&*self.cluster) {
             let Some(term) = leading_term(&*self.devices, partition) else { continue };
             tasks.insert(TaskKey::Clean(partition), Task::Clean(partition, term, version));
+            let history = has_history.then(|| {
+                previous.remove(&partition).filter(|known| known.term == term).unwrap_or_else(|| {
+                    let changes = self.history_changes.clone();
+                    History::new(self.cluster.clone(), partition, origin.clone(), term, changes)
+                })
+            });
+            if let Some(history) = &history {
+                histories.insert(partition, history.clone());
+                tasks.insert(TaskKey::Record(partition), Task::Record(history.clone()));
+            }
+            let index = history.as_ref().map(|history| history.index()).unwrap_or_default();
             for endpoint in &endpoints {
-                if partitions::is_followed(settings.get(&ROUTING), &endpoint.name, &origin) {
-                    let task = Task::Follow(endpoint.clone(), partition, origin.clone(), term);
+                let is_listed = index.listing(&endpoint.name, endpoint.generation).is_some();
+                if is_listed {
+                    endpoint.mark_started();
+                }
+                if is_listed || partitions::is_followed(settings.get(&ROUTING), &endpoint.name, &origin) {
+                    let task =
+                        Task::Follow(endpoint.clone(), partition, origin.clone(), term, history.clone());
                     tasks.insert(TaskKey::Follow(partition, endpoint.name.clone()), task);
                 }
             }
@@ -189,8 +225,13 @@ impl Delivery {
     fn start(&self, task: Task) -> BoxFuture<'static, ()> {
         match task {
             Task::Prepare(endpoint) => async move { endpoint.keep_prepared().await }.boxed(),
-            Task::Follow(endpoint, partition, origin, term) => {
-                follower::run(endpoint, partition, origin, term).boxed()
+            Task::Follow(endpoint, partition, origin, term, history) => {
+                let reader = endpoint.reader(origin, history);
+                follower::run(endpoint, partition, reader, term).boxed()
+            }
+            Task::Record(history) => {
+                let outages = self.history_outages.clone();
+                async move { history.run(&outages).await }.boxed()
             }
             Task::Clean(partition, term, _) => cleanup::run(self.cluster.clone(), partition, term).boxed(),
         }
@@ -225,7 +266,9 @@ impl Delivery {
 #[async_trait]
 impl Service for Delivery {
     async fn run(self: Arc<Self>) {
-        let tasks = supervise(&*self.cluster, || self.wanted_tasks(), |_, task| self.start(task.clone()));
+        let changes = self.history_changes.subscribe();
+        let tasks =
+            supervise_on(&*self.cluster, changes, || self.wanted_tasks(), |_, task| self.start(task.clone()));
         tokio::select! {
             biased;
             () = tasks => {}
@@ -240,12 +283,15 @@ impl Service for Delivery {
     fn health_issues(&self) -> Vec<Finding> {
         let now_ms = self.devices.now_ms();
         let endpoints = self.active();
-        let mut found = Vec::new();
+        let mut found = self.history_outages.issues();
         for endpoint in &endpoints {
             found.extend(endpoint.progress.outages.issues());
             found.extend(issues::of_endpoint(&endpoint.name, &endpoint.progress.report(), now_ms));
+            if endpoint.is_paused_by_operator() {
+                found.push(issues::paused_by_operator(&endpoint.name));
+            }
         }
-        let paused = endpoints.iter().filter(|endpoint| endpoint.is_paused());
+        let paused = endpoints.iter().filter(|endpoint| endpoint.is_paused_by_restore());
         let paused: Vec<&str> = paused.map(|endpoint| &*endpoint.name).collect();
         if !paused.is_empty() {
             found.push(issues::paused(&paused));

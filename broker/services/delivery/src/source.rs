@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::devices::settings_lease;
 use fleetline_hub::stream::HubError;
-use fleetline_routes::{Origin, Output, Rules};
+use fleetline_routes::{Output, Rules};
 use fleetline_runtime::cursor::Start;
 use fleetline_runtime::page::Page;
 use fleetline_types::{Offset, PartitionId};
 
 use crate::failure::Failure;
+use crate::history::reader::Reader;
 use crate::parked::{Parking, Retry};
 use crate::progress::PartitionProgress;
 use crate::selection::{Selection, Selector};
@@ -18,11 +18,10 @@ use crate::selection::{Selection, Selector};
 /// A partition with the routes of one endpoint.
 #[derive(Clone)]
 pub(crate) struct Source {
-    pub(crate) devices: Arc<dyn DeviceHub>,
+    pub(crate) reader: Arc<Reader>,
     pub(crate) rules: Arc<Rules>,
     /// Whether `rules` are still those of the setting.
     pub(crate) is_current: Arc<dyn Fn() -> bool + Send + Sync>,
-    pub(crate) origin: Origin,
     pub(crate) start: Start,
     pub(crate) parking: Arc<Parking>,
     pub(crate) progress: Arc<PartitionProgress>,
@@ -42,17 +41,17 @@ impl Source {
     ///
     /// Fails without a settings lease: the routes may be outdated, and an endpoint with its own follower can't go back.
     pub(crate) async fn select(&self, page: &Page, from: Offset) -> Result<Selection, HubError> {
-        settings_lease::confirm(&*self.devices).await?;
+        settings_lease::confirm(&*self.reader.devices).await?;
         // The lease may have brought new routes, and the follower is replaced only a moment later.
         if !(self.is_current)() {
             return Err(HubError::Unavailable("the follower for the changed routes".to_owned()));
         }
-        Selector::new(&*self.devices, &self.rules, &self.origin).select(page, from).await
+        Selector::of(&self.reader, &self.rules).select(page, from).await
     }
 
     /// Adds a selection to the counts of the routes. Call this once for each record.
     pub(crate) fn count(&self, selection: &Selection) {
-        self.progress.endpoint.count_routes(&selection.counts);
+        self.progress.count(selection);
     }
 
     /// Stores the outputs that have a defect as dead letters, and removes them from the list. Repeating this is harmless.

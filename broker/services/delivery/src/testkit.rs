@@ -183,7 +183,8 @@ impl World {
         self.nodes.lock().clear();
         let partitions = self.hub.partition_ids();
         let backup: Vec<_> = partitions.iter().map(|partition| self.hub.back_up(*partition)).collect();
-        let hub = self.hub.restore(&backup, crate::DOCUMENTS).unwrap();
+        let kinds = [crate::DOCUMENTS, fleetline_devices::twin_history::DOCUMENTS].concat();
+        let hub = self.hub.restore(&backup, &kinds).unwrap();
         hub.put(PAUSED_SETTING, format_time(hub.now_ms()));
         hub.start(1);
         partitions.into_iter().for_each(|partition| hub.lead(partition, Some(1)));

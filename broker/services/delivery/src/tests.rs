@@ -1,5 +1,6 @@
 //! Tests of the service on the in-memory hub, with a destination that the test controls. They pause tokio's clock.
 
+mod accounting;
 mod api;
 mod failures;
 mod lifecycle;

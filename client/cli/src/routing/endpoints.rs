@@ -1,4 +1,4 @@
-//! `fleetline endpoint …`: defines endpoints, shows their health, and replays, resumes or skips their messages.
+//! `fleetline endpoint …`: defines endpoints, shows their health, and replays, pauses, resumes or skips their messages.
 
 use std::path::Path;
 use std::time::Duration;
@@ -75,7 +75,15 @@ If the endpoint's backlog begins before that time, the replay starts at the back
         #[arg(long, value_name = "TIME", conflicts_with = "since")]
         from: Option<String>,
     },
-    /// Lets an endpoint deliver again after a restore, or makes a failing endpoint retry now.
+    /// Stops the deliveries to an endpoint, for example for maintenance. Its messages wait until you resume it.
+    #[command(after_help = "Example:
+  fleetline endpoint pause db
+      Messages wait only as long as the retention keeps them.")]
+    Pause {
+        /// The endpoint's name.
+        name: String,
+    },
+    /// Lets an endpoint deliver again after a pause or a restore, or makes a failing endpoint retry now.
     #[command(after_help = "Example:
   fleetline endpoint resume db
       After a restore, `fleetline cluster resume` resumes all endpoints and everything else that calls out.")]
@@ -111,6 +119,11 @@ pub(super) async fn execute(rest: &mut Rest, command: EndpointCommand) -> Result
             };
             let answer = rest.call(post(&name, "replay").json(&start)).await?.json()?;
             Ok(format!("{name} delivers again from {}", cell(&answer["startTime"])))
+        }
+        EndpointCommand::Pause { name } => {
+            rest.call(Call::new(Method::POST, &["hub", "routing", "endpoints", &name, "pause"])).await?;
+            eprintln!("hint: its messages wait until `fleetline endpoint resume {name}`");
+            Ok(format!("paused the endpoint {name}"))
         }
         EndpointCommand::Resume { name } => {
             rest.call(post(&name, "resume")).await?;
@@ -207,6 +220,8 @@ fn details(endpoint: &Value) -> String {
     let summary = facts([
         ("kind", of("kind")),
         ("health", state(endpoint)),
+        ("matched", of("matched")),
+        ("unmatched", of("unmatched")),
         ("delivered", of("delivered")),
         ("last delivery", of("lastSuccessTime")),
         ("backlog", backlog),

@@ -100,7 +100,7 @@ pub struct SetArgs {
     /// Replace the body by these fields, such as `$body.temp AS celsius`.
     #[arg(long, value_name = "FIELDS")]
     select: Option<String>,
-    /// Turn the route off.
+    /// Turn the route off, so that new messages don't match it. For maintenance, use `fleetline endpoint pause`.
     #[arg(long, conflicts_with = "enabled")]
     disabled: bool,
     /// Turn the route on again.

@@ -39,7 +39,7 @@ pub const ROUTING: Setting<Routing> = Setting::new(
     "message routes, their endpoints and enrichments",
     Routing::SCHEMA,
 )
-.with_remarks("A changed route applies to all messages that its endpoints have not read yet.")
+.with_remarks("A changed route applies to new messages. Waiting messages keep the routes of their time.")
 .with_example(
     r#"{
   "routes": [
@@ -65,6 +65,11 @@ pub const ROUTING: Setting<Routing> = Setting::new(
     level: Feature::RouteSyntax.level(),
     feature: "expressions with ??, ||, names as in $body.3303 or sensor-01, or capitals as in $twin.Tags",
     applies_to: expressions::has_extended_syntax,
+})
+.needs_level(LevelRequirement {
+    level: Feature::RouteHistory.level(),
+    feature: "paused endpoints",
+    applies_to: has_paused_endpoint,
 });
 
 setting_struct! {
@@ -176,6 +181,10 @@ setting_struct! {
     }
 }
 
+fn has_paused_endpoint(routing: &Value) -> bool {
+    routing["endpoints"].as_object().into_iter().flatten().any(|(_, endpoint)| endpoint["paused"] == true)
+}
+
 /// The endpoint `events` exists exactly while `builtIn` is `routed`, so it is delivered like any other endpoint.
 fn update_built_in_endpoint(routing: &mut Value, _current: &Value) {
     let is_routed = routing["builtIn"] == "routed";
@@ -188,7 +197,7 @@ fn update_built_in_endpoint(routing: &mut Value, _current: &Value) {
 }
 
 /// Sets `generation` and `startMs` of every endpoint in a value that is about to be stored. An endpoint that `current`
-/// has keeps both, whatever the user wrote.
+/// has keeps both, whatever the user wrote. It also stays paused, unless the user wrote `paused`.
 pub fn stamp(routing: &mut Value, current: &Value, now_ms: u64) {
     let Some(endpoints) = routing.get_mut("endpoints").and_then(Value::as_object_mut) else { return };
     for (name, endpoint) in endpoints {
@@ -204,6 +213,10 @@ pub fn stamp(routing: &mut Value, current: &Value, now_ms: u64) {
                 (now_ms, start_time.unwrap_or(now_ms.saturating_sub(START_MARGIN_MS)))
             }
         };
+        let paused = endpoint.remove("paused").and_then(|given| given.as_bool());
+        if paused.unwrap_or(current["endpoints"][name]["paused"] == true) {
+            endpoint.insert("paused".to_owned(), true.into());
+        }
         endpoint.insert("generation".to_owned(), generation.into());
         endpoint.insert("startMs".to_owned(), start_ms.into());
     }

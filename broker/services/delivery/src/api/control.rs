@@ -1,13 +1,14 @@
-//! Replays, resumes and validates an endpoint, and skips its failing messages.
+//! Replays, pauses, resumes and validates an endpoint, and skips its failing messages.
 
 use std::sync::Arc;
 
 use fleetline_hub::http::reply;
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
 use fleetline_hub::stream::{HubError, ReadFrom};
+use fleetline_iothub::errors::ErrorCode;
 use fleetline_routes::setting::ROUTING;
 use fleetline_types::utc::format_time;
-use fleetline_types::{Offset, TimestampMs};
+use fleetline_types::{Feature, Offset, TimestampMs};
 use fleetline_values::parse_time;
 use http::StatusCode;
 use serde::Deserialize;
@@ -50,7 +51,6 @@ pub(super) async fn replay(delivery: Arc<Delivery>, mut request: RestRequest) ->
     let stored = delivery.cluster.setting(ROUTING.name);
     let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
     let name = &*endpoint.name;
-    let unreadable = |error| HubError::Internal(format!("the setting routing can't be parsed: {error}"));
     let mut value: Value = serde_json::from_slice(&stored.value).map_err(unreadable)?;
     let definition = ROUTING.decode(&stored.value).map_err(unreadable)?.endpoints.remove(name);
     let mut definition = definition.ok_or_else(|| HubError::NotFound(format!("the endpoint {name}")))?;
@@ -106,10 +106,45 @@ async fn store(delivery: &Delivery, name: &str, value: &Value, version: u64) -> 
     }
 }
 
+/// `POST /hub/routing/endpoints/{name}/pause`.
+pub(super) async fn pause(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
+    let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
+    delivery.cluster.refresh_settings().await?;
+    let needed = Feature::RouteHistory.level();
+    if delivery.devices.feature_level() < needed {
+        let text = format!(
+            "pausing needs feature level {needed}: upgrade all nodes, then run `fleetline cluster upgrade finish`"
+        );
+        return Err(RestError::coded(ErrorCode::InvalidOperation, text));
+    }
+    set_paused(&delivery, &endpoint.name, true).await?;
+    Ok(reply::empty(StatusCode::NO_CONTENT))
+}
+
+/// Changes the stored JSON in place, so that it keeps the fields of later releases.
+async fn set_paused(delivery: &Delivery, name: &str, is_paused: bool) -> Result<(), RestError> {
+    let stored = delivery.cluster.setting(ROUTING.name);
+    let mut value: Value = serde_json::from_slice(&stored.value).map_err(unreadable)?;
+    let endpoint =
+        value.get_mut("endpoints").and_then(|all| all.get_mut(name)).and_then(Value::as_object_mut);
+    let endpoint = endpoint.ok_or_else(|| HubError::NotFound(format!("the endpoint {name}")))?;
+    let before =
+        if is_paused { endpoint.insert("paused".to_owned(), true.into()) } else { endpoint.remove("paused") };
+    if before.is_some_and(|before| before == true) == is_paused {
+        return Ok(());
+    }
+    store(delivery, ROUTING.name, &value, stored.version).await
+}
+
+fn unreadable(error: serde_json::Error) -> HubError {
+    HubError::Internal(format!("the setting routing can't be parsed: {error}"))
+}
+
 /// `POST /routing/endpoints/{name}/resume`.
 pub(super) async fn resume(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
     let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
     delivery.cluster.refresh_settings().await?;
+    set_paused(&delivery, &endpoint.name, false).await?;
     if let Some((mut resumed, version)) = Resumed::read(&*delivery.cluster)
         && resumed.endpoints.insert(endpoint.name.to_string())
     {

@@ -105,6 +105,8 @@ fn summary(delivery: &Delivery, endpoint: &ActiveEndpoint, report: &Report) -> V
         "health": report.health(now_ms),
         "paused": endpoint.is_paused(),
         "blocked": report.is_blocked(),
+        "matched": report.matched,
+        "unmatched": report.unmatched,
         "delivered": report.delivered,
         "deliveredBytes": report.delivered_bytes,
         "failures": report.failures,

@@ -23,6 +23,15 @@ pub(crate) const DOCUMENTS: &[(&str, &str)] = &[
         "route/file/lake",
         r#"{"generation":1,"first":2,"next":3,"name":"hub/0/1970/01/01/00/04_5","minute":4,"number":5}"#,
     ),
+    (
+        "route-history/index",
+        concat!(
+            r#"{"setting":1,"versions":[{"number":2,"from":3,"parts":1}],"#,
+            r#""readers":{"db":{"generation":4,"first":2,"isRouted":true}},"twinPaths":[["tags","site"]]}"#,
+        ),
+    ),
+    // The form of the setting `routing`, which has its own sample.
+    ("route-history/routes/2-0", r#"{"routes":[{"name":"r","endpointNames":["db"]}]}"#),
     ("route/valid/hook", r#"{"target":"t","code":"c","expiresMs":1,"isValid":true,"requestsPerMinute":2}"#),
 ];
 

@@ -26,6 +26,9 @@ pub struct Endpoint {
     /// The most messages per second that each node delivers. 0 means no limit.
     #[serde(default)]
     pub rate: u32,
+    /// Whether an operator has paused the endpoint. It is stored only if it is set, from feature level 4 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
     /// Changes when the endpoint is created again or replayed. Checkpoints belong to one generation.
     #[serde(default)]
     pub generation: u64,
@@ -448,6 +451,11 @@ pub(super) const ENDPOINT: Schema = object![
         "rate",
         "The most messages per second that each node delivers. The default, 0, means no limit.",
         Schema::number(0..=10_000_000),
+    ),
+    Property::new(
+        "paused",
+        "Whether the endpoint's messages wait in the log. If omitted, a paused endpoint stays paused.",
+        Schema::BOOLEAN,
     ),
     Property::new(
         "generation",

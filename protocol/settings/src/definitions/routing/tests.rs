@@ -159,6 +159,23 @@ fn only_new_endpoints_get_a_generation_and_a_start() {
 }
 
 #[test]
+fn an_endpoint_stays_paused_until_a_write_says_otherwise() {
+    let write = |endpoint: Value, current: &Value| {
+        let given = json!({ "endpoints": { "a": endpoint } });
+        assert_eq!(problems(&given), [""; 0]);
+        let mut value = ROUTING.to_stored(given, current);
+        stamp(&mut value, current, 1);
+        value
+    };
+    let paused = write(json!({ "kind": "stream", "stream": "s", "paused": true }), &Value::Null);
+    let replaced = write(json!({ "kind": "stream", "stream": "t" }), &paused);
+    assert!(ROUTING.decode(replaced.to_string().as_bytes()).unwrap().endpoints["a"].paused);
+    assert!(ROUTING.unmet_level(&replaced, Feature::Routes.level()).is_some());
+    let resumed = write(json!({ "kind": "stream", "stream": "t", "paused": false }), &replaced);
+    assert_eq!(resumed["endpoints"]["a"].get("paused"), None);
+}
+
+#[test]
 fn the_built_in_endpoint_exists_only_while_it_is_routed() {
     let mut routed = ROUTING.to_stored(json!({ "builtIn": "routed" }), &Value::Null);
     assert_eq!(routed["endpoints"], json!({ "events": { "kind": "stream", "stream": "events" } }));

@@ -270,7 +270,8 @@ fn check_endpoint(name: &str, value: &Value, out: &mut Vec<Problem>) {
         // A secret is exempt, because tools copy a stored secret into an endpoint whose kind has changed.
         let is_plain_field =
             ENDPOINT.form.at(field).is_some_and(|(_, form)| !matches!(form, Form::Secret(_)));
-        if is_plain_field && own.get(field).is_none() && !is_unset(given) {
+        // `paused` is serialized only if it is set.
+        if is_plain_field && field != "paused" && own.get(field).is_none() && !is_unset(given) {
             let text = format!("an endpoint of the kind {} doesn't have this field", endpoint.kind.name());
             out.push(Problem::new(&format!("{place}.{field}"), text));
         }

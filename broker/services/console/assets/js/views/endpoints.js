@@ -1,4 +1,4 @@
-// The destinations of routes: their health and backlog, and replaying, resuming and skipping.
+// The destinations of routes: their health and backlog, and replaying, pausing, resuming and skipping.
 
 import { confirmDialog, formDialog } from "../dialog.js";
 import { append, empty, h, panel } from "../dom.js";
@@ -76,9 +76,15 @@ function actions(name, refresh) {
       run: () => post("replay", { sinceMs: Math.round(Number(hours.value) * 3_600_000) }).then(refresh),
     });
   };
+  const pause = () => formDialog({
+    title: `Pause ${name}?`,
+    content: h("p", null, "Its messages wait until you resume it, but only as long as the retention keeps them."),
+    action: "Pause",
+    run: () => hub.call("POST", `hub/${endpointPath(name)}/pause`).then(refresh),
+  });
   const resume = () => formDialog({
     title: `Resume ${name}?`,
-    content: h("p", null, "The endpoint delivers again after a restore. A failing endpoint retries at once."),
+    content: h("p", null, "The endpoint delivers again after a pause or a restore. A failing endpoint retries at once."),
     action: "Resume",
     run: () => post("resume").then(refresh),
   });
@@ -86,19 +92,21 @@ function actions(name, refresh) {
     if ((await post("skip")).partitions.length === 0) throw new Error("The endpoint is not failing, so nothing was skipped.");
     await refresh();
   });
-  return [button("Replay", replay), button("Resume", resume), button("Skip", skip)];
+  return [button("Replay", replay), button("Pause", pause), button("Resume", resume), button("Skip", skip)];
 }
 
 /** @param {Endpoint} found */
 const summary = (found) => facts([
   ["Kind", found.kind],
   ["Health", health(found)],
+  ["Matched", count(found.matched)],
+  ["Unmatched", count(found.unmatched)],
   ["Delivered", `${count(found.delivered)} (${bytes(found.deliveredBytes)})`],
   ["Last delivery", date(Date.parse(found.lastSuccessTime))],
   ["Backlog", [count(found.backlog), found.backlog > 0 && `, the oldest from ${count(found.backlogAgeMs / 1000)} s ago`]],
   ["Waiting for a retry", count(found.retrying)],
   ["Dead letters", deadLetterLink(found)],
-  ["Lost to retention", count(found.lost)],
+  ["Lost", count(found.lost)],
   Boolean(found.lastError) && ["Last error", `${date(Date.parse(found.lastErrorTime))}: ${found.lastError}`],
 ]);
 

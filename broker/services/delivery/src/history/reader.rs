@@ -1,0 +1,106 @@
+//! [`Reader`], which finds the routes of one endpoint for the records of one partition.
+//!
+//! A version decides which messages match. Only the `select` of a route follows the setting, so that an operator can correct a
+//! column name that makes the destination fail, without a replay.
+
+use std::sync::Arc;
+
+use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::stream::HubError;
+use fleetline_routes::setting::{ROUTING, Routing};
+use fleetline_routes::{Origin, Rules};
+use fleetline_runtime::page::Page;
+use fleetline_runtime::settings::are_confirmed;
+use fleetline_types::Offset;
+use parking_lot::Mutex;
+
+use super::{History, decode};
+
+/// The rules for consecutive records.
+pub(crate) struct Span {
+    /// `None` stands for the endpoint's current rules.
+    pub(crate) rules: Option<Arc<Rules>>,
+    /// The first record after the span.
+    pub(crate) until: Offset,
+    /// `false` if the history has had no room for the routes of these records.
+    pub(crate) is_exact: bool,
+}
+
+impl Span {
+    /// All records are evaluated with the current rules.
+    pub(crate) const CURRENT: Span = Span { rules: None, until: Offset(u64::MAX), is_exact: true };
+}
+
+/// Rules, and what they were made from.
+pub(crate) struct Parsed {
+    version: u64,
+    setting: u64,
+    rules: Arc<Rules>,
+}
+
+/// One generation of an endpoint in one partition.
+pub(crate) struct Reader {
+    pub(crate) devices: Arc<dyn DeviceHub>,
+    pub(crate) origin: Origin,
+    /// `None` below feature level 4.
+    pub(crate) history: Option<Arc<History>>,
+    pub(crate) endpoint: Arc<str>,
+    pub(crate) generation: u64,
+    pub(crate) hub_name: Arc<str>,
+    /// The rules that were last used.
+    pub(crate) parsed: Mutex<Option<Parsed>>,
+}
+
+impl Reader {
+    /// Whether this node had every completed change of the routes after the page was read.
+    pub(crate) async fn confirm(&self, page: &Page) -> Result<bool, HubError> {
+        match &self.history {
+            Some(history) => history.confirm(page.next.plus(page.lag)).await,
+            None => Ok(are_confirmed(&*self.devices).await),
+        }
+    }
+
+    /// Whether the endpoint has or had a route for this partition; `None` if there is no history of that.
+    pub(crate) fn is_routed(&self) -> Option<bool> {
+        Some(self.history.as_ref()?.index().listing(&self.endpoint, self.generation)?.is_routed)
+    }
+
+    /// The rules for the first records of a page.
+    pub(crate) async fn span(&self, page: &Page) -> Result<Span, HubError> {
+        let Some(history) = &self.history else { return Ok(Span::CURRENT) };
+        let index = history.index_for(page.next).await?;
+        let listing = index.listing(&self.endpoint, self.generation);
+        let Some(found) = listing.and_then(|listing| index.find(listing, page.first)) else {
+            return Err(HubError::Unavailable(format!("the routes of the endpoint {}", self.endpoint)));
+        };
+        let (version, until, is_exact) = (found.version.number, found.until, found.is_exact);
+        let setting = history.cluster.setting(ROUTING.name);
+        let is_wanted = |parsed: &&Parsed| parsed.version == version && parsed.setting == setting.version;
+        let known = self.parsed.lock().as_ref().filter(is_wanted).map(|parsed| parsed.rules.clone());
+        if known.is_some() {
+            return Ok(Span { rules: known, until, is_exact });
+        }
+        let Some(stored) = history.read(found.version).await? else {
+            return Ok(Span { rules: None, until, is_exact: false });
+        };
+        let mut routes = decode(&stored)?;
+        if setting.version >= index.setting {
+            correct_selects(&mut routes, &decode(&setting.value)?);
+        }
+        let rules = Rules::new(&routes, &self.endpoint, &self.hub_name);
+        let rules = Arc::new(rules.map_err(|error| HubError::Internal(error.to_string()))?);
+        *self.parsed.lock() = Some(Parsed { version, setting: setting.version, rules: rules.clone() });
+        Ok(Span { rules: Some(rules), until, is_exact })
+    }
+}
+
+/// Takes each `select` from the current route of that name, unless that route reads other data or serves other endpoints.
+fn correct_selects(stored: &mut Routing, current: &Routing) {
+    for route in &mut stored.routes {
+        let Some(newer) = current.routes.iter().find(|newer| newer.name == route.name) else { continue };
+        let keeps_endpoints = route.endpoint_names.iter().all(|name| newer.endpoint_names.contains(name));
+        if keeps_endpoints && newer.source == route.source && newer.each == route.each {
+            route.select.clone_from(&newer.select);
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Every message is accounted for, whatever changes while it waits. These hubs have the history of routes and twins.
+
+use fleetline_devices::{DeleteDevice, PatchTwin};
+use fleetline_hub::named_streams::{self, StreamRetention};
+use fleetline_types::Feature;
+
+use super::*;
+use crate::testkit::device_batch;
+
+/// A hub with two nodes and one partition, whose endpoints are all the returned mock.
+fn with_history() -> (World, Arc<Mock>) {
+    let mock = Mock::new(Limits::default());
+    let world = world_with(&mock, 2, 1);
+    world.hub.raise_level(Feature::RouteHistory.level());
+    (world, mock)
+}
+
+/// Lets the leader see the earlier messages, and then stores the setting.
+async fn change(world: &World, setting: Value) {
+    sleep(Duration::from_secs(1)).await;
+    world.configure(setting);
+    sleep(Duration::from_secs(1)).await;
+}
+
+async fn pause(world: &World, endpoint: &str) {
+    let target = format!("/hub/routing/endpoints/{endpoint}/pause");
+    assert_eq!(world.request(2, "POST", &target, Value::Null).await.0, 204);
+    sleep(Duration::from_secs(10)).await;
+}
+
+async fn resume(world: &World, node: u64, endpoint: &str) {
+    let target = format!("/routing/endpoints/{endpoint}/resume");
+    assert_eq!(world.request(node, "POST", &target, Value::Null).await.0, 204);
+}
+
+/// The messages that an endpoint has evaluated, once it has no backlog.
+async fn counts(world: &World, endpoint: &str) -> Value {
+    sleep(Duration::from_secs(10)).await;
+    let status = world.status(endpoint).await;
+    assert_eq!(status["backlog"], 0, "{status}");
+    json!({ "matched": status["matched"], "unmatched": status["unmatched"], "lost": status["lost"] })
+}
+
+/// Sends `{"n":N}`.
+fn send_number(world: &World, device: &str, number: u32) {
+    send(&world.hub, device, &json!({ "n": number }).to_string());
+}
+
+fn set_customer(hub: &MemoryHub, id: &str, customer: &Value) {
+    let key = DeviceKey::device(id);
+    let tags = json!({ "customer": customer }).to_string().into();
+    let patch = PatchTwin { key: key.clone(), tags, condition: Condition::any(), ..PatchTwin::default() };
+    hub.apply_to(&key, Op::PatchTwin(patch));
+}
+
+fn delete_device(hub: &MemoryHub, id: &str) {
+    let key = DeviceKey::device(id);
+    hub.apply_to(&key, Op::DeleteDevice(DeleteDevice { key: key.clone(), condition: Condition::any() }));
+}
+
+/// The endpoints `a` and `b`, each for the devices of that customer.
+fn customers() -> Value {
+    let route = |name: &str| {
+        json!({
+            "name": name,
+            "condition": format!("$twin.tags.customer = '{name}'"),
+            "select": format!("$body.n AS {name}"),
+            "endpointNames": [name],
+        })
+    };
+    let endpoint = json!({ "kind": "webhook", "url": "https://mock.example/" });
+    json!({ "routes": [route("a"), route("b")], "endpoints": { "a": endpoint, "b": endpoint } })
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_endpoint_sees_the_twins_of_the_time_of_sending() {
+    for is_restored in [false, true] {
+        let (world, mock) = with_history();
+        change(&world, customers()).await;
+        pause(&world, "a").await;
+        for (id, number) in [("moved", 1), ("untagged", 2), ("deleted", 3)] {
+            create_device(&world.hub, id, &json!({ "customer": "a" }));
+            send_number(&world, id, number);
+        }
+        set_customer(&world.hub, "moved", &json!("b"));
+        set_customer(&world.hub, "untagged", &Value::Null);
+        delete_device(&world.hub, "deleted");
+        send_number(&world, "moved", 4);
+        send_number(&world, "untagged", 5);
+        set_customer(&world.hub, "moved", &json!("a"));
+        mock.expect(&[r#"{"b":4}"#]).await;
+        sleep(Duration::from_secs(60)).await;
+
+        let (world, node) = if is_restored {
+            (world.restore(), 1)
+        } else {
+            world.fail_over(1, 2);
+            (world, 2)
+        };
+        resume(&world, node, "a").await;
+        mock.expect(&[r#"{"b":4}"#, r#"{"a":1}"#, r#"{"a":2}"#, r#"{"a":3}"#]).await;
+        assert_eq!(counts(&world, "a").await, json!({ "matched": 3, "unmatched": 2, "lost": 0 }));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_keeps_the_routes_of_its_time() {
+    for is_restored in [false, true] {
+        let (world, mock) = with_history();
+        change(&world, routing(json!({}))).await;
+        pause(&world, "out").await;
+        send_number(&world, "d", 1);
+        change(&world, routing(json!({ "isEnabled": false }))).await;
+        send_number(&world, "d", 2);
+        change(&world, routing(json!({ "condition": "$body.n > 3" }))).await;
+        send_number(&world, "d", 3);
+        send_number(&world, "d", 4);
+        change(&world, json!({ "endpoints": routing(json!({}))["endpoints"] })).await;
+        send_number(&world, "d", 5);
+        sleep(Duration::from_secs(120)).await;
+        assert_eq!((mock.calls(), issues(&world)), (0, vec!["endpoint-paused".to_owned()]));
+
+        let (world, node) = if is_restored {
+            (world.restore(), 1)
+        } else {
+            world.fail_over(1, 2);
+            (world, 2)
+        };
+        resume(&world, node, "out").await;
+        mock.expect(&[r#"{"n":1}"#, r#"{"n":4}"#]).await;
+        assert_eq!(counts(&world, "out").await, json!({ "matched": 2, "unmatched": 3, "lost": 0 }));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backlog_of_a_named_stream_outlasts_its_route() {
+    let (world, mock) = with_history();
+    let stream =
+        named_streams::create(&*world.hub.node(1), "alarms", 1, StreamRetention::default()).await.unwrap();
+    change(&world, routing(json!({ "source": "Stream", "stream": "alarms" }))).await;
+    pause(&world, "out").await;
+    world.hub.store(stream.partition(0).unwrap(), device_batch("d", "1", TimestampMs(1))).unwrap();
+    change(&world, json!({ "endpoints": routing(json!({}))["endpoints"] })).await;
+    world.fail_over(1, 2);
+    resume(&world, 2, "out").await;
+    mock.expect(&["1"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_corrected_select_applies_to_the_backlog_and_a_replay_uses_the_current_routes() {
+    let (world, mock) = with_history();
+    change(&world, routing(json!({ "condition": "$body.n = 1", "select": "$body.n AS wrong" }))).await;
+    pause(&world, "out").await;
+    send_number(&world, "d", 1);
+    send_number(&world, "d", 2);
+    change(&world, routing(json!({ "condition": "$body.n = 2", "select": "$body.n AS n" }))).await;
+    resume(&world, 2, "out").await;
+    mock.expect(&[r#"{"n":1}"#]).await;
+    assert_eq!(post(&world, "replay", json!({ "sinceMs": 3_600_000 })).await.0, 200);
+    mock.expect(&[r#"{"n":1}"#, r#"{"n":2}"#]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lifecycle_route_sees_the_twin_of_a_deleted_device() {
+    let (world, mock) = start(Limits::default(), 1);
+    let condition = "opType = 'deleteDeviceIdentity' AND $twin.tags.customer = 'a'";
+    let select = "$connectionDeviceId AS id";
+    let route = json!({ "source": "DeviceLifecycleEvents", "condition": condition, "select": select });
+    world.configure(routing(route));
+    for id in ["b", "a"] {
+        create_device(&world.hub, id, &json!({ "customer": id }));
+        delete_device(&world.hub, id);
+    }
+    mock.expect(&[r#"{"id":"a"}"#]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_history_ends_with_its_records_and_its_endpoints() {
+    let (world, _mock) = with_history();
+    let documents =
+        |prefix: &str| world.hub.devices(PartitionId(0)).documents(prefix, "", 100).unwrap().len();
+    for number in 0..3 {
+        change(&world, routing(json!({ "condition": format!("$twin.tags.n = {number}") }))).await;
+        send(&world.hub, "d", "{}");
+    }
+    assert_eq!(documents("route-history/routes/"), 3);
+    world.hub.trim(0, 2);
+    until(async || documents("route-history/routes/") == 1).await;
+    world.configure(json!({}));
+    until(async || documents("route-history/") + documents("twin-history/") == 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn pausing_needs_the_feature_level() {
+    let (world, _) = start(Limits::default(), 1);
+    let (status, error) = world.request(2, "POST", "/hub/routing/endpoints/out/pause", Value::Null).await;
+    assert!(status == 400 && error.to_string().contains("feature level 4"), "{error}");
+}
