@@ -3,6 +3,7 @@
 mod backup_directory;
 mod cloud;
 mod connector;
+mod copying;
 mod credentials;
 mod directory;
 pub(crate) mod failure;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fleetline_outbound::{OutboundError, execute_while_progressing, tls_config};
 use fleetline_values::parse_bool;
+use http::HeaderMap;
 use http_body_util::BodyExt;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
@@ -16,6 +17,8 @@ use object_store::client::{
 };
 use object_store::{ClientConfigKey as Key, ClientOptions};
 use reqwest::{Certificate, NoProxy, Proxy};
+
+use super::copying::COPY_TIMEOUT;
 
 /// How long a request may be without progress, unless `AWS_READ_TIMEOUT` or `AZURE_READ_TIMEOUT` is set.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -91,16 +94,23 @@ impl Client {
 #[async_trait]
 impl HttpService for Client {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let idle = idle_limit(request.headers(), self.idle);
         let request = request.map(|body| match body.as_bytes().cloned() {
             Some(bytes) => reqwest::Body::from(bytes),
             None => reqwest::Body::wrap(body),
         });
         let request = reqwest::Request::try_from(request)
             .map_err(|error| HttpError::new(HttpErrorKind::Unknown, error.without_url()))?;
-        let response = execute_while_progressing(&self.http, request, self.idle).await.map_err(failed)?;
+        let response = execute_while_progressing(&self.http, request, idle).await.map_err(failed)?;
         let response = http::Response::<reqwest::Body>::from(response);
         Ok(response.map(|body| HttpResponseBody::new(body.map_err(interrupted))))
     }
+}
+
+/// Some stores send nothing until they have copied an object.
+fn idle_limit(headers: &HeaderMap, usual: Duration) -> Duration {
+    let is_copy = headers.contains_key("x-amz-copy-source") || headers.contains_key("x-ms-copy-source");
+    if is_copy { usual.max(COPY_TIMEOUT) } else { usual }
 }
 
 /// A failed request may be repeated, unless the store's certificate was refused.
@@ -111,4 +121,17 @@ fn failed(error: OutboundError) -> HttpError {
 
 fn interrupted(error: reqwest::Error) -> HttpError {
     HttpError::new(HttpErrorKind::Interrupted, OutboundError::from(error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_may_be_silent_for_longer() {
+        let mut headers = HeaderMap::new();
+        assert_eq!(idle_limit(&headers, IDLE_TIMEOUT), IDLE_TIMEOUT);
+        headers.insert("x-amz-copy-source", http::HeaderValue::from_static("bucket/from"));
+        assert_eq!(idle_limit(&headers, IDLE_TIMEOUT), COPY_TIMEOUT);
+    }
 }

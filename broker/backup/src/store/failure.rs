@@ -15,8 +15,8 @@ fn says(error: &Error, phrases: &[&str]) -> bool {
 
 /// Whether the same request may succeed later: the link has failed, or the store is busy.
 pub(super) fn is_transient(error: &Error) -> bool {
-    // Outside a cloud, the metadata service never answers. 501 is "not implemented".
-    if says(error, &[METADATA_SERVICE, "status code: 501"]) {
+    // Outside a cloud, the metadata service never answers.
+    if says(error, &[METADATA_SERVICE]) || is_unimplemented(error) {
         return false;
     }
     let first: &(dyn std::error::Error + 'static) = error;
@@ -36,6 +36,16 @@ pub(super) fn is_transient(error: &Error) -> bool {
         "<Code>RequestTimeout<",
     ];
     says(error, &busy)
+}
+
+/// Whether the store doesn't have this operation.
+pub(super) fn is_unimplemented(error: &Error) -> bool {
+    says(error, &["status code: 501"])
+}
+
+/// Whether Azure has refused a write because it is still copying another object to that name.
+pub(super) fn is_copy_pending(error: &Error) -> bool {
+    says(error, &["PendingCopyOperation"])
 }
 
 /// Whether an S3 bucket accepts uploads only with a checksum, as it does with Object Lock.

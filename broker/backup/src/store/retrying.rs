@@ -24,14 +24,15 @@ use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path;
 use object_store::retry::{RetryContext, RetryFailure, RetryPolicy};
 use object_store::{
-    CopyOptions, Error, GetOptions, GetRange, GetResult, GetResultPayload, ListResult, MultipartId,
-    MultipartUpload, ObjectMeta, ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
-    UploadPart,
+    CopyMode, CopyOptions, Error, GetOptions, GetRange, GetResult, GetResultPayload, ListResult, MultipartId,
+    MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutMultipartOptions, PutOptions, PutPayload,
+    PutResult, RenameOptions, RenameTargetMode, Result, UploadPart,
 };
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::failure::{demands_checksum, is_transient};
+use super::copying;
+use super::failure::{demands_checksum, is_locked, is_transient};
 
 /// The pause between two attempts grows by a second, up to this length.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -256,7 +257,24 @@ impl ObjectStore for Retrying {
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.repeat(|| self.current().copy_opts(from, to, options.clone())).await
+        let response = self.repeat(|| self.current().copy_opts(from, to, options.clone())).await;
+        if options.mode == CopyMode::Create {
+            return response;
+        }
+        copying::complete(self, from, to, response).await
+    }
+
+    /// A source that a retention policy protects stays.
+    async fn rename_opts(&self, from: &Path, to: &Path, options: RenameOptions) -> Result<()> {
+        let mode = match options.target_mode {
+            RenameTargetMode::Overwrite => CopyMode::Overwrite,
+            RenameTargetMode::Create => CopyMode::Create,
+        };
+        self.copy_opts(from, to, CopyOptions { mode, extensions: options.extensions }).await?;
+        match self.delete(from).await {
+            Err(error) if is_locked(&error) => Ok(()),
+            deleted => deleted,
+        }
     }
 }
 

@@ -323,3 +323,48 @@ async fn prune_continues_after_a_locked_file() {
     assert_eq!(deletions.load(Ordering::Relaxed), 2);
     assert!(warnings.lock()[0].contains("running/00000000000001.json"));
 }
+
+#[tokio::test]
+async fn a_bucket_without_copies_renames() {
+    let changes = Arc::new(Mutex::new(Vec::new()));
+    let seen = changes.clone();
+    let store = bucket(Patience::DEVICE, move |request| {
+        if request.headers().contains_key("x-amz-copy-source") {
+            return refusal(501, "NotImplemented");
+        }
+        if request.method() == Method::GET || request.method() == Method::HEAD {
+            return answer(200, "rows");
+        }
+        let bytes = request.body().content_length();
+        seen.lock().push(format!("{} {} {bytes}", request.method(), request.uri().path()));
+        answer(200, "")
+    });
+    store.rename(&Path::from("from"), &Path::from("to")).await.unwrap();
+    assert_eq!(*changes.lock(), ["PUT /bucket/to 4", "DELETE /bucket/from 0"]);
+}
+
+/// The container also has a retention policy, which keeps the source.
+#[tokio::test(start_paused = true)]
+async fn a_rename_waits_until_azure_has_copied() {
+    let checks = AtomicU32::new(0);
+    let store = container(move |request| {
+        let is_copied = checks.load(Ordering::Relaxed) >= 3;
+        if request.method() == Method::POST {
+            assert!(is_copied, "the source is deleted too early");
+            let mut response =
+                answer(202, "--b\r\nContent-ID: 0\r\n\r\nHTTP/1.1 409 Reason\r\n\r\n--b--\r\n");
+            response.headers_mut().insert("content-type", "multipart/mixed; boundary=b".parse().unwrap());
+            response
+        } else if request.headers().contains_key("x-ms-copy-source") {
+            answer(202, "")
+        } else if request.method() == Method::PUT {
+            refusal(409, "PendingCopyOperation")
+        } else if request.uri().path().ends_with("/to") && !is_copied {
+            checks.fetch_add(1, Ordering::Relaxed);
+            answer(200, "")
+        } else {
+            answer(200, "rows")
+        }
+    });
+    store.rename(&Path::from("from"), &Path::from("to")).await.unwrap();
+}
