@@ -233,6 +233,14 @@ impl ObjectFront {
         Ok(true)
     }
 
+    /// Removes a file for a service. Fails if it has been replaced since it was `found`.
+    async fn delete(&self, blob: &str, found: &Found) -> Result<(), StorageError> {
+        if self.delete_if(blob, |current| current == found).await? || self.find(blob).await?.is_none() {
+            return Ok(());
+        }
+        Err(StorageError::unavailable("the file has just changed"))
+    }
+
     /// Removes a file's uncommitted blocks. [`ObjectFront::sweep`] removes those that fail now.
     async fn forget_blocks(&self, blob: &str) {
         self.remove(&blocks(blob), None).await;

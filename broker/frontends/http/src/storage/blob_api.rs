@@ -184,7 +184,11 @@ fn permit<'a>(call: &'a Call, objects: &'a ObjectFront, blob: &'a str) -> Permit
 async fn delete(objects: &ObjectFront, blob: &str) -> Stored {
     let existed = match objects.directory() {
         Some(directory) => directory.delete(blob).await?,
-        None => objects.delete_if(blob, |_| true).await?,
+        None => {
+            let found = objects.find(blob).await?.ok_or_else(StorageError::missing)?;
+            objects.delete(blob, &found).await?;
+            true
+        }
     };
     if existed { Ok(reply::empty(StatusCode::ACCEPTED)) } else { Err(StorageError::missing()) }
 }

@@ -317,7 +317,7 @@ impl Directory {
         if stored.is_some() || !self.others().is_empty() {
             self.replace_location(version, &Location { deleted: true, ..here }).await?;
         }
-        self.objects.delete_if(blob, |_| true).await?;
+        self.objects.delete(blob, &found).await?;
         drop(lock);
         self.changed.notify_one();
         if let Err(error) = self.forget_location(blob).await {

@@ -297,12 +297,8 @@ impl FencedStore {
     ) -> Result<Option<Found>> {
         self.store.put(marker, PutPayload::default()).await?;
         let pending = self.stop_writers(first, None).await?;
-        let spare = pending.of_kind(first.spare_kind).pop();
-        let current = match spare {
-            Some(spare) => Some(spare.clone()),
-            None => if_present(self.store.head(&first.location).await)?,
-        };
-        let deleted = current.as_ref().map(Found::from).filter(condition);
+        // The condition sees what readers see. A spare has another ETag and time than its object.
+        let deleted = self.head(first).await?.as_ref().map(Found::from).filter(condition);
         if deleted.is_some() {
             for object in objects {
                 self.delete_all(&pending.of_kind(object.spare_kind)).await?;
@@ -334,9 +330,11 @@ impl FencedStore {
 
     // ---- upkeep
 
-    /// Removes the staged objects and the spares that were written before these times.
+    /// Removes the staged objects and the spares that were written before these times. One that the store keeps, for example
+    /// by a retention policy, doesn't hold back the others.
     pub(super) async fn expire(&self, staged_before_ms: u64, spares_before_ms: u64) -> Result<()> {
         let mut listed = self.store.list(Some(&Path::from(PENDING)));
+        let mut outcome = Ok(());
         while let Some(meta) = listed.try_next().await? {
             let before_ms = match name_part(&meta, 1) {
                 STAGED => staged_before_ms,
@@ -344,10 +342,11 @@ impl FencedStore {
                 _ => continue,
             };
             if Found::from(&meta).modified_ms < before_ms {
-                if_present(self.store.delete(&meta.location).await)?;
+                let deleted = if_present(self.store.delete(&meta.location).await);
+                outcome = outcome.and(deleted.map(drop));
             }
         }
-        Ok(())
+        outcome
     }
 
     /// Removes the markers of this node's deletes that failed at least `age` ago, whose requests the store has dropped by now.

@@ -312,6 +312,40 @@ async fn a_stalled_expiry_does_not_delete_a_later_upload() {
     }
 }
 
+/// In step 1, the node looks for the file. A stall before that is like a request that arrives after the upload.
+#[tokio::test(start_paused = true)]
+async fn a_stalled_request_of_a_service_does_not_delete_a_later_upload() {
+    let pair = Pair::start(Stores::Cloud).await;
+    let (target, service) = (format!("/{FILE}"), pair.slow.policy("service"));
+    for step in 2.. {
+        let delete = async { storage(&pair.slow, "DELETE", &target, &[&service], b"").await.status };
+        if !pair.stall(step, delete, pair.upload("new")).await {
+            break;
+        }
+        pair.assert_stored("new", step).await;
+    }
+    assert_eq!(count(&pair.store, "uploads").await, 0);
+}
+
+/// Otherwise the replaced content would come back when the file is deleted.
+#[tokio::test(start_paused = true)]
+async fn a_replaced_copy_is_removed_with_its_spare() {
+    let pair = Pair::start(Stores::OwnDirectories).await;
+    let properties = pair.store.list(Some(&Path::from("properties"))).next().await.unwrap().unwrap();
+    let key = properties.location.filename().unwrap();
+    let marker = Path::from(format!("pending/{}/{key}.deleting.0.crashed", &key[..2]));
+    pair.store.put(&marker, PutPayload::default()).await.unwrap();
+    pair.upload("old").await;
+    // This store copies by a hard link. A real copy has another ETag.
+    let pending: Vec<_> = pair.store.list(Some(&Path::from("pending"))).collect().await;
+    let mut names = pending.into_iter().map(|meta| meta.unwrap().location);
+    let spare = names.find(|name| name.as_ref().contains(".content.")).unwrap();
+    pair.store.put(&spare, "old".into()).await.unwrap();
+
+    assert_eq!(put(&pair.slow, &begin(&pair.healthy, "f").await, "newer").await, 201);
+    assert_eq!((count(&pair.store, "uploads").await, count(&pair.store, "pending").await), (0, 1));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_file_survives_the_late_delete_of_a_crashed_node() {
     let pair = Pair::start(Stores::Cloud).await;
