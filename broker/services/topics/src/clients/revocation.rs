@@ -11,7 +11,8 @@
 //! run at about the same rate, but not clocks that agree.
 //!
 //! The journal is written from feature level 3 on. Before that, a node that misses the call notices within [`REVIEW_EVERY`].
-//! Groups and anonymous clients depend on settings, whose versions each node follows.
+//! Groups and anonymous clients depend on settings, whose versions each node follows. A node that has lost the settings lease
+//! may miss a change. It doesn't extend the lease of stored clients, and closes the connections of anonymous clients.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -20,6 +21,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fleetline_hub::devices::connections::Link;
+use fleetline_hub::devices::hub::LeaseState;
 use fleetline_runtime::{Codec, Table};
 use fleetline_settings::definitions::mqtt_anonymous::MQTT_ANONYMOUS;
 use fleetline_types::PartitionId;
@@ -258,8 +260,23 @@ impl Revocations {
             None => self.review_all().await?,
         }
         *seen = journal.count;
-        self.lease.send_replace(asked + LEASE);
+        if !self.has_lost_settings() {
+            self.lease.send_replace(asked + LEASE);
+        }
         Ok(())
+    }
+
+    fn has_lost_settings(&self) -> bool {
+        self.documents.devices.settings_lease() == LeaseState::Lost
+    }
+
+    /// Sends the anonymous clients to another node.
+    fn close_anonymous(&self) {
+        self.anonymous.lock().retain(|(admitted, _)| {
+            let Some(link) = admitted.link.upgrade() else { return false };
+            link.set(Link::SHUTDOWN);
+            true
+        });
     }
 
     fn is_empty(&self) -> bool {
@@ -297,6 +314,9 @@ impl Revocations {
         let mut due = Instant::now() + REVIEW_EVERY;
         while !self.is_empty() {
             sleep(FOLLOW_EVERY).await;
+            if self.has_lost_settings() {
+                self.close_anonymous();
+            }
             let settings = self.documents.devices.settings();
             let is_due = due <= Instant::now();
             if is_due || anonymous != settings.version(&MQTT_ANONYMOUS) {
@@ -316,7 +336,35 @@ impl Revocations {
 
 #[cfg(test)]
 mod tests {
+    use fleetline_devices::DeviceKey;
+    use fleetline_hub::devices::connections::Connections;
+    use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+    use tokio::time::timeout;
+
     use super::*;
+
+    /// The node still reaches the journal's partition.
+    #[tokio::test(start_paused = true)]
+    async fn open_connections_need_the_settings_lease() {
+        let hub = MemoryHub::new(MemoryOptions { topics: 1, ..MemoryOptions::default() });
+        hub.release.lock().level = 3;
+        let node = hub.node(1);
+        let revocations = Revocations::new(DocumentStore::new(node.clone(), 1));
+        let stranger = Connections::new(1).register(DeviceKey::device("stranger"));
+        let link = Arc::downgrade(&stranger.link);
+        let admitted = Admitted { link, client_id: "stranger".into(), fingerprint: 0 };
+        revocations.anonymous.lock().push((admitted, IpAddr::from([10, 0, 0, 1])));
+
+        node.set_lease(LeaseState::Lost);
+        revocations.follow_journal().await.unwrap();
+        assert!(timeout(FOLLOW_EVERY, revocations.lease()).await.is_err());
+        drop(timeout(2 * FOLLOW_EVERY, revocations.follow_settings()).await);
+        assert!(stranger.link.has(Link::SHUTDOWN));
+
+        node.set_lease(LeaseState::Held);
+        revocations.follow_journal().await.unwrap();
+        assert!(timeout(FOLLOW_EVERY, revocations.lease()).await.is_ok());
+    }
 
     #[test]
     fn the_journal_says_when_it_has_lost_names() {
