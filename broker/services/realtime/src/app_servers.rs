@@ -19,7 +19,6 @@
 
 use std::sync::Arc;
 
-use fleetline_hub::memory_pool::MemoryPool;
 use fleetline_runtime::health::{Finding, Outages};
 use fleetline_types::NodeId;
 use futures::future::{Either, Ready, ready};
@@ -33,6 +32,7 @@ use crate::outbox::End;
 use crate::peer_messages::relay::{Item, Kind, RelayAnswer, RelayBatch, outcome};
 use crate::peers::Peers;
 use crate::presence::Presence;
+use crate::queue_budget::QueueBudget;
 use crate::registry::Registry;
 use crate::settings::{Live, Settings};
 use crate::stats::Stats;
@@ -40,7 +40,6 @@ use crate::stats::Stats;
 mod delivery;
 mod health;
 mod links;
-mod memory;
 mod mode;
 mod pool;
 mod requests;
@@ -50,7 +49,6 @@ mod socket;
 mod tunnels;
 
 use links::Links;
-use memory::QueueBudget;
 use pool::Pool;
 use results::Results;
 pub(crate) use server_connection::Identity;
@@ -73,6 +71,7 @@ pub(crate) struct Parts {
     pub(crate) groups: Arc<Groups>,
     pub(crate) listing: Arc<Listing>,
     pub(crate) stats: Arc<Stats>,
+    pub(crate) budget: Arc<QueueBudget>,
 }
 
 /// Default mode on one node.
@@ -81,20 +80,18 @@ pub(crate) struct AppServers {
     links: Links,
     pool: Pool,
     results: Results,
-    budget: QueueBudget,
     refusals: Outages,
     /// Held while a hub's mode is stored, because an app opens all its connections at once.
     storing_mode: tokio::sync::Mutex<()>,
 }
 
 impl AppServers {
-    pub(crate) fn new(parts: Parts, queue_bytes_max: usize, memory: &MemoryPool) -> AppServers {
+    pub(crate) fn new(parts: Parts) -> AppServers {
         AppServers {
             links: Links::new(parts.peers.clone()),
             parts,
             pool: Pool::default(),
             results: Results::default(),
-            budget: QueueBudget::new(memory, queue_bytes_max),
             refusals: health::refusals(),
             storing_mode: tokio::sync::Mutex::default(),
         }
@@ -158,7 +155,7 @@ impl AppServers {
 
     /// Checks the links, and ends whatever depends on a failed link. Call it every second.
     pub(crate) fn maintain(&self) {
-        self.budget.refresh(&self.parts.registry, &self.parts.stats);
+        self.parts.budget.refresh();
         if self.links.check() {
             for (connection, route) in self.pool.clients(|client| !self.links.is_current(client.route)) {
                 self.pool.close(route.node, &connection, CLIENT_LOST);

@@ -20,6 +20,7 @@ use crate::framed_message::Outgoing;
 use crate::limits::RealtimeLimits;
 use crate::member::Member;
 use crate::outbox::{End, Pushed};
+use crate::queue_budget::QueueBudget;
 use crate::registry::Registry;
 use crate::stats::Stats;
 
@@ -42,6 +43,7 @@ struct Lane {
 pub(crate) struct Fanout {
     registry: Arc<Registry>,
     stats: Arc<Stats>,
+    pub(crate) budget: Arc<QueueBudget>,
     lanes: Vec<Arc<Lane>>,
     hasher: RandomState,
     bytes_max: usize,
@@ -61,7 +63,8 @@ impl Fanout {
         };
         let lanes = (0..limits.lanes()).map(lane).collect();
         let bytes_max = limits.publish_bytes_max;
-        Fanout { registry, stats, lanes, hasher: RandomState::new(), bytes_max }
+        let budget = Arc::new(QueueBudget::new(registry.clone(), stats.clone(), limits, pool));
+        Fanout { registry, stats, budget, lanes, hasher: RandomState::new(), bytes_max }
     }
 
     fn lane(&self, hub: &str) -> &Arc<Lane> {
@@ -141,6 +144,7 @@ async fn work(fanout: Arc<Fanout>, lane: Arc<Lane>) {
                     }
                     fanout.send(&command.target, &command.excluded, &run).await;
                     run.clear();
+                    fanout.budget.charge(weight);
                 }
                 Action::Close(reason) => fanout.close(&command.target, &command.excluded, &reason).await,
             }

@@ -77,6 +77,7 @@ mod peers;
 mod pending_invocations;
 mod presence;
 mod publish;
+mod queue_budget;
 mod registry;
 mod relocated;
 mod service;

@@ -124,20 +124,17 @@ impl Realtime {
             memberships,
         ));
         let listing = Arc::new(Listing::new(peers.clone(), registry.clone(), lookup.clone()));
-        let app_servers = Arc::new(AppServers::new(
-            Parts {
-                peers: peers.clone(),
-                settings: settings.clone(),
-                registry: registry.clone(),
-                presence: presence.clone(),
-                lookup: lookup.clone(),
-                groups: groups.clone(),
-                listing: listing.clone(),
-                stats: stats.clone(),
-            },
-            limits.queue_bytes_max,
-            &pool,
-        ));
+        let app_servers = Arc::new(AppServers::new(Parts {
+            peers: peers.clone(),
+            settings: settings.clone(),
+            registry: registry.clone(),
+            presence: presence.clone(),
+            lookup: lookup.clone(),
+            groups: groups.clone(),
+            listing: listing.clone(),
+            stats: stats.clone(),
+            budget: fanout.budget.clone(),
+        }));
         let shared = Shared::new(
             settings.clone(),
             presence.clone(),

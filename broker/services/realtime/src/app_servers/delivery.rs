@@ -70,7 +70,7 @@ impl AppServers {
             AppMessage::Send { payloads, .. } | AppMessage::Invoke { payloads, .. } => payloads.packed.len(),
             _ => 0,
         };
-        self.budget.charge(bytes, &self.parts.registry, &self.parts.stats);
+        self.parts.budget.charge(bytes);
         let hub = source.hub;
         match message {
             AppMessage::Data { connection, payload } => self.deliver_data(source, connection, payload),
