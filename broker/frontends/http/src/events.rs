@@ -21,6 +21,7 @@ use fleetline_batch::limits::BATCH_BYTES_MAX;
 use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
 use fleetline_devices::endpoints;
 use fleetline_hub::http::rest::RestError;
+use fleetline_hub::memory_pool::Purpose;
 use fleetline_hub::named_streams::is_hub_name;
 use fleetline_iothub::bag::{SystemProperty, is_stamped_name};
 use fleetline_iothub::errors::ErrorCode;
@@ -34,6 +35,8 @@ use crate::call::{Call, Endpoint};
 
 /// The size of a request's body, as in both Azure services.
 const BODY_BYTES_MAX: usize = 1 << 20;
+/// The memory of a parsed event, apart from its body.
+const EVENT_BYTES: usize = 768;
 
 const fn sending(pattern: &'static str, summary: &'static str) -> Route {
     Route::new(pattern, Action::SendEvents, summary).scope(Scope::Stream)
@@ -135,6 +138,8 @@ impl Target {
     /// partition.
     async fn store(&self, call: &Call, index: Option<u32>, events: &[Event]) -> Result<(), RestError> {
         let hub = call.hub();
+        // Small events take ten times their text. Counting them makes further large requests take turns.
+        let _memory = hub.memory_pool().account(Purpose::Input).charge(events.len() * EVENT_BYTES);
         let mut random = [0; 4];
         hub.random(&mut random);
         let any = u32::from_le_bytes(random) % self.partitions.max(1);

@@ -11,6 +11,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::timeout;
 
@@ -199,6 +200,11 @@ impl Account {
         reservation
     }
 
+    /// Counts a buffer until its last slice is dropped, such as a response until its client has read it.
+    pub fn charge_buffer(&self, buffer: Vec<u8>) -> Bytes {
+        Bytes::from_owner(ChargedBuffer { _memory: self.charge(buffer.capacity()), buffer })
+    }
+
     /// Reserves memory if there is room, and nobody waits for it.
     pub fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
         let levels = if self.is_entitled(0) { 1 } else { usize::MAX };
@@ -246,6 +252,17 @@ impl Account {
 impl fmt::Debug for Account {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Account").field(&self.purpose).field(&self.used()).finish()
+    }
+}
+
+struct ChargedBuffer {
+    buffer: Vec<u8>,
+    _memory: Reservation,
+}
+
+impl AsRef<[u8]> for ChargedBuffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.buffer
     }
 }
 

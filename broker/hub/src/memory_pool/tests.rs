@@ -81,6 +81,15 @@ fn a_guaranteed_share_has_room_as_soon_as_it_is_empty() {
 }
 
 #[test]
+fn a_buffer_counts_until_its_last_slice_is_dropped() {
+    let account = smallest().account(Purpose::Queries);
+    let rest = account.charge_buffer(vec![0; 100]).slice(90..);
+    assert_eq!(account.used(), 100);
+    drop(rest);
+    assert_eq!(account.used(), 0);
+}
+
+#[test]
 fn the_released_budgets_affect_no_other_pool() {
     compat::APPENDS.set(MIB);
     assert_eq!(compat::APPENDS.cap(usize::MAX), MIB);

@@ -114,7 +114,9 @@ impl Outstanding {
     pub(crate) fn take_room(&self, bytes: usize) -> bool {
         let mut body = self.body.lock();
         body.grow(bytes);
-        body.account().used() <= self.app.core.options.http_bodies_max && body.fits()
+        // Small requests are served even while large requests fill the node's memory.
+        body.account().used() <= self.app.core.options.http_bodies_max
+            && (body.bytes() < 8 << 10 || body.fits())
     }
 }
 

@@ -8,6 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use fleetline_access::{Action, Principal, Resource};
 use fleetline_hub::http::rest::RestError;
+use fleetline_hub::memory_pool::Purpose;
 use fleetline_hub::search::{self, PAGE_ROWS_DEFAULT, PAGE_ROWS_MAX, PageOptions, Position, QueryPage};
 use fleetline_hub::twin_secrets;
 use fleetline_iothub::errors::ErrorCode;
@@ -79,7 +80,8 @@ pub(super) async fn run(call: &mut Call) -> Answer {
     let plan = if page.plans.contains("scan") { "scan" } else { "index" };
     metrics::histogram!("fleetline_query_seconds", "plan" => plan).record(started.elapsed());
 
-    let mut response = reply::text(StatusCode::OK, reply::JSON, json_array(&page));
+    let text = call.hub().memory_pool().account(Purpose::Queries).charge_buffer(json_array(&page));
+    let mut response = reply::text(StatusCode::OK, reply::JSON, text);
     reply::put(&mut response, "x-ms-item-type", item_type);
     if let Some(next) = &page.next {
         reply::put(&mut response, CONTINUATION, &token(next, hash)?);
