@@ -53,10 +53,12 @@ purposes! {
     KafkaResponses: "kafka", 4 * MIB, ELASTIC;
     /// Messages that are being delivered to endpoints.
     Deliveries: "routing", 8 * MIB, ELASTIC;
-    /// The rows that queries have collected for their pages.
+    /// The rows that queries have collected for their pages, until the client has read them.
     Queries: "queries", 8 * MIB, ELASTIC;
     /// Workflow runs in memory.
     WorkflowRuns: "workflows", 8 * MIB, ELASTIC;
+    /// The turn of the one large run, or of its history, that may be in memory. Any reservation fills this account.
+    WorkflowLargeRun: "workflows", KIB, FIXED;
     /// Open requests to the workflow engine.
     WorkflowRequests: "workflows", 8 * MIB, ELASTIC;
     /// The parsed inputs of those requests.
@@ -69,6 +71,8 @@ purposes! {
     WorkflowResults: "workflows", 8 * MIB, ELASTIC;
     /// The histories of runs that are being shown.
     WorkflowHistories: "workflows", 8 * MIB, ELASTIC;
+    /// Large responses to `callHttp` of Durable Functions, while they are read.
+    DurableResponses: "workflows", 8 * MIB, ELASTIC;
     /// The external inputs of function invocations.
     FunctionInputs: "functions", 8 * MIB, ELASTIC;
     /// The bodies of HTTP requests to functions.
@@ -77,7 +81,7 @@ purposes! {
     RealtimeQueues: "signalr", 8 * MIB, ELASTIC;
     /// SignalR messages for nodes that are slow. The limit applies to each such node.
     RealtimeBacklogs: "signalr", 8 * MIB, FIXED;
-    /// The long queues of SignalR clients in default mode.
+    /// The long queues of SignalR clients.
     RealtimeClients: "signalr", 16 * MIB, ELASTIC;
     /// The index of topics, for subscribers that are behind.
     TopicIndex: "topics", 8 * MIB, ELASTIC;

@@ -54,7 +54,7 @@ impl Durable {
     /// Also makes `functions` serve the management API.
     pub(crate) fn new(cluster: Arc<dyn Cluster>, functions: Arc<Functions>) -> Arc<Durable> {
         let instances = Instances { engine: Handle::new(cluster.clone()) };
-        let calls = Arc::new(NodeCalls::new(cluster.address_rule(), functions.clone(), instances.clone()));
+        let calls = Arc::new(NodeCalls::new(&*cluster, functions.clone(), instances.clone()));
         let durable = Arc::new(Durable { cluster, functions, instances, calls });
         durable.functions.serve_durable(Arc::<Durable>::downgrade(&durable));
         durable

@@ -57,6 +57,7 @@ pub(crate) use self::decider::{Decider, Decision, Execution, Input, Payload, Wor
 pub(crate) use self::handle::{Handle, Journal, Response, Start};
 use self::leader::Leaders;
 use self::limits::Limits;
+pub(crate) use self::limits::{is_large_run, run_bytes_max};
 pub(crate) use self::messages::EngineError;
 use self::resources::Resources;
 #[cfg(test)]

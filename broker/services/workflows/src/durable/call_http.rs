@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_functions::workflow_api::DURABLE_VALUE_BYTES_MAX;
+use fleetline_hub::memory_pool::Account;
 use fleetline_outbound::{HttpClient, HttpOptions, Scope, Url};
 use fleetline_values::parse_retry_after;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, DATE, LOCATION, RETRY_AFTER, TRANSFER_ENCODING};
@@ -36,6 +37,7 @@ pub(super) enum HttpResult {
 /// Sends the request, or polls `location` for its result.
 pub(super) async fn send(
     client: &HttpClient,
+    memory: &Account,
     call: HttpRequest,
     location: Option<String>,
 ) -> Result<HttpResult, String> {
@@ -56,7 +58,9 @@ pub(super) async fn send(
         request.headers_mut().entry(CONTENT_TYPE).or_insert(HeaderValue::from_static("application/json"));
     }
     let scope = if is_same_origin { Scope::Standard } else { Scope::PublicOrListed };
-    let response = client.send(request, scope).await.map_err(|error| error.to_string())?;
+    let mut reservation = None;
+    let has_memory = async { reservation = Some(memory.reserve(DURABLE_VALUE_BYTES_MAX).await) };
+    let response = client.send_with(request, scope, has_memory).await.map_err(|error| error.to_string())?;
     let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
     if let Some(next) = header(LOCATION).filter(|_| call.polls && response.status() == StatusCode::ACCEPTED) {
         let location =
@@ -68,11 +72,13 @@ pub(super) async fn send(
             delay_ms: seconds.max(1).saturating_mul(1000),
         });
     }
-    Ok(HttpResult::Response(to_raw(&json!({
+    let result = to_raw(&json!({
         "statusCode": response.status().as_u16(),
         "headers": capitalized(response.headers()),
         "content": String::from_utf8_lossy(response.body()),
-    }))))
+    }));
+    drop(reservation);
+    Ok(HttpResult::Response(result))
 }
 
 /// The headers with names such as `Content-Type`, because Python code looks them up by that spelling.

@@ -9,7 +9,9 @@ use fleetline_functions::Functions;
 use fleetline_functions::workflow_api::{
     DURABLE_VALUE_BYTES_MAX, DurableCall, DurableFailure, DurableOutcome, ORCHESTRATOR_STATE_MARK,
 };
-use fleetline_outbound::{AddressRule, HttpClient, Url};
+use fleetline_hub::cluster::Cluster;
+use fleetline_hub::memory_pool::{Account, Purpose};
+use fleetline_outbound::{HttpClient, Url};
 use fleetline_runs::RunId;
 use tokio::time::sleep;
 
@@ -66,6 +68,7 @@ pub(super) struct NodeCalls {
     functions: Arc<Functions>,
     instances: Instances,
     http: HttpClient,
+    memory: Account,
 }
 
 impl Calls for NodeCalls {
@@ -86,13 +89,15 @@ impl Calls for NodeCalls {
         };
         // The inner box keeps a call small while it waits for its turn.
         let future = Box::pin(async move { Box::new(Box::pin(self.make(call)).await) as Payload });
-        Work { id, host: Some(host), bytes, at_most_once: false, future }
+        Work { id, host: Some(host), bytes, at_most_once: false, responses: None, future }
     }
 }
 
 impl NodeCalls {
-    pub(super) fn new(rule: Arc<AddressRule>, functions: Arc<Functions>, instances: Instances) -> NodeCalls {
-        NodeCalls { functions, instances, http: HttpClient::new(rule, call_http::OPTIONS) }
+    pub(super) fn new(cluster: &dyn Cluster, functions: Arc<Functions>, instances: Instances) -> NodeCalls {
+        let http = HttpClient::new(cluster.address_rule(), call_http::OPTIONS);
+        let memory = cluster.devices().memory_pool().account(Purpose::DurableResponses);
+        NodeCalls { functions, instances, http, memory }
     }
 
     async fn make(&self, call: Call) -> Reply {
@@ -111,11 +116,13 @@ impl NodeCalls {
                 }
                 DurableOutcome::TryAgain(_) => try_again().await,
             },
-            Call::Http { request, location } => match call_http::send(&self.http, request, location).await {
-                Ok(HttpResult::Response(response)) => Reply::Finished(Outcome::Returned(response)),
-                Ok(HttpResult::Accepted { location, delay_ms }) => Reply::Accepted { location, delay_ms },
-                Err(message) => Reply::Finished(Outcome::failed(message)),
-            },
+            Call::Http { request, location } => {
+                match call_http::send(&self.http, &self.memory, request, location).await {
+                    Ok(HttpResult::Response(response)) => Reply::Finished(Outcome::Returned(response)),
+                    Ok(HttpResult::Accepted { location, delay_ms }) => Reply::Accepted { location, delay_ms },
+                    Err(message) => Reply::Finished(Outcome::failed(message)),
+                }
+            }
             Call::StartChild { app, id, start } => self.start_child(&app, &id, &start).await,
             Call::CheckChild(run) => self.check_child(run).await.map_or(Reply::Nothing, Reply::Finished),
             Call::TellParent(run, signal) => {

@@ -21,7 +21,14 @@ struct Recorded(Mutex<Vec<(u64, Call)>>);
 impl Calls for Recorded {
     fn work(self: Arc<Self>, id: u64, call: Call) -> Work {
         self.0.lock().push((id, call));
-        Work { id, host: None, bytes: 0, at_most_once: false, future: Box::pin(std::future::pending()) }
+        Work {
+            id,
+            host: None,
+            bytes: 0,
+            at_most_once: false,
+            responses: None,
+            future: Box::pin(std::future::pending()),
+        }
     }
 }
 

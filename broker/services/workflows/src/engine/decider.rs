@@ -7,13 +7,14 @@
 //! after the turn is committed. An execution can be dropped at any moment, and is then rebuilt from the journal.
 
 use std::any::Any;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_devices::{DeviceReply, Op};
 use fleetline_runs::{RunHead, RunId, RunStatus};
 use futures::future::BoxFuture;
 
-use super::responses::ResponseAdmission;
+use super::responses::{ResponseAdmission, RunResponses};
 
 /// The result of a [`Work`]. The engine passes it to the execution unchanged, and never stores it.
 pub(crate) type Payload = Box<dyn Any + Send>;
@@ -48,6 +49,9 @@ pub(crate) trait Execution: Send {
 
     /// Another run has named this run in [`Decision::notify`]. A turn follows.
     fn on_notified(&mut self) {}
+
+    /// The run may parse large responses without waiting, while `admission` exists.
+    fn admit(&mut self, _admission: &ResponseAdmission) {}
 }
 
 /// Something that has happened to a run.
@@ -99,6 +103,8 @@ pub(crate) struct Work {
     pub(crate) bytes: usize,
     /// The call fails or is lost if the run is rebuilt, so the engine keeps the run in memory.
     pub(crate) at_most_once: bool,
+    /// Set if the response may need an admission.
+    pub(crate) responses: Option<Arc<RunResponses>>,
     /// Makes the call. It must do nothing until it is polled.
     pub(crate) future: BoxFuture<'static, Payload>,
 }

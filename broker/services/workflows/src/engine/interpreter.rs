@@ -17,7 +17,7 @@ use super::children::ChildCall;
 use super::decider::{Decision, Execution, Input, Payload, Work};
 use super::planted::Bug;
 use super::resources::{Deployed, Resources};
-use super::responses::{ResponseMemory, RunResponses};
+use super::responses::{ResponseAdmission, ResponseMemory, RunResponses};
 use super::slice::Slice;
 use super::stored::Detail;
 
@@ -217,7 +217,7 @@ impl Interpreter {
                 )) as Payload
             });
             // Parents that held permits for calls could keep their children from making any.
-            return Some(Work { id, host: None, bytes: 0, at_most_once: false, future });
+            return Some(Work { id, host: None, bytes: 0, at_most_once: false, responses: None, future });
         }
         let outcome = match self.resources.caller.clone().prepare(context, &call) {
             Prepared::Done(outcome) => outcome,
@@ -244,6 +244,7 @@ impl Interpreter {
                     bytes: call.inputs.size(),
                     // The journal doesn't record an unsubscribe call, so a rebuilt run would not make it.
                     at_most_once: call.at_most_once || call.purpose == language::Purpose::Unsubscribe,
+                    responses: Some(self.responses.clone()),
                     future,
                 });
             }
@@ -349,5 +350,9 @@ impl Execution for Interpreter {
 
     fn on_notified(&mut self) {
         self.child_check_ms = Some(0);
+    }
+
+    fn admit(&mut self, admission: &ResponseAdmission) {
+        self.responses.admit(admission);
     }
 }

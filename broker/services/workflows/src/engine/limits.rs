@@ -45,9 +45,14 @@ impl Limits {
     }
 }
 
-/// The most memory of one run, which is 3/16 of the node's limit. Showing the run's history takes twice as much.
-pub(super) fn run_bytes_max(pool: &MemoryPool) -> usize {
-    (pool.account(Purpose::WorkflowRuns).limit() / 2).saturating_mul(9)
+/// The most memory of one run, which is half of the node's limit.
+pub(crate) fn run_bytes_max(pool: &MemoryPool) -> usize {
+    pool.account(Purpose::WorkflowRuns).limit().saturating_mul(12)
+}
+
+/// Whether values of this size take more than a twelfth of the node's limit, and so need [`Purpose::WorkflowLargeRun`].
+pub(crate) fn is_large_run(pool: &MemoryPool, bytes: usize) -> bool {
+    bytes > run_bytes_max(pool) / 6
 }
 
 /// Accounts for the runs in memory, or for the open requests. A workflow may use as much as remains free, so the first gets half.
@@ -110,7 +115,7 @@ impl Memory {
 pub(super) struct Lease {
     memory: Arc<Memory>,
     pub(super) workflow: Arc<str>,
-    bytes: usize,
+    pub(super) bytes: usize,
     overdraft: Option<OwnedSemaphorePermit>,
 }
 
@@ -246,9 +251,24 @@ impl CallLimits {
         // A large call takes several permits, so one host gets at most a quarter of the bytes.
         let permit_bytes = (self.memory.limit() / 4 / CALLS_PER_HOST_MAX).max(1);
         let permits = work.bytes.div_ceil(permit_bytes).clamp(1, CALLS_PER_HOST_MAX);
-        let _host = host.acquire_many(permits as u32).await;
-        let _call = self.calls.acquire().await;
-        let _memory = self.memory.reserve(work.bytes).await;
+        let (bytes, responses) = (work.bytes, work.responses);
+        let queue = async {
+            let host = host.acquire_many(permits as u32).await;
+            let call = self.calls.acquire().await;
+            (host, call, self.memory.reserve(bytes).await)
+        };
+        // The calls ahead of this call may be waiting for memory that its run frees only after the call.
+        let skip = async move {
+            match responses {
+                Some(responses) => responses.until_others_wait().await,
+                None => std::future::pending().await,
+            }
+        };
+        let _permits = tokio::select! {
+            biased;
+            permits = queue => Some(permits),
+            () = skip => None,
+        };
         drop(waiting);
         let _in_flight = Counted::new(&self.in_flight);
         (work.id, work.future.await)

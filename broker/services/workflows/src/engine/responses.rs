@@ -3,19 +3,21 @@
 //! Small objects take forty times their JSON, so a run can outgrow the node's memory for runs with one response. A run therefore
 //! needs an *admission* from the account `WorkflowResults` to parse a large response. It keeps the admission until its turn is
 //! stored, and beyond that while the other runs in memory leave no room for it. So only a few runs grow at a time.
+//! The turn of a large run serves as its admission.
 //!
 //! Invariants:
 //! 1. Small responses never wait.
-//! 2. An admitted run waits for no account, so it can finish its calls and leave memory.
+//! 2. An admitted run waits for no account, and its calls leave their queues if other runs wait for it. So it can finish its calls
+//!    and leave memory.
 //! 3. A run parses its next large response only after a turn has taken the previous response.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use fleetline_hub::memory_pool::{MemoryPool, Purpose, Reservation, report_shed};
+use fleetline_hub::memory_pool::{Account, MemoryPool, Purpose, Reservation, report_shed};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, watch};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// A value that takes less is parsed without a reservation.
 pub(super) const LARGE_VALUE_BYTES: usize = 128 << 10;
@@ -23,6 +25,8 @@ pub(super) const LARGE_VALUE_BYTES: usize = 128 << 10;
 const ADMISSION_BYTES_MIN: usize = 2 << 20;
 /// How long a response waits for its admission.
 const WAIT_MAX: Duration = Duration::from_secs(60);
+/// How often a queued call of an admitted run checks whether other runs wait.
+const QUEUE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An upper estimate of the memory that a run needs for this text, if it is JSON: the parsed value, and the copies in the journal.
 pub(crate) fn parsed_bytes(text: &[u8]) -> usize {
@@ -61,9 +65,33 @@ impl RunResponses {
         Arc::new(ResponseMemory { run: self.clone(), held: Mutex::default() })
     }
 
-    async fn admitted(&self) {
-        let mut admission = self.admission.subscribe();
-        drop(admission.wait_for(|admission| admission.strong_count() > 0).await);
+    /// Lets the run parse large responses while `admission` exists.
+    pub(super) fn admit(&self, admission: &ResponseAdmission) {
+        self.admission.send_replace(Arc::downgrade(admission));
+    }
+
+    async fn admitted(&self) -> ResponseAdmission {
+        let mut changes = self.admission.subscribe();
+        loop {
+            let current = changes.borrow_and_update().upgrade();
+            if let Some(admission) = current {
+                return admission;
+            }
+            changes.changed().await.expect("invariant: the sender is borrowed");
+        }
+    }
+
+    /// Returns when this run is admitted, and other runs wait for an admission.
+    pub(super) async fn until_others_wait(&self) {
+        let accounts =
+            [Purpose::WorkflowResults, Purpose::WorkflowLargeRun].map(|purpose| self.pool.account(purpose));
+        loop {
+            self.admitted().await;
+            if accounts.iter().any(Account::is_contended) {
+                return;
+            }
+            sleep(QUEUE_CHECK_INTERVAL).await;
+        }
     }
 }
 
@@ -119,13 +147,12 @@ impl ResponseMemory {
             None => run.parsing.clone().lock_owned().await,
         };
         let account = run.pool.account(Purpose::WorkflowResults);
-        let earlier = run.admission.borrow().upgrade();
-        let value = earlier.is_some().then(|| account.charge(bytes));
-        let admission = match earlier {
-            Some(admission) => admission,
-            None => Arc::new(account.reserve(bytes.max(ADMISSION_BYTES_MIN)).await),
+        let (admission, value) = tokio::select! {
+            biased;
+            earlier = run.admitted() => (earlier, Some(account.charge(bytes))),
+            reserved = account.reserve(bytes.max(ADMISSION_BYTES_MIN)) => (Arc::new(reserved), None),
         };
-        run.admission.send_replace(Arc::downgrade(&admission));
+        run.admit(&admission);
         Held { text: None, value, admission: Some(admission), parsing: Some(parsing) }
     }
 

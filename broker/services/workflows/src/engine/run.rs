@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use fleetline_hub::memory_pool::{Account, Purpose};
 use fleetline_runs::{RunHead, RunId, RunStatus};
 use futures::FutureExt;
 use tokio::sync::{mpsc, oneshot};
@@ -18,7 +19,7 @@ use super::commits::{Submission, TurnReceipt};
 use super::compute::isolated;
 use super::decider::{Execution, Input, Payload, Work};
 use super::interpreter::Interpreter;
-use super::limits::{Lease, PAUSE_MIN, run_bytes_max};
+use super::limits::{Lease, PAUSE_MIN, is_large_run, run_bytes_max};
 use super::messages::{EngineError, Operation};
 use super::partition::{Ack, Message, Partition, State, received};
 use super::planted::Bug;
@@ -143,6 +144,8 @@ pub(super) struct RunTask {
     lease: Lease,
     /// Keeps other runs from parsing large responses while there is no room for this run.
     admission: Option<ResponseAdmission>,
+    /// Keeps other large runs out of memory.
+    large_turn: Option<ResponseAdmission>,
     calls: JoinSet<(u64, Payload)>,
     /// The calls in flight, by ID.
     aborts: BTreeMap<u64, AbortHandle>,
@@ -169,6 +172,7 @@ impl RunTask {
             mailbox,
             lease,
             admission: None,
+            large_turn: None,
             calls: JoinSet::new(),
             aborts: BTreeMap::new(),
             unstarted: Vec::new(),
@@ -188,6 +192,7 @@ impl RunTask {
             if !has_reserved && let Some(head) = partition.until_read(|| partition.runs.head(id)).await {
                 self.lease.reserve(stored::loaded_bytes(&head)).await;
             }
+            self.wait_for_large_turn().await;
             let mut run = match self.load().await {
                 Ok(run) => run,
                 Err(error) => return self.close(&error),
@@ -198,6 +203,24 @@ impl RunTask {
                 self.drive(run, submitted, false).await;
             }
         })
+    }
+
+    /// The account and the size of the reservation that a large run still needs.
+    fn missing_large_turn(&self) -> Option<(Account, usize)> {
+        let pool = &self.partition.resources.pool;
+        (self.large_turn.is_none() && is_large_run(pool, self.lease.bytes)).then(|| {
+            let account = pool.account(Purpose::WorkflowLargeRun);
+            let bytes = account.limit().min(self.lease.bytes);
+            (account, bytes)
+        })
+    }
+
+    /// If the run is large, waits until no other large run is in memory.
+    async fn wait_for_large_turn(&mut self) {
+        if let Some((account, bytes)) = self.missing_large_turn() {
+            self.large_turn = Some(Arc::new(account.reserve(bytes).await));
+            self.admission = None;
+        }
     }
 
     async fn load(&mut self) -> Result<Box<Run>, EngineError> {
@@ -289,20 +312,28 @@ impl RunTask {
             if run.head.status().has_ended() {
                 return self.finish(&run, taken.decision.calls);
             }
-            self.admission =
-                taken.decision.admission.take().or(self.admission.take()).filter(|_| !self.lease.fits());
+            let is_crowded = self.large_turn.is_none() && !self.lease.fits();
+            self.admission = taken.decision.admission.take().or(self.admission.take()).filter(|_| is_crowded);
             self.unstarted.retain(|work| run.open_calls.contains(&work.id));
             self.unstarted.extend(taken.decision.calls);
+            let must_make_room = (self.large_turn.is_none() && self.lease.is_excessive())
+                || self.missing_large_turn().is_some_and(|(account, _)| !account.has_room());
             // Without new events, the run has only been reloaded, and must get to make its calls.
             let should_leave = std::mem::take(&mut lacks_memory)
                 || self.lease.keeps_overdraft()
-                || (taken.has_events && self.lease.is_excessive());
+                || (taken.has_events && must_make_room);
             let is_leaving = should_leave && !run.has_unrecorded_results();
             if is_leaving {
                 self.start_calls(|work| work.at_most_once);
                 if self.aborts.is_empty() && self.try_leave(&run.head) {
                     return;
                 }
+            }
+            if taken.is_ready || !self.aborts.is_empty() || !self.unstarted.is_empty() {
+                self.wait_for_large_turn().await;
+            }
+            if let (Some(turn), Ok(execution)) = (&self.large_turn, &mut run.execution) {
+                execution.admit(turn);
             }
             // A run that is leaving first lets its calls in flight end, so that none is repeated.
             if !is_leaving || self.aborts.is_empty() {

@@ -106,7 +106,10 @@ impl Run {
             decision.wake_ms
         };
         self.detail.has_responded |= decision.response.is_some();
-        self.detail.memory_bytes = self.memory_bytes() as u64;
+        // The history of a run that the engine has failed still has all its values.
+        if let Ok(execution) = &self.execution {
+            self.detail.memory_bytes = execution.memory_bytes() as u64;
+        }
         let events = stored::encode_turn(std::mem::take(&mut decision.events), change_calls.clone());
         let has_events = !events.is_empty();
         let head = &mut self.head;

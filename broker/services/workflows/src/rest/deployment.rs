@@ -18,6 +18,7 @@ use super::history::{self, RunView};
 use super::inventory::{app_json, workflow_json};
 use super::messages::{SMALL_BODY_BYTES_MAX, header, ok, parse_timestamp, read_json, refuse, respond};
 use crate::apps::{App, Edit, Package, WorkflowChange, internal, not_found};
+use crate::engine::{parsed_bytes, run_bytes_max};
 
 /// The largest request with one definition, its parameters and mocks.
 const DRAFT_BYTES_MAX: usize = 4 << 20;
@@ -171,9 +172,22 @@ pub(super) async fn try_draft(api: Arc<Api>, mut request: RestRequest) -> RestRe
                 runs.into_iter().next().ok_or_else(|| cause.to_owned())
             }),
         };
-        ok(&RunView::of_trial(id, &workflow.plan, &run.map_err(RestError::invalid)?.history)?.details())
+        run.map(|run| (workflow, run))
     };
-    spawn_blocking(simulate).await.map_err(internal)?
+    let (workflow, run) = spawn_blocking(simulate).await.map_err(internal)?.map_err(RestError::invalid)?;
+    // The steps share the values of their mocks, but the view has a copy for each step.
+    let bytes: usize = run.journal.iter().map(|turn| parsed_bytes(turn)).sum();
+    if bytes > run_bytes_max(&api.cluster.devices().memory_pool()) {
+        return Err(RestError::invalid(
+            "the run's values take more memory than the node's memory limit allows",
+        ));
+    }
+    let memory = history::reserve(&api, bytes).await?;
+    let show = move || {
+        let _memory = memory;
+        ok(&RunView::of_trial(id, &workflow.plan, run.history)?.details())
+    };
+    spawn_blocking(show).await.map_err(internal)?
 }
 
 /// Checks a change, and saves it if it has no problem. `describe` gets the new app and the warnings.

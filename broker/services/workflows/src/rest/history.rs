@@ -16,7 +16,7 @@ use super::filter::shown_status;
 use super::messages::{reference, resource, timestamp};
 use crate::apps::internal;
 use crate::durable;
-use crate::engine::{EngineError, loaded_bytes};
+use crate::engine::{EngineError, is_large_run, loaded_bytes};
 
 /// How long a request waits for the memory of a history.
 const MEMORY_WAIT: Duration = Duration::from_secs(30);
@@ -55,18 +55,21 @@ pub(super) fn summary(head: &RunHead, is_paused: bool) -> Value {
     properties.into()
 }
 
-pub(super) async fn read(api: &Api, run: RunId, with_content: bool) -> Result<RunView, RestError> {
-    // The values exist twice: in the history, and in the view.
-    let bytes = 2 * loaded_bytes(&api.runs.head(run).await?);
-    let account = api.cluster.devices().memory_pool().account(Purpose::WorkflowHistories);
+/// Waits for the memory of a history whose values take `bytes`. Callers don't hold a journal permit meanwhile.
+pub(super) async fn reserve(api: &Api, bytes: usize) -> Result<Reservation, RestError> {
+    let pool = api.cluster.devices().memory_pool();
+    let purpose =
+        if is_large_run(&pool, bytes) { Purpose::WorkflowLargeRun } else { Purpose::WorkflowHistories };
+    let account = pool.account(purpose);
     let memory = account
         .reserve_within(bytes, MEMORY_WAIT, "a request for a run's history was told to try again")
         .await;
-    if memory.is_none() {
-        return Err(
-            EngineError::Busy("other requests use all memory for the histories of runs".to_owned()).into()
-        );
-    }
+    memory.ok_or_else(|| EngineError::Busy("other runs use all memory for histories".to_owned()).into())
+}
+
+pub(super) async fn read(api: &Api, run: RunId, with_content: bool) -> Result<RunView, RestError> {
+    let bytes = loaded_bytes(&api.runs.head(run).await?);
+    let memory = reserve(api, bytes).await?;
     let permit = api.journal_permit().await?;
     let journal = api.runs.read(run).await?;
     let plan = if journal.head.plan.is_empty() { None } else { Some(api.runs.plan(&journal.head).await?) };
@@ -78,9 +81,9 @@ pub(super) async fn read(api: &Api, run: RunId, with_content: bool) -> Result<Ru
                 let definition = if with_content { plan.definition().clone() } else { plan.outline() };
                 let history =
                     fleetline_workflow::history(plan, &journal.turns, with_content).map_err(internal)?;
-                (definition, to_value(&history)?)
+                (definition, to_value(history)?)
             }
-            None => (Value::Null, to_value(&durable::history(&journal, with_content).map_err(internal)?)?),
+            None => (Value::Null, to_value(durable::history(&journal, with_content).map_err(internal)?)?),
         };
         for (name, value) in summary.entries() {
             properties.insert(name.clone(), value.clone());
@@ -89,7 +92,7 @@ pub(super) async fn read(api: &Api, run: RunId, with_content: bool) -> Result<Ru
             properties.insert("error", json!({ "code": "RunAborted", "message": message }));
         }
         let view = RunView::new(journal.head.workflow, run.to_string(), properties, definition, with_content);
-        Ok(RunView { _memory: memory, ..view })
+        Ok(RunView { _memory: Some(memory), ..view })
     };
     spawn_blocking(fold).await.map_err(internal)?
 }
@@ -111,7 +114,7 @@ impl RunView {
     }
 
     /// A run on mocks.
-    pub(super) fn of_trial(workflow: String, plan: &Plan, history: &History) -> Result<RunView, RestError> {
+    pub(super) fn of_trial(workflow: String, plan: &Plan, history: History) -> Result<RunView, RestError> {
         let mut properties = to_value(history)?;
         properties.insert("workflow", reference(&workflow, &[]));
         Ok(RunView::new(workflow, "trial".to_owned(), properties, plan.definition().clone(), true))
@@ -140,7 +143,9 @@ impl RunView {
     }
 }
 
-/// Converts through text, because `serde_json::Value` would sort the keys.
-fn to_value(history: &History) -> Result<Value, RestError> {
-    serde_json::from_slice(&serde_json::to_vec(history).map_err(internal)?).map_err(internal)
+/// Converts through text, because `serde_json::Value` would sort the keys. The values never exist twice.
+fn to_value(history: History) -> Result<Value, RestError> {
+    let text = serde_json::to_vec(&history).map_err(internal)?;
+    drop(history);
+    serde_json::from_slice(&text).map_err(internal)
 }

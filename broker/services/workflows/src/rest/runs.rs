@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use fleetline_expression::Value;
-use fleetline_hub::http::reply::empty;
+use fleetline_hub::http::reply::{self, JSON, empty};
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult};
+use fleetline_hub::memory_pool::Purpose;
 use fleetline_hub::outbound::is_paused;
 use fleetline_runs::{RunHead, RunId};
 use fleetline_types::percent;
@@ -15,7 +16,7 @@ use super::api::{Api, may_read_content, run_id};
 use super::inventory::state_name;
 use super::messages::{header, list, ok, query, reference, resource, respond, timestamp};
 use super::{filter, history};
-use crate::apps::not_found;
+use crate::apps::{internal, not_found};
 
 /// The workflows that a request selects by its path or its query.
 #[derive(Default)]
@@ -161,7 +162,10 @@ fn next_link(api: &Api, request: &RestRequest, next: RunId) -> String {
 }
 
 pub(super) async fn details(api: Arc<Api>, request: RestRequest) -> RestResult {
-    ok(&history::read(&api, run_id(request.params.get("run"))?, may_read_content(&request)).await?.details())
+    let view = history::read(&api, run_id(request.params.get("run"))?, may_read_content(&request)).await?;
+    let text = serde_json::to_vec(&view.details()).map_err(internal)?;
+    let account = api.cluster.devices().memory_pool().account(Purpose::WorkflowHistories);
+    Ok(reply::text(StatusCode::OK, JSON, account.charge_buffer(text)))
 }
 
 pub(super) async fn cancel(api: Arc<Api>, request: RestRequest) -> RestResult {

@@ -242,7 +242,14 @@ async fn large_calls_to_a_slow_host_delay_no_other_host() {
             pass(seconds).await;
             Box::new(()) as Payload
         });
-        let work = Work { id: 0, host: Some(host.to_owned()), bytes: 1 << 20, at_most_once: false, future };
+        let work = Work {
+            id: 0,
+            host: Some(host.to_owned()),
+            bytes: 1 << 20,
+            at_most_once: false,
+            responses: None,
+            future,
+        };
         tokio::spawn(limits.clone().call(work))
     };
     (0..64).for_each(|_| drop(call("slow", 100)));
