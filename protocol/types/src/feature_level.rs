@@ -123,6 +123,8 @@ pub enum Feature {
     SharedNotificationLocks,
     /// The hub records which restore or recovery has issued each stream number.
     StreamOrigins,
+    /// A subscription that has lost its permission keeps the position of its backlog.
+    SuspendedSubscriptions,
     /// ETags of identities never repeat, sessions record their credential, and an update can leave fields unchanged.
     UniqueEtags,
     /// Documents record the open uploads, and where uploaded files are.
@@ -184,6 +186,7 @@ impl Feature {
             | Feature::SettingsLease
             | Feature::SharedNotificationLocks
             | Feature::StreamOrigins
+            | Feature::SuspendedSubscriptions
             | Feature::UniqueEtags
             | Feature::UploadDocuments => 4,
         }

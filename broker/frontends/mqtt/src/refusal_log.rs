@@ -41,6 +41,7 @@ pub(crate) enum Event {
     WillRefused,
     PublishRefused,
     SubscriptionRefused,
+    SubscriptionSuspended,
     MessageDropped,
     Disconnected,
 }
@@ -52,6 +53,7 @@ impl Event {
             Event::WillRefused => "will refused",
             Event::PublishRefused => "publish refused",
             Event::SubscriptionRefused => "subscription refused",
+            Event::SubscriptionSuspended => "subscription suspended",
             Event::MessageDropped => "message not delivered",
             Event::Disconnected => "client disconnected",
         }

@@ -1,5 +1,7 @@
 //! `fleetline mqtt session …`: ends the connection or the session of one client id.
 
+use std::collections::BTreeSet;
+
 use clap::Subcommand;
 use fleetline_saved::escape;
 use http::Method;
@@ -40,13 +42,30 @@ pub(super) async fn run(rest: &mut Rest, command: SessionCommand) -> Result<(), 
     Ok(())
 }
 
-/// The filters of a row of the session list, and how many the hub has left out.
+/// The filters of a row of the session list, which of them are suspended, and how many the hub has left out.
 pub(super) fn filters(row: &Value) -> String {
-    let filters: Vec<&str> =
-        row["subscriptions"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    let texts = |name: &str| row[name].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let suspended: BTreeSet<&str> = texts("suspended").collect();
+    let marked = |filter: &str| {
+        if suspended.contains(filter) { format!("{filter} (suspended)") } else { filter.to_owned() }
+    };
+    let filters: Vec<String> = texts("subscriptions").map(marked).collect();
     let shown = escape::line(&filters.join(" ")).into_owned();
     match row["subscriptionCount"].as_u64().unwrap_or_default().saturating_sub(filters.len() as u64) {
         0 => shown,
         more => format!("{shown} and {more} more"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn suspended_filters_are_marked() {
+        let row = json!({ "subscriptions": ["a", "b/#"], "suspended": ["b/#"], "subscriptionCount": 3 });
+        assert_eq!(filters(&row), "a b/# (suspended) and 1 more");
     }
 }

@@ -30,7 +30,7 @@ use super::limits::{
 use super::open_session::OpenSession;
 use super::outbound::Outbound;
 use super::publisher::Publisher;
-use super::subscriber::{Subscriber, may_subscribe};
+use super::subscriber::Subscriber;
 use super::sys_topics::SysTopics;
 use super::{authentication, persistent_session, token_auth, will};
 use crate::close::{Close, refused};
@@ -156,7 +156,7 @@ async fn begin(
     let address = peer.address.to_string();
     let opening = OpenRequest { client, login, address, fresh: connect.clean_start, expiry_secs, will };
     let is_there = || is_there.load(Ordering::Relaxed);
-    let is_allowed = |filter: &str| may_subscribe(&rights, filter);
+    let is_allowed = |filter: &str| rights.may_use_filter(filter);
     let identity = Identity {
         name: rights.name().unwrap_or_default(),
         anonymous_from: rights.anonymous_from(),

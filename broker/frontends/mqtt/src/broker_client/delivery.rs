@@ -192,6 +192,13 @@ impl Delivery {
             }
         };
         // The client's permissions may have changed since.
+        if let Some(topic) = found.as_ref().map(Message::topic)
+            && !client.rights.may_have(topic)
+            && self.subscriber.subscriptions.is_suspended_for(topic)
+            && self.outbound.withhold()
+        {
+            return;
+        }
         let found = found.filter(|message| client.rights.may_have(message.topic()));
         let numbers =
             self.subscriber.subscriptions.matching_with_shares(found.as_ref().map_or("", Message::topic));

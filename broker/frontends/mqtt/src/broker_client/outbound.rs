@@ -11,6 +11,8 @@ use fleetline_topics_service::wire::PublishHeader;
 use fleetline_types::{Offset, PartitionId, TimestampMs, mutant};
 use smallvec::SmallVec;
 
+use super::limits::WINDOW_MAX;
+
 /// Before feature level 3: the most acknowledged messages that a session remembers after an unacknowledged message of a
 /// partition. Further messages may be delivered again.
 const DONE_MAX: usize = 1024;
@@ -108,6 +110,8 @@ struct Progress {
     sent_up_to: BTreeMap<PartitionId, Offset>,
     /// The topics of unacknowledged retained messages, by packet id.
     retained_topics: BTreeMap<u32, String>,
+    /// The in-flight messages of an earlier connection whose subscriptions are suspended. They wait for a later connection.
+    withheld: Vec<Sent>,
 }
 
 impl Progress {
@@ -182,7 +186,11 @@ impl Outbound {
         // A restore may have dropped some of the messages.
         let lost: BTreeSet<u32> = self.lost.iter().map(Sent::number).collect();
         retained_topics.retain(|id, _| lost.contains(id));
-        self.progress = Some(Box::new(Progress { sent_up_to: sent_up_to.collect(), retained_topics }));
+        self.progress = Some(Box::new(Progress {
+            sent_up_to: sent_up_to.collect(),
+            retained_topics,
+            withheld: Vec::new(),
+        }));
     }
 
     /// The topics of unacknowledged retained messages, by packet id.
@@ -197,7 +205,8 @@ impl Outbound {
 
     /// All messages whose packet IDs are in use.
     fn all(&self) -> impl Iterator<Item = &Sent> {
-        self.open.iter().chain(&self.lost)
+        let withheld = self.progress.iter().flat_map(|progress| &progress.withheld);
+        self.open.iter().chain(&self.lost).chain(withheld)
     }
 
     fn opened(&mut self, sent: Sent) {
@@ -381,6 +390,16 @@ impl Outbound {
             encode::pubrel(output, version, lost.id, reason::SUCCESS);
         }
         self.opened(Sent { received: !is_written, ..lost });
+    }
+
+    /// Keeps the first of [`Outbound::lost`] in the session without sending it. `false`: the session can't keep it.
+    pub(super) fn withhold(&mut self) -> bool {
+        let Some(progress) = &mut self.progress else { return false };
+        let has_room = progress.withheld.len() < usize::from(WINDOW_MAX);
+        if has_room {
+            progress.withheld.extend(self.lost.pop_front());
+        }
+        has_room
     }
 
     /// [MQTT-2.3.1-4]: an id that isn't in use.

@@ -13,7 +13,6 @@ use super::client::Client;
 use super::delivery::Delivery;
 use super::open_session::OpenSession;
 use super::shared_subscriptions::share_of;
-use super::subscriber::may_subscribe;
 use crate::refusal_log::Event;
 
 fn rows(places: &BTreeMap<PartitionId, Offset>) -> Vec<CursorRow> {
@@ -45,22 +44,27 @@ pub(super) fn update_row(broker: &Broker, session: &mut OpenSession, delivery: &
     *session.journal.retained_topics() = outbound.retained_topics();
     let row = |number: &u32| {
         let subscription = subscriber.subscriptions.get(number)?;
+        let since = rows(&subscription.since);
+        if subscription.is_suspended {
+            return Some(SubscriptionRow { since, ..subscription.row.clone() });
+        }
         let retained =
             subscriber.retained.get(*number).map(|pending| pending.messages.row(rows(&pending.until)));
-        let since = rows(&subscription.since);
         let taken = subscriber.shared.taken(*number);
         Some(SubscriptionRow { since, retained, taken, ..subscription.row.clone() })
     };
     session.update_subscriptions(&subscriber.subscriptions, row);
 }
 
-/// Restarts the subscriptions of a resumed session.
+/// Restarts the subscriptions of a resumed session. Those that its login may not use stay suspended for this connection.
 pub(super) async fn resume(
     client: &Client,
     session: &mut OpenSession,
     delivery: &mut Delivery,
 ) -> Result<(), TopicsError> {
     let Delivery { subscriber, outbound, .. } = delivery;
+    let is_changed =
+        client.broker.sessions.follow_permissions(&client.id, &mut session.stored.row, &client.rights);
     if session.journal.is_enabled() && (session.is_persistent() || !session.stored.row.open.is_empty()) {
         outbound.track_progress(&session.stored.row, take(session.journal.retained_topics()));
     }
@@ -69,19 +73,17 @@ pub(super) async fn resume(
     }
     let mut shares = Vec::new();
     for (position, mut row) in take(&mut session.stored.row.subscriptions).into_iter().enumerate() {
-        if !may_subscribe(&client.rights, &row.filter) {
-            let reason = "the login has lost the permission for this subscription of its session";
-            client.report(Event::SubscriptionRefused, &row.filter, &reason);
-            subscriber.shared.resign(&row);
-            session.unsubscribed(row.filter);
-            session.save_before_sending();
-            continue;
-        }
+        let is_allowed = client.rights.may_use_filter(&row.filter);
         let since = places(&take(&mut row.since));
-        let retained = row.retained.take();
+        let retained = row.retained.take_if(|_| is_allowed);
         let number = subscriber.add(client, row.clone());
         subscriber.subscriptions.set_since(number, since);
-        shares.extend(share_of(&row.filter).map(|_| (number, row.clone())));
+        if is_allowed {
+            shares.extend(share_of(&row.filter).map(|_| (number, row.clone())));
+        } else {
+            let reason = "the login has no permission for this subscription, which resumes when the permission returns";
+            client.report(Event::SubscriptionSuspended, &row.filter, &reason);
+        }
         if let Some(pending) =
             retained.filter(|_| !mutant("who comes back gets no more of what topics retain"))
         {
@@ -91,6 +93,9 @@ pub(super) async fn resume(
             subscriber.retained.add(number, messages, until);
         }
         session.subscription_resumed(position, number);
+        if is_changed {
+            session.subscription_changed(number);
+        }
     }
     session.stored.forget_rows();
     if let Some((_, error)) = subscriber.shared.join(shares).await.pop() {

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use fleetline_mqtt::{Dialect, FilterIter, RetainHandling, Subscribe, SubscribeOptions, Unsubscribe, reason};
 use fleetline_settings::definitions::mqtt::MQTT;
 use fleetline_topics::message::TOPIC_BYTES_MAX;
-use fleetline_topics_service::clients::Rights;
 use fleetline_topics_service::sessions::{Session, SubscriptionRow};
 use fleetline_topics_service::{Broker, Mailbox, RetainedCursor};
 
@@ -24,15 +23,6 @@ use crate::refusal_log::Event;
 const KEPT_BYTES_MAX: usize = 40 << 10;
 /// Bytes of a subscription beside its filter, and of each partition that it reaches.
 const ROW_BYTES: usize = 14;
-
-/// Whether a client may subscribe to a filter. A filter that is wider than its permissions gets only the permitted topics.
-/// That doesn't work for a share, because no other member would get the skipped messages.
-pub(super) fn may_subscribe(rights: &Rights, filter: &str) -> bool {
-    match share_of(filter) {
-        Some((_, filter)) => rights.may_subscribe(filter),
-        None => rights.may_have_part(filter),
-    }
-}
 
 /// A filter of a SUBSCRIBE that isn't refused.
 struct Accepted {
@@ -65,7 +55,9 @@ impl Subscriber {
     pub(super) fn add(&mut self, client: &Client, row: SubscriptionRow) -> u32 {
         let is_narrowed = !client.rights.may_subscribe(&row.filter);
         let bytes = row.filter.len() + ROW_BYTES * (1 + client.broker.reached(&row.filter).len());
-        self.subscriptions.insert(Subscription { row, since: Default::default(), is_narrowed, bytes })
+        let is_suspended = !client.rights.may_use_filter(&row.filter);
+        let since = Default::default();
+        self.subscriptions.insert(Subscription { row, since, is_narrowed, is_suspended, bytes })
     }
 
     /// The reason code with which a filter is refused, if it is.
@@ -85,7 +77,7 @@ impl Subscriber {
             () if filter.len() > TOPIC_BYTES_MAX || is_malformed_share(filter) => {
                 Some(reason::TOPIC_FILTER_INVALID)
             }
-            () if !may_subscribe(&client.rights, filter) => Some(reason::NOT_AUTHORIZED),
+            () if !client.rights.may_use_filter(filter) => Some(reason::NOT_AUTHORIZED),
             () if is_new && is_full => Some(reason::QUOTA_EXCEEDED),
             () => None,
         }
@@ -227,6 +219,9 @@ impl Subscriber {
                 codes.push(reason::NO_SUBSCRIPTION_EXISTED);
                 continue;
             };
+            if let Some(suspended) = self.subscriptions.get(&number).filter(|known| known.is_suspended) {
+                self.shared.resign(&suspended.row);
+            }
             self.stop(broker, session, number);
             session.unsubscribed(filter.to_owned());
             codes.push(reason::SUCCESS);

@@ -32,6 +32,8 @@ pub(super) struct Subscription {
     pub(super) since: BTreeMap<PartitionId, Offset>,
     /// Its filter is wider than the client's permissions, so each message is checked.
     pub(super) is_narrowed: bool,
+    /// The client has lost the permission for it. It delivers nothing, and `row` keeps what it has yet to get.
+    pub(super) is_suspended: bool,
     /// About how many bytes it takes in a saved session.
     pub(super) bytes: usize,
 }
@@ -138,6 +140,12 @@ impl Subscriptions {
         let mut numbers = self.matching_with_shares(topic);
         numbers.retain(|number| self.get(number).is_some_and(|known| share_of(&known.row.filter).is_none()));
         numbers
+    }
+
+    /// Whether a suspended subscription matches a topic.
+    pub(super) fn is_suspended_for(&self, topic: &str) -> bool {
+        let numbers = self.matching_with_shares(topic);
+        numbers.iter().any(|number| self.get(number).is_some_and(|known| known.is_suspended))
     }
 
     /// Adds a subscription with a new filter and an empty `since`. Returns its number.

@@ -8,6 +8,7 @@ use fleetline_mqtt::{Connect, Publish, QoS, Version, Will, encode};
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
 use fleetline_topics_service::clients::ClientRow;
 use fleetline_topics_service::{Topics, TopicsOptions};
+use fleetline_types::Feature;
 use serde_json::json;
 
 use crate::integration::client::{Client, id, settle};
@@ -107,6 +108,57 @@ async fn a_denied_topic_is_never_delivered() {
         assert_eq!(topic(&mut reader).await, "home/a/mirror");
         assert_eq!(reader.now().await, None);
     }
+}
+
+/// Changes the groups, and connects the session of `guest` again after the hub has closed its connection.
+async fn return_after(world: &World, mut guest: Client, denied: &str) -> Client {
+    deny_guests(world, denied);
+    assert_eq!(guest.until_end().await, [""; 0]);
+    come(world, &login("guest", "guest"), None).await
+}
+
+/// The topic of the next message, which is acknowledged.
+async fn finish(client: &mut Client) -> String {
+    let line = client.next().await;
+    let words: Vec<&str> = line.split(' ').collect();
+    client.puback(words[1].parse().unwrap()).await;
+    words[2].to_owned()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_forbidden_subscription_is_suspended_with_its_backlog() {
+    let (world, _) = world().await;
+    world.hub.raise_level(Feature::SuspendedSubscriptions.level());
+    let mut owner = come(&world, &login("owner", "owner"), None).await;
+    let mut guest = come(&world, &login("guest", "guest"), Some("orders/#")).await;
+    guest.subscribe(2, &[("news/#", QoS::AtLeastOnce)]).await;
+    retain(&mut owner, &["orders/done", "orders/unacknowledged"]).await;
+    assert_eq!(finish(&mut guest).await, "orders/done");
+    assert_eq!(topic(&mut guest).await, "orders/unacknowledged");
+
+    let mut guest = return_after(&world, guest, "orders/#").await;
+    retain(&mut owner, &["orders/waiting", "news/1"]).await;
+    assert_eq!(finish(&mut guest).await, "news/1");
+
+    let mut guest = return_after(&world, guest, "other").await;
+    retain(&mut owner, &["news/2"]).await;
+    for expected in ["orders/unacknowledged", "orders/waiting", "news/2"] {
+        assert_eq!(finish(&mut guest).await, expected);
+    }
+    assert_eq!(guest.now().await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_keeps_its_messages_for_a_suspended_member() {
+    let (world, _) = world().await;
+    let mut owner = come(&world, &login("owner", "owner"), None).await;
+    let guest = come(&world, &login("guest", "guest"), Some("$share/workers/jobs/#")).await;
+    let mut guest = return_after(&world, guest, "jobs/secret/#").await;
+    retain(&mut owner, &["jobs/secret/1", "jobs/print/1"]).await;
+    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+    assert_eq!(guest.now().await, None);
+    let mut guest = return_after(&world, guest, "other").await;
+    assert_eq!([finish(&mut guest).await, finish(&mut guest).await], ["jobs/secret/1", "jobs/print/1"]);
 }
 
 #[tokio::test(start_paused = true)]

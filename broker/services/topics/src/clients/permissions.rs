@@ -9,6 +9,7 @@ use fleetline_access::ip_filter::mask_contains;
 use fleetline_acl::filter::Subject;
 use fleetline_acl::{Permissions, Rules};
 use fleetline_hub::settings::HubSettings;
+use fleetline_mqtt::split_shared;
 use fleetline_query::parse_condition;
 use fleetline_settings::definitions::mqtt_anonymous::MQTT_ANONYMOUS;
 use fleetline_settings::definitions::mqtt_groups::MQTT_GROUPS;
@@ -146,6 +147,15 @@ impl Rights {
     /// Whether it may receive some topics that this filter matches.
     pub fn may_have_part(&self, filter: &str) -> bool {
         self.permissions.may_receive_some(filter)
+    }
+
+    /// Whether it may have a subscription with this filter. A filter that is wider than its permissions gets only the permitted
+    /// topics. That doesn't work for a shared subscription, because no other member would get the skipped messages.
+    pub fn may_use_filter(&self, filter: &str) -> bool {
+        match split_shared(filter) {
+            Ok(Some((_, filter))) => self.may_subscribe(filter),
+            _ => self.may_have_part(filter),
+        }
     }
 
     /// Whether it may receive the messages of this topic.

@@ -16,6 +16,8 @@ use crate::sessions::{Sessions, StoredSession};
 
 /// Filters that a list shows of one session.
 const FILTERS_MAX: usize = 1000;
+/// Bytes of those filters.
+const FILTERS_BYTES_MAX: usize = 512 << 10;
 /// Sessions whose subscriptions are read at the same time.
 const READS_AT_ONCE: usize = 16;
 
@@ -57,6 +59,16 @@ impl Topics {
     }
 }
 
+/// As many filters as a row of the list shows.
+fn first_filters<'a>(filters: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+    let mut bytes = 0;
+    let fitting = filters.take(FILTERS_MAX).take_while(|filter| {
+        bytes += filter.len();
+        bytes <= FILTERS_BYTES_MAX
+    });
+    fitting.collect()
+}
+
 /// A row of the list. `ends` has the end of each partition.
 async fn shown(
     sessions: &Sessions,
@@ -74,14 +86,17 @@ async fn shown(
         Some(ends.get(&cursor.partition)?.saturating_sub(next))
     });
     let behind: u64 = behind.sum();
-    let filters = row.subscriptions.iter().take(FILTERS_MAX).map(|subscription| subscription.filter.as_str());
+    let suspended = sessions.suspended_filters(&client, &row, &extension).await?;
+    let suspended = first_filters(suspended.into_iter());
+    let filters = row.subscriptions.iter().map(|subscription| subscription.filter.as_str());
     Ok(json!({
         "client": client,
         "login": row.login,
         "node": row.owner.map(|place| place.node),
         "endedMs": (row.ended_ms > 0).then_some(row.ended_ms),
         "behind": behind,
-        "subscriptions": filters.collect::<Vec<_>>(),
+        "subscriptions": first_filters(filters),
+        "suspended": suspended,
         "subscriptionCount": is_complete.then_some(row.subscriptions.len()),
         "contestedBy": row.contest.filter(|contest| contest.is_conflict(now_ms)).map(|contest| contest.addresses),
     }))

@@ -95,6 +95,10 @@ pub struct SubscriptionRow {
     /// For a shared subscription: the QoS 2 messages that the session has taken, until the share has marked them as done.
     #[prost(message, repeated, tag = "9")]
     pub taken: Vec<PositionRow>,
+    /// Its login has lost the permission for it. Its backlog starts at `since`, although the session's cursors move on. From
+    /// feature level 4.
+    #[prost(bool, tag = "10")]
+    pub suspended: bool,
 }
 
 /// Retained messages that a subscription hasn't got yet.
@@ -227,5 +231,7 @@ mod tests {
             &b"\x12\x01a\x68\x01\x70\x02\x78\x03\x82\x01\x01b\x8a\x01\x05\x08\x07\x12\x01c\x92\x01\x01d"[..]
         );
         assert_eq!(decode(&value), Some((row, extension)));
+        let suspended = SubscriptionRow { suspended: true, ..SubscriptionRow::default() };
+        assert_eq!(suspended.encode_to_vec(), b"\x50\x01");
     }
 }

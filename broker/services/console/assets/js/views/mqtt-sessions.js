@@ -21,6 +21,7 @@ const FILTERS_SHOWN = 3;
  * @property {number | null} endedMs
  * @property {number} behind
  * @property {string[]} subscriptions
+ * @property {string[]} [suspended] The filters that its login has no permission for.
  * @property {number | null} [subscriptionCount]
  * @property {string[] | null} [contestedBy] The addresses of clients that keep taking over this client ID.
  */
@@ -143,7 +144,10 @@ function sessionDetails(session, refresh) {
     ["Backlog", count(session.behind)],
   ]);
   const isCut = subscriptionCount(session) > session.subscriptions.length;
-  const filters = dataTable("Subscriptions", session.subscriptions, [["Topic filter", (filter) => h("code", null, filter)]]);
+  const filters = dataTable("Subscriptions", session.subscriptions, [
+    ["Topic filter", (filter) => h("code", null, filter)],
+    ["State", (filter) => (session.suspended?.includes(filter) ? badge("", "suspended: no permission") : badge("good", "active"))],
+  ]);
   return [
     panel("Session", sessionActions(session, refresh), h("div", { class: "pad stack" }, duplicateWarning(session), summary),
       note("The backlog counts unacknowledged messages in the session's partitions, including messages that match none of its subscriptions.")),
