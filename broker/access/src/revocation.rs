@@ -134,6 +134,9 @@ impl Changed {
     pub const CERTIFICATES: Changed =
         Changed { policies: false, access: false, authorities: true, sign_in: false };
 
+    /// Checks all settings.
+    pub const ALL: Changed = Changed { policies: true, access: true, authorities: true, sign_in: true };
+
     /// The settings whose versions differ.
     pub fn between(before: Versions, now: Versions) -> Changed {
         Changed {

@@ -151,6 +151,11 @@ async fn follow_settings(hub: &dyn DeviceHub, connections: &Connections) {
     }
 }
 
+/// Whether the settings still allow the address and the credential of a connection.
+pub fn is_admitted(link: &Link, settings: &HubSettings) -> bool {
+    link.ground().as_ref().is_none_or(|ground| ground.check(settings, &link.key, &Changed::ALL).is_ok())
+}
+
 /// Checks all connections, spread over this time.
 async fn review(connections: &Connections, settings: &HubSettings, changed: &Changed, over: Duration) {
     let links = connections.matching(|_| true);

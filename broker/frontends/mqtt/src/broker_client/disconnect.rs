@@ -55,8 +55,11 @@ impl Connection {
             // Another connection has the session, and has dealt with the will.
             return;
         }
-        // The permission to publish the will has ended with the login.
-        if close.graceful || close.why == REVOKED {
+        let is_revoked = match &self.session.stored.row.will {
+            Some(will) if close.why == REVOKED => !Box::pin(will::outlasts_change(&self.client, will)).await,
+            _ => false,
+        };
+        if close.graceful || is_revoked {
             self.session.stored.row.will = None;
         }
         if self.session.stored.row.will.is_some() {

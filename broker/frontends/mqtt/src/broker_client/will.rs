@@ -1,12 +1,13 @@
-//! A client's will: the checks at CONNECT and the timer for a short will delay.
+//! A client's will: the checks at CONNECT and after a change of its login, and the timer for a short will delay.
 //!
 //! Not here: publishing the will, long delays, and the wills of failed nodes (`broker/services/topics/src/sessions/wills.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_hub::devices::revocation::is_admitted;
 use fleetline_mqtt::{Connect, Publish};
-use fleetline_topics::message::{TOPIC_BYTES_MAX, USER_PROPERTIES_MAX};
+use fleetline_topics::message::{TOPIC_BYTES_MAX, USER_PROPERTIES_MAX, of_document};
 use fleetline_topics_service::clients::Rights;
 use fleetline_topics_service::sessions::WillRow;
 use fleetline_topics_service::wire::{IncomingMessage, NumericProperties};
@@ -14,6 +15,7 @@ use fleetline_topics_service::{Broker, Topics};
 use fleetline_types::TimestampMs;
 use tokio::time::sleep;
 
+use super::client::Client;
 use super::connect_refusals::{Refusal, UNAVAILABLE, WILL_FORBIDDEN, WILL_PROPERTIES, WILL_SIZE, WILL_TOPIC};
 use super::limits::SMALL_WILL_BYTES;
 
@@ -59,6 +61,16 @@ pub(super) fn accept(
         }
     };
     Ok(will)
+}
+
+/// Whether a will outlasts the change of its login or of the settings that has ended its connection. It does if the client's
+/// credential is still valid, and may still publish to the will's topic.
+pub(super) async fn outlasts_change(client: &Client, will: &WillRow) -> bool {
+    let Ok(Some(rights)) = client.broker.clients.current(&client.rights, &client.id).await else {
+        return false;
+    };
+    is_admitted(&client.registered.link, &client.context.gateway.hub.settings())
+        && of_document(&will.batch).is_some_and(|will| rights.may_publish(will.topic()))
 }
 
 /// Publishes a delayed will after `delay`, unless the session has changed from `version` by then. Long delays are left to the

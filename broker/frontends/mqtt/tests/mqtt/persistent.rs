@@ -8,6 +8,7 @@ use fleetline_mqtt::{Connect, ConnectProperties, QoS, Version, Will, encode};
 use fleetline_settings::definitions::mqtt::MQTT;
 use fleetline_topics::message::Outgoing;
 use fleetline_topics_service::Topics;
+use fleetline_topics_service::clients::ClientRow;
 use fleetline_types::PartitionId;
 use tokio::time::Instant;
 
@@ -302,4 +303,29 @@ async fn a_client_that_loses_its_permissions_leaves_no_will() {
     assert_eq!(home.until_end().await, ["disconnect 0x87"]);
     settle().await;
     assert_eq!(hub.stored(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_will_outlasts_changes_that_keep_its_credential_and_its_topic() {
+    let hub = Hub::at_level(3).await;
+    let clients = &hub.topics.opened().unwrap().clients;
+    let mut login = clients.find("plant").await.unwrap().unwrap();
+    let change = async |login: &ClientRow| {
+        clients.put("plant", Some(login)).await.unwrap();
+        clients.review("plant").await.unwrap();
+        settle().await;
+    };
+    let (mut home, _) = hub.come_with_will().await;
+    login.attributes = r#"{"site":17}"#.to_owned();
+    change(&login).await;
+    assert_eq!(home.ping().await, "pingresp");
+
+    login.subscribe.clear();
+    change(&login).await;
+    assert_eq!((home.until_end().await, hub.stored()), (vec!["disconnect 0x87".to_owned()], 1));
+
+    let (mut home, _) = hub.come_with_will().await;
+    login.password = clients.hash(b"another");
+    change(&login).await;
+    assert_eq!((home.until_end().await, hub.stored()), (vec!["disconnect 0x87".to_owned()], 1));
 }

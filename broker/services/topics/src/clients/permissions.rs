@@ -16,7 +16,7 @@ use fleetline_settings::definitions::mqtt_groups::MQTT_GROUPS;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::rows::Client;
+use super::rows::{Client, ClientRow};
 
 /// Why a connection was accepted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -41,27 +41,34 @@ pub(super) enum Origin {
 pub struct Rights {
     permissions: Permissions,
     pub(super) origin: Origin,
-    /// Changes when the client or its permissions change.
+    /// Changes when the client's credentials or its permissions change.
     pub(super) fingerprint: u64,
+    /// Changes when the client's credentials change, or it is disabled.
+    pub(super) credentials: u64,
     /// The login relies on a certificate authority of the hub.
     pub by_authority: bool,
     /// The login relies on a token that expires then, in seconds since 1970.
     pub until_secs: Option<u64>,
 }
 
+fn hash_of(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
 impl Rights {
-    fn new(rules: &Rules, subject: Subject<'_>, stored: &[u8]) -> Rights {
+    fn new(rules: &Rules, subject: Subject<'_>, credentials: u64) -> Rights {
         let permissions = Permissions::new(rules, subject);
-        let mut hasher = DefaultHasher::new();
-        (stored, &permissions).hash(&mut hasher);
-        Rights { permissions, fingerprint: hasher.finish(), ..Rights::default() }
+        let fingerprint = hash_of((credentials, &permissions));
+        Rights { permissions, fingerprint, credentials, ..Rights::default() }
     }
 
     /// The permission to publish and subscribe to all topics.
     pub fn all() -> Rights {
         let subscribe = ["#", "$SYS/#", "$hub/#", "$sparkplug/#"].map(str::to_owned).into();
         let rules = Rules { publish: vec!["#".to_owned()], subscribe, ..Rules::default() };
-        Rights::new(&rules, Subject::default(), &[])
+        Rights::new(&rules, Subject::default(), 0)
     }
 
     /// The permissions of a stored client and its groups.
@@ -84,10 +91,20 @@ impl Rights {
                 }
             }
         }
+        let ClientRow {
+            password,
+            disabled,
+            thumbprints,
+            by_authority,
+            by_token,
+            publish: _,
+            subscribe: _,
+            attributes: _,
+        } = &client.row;
         Rights::new(
             &rules,
             Subject { name: Some(name), client_id: Some(client_id), attributes: attributes.as_ref() },
-            &client.encode(),
+            hash_of((password, disabled, thumbprints, by_authority, by_token)),
         )
     }
 
@@ -108,8 +125,7 @@ impl Rights {
             }
         }
         let subject = Subject { client_id: Some(client_id), ..Subject::default() };
-        is_admitted
-            .then(|| Rights { origin: Origin::Anonymous(address), ..Rights::new(&rules, subject, &[]) })
+        is_admitted.then(|| Rights { origin: Origin::Anonymous(address), ..Rights::new(&rules, subject, 0) })
     }
 
     /// The name of the client that has logged in.
@@ -169,7 +185,6 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::clients::rows::ClientRow;
 
     fn settings(name: &str, value: &Value) -> HubSettings {
         HubSettings::read("hub", &[], |asked| (asked == name).then(|| (1, value.to_string().into())))

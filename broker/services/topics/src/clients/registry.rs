@@ -74,6 +74,22 @@ impl Clients {
         }
     }
 
+    /// The permissions that a connection would get now. `None` if its credentials have changed, or it wouldn't be admitted.
+    ///
+    /// # Errors
+    /// When the client can't be read.
+    pub async fn current(&self, rights: &Rights, client_id: &str) -> Result<Option<Rights>, TopicsError> {
+        let settings = || self.documents.devices.settings();
+        let now = match &rights.origin {
+            Origin::Open => Some(rights.clone()),
+            Origin::Anonymous(address) => Rights::anonymous(&settings(), *address, client_id),
+            Origin::Client { name, .. } => {
+                self.find_whole(name).await?.map(|client| Rights::of(&client, name, client_id, &settings()))
+            }
+        };
+        Ok(now.filter(|now| now.credentials == rights.credentials))
+    }
+
     /// Ends this node's connections of a client if it has changed since they logged in.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! Ends the connections of this node whose client or permissions have changed.
+//! Ends the connections of this node whose credentials or permissions have changed.
 //!
 //! ```text
 //! a client is changed ─► every node is called, and reviews that client's connections
