@@ -146,7 +146,7 @@ pub const DEFINITIONS: &[Definition] = &[
     gauge("fleetline_mqtt_bridge_connected", Unit::Count, "1 while an MQTT bridge is connected, by bridge; reported by the node that runs the bridge"),
     counter("fleetline_mqtt_bridge_messages_total", Unit::Count, "Messages forwarded by MQTT bridges, by bridge and direction"),
     counter("fleetline_mqtt_refused_total", Unit::Count, "MQTT connections that were refused or closed, by reason"),
-    counter("fleetline_mqtt_undeliverable_total", Unit::Count, "Messages that exceeded the receiving device's maximum packet size"),
+    counter("fleetline_mqtt_undeliverable_total", Unit::Count, "Messages that exceeded the receiver's maximum packet size, or whose topic has a control character"),
     gauge("fleetline_nodes", Unit::Count, "Nodes in the cluster"),
     gauge("fleetline_nodes_away", Unit::Count, "Nodes that this node cannot reach"),
     gauge("fleetline_partition_apply_lag_entries", Unit::Count, "Entries in this replica's log that have not been applied yet"),

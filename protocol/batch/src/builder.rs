@@ -16,8 +16,8 @@ use fleetline_types::TimestampMs;
 use crate::device_table::{DeviceTable, Found};
 use crate::header::{BatchHeader, Compression, HEADER_BYTES, Producer};
 use crate::limits::{
-    BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, DEVICE_ID_BYTES_MAX, EXPANSION_MAX, PROPERTIES_MAX,
-    PROPERTY_BYTES_MAX, RECORDS_MAX,
+    BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, DEVICE_ID_BYTES_MAX, EXPANSION_MAX, LONG_KEY_BYTES_MAX,
+    PROPERTIES_MAX, PROPERTY_BYTES_MAX, RECORDS_MAX,
 };
 use crate::{PushError, RecordView};
 
@@ -41,7 +41,7 @@ pub struct RecordRef<'a> {
 impl RecordRef<'_> {
     /// The record as a standalone view, for callers that forward it immediately. `None` if no batch would accept it.
     pub fn alone(&self) -> Option<RecordView> {
-        check(self).ok()?;
+        check(self, LONG_KEY_BYTES_MAX).ok()?;
         let content = 2 + fields_len(self);
         let at = self.device.len();
         let mut raw = Vec::with_capacity(at + varint_len(content as u64) + content);
@@ -56,6 +56,7 @@ impl RecordRef<'_> {
 pub struct BatchBuilder {
     bytes_max: usize,
     takes_large_record: bool,
+    key_bytes_max: usize,
     records_max: u32,
     fence: u32,
     records: Vec<u8>,
@@ -80,6 +81,7 @@ impl BatchBuilder {
         BatchBuilder {
             bytes_max: bytes_max.min(BATCH_BYTES_MAX),
             takes_large_record: false,
+            key_bytes_max: DEVICE_ID_BYTES_MAX,
             records_max: RECORDS_MAX,
             fence: 0,
             records: Vec::new(),
@@ -99,6 +101,11 @@ impl BatchBuilder {
     /// such a batch exceeds the limit, and it has at most [`BATCH_BYTES_MAX`] bytes.
     pub fn with_large_records(self) -> BatchBuilder {
         BatchBuilder { takes_large_record: true, ..self }
+    }
+
+    /// The same with keys of up to [`LONG_KEY_BYTES_MAX`] bytes, for a partition of MQTT topics.
+    pub fn with_long_keys(self) -> BatchBuilder {
+        BatchBuilder { key_bytes_max: LONG_KEY_BYTES_MAX, ..self }
     }
 
     /// The number of the last fence that the batch's maker has applied; kept for the
@@ -128,7 +135,7 @@ impl BatchBuilder {
     /// # Errors
     /// When it doesn't fit, or no reader would take it. The batch is as before.
     pub fn push(&mut self, record: &RecordRef<'_>) -> Result<(), PushError> {
-        check(record)?;
+        check(record, self.key_bytes_max)?;
         let fields = fields_len(record);
         let bytes_max = match check_alone(record, fields, self.bytes_max) {
             Ok(()) => self.bytes_max,
@@ -216,11 +223,11 @@ fn check_alone(record: &RecordRef<'_>, fields: usize, bytes_max: usize) -> Resul
 }
 
 /// Refuses records that the reader would refuse, because they would spoil the batch for all other senders.
-fn check(record: &RecordRef<'_>) -> Result<(), PushError> {
+fn check(record: &RecordRef<'_>, key_bytes_max: usize) -> Result<(), PushError> {
     let most = |what, found: usize, limit: usize| {
         if found > limit { Err(PushError::OverLimit { what, found, limit }) } else { Ok(()) }
     };
-    most("bytes of the device id", record.device.len(), DEVICE_ID_BYTES_MAX)?;
+    most("bytes of the device id", record.device.len(), key_bytes_max)?;
     most("system properties", record.system.len(), PROPERTIES_MAX)?;
     for (_, value) in record.system {
         most("bytes of a system property", value.len(), PROPERTY_BYTES_MAX)?;

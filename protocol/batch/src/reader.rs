@@ -17,7 +17,7 @@ use fleetline_types::TimestampMs;
 
 use crate::BatchError;
 use crate::header::{BatchHeader, Compression, HEADER_BYTES};
-use crate::limits::{BATCH_BYTES_MAX, DEVICE_ID_BYTES_MAX, PROPERTIES_MAX, PROPERTY_BYTES_MAX};
+use crate::limits::{BATCH_BYTES_MAX, LONG_KEY_BYTES_MAX, PROPERTIES_MAX, PROPERTY_BYTES_MAX};
 
 /// One record of a batch; all parts are slices of it.
 #[derive(Clone, Debug)]
@@ -169,7 +169,7 @@ impl BatchReader {
         let count = reader.count("devices", header.count as usize, 1)?;
         let mut devices = Vec::with_capacity(count);
         for _ in 0..count {
-            let len = reader.prefixed("device id", DEVICE_ID_BYTES_MAX)?.len();
+            let len = reader.prefixed("device id", LONG_KEY_BYTES_MAX)?.len();
             devices.push(raw.slice(reader.position() - len..reader.position()));
         }
         let at = reader.position();
@@ -184,6 +184,11 @@ impl BatchReader {
     /// The devices that records are of.
     pub fn devices(&self) -> &[Bytes] {
         &self.devices
+    }
+
+    /// The bytes of its longest key.
+    pub fn longest_key(&self) -> usize {
+        self.devices.iter().map(Bytes::len).max().unwrap_or(0)
     }
 
     /// Whether any remaining readable record satisfies `is`, which gets its endpoints and the numbers of its system

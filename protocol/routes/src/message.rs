@@ -123,7 +123,12 @@ impl Message {
 
     /// The topic of an MQTT message, or of its copy in a named stream.
     pub fn topic(&self) -> Option<&str> {
-        if self.is_mqtt_or_copy() { std::str::from_utf8(self.key()).ok() } else { None }
+        let topic = match () {
+            () if self.is_mqtt() => &self.key()[..],
+            () if self.is_mqtt_or_copy() => fleetline_topics::stream_copy::topic(&self.record),
+            () => return None,
+        };
+        std::str::from_utf8(topic).ok()
     }
 
     /// The system properties under the names that Azure IoT Hub writes to storage, such as `connectionDeviceId`.

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::cell::OnceCell;
 
 use fleetline_query::{Expression, JsonText, Path, Row, TemplatePart, TextTemplate, shown};
-use fleetline_topics::message::TOPIC_BYTES_MAX;
+use fleetline_topics::message::LONG_TOPIC_BYTES_MAX;
 use serde_json::Value;
 
 use crate::message::into_text;
@@ -12,7 +12,7 @@ use crate::row::MessageRow;
 use crate::setting::parse_template;
 use crate::{InvalidRule, Output};
 
-/// The longest result of a template, in bytes.
+/// The longest result of a template that isn't a topic, in bytes.
 const RENDERED_BYTES_MAX: usize = 4096;
 
 /// A text with values of an output, such as `alarms/${site}/${$connectionDeviceId}`.
@@ -36,7 +36,7 @@ impl Template {
     /// # Errors
     /// A value is not a string, number or boolean, or the result is too long.
     pub fn render(&self, output: &Output) -> Result<String, String> {
-        self.fill(output, |_, _| Ok(()))
+        self.fill(output, RENDERED_BYTES_MAX, |_, _| Ok(()))
     }
 
     /// The MQTT topic for an output. A value stays within its topic level, so a sender can't choose another subtree. Only
@@ -45,7 +45,7 @@ impl Template {
     /// # Errors
     /// As [`Template::render`], and if the result isn't a topic that clients may publish to.
     pub fn render_topic(&self, output: &Output) -> Result<String, String> {
-        let topic = self.fill(output, |expression, value| {
+        let topic = self.fill(output, LONG_TOPIC_BYTES_MAX, |expression, value| {
             let is_topic = expression.text().trim().eq_ignore_ascii_case("$topic");
             let is_forbidden = |c: char| c == '+' || c == '#' || c.is_control() || (c == '/' && !is_topic);
             if value.contains(is_forbidden) {
@@ -56,11 +56,8 @@ impl Template {
             }
             Ok(())
         })?;
-        if topic.is_empty() || topic.len() > TOPIC_BYTES_MAX || topic.starts_with('$') {
-            return Err(format!(
-                "the topic \"{}\" must have 1 to {TOPIC_BYTES_MAX} bytes and must not begin with $",
-                shown(&topic)
-            ));
+        if topic.is_empty() || topic.starts_with('$') {
+            return Err(format!("the topic \"{}\" must not be empty or begin with $", shown(&topic)));
         }
         Ok(topic)
     }
@@ -68,6 +65,7 @@ impl Template {
     fn fill(
         &self,
         output: &Output,
+        bytes_max: usize,
         check: impl Fn(&Expression, &str) -> Result<(), String>,
     ) -> Result<String, String> {
         let row = OutputRow {
@@ -87,8 +85,8 @@ impl Template {
                     rendered.push_str(&value);
                 }
             }
-            if rendered.len() > RENDERED_BYTES_MAX {
-                return Err(format!("the template's result has more than {RENDERED_BYTES_MAX} bytes"));
+            if rendered.len() > bytes_max {
+                return Err(format!("the template's result has more than {bytes_max} bytes"));
             }
         }
         Ok(rendered)

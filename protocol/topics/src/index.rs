@@ -2,11 +2,16 @@
 //!
 //! Filters without wildcards, which are nearly all filters of a large hub, take one map lookup. The other filters
 //! form a trie of levels, and a topic walks the matching branches. Clients choose the names, so the maps have random
-//! seeds.
+//! seeds. Filters with very many levels are matched one by one, because each level of the trie costs memory and a stack frame.
 //!
 //! `broker/services/topics` calls it for each message that is delivered to a node's subscribers.
 
-use crate::matching::SYSTEM;
+use std::collections::BTreeMap;
+
+use crate::matching::{SYSTEM, matches};
+
+/// The most levels of a filter in the trie.
+const LEVELS_MAX: usize = 64;
 
 /// No result depends on its order.
 type Map<V> = std::collections::HashMap<Box<str>, V>; // tidy: looked up by name only
@@ -16,6 +21,8 @@ type Map<V> = std::collections::HashMap<Box<str>, V>; // tidy: looked up by name
 pub struct Index<T> {
     exact: Map<Vec<T>>,
     wild: Level<T>,
+    /// The wildcard filters with more than [`LEVELS_MAX`] levels.
+    deep: BTreeMap<Box<str>, Vec<T>>,
     len: usize,
 }
 
@@ -44,12 +51,20 @@ impl<T> Level<T> {
 
 impl<T> Default for Index<T> {
     fn default() -> Index<T> {
-        Index { exact: Map::new(), wild: Level::default(), len: 0 }
+        Index { exact: Map::new(), wild: Level::default(), deep: BTreeMap::new(), len: 0 }
     }
 }
 
 fn is_wild(filter: &str) -> bool {
     filter.contains(['+', '#'])
+}
+
+fn levels(text: &str) -> usize {
+    text.split('/').count()
+}
+
+fn is_deep(filter: &str) -> bool {
+    is_wild(filter) && levels(filter) > LEVELS_MAX
 }
 
 impl<T: PartialEq> Index<T> {
@@ -65,7 +80,9 @@ impl<T: PartialEq> Index<T> {
 
     /// Adds a value to a filter, which may have it already.
     pub fn insert(&mut self, filter: &str, value: T) {
-        let values = if is_wild(filter) {
+        let values = if is_deep(filter) {
+            self.deep.entry(filter.into()).or_default()
+        } else if is_wild(filter) {
             let mut level = &mut self.wild;
             let mut ends_below = false;
             for part in filter.split('/') {
@@ -87,7 +104,14 @@ impl<T: PartialEq> Index<T> {
 
     /// Takes a value from a filter; whether it was there.
     pub fn remove(&mut self, filter: &str, value: &T) -> bool {
-        let removed = if is_wild(filter) {
+        let removed = if is_deep(filter) {
+            let Some(values) = self.deep.get_mut(filter) else { return false };
+            let removed = take(values, value);
+            if values.is_empty() {
+                self.deep.remove(filter);
+            }
+            removed
+        } else if is_wild(filter) {
             remove(&mut self.wild, filter, value)
         } else {
             let Some(values) = self.exact.get_mut(filter) else { return false };
@@ -103,8 +127,9 @@ impl<T: PartialEq> Index<T> {
 
     /// The first filter in alphabetical order that passes `test`. Looks at all of them.
     pub fn find_filter(&self, test: impl Fn(&str) -> bool) -> Option<String> {
-        let exact = self.exact.keys().filter(|filter| test(filter)).min().map(|filter| filter.to_string());
-        exact.into_iter().chain(find_filter(&self.wild, "", &test)).min()
+        let listed = self.exact.keys().chain(self.deep.keys());
+        let listed = listed.filter(|filter| test(filter)).min().map(|filter| filter.to_string());
+        listed.into_iter().chain(find_filter(&self.wild, "", &test)).min()
     }
 
     /// Gives the values of all filters that match a topic; one comes as often as it has matching filters.
@@ -114,6 +139,12 @@ impl<T: PartialEq> Index<T> {
         }
         if !self.wild.is_empty() {
             walk(&self.wild, Some(topic), topic.starts_with(SYSTEM), found);
+        }
+        // A filter that ends with `#` also matches a topic with one level less.
+        if !self.deep.is_empty() && levels(topic) >= LEVELS_MAX {
+            found.extend(
+                self.deep.iter().filter(|(filter, _)| matches(filter, topic)).flat_map(|(_, values)| values),
+            );
         }
     }
 }
@@ -175,10 +206,25 @@ fn walk<'a, T>(level: &'a Level<T>, topic: Option<&str>, is_system: bool, found:
 
 #[cfg(test)]
 mod tests {
-    use crate::matching::matches;
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn deep_filters_stay_out_of_the_trie() {
+        for count in [LEVELS_MAX, 4000] {
+            let topic = vec!["a"; count].join("/");
+            let filter = format!("{topic}/#");
+            let mut index = Index::default();
+            index.insert(&filter, 7);
+            let mut found = Vec::new();
+            index.matching(&topic, &mut found);
+            index.matching(&format!("b/{topic}"), &mut found);
+            assert_eq!(found, [&7]);
+            assert!(index.wild.is_empty() && index.find_filter(|_| true).is_some());
+            assert!(index.remove(&filter, &7) && index.deep.is_empty());
+        }
+    }
 
     proptest! {
         /// The index finds what each filter alone would match, also after some have gone, and keeps nothing of those.

@@ -12,8 +12,10 @@ use bytes::Bytes;
 use fleetline_batch::{BatchBuilder, Compression, Producer, PushError, RecordRef, RecordView};
 use fleetline_types::{Offset, TimestampMs};
 
-/// Bytes of a topic or filter at the most: it is part of a document's name.
+/// Bytes of a topic or filter below feature level 4: it is part of a document's name.
 pub const TOPIC_BYTES_MAX: usize = 448;
+/// The same from feature level 4 on. A topic of 4 KiB has room for the prefix of a bridge or a shared subscription.
+pub const LONG_TOPIC_BYTES_MAX: usize = fleetline_batch::limits::LONG_KEY_BYTES_MAX;
 /// Bytes of a message with its topic and properties below feature level 3: with what the hub adds, a batch of the usual size
 /// holds it.
 pub const MESSAGE_BYTES_MAX: usize = 1_000_000;
@@ -56,7 +58,7 @@ pub mod property {
 
 /// A builder for batches of messages. Its batches have the usual size, unless one message alone is larger.
 pub fn builder() -> BatchBuilder {
-    BatchBuilder::default().with_large_records()
+    BatchBuilder::default().with_large_records().with_long_keys()
 }
 
 /// A message that is to be stored.

@@ -101,6 +101,8 @@ pub enum Feature {
     GroupExpiry,
     /// The twin in a device's lifecycle event has its `status`.
     LifecycleStatus,
+    /// MQTT topics and filters of more than 448 bytes, in the keys of records and in the names of documents.
+    LongMqttTopics,
     /// Commands see all cloud-to-device messages of a queue that exceeds its limit.
     LongQueues,
     /// Maintenance mode, pinned leaders, and the reports of a node's condition.
@@ -175,6 +177,7 @@ impl Feature {
             | Feature::FirstVoters
             | Feature::GroupExpiry
             | Feature::LifecycleStatus
+            | Feature::LongMqttTopics
             | Feature::LongQueues
             | Feature::MaintenanceMode
             | Feature::MqttCopies

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 
 use fleetline_hub::log_limit::LogLimit;
 
-/// Bytes of a client's text in a line. No valid client id, login or topic is longer.
+/// Bytes of a client's text in a line. No valid client id or login is longer.
 const TEXT_BYTES_MAX: usize = 512;
 
 /// The rate limits of a node.
@@ -95,7 +95,7 @@ pub(crate) fn explain(why: &str) -> &str {
         "will_forbidden" => "the login has no permission to publish to this topic",
         "will_properties" => "the will has too many user properties",
         "will_size" => "a will above 8 KiB needs feature level 3 (`fleetline cluster upgrade`)",
-        "will_topic" => "the topic is too long",
+        "will_topic" => "the topic is too long, or contains a control character",
         other => other,
     }
 }

@@ -5,6 +5,7 @@
 //! HTTP front ends build the records themselves.
 
 use bytes::Bytes;
+use fleetline_batch::limits::DEVICE_ID_BYTES_MAX;
 use fleetline_batch::{BatchReader, RecordView};
 use fleetline_iothub::bag::SystemProperty;
 
@@ -48,13 +49,16 @@ pub fn is_for(hubs: &[u8], name: &str) -> bool {
     hubs.split(|byte| *byte == b',').any(|hub| hub == name.as_bytes())
 }
 
-/// Refuses a client's batch if it has properties that only the hub may set.
+/// Refuses a client's batch if it has properties or keys that only the hub may set.
 ///
 /// # Errors
-/// A record has a stamp.
+/// A record has a stamp, or a key that only an MQTT topic may have.
 pub fn check_unstamped(batch: &Bytes) -> Result<(), HubError> {
     // An unreadable batch is refused by the leader, or stops every reader before it reaches a stamp.
     let Ok(records) = BatchReader::new(batch.clone()) else { return Ok(()) };
+    if records.longest_key() > DEVICE_ID_BYTES_MAX {
+        return Err(HubError::Invalid(format!("a key has at most {DEVICE_ID_BYTES_MAX} bytes")));
+    }
     let is_stamp = |number: u8| STAMPS.iter().any(|stamp| stamp.number() == number);
     if records.has(|_, mut numbers| Iterator::any(&mut numbers, is_stamp)) {
         Err(HubError::Invalid(

@@ -218,7 +218,7 @@ impl Record {
             is_known,
             device: sender(&record).map(|device| text(&device)).unwrap_or_default(),
             module: system(SystemProperty::ConnectionModuleId).map(|module| text(&module)),
-            topic: (source == Source::Topics).then(|| text(&record.device)),
+            topic: (source == Source::Topics).then(|| text(fleetline_topics::stream_copy::topic(&record))),
             properties: record.properties().map(|(name, value)| (text(&name), text(&value))).collect(),
             raw: record.body,
             place,

@@ -16,7 +16,7 @@ use fleetline_hub::http::mount::Body;
 use fleetline_hub::http::reply::empty;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult, json_response};
 use fleetline_mqtt::{split_shared, validate_topic_filter};
-use fleetline_topics::message::{Outgoing, TOPIC_BYTES_MAX};
+use fleetline_topics::message::{LONG_TOPIC_BYTES_MAX, Outgoing};
 use fleetline_topics::rules::default_levels;
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
@@ -226,7 +226,7 @@ impl Topics {
     async fn stream_messages(self: Arc<Self>, request: RestRequest) -> RestResult {
         let filter = topic_filter(&request.query);
         let is_shared = !matches!(split_shared(&filter), Ok(None));
-        if is_shared || validate_topic_filter(&filter).is_err() || filter.len() > TOPIC_BYTES_MAX {
+        if is_shared || validate_topic_filter(&filter).is_err() || filter.len() > LONG_TOPIC_BYTES_MAX {
             return Err(RestError::invalid(format!("{filter:?} is no filter of topics")));
         }
         let with_retained = is_set(&request, "retained")?;

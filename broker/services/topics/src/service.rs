@@ -15,8 +15,8 @@ use fleetline_runtime::Service;
 use fleetline_runtime::health::{Finding, Outages, logins_deferred};
 use fleetline_runtime::resources::Resources;
 use fleetline_runtime::rpc::{Router, ServiceId};
-use fleetline_topics::message;
 use fleetline_topics::message::{ONCE, Outgoing};
+use fleetline_topics::names::{InvalidTopic, check_topic};
 use fleetline_types::{NodeId, TimestampMs};
 use tokio::sync::{Semaphore, watch};
 
@@ -208,12 +208,18 @@ impl Topics {
             TopicsError::Refused(text.to_owned())
         })?;
         let topic = message.topic;
-        if topic.is_empty()
-            || topic.len() > message::TOPIC_BYTES_MAX
-            || topic.contains(['+', '#', '\0'])
-            || topic.starts_with('$')
-        {
-            return Err(TopicsError::Refused(format!("{topic:?} is not a valid topic to publish to")));
+        let refused = |why: &dyn std::fmt::Display| {
+            TopicsError::Refused(format!("{topic:?} is not a valid topic to publish to: {why}"))
+        };
+        match check_topic(topic, || self.feature_level()) {
+            _ if topic.starts_with('$') => {
+                return Err(refused(&"topics that begin with $ are reserved for the hub"));
+            }
+            // An earlier release may have retained a message there, which must be removable.
+            Err(InvalidTopic::ControlCharacter)
+                if message.retain && message.payload.is_empty() && !topic.contains('\0') => {}
+            Err(error) => return Err(refused(&error)),
+            Ok(()) => {}
         }
         let batch = message.batch(TimestampMs(self.devices.now_ms()));
         let batch = batch.map_err(|error| TopicsError::Refused(error.to_string()))?;
@@ -236,6 +242,11 @@ impl Topics {
                 broker.sessions.publish_once(partition, once, batch).await
             }
         }
+    }
+
+    /// The cluster's feature level, which limits the length of topics and filters.
+    pub fn feature_level(&self) -> u32 {
+        self.devices.feature_level()
     }
 
     /// Whether all nodes handle large messages and large wills.

@@ -29,7 +29,7 @@ use fleetline_runtime::{Codec, Table};
 use fleetline_settings::definitions::event_hubs::EVENT_HUBS;
 use fleetline_topics::matching::matches;
 use fleetline_topics::message::property;
-use fleetline_topics::{Message, message};
+use fleetline_topics::{Message, message, stream_copy};
 use fleetline_types::{Offset, PartitionId};
 use tokio::time::timeout;
 
@@ -79,9 +79,10 @@ fn push(
     let own = (EVENT_HUB_PROPERTY.as_bytes(), hubs.as_bytes());
     let is_other = |(name, _): &(&[u8], &[u8])| *name != own.0;
     let user = user.iter().map(|(name, value)| (name.as_ref(), value.as_ref())).filter(is_other);
-    let properties: Vec<(&[u8], &[u8])> = user.chain([own]).collect();
+    let properties: Vec<(&[u8], &[u8])> =
+        user.chain([own]).chain(stream_copy::property(message.topic())).collect();
     builder.push(&RecordRef {
-        device: message.topic().as_bytes(),
+        device: stream_copy::key(message.topic()).as_bytes(),
         time: message.enqueued,
         endpoints: endpoints::TELEMETRY,
         system: &system,
@@ -216,7 +217,7 @@ impl StreamForwarder {
             if last.1.is_empty() {
                 continue;
             }
-            let to = hash.partition(message.topic(), count);
+            let to = hash.partition(stream_copy::key(message.topic()), count);
             let mut pushed =
                 push(open.entry(to).or_insert_with(message::builder), partition, &message, &last.1);
             if matches!(pushed, Err(PushError::Full)) {

@@ -1,8 +1,10 @@
 //! Converts between PUBLISH packets and stored messages, for clients and for bridges.
 
+use fleetline_hub::log_limit::LogLimit;
 use fleetline_mqtt::{EncodeError, PacketId, Publish, PublishProperties, QoS, Version, encode};
 use fleetline_topics::Message;
 use fleetline_topics::message::{Outgoing, property};
+use fleetline_topics::names::is_portable;
 use smallvec::{SmallVec, smallvec};
 
 /// A message's MQTT properties. Each [`property`] occurs at most once.
@@ -103,7 +105,30 @@ pub struct PublishHeader<'a> {
     pub subscriptions: &'a [u32],
 }
 
-/// Writes a PUBLISH.
+#[cold]
+fn log_omitted_property(message: &Message) {
+    static LOG: LogLimit = LogLimit::new();
+    let topic = message.topic();
+    if let Some(suppressed) = LOG.allow(topic) {
+        tracing::warn!(
+            ?topic,
+            suppressed,
+            "an MQTT message is sent without a property that contains a control character"
+        );
+    }
+}
+
+/// The value of a property, if all clients accept it.
+fn portable_text<'a>(message: &Message, value: &'a [u8]) -> Option<&'a str> {
+    let text = std::str::from_utf8(value).ok()?;
+    if !is_portable(text) {
+        log_omitted_property(message);
+        return None;
+    }
+    Some(text)
+}
+
+/// Writes a PUBLISH. It leaves out the properties that would make some clients reject the packet.
 ///
 /// # Errors
 /// When the message is too large for a packet.
@@ -125,7 +150,7 @@ pub fn publish(
     if version == Version::V311 {
         return encode::publish(out, version, &packet);
     }
-    let text = |value| std::str::from_utf8(value).ok();
+    let text = |value| portable_text(message, value);
     let user = message.record().property_slices();
     let user: SmallVec<[(&str, &str); 4]> =
         user.filter_map(|(name, value)| text(name).zip(text(value))).collect();
@@ -148,3 +173,34 @@ pub fn publish(
 // The names of release 0.2.0.
 #[doc(hidden)]
 pub use self::{IncomingMessage as Stored, NumericProperties as Numbers, PublishHeader as Head};
+
+#[cfg(test)]
+mod tests {
+    use fleetline_types::TimestampMs;
+
+    use super::*;
+
+    #[test]
+    fn properties_that_clients_reject_are_left_out() {
+        let packet = |system: &[(u8, &[u8])], properties: &[(&[u8], &[u8])]| {
+            let outgoing = Outgoing { topic: "a", system, properties, ..Outgoing::default() };
+            let message = Message::passing(&outgoing, TimestampMs(1)).unwrap();
+            let mut out = Vec::new();
+            publish(
+                &mut out,
+                Version::V5,
+                &PublishHeader { topic: "a", ..PublishHeader::default() },
+                &message,
+            )
+            .unwrap();
+            out
+        };
+        let unit = ("unit".as_bytes(), "°C".as_bytes());
+        let odd = packet(
+            &[(property::CONTENT_TYPE, "text\r".as_bytes())],
+            &[unit, ("trace".as_bytes(), "a\nb".as_bytes())],
+        );
+        assert_eq!(odd, packet(&[], &[unit]));
+        assert_ne!(odd, packet(&[], &[]));
+    }
+}

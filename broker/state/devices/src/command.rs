@@ -679,7 +679,13 @@ impl DeviceCommand {
         if partition.number_of_topics().is_none() {
             return self.check();
         }
-        self.check_by(&DeviceLimits { document_bytes_max: 1 << 20, ..DeviceLimits::default() })
+        // Below feature level 4, apply refuses a long name.
+        let document_name_max = crate::limits::TOPIC_DOCUMENT_NAME_MAX;
+        self.check_by(&DeviceLimits {
+            document_bytes_max: 1 << 20,
+            document_name_max,
+            ..DeviceLimits::default()
+        })
     }
 
     /// The same by the bounds of a feature level, as apply does it.

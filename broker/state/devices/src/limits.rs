@@ -96,6 +96,9 @@ limits! {
     uploads_max, UPLOADS_MAX: usize = limits::FILE_UPLOADS_MAX;
 }
 
+/// Bytes of a document's name in a partition of MQTT topics, from feature level 4. It has room for a topic after a prefix.
+pub const TOPIC_DOCUMENT_NAME_MAX: usize = fleetline_batch::limits::LONG_KEY_BYTES_MAX + 64;
+
 impl DeviceLimits {
     /// The bounds of a level.
     pub fn at(level: u32) -> DeviceLimits {

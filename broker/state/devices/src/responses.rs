@@ -249,7 +249,8 @@ impl Answers<'_> {
             let found = self.query.documents(&ask.name, &from, wanted)?;
             let is_last = found.len() < wanted || page.len() + found.len() == limit;
             for (name, row) in found {
-                bytes += row.value.len();
+                // Only the names with a long MQTT topic add much to a page.
+                bytes += row.value.len() + name.len().saturating_sub(limits::DOCUMENT_NAME_MAX);
                 if bytes > DOCUMENTS_BYTES_MAX && !page.is_empty() {
                     return Ok(page);
                 }

@@ -122,7 +122,7 @@ impl PartitionMachine {
         known(&levels, level)?;
         streams.set_limits((levels.stream)(limits, level));
         devices.set_level(level);
-        devices.set_limits(topics::limits_of(partition, (levels.devices)(level)));
+        devices.set_limits(topics::limits_of(partition, level, (levels.devices)(level)));
         Ok(())
     }
 

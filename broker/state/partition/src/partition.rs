@@ -101,6 +101,7 @@ impl Partition {
     /// `NotLeader`, `Fenced`, `OutOfSequence`; `Unknown` once it was proposed.
     pub async fn append(&self, batch: Bytes) -> Result<Appended, HubError> {
         BatchHeader::verify(&batch).map_err(|error| HubError::Invalid(error.to_string()))?;
+        self.check_topic_lengths(&batch)?;
         self.parts.log.admit(batch.len() as u64).map_err(log_error)?;
         let time = stamp(self.parts.clock.as_ref(), self.head().last_enqueued).await;
         let head = StreamCommand::Append { time }.encode();

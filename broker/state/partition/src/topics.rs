@@ -8,9 +8,10 @@
 //! the later connection.
 
 use bytes::Bytes;
-use fleetline_batch::limits::BATCH_BYTES_MAX;
+use fleetline_batch::limits::{BATCH_BYTES_MAX, DEVICE_ID_BYTES_MAX};
 use fleetline_batch::{BatchHeader, BatchReader};
 use fleetline_codec::checksum;
+use fleetline_devices::limits::TOPIC_DOCUMENT_NAME_MAX;
 use fleetline_devices::{
     DeviceCommand, DeviceError, DeviceLimits, DeviceReply, DeviceState, DocumentRow, Once,
 };
@@ -33,9 +34,15 @@ const LATE_MS: u64 = 10 * 60 * 1000;
 /// that can be proposed directly.
 ///
 /// Release 0.2.0 allows 1 MiB. Replicas of both releases agree, because nodes accept larger messages only from feature level 3 on.
-pub(crate) fn limits_of(partition: PartitionId, limits: DeviceLimits) -> DeviceLimits {
+pub(crate) fn limits_of(partition: PartitionId, level: u32, limits: DeviceLimits) -> DeviceLimits {
+    let has_long_topics = level >= Feature::LongMqttTopics.level();
     match partition.number_of_topics() {
         Some(_) => DeviceLimits {
+            document_name_max: if has_long_topics {
+                TOPIC_DOCUMENT_NAME_MAX
+            } else {
+                limits.document_name_max
+            },
             document_bytes_max: BATCH_BYTES_MAX,
             documents_max: limits.documents_max.min(fleetline_devices::limits::DOCUMENTS_MAX),
             ..limits
@@ -120,6 +127,10 @@ pub(crate) fn retain(
     let Some(records) = BatchReader::new(batch.clone()).ok().filter(message::has_retained) else {
         return Ok(());
     };
+    // Below the level of long topics, replicas must agree with release 0.3.0, which can't read a batch with such a key.
+    if records.longest_key() > documents.devices.limits().document_name_max.max(DEVICE_ID_BYTES_MAX) {
+        return Ok(());
+    }
     for (offset, record) in (base_offset.0..).zip(records.map_while(Result::ok)) {
         let Ok(topic) = std::str::from_utf8(&record.device) else { continue };
         if !message::is_retained(&record) {
@@ -188,6 +199,24 @@ fn is_late(
 }
 
 impl Partition {
+    /// A partition reaches the cluster's feature level a moment after the cluster. Until then a message with a long topic has to
+    /// wait, because it wouldn't be retained.
+    pub(crate) fn check_topic_lengths(&self, batch: &Bytes) -> Result<(), HubError> {
+        let has_long_topic = self.id().number_of_topics().is_some()
+            && BatchReader::new(batch.clone())
+                .is_ok_and(|records| records.longest_key() > message::TOPIC_BYTES_MAX);
+        if has_long_topic { self.require(Feature::LongMqttTopics) } else { Ok(()) }
+    }
+
+    fn require(&self, feature: Feature) -> Result<(), HubError> {
+        if self.query().level().map_err(state_error)? < feature.level() {
+            return Err(HubError::Unavailable(
+                "this partition, whose feature level has not been raised yet,".to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
     /// Stores a batch with a name for each record, unless one was stored before: then there is a reply for each, whose
     /// number is 1 if it was.
     ///
@@ -202,11 +231,8 @@ impl Partition {
         if count != once.names.len() {
             return Err(HubError::Invalid("each record of a deduplicated batch needs a name".to_owned()));
         }
-        if self.query().level().map_err(state_error)? < Feature::Topics.level() {
-            return Err(HubError::Unavailable(
-                "this partition, whose feature level has not been raised yet,".to_owned(),
-            ));
-        }
+        self.require(Feature::Topics)?;
+        self.check_topic_lengths(&batch)?;
         self.parts.log.admit(batch.len() as u64).map_err(log_error)?;
         let head = Once { now_ms: self.parts.clock.wall().0, ..once }.encode_head();
         let reply = self.propose_entry(Command { head, body: batch }).await?;
@@ -280,7 +306,7 @@ mod tests {
     }
 
     fn message(topic: &str, payload: &str, retain: bool, count: usize) -> Bytes {
-        let mut builder = fleetline_batch::BatchBuilder::default();
+        let mut builder = message::builder();
         for _ in 0..count {
             let outgoing = Outgoing { topic, payload: payload.as_bytes(), retain, ..Outgoing::default() };
             builder.push(&outgoing.record(TimestampMs(1))).unwrap();
@@ -317,6 +343,19 @@ mod tests {
         topics.machine.batches_lost(fleetline_types::LogIndex(2)..fleetline_types::LogIndex(3));
         topics.once(&["1", "2"], &[], (7, 3));
         assert_eq!(topics.end(), 3);
+    }
+
+    #[test]
+    fn a_long_topic_is_retained_from_its_level_on() {
+        let mut topics = Topics::new();
+        let long = "t".repeat(message::LONG_TOPIC_BYTES_MAX);
+        let append = StreamCommand::Append { time: TimestampMs(9) }.encode();
+        topics.apply(append.clone(), message(&long, "early", true, 1));
+        assert_eq!(topics.retained(&long), None);
+        topics
+            .apply(StreamCommand::RaiseLevel { to: Feature::LongMqttTopics.level() }.encode(), Bytes::new());
+        topics.apply(append, message(&long, "on", true, 1));
+        assert_eq!(topics.retained(&long), Some((1, Bytes::from_static(b"on"))));
     }
 
     /// The last retained message of a topic stays, with its place, until an empty one removes it.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::PacketId;
 use fleetline_topics::Message;
+use fleetline_topics::names::is_portable;
 use fleetline_topics_service::RetainedCursor;
 use fleetline_topics_service::sessions::SubscriptionRow;
 use fleetline_types::{Offset, PartitionId, mutant};
@@ -253,7 +254,7 @@ impl Delivery {
                 lives,
                 output,
             );
-            log_if_too_large(client, message, lives, sent);
+            log_if_left_out(client, message, lives, sent);
             if sent == Sending::Once {
                 session.save_before_sending();
             }
@@ -275,7 +276,7 @@ impl Delivery {
         let wanted = [&subscription.row];
         let way = Origin::Shared(number);
         let sent = self.outbound.send(client.version, partition, message, &wanted, way, lives, output);
-        log_if_too_large(client, message, lives, sent);
+        log_if_left_out(client, message, lives, sent);
         let needs_no_answer = subscription.row.qos == 0 || message.qos() == 0;
         if sent == Sending::Skipped || sent == Sending::Written && needs_no_answer {
             self.subscriber.shared.done(number, partition, message.offset);
@@ -312,7 +313,7 @@ impl Delivery {
         let lives = message.lives_by(|| client.now());
         let sent =
             self.outbound.send(client.version, partition, message, &wanted, Origin::Live, lives, output);
-        log_if_too_large(client, message, lives, sent);
+        log_if_left_out(client, message, lives, sent);
         if message.is_stored() {
             session.save_later();
         }
@@ -376,9 +377,15 @@ impl Delivery {
     }
 }
 
-/// A message that hasn't expired is left out only if the client doesn't accept its size ([MQTT5-3.1.2-25]).
-fn log_if_too_large(client: &Client, message: &Message, lives: Option<u32>, sent: Sending) {
+/// A message that hasn't expired is left out only if the client doesn't accept its size ([MQTT5-3.1.2-25]), or may reject its
+/// topic.
+fn log_if_left_out(client: &Client, message: &Message, lives: Option<u32>, sent: Sending) {
     if sent == Sending::Skipped && lives != Some(0) {
-        client.report(Event::MessageDropped, message.topic(), &"it exceeds the client's Maximum Packet Size");
+        let reason = if is_portable(message.topic()) {
+            "it exceeds the client's Maximum Packet Size"
+        } else {
+            "its topic contains a control character"
+        };
+        client.report(Event::MessageDropped, message.topic(), &reason);
     }
 }

@@ -5,6 +5,8 @@ use std::ops::Range;
 
 use fleetline_mqtt::{EncodeError, PacketId, QoS, Version, encode, reason};
 use fleetline_topics::Message;
+use fleetline_topics::message::TOPIC_BYTES_MAX;
+use fleetline_topics::names::is_portable;
 use fleetline_topics_service::sessions::{InFlightRow, SessionRow, SubscriptionRow};
 use fleetline_topics_service::wire;
 use fleetline_topics_service::wire::PublishHeader;
@@ -16,6 +18,9 @@ use super::limits::WINDOW_MAX;
 /// Before feature level 3: the most acknowledged messages that a session remembers after an unacknowledged message of a
 /// partition. Further messages may be delivered again.
 const DONE_MAX: usize = 1024;
+/// The window counts as full when the topics of unacknowledged retained messages have more bytes. They are in the session's
+/// document.
+const RETAINED_TOPICS_BYTES_MAX: usize = WINDOW_MAX as usize * TOPIC_BYTES_MAX;
 /// The capacity for in-flight messages that an idle connection keeps.
 const IDLE_CAPACITY_MAX: usize = 64;
 
@@ -110,11 +115,17 @@ struct Progress {
     sent_up_to: BTreeMap<PartitionId, Offset>,
     /// The topics of unacknowledged retained messages, by packet id.
     retained_topics: BTreeMap<u32, String>,
+    /// The bytes of those topics.
+    retained_bytes: usize,
     /// The in-flight messages of an earlier connection whose subscriptions are suspended. They wait for a later connection.
     withheld: Vec<Sent>,
 }
 
 impl Progress {
+    fn forget_retained(&mut self, id: u32) {
+        self.retained_bytes -= self.retained_topics.remove(&id).map_or(0, |topic| topic.len());
+    }
+
     fn sent_up_to(&self, partition: PartitionId) -> Offset {
         self.sent_up_to.get(&partition).copied().unwrap_or(Offset(0))
     }
@@ -188,6 +199,7 @@ impl Outbound {
         retained_topics.retain(|id, _| lost.contains(id));
         self.progress = Some(Box::new(Progress {
             sent_up_to: sent_up_to.collect(),
+            retained_bytes: retained_topics.values().map(String::len).sum(),
             retained_topics,
             withheld: Vec::new(),
         }));
@@ -240,6 +252,10 @@ impl Outbound {
 
     /// The free part of the client's window.
     pub(super) fn room(&self) -> usize {
+        let is_over_limit = |progress: &Progress| progress.retained_bytes > RETAINED_TOPICS_BYTES_MAX;
+        if self.progress.as_deref().is_some_and(is_over_limit) && !self.open.is_empty() {
+            return 0;
+        }
         usize::from(self.window).saturating_sub(self.open.len())
     }
 
@@ -299,6 +315,7 @@ impl Outbound {
                 progress.sent_up_to.insert(partition, Offset(message.offset.0 + 1));
             }
             (Some(progress), Origin::Retained) => {
+                progress.retained_bytes += message.topic().len();
                 progress.retained_topics.insert(id.get().into(), message.topic().to_owned());
             }
             _ => {}
@@ -307,7 +324,7 @@ impl Outbound {
         if once { Sending::Once } else { Sending::Written }
     }
 
-    /// Completes `head` and encodes the message. `false`: it is too large for the client, and counts as sent.
+    /// Completes `head` and encodes the message. `false`: the client wouldn't accept it, and it counts as sent.
     fn write(
         &mut self,
         version: Version,
@@ -316,11 +333,16 @@ impl Outbound {
         wanted: &[&SubscriptionRow],
         output: &mut Vec<u8>,
     ) -> bool {
-        // The first topics get the aliases. Further topics are sent by name.
         let topic = message.topic();
+        // Earlier releases have stored such topics.
+        if !is_portable(topic) {
+            metrics::counter!("fleetline_mqtt_undeliverable_total").increment(1);
+            return false;
+        }
+        // The first topics get the aliases. Further topics are sent by name, and so are long topics, which would cost memory.
         let known_as = self.aliases.get(topic).copied();
         let next = self.aliases.len() as u16 + 1;
-        let alias = known_as.or((next <= self.aliases_max).then_some(next));
+        let alias = known_as.or((next <= self.aliases_max && topic.len() <= TOPIC_BYTES_MAX).then_some(next));
         let mut ids = SmallVec::<[u32; 4]>::new();
         wanted.iter().filter(|row| row.id > 0).for_each(|row| ids.push(row.id));
         let head = PublishHeader {
@@ -383,7 +405,7 @@ impl Outbound {
         if !is_written {
             if !lost.once {
                 if let Some(progress) = &mut self.progress {
-                    progress.retained_topics.remove(&lost.number());
+                    progress.forget_retained(lost.number());
                 }
                 return;
             }
@@ -443,7 +465,7 @@ impl Outbound {
         }
         if let Some(progress) = &mut self.progress {
             if way == Origin::Retained {
-                progress.retained_topics.remove(&id.get().into());
+                progress.forget_retained(id.get().into());
             } else if offset >= progress.sent_up_to(partition) {
                 // The cursor of a session from an earlier release lies before this message.
                 self.remember(partition, offset);
@@ -562,6 +584,21 @@ mod tests {
         let mut outbound = Outbound::new(10, None, &SessionRow { open, ..SessionRow::default() });
         let free = (1..=65_535).filter(|id| !held.contains(id));
         assert!(free.clone().chain(free).all(|id| u32::from(outbound.free_id().get()) == id));
+    }
+
+    #[test]
+    fn long_retained_topics_narrow_the_window() {
+        let topic = "t".repeat(8192);
+        let outgoing = Outgoing { topic: &topic, qos: 1, ..Outgoing::default() };
+        let message = Message::passing(&outgoing, TimestampMs(1)).unwrap();
+        let row = SubscriptionRow { qos: 1, ..SubscriptionRow::default() };
+        let mut outbound = Outbound::new(WINDOW_MAX, None, &SessionRow::default());
+        outbound.track_progress(&SessionRow::default(), BTreeMap::new());
+        while outbound.has_room() {
+            outbound.send(Version::V5, P, &message, &[&row], Origin::Retained, None, &mut Vec::new());
+        }
+        assert_eq!(outbound.open.len(), RETAINED_TOPICS_BYTES_MAX / topic.len() + 1);
+        assert!(outbound.done(PacketId::new(1).unwrap()) && outbound.has_room());
     }
 
     /// QoS 1 messages stay within the client's window. QoS 0 messages don't count.

@@ -8,8 +8,9 @@ use std::future::poll_fn;
 use std::time::Duration;
 
 use fleetline_mqtt::{Publish, QoS, Version, reason};
-use fleetline_topics::message::{TOPIC_BYTES_MAX, USER_PROPERTIES_MAX};
-use fleetline_topics::sparkplug;
+use fleetline_topics::message::USER_PROPERTIES_MAX;
+use fleetline_topics::names::{check_length, check_topic};
+use fleetline_topics::{sparkplug, stream_copy};
 use fleetline_topics_service::Broker;
 use fleetline_topics_service::sessions::Session;
 use fleetline_topics_service::wire::{IncomingMessage, NumericProperties};
@@ -164,7 +165,7 @@ impl Publisher {
         birth: &Publish<'_>,
         now: TimestampMs,
     ) -> Result<Option<Blocker>, Close> {
-        if topic.len() > TOPIC_BYTES_MAX {
+        if check_length(topic, || client.topics.feature_level()).is_err() {
             metrics::counter!("fleetline_topics_not_retained_total").increment(1);
             return Ok(None);
         }
@@ -187,8 +188,10 @@ impl Publisher {
 
     /// Refuses a message that its login may not publish, or that can't be stored. Returns whether it did.
     fn refuses(&mut self, client: &Client, publish: &Publish<'_>, topic: &str) -> Result<bool, Close> {
-        if topic.len() > TOPIC_BYTES_MAX {
-            let text = format!("a topic has at most {TOPIC_BYTES_MAX} bytes");
+        // The copy in a stream needs a property for a long topic.
+        let properties_max = USER_PROPERTIES_MAX - usize::from(stream_copy::property(topic).is_some());
+        if let Err(error) = check_topic(topic, || client.topics.feature_level()) {
+            let text = error.to_string();
             self.refuse_unstorable(
                 client,
                 publish,
@@ -196,8 +199,8 @@ impl Publisher {
                 &text,
                 Close::error(reason::TOPIC_NAME_INVALID, "topic"),
             )?;
-        } else if publish.properties.user_properties.iter().count() > USER_PROPERTIES_MAX {
-            let text = format!("a message has at most {USER_PROPERTIES_MAX} user properties");
+        } else if publish.properties.user_properties.iter().count() > properties_max {
+            let text = format!("a message has at most {properties_max} user properties");
             self.refuse_unstorable(
                 client,
                 publish,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use fleetline_mqtt::{Dialect, FilterIter, RetainHandling, Subscribe, SubscribeOptions, Unsubscribe, reason};
 use fleetline_settings::definitions::mqtt::MQTT;
 use fleetline_topics::message::TOPIC_BYTES_MAX;
+use fleetline_topics::names::check_length;
 use fleetline_topics_service::sessions::{Session, SubscriptionRow};
 use fleetline_topics_service::{Broker, Mailbox, RetainedCursor};
 
@@ -21,6 +22,8 @@ use crate::refusal_log::Event;
 
 /// Bytes of the subscriptions of a persistent session below feature level 3, where they have to fit into its one document.
 const KEPT_BYTES_MAX: usize = 40 << 10;
+/// A client whose subscriptions have this many bytes gets no more filters above [`TOPIC_BYTES_MAX`].
+const LONG_FILTERS_BYTES_MAX: usize = 8 << 20;
 /// Bytes of a subscription beside its filter, and of each partition that it reaches.
 const ROW_BYTES: usize = 14;
 
@@ -70,11 +73,14 @@ impl Subscriber {
         subscriptions_max: u32,
     ) -> Option<u8> {
         let is_full = self.subscriptions.len() >= subscriptions_max as usize
+            || filter.len() > TOPIC_BYTES_MAX && self.subscriptions.bytes() >= LONG_FILTERS_BYTES_MAX
             || session.is_persistent()
                 && !session.journal.is_enabled()
                 && self.subscriptions.bytes() >= KEPT_BYTES_MAX;
         match () {
-            () if filter.len() > TOPIC_BYTES_MAX || is_malformed_share(filter) => {
+            () if check_length(filter, || client.topics.feature_level()).is_err()
+                || is_malformed_share(filter) =>
+            {
                 Some(reason::TOPIC_FILTER_INVALID)
             }
             () if !client.rights.may_use_filter(filter) => Some(reason::NOT_AUTHORIZED),

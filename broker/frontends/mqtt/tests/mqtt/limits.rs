@@ -3,11 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::{Connect, Publish, QoS, Version, Will, encode};
 use fleetline_settings::definitions::mqtt::MQTT;
+use fleetline_topics::message::Outgoing;
 use fleetline_topics_service::Topics;
+use fleetline_types::{Feature, PartitionId, TimestampMs};
 use tokio::time::{Instant, sleep};
 
 use crate::integration::broker_clients::world_with_topics;
@@ -174,6 +177,55 @@ async fn what_cannot_be_stored_gets_its_code() {
     let mut writer = enter(&world, &hello(Version::V5, "writer")).await;
     send(&mut writer, with(255)).await;
     assert_eq!(reader.next().await, "publish 1 site/1/a x");
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_topics_work_in_messages_filters_and_wills() {
+    let (world, _) = world().await;
+    world.hub.raise_level(Feature::LongMqttTopics.level());
+    let topic = format!("site/1/{}t", "a/".repeat(2048));
+    let line = |payload: &str| format!("publish 1 {topic} {payload}");
+    let mut member = subscriber(&world, "member", &format!("$share/all/{topic}/#")).await;
+    let will = Some(Will { topic: &topic, payload: b"gone", qos: ONE, retain: true, ..Will::default() });
+    let mut writer = enter(&world, &Connect { will, ..hello(Version::V5, "writer") }).await;
+    send(
+        &mut writer,
+        Publish { topic: &topic, payload: b"on", qos: ONE, retain: true, ..Publish::default() },
+    )
+    .await;
+    assert_eq!(member.next().await, line("on"));
+
+    let persistent = Connect { clean_start: false, ..hello(Version::V311, "reader") };
+    let mut reader = enter(&world, &persistent).await;
+    assert_eq!(reader.subscribe(1, &[(topic.as_str(), ONE)]).await, "suback 1 [01]");
+    assert_eq!(reader.next().await, line("on"));
+    reader.puback(1).await;
+    for client in [reader, writer] {
+        settle().await;
+        drop(client);
+    }
+    settle().await;
+    assert_eq!(answer(&world, &persistent).await.0.next().await, line("gone"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_subscriber_gets_a_control_character() {
+    let (world, topics) = world().await;
+    let mut reader = subscriber(&world, "reader", "site/1/#").await;
+    let odd = "site/1/a\r";
+    let mut writer = enter(&world, &hello(Version::V5, "writer")).await;
+    send(&mut writer, Publish { topic: odd, ..Publish::default() }).await;
+    assert_eq!(writer.until_end().await, ["disconnect 0x90"]);
+    let will = Some(Will { topic: odd, ..Will::default() });
+    let refused = answer(&world, &Connect { will, ..hello(Version::V5, "writer") }).await.1;
+    assert_eq!(refused, "connack 0x90 present=false");
+    let message = Outgoing { topic: odd, qos: 1, payload: b"x", ..Outgoing::default() };
+    assert!(topics.publish("", &message).await.is_err());
+
+    // An earlier release has stored it.
+    world.node.append(PartitionId::of_topics(0), message.batch(TimestampMs(1)).unwrap()).await.unwrap();
+    topics.publish("", &Outgoing { topic: "site/1/b", ..message }).await.unwrap();
+    assert_eq!(reader.next().await, "publish 1 site/1/b x");
 }
 
 #[tokio::test(start_paused = true)]

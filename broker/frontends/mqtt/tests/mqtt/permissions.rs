@@ -114,6 +114,7 @@ async fn a_denied_topic_is_never_delivered() {
 async fn return_after(world: &World, mut guest: Client, denied: &str) -> Client {
     deny_guests(world, denied);
     assert_eq!(guest.until_end().await, [""; 0]);
+    settle().await;
     come(world, &login("guest", "guest"), None).await
 }
 

@@ -54,7 +54,11 @@ impl Open {
 /// An MQTT message can be larger than a batch of the usual size; a device's message can't.
 fn new_builder(partition: PartitionId, options: IngestOptions) -> BatchBuilder {
     let builder = BatchBuilder::new(options.batch_bytes);
-    if partition.number_of_topics().is_some() { builder.with_large_records() } else { builder }
+    if partition.number_of_topics().is_some() {
+        builder.with_large_records().with_long_keys()
+    } else {
+        builder
+    }
 }
 
 /// The memory for one partition's batches. A hub with more than [`PARTITIONS_OF_BUDGET`] partitions gets no more in total.

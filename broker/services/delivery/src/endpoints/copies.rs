@@ -111,6 +111,9 @@ impl Copies<'_> {
         };
         let mut batches = Vec::new();
         let mut builder = BatchBuilder::default().with_large_records();
+        if partition.number_of_topics().is_some() {
+            builder = builder.with_long_keys();
+        }
         for &at in outputs {
             let output = &self.batch.outputs[at];
             if copied.contains(output) {

@@ -17,6 +17,7 @@ use fleetline_iothub::bag::internal::{HOPS, KAFKA_NULLS, MQTT_OPTIONS};
 use fleetline_routes::setting::StreamTarget;
 use fleetline_routes::{Origin, Output};
 use fleetline_topics::message::property;
+use fleetline_topics::stream_copy;
 use fleetline_types::{Feature, PartitionId};
 
 use super::copies::Copies;
@@ -129,9 +130,11 @@ fn push_copy(
         system.push((SystemProperty::ContentEncoding.number(), b"utf-8"));
     }
     system.push((HOPS, hops));
-    let properties: Vec<(&[u8], &[u8])> = output.properties().collect();
+    let topic = output.message.topic().filter(|_| output.message.origin == Origin::Topics);
+    let properties: Vec<(&[u8], &[u8])> =
+        output.properties().chain(topic.and_then(stream_copy::property)).collect();
     builder.push(&RecordRef {
-        device: &record.device,
+        device: topic.map_or(&record.device[..], |topic| stream_copy::key(topic).as_bytes()),
         time: record.time,
         endpoints,
         system: &system,

@@ -13,6 +13,7 @@ use fleetline_iothub::bag::internal::HOPS;
 use fleetline_routes::setting::TopicTarget;
 use fleetline_routes::{Origin, Output, Template};
 use fleetline_topics::message::{LARGE_MESSAGE_BYTES_MAX, Outgoing, USER_PROPERTIES_MAX, property};
+use fleetline_topics::names::{check_topic, is_portable};
 use fleetline_types::{PartitionId, TimestampMs};
 
 use super::copied::SPREAD_OUTPUTS_MAX;
@@ -45,7 +46,10 @@ impl TopicDestination {
         if user_properties(output).count() > USER_PROPERTIES_MAX {
             return Err(format!("an MQTT message has at most {USER_PROPERTIES_MAX} user properties"));
         }
-        self.template.render_topic(output)
+        let topic = self.template.render_topic(output)?;
+        let level = || self.context.cluster.devices().feature_level();
+        check_topic(&topic, level).map_err(|error| error.to_string())?;
+        Ok(topic)
     }
 }
 
@@ -91,8 +95,7 @@ impl Destination for TopicDestination {
 
 /// Whether a packet can carry this as a string. Clients close their connection when they get any other string.
 fn is_mqtt_string(bytes: &[u8]) -> bool {
-    bytes.len() <= usize::from(u16::MAX)
-        && std::str::from_utf8(bytes).is_ok_and(|text| !text.contains(char::is_control))
+    bytes.len() <= usize::from(u16::MAX) && std::str::from_utf8(bytes).is_ok_and(is_portable)
 }
 
 fn user_properties(output: &Output) -> impl Iterator<Item = (&[u8], &[u8])> {

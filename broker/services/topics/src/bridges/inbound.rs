@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use fleetline_batch::{BatchBuilder, PushError};
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
 use fleetline_topics::message;
-use fleetline_topics::message::TOPIC_BYTES_MAX;
+use fleetline_topics::names::check_topic;
 use fleetline_types::{PartitionId, TimestampMs};
 
 use super::context::route;
@@ -35,7 +35,7 @@ pub(super) fn store(
     let numbers = NumericProperties::of(publish, None);
     let stored = IncomingMessage::new(&topic, publish, client, &numbers);
     let is_too_large = stored.bytes() > bytes_max;
-    if topic.len() > TOPIC_BYTES_MAX || topic.starts_with('$') || is_too_large {
+    if check_topic(&topic, || placement.feature_level()).is_err() || topic.starts_with('$') || is_too_large {
         let bytes = stored.bytes();
         tracing::warn!(topic, bytes, bytes_max, "a message of another broker can't be stored here");
         return Ok(());

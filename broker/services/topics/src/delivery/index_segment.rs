@@ -15,6 +15,8 @@ use std::ops::Range;
 pub(crate) const SPAN_MAX: u64 = 1 << 16;
 /// The approximate memory of a segment without its lists.
 const STRUCTURE_BYTES: usize = 160;
+/// Deeper levels have no term, so that a long topic takes no more memory than this.
+const LEVELS_MAX: usize = 32;
 
 /// The terms of a topic or of a filter.
 pub(crate) fn terms(seed: &impl BuildHasher, topic: &[u8]) -> Vec<u32> {
@@ -24,6 +26,7 @@ pub(crate) fn terms(seed: &impl BuildHasher, topic: &[u8]) -> Vec<u32> {
         match level {
             b"#" => return terms,
             b"+" => {}
+            _ if count >= LEVELS_MAX => {}
             level => terms.push(seed.hash_one((count, level)) as u32),
         }
         count += 1_usize;

@@ -1,5 +1,6 @@
 //! Turns the records of a partition into MQTT messages. Device telemetry appears below `$hub/devices/`.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -15,11 +16,50 @@ pub(crate) const DEVICES: &str = "$hub/devices/";
 /// The flags of device telemetry: QoS 1, and not retained.
 const OF_DEVICE: u64 = 1;
 
+/// The characters of a device ID that a topic level escapes, and the text that follows the percent sign. A percent sign is escaped
+/// only before such a text, so two devices never have the same topic.
+const ESCAPES: [(u8, &[u8]); 3] = [(b'#', b"23"), (b'%', b"25"), (b'+', b"2B")];
+
+/// The character whose escape continues with `rest`.
+fn escaped_by(rest: &[u8]) -> Option<u8> {
+    ESCAPES.iter().find(|(_, code)| rest.starts_with(code)).map(|(byte, _)| *byte)
+}
+
+/// The topic level of a device. A topic must not contain wildcards ([MQTT-3.3.2-2]), but a device ID may.
+fn level_of(device: &[u8]) -> Cow<'_, [u8]> {
+    if !device.iter().any(|byte| matches!(byte, b'#' | b'%' | b'+')) {
+        return device.into();
+    }
+    let mut level = Vec::new();
+    for (at, byte) in device.iter().copied().enumerate() {
+        match ESCAPES.iter().find(|(special, _)| *special == byte) {
+            Some((_, code)) if byte != b'%' || escaped_by(&device[at + 1..]).is_some() => {
+                level.push(b'%');
+                level.extend_from_slice(code);
+            }
+            _ => level.push(byte),
+        }
+    }
+    level.into()
+}
+
+/// The ID of the device that has this topic level.
+pub(crate) fn device_of(level: &str) -> Vec<u8> {
+    let mut device = Vec::new();
+    let mut rest = level.as_bytes();
+    while let Some((byte, after)) = rest.split_first() {
+        let escaped = escaped_by(after).filter(|_| *byte == b'%');
+        device.push(escaped.unwrap_or(*byte));
+        rest = if escaped.is_some() { &after[2..] } else { after };
+    }
+    device
+}
+
 /// The topic of a partition's records that have this key.
 pub(crate) fn topic_of(partition: PartitionId, key: &Bytes) -> Bytes {
     match partition.number_of_topics() {
         Some(_) => key.clone(),
-        None => [DEVICES.as_bytes(), key, b"/messages"].concat().into(),
+        None => [DEVICES.as_bytes(), &level_of(key)[..], b"/messages"].concat().into(),
     }
 }
 
@@ -60,4 +100,25 @@ pub fn messages(
             message_of(partition, Offset(offset), enqueued, record, topic)
         })
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_device_has_its_own_topic_without_wildcards() {
+        for (device, level) in [
+            ("plain", "plain"),
+            ("pump#7", "pump%237"),
+            ("a+b", "a%2Bb"),
+            ("a%2Bb", "a%252Bb"),
+            ("5%", "5%"),
+            ("%+", "%%2B"),
+        ] {
+            let topic = topic_of(PartitionId(0), &Bytes::from_static(device.as_bytes()));
+            assert_eq!(topic, format!("$hub/devices/{level}/messages"));
+            assert_eq!(device_of(level), device.as_bytes());
+        }
+    }
 }

@@ -27,6 +27,8 @@ const READ_BYTES: u64 = 1 << 20;
 const IDLE_READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// The size limit of the match cache, in topics plus mailboxes.
 const MATCH_CACHE_MAX: usize = 64 << 10;
+/// A topic in the match cache counts once more for each so many bytes.
+const MATCH_CACHE_TOPIC_BYTES: usize = 128;
 /// The delay after a failed read.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -72,7 +74,7 @@ impl State {
         if self.known_count > MATCH_CACHE_MAX {
             self.forget();
         }
-        self.known_count += 1 + found.len();
+        self.known_count += 1 + topic.len() / MATCH_CACHE_TOPIC_BYTES + found.len();
         self.known.insert(topic.into(), found.clone());
         found
     }

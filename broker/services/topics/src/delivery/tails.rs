@@ -10,7 +10,7 @@ use fleetline_topics::{Message, matching, sparkplug};
 use fleetline_types::{Offset, PartitionId, partition_of_key, situation};
 use tokio::time::sleep;
 
-use super::records::DEVICES;
+use super::records::{DEVICES, device_of};
 use super::slow_subscribers::{MailboxWatcher, SlowClient};
 use super::tail::Tail;
 use super::topic_index::{IndexBytes, Page};
@@ -67,7 +67,7 @@ impl Tails {
             let count = self.device_tails.len() as u32;
             return match rest.split('/').next().unwrap_or_default() {
                 "+" | "#" => (0..count).map(PartitionId).collect(),
-                device => vec![partition_of_key(device.as_bytes(), count)],
+                level => vec![partition_of_key(&device_of(level), count)],
             };
         }
         if filter.starts_with(matching::SYSTEM) && !sparkplug::wants_certificates(filter) {

@@ -206,7 +206,7 @@ impl Forwarder {
         }
         let mut is_in = waiting.batches.back_mut().is_some_and(|last| last.push(record).is_ok());
         if !is_in && waiting.batches.len() < WAITING_MAX {
-            let mut next = BatchBuilder::new(BATCH_BYTES).with_large_records();
+            let mut next = BatchBuilder::new(BATCH_BYTES).with_large_records().with_long_keys();
             is_in = next.push(record).is_ok();
             waiting.batches.push_back(next);
         }

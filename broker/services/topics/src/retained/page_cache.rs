@@ -140,8 +140,9 @@ impl PageCache {
         let Some((_, bytes)) = state.known.get_mut(key).filter(|(now, _)| Arc::ptr_eq(now, known)) else {
             return;
         };
-        *bytes = page.bytes();
-        state.memory.grow(page.bytes());
+        let size = page.bytes() + key.prefix.len() + key.from.len();
+        *bytes = size;
+        state.memory.grow(size);
         metrics::gauge!("fleetline_topics_retained_bytes").set(state.memory.bytes() as f64);
         if !state.memory.account().has_room() {
             self.forget(&mut state);

@@ -168,6 +168,10 @@ impl DeviceState {
             // Never proposed by a leader; the stream refuses it with the reason.
             return Ok(true);
         };
+        // Release 0.3.0 can't read such a batch, and replicas must agree. Its keys are MQTT topics, which have no fences.
+        if reader.longest_key() > fleetline_batch::limits::DEVICE_ID_BYTES_MAX {
+            return Ok(true);
+        }
         for device in reader.devices() {
             let last: Option<FenceRow> = self.row(KeyKind::Fence, device)?;
             if last.is_some_and(|row| behind(row.number) > 0)

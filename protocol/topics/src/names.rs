@@ -1,0 +1,119 @@
+//! Which topics the hub accepts, and which texts it may send to clients.
+//!
+//! MQTT lets a receiver treat a string with a control character or a noncharacter as malformed (MQTT 3.1.1 section 1.5.3), and
+//! libmosquitto and Paho for Java do. Such a subscriber disconnects, and gets the same message again when it returns.
+//!
+//! Called wherever a message enters a topic, and before it is sent to a client.
+
+use std::fmt;
+
+use fleetline_types::Feature;
+
+use crate::message::{LONG_TOPIC_BYTES_MAX, TOPIC_BYTES_MAX};
+
+/// Why the hub doesn't accept a topic or a filter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum InvalidTopic {
+    /// It is empty.
+    Empty,
+    /// It exceeds [`LONG_TOPIC_BYTES_MAX`].
+    TooLong,
+    /// It exceeds [`TOPIC_BYTES_MAX`], and the cluster's feature level is too low for that.
+    NeedsLevel,
+    /// It contains `+` or `#`.
+    Wildcard,
+    /// It isn't [portable](is_portable).
+    ControlCharacter,
+}
+
+impl fmt::Display for InvalidTopic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            InvalidTopic::Empty => f.write_str("a topic must not be empty"),
+            InvalidTopic::TooLong => write!(f, "a topic has at most {LONG_TOPIC_BYTES_MAX} bytes"),
+            InvalidTopic::NeedsLevel => write!(
+                f,
+                "a topic has at most {TOPIC_BYTES_MAX} bytes below feature level {} (`fleetline cluster upgrade`)",
+                Feature::LongMqttTopics.level()
+            ),
+            InvalidTopic::Wildcard => f.write_str("a topic must not contain + or #"),
+            InvalidTopic::ControlCharacter => {
+                f.write_str("a topic must not contain a control character or a Unicode noncharacter")
+            }
+        }
+    }
+}
+
+impl std::error::Error for InvalidTopic {}
+
+/// Whether all clients accept this text in a packet.
+#[inline]
+pub fn is_portable(text: &str) -> bool {
+    let is_rejected = |char: char| {
+        char.is_control() || matches!(char, '\u{fdd0}'..='\u{fdef}') || u32::from(char) & 0xfffe == 0xfffe
+    };
+    // No early exit, so that the compiler may look at many bytes at once.
+    let is_printable_ascii = text.bytes().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
+    is_printable_ascii || !text.contains(is_rejected)
+}
+
+/// Checks the length of a topic or a filter. `level` gives the cluster's feature level, and is called only for a long text.
+///
+/// # Errors
+/// When it is empty or too long.
+#[inline]
+pub fn check_length(text: &str, level: impl FnOnce() -> u32) -> Result<(), InvalidTopic> {
+    match text.len() {
+        0 => Err(InvalidTopic::Empty),
+        1..=TOPIC_BYTES_MAX => Ok(()),
+        bytes => {
+            if level() < Feature::LongMqttTopics.level() {
+                return Err(InvalidTopic::NeedsLevel);
+            }
+            if bytes > LONG_TOPIC_BYTES_MAX { Err(InvalidTopic::TooLong) } else { Ok(()) }
+        }
+    }
+}
+
+/// Checks the topic of a new message. `level` is as for [`check_length`].
+///
+/// # Errors
+/// When the hub can't store it, or some subscribers would reject it.
+#[inline]
+pub fn check_topic(topic: &str, level: impl FnOnce() -> u32) -> Result<(), InvalidTopic> {
+    check_length(topic, level)?;
+    if topic.bytes().fold(false, |any, byte| any | matches!(byte, b'+' | b'#')) {
+        return Err(InvalidTopic::Wildcard);
+    }
+    if is_portable(topic) { Ok(()) } else { Err(InvalidTopic::ControlCharacter) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn topics_are_checked() {
+        let level = Feature::LongMqttTopics.level();
+        let long = "t".repeat(LONG_TOPIC_BYTES_MAX + 1);
+        for (topic, level, expected) in [
+            ("", level, Err(InvalidTopic::Empty)),
+            ("a/b#", level, Err(InvalidTopic::Wildcard)),
+            ("é /\u{feff}/\u{fffd}/\u{1f600}", level, Ok(())),
+            (&long[..TOPIC_BYTES_MAX], level - 1, Ok(())),
+            (&long[..=TOPIC_BYTES_MAX], level - 1, Err(InvalidTopic::NeedsLevel)),
+            (&long[1..], level, Ok(())),
+            (&long[..], level, Err(InvalidTopic::TooLong)),
+        ] {
+            assert_eq!(check_topic(topic, || level), expected, "{} bytes", topic.len());
+        }
+        for odd in ['\0', '\r', '\x7f', '\u{85}', '\u{fdd0}', '\u{ffff}', '\u{1fffe}'] {
+            assert_eq!(
+                check_topic(&format!("a/{odd}"), || level),
+                Err(InvalidTopic::ControlCharacter),
+                "{odd:?}"
+            );
+        }
+    }
+}
