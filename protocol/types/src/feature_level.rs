@@ -131,6 +131,8 @@ pub enum Feature {
     UniqueEtags,
     /// Documents record the open uploads, and where uploaded files are.
     UploadDocuments,
+    /// The messages of a failing sender wait in documents, while an endpoint gets those of other senders.
+    WaitingSenders,
 }
 
 impl Feature {
@@ -191,7 +193,8 @@ impl Feature {
             | Feature::StreamOrigins
             | Feature::SuspendedSubscriptions
             | Feature::UniqueEtags
-            | Feature::UploadDocuments => 4,
+            | Feature::UploadDocuments
+            | Feature::WaitingSenders => 4,
         }
     }
 }

@@ -1,37 +1,37 @@
 //! One attempt to deliver the outputs that a follower has selected.
 //!
-//! The outputs are spread over lanes by their keys. Each lane sends its batches in order, and splits a refused batch until it has
-//! found the output to park. The first failure ends the attempt. So does a time limit, which lets the follower save its checkpoint
-//! and give its memory to other followers.
+//! The outputs are spread over lanes by their keys. Each lane sends its batches in order, and splits a failed batch until one
+//! output has failed alone. That ends the attempt, unless the output becomes a dead letter. So does a time limit, which lets the
+//! follower save its checkpoint and give its memory to other followers.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use fleetline_hub::stream::HubError;
-use fleetline_routes::Output;
-use fleetline_types::PartitionId;
+use fleetline_routes::{Output, Position};
+use fleetline_types::Term;
 use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::destination::Batch;
-use crate::failure::Failure;
+use crate::failure::{Failure, Unfit};
 use crate::gate::Gate;
 use crate::outlet::Outlet;
-use crate::parked::{Parking, Retry};
+use crate::parked::{Parking, WhenFull, sender_of};
 
 /// After this time, no further batch is started.
 const ATTEMPT_TIME: Duration = Duration::from_secs(1);
-/// How many later outputs one attempt tries while it looks for an output that the endpoint accepts.
-const PROBES_MAX: usize = 10;
-/// If this many consecutive outputs cause server errors, the endpoint is at fault and not the outputs.
-const SUSPECTS_MAX: usize = 100;
 
-/// Why an attempt has ended early.
+/// Why a lane has ended at its first unfinished output.
 pub(crate) enum Stop {
-    /// The endpoint has failed.
+    /// The output has failed alone.
     Failed(Failure),
-    /// An output couldn't be parked.
+    /// The output was refused, and its sender's quota is full.
+    Full,
+    /// The same, but its sender is held from this output on, so the next step puts it into the sender's queue.
+    Held,
+    /// The output couldn't be parked.
     Hub(HubError),
 }
 
@@ -47,13 +47,18 @@ pub(crate) struct Lane {
     pub(crate) outputs: Vec<Output>,
     /// How many of the first outputs have been delivered or parked.
     pub(crate) finished: usize,
+    pub(crate) stop: Option<Stop>,
 }
 
 impl Lane {
+    pub(crate) fn new(outputs: Vec<Output>) -> Lane {
+        Lane { outputs, ..Lane::default() }
+    }
+
     /// Spreads outputs over at most `count` lanes. The first output is in the first lane.
     pub(crate) fn split(outputs: Vec<Output>, count: usize) -> Vec<Lane> {
         if count <= 1 {
-            return vec![Lane { outputs, finished: 0 }];
+            return vec![Lane::new(outputs)];
         }
         let mut lanes: Vec<Lane> = std::iter::repeat_with(Lane::default).take(count).collect();
         for output in outputs {
@@ -67,120 +72,125 @@ impl Lane {
     }
 }
 
+/// The size of a lane's next batch.
+struct Window {
+    limit: usize,
+    /// While a failed batch is being split: the index in the lane at which that batch ends. Otherwise 0.
+    failed_end: usize,
+}
+
 /// The state that the lanes of one attempt share.
 pub(crate) struct Attempt<'a> {
-    partition: PartitionId,
+    term: Term,
     outlet: &'a Outlet,
     gate: &'a Gate,
     parking: &'a Parking,
-    is_probe: bool,
+    /// Whether a sender can wait apart from the others.
+    isolates: bool,
+    patience: Option<Duration>,
     deadline: Instant,
-    has_failed: AtomicBool,
+    is_ending: AtomicBool,
 }
 
 impl<'a> Attempt<'a> {
     pub(crate) fn new(
-        partition: PartitionId,
+        term: Term,
         outlet: &'a Outlet,
         gate: &'a Gate,
         parking: &'a Parking,
-        is_probe: bool,
+        isolates: bool,
+        patience: Option<Duration>,
     ) -> Self {
         let deadline = Instant::now() + ATTEMPT_TIME;
-        Attempt { partition, outlet, gate, parking, is_probe, deadline, has_failed: AtomicBool::new(false) }
+        Attempt {
+            term,
+            outlet,
+            gate,
+            parking,
+            isolates,
+            patience,
+            deadline,
+            is_ending: AtomicBool::new(false),
+        }
     }
 
-    /// Delivers all lanes concurrently. If several lanes fail, the result is that of the lane with the oldest output.
-    pub(crate) async fn deliver(&self, lanes: &mut [Lane]) -> Result<(), Stop> {
+    /// Delivers all lanes concurrently.
+    pub(crate) async fn deliver(&self, lanes: &mut [Lane]) {
         let mut running = Vec::with_capacity(lanes.len());
         for lane in lanes {
             running.push(self.deliver_lane(lane));
         }
-        join_all(running).await.into_iter().collect()
+        join_all(running).await;
     }
 
-    async fn deliver_lane(&self, lane: &mut Lane) -> Result<(), Stop> {
-        let mut limit = usize::MAX;
+    async fn deliver_lane(&self, lane: &mut Lane) {
+        let mut window = Window { limit: usize::MAX, failed_end: 0 };
         while lane.finished < lane.outputs.len() {
             let _permit = self.outlet.admit().await;
-            if self.is_over(lane) {
+            // The time limit doesn't interrupt the splitting of a batch, which would then start again.
+            let is_late =
+                lane.finished > 0 && lane.finished >= window.failed_end && Instant::now() >= self.deadline;
+            if is_late || self.is_ending.load(Ordering::Relaxed) {
                 break;
             }
-            if let Err(stop) = self.deliver_batch(lane, &mut limit).await {
-                self.has_failed.store(true, Ordering::Relaxed);
-                return Err(stop);
+            if let Err(stop) = self.deliver_batch(lane, &mut window).await {
+                lane.stop = Some(stop);
+                self.is_ending.store(true, Ordering::Relaxed);
             }
         }
-        Ok(())
     }
 
-    /// The time limit applies only after the lane's first output, so that the search for a refused output always ends.
-    fn is_over(&self, lane: &Lane) -> bool {
-        self.has_failed.load(Ordering::Relaxed)
-            || (!self.is_probe && self.gate.is_closed())
-            || (lane.finished > 0 && Instant::now() >= self.deadline)
-    }
-
-    /// Sends at most `limit` of the next outputs. A refusal lowers the limit, and a success raises it again.
-    async fn deliver_batch(&self, lane: &mut Lane, limit: &mut usize) -> Result<(), Stop> {
+    async fn deliver_batch(&self, lane: &mut Lane, window: &mut Window) -> Result<(), Stop> {
         let rest = &lane.outputs[lane.finished..];
-        let count = self.outlet.batch_len(&rest[..rest.len().min(*limit)]);
-        match self.send(&rest[..count]).await {
+        let count = self.outlet.batch_len(&rest[..rest.len().min(window.limit)]);
+        let batch = Batch::new(self.parking.progress.partition, &rest[..count]);
+        match self.outlet.deliver(Batch { term: self.term, patience: self.patience, ..batch }).await {
             Ok(()) => {
+                self.gate.open();
                 lane.finished += count;
-                *limit = limit.saturating_mul(2);
+                window.limit = match window.failed_end.saturating_sub(lane.finished) {
+                    0 => window.limit.saturating_mul(2),
+                    suspects => suspects.div_ceil(2),
+                };
             }
             Err(Failure::Refused { reason, .. }) if count == 1 => {
-                self.parking.park(&rest[0], &reason, Retry::Never).await?;
+                self.refused(&rest[0], &reason).await?;
                 lane.finished += 1;
+                window.failed_end = 0;
             }
-            Err(Failure::Refused { index, .. }) => {
-                *limit = index.filter(|index| *index < count).unwrap_or(count / 2).max(1);
-            }
-            Err(failure) => return Err(Stop::Failed(failure)),
-        }
-        Ok(())
-    }
-
-    /// Sends a batch. An output with a defect is refused without a call; [`Outlet::batch_len`] puts it into a batch of its own.
-    async fn send(&self, outputs: &[Output]) -> Result<(), Failure> {
-        if let Some(defect) = &outputs[0].defect {
-            return Err(Failure::refused(defect));
-        }
-        self.outlet.deliver(Batch { partition: self.partition, outputs, is_resend: false }).await?;
-        self.gate.open();
-        Ok(())
-    }
-
-    /// Finds out whether the lane's first output is the cause of repeated server errors.
-    ///
-    /// If that output fails alone and a later output succeeds, all outputs before the later output are parked for retries.
-    /// `tried` counts the later outputs that have failed in this and earlier attempts.
-    pub(crate) async fn isolate(&self, lane: &mut Lane, tried: &mut usize) -> Result<(), Stop> {
-        let _permit = self.outlet.admit().await;
-        let reason = match self.deliver_batch(lane, &mut 1).await {
-            Err(Stop::Failed(Failure::Suspect(reason))) => reason,
-            outcome => return outcome,
-        };
-        for _ in 0..PROBES_MAX {
-            let index = *tried + 1;
-            if index >= lane.outputs.len().min(SUSPECTS_MAX) {
-                *tried = 0;
-                break;
-            }
-            match self.send(&lane.outputs[index..=index]).await {
-                Ok(()) => {
-                    while lane.finished < index {
-                        self.parking.park(&lane.outputs[lane.finished], &reason, Retry::Later).await?;
-                        lane.finished += 1;
+            Err(failure) if count == 1 => return Err(Stop::Failed(failure)),
+            Err(failure) => {
+                window.failed_end = lane.finished + count;
+                window.limit = match failure {
+                    Failure::Refused { index, .. } => {
+                        index.filter(|index| *index < count).unwrap_or(count / 2).max(1)
                     }
-                    lane.finished += 1;
-                    return Ok(());
-                }
-                Err(Failure::Suspect(_) | Failure::Refused { .. }) => *tried += 1,
-                Err(failure) => return Err(Stop::Failed(failure)),
+                    // In an outage, the first output fails alone too.
+                    _ if lane.finished == 0 => 1,
+                    _ => count / 2,
+                };
             }
         }
-        Err(Stop::Failed(Failure::Suspect(reason)))
+        Ok(())
+    }
+
+    /// If only a call finds out that a sender's messages are refused, its next messages are sent apart. They would otherwise
+    /// spoil the batches of all senders.
+    async fn refused(&self, output: &Output, reason: &str) -> Result<(), Stop> {
+        let inspection = self.outlet.inspect(output);
+        if inspection == Err(Unfit::Empty) {
+            self.parking.progress.endpoint.skipped();
+            return Ok(());
+        }
+        let is_parked = self.parking.park(output, reason, WhenFull::Stop).await?;
+        let (partition, position) = (self.parking.progress.partition, Position::before(output));
+        let is_held = self.isolates
+            && inspection.is_ok()
+            && self.outlet.destination.release(partition, self.term, position).await.is_ok();
+        if is_held {
+            self.parking.hold(&sender_of(output), position);
+            self.is_ending.store(true, Ordering::Relaxed);
+        }
+        if is_parked { Ok(()) } else { Err(if is_held { Stop::Held } else { Stop::Full }) }
     }
 }

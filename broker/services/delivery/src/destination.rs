@@ -11,11 +11,11 @@ use async_trait::async_trait;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::HubError;
 use fleetline_outbound::{AddressRule, Pause};
-use fleetline_routes::Output;
+use fleetline_routes::{Output, Position};
 use fleetline_runtime::cursor::Checkpoint;
-use fleetline_types::PartitionId;
+use fleetline_types::{PartitionId, Term};
 
-pub(crate) use crate::failure::Failure;
+pub(crate) use crate::failure::{Failure, Unfit};
 use crate::pause;
 use crate::source::Source;
 
@@ -89,8 +89,21 @@ pub(crate) struct Batch<'a> {
     /// At least one output, in the order of offset and index. A batch can end between two outputs of one record, and a repeated
     /// batch can have other bounds.
     pub(crate) outputs: &'a [Output],
-    /// The output was parked. Stored positions don't apply to it, and must not move.
+    /// The outputs aren't in the order of the log. The partition's stored position doesn't apply to them, and must not move.
     pub(crate) is_resend: bool,
+    /// The outputs are the next waiting messages of one sender. A destination that stores positions has one for that sender.
+    pub(crate) is_held: bool,
+    /// The term of the partition's leader. It matters only if `is_resend` is false.
+    pub(crate) term: Term,
+    /// The call is cancelled after this time.
+    pub(crate) patience: Option<Duration>,
+}
+
+impl<'a> Batch<'a> {
+    /// The next outputs of a partition.
+    pub(crate) fn new(partition: PartitionId, outputs: &'a [Output]) -> Batch<'a> {
+        Batch { partition, outputs, is_resend: false, is_held: false, term: Term(0), patience: None }
+    }
 }
 
 /// How a destination wants to be called.
@@ -103,12 +116,17 @@ pub(crate) struct Limits {
     /// How many batches of one partition are delivered at once. A key always uses the same lane. A destination that stores
     /// positions needs one lane.
     pub(crate) lanes: usize,
-    /// The most concurrent calls of [`Destination::deliver`] on one node.
+    /// The most concurrent calls of [`Destination::deliver`] on one node. Parked messages have half as many more.
     pub(crate) in_flight: usize,
     /// The pause after a delivery that has caught up with the log, which makes the next batch larger.
     pub(crate) linger: Duration,
-    /// Whether a message that fails with [`Failure::Suspect`] is repeated until it succeeds or an operator skips it.
+    /// Whether the whole partition waits for a failing message, until it succeeds or an operator skips it.
     pub(crate) is_ordered: bool,
+    /// Whether it stores positions to deliver exactly once. It must then implement [`Destination::rehearse`] and
+    /// [`Destination::release`], unless it `is_ordered` and [`Destination::inspect`] finds all that it refuses.
+    pub(crate) stores_positions: bool,
+    /// The shortest time after which a call that holds up its partition is cancelled; `None` for never.
+    pub(crate) patience: Option<Duration>,
 }
 
 impl Default for Limits {
@@ -120,6 +138,8 @@ impl Default for Limits {
             in_flight: 32,
             linger: Duration::ZERO,
             is_ordered: false,
+            stores_positions: false,
+            patience: None,
         }
     }
 }
@@ -135,6 +155,22 @@ pub(crate) trait Destination: Send + Sync + 'static {
 
     /// Stores all outputs of a batch. It must limit its own time, and may be cancelled at any `await`.
     async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure>;
+
+    /// Tells without a call what [`Destination::deliver`] would refuse. After the first such refusal, this sees all outputs.
+    fn inspect(&self, _output: &Output) -> Result<(), Unfit> {
+        Ok(())
+    }
+
+    /// Finds out whether a batch would be accepted, and stores nothing.
+    async fn rehearse(&self, _batch: Batch<'_>) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    /// Prepares that the output at this position and the later outputs of its sender come as held batches. Fails if the
+    /// output is stored already. Afterwards, the batches of earlier terms fail.
+    async fn release(&self, _partition: PartitionId, _term: Term, _output: Position) -> Result<(), Failure> {
+        Ok(())
+    }
 
     /// Does work that doesn't depend on messages, such as a handshake. Every node calls this after each change of the endpoint or
     /// its routes, until it succeeds. [`Destination::deliver`] doesn't wait for it.

@@ -12,6 +12,8 @@ use crate::parked;
 pub const DOCUMENTS: &[DocumentKind] = &[
     copied::POSITIONS.after_restore(AfterRestore::Rewrite(copied::move_position)),
     parked::PARKED.after_restore(AfterRestore::Rewrite(parked::after_restore)),
+    // Terms start again.
+    parked::CLAIMS.after_restore(AfterRestore::Delete),
     VALIDATIONS.after_restore(AfterRestore::Keep),
     // The endpoint continues at its checkpoint, and chooses names that no file has.
     files::PLANS.after_restore(AfterRestore::Delete),
@@ -45,6 +47,7 @@ mod tests {
     fn every_kind_of_document_is_pinned() {
         assert_pinned(copied::POSITIONS);
         assert_pinned(parked::PARKED);
+        assert_pinned(parked::CLAIMS);
         assert_pinned(VALIDATIONS);
         assert_pinned(files::PLANS);
         assert_pinned(index::INDEX);

@@ -16,15 +16,22 @@ const REASON_BYTES_MAX: usize = 500;
 /// Why a batch wasn't delivered. Callers with `routes/read` see the reasons, so they must not contain secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// The endpoint doesn't work, or the outcome is unknown. The batch is repeated, but not before `retry_after`.
+    /// Any error that may pass, also with an unknown outcome. The batch is repeated, but not before `retry_after`. Whether the
+    /// endpoint or a sender is at fault follows from the messages of other senders (`witness`).
     Endpoint { reason: String, retry_after: Option<Duration> },
     /// The endpoint says that it no longer exists. The batch is repeated, and the endpoint's health is `dead`.
     Gone(String),
-    /// A server error, which one message may cause. After several attempts, later messages are tried first. A destination that
-    /// stores positions must not return this.
-    Suspect(String),
     /// An output will never be accepted. Neither that output nor a later output was stored. `index` is its position in the batch.
     Refused { reason: String, index: Option<usize> },
+}
+
+/// Why an output needs no call of its destination.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Unfit {
+    /// It has nothing to store. It is counted and skipped.
+    Empty,
+    /// It becomes a dead letter with this reason.
+    Refused(String),
 }
 
 impl Failure {
@@ -46,10 +53,9 @@ impl Failure {
     /// The reason, as it is shown and stored.
     pub(crate) fn reason(&self) -> String {
         match self {
-            Failure::Endpoint { reason, .. }
-            | Failure::Gone(reason)
-            | Failure::Suspect(reason)
-            | Failure::Refused { reason, .. } => printable(reason),
+            Failure::Endpoint { reason, .. } | Failure::Gone(reason) | Failure::Refused { reason, .. } => {
+                printable(reason)
+            }
         }
     }
 

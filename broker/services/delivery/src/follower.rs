@@ -3,20 +3,22 @@
 //! Each step reads a page, selects its outputs, makes one attempt to deliver them, and moves the cursor to the first output that
 //! is neither delivered nor parked. The follower drops its records before it waits, and reads them again afterwards. It drives a
 //! `Cursor` itself, because it also waits for its endpoint, for memory and for operators.
+//!
+//! After a failure, it repeats one failed output while it searches for a witness. If the destination accepts another message,
+//! the senders that have failed are held: their outputs go into their own queues, and the follower continues.
 
-use std::collections::BTreeSet;
-use std::ops::Range;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_hub::devices::hub::DeviceHub;
-use fleetline_hub::memory_pool::Purpose;
 use fleetline_hub::stream::{Hub, HubError};
 use fleetline_routes::{Output, Position};
 use fleetline_runtime::cursor::{Checkpoint, Cursor, Start};
 use fleetline_runtime::page::Page;
-use fleetline_types::{Backoff, Offset, PartitionId, Term, mutant};
+use fleetline_types::{Backoff, Feature, Offset, PartitionId, Term, mutant};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::active::{ActiveEndpoint, Pipeline, Plan, Target};
@@ -26,12 +28,15 @@ use crate::failure::Failure;
 use crate::gate::{self, Pass};
 use crate::history::reader::Reader;
 use crate::outlet::Outlet;
-use crate::parked::{Parking, Retry};
+use crate::owner::Owner;
+use crate::parked::{Parking, Sorted, WhenFull, sender_of};
 use crate::partitions::group_name;
 use crate::progress::PartitionProgress;
 use crate::resend::Resender;
+use crate::route_owner::RouteOwner;
 use crate::selection::{SELECTION_OUTPUTS_MAX, Selector};
 use crate::source::Source;
+use crate::witness::{Search, Witness};
 
 const READ_BYTES: u64 = 1 << 20;
 /// How often the checkpoint is saved while messages are delivered.
@@ -48,11 +53,9 @@ const HUB_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::
 const FAILED_STARTS_MAX: u32 = 8;
 /// The fewest outputs that a step selects, if the page has them.
 const SELECTION_OUTPUTS_MIN: usize = 256;
-/// After this many server errors for the same message, later messages are tried.
-const SUSPECT_FAILURES: u32 = 5;
-/// How many further pages are searched for those later messages, and how much memory they may take.
-const LOOK_AHEAD_PAGES: usize = 64;
-const LOOK_AHEAD_BYTES: usize = 8 << 20;
+/// While a quota is full: how often the follower tries again, and the pause before each search for a witness.
+const BLOCKED_PAUSE: Duration = Duration::from_secs(10);
+const BLOCKED_SEARCH_DELAY: Duration = Duration::from_millis(100);
 
 /// Follows a partition and resends its parked messages, until it is cancelled.
 pub(crate) async fn run(
@@ -64,12 +67,9 @@ pub(crate) async fn run(
     let devices = endpoint.cluster.devices();
     let progress = endpoint.progress.add_partition(partition, term);
     let parking = Parking::new(devices.clone(), progress.clone());
-    let resender = Resender {
-        endpoint: endpoint.clone(),
-        partition,
-        origin: reader.origin.clone(),
-        parking: parking.clone(),
-    };
+    let owner: Arc<dyn Owner> =
+        Arc::new(RouteOwner { endpoint: endpoint.clone(), partition, reader: reader.clone(), term });
+    let resending = Resender::new(owner.clone(), parking.clone()).run(endpoint.wakeups.subscribe());
     let follower = Follower {
         hub: endpoint.cluster.hub(),
         wakeups: endpoint.wakeups.subscribe(),
@@ -80,6 +80,7 @@ pub(crate) async fn run(
         term,
         progress,
         parking,
+        owner,
         finished: BTreeSet::new(),
         counted: Offset(0),
         outputs_max: SELECTION_OUTPUTS_MAX,
@@ -87,25 +88,37 @@ pub(crate) async fn run(
         pass: None,
         unconfirmed_plan: None,
         streak: Streak::NONE,
+        search: JoinSet::new(),
+        proven_until: 0,
     };
-    tokio::join!(biased; follower.run(), resender.run());
+    tokio::join!(biased; follower.run(), resending);
 }
 
-/// The failures of the oldest pending output.
+/// The failures since the follower last made progress.
 struct Streak {
-    /// The consecutive failures that may be this output's fault.
-    suspect_failures: u32,
-    /// How many later outputs have failed too.
-    tried: usize,
+    /// The time of the latest failure.
+    failed_ms: Option<u64>,
+    /// The outputs that have failed alone, with their senders.
+    stuck: BTreeMap<Position, String>,
+    /// Whether a witness was found after that failure.
+    has_witness: bool,
     backoff: Backoff,
 }
 
 impl Streak {
-    const NONE: Streak = Streak { suspect_failures: 0, tried: 0, backoff: gate::BACKOFF };
+    const NONE: Streak =
+        Streak { failed_ms: None, stuck: BTreeMap::new(), has_witness: false, backoff: gate::BACKOFF };
+
+    /// The index of the first of these outputs that is stuck.
+    fn first_stuck(&self, outputs: &[Output]) -> Option<usize> {
+        if self.stuck.is_empty() {
+            return None;
+        }
+        outputs.iter().position(|output| self.stuck.contains_key(&Position::before(output)))
+    }
 }
 
 /// The outputs of one step.
-#[derive(Default)]
 struct Work {
     outputs: Vec<Output>,
     /// The first record that wasn't evaluated.
@@ -114,8 +127,6 @@ struct Work {
     lag: u64,
     /// The bytes that the outputs keep in memory.
     memory: usize,
-    /// The deleted or lost records that the search for later outputs has passed.
-    gaps: Vec<Range<Offset>>,
 }
 
 /// What a follower waits for after a step.
@@ -124,6 +135,8 @@ enum Wait {
     Time(Duration),
     /// A pass of the gate, for this many bytes.
     Pass(usize),
+    /// Room in a quota.
+    Room,
 }
 
 struct Follower {
@@ -135,6 +148,7 @@ struct Follower {
     term: Term,
     progress: Arc<PartitionProgress>,
     parking: Arc<Parking>,
+    owner: Arc<dyn Owner>,
     wakeups: watch::Receiver<()>,
     /// The outputs at or after the cursor that are delivered or parked, because lanes advance at different speeds.
     finished: BTreeSet<Position>,
@@ -149,6 +163,10 @@ struct Follower {
     /// The plan for the records from the cursor's save limit on.
     unconfirmed_plan: Option<Arc<Plan>>,
     streak: Streak,
+    /// At most one search. While it runs, the follower sends only a stuck output.
+    search: JoinSet<Witness>,
+    /// The offset of the latest witness. It also counts for the failures before it, so a run of them needs only one search.
+    proven_until: u64,
 }
 
 impl Follower {
@@ -179,20 +197,34 @@ impl Follower {
                     Wait::Time(backoff.pause())
                 }
             };
+            self.wait(wait).await;
+        }
+    }
+
+    async fn wait(&mut self, wait: Wait) {
+        if matches!(wait, Wait::Nothing) {
+            // Reading and delivering don't have to suspend the task.
+            return tokio::task::yield_now().await;
+        }
+        let (endpoint, parking) = (self.endpoint.clone(), self.parking.clone());
+        let is_failing = self.streak.failed_ms.is_some();
+        let end = async move {
             match wait {
-                // Reading and delivering don't have to suspend the task.
-                Wait::Nothing => tokio::task::yield_now().await,
-                Wait::Time(time) => tokio::select! {
-                    biased;
-                    _ = self.wakeups.changed() => {}
-                    () = sleep(time) => {}
-                },
-                Wait::Pass(bytes) => tokio::select! {
-                    biased;
-                    _ = self.wakeups.changed() => {}
-                    pass = self.endpoint.gate.pass(bytes) => self.pass = Some(pass),
-                },
+                Wait::Pass(bytes) if is_failing => return Some(endpoint.gate.pass(bytes).await),
+                Wait::Pass(bytes) => return Some(endpoint.gate.bypass(bytes).await),
+                Wait::Time(time) => sleep(time).await,
+                Wait::Room => {
+                    tokio::time::timeout(BLOCKED_PAUSE, parking.room.notified()).await.unwrap_or_default();
+                }
+                Wait::Nothing => {}
             }
+            None
+        };
+        tokio::select! {
+            biased;
+            _ = self.wakeups.changed() => self.end_search(),
+            Some(Ok(witness)) = self.search.join_next() => self.found(&witness),
+            pass = end => self.pass = pass,
         }
     }
 
@@ -236,6 +268,7 @@ impl Follower {
             Some(cursor) => cursor,
             None => {
                 let cursor = self.open_cursor().await?;
+                self.parking.load().await?;
                 self.progress.recovered();
                 cursor
             }
@@ -330,8 +363,15 @@ impl Follower {
             // The next leader would count these records again.
             self.save(cursor).await?;
         }
-        let mut work = Work::default();
-        self.select(pipeline, page, &mut work).await?;
+        let isolates =
+            !outlet.limits.is_ordered && self.devices.feature_level() >= Feature::WaitingSenders.level();
+        if isolates && outlet.limits.stores_positions {
+            self.parking.claim(self.term).await?;
+        }
+        if std::mem::take(&mut self.streak.has_witness) && isolates {
+            self.hold_stuck(outlet).await;
+        }
+        let work = self.select(pipeline, page).await?;
         let Some(first) = work.outputs.first() else {
             self.move_cursor(cursor, work.next);
             self.recovered();
@@ -339,21 +379,26 @@ impl Follower {
         };
         self.move_cursor(cursor, first.message.offset);
         if self.progress.wants_skip() {
-            self.skip(first).await?;
+            self.skip(&work.outputs[self.streak.first_stuck(&work.outputs).unwrap_or(0)]).await?;
             return Ok(Wait::Nothing);
         }
-        let Some(pass) = pass.or_else(|| self.endpoint.gate.try_pass(work.memory)) else {
+        let pass = match pass {
+            None if self.streak.failed_ms.is_some() => self.endpoint.gate.try_pass(work.memory),
+            None => self.endpoint.gate.try_bypass(work.memory),
+            waited_for => waited_for,
+        };
+        let Some(_pass) = pass else {
             // The wait can be long, so what was delivered before it is saved now.
             if self.has_delivered {
                 self.save(cursor).await?;
             }
             return Ok(Wait::Pass(work.memory));
         };
-        self.attempt(cursor, pipeline, outlet, work, pass.is_probe()).await
+        self.attempt(cursor, outlet, work, isolates).await
     }
 
-    /// Adds the pending outputs of a page to the work.
-    async fn select(&mut self, pipeline: &Pipeline, page: Page, work: &mut Work) -> Result<(), HubError> {
+    /// The pending outputs of a page.
+    async fn select(&mut self, pipeline: &Pipeline, page: Page) -> Result<Work, HubError> {
         let selector = Selector {
             outputs_max: self.outputs_max + self.finished.len(),
             count_from: self.counted,
@@ -362,76 +407,100 @@ impl Follower {
         let mut selection = selector.select(&page, page.first).await?;
         self.progress.count(&selection);
         self.counted = self.counted.max(selection.next);
-        work.next = selection.next;
-        work.lag = page.lag + (page.next.0 - selection.next.0);
+        self.remove_finished(&mut selection.outputs);
+        let page_bytes: usize = page.batches.iter().map(|stored| stored.batch.len()).sum();
+        Ok(Work {
+            next: selection.next,
+            lag: page.lag + (page.next.0 - selection.next.0),
+            memory: page_bytes + selection.bytes + selection.outputs.len() * size_of::<Output>(),
+            outputs: selection.outputs,
+        })
+    }
+
+    fn remove_finished(&self, outputs: &mut Vec<Output>) {
         if !self.finished.is_empty() {
-            selection.outputs.retain(|output| !self.finished.contains(&Position::before(output)));
+            outputs.retain(|output| !self.finished.contains(&Position::before(output)));
         }
-        if !selection.outputs.is_empty() {
-            let page_bytes: usize = page.batches.iter().map(|stored| stored.batch.len()).sum();
-            work.memory += page_bytes + selection.bytes + selection.outputs.len() * size_of::<Output>();
-            work.outputs.append(&mut selection.outputs);
-        }
-        Ok(())
     }
 
-    /// With a route that rarely matches, the page of a failing message has no later message that could be tried.
-    async fn look_ahead(&mut self, pipeline: &Pipeline, work: &mut Work) -> Result<(), HubError> {
-        let bytes_max =
-            LOOK_AHEAD_BYTES.min(self.devices.memory_pool().account(Purpose::PartitionCache).limit());
-        for _ in 0..LOOK_AHEAD_PAGES {
-            if work.outputs.len() > self.streak.tried + 2 || work.lag == 0 || work.memory >= bytes_max {
-                break;
+    /// The lanes to send, and the outputs that are left for later. After a failure, only one output is sent.
+    fn lanes(&mut self, outlet: &Outlet, mut outputs: Vec<Output>) -> (Vec<Lane>, Lane) {
+        let stuck = self.streak.first_stuck(&outputs).filter(|at| *at == 0 || outlet.limits.lanes > 1);
+        if stuck.is_none() && !outputs.is_empty() {
+            self.streak.stuck.clear();
+            if !self.search.is_empty() {
+                self.end_search();
+                self.remove_finished(&mut outputs);
             }
-            let page = Page::read(&*self.hub, self.partition, work.next, READ_BYTES, Duration::ZERO).await?;
-            if page.skipped > 0 {
-                work.gaps.push(work.next..page.first);
-            }
-            self.select(pipeline, page, work).await?;
         }
-        Ok(())
+        if outputs.is_empty() {
+            (Vec::new(), Lane::default())
+        } else if self.streak.failed_ms.is_some() {
+            let repeated = outputs.remove(stuck.unwrap_or(0));
+            (vec![Lane::new(vec![repeated])], Lane::new(outputs))
+        } else {
+            (Lane::split(outputs, outlet.limits.lanes), Lane::default())
+        }
     }
 
+    /// Parks the outputs that need it, and delivers the others.
     async fn attempt(
         &mut self,
         cursor: &mut Cursor<Checkpoint>,
-        pipeline: &Pipeline,
         outlet: &Outlet,
-        mut work: Work,
-        is_probe: bool,
+        work: Work,
+        isolates: bool,
     ) -> Result<Wait, HubError> {
-        let isolates = self.streak.suspect_failures >= SUSPECT_FAILURES && !outlet.limits.is_ordered;
-        if isolates {
-            self.look_ahead(pipeline, &mut work).await?;
-        }
-        let mut unsent = Lane::default();
-        if is_probe && !isolates {
-            unsent.outputs = work.outputs.split_off(outlet.batch_len(&work.outputs));
-        }
-        let mut lanes = Lane::split(work.outputs, if isolates || is_probe { 1 } else { outlet.limits.lanes });
-        let attempt = Attempt::new(self.partition, outlet, &self.endpoint.gate, &self.parking, is_probe);
-        let outcome = if isolates {
-            attempt.isolate(&mut lanes[0], &mut self.streak.tried).await
+        let Sorted { deliver, aside, verdicts, blocked } =
+            self.parking.sort(work.outputs, |output| outlet.screen(output));
+        let (mut lanes, unsent) = self.lanes(outlet, deliver);
+        let is_retry = self.streak.failed_ms.is_some();
+        let patience = outlet.patience().filter(|_| isolates && !is_retry);
+        let (endpoint, parking) = (self.endpoint.clone(), self.parking.clone());
+        let attempt = Attempt::new(self.term, outlet, &endpoint.gate, &parking, isolates, patience);
+        let stored = if outlet.limits.lanes > 1 && !is_retry {
+            // A destination with lanes has no position that could pass an output before it is parked.
+            tokio::join!(biased; parking.store(&aside, &verdicts), attempt.deliver(&mut lanes)).0
         } else {
-            attempt.deliver(&mut lanes).await
+            parking.store(&aside, &verdicts).await?;
+            tokio::select! {
+                biased;
+                () = attempt.deliver(&mut lanes) => {}
+                Some(Ok(witness)) = self.search.join_next() => self.found(&witness),
+            }
+            Ok(())
         };
-        if lanes[0].finished > 0 {
+
+        let mut without_room =
+            blocked.first().filter(|_| lanes.is_empty()).map(|output| sender_of(output).into_owned());
+        if lanes.iter().any(|lane| lane.finished > 0) || (lanes.is_empty() && blocked.is_empty()) {
             self.recovered();
         }
-        lanes.push(unsent);
+        let finished = if stored.is_ok() { aside.len() } else { 0 };
+        lanes.extend([unsent, Lane { finished, ..Lane::new(aside) }, Lane::new(blocked)]);
         let is_complete = self.settle(cursor, &lanes, work.next);
-        // A later step counts the gaps that the cursor hasn't passed.
-        for gap in work.gaps.iter().filter(|gap| gap.end <= cursor.next) {
-            self.progress.lost(gap.end.0 - gap.start.0);
-        }
-        match outcome {
-            Ok(()) if is_complete && work.lag == 0 && !outlet.limits.linger.is_zero() => {
-                Ok(Wait::Time(outlet.limits.linger))
+        stored?;
+        let mut first_failure = None;
+        for Lane { outputs, finished, stop } in lanes {
+            let (Some(stop), Some(output)) = (stop, outputs.get(finished)) else { continue };
+            match stop {
+                Stop::Failed(failure) => {
+                    self.streak.stuck.insert(Position::before(output), sender_of(output).into_owned());
+                    first_failure = first_failure.or(Some(failure));
+                }
+                Stop::Full => without_room = Some(sender_of(output).into_owned()),
+                Stop::Held => self.recovered(),
+                Stop::Hub(error) => return Err(error),
             }
-            Ok(()) => Ok(Wait::Nothing),
-            Err(Stop::Failed(failure)) => Ok(self.failed(&failure)),
-            Err(Stop::Hub(error)) => Err(error),
         }
+        Ok(match (first_failure, without_room) {
+            (Some(failure), _) => self.failed(cursor.next, outlet, &failure, isolates).await,
+            (None, Some(sender)) => self.blocked(cursor.next, sender),
+            (None, None) if is_complete && work.lag == 0 && !outlet.limits.linger.is_zero() => {
+                Wait::Time(outlet.limits.linger)
+            }
+            (None, None) => Wait::Nothing,
+        })
     }
 
     /// Moves the cursor to the first unfinished output, and returns whether all outputs are finished.
@@ -455,13 +524,14 @@ impl Follower {
         cursor.next = next;
         self.finished = self.finished.split_off(&Position::at(next.0));
         self.progress.advanced(next);
+        self.parking.pass(cursor.save_limit().map_or(next, |limit| limit.min(next)));
     }
 
     /// Makes an output a dead letter, because an operator has asked for that.
     async fn skip(&mut self, output: &Output) -> Result<(), HubError> {
         let outage = self.progress.report.lock().outage.clone().unwrap_or_default();
         let reason = format!("skipped by an operator after this error: {}", outage.reason);
-        self.parking.park(output, &reason, Retry::Never).await?;
+        self.parking.park(output, &reason, WhenFull::Store).await?;
         self.finished.insert(Position::before(output));
         self.has_delivered = true;
         self.recovered();
@@ -470,19 +540,77 @@ impl Follower {
     }
 
     fn recovered(&mut self) {
+        self.end_search();
         self.streak = Streak::NONE;
         self.progress.recovered();
     }
 
-    fn failed(&mut self, failure: &Failure) -> Wait {
+    /// Starts a search for a witness, unless a search is running.
+    fn start_search(&mut self, from: Offset, failing: BTreeSet<String>, delay: Duration) {
+        if self.search.is_empty() {
+            let (owner, parking, finished) =
+                (self.owner.clone(), self.parking.clone(), self.finished.clone());
+            self.search.spawn(async move {
+                sleep(delay).await;
+                Search { owner, parking, from, finished, failing }.run().await
+            });
+        }
+    }
+
+    fn end_search(&mut self) {
+        if let Some(Ok(witness)) = self.search.try_join_next() {
+            self.found(&witness);
+        }
+        if !self.search.is_empty() {
+            self.search = JoinSet::new();
+        }
+    }
+
+    fn found(&mut self, witness: &Witness) {
+        if witness.is_delivered {
+            self.finished.insert(witness.position);
+        }
+        self.proven_until = witness.position.offset;
+        self.streak.has_witness = !self.streak.stuck.is_empty();
+    }
+
+    /// Holds the senders of the stuck outputs. Returns false if the destination doesn't release them.
+    async fn hold_stuck(&mut self, outlet: &Outlet) -> bool {
+        for (position, sender) in &self.streak.stuck {
+            if outlet.destination.release(self.partition, self.term, *position).await.is_err() {
+                return false;
+            }
+            self.parking.hold(sender, *position);
+        }
+        self.recovered();
+        self.endpoint.gate.open();
+        true
+    }
+
+    /// A sender's quota is full. A witness allows dropping its messages.
+    fn blocked(&mut self, next: Offset, sender: String) -> Wait {
+        self.streak = Streak::NONE;
+        self.progress.recovered();
+        self.progress.report.lock().is_blocked = true;
+        self.start_search(next, BTreeSet::from([sender]), BLOCKED_SEARCH_DELAY);
+        Wait::Room
+    }
+
+    async fn failed(&mut self, next: Offset, outlet: &Outlet, failure: &Failure, isolates: bool) -> Wait {
         self.progress.failed(failure);
-        let streak = &mut self.streak;
-        streak.suspect_failures = if matches!(failure, Failure::Suspect(_)) {
-            streak.suspect_failures.saturating_add(1)
-        } else {
-            0
-        };
-        let pause = gate::pause(&mut streak.backoff, failure.retry_after());
+        let previous_ms = self.streak.failed_ms.replace(self.devices.now_ms());
+        if isolates {
+            let totals = &self.endpoint.progress;
+            let is_before_witness = self.streak.stuck.keys().all(|stuck| stuck.offset < self.proven_until);
+            let others_succeed = previous_ms.is_some_and(|previous_ms| totals.accepted_ms() > previous_ms)
+                || (is_before_witness && totals.recently_accepted_ms().is_some());
+            if others_succeed && self.hold_stuck(outlet).await {
+                return Wait::Nothing;
+            }
+            let failing = self.streak.stuck.values().cloned().collect();
+            self.start_search(next, failing, Duration::ZERO);
+        }
+        let pause = gate::pause(&mut self.streak.backoff, failure.retry_after());
         // Other partitions keep opening the gate if only this partition fails. It then needs pauses of its own.
         if self.endpoint.gate.close(failure.retry_after()) { Wait::Time(pause) } else { Wait::Nothing }
     }

@@ -1,6 +1,6 @@
 //! Decides when a follower may call its endpoint.
 //!
-//! The gate of an endpoint closes when a delivery fails. The followers of this node then take turns, with growing pauses, until a
+//! The gate of an endpoint closes when a delivery fails. The followers that have failed then take turns, with growing pauses, until a
 //! delivery succeeds. The gate also limits the memory of the messages that are being delivered.
 
 use std::sync::Arc;
@@ -22,7 +22,12 @@ const ENDPOINT_BYTES_MAX: usize = 16 << 20;
 
 /// The pause before the next attempt.
 pub(crate) fn pause(backoff: &mut Backoff, retry_after: Option<Duration>) -> Duration {
-    backoff.pause().max(retry_after.unwrap_or_default().min(RETRY_AFTER_MAX))
+    backoff.pause().max(allowed(retry_after))
+}
+
+/// The pause that an endpoint has asked for, within its limit.
+pub(crate) fn allowed(retry_after: Option<Duration>) -> Duration {
+    retry_after.unwrap_or_default().min(RETRY_AFTER_MAX)
 }
 
 #[derive(Clone, Copy)]
@@ -42,15 +47,8 @@ pub(crate) struct Gate {
 
 /// The permission for one attempt.
 pub(crate) struct Pass {
-    turn: Option<OwnedMutexGuard<()>>,
+    _turn: Option<OwnedMutexGuard<()>>,
     _memory: Reservation,
-}
-
-impl Pass {
-    /// Whether the gate is closed, so that the attempt should send only one batch.
-    pub(crate) fn is_probe(&self) -> bool {
-        self.turn.is_some()
-    }
 }
 
 impl Gate {
@@ -68,7 +66,17 @@ impl Gate {
         if self.is_closed() {
             return None;
         }
-        Some(Pass { turn: None, _memory: self.memory.try_reserve(bytes)? })
+        self.try_bypass(bytes)
+    }
+
+    /// Like [`Gate::try_pass`], for a follower that hasn't failed. One sender in another partition may have closed the gate.
+    pub(crate) fn try_bypass(&self, bytes: usize) -> Option<Pass> {
+        Some(Pass { _turn: None, _memory: self.memory.try_reserve(bytes)? })
+    }
+
+    /// Waits only until the memory is free.
+    pub(crate) async fn bypass(&self, bytes: usize) -> Pass {
+        Pass { _turn: None, _memory: self.memory.reserve(bytes).await }
     }
 
     /// Waits until the gate is open or it is the caller's turn to probe, and until the memory is free.
@@ -77,12 +85,12 @@ impl Gate {
             let turn = self.turn().await;
             let memory = self.memory.reserve(bytes).await;
             if turn.is_some() || !self.is_closed() {
-                return Pass { turn, _memory: memory };
+                return Pass { _turn: turn, _memory: memory };
             }
         }
     }
 
-    pub(crate) fn is_closed(&self) -> bool {
+    fn is_closed(&self) -> bool {
         self.closed.borrow().is_some()
     }
 
@@ -169,9 +177,9 @@ mod tests {
         assert!(gate.close(Some(Duration::from_secs(90))) && !gate.close(None));
         assert!(gate.try_pass(1).is_none());
         let probe = gate.pass(1).await;
-        assert!(probe.is_probe() && closed_at.elapsed() >= Duration::from_secs(90));
+        assert!(probe._turn.is_some() && closed_at.elapsed() >= Duration::from_secs(90));
         assert!(gate.pass(1).now_or_never().is_none());
         gate.open();
-        assert!(!gate.pass(1).await.is_probe());
+        assert!(gate.pass(1).await._turn.is_none());
     }
 }

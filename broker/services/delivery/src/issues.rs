@@ -12,7 +12,6 @@ use fleetline_types::{Offset, PartitionId};
 use futures::future::join_all;
 use metrics::gauge;
 
-use crate::parked::PARKED_MAX;
 use crate::progress::{PartitionProgress, Report};
 
 /// How long the loss of messages is reported.
@@ -115,11 +114,27 @@ pub(crate) fn of_endpoint(name: &str, report: &Report, now_ms: u64) -> Vec<Findi
     let mut issues = Vec::new();
     if report.is_blocked() {
         let what =
-            format!("the endpoint {name} has stopped in a partition with {PARKED_MAX} parked messages");
+            format!("the endpoint {name} has stopped in a partition, because a sender's quota is full");
         let todo = format!(
             "find the cause with `fleetline dead-letter list {name}`, then resend or delete the dead letters"
         );
         issues.push(issue("endpoint-blocked", name, what, todo));
+    }
+    if report.has_waiting_senders(now_ms) {
+        let what =
+            format!("the messages of some senders wait, because the endpoint {name} doesn't accept them");
+        let todo = format!("`fleetline dead-letter list {name}` shows the senders and the reasons");
+        issues.push(issue("endpoint-senders-waiting", name, what, todo));
+    }
+    if report.has_dropped(now_ms) {
+        let what = format!(
+            "the endpoint {name} has dropped {} messages of senders whose quota is full",
+            report.dropped
+        );
+        let todo = format!(
+            "find the cause with `fleetline dead-letter list {name}`, and replay the endpoint to deliver them; this issue ends an hour after the last drop"
+        );
+        issues.push(issue("endpoint-dropped-messages", name, what, todo));
     }
     if report.is_behind() {
         let what = format!("the backlog of the endpoint {name} takes up more than half of the retention");

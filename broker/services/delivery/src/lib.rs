@@ -10,10 +10,11 @@
 //! checkpoint. Each kind of endpoint is a module of `endpoints`, and implements a trait of `destination`.
 //!
 //! Invariants:
-//! 1. A checkpoint passes a record only after each of its outputs was delivered or parked, or after retention deleted it.
-//! 2. In one lane, an output is stored as parked before a later output is delivered. Only the search for a message that causes
-//!    server errors deviates from this, and destinations that store positions never start that search.
+//! 1. A checkpoint passes a record only after each of its outputs was delivered, parked or counted, or after retention deleted it.
+//! 2. A destination that stores positions gets an output only after all earlier outputs are delivered, parked or counted.
 //! 3. A follower holds no records while it waits for a failing endpoint.
+//! 4. A sender's messages wait apart from the others only after the destination has refused one of them, or has accepted a
+//!    message of another sender (`witness`).
 //! 4. All endpoints evaluate a record with the same routes (`history`) and the same twin, however late they read it.
 //!
 //! Not here: the setting `routing`, and the evaluation of routes (`protocol/routes`).
@@ -32,11 +33,13 @@ mod gate;
 mod history;
 mod issues;
 mod outlet;
+mod owner;
 mod parked;
 mod partitions;
 mod pause;
 mod progress;
 mod resend;
+mod route_owner;
 mod selection;
 mod service;
 mod source;
@@ -44,6 +47,7 @@ mod source;
 mod testkit;
 #[cfg(test)]
 mod tests;
+mod witness;
 
 pub use destination::{DeliveryOptions, TopicPartitions};
 pub use documents::DOCUMENTS;

@@ -1,6 +1,7 @@
 //! [`Outlet`], through which every batch reaches a [`Destination`]. It applies the limits of the endpoint, and counts deliveries.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use fleetline_routes::Output;
@@ -9,8 +10,13 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until};
 
 use crate::destination::{Batch, Destination, Limits};
-use crate::failure::Failure;
+use crate::failure::{Failure, Unfit};
 use crate::progress::Progress;
+
+/// A call is cancelled when it has taken this many times as long as the slowest recent success.
+const PATIENCE_FACTOR: u32 = 4;
+/// What is assumed about that success at first.
+const FIRST_SLOWEST: Duration = Duration::from_secs(1);
 
 /// A destination with its limits on one node.
 pub(crate) struct Outlet {
@@ -18,6 +24,12 @@ pub(crate) struct Outlet {
     pub(crate) limits: Limits,
     progress: Arc<Progress>,
     in_flight: Semaphore,
+    /// Parked messages have their own calls, because those may all time out.
+    parked_in_flight: Semaphore,
+    /// The time of the slowest recent success.
+    slowest: Mutex<Duration>,
+    /// Whether [`Destination::inspect`] has rejected an output. Until then, its cost is saved.
+    screens: AtomicBool,
     /// Messages per second; 0 for no limit.
     rate: u32,
     /// When the rate allows the next batch.
@@ -32,8 +44,39 @@ impl Outlet {
             limits.batch_outputs = limits.batch_outputs.min(rate as usize);
             limits.lanes = limits.lanes.min(rate as usize / limits.batch_outputs.max(1));
         }
-        let in_flight = Semaphore::new(limits.in_flight.max(1));
-        Outlet { destination, limits, progress, in_flight, rate, next_slot: Mutex::new(Instant::now()) }
+        Outlet {
+            destination,
+            limits,
+            progress,
+            in_flight: Semaphore::new(limits.in_flight.max(1)),
+            parked_in_flight: Semaphore::new((limits.in_flight / 2).max(1)),
+            slowest: Mutex::new(FIRST_SLOWEST),
+            screens: AtomicBool::new(false),
+            rate,
+            next_slot: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// Tells whether an output needs no call.
+    pub(crate) fn inspect(&self, output: &Output) -> Result<(), Unfit> {
+        if let Some(defect) = &output.defect {
+            return Err(Unfit::Refused(defect.clone()));
+        }
+        self.destination.inspect(output).inspect_err(|_| self.screens.store(true, Ordering::Relaxed))
+    }
+
+    /// Like [`Outlet::inspect`], but it asks the destination only if that has rejected an output before.
+    pub(crate) fn screen(&self, output: &Output) -> Result<(), Unfit> {
+        if output.defect.is_some() || self.screens.load(Ordering::Relaxed) {
+            self.inspect(output)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// How long a call may hold up other senders.
+    pub(crate) fn patience(&self) -> Option<Duration> {
+        Some(self.limits.patience?.max(*self.slowest.lock() * PATIENCE_FACTOR))
     }
 
     /// How many of these outputs fit into the next batch. That is at least one, and a batch ends before a defect.
@@ -54,11 +97,24 @@ impl Outlet {
         self.in_flight.acquire().await.ok()
     }
 
+    /// Like [`Outlet::admit`], for parked messages.
+    pub(crate) async fn admit_parked(&self) -> Option<SemaphorePermit<'_>> {
+        self.parked_in_flight.acquire().await.ok()
+    }
+
+    pub(crate) async fn rehearse(&self, batch: Batch<'_>) -> Result<(), Failure> {
+        within(batch.patience, self.destination.rehearse(batch)).await?;
+        self.progress.accepted();
+        Ok(())
+    }
+
     pub(crate) async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {
         if self.rate > 0 {
             sleep_until(self.reserve_slot(batch.outputs.len())).await;
         }
-        self.destination.deliver(batch).await?;
+        let started = Instant::now();
+        within(batch.patience, self.destination.deliver(batch)).await?;
+        self.record_time(started.elapsed());
         let bytes: usize = batch.outputs.iter().map(Output::size).sum();
         self.progress.delivered(batch.outputs.len() as u64, bytes as u64);
         if !batch.is_resend {
@@ -67,10 +123,26 @@ impl Outlet {
         Ok(())
     }
 
+    fn record_time(&self, time: Duration) {
+        let mut slowest = self.slowest.lock();
+        *slowest = time.max(*slowest / 16 * 15);
+    }
+
     fn reserve_slot(&self, messages: usize) -> Instant {
         let mut next_slot = self.next_slot.lock();
         let slot = Instant::now().max(*next_slot);
         *next_slot = slot + Duration::from_secs_f64(messages as f64 / f64::from(self.rate));
         slot
     }
+}
+
+async fn within(
+    patience: Option<Duration>,
+    call: impl Future<Output = Result<(), Failure>>,
+) -> Result<(), Failure> {
+    let Some(patience) = patience else { return call.await };
+    tokio::time::timeout(patience, call).await.unwrap_or_else(|_| {
+        let seconds = patience.as_secs_f64();
+        Err(Failure::endpoint(format!("no answer within {seconds:.1} s, which is much longer than usual")))
+    })
 }

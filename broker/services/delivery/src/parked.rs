@@ -1,58 +1,43 @@
-//! Parked messages: outputs that an endpoint didn't accept, stored as documents in their source partition.
+//! Parked messages: outputs that a destination didn't accept, stored as documents in their source partition.
 //!
-//! A parked message with a time for its next attempt is being retried. Without that time it is a dead letter. Its key comes from
-//! its position in the log, so parking the same output again after a failover replaces the document.
+//! A parked message with a time for its next attempt is waiting. Without that time it is a dead letter. Its key comes from its
+//! position in the log, so parking the same output again after a failover replaces the document.
 //!
 //! Not here: delivering parked messages (`resend`).
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+mod index;
+mod store;
+
+use std::borrow::Cow;
+use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_devices::after_restore::documents::Offsets;
-use fleetline_hub::devices::hub::DeviceHub;
-use fleetline_hub::stream::HubError;
 use fleetline_routes::{Output, Scope};
-use fleetline_runtime::documents::{Versioned, hub_error};
 use fleetline_runtime::{Codec, Table};
-use fleetline_types::{PartitionId, mutant};
+use fleetline_types::{Offset, PartitionId};
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Mutex, Notify};
 
+pub(crate) use self::index::{PARKED_MAX, Queue, Room};
+pub(crate) use self::store::{Change, Parking, Sorted, WhenFull};
 use crate::failure::printable;
-use crate::progress::PartitionProgress;
+use crate::gate::BACKOFF;
 
 const CODEC: Codec<Parked> = Codec::json();
-/// The key is `<endpoint>/<offset>-<index>`, with leading zeros.
+/// The key is `<owner>/<offset>-<index>`, with leading zeros.
 pub(crate) const PARKED: Table<Parked> = Table::new("route/parked/", CODEC);
-/// The most parked messages of one endpoint in one partition. A mistake that affects every message then stops the follower, and
-/// the messages stay in the log.
-pub(crate) const PARKED_MAX: usize = 1000;
+/// The leader that may park messages. The key is `<owner>/<term>`, and the value is that term.
+pub(crate) const CLAIMS: Table<u64> = Table::new("route/claim/", Codec::json());
 /// A document that would be larger doesn't hold its output. This leaves room for a longer reason within a document's 64 KiB.
 const DOCUMENT_BYTES_MAX: usize = 60 << 10;
-const MINUTE_MS: u64 = 60_000;
-const HOUR_MS: u64 = 60 * MINUTE_MS;
 /// How long a dead letter is kept.
-const KEEP_MS: u64 = 14 * 24 * HOUR_MS;
-/// The pauses between the retries of a message that causes server errors. They add up to almost a day.
-const RETRY_DELAYS_MS: [u64; 10] = [
-    10_000,
-    30_000,
-    MINUTE_MS,
-    5 * MINUTE_MS,
-    10 * MINUTE_MS,
-    30 * MINUTE_MS,
-    HOUR_MS,
-    3 * HOUR_MS,
-    6 * HOUR_MS,
-    12 * HOUR_MS,
-];
+const KEEP_MS: u64 = 14 * 24 * 60 * 60 * 1000;
+/// The pause has reached its limit after this many retries.
+const GROWING_RETRIES: usize = 16;
 
-/// Whether a message that has failed is tried again by itself.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Retry {
-    Later,
-    Never,
+/// The device ID, topic or partition key. The outputs of one sender keep their order, and share a quota.
+pub(crate) fn sender_of(output: &Output) -> Cow<'_, str> {
+    String::from_utf8_lossy(output.message.key())
 }
 
 /// The stored form of a parked message.
@@ -75,21 +60,24 @@ pub(crate) struct Parked {
     pub(crate) failed_ms: u64,
     /// The attempts since it was parked, including the attempt that parked it.
     pub(crate) attempts: u32,
-    /// How many of the scheduled retries it has used.
+    /// Its failures since it was parked or resent.
     pub(crate) retries: usize,
     pub(crate) next_attempt_ms: Option<u64>,
+    /// It waits for its first delivery, and its sender's later messages wait behind it. Needs `Feature::WaitingSenders`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_held: bool,
     /// `None` if the output is too large. It can then be resent only while the log has its record.
     pub(crate) output: Option<Output>,
 }
 
 impl Parked {
-    fn new(output: &Output, reason: &str, retry: Retry, now_ms: u64) -> Parked {
+    fn new(output: &Output, now_ms: u64) -> Parked {
         let mut parked = Parked {
             offset: Some(output.message.offset.0),
             index: output.index,
             route: output.route.to_string(),
             scope: output.scope,
-            key: String::from_utf8_lossy(output.message.key()).into_owned(),
+            key: sender_of(output).into_owned(),
             enqueued_ms: output.message.enqueued.0,
             parked_ms: now_ms,
             reason: String::new(),
@@ -97,21 +85,50 @@ impl Parked {
             attempts: 0,
             retries: 0,
             next_attempt_ms: None,
+            is_held: false,
             output: Some(output.clone()),
         };
-        match &output.defect {
-            Some(defect) => parked.fail(defect, Retry::Never, now_ms),
-            None => parked.fail(reason, retry, now_ms),
-        }
         if CODEC.encode(&parked).len() > DOCUMENT_BYTES_MAX {
             parked.output = None;
         }
         parked
     }
 
+    fn held(output: &Output, now_ms: u64) -> Parked {
+        let reason = "a message of this sender has failed".to_owned();
+        Parked { reason, next_attempt_ms: Some(now_ms), is_held: true, ..Parked::new(output, now_ms) }
+    }
+
+    /// An output with a defect has that defect as its reason.
+    fn dead(output: &Output, reason: &str, now_ms: u64) -> Parked {
+        let mut parked = Parked::new(output, now_ms);
+        parked.give_up(output.defect.as_deref().unwrap_or(reason), now_ms);
+        parked
+    }
+
+    /// The outputs to send. `rebuilt` has the outputs that the owner makes of the record now. They are preferred, so that a
+    /// corrected route repairs its parked messages.
+    pub(crate) fn outputs(&self, id: ParkedId, mut rebuilt: Vec<Output>) -> Vec<Output> {
+        rebuilt.retain(|output| self.stands_for(output));
+        if self.is_held && rebuilt.len() > 1 {
+            rebuilt.retain(|output| output.index == self.index);
+        }
+        if rebuilt.is_empty() {
+            rebuilt.extend(self.output.clone());
+        }
+        if let (true, [output]) = (self.is_held, &mut rebuilt[..]) {
+            // The sender's position in the destination must follow the order of the queue, also after a restore.
+            output.message.offset = Offset(id.offset);
+            output.index = id.index;
+            output.is_last = false;
+            output.fingerprint = self.output.as_ref().map_or(output.fingerprint, |stored| stored.fingerprint);
+        }
+        rebuilt
+    }
+
     /// Whether this parked message stands for an output of a new evaluation. The index can't tell, because a changed route or
     /// twin shifts it.
-    pub(crate) fn stands_for(&self, output: &Output) -> bool {
+    fn stands_for(&self, output: &Output) -> bool {
         match self.scope {
             Scope::Element(_) => *output.route == *self.route && output.scope == self.scope,
             Scope::Route => *output.route == *self.route,
@@ -119,11 +136,27 @@ impl Parked {
         }
     }
 
-    /// Records a failed attempt, and schedules the next attempt or makes this a dead letter.
-    pub(crate) fn fail(&mut self, reason: &str, retry: Retry, now_ms: u64) {
-        let delay_ms = RETRY_DELAYS_MS.get(self.retries).filter(|_| retry == Retry::Later);
-        self.next_attempt_ms = delay_ms.map(|delay_ms| now_ms + delay_ms);
-        self.retries += usize::from(delay_ms.is_some());
+    /// The pause after its next failure.
+    pub(crate) fn pause(&self) -> Duration {
+        let mut backoff = BACKOFF;
+        (0..=self.retries.min(GROWING_RETRIES)).map(|_| backoff.pause()).max().unwrap_or_default()
+    }
+
+    /// Records a failed attempt, and schedules the next attempt.
+    pub(crate) fn retry(&mut self, reason: &str, pause: Duration, now_ms: u64) {
+        self.fail(reason, now_ms);
+        self.next_attempt_ms = Some(now_ms + pause.as_millis() as u64);
+        self.retries += 1;
+    }
+
+    /// Records a failed attempt, and makes this a dead letter.
+    pub(crate) fn give_up(&mut self, reason: &str, now_ms: u64) {
+        self.fail(reason, now_ms);
+        self.next_attempt_ms = None;
+        self.is_held = false;
+    }
+
+    fn fail(&mut self, reason: &str, now_ms: u64) {
         self.attempts = self.attempts.saturating_add(1);
         self.reason = printable(reason);
         self.failed_ms = now_ms;
@@ -138,13 +171,6 @@ impl Parked {
     /// When a dead letter is deleted.
     pub(crate) fn expiry_ms(&self) -> Option<u64> {
         self.next_attempt_ms.is_none().then_some(self.failed_ms + KEEP_MS)
-    }
-
-    fn due(&self) -> Due {
-        Due {
-            at_ms: self.next_attempt_ms.unwrap_or(self.failed_ms + KEEP_MS),
-            is_retry: self.next_attempt_ms.is_some(),
-        }
     }
 }
 
@@ -196,138 +222,19 @@ pub(crate) fn key_prefix(endpoint: &str) -> String {
     format!("{endpoint}/")
 }
 
-/// When a parked message needs attention: for its next attempt, or because it expires.
-#[derive(Clone, Copy)]
-struct Due {
-    at_ms: u64,
-    is_retry: bool,
-}
-
-/// The keys of all parked messages.
-type Index = BTreeMap<String, Due>;
-
-/// The parked messages of one endpoint in a partition that this node leads.
-pub(crate) struct Parking {
-    devices: Arc<dyn DeviceHub>,
-    progress: Arc<PartitionProgress>,
-    /// `None` if the documents must be read again. A writer takes the index out, so an error or a cancellation leaves `None`.
-    index: Mutex<Option<Index>>,
-    /// Signals that a message was parked.
-    pub(crate) added: Notify,
-}
-
-impl Parking {
-    pub(crate) fn new(devices: Arc<dyn DeviceHub>, progress: Arc<PartitionProgress>) -> Arc<Parking> {
-        Arc::new(Parking { devices, progress, index: Mutex::new(None), added: Notify::new() })
-    }
-
-    /// Stores an output. An output with a defect always becomes a dead letter, with that defect as its reason.
-    ///
-    /// # Errors
-    /// [`HubError::Busy`] if the partition has too many parked messages.
-    pub(crate) async fn park(&self, output: &Output, reason: &str, retry: Retry) -> Result<(), HubError> {
-        let partition = self.progress.partition;
-        let id = ParkedId { partition, offset: output.message.offset.0, index: output.index };
-        let key = id.key(&self.progress.endpoint.name);
-        let mut slot = self.index.lock().await;
-        let mut index = match slot.take() {
-            // An operator may have made room.
-            Some(index) if index.len() < PARKED_MAX => index,
-            _ => self.load().await?,
-        };
-        let is_full = index.len() >= PARKED_MAX && !index.contains_key(&key);
-        self.progress.report.lock().is_blocked = is_full;
-        if is_full {
-            *slot = Some(self.reported(index));
-            let reason = format!("the partition has {PARKED_MAX} parked messages");
-            return Err(HubError::Busy { reason, retry_after_ms: 10_000 });
-        }
-        let parked = Parked::new(output, reason, retry, self.devices.now_ms());
-        if !mutant("a refused message isn't parked") {
-            PARKED.upsert(&*self.devices, partition, &key, &parked).await.map_err(hub_error)?;
-        }
-        self.progress.endpoint.parked(&id.to_string(), &parked.reason);
-        index.insert(key, parked.due());
-        *slot = Some(self.reported(index));
-        self.added.notify_one();
-        Ok(())
-    }
-
-    /// The key of the message that needs attention first, and the time for that.
-    pub(crate) async fn next_due(&self) -> Result<Option<(String, u64)>, HubError> {
-        let mut slot = self.index.lock().await;
-        let index = match slot.take() {
-            Some(index) => index,
-            None => self.load().await?,
-        };
-        let first = index.iter().min_by_key(|(_, due)| due.at_ms).map(|(key, due)| (key.clone(), due.at_ms));
-        *slot = Some(self.reported(index));
-        Ok(first)
-    }
-
-    /// Makes the next call read the documents again, because another node may have changed them.
-    pub(crate) async fn invalidate(&self) {
-        *self.index.lock().await = None;
-    }
-
-    pub(crate) async fn get(&self, key: &str) -> Result<Versioned<Parked>, HubError> {
-        PARKED.get(&*self.devices, self.progress.partition, key).await.map_err(hub_error)
-    }
-
-    /// Replaces or deletes a document, unless somebody else has changed it since it had this version.
-    pub(crate) async fn replace(
-        &self,
-        key: &str,
-        version: u64,
-        parked: Option<&Parked>,
-    ) -> Result<(), HubError> {
-        let mut slot = self.index.lock().await;
-        let index = slot.take();
-        let put = PARKED.put(&*self.devices, self.progress.partition, key, version, parked);
-        let is_written = put.await.map_err(hub_error)?.version().is_some();
-        if let Some(mut index) = index.filter(|_| is_written) {
-            match parked {
-                Some(parked) => index.insert(key.to_owned(), parked.due()),
-                None => index.remove(key),
-            };
-            *slot = Some(self.reported(index));
-        }
-        Ok(())
-    }
-
-    async fn load(&self) -> Result<Index, HubError> {
-        let prefix = key_prefix(&self.progress.endpoint.name);
-        let mut scan = PARKED.scan(&*self.devices, self.progress.partition, &prefix);
-        let mut index = Index::new();
-        while let Some(page) = scan.next_page().await.map_err(hub_error)? {
-            index.extend(page.into_iter().map(|entry| (entry.key, entry.value.due())));
-        }
-        Ok(index)
-    }
-
-    /// Puts the counts of an index into the partition's report.
-    fn reported(&self, index: Index) -> Index {
-        let retrying = index.values().filter(|due| due.is_retry).count();
-        let mut report = self.progress.report.lock();
-        report.retrying = retrying as u64;
-        report.dead_letters = (index.len() - retrying) as u64;
-        index
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::testkit::output;
 
     #[test]
-    fn retries_end_within_a_day() {
-        let mut parked = Parked::new(&output(0, "d", "{}"), "500", Retry::Later, 0);
-        while let Some(at_ms) = parked.next_attempt_ms {
-            parked.fail("500", Retry::Later, at_ms);
-        }
-        assert_eq!((parked.attempts, parked.failed_ms / HOUR_MS), (11, 22));
-        assert_eq!(parked.expiry_ms(), Some(parked.failed_ms + KEEP_MS));
+    fn pauses_grow_to_a_minute() {
+        let mut parked = Parked::held(&output(0, "d", "{}"), 0);
+        assert_eq!(parked.pause(), Duration::from_millis(250));
+        (0..100).for_each(|_| parked.retry("500", Duration::ZERO, 1));
+        assert_eq!((parked.pause(), parked.expiry_ms()), (Duration::from_secs(60), None));
+        parked.give_up("500", 2);
+        assert_eq!((parked.attempts, parked.expiry_ms()), (101, Some(2 + KEEP_MS)));
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -17,13 +17,18 @@ use metrics::{Counter, Histogram, counter, histogram};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, printable};
 use crate::selection::Selection;
 
 /// An endpoint that has failed for this long is unhealthy.
 const UNHEALTHY_AFTER_MS: u64 = 10_000;
 /// An endpoint that has failed for this long is dead.
 const DEAD_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// A destination that has accepted a message counts as working for this long.
+const WORKING_MS: u64 = 10_000;
+/// How long dropped messages are reported.
+const DROP_REPORTED_MS: u64 = 60 * 60 * 1000;
 
 /// The part of an endpoint's outage that isn't a partition.
 const SETUP: &str = "setup";
@@ -75,7 +80,9 @@ pub(crate) struct PartitionReport {
     pub(crate) is_behind: bool,
     pub(crate) retrying: u64,
     pub(crate) dead_letters: u64,
-    /// A message can't be parked, because the partition has too many parked messages.
+    /// Since when the first held message waits.
+    pub(crate) held_since_ms: Option<u64>,
+    /// The follower waits, because a quota is full.
     pub(crate) is_blocked: bool,
     pub(crate) outage: Option<Outage>,
 }
@@ -100,6 +107,11 @@ pub(crate) struct Report {
     pub(crate) failures: u64,
     pub(crate) lost: u64,
     pub(crate) last_lost_ms: Option<u64>,
+    /// Messages that had nothing to store.
+    pub(crate) skipped: u64,
+    /// Messages that exceeded their sender's quota.
+    pub(crate) dropped: u64,
+    pub(crate) last_dropped_ms: Option<u64>,
     pub(crate) last_success_ms: Option<u64>,
     /// The time and the reason.
     pub(crate) last_error: Option<(u64, String)>,
@@ -119,6 +131,9 @@ impl Report {
         self.failures += other.failures;
         self.lost += other.lost;
         self.last_lost_ms = self.last_lost_ms.max(other.last_lost_ms);
+        self.skipped += other.skipped;
+        self.dropped += other.dropped;
+        self.last_dropped_ms = self.last_dropped_ms.max(other.last_dropped_ms);
         self.last_success_ms = self.last_success_ms.max(other.last_success_ms);
         self.last_error = self.last_error.take().max(other.last_error);
         self.setup = self.setup.take().or(other.setup);
@@ -148,6 +163,16 @@ impl Report {
         self.partitions.values().any(|partition| partition.is_behind)
     }
 
+    /// Whether a sender's messages have waited for long enough to matter.
+    pub(crate) fn has_waiting_senders(&self, now_ms: u64) -> bool {
+        let mut since = self.partitions.values().filter_map(|partition| partition.held_since_ms);
+        since.any(|since_ms| now_ms >= since_ms + UNHEALTHY_AFTER_MS)
+    }
+
+    pub(crate) fn has_dropped(&self, now_ms: u64) -> bool {
+        self.last_dropped_ms.is_some_and(|dropped_ms| now_ms < dropped_ms + DROP_REPORTED_MS)
+    }
+
     /// When the oldest record of the backlog was enqueued.
     pub(crate) fn oldest_ms(&self) -> Option<u64> {
         self.partitions.values().filter_map(|partition| partition.oldest_ms).min()
@@ -173,7 +198,9 @@ impl Report {
             Some(outage) if is_dead(outage) => Health::Dead,
             Some(_) => Health::Unhealthy,
             None if self.is_blocked() => Health::Unhealthy,
-            None if self.is_behind() => Health::Degraded,
+            None if self.is_behind() || self.has_waiting_senders(now_ms) || self.has_dropped(now_ms) => {
+                Health::Degraded
+            }
             None if self.last_success_ms.is_some() => Health::Healthy,
             None => Health::Unknown,
         }
@@ -189,11 +216,15 @@ pub(crate) struct Progress {
     partitions: Mutex<Vec<Weak<PartitionProgress>>>,
     /// Its parts are the partitions and the setup.
     pub(crate) outages: Outages,
+    /// When the destination last accepted a delivery or a rehearsal.
+    accepted_ms: AtomicU64,
     delivered: Counter,
     delivered_bytes: Counter,
     failures: Counter,
     lost: Counter,
     parked: Counter,
+    skipped: Counter,
+    dropped: Counter,
     latency: Histogram,
 }
 
@@ -211,11 +242,14 @@ impl Progress {
             totals: Mutex::default(),
             partitions: Mutex::default(),
             outages: outages.until_success(),
+            accepted_ms: AtomicU64::new(0),
             delivered: counter!("fleetline_routing_delivered_total", "endpoint" => name.to_owned()),
             delivered_bytes: counter!("fleetline_routing_delivered_bytes_total", "endpoint" => name.to_owned()),
             failures: counter!("fleetline_routing_failures_total", "endpoint" => name.to_owned()),
             lost: counter!("fleetline_routing_lost_total", "endpoint" => name.to_owned()),
             parked: counter!("fleetline_routing_parked_total", "endpoint" => name.to_owned()),
+            skipped: counter!("fleetline_routing_skipped_total", "endpoint" => name.to_owned()),
+            dropped: counter!("fleetline_routing_dropped_total", "endpoint" => name.to_owned()),
             latency: histogram!("fleetline_routing_latency_seconds", "endpoint" => name.to_owned()),
         })
     }
@@ -261,6 +295,22 @@ impl Progress {
         totals.delivered += messages;
         totals.delivered_bytes += bytes;
         totals.last_success_ms = Some(now_ms);
+        self.accepted_ms.store(now_ms, Ordering::Relaxed);
+    }
+
+    /// Records a successful rehearsal.
+    pub(crate) fn accepted(&self) {
+        self.accepted_ms.store(self.devices.now_ms(), Ordering::Relaxed);
+    }
+
+    /// When the destination last accepted a message from this node, or 0.
+    pub(crate) fn accepted_ms(&self) -> u64 {
+        self.accepted_ms.load(Ordering::Relaxed)
+    }
+
+    /// The same time, if the destination still counts as working.
+    pub(crate) fn recently_accepted_ms(&self) -> Option<u64> {
+        Some(self.accepted_ms()).filter(|accepted_ms| self.devices.now_ms() < accepted_ms + WORKING_MS)
     }
 
     /// Records the latency of a message that has just been delivered.
@@ -275,7 +325,7 @@ impl Progress {
         self.count_failure(reason);
     }
 
-    /// Counts and logs a dead letter that couldn't be sent again. New messages may still be delivered, so this is no outage.
+    /// Counts and logs a parked message that couldn't be sent. New messages may still be delivered, so this is no outage.
     pub(crate) fn resend_failed(&self, failure: &Failure) {
         let reason = failure.reason();
         if let Some(suppressed) = LOG.allow((&self.name, "resend")) {
@@ -283,7 +333,7 @@ impl Progress {
                 endpoint = &*self.name,
                 reason,
                 suppressed,
-                "a dead letter was not sent again yet"
+                "a waiting message has failed, and will be retried"
             );
         }
         self.count_failure(reason);
@@ -297,8 +347,41 @@ impl Progress {
         totals.last_error = Some((now_ms, reason));
     }
 
-    /// Counts and logs a parked message.
+    /// Counts a message that waits in its sender's queue.
+    pub(crate) fn held(&self) {
+        self.parked.increment(1);
+    }
+
+    pub(crate) fn skipped(&self) {
+        self.skipped.increment(1);
+        self.totals.lock().skipped += 1;
+    }
+
+    /// Counts and logs a message that exceeds its sender's quota.
+    pub(crate) fn dropped(&self, sender: &str) {
+        if let Some(suppressed) = LOG.allow((&self.name, "dropped")) {
+            tracing::warn!(
+                endpoint = &*self.name,
+                ?sender,
+                suppressed,
+                "a message was dropped, because its sender has too many undelivered messages"
+            );
+        }
+        self.dropped.increment(1);
+        let now_ms = self.devices.now_ms();
+        let mut totals = self.totals.lock();
+        totals.dropped += 1;
+        totals.last_dropped_ms = Some(now_ms);
+    }
+
+    /// Counts and logs a message that has become a dead letter without waiting.
     pub(crate) fn parked(&self, id: &str, reason: &str) {
+        self.parked.increment(1);
+        self.gave_up(id, &printable(reason));
+    }
+
+    /// Logs a dead letter.
+    pub(crate) fn gave_up(&self, id: &str, reason: &str) {
         if let Some(suppressed) = LOG.allow((&self.name, "parked")) {
             tracing::warn!(
                 endpoint = &*self.name,
@@ -308,7 +391,6 @@ impl Progress {
                 "a message was not delivered: see `fleetline dead-letter list`"
             );
         }
-        self.parked.increment(1);
         self.totals.lock().last_error = Some((self.devices.now_ms(), reason.to_owned()));
     }
 
@@ -463,6 +545,13 @@ mod tests {
             (Some(5), failing(false), DEAD_AFTER_MS, Health::Unhealthy),
             (Some(0), failing(true), 0, Health::Dead),
             (Some(0), PartitionReport { is_blocked: true, ..fine() }, 0, Health::Unhealthy),
+            (Some(0), PartitionReport { held_since_ms: Some(0), ..fine() }, 0, Health::Healthy),
+            (
+                Some(0),
+                PartitionReport { held_since_ms: Some(0), ..fine() },
+                UNHEALTHY_AFTER_MS,
+                Health::Degraded,
+            ),
             (Some(0), PartitionReport { is_behind: true, ..fine() }, 0, Health::Degraded),
         ] {
             let report = report(last_success_ms, partition);

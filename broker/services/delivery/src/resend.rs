@@ -1,109 +1,250 @@
-//! Delivers the parked messages of one endpoint and partition when they are due, and deletes expired dead letters.
+//! Delivers the parked messages of one owner and partition when they are due, and deletes expired dead letters.
 //!
-//! A parked message is delivered at least once: its document is deleted after the delivery. Operators change the documents from any
-//! node and then wake this task. The wake-up can be lost, so the documents are also read again once a minute.
+//! Each sender's messages are sent in order, in rounds. Senders don't wait for each other, and the follower doesn't wait for them.
+//! Operators change the documents from any node and then wake this task. The wake-up can be lost, so the documents are also
+//! read again once a minute.
+//!
+//! Invariants:
+//! 1. A document is deleted after its delivery. A destination that stores positions recognizes a repeated held message.
+//! 2. Such a destination gets a held message only after the checkpoint has passed it, so no follower reads it again.
+//! 3. A message that wasn't refused is given up only if the destination has accepted another message between two of its failures.
 
+use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use fleetline_hub::stream::HubError;
-use fleetline_routes::{Origin, Output};
+use fleetline_routes::Output;
 use fleetline_runtime::documents::Versioned;
-use fleetline_runtime::page::Page;
-use fleetline_types::{Offset, PartitionId};
+use fleetline_types::Offset;
+use futures::StreamExt;
+use futures::future::try_join_all;
+use futures::stream::FuturesUnordered;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::active::{ActiveEndpoint, Pipeline, Target};
 use crate::destination::Batch;
-use crate::failure::Failure;
+use crate::failure::{Failure, Unfit};
 use crate::gate;
-use crate::parked::{Parked, Parking, Retry};
-use crate::selection::Selector;
+use crate::outlet::Outlet;
+use crate::owner::Owner;
+use crate::parked::{Change, Parked, ParkedId, Parking, Queue, Room};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
+/// The shortest time between two searches for due messages.
+const SCAN_INTERVAL: Duration = Duration::from_millis(10);
+/// How often a paused owner is asked again, and the pause after an error of the hub.
+const PAUSE: Duration = Duration::from_secs(1);
+/// The most senders that have a round at once.
+const ROUNDS_MAX: usize = 16;
+/// A round starts no further call after this time, and reads no further record after this many bytes.
+const ROUND_TIME: Duration = Duration::from_secs(1);
+const ROUND_BYTES: usize = 256 << 10;
+/// How long a message is retried.
+const RETRY_MS: u64 = 60 * 60 * 1000;
+/// If a sender is over its quota: how long it may be without a success, and the pause between its attempts.
+const OVER_QUOTA_RETRY_MS: u64 = 15_000;
+const OVER_QUOTA_PAUSE: Duration = Duration::from_secs(1);
 
-/// Handles the parked messages of one endpoint and partition.
+/// Handles the parked messages of one owner and partition.
 pub(crate) struct Resender {
-    pub(crate) endpoint: Arc<ActiveEndpoint>,
-    pub(crate) partition: PartitionId,
-    pub(crate) origin: Origin,
-    pub(crate) parking: Arc<Parking>,
+    owner: Arc<dyn Owner>,
+    parking: Arc<Parking>,
+    /// The latest checkpoint that this task has saved.
+    saved: AtomicU64,
+}
+
+/// A parked message with the outputs to send for it.
+struct Item {
+    id: ParkedId,
+    version: u64,
+    parked: Parked,
+    outputs: Vec<Output>,
 }
 
 impl Resender {
-    /// Never returns.
-    pub(crate) async fn run(self) {
-        let mut wakeups = self.endpoint.wakeups.subscribe();
-        let mut backoff = gate::BACKOFF;
-        let mut loaded_at = Instant::now();
+    pub(crate) fn new(owner: Arc<dyn Owner>, parking: Arc<Parking>) -> Resender {
+        Resender { owner, parking, saved: AtomicU64::new(0) }
+    }
+
+    /// Never returns. A wake-up ends all pauses.
+    pub(crate) async fn run(self, wakeups: watch::Receiver<()>) {
+        tokio::join!(biased; self.maintain(wakeups), self.schedule());
+    }
+
+    async fn maintain(&self, mut wakeups: watch::Receiver<()>) {
         loop {
-            if loaded_at.elapsed() >= RELOAD_INTERVAL {
-                self.parking.invalidate().await;
-                loaded_at = Instant::now();
-            }
-            let outcome = self.handle_next().await;
-            let pause = match &outcome {
-                Ok(pause) => {
-                    backoff.reset();
-                    pause.map(|pause| pause.min(RELOAD_INTERVAL))
-                }
-                Err(failure) => Some(gate::pause(&mut backoff, failure.retry_after())),
-            };
-            tokio::select! {
+            let is_woken = tokio::select! {
                 biased;
-                _ = wakeups.changed() => self.parking.invalidate().await,
-                () = self.parking.added.notified(), if outcome.is_ok() => {}
-                () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
+                Ok(()) = wakeups.changed() => true,
+                () = sleep(RELOAD_INTERVAL) => false,
+            };
+            if self.parking.index.lock().is_empty() {
+                continue;
+            }
+            if let Err(error) = self.reload(is_woken).await {
+                tracing::debug!(%error, "reading parked messages failed, and will be retried");
             }
         }
     }
 
-    /// Handles the first message if it is due. Returns the time until the next call; `None` if nothing is parked.
-    async fn handle_next(&self) -> Result<Option<Duration>, Failure> {
-        let Some((key, due_ms)) = self.parking.next_due().await? else { return Ok(None) };
-        let now_ms = self.endpoint.cluster.devices().now_ms();
-        if due_ms > now_ms {
-            return Ok(Some(Duration::from_millis(due_ms - now_ms)));
+    async fn reload(&self, ends_pauses: bool) -> Result<(), HubError> {
+        self.parking.reload().await?;
+        if ends_pauses {
+            self.parking.index.lock().end_pauses();
         }
-        let Some(plan) = self.endpoint.usable_plan() else { return Ok(Some(RELOAD_INTERVAL)) };
-        let pipeline = plan.pipeline.as_ref().map_err(Failure::endpoint)?;
-        let Versioned { version, value } = self.parking.get(&key).await?;
-        let is_due = |at_ms: Option<u64>| at_ms.is_some_and(|at_ms| at_ms <= now_ms);
-        match value {
-            Some(parked) if is_due(parked.next_attempt_ms) => {
-                let remaining = self.resend(pipeline, parked).await?;
-                self.parking.replace(&key, version, remaining.as_ref()).await?;
+        let now_ms = self.parking.devices.now_ms();
+        let expired = self.parking.index.lock().expired(now_ms);
+        for id in expired {
+            let Versioned { version, value } = self.parking.get(id).await?;
+            if value.and_then(|parked| parked.expiry_ms()).is_some_and(|expiry_ms| expiry_ms <= now_ms) {
+                self.parking.change(vec![Change { id, version, parked: None }]).await?;
+                tracing::info!(endpoint = &*self.parking.progress.endpoint.name, %id, "a dead letter has expired");
             }
-            Some(parked) if is_due(parked.expiry_ms()) => {
-                self.parking.replace(&key, version, None).await?;
-                tracing::info!(endpoint = &*self.endpoint.name, key, "a dead letter has expired");
-            }
-            _ => self.parking.invalidate().await,
         }
-        Ok(Some(Duration::ZERO))
+        Ok(())
     }
 
-    /// Returns the message if it stays parked. A failure of the endpoint doesn't count as an attempt.
-    async fn resend(&self, pipeline: &Pipeline, mut parked: Parked) -> Result<Option<Parked>, Failure> {
-        let mut outputs = self.evaluate_again(pipeline, &parked).await?;
-        if outputs.is_empty() {
-            outputs.extend(parked.output.clone());
-        }
-        let outcome = self.deliver(&pipeline.target, &outputs).await;
-        let Err(failure) = outcome else { return Ok(None) };
-        let retry = match failure {
-            Failure::Refused { .. } => Retry::Never,
-            Failure::Suspect(_) => Retry::Later,
-            Failure::Endpoint { .. } | Failure::Gone(_) => {
-                self.endpoint.progress.resend_failed(&failure);
-                return Err(failure);
+    async fn schedule(&self) {
+        let mut rounds = FuturesUnordered::new();
+        let mut busy: BTreeSet<Arc<str>> = BTreeSet::new();
+        loop {
+            let (mut due, pause) = self.due(&busy);
+            let mut next_scan = pin!(self.wait(pause));
+            loop {
+                while rounds.len() < ROUNDS_MAX {
+                    let Some(queue) = due.pop() else { break };
+                    busy.insert(queue.sender.clone());
+                    rounds.push(self.serve(queue));
+                }
+                tokio::select! {
+                    biased;
+                    () = &mut next_scan => break,
+                    Some(sender) = rounds.next() => {
+                        busy.remove(&sender);
+                        self.parking.changed.notify_one();
+                    }
+                }
             }
+        }
+    }
+
+    async fn wait(&self, pause: Option<Duration>) {
+        tokio::select! {
+            biased;
+            () = self.parking.changed.notified() => {}
+            () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
+        }
+        sleep(SCAN_INTERVAL).await;
+    }
+
+    /// The due queues, and the time until another queue is due.
+    fn due(&self, busy: &BTreeSet<Arc<str>>) -> (Vec<Queue>, Option<Duration>) {
+        if self.parking.index.lock().is_empty() {
+            return (Vec::new(), None);
+        }
+        let Some(outlet) = self.owner.outlet() else { return (Vec::new(), Some(PAUSE)) };
+        let (now_ms, passed) = (self.parking.devices.now_ms(), self.passed(&outlet));
+        let (due, next_ms) = self.parking.index.lock().due(now_ms, passed, busy);
+        (due, next_ms.map(|next_ms| Duration::from_millis(next_ms - now_ms).min(RELOAD_INTERVAL)))
+    }
+
+    /// The offset before which held messages may be sent.
+    fn passed(&self, outlet: &Result<Arc<Outlet>, Failure>) -> u64 {
+        if stores_positions(outlet) { self.parking.passed() } else { u64::MAX }
+    }
+
+    /// Does one round, and returns its sender.
+    async fn serve(&self, queue: Queue) -> Arc<str> {
+        if let Err(error) = self.round(&queue).await {
+            tracing::debug!(%error, "sending parked messages failed, and will be retried");
+            sleep(PAUSE).await;
+        }
+        queue.sender
+    }
+
+    async fn round(&self, queue: &Queue) -> Result<(), HubError> {
+        let Some(outlet) = self.owner.outlet() else { return Ok(()) };
+        let passed = self.passed(&outlet);
+        let ids = self.parking.index.lock().round(queue, passed);
+        let is_unsaved = ids.last().is_some_and(|last| last.offset >= self.saved.load(Ordering::Relaxed));
+        if queue.is_held && stores_positions(&outlet) && is_unsaved {
+            self.owner.save_checkpoint(Offset(passed)).await?;
+            self.saved.fetch_max(passed, Ordering::Relaxed);
+        }
+        let items = self.load(ids, queue.is_held).await?;
+        let mut batch_max = match &outlet {
+            Ok(outlet) if queue.is_held && !self.parking.index.lock().has_strikes(&queue.sender) => {
+                outlet.limits.batch_outputs
+            }
+            _ => 1,
         };
-        parked.fail(&failure.reason(), retry, self.endpoint.cluster.devices().now_ms());
-        Ok(Some(parked))
+        let deadline = Instant::now() + ROUND_TIME;
+        let (mut rest, mut changes) = (&items[..], Vec::new());
+        while let Some(first) = rest.first() {
+            let count =
+                rest.iter().take(batch_max).take_while(|item| !item.outputs.is_empty()).count().max(1);
+            match self.deliver(&outlet, &rest[..count], queue.is_held).await {
+                Ok(()) => changes.extend(rest[..count].iter().map(|item| self.finished(item))),
+                Err(_) if count > 1 => {
+                    batch_max = 1;
+                    continue;
+                }
+                Err(_) if is_empty(&outlet, first) => {
+                    self.parking.progress.endpoint.skipped();
+                    changes.push(self.finished(first));
+                }
+                Err(failure) => {
+                    let change = self.failed(first, &failure);
+                    let is_waiting =
+                        change.parked.as_ref().is_some_and(|parked| parked.next_attempt_ms.is_some());
+                    changes.push(change);
+                    // The next delivery moves the sender's position past this message.
+                    if !self.parking.change(std::mem::take(&mut changes)).await? || is_waiting {
+                        break;
+                    }
+                }
+            }
+            rest = &rest[count..];
+            if Instant::now() >= deadline {
+                break;
+            }
+        }
+        self.parking.change(changes).await.map(drop)
     }
 
-    async fn deliver(&self, target: &Target, mut outputs: &[Output]) -> Result<(), Failure> {
+    /// Reads the documents, up to the first document that has left the queue.
+    async fn load(&self, ids: Vec<ParkedId>, is_held: bool) -> Result<Vec<Item>, HubError> {
+        let mut reads = Vec::with_capacity(ids.len());
+        for id in &ids {
+            reads.push(self.parking.get(*id));
+        }
+        let documents = try_join_all(reads).await?;
+        let (mut items, mut bytes) = (Vec::new(), 0);
+        for (id, Versioned { version, value }) in ids.into_iter().zip(documents) {
+            let waiting =
+                value.filter(|parked| parked.next_attempt_ms.is_some() && parked.is_held == is_held);
+            let Some(parked) = waiting.filter(|_| bytes < ROUND_BYTES) else { break };
+            let mut rebuilt = Vec::new();
+            if let Some(offset) = parked.offset {
+                let record = self.owner.rebuild(Offset(offset), is_held).await?;
+                bytes += record.bytes;
+                rebuilt = record.outputs;
+            }
+            items.push(Item { id, version, outputs: parked.outputs(id, rebuilt), parked });
+        }
+        Ok(items)
+    }
+
+    async fn deliver(
+        &self,
+        outlet: &Result<Arc<Outlet>, Failure>,
+        items: &[Item],
+        is_held: bool,
+    ) -> Result<(), Failure> {
+        let outputs: Vec<Output> = items.iter().flat_map(|item| item.outputs.clone()).collect();
         if outputs.is_empty() {
             return Err(Failure::refused(
                 "the message was too large to keep, and the log or the routes no longer provide it",
@@ -112,28 +253,62 @@ impl Resender {
         if let Some(defect) = outputs.iter().find_map(|output| output.defect.as_ref()) {
             return Err(Failure::refused(defect));
         }
-        let Target::Batches(outlet) = target else {
-            return Err(Failure::refused("this kind of endpoint can't resend messages: replay the endpoint"));
-        };
-        while !outputs.is_empty() {
-            let (batch, rest) = outputs.split_at(outlet.batch_len(outputs));
-            let _permit = outlet.admit().await;
-            outlet.deliver(Batch { partition: self.partition, outputs: batch, is_resend: true }).await?;
-            outputs = rest;
+        let outlet = outlet.as_ref().map_err(Failure::clone)?;
+        let mut rest = &outputs[..];
+        while !rest.is_empty() {
+            let (sent, later) = rest.split_at(outlet.batch_len(rest));
+            let _permit = outlet.admit_parked().await;
+            let batch = Batch::new(self.parking.progress.partition, sent);
+            outlet.deliver(Batch { is_resend: true, is_held, ..batch }).await?;
+            rest = later;
         }
         Ok(())
     }
 
-    /// The outputs as today's routes make them, if the log still has their record. A corrected route thereby repairs its dead letters.
-    async fn evaluate_again(&self, pipeline: &Pipeline, parked: &Parked) -> Result<Vec<Output>, HubError> {
-        let Some(offset) = parked.offset.map(Offset) else { return Ok(Vec::new()) };
-        let (hub, devices) = (self.endpoint.cluster.hub(), self.endpoint.cluster.devices());
-        let mut page = Page::read(&*hub, self.partition, offset, 1, Duration::ZERO).await?;
-        if page.skipped > 0 {
-            return Ok(Vec::new());
+    fn finished(&self, item: &Item) -> Change {
+        if item.parked.is_held {
+            self.parking.index.lock().delivered(&item.parked.key, self.parking.devices.now_ms());
         }
-        page.next = page.next.min(Offset(offset.0 + 1));
-        let selection = Selector::new(&*devices, &pipeline.rules, &self.origin).select(&page, offset).await?;
-        Ok(selection.outputs.into_iter().filter(|output| parked.stands_for(output)).collect())
+        Change { id: item.id, version: item.version, parked: None }
     }
+
+    /// Schedules the next attempt, or gives the message up.
+    fn failed(&self, item: &Item, failure: &Failure) -> Change {
+        let Item { id, version, .. } = *item;
+        let mut parked = item.parked.clone();
+        let (endpoint, now_ms) = (&self.parking.progress.endpoint, self.parking.devices.now_ms());
+        let over_quota = self.parking.index.lock().over_quota(&parked.key).filter(|_| parked.is_held);
+        let end_ms = match over_quota {
+            Some(delivered_ms) => parked.parked_ms.max(delivered_ms) + OVER_QUOTA_RETRY_MS,
+            None => parked.parked_ms + RETRY_MS,
+        };
+        let others_succeed = parked.retries > 0 && endpoint.accepted_ms() > parked.failed_ms;
+        let is_final = matches!(failure, Failure::Refused { .. }) || (others_succeed && now_ms >= end_ms);
+        let room = if parked.is_held { self.parking.room_for_dead(&parked.key) } else { Room::Free };
+        if !is_final || room == Room::Full {
+            let pause = if over_quota.is_some() { OVER_QUOTA_PAUSE } else { parked.pause() };
+            parked.retry(&failure.reason(), pause.max(gate::allowed(failure.retry_after())), now_ms);
+            endpoint.resend_failed(failure);
+            return Change { id, version, parked: Some(parked) };
+        }
+        if parked.is_held {
+            self.parking.index.lock().gave_up(&parked.key, id);
+        }
+        if room == Room::Drop {
+            endpoint.dropped(&parked.key);
+            return Change { id, version, parked: None };
+        }
+        parked.give_up(&failure.reason(), now_ms);
+        endpoint.gave_up(&id.to_string(), &parked.reason);
+        Change { id, version, parked: Some(parked) }
+    }
+}
+
+fn stores_positions(outlet: &Result<Arc<Outlet>, Failure>) -> bool {
+    outlet.as_ref().is_ok_and(|outlet| outlet.limits.stores_positions)
+}
+
+/// Whether a message has nothing that the destination would store.
+fn is_empty(outlet: &Result<Arc<Outlet>, Failure>, item: &Item) -> bool {
+    matches!((outlet, &item.outputs[..]), (Ok(outlet), [output]) if outlet.inspect(output) == Err(Unfit::Empty))
 }

@@ -11,7 +11,7 @@ use fleetline_types::{Offset, PartitionId};
 
 use crate::failure::Failure;
 use crate::history::reader::Reader;
-use crate::parked::{Parking, Retry};
+use crate::parked::{Parking, WhenFull};
 use crate::progress::PartitionProgress;
 use crate::selection::{Selection, Selector};
 
@@ -54,11 +54,12 @@ impl Source {
         self.progress.count(selection);
     }
 
-    /// Stores the outputs that have a defect as dead letters, and removes them from the list. Repeating this is harmless.
+    /// Stores the outputs that have a defect as dead letters, and removes them from the list. Those beyond their
+    /// sender's quota are dropped and counted, because only a replay can deliver either.
     pub(crate) async fn park_defects(&self, outputs: &mut Vec<Output>) -> Result<(), HubError> {
         for output in outputs.iter() {
             if let Some(defect) = &output.defect {
-                self.parking.park(output, defect, Retry::Never).await?;
+                self.parking.park(output, defect, WhenFull::Drop).await?;
             }
         }
         outputs.retain(|output| output.defect.is_none());

@@ -107,7 +107,7 @@ pub(crate) fn output(offset: u64, device: &str, body: &str) -> Output {
 
 /// A batch of partition 0.
 pub(crate) fn batch(outputs: &[Output]) -> Batch<'_> {
-    Batch { partition: PartitionId(0), outputs, is_resend: false }
+    Batch::new(PartitionId(0), outputs)
 }
 
 /// Stores a device message in the device's partition.

@@ -3,6 +3,7 @@
 mod accounting;
 mod api;
 mod failures;
+mod isolation;
 mod lifecycle;
 mod monitoring;
 

@@ -227,6 +227,8 @@ fn details(endpoint: &Value) -> String {
         ("backlog", backlog),
         ("retrying", of("retrying")),
         ("dead letters", of("deadLetters")),
+        ("skipped", of("skipped")),
+        ("dropped", of("dropped")),
         ("lost", of("lost")),
         ("failures", of("failures")),
         ("last error", format!("{} {}", of("lastErrorTime"), of("lastError")).trim().to_owned()),

@@ -111,6 +111,8 @@ fn summary(delivery: &Delivery, endpoint: &ActiveEndpoint, report: &Report) -> V
         "deliveredBytes": report.delivered_bytes,
         "failures": report.failures,
         "lost": report.lost,
+        "skipped": report.skipped,
+        "dropped": report.dropped,
         "backlog": report.sum(|partition| partition.backlog),
         "backlogAgeMs": age_ms(now_ms, report.oldest_ms()),
         "retrying": report.sum(|partition| partition.retrying),

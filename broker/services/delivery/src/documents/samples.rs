@@ -20,6 +20,14 @@ pub(crate) const DOCUMENTS: &[(&str, &str)] = &[
         ),
     ),
     (
+        "route/parked/db/00000000000000000008-0000000",
+        concat!(
+            r#"{"offset":8,"index":0,"route":"r","scope":"route","key":"d","enqueuedMs":2,"parkedMs":3,"reason":"why","#,
+            r#""failedMs":4,"attempts":2,"retries":1,"nextAttemptMs":5,"isHeld":true,"output":null}"#,
+        ),
+    ),
+    ("route/claim/db/3", "3"),
+    (
         "route/file/lake",
         r#"{"generation":1,"first":2,"next":3,"name":"hub/0/1970/01/01/00/04_5","minute":4,"number":5}"#,
     ),

@@ -22,10 +22,15 @@ use fleetline_types::{PartitionId, mutant};
 use futures::future::{join_all, try_join_all};
 
 use super::copied::{Copied, POSITIONS, StoredPosition};
-use crate::destination::{Batch, Context, Failure};
+use crate::destination::{Batch, Context, Failure, Limits};
 
 /// How often routes may copy a message from one stream or topic to the next.
 const HOPS_MAX: u8 = 3;
+
+/// What a message can cause is found without a call. Any other failure is one of the hub, so no sender waits apart.
+pub(super) fn limits() -> Limits {
+    Limits { is_ordered: true, stores_positions: true, ..Limits::default() }
+}
 
 /// Adds the copy of the output at this position of the batch. The last argument is the value of its property [`HOPS`].
 pub(super) type PushCopy<'a> =

@@ -13,16 +13,19 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use fleetline_outbound::{HttpClient, HttpOptions, Scope, Url};
+use fleetline_routes::Output;
 use fleetline_routes::setting::Influxdb;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Request, Response};
 
 use self::line::LineFormat;
-use crate::destination::{Batch, Context, Destination, Failure, Limits};
+use crate::destination::{Batch, Context, Destination, Failure, Limits, Unfit};
 use crate::failure::retry_after;
 
 const REQUESTS_MAX: usize = 4;
 const LINGER: Duration = Duration::from_millis(200);
+/// The shortest time after which a request that holds up other senders is cancelled.
+const PATIENCE: Duration = Duration::from_secs(2);
 const HTTP_OPTIONS: HttpOptions = HttpOptions {
     timeout: Duration::from_secs(60),
     // The start of a response is the reason of a failure. The rest can quote every line of the request.
@@ -56,7 +59,11 @@ impl InfluxWriter {
 #[async_trait]
 impl Destination for InfluxWriter {
     fn limits(&self) -> Limits {
-        Limits { in_flight: REQUESTS_MAX, linger: LINGER, ..Limits::default() }
+        Limits { in_flight: REQUESTS_MAX, linger: LINGER, patience: Some(PATIENCE), ..Limits::default() }
+    }
+
+    fn inspect(&self, output: &Output) -> Result<(), Unfit> {
+        self.format.inspect(output)
     }
 
     async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {

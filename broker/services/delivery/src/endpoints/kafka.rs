@@ -37,6 +37,8 @@ use crate::destination::{Batch, Context, Destination, Failure, Limits};
 const METADATA_AGE_MAX: Duration = Duration::from_secs(5 * 60);
 /// How long a broker may wait for its replicas. It is shorter than the time limit of a request.
 const PRODUCE_TIMEOUT_MS: i32 = 25_000;
+/// The shortest time after which a delivery that holds up other senders is cancelled.
+const PATIENCE: Duration = Duration::from_secs(10);
 
 /// The leaders of the topic's partitions.
 struct Layout {
@@ -229,7 +231,13 @@ impl Destination for KafkaEndpoint {
     /// With the headers, a request stays below the default size limits of Apache Kafka and Event Hubs, which are about 1 MB.
     /// Each concurrent delivery needs its own connection to a broker.
     fn limits(&self) -> Limits {
-        Limits { batch_outputs: 500, batch_bytes: 512 << 10, in_flight: 8, ..Limits::default() }
+        Limits {
+            batch_outputs: 500,
+            batch_bytes: 512 << 10,
+            in_flight: 8,
+            patience: Some(PATIENCE),
+            ..Limits::default()
+        }
     }
 
     async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {

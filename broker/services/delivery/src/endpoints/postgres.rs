@@ -4,6 +4,9 @@
 //! stored yet. One transaction locks that row, inserts the outputs from that position on, and advances the row. So a batch
 //! can be repeated after a lost answer, and by an old and a new leader at the same time.
 //!
+//! A sender whose messages wait apart from the others has a row of its own, `<endpoint>/<hash of the sender>`. Before that, the
+//! leader stores its term in the row `<endpoint>/leader`, so that no earlier leader inserts those messages too.
+//!
 //! Invariants:
 //! 1. Message data reaches the server only as a parameter. Names in statements are quoted.
 //! 2. A connection returns to the pool only outside a transaction. A cancelled delivery closes its connection.
@@ -17,8 +20,10 @@ mod tests;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fleetline_routes::Position;
+use fleetline_hub::grid::guid_of;
 use fleetline_routes::setting::{OnConflict, Postgres};
+use fleetline_routes::{Output, Position};
+use fleetline_types::{PartitionId, Term};
 use parking_lot::Mutex;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
@@ -28,9 +33,13 @@ use self::columns::Columns;
 use self::connection::{Connection, Connector};
 use self::rows::{Rows, quote};
 use crate::destination::{Batch, Context, Destination, Failure, Limits};
+use crate::parked::sender_of;
 
 const CONNECTIONS_MAX: usize = 4;
 const LINGER: Duration = Duration::from_millis(200);
+/// The shortest time after which a transaction that holds up other senders is cancelled.
+const PATIENCE: Duration = Duration::from_secs(5);
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(90);
 /// The time limit of a whole delivery. It is longer than the server's limits in [`BEGIN`], whose errors say more.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -38,12 +47,13 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Until then, the lock timeout makes the endpoint's health show the wait.
 /// A commit must be on disk before the checkpoint passes its rows, whatever the server's default is.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; \
-    SET LOCAL statement_timeout = '90s'; \
     SET LOCAL lock_timeout = '15s'; \
     SET LOCAL idle_in_transaction_session_timeout = '60s'; \
     SELECT set_config('synchronous_commit', 'local', true) WHERE current_setting('synchronous_commit') = 'off'";
 
 const POSITIONS_TABLE: &str = "fleetline_positions";
+/// Ends the name of the row whose `next_offset` is a term.
+const LEADER_SUFFIX: &str = "/leader";
 const POSITION_KEY: &str = "cluster_id, era, endpoint, generation, source_partition";
 const POSITIONS_COLUMNS: &str = "cluster_id text, era bigint, endpoint text, generation bigint, \
     source_partition bigint, next_offset bigint NOT NULL, next_index bigint NOT NULL, \
@@ -55,6 +65,15 @@ const MESSAGES_COLUMNS: &str =
 const CREATION_LOCK: i64 = i64::from_be_bytes(*b"fleetlin");
 
 type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
+
+/// What a transaction does.
+#[derive(Clone, Copy)]
+enum Job {
+    Store,
+    Rehearse,
+    /// Releases the output at this position. Its batch has no outputs.
+    Release(Position),
+}
 
 /// A table and the connections to its server.
 pub(super) struct PostgresTable {
@@ -88,10 +107,17 @@ impl PostgresTable {
         })
     }
 
-    /// Stores a batch. A connection that has failed is closed, so the next attempt looks for missing tables again.
-    async fn store(&self, batch: Batch<'_>) -> Result<(), Failure> {
+    async fn run(&self, job: Job, batch: Batch<'_>) -> Result<(), Failure> {
+        tokio::time::timeout(DELIVERY_TIMEOUT, self.run_connected(job, batch)).await.unwrap_or_else(|_| {
+            let seconds = DELIVERY_TIMEOUT.as_secs();
+            Err(Failure::endpoint(format!("PostgreSQL didn't answer within {seconds} s")))
+        })
+    }
+
+    /// A connection that has failed is closed, so the next attempt looks for missing tables again.
+    async fn run_connected(&self, job: Job, batch: Batch<'_>) -> Result<(), Failure> {
         let connection = self.connection(batch).await?;
-        let outcome = self.transact(&connection.client, batch).await;
+        let outcome = self.transact(&connection.client, job, batch).await;
         let is_reusable = match &outcome {
             Ok(()) => true,
             Err(Failure::Refused { .. }) => connection.client.batch_execute("ROLLBACK").await.is_ok(),
@@ -122,62 +148,132 @@ impl PostgresTable {
         idle.pop()
     }
 
-    async fn transact(&self, client: &Client, batch: Batch<'_>) -> Result<(), Failure> {
-        client.batch_execute(BEGIN).await.map_err(failed)?;
-        let stored = if batch.is_resend {
-            Position::default()
-        } else {
-            self.advance(client, batch).await.map_err(failed)?
+    async fn transact(&self, client: &Client, job: Job, batch: Batch<'_>) -> Result<(), Failure> {
+        // The server continues a statement after its call was cancelled, and would keep the position locked.
+        let timeout_ms = batch.patience.unwrap_or(STATEMENT_TIMEOUT).min(STATEMENT_TIMEOUT).as_millis();
+        let begin = format!("{BEGIN}; SET LOCAL statement_timeout = {timeout_ms}");
+        client.batch_execute(&begin).await.map_err(failed)?;
+        let end = match job {
+            Job::Store => {
+                let stored = match self.position_name(batch) {
+                    Some(name) => self.advance(client, &name, batch).await?,
+                    None => Position::default(),
+                };
+                let first = batch.outputs.partition_point(|output| stored.covers(output));
+                self.insert_from(client, batch.outputs, first).await?;
+                "COMMIT"
+            }
+            Job::Rehearse => {
+                self.insert_from(client, batch.outputs, 0).await?;
+                "SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK"
+            }
+            Job::Release(output) => {
+                self.fence(client, batch, output).await?;
+                "COMMIT"
+            }
         };
-        let first = batch.outputs.partition_point(|output| stored.covers(output));
-        let columns = if batch.outputs[first..].iter().any(|output| output.selected.is_some()) {
+        // Deferred constraints are checked here.
+        client.batch_execute(end).await.map_err(refused_or_failed)
+    }
+
+    async fn insert_from(&self, client: &Client, outputs: &[Output], first: usize) -> Result<(), Failure> {
+        let columns = if outputs[first..].iter().any(|output| output.selected.is_some()) {
             Columns::of(client, &self.table).await.map_err(failed)?
         } else {
             Columns::default()
         };
-        let groups = rows::group(&batch.outputs[first..], &columns)
+        let groups = rows::group(&outputs[first..], &columns)
             .map_err(|(index, reason)| Failure::refused_at(first + index, reason))?;
         for rows in groups {
             self.insert(client, rows).await.map_err(refused_or_failed)?;
         }
-        // Deferred constraints are checked here.
-        client.batch_execute("COMMIT").await.map_err(refused_or_failed)
+        Ok(())
     }
 
-    /// Locks the position of the batch's partition, moves it past the batch, and returns its earlier value.
-    async fn advance(&self, client: &Client, batch: Batch<'_>) -> Result<Position, tokio_postgres::Error> {
+    /// The column `endpoint` of the position that applies to a batch.
+    fn position_name(&self, batch: Batch<'_>) -> Option<String> {
+        let endpoint = &*self.context.name;
+        if batch.is_held {
+            let sender = sender_of(batch.outputs.first()?);
+            return Some(format!("{endpoint}/{}", guid_of(&[&*sender])));
+        }
+        (!batch.is_resend).then(|| endpoint.to_owned())
+    }
+
+    /// Runs a statement whose parameters are the key of a position, followed by `numbers`.
+    async fn query_position(
+        &self,
+        client: &Client,
+        statement: &str,
+        (name, partition): (&str, PartitionId),
+        numbers: &[i64],
+    ) -> Result<Option<Position>, Failure> {
         let cluster: &str = &self.context.cluster_id;
-        let endpoint: &str = &self.context.name;
         let era = i64::from(self.context.era);
         let generation = self.context.generation.cast_signed();
-        let partition = i64::from(batch.partition.0);
+        let partition = i64::from(partition.0);
         let key: [Parameter<'_>; 5] = [
             (&cluster, Type::TEXT),
             (&era, Type::INT8),
-            (&endpoint, Type::TEXT),
+            (&name, Type::TEXT),
             (&generation, Type::INT8),
             (&partition, Type::INT8),
         ];
-        let lock = format!(
-            "INSERT INTO {} AS stored ({POSITION_KEY}, next_offset, next_index) VALUES ($1, $2, $3, $4, $5, 0, 0) \
-             ON CONFLICT ({POSITION_KEY}) DO UPDATE SET next_offset = stored.next_offset \
-             RETURNING next_offset, next_index",
+        let mut parameters = key.to_vec();
+        for number in numbers {
+            let parameter: Parameter<'_> = (number, Type::INT8);
+            parameters.push(parameter);
+        }
+        let statement = format!("{statement} RETURNING next_offset, next_index");
+        let rows = client.query_typed(&statement, &parameters).await.map_err(failed)?;
+        let Some(row) = rows.first() else { return Ok(None) };
+        Ok(Some(from_columns(row.try_get(0).map_err(failed)?, row.try_get(1).map_err(failed)?)))
+    }
+
+    /// Locks a position, raises its offset to at least `offset`, and returns it. A missing row is created.
+    async fn lock(
+        &self,
+        client: &Client,
+        key: (&str, PartitionId),
+        offset: i64,
+    ) -> Result<Position, Failure> {
+        let upsert = format!(
+            "INSERT INTO {} AS stored ({POSITION_KEY}, next_offset, next_index) VALUES ($1, $2, $3, $4, $5, $6, 0) \
+             ON CONFLICT ({POSITION_KEY}) DO UPDATE SET next_offset = GREATEST(stored.next_offset, $6)",
             self.positions
         );
-        let row = client.query_typed_one(&lock, &key).await?;
-        let stored = from_columns(row.try_get(0)?, row.try_get(1)?);
+        let stored = self.query_position(client, &upsert, key, &[offset]).await?;
+        stored.ok_or_else(|| Failure::endpoint(format!("PostgreSQL didn't write a row of {POSITIONS_TABLE}")))
+    }
+
+    /// Locks a position, moves it past the batch, and returns its earlier value.
+    async fn advance(&self, client: &Client, name: &str, batch: Batch<'_>) -> Result<Position, Failure> {
+        let key = (name, batch.partition);
+        let stored = self.lock(client, key, 0).await?;
         let end = batch.outputs.last().map_or(stored, |last| stored.advanced_to(Position::after(last)));
         if end != stored {
-            let end = to_columns(end);
+            let (offset, index) = to_columns(end);
             let update = format!(
-                "UPDATE {} SET next_offset = $6, next_index = $7 WHERE ({POSITION_KEY}) = ($1, $2, $3, $4, $5)",
-                self.positions
+                "UPDATE {positions} SET next_offset = $6, next_index = $7 WHERE ({POSITION_KEY}) = ($1, $2, $3, $4, $5) \
+                 AND NOT EXISTS (SELECT 1 FROM {positions} AS leader \
+                 WHERE ({POSITION_KEY}) = ($1, $2, $3 || '{LEADER_SUFFIX}', $4, $5) AND leader.next_offset > $8)",
+                positions = self.positions
             );
-            let values: [Parameter<'_>; 2] = [(&end.0, Type::INT8), (&end.1, Type::INT8)];
-            let parameters = [&key[..], &values[..]].concat();
-            client.execute_typed(&update, &parameters).await?;
+            let numbers = [offset, index, batch.term.0.cast_signed()];
+            let moved = self.query_position(client, &update, key, &numbers).await?;
+            moved.ok_or_else(|| Failure::endpoint("the partition has a later leader"))?;
         }
         Ok(stored)
+    }
+
+    /// Stores the leader's term, unless the output is stored. The lock waits for a commit whose answer was lost.
+    async fn fence(&self, client: &Client, batch: Batch<'_>, output: Position) -> Result<(), Failure> {
+        let endpoint = &*self.context.name;
+        if self.lock(client, (endpoint, batch.partition), 0).await?.is_past(output) {
+            return Err(Failure::endpoint("the message is stored already"));
+        }
+        let leader = format!("{endpoint}{LEADER_SUFFIX}");
+        self.lock(client, (leader.as_str(), batch.partition), batch.term.0.cast_signed()).await.map(drop)
     }
 
     async fn insert(&self, client: &Client, rows: Rows) -> Result<u64, tokio_postgres::Error> {
@@ -191,14 +287,25 @@ impl PostgresTable {
 #[async_trait]
 impl Destination for PostgresTable {
     fn limits(&self) -> Limits {
-        Limits { in_flight: CONNECTIONS_MAX, linger: LINGER, ..Limits::default() }
+        Limits {
+            in_flight: CONNECTIONS_MAX,
+            linger: LINGER,
+            stores_positions: true,
+            patience: Some(PATIENCE),
+            ..Limits::default()
+        }
     }
 
     async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {
-        tokio::time::timeout(DELIVERY_TIMEOUT, self.store(batch)).await.unwrap_or_else(|_| {
-            let seconds = DELIVERY_TIMEOUT.as_secs();
-            Err(Failure::endpoint(format!("PostgreSQL didn't answer within {seconds} s")))
-        })
+        self.run(Job::Store, batch).await
+    }
+
+    async fn rehearse(&self, batch: Batch<'_>) -> Result<(), Failure> {
+        self.run(Job::Rehearse, batch).await
+    }
+
+    async fn release(&self, partition: PartitionId, term: Term, output: Position) -> Result<(), Failure> {
+        self.run(Job::Release(output), Batch { term, ..Batch::new(partition, &[]) }).await
     }
 }
 

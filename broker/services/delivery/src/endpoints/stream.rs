@@ -20,8 +20,8 @@ use fleetline_topics::message::property;
 use fleetline_topics::stream_copy;
 use fleetline_types::{Feature, PartitionId};
 
-use super::copies::Copies;
-use crate::destination::{Batch, Context, Destination, Failure};
+use super::copies::{self, Copies};
+use crate::destination::{Batch, Context, Destination, Failure, Limits, Unfit};
 
 #[cfg(test)]
 mod tests;
@@ -35,6 +35,10 @@ pub(super) struct StreamDestination {
 impl StreamDestination {
     pub(super) fn new(context: Context, setting: &StreamTarget) -> StreamDestination {
         StreamDestination { context, name: setting.stream.clone() }
+    }
+
+    fn keeps_mqtt(&self) -> bool {
+        self.context.cluster.devices().feature_level() >= Feature::MqttCopies.level()
     }
 
     /// Finds the stream. Only the stream of the built-in endpoint is created if it is missing.
@@ -58,10 +62,20 @@ impl StreamDestination {
 
 #[async_trait]
 impl Destination for StreamDestination {
+    fn limits(&self) -> Limits {
+        copies::limits()
+    }
+
+    fn inspect(&self, output: &Output) -> Result<(), Unfit> {
+        let mut builder = BatchBuilder::default().with_large_records();
+        push_copy(&mut builder, output, &[1], self.keeps_mqtt())
+            .map_err(|error| Unfit::Refused(error.to_string()))
+    }
+
     async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {
         let stream = self.stream().await?;
         let partition = PartitionId::of_stream(stream.number, batch.partition.index() % stream.partitions);
-        let keeps_mqtt = self.context.cluster.devices().feature_level() >= Feature::MqttCopies.level();
+        let keeps_mqtt = self.keeps_mqtt();
         let push = |builder: &mut BatchBuilder, at: usize, hops: &[u8]| {
             push_copy(builder, &batch.outputs[at], hops, keeps_mqtt)
         };

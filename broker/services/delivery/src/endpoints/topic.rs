@@ -17,8 +17,8 @@ use fleetline_topics::names::{check_topic, is_portable};
 use fleetline_types::{PartitionId, TimestampMs};
 
 use super::copied::SPREAD_OUTPUTS_MAX;
-use super::copies::Copies;
-use crate::destination::{Batch, Context, Destination, Failure, Limits, TopicPartitions};
+use super::copies::{self, Copies};
+use crate::destination::{Batch, Context, Destination, Failure, Limits, TopicPartitions, Unfit};
 
 #[cfg(test)]
 mod tests;
@@ -56,7 +56,11 @@ impl TopicDestination {
 #[async_trait]
 impl Destination for TopicDestination {
     fn limits(&self) -> Limits {
-        Limits { batch_outputs: SPREAD_OUTPUTS_MAX, ..Limits::default() }
+        Limits { batch_outputs: SPREAD_OUTPUTS_MAX, ..copies::limits() }
+    }
+
+    fn inspect(&self, output: &Output) -> Result<(), Unfit> {
+        self.topic_of(output).map(drop).map_err(Unfit::Refused)
     }
 
     async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {

@@ -37,6 +37,8 @@ const REQUESTS_MAX: usize = 32;
 const BATCH_LANES: usize = 4;
 /// The size of a request body. Only a single event can exceed it.
 const BODY_BYTES_MAX: usize = 1 << 20;
+/// The shortest time after which a request that holds up other senders is cancelled.
+const PATIENCE: Duration = Duration::from_secs(1);
 /// How much of a response is quoted when the receiver refuses a message.
 const QUOTED_BYTES_MAX: usize = 200;
 
@@ -93,6 +95,7 @@ impl Destination for WebhookDestination {
             lanes: if batch_outputs == 1 { REQUESTS_MAX } else { BATCH_LANES },
             in_flight: REQUESTS_MAX,
             is_ordered: self.setting.ordered,
+            patience: Some(PATIENCE),
             ..Limits::default()
         }
     }
@@ -130,7 +133,7 @@ impl Destination for WebhookDestination {
     }
 }
 
-/// Interprets the receiver's response. 401, 403 and 404 are failures of the endpoint, so an expired token or a wrong path
+/// Interprets the receiver's response. 401, 403 and 404 are no refusals, so an expired token or a wrong path
 /// doesn't turn every message into a dead letter.
 fn outcome(response: &Response<Bytes>) -> Result<(), Failure> {
     if response.status().is_success() {
@@ -146,7 +149,6 @@ fn outcome(response: &Response<Bytes>) -> Result<(), Failure> {
         }
         410 => Failure::Gone(reason),
         300..=399 => Failure::endpoint(format!("{reason}, and redirects are not followed")),
-        status @ 500..=599 if status != 503 && retry_after.is_none() => Failure::Suspect(reason),
         _ => Failure::Endpoint { reason, retry_after },
     })
 }

@@ -1,10 +1,11 @@
-//! Outages, refused messages, and messages that cause server errors.
+//! Outages and refused messages, while no sender waits apart from the others.
 
 use fleetline_hub::memory::Fate;
+use fleetline_types::Feature;
 
 use super::*;
-use crate::parked::PARKED_MAX;
 
+const SENDER_QUOTA: usize = 1000;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 #[tokio::test(start_paused = true)]
@@ -111,72 +112,26 @@ async fn too_many_parked_messages_stop_the_follower() {
     let (world, mock) = start(Limits::default(), 1);
     world.configure(routing(json!({ "each": "$body.all", "select": "$item AS v" })));
     mock.fail_on("0", Failure::refused_at(0, "400"));
-    send(&world.hub, "d", &json!({ "all": vec![0; PARKED_MAX] }).to_string());
+    send(&world.hub, "d", &json!({ "all": vec![0; SENDER_QUOTA] }).to_string());
     send(&world.hub, "d", r#"{"all":[0,1]}"#);
     until(async || issues(&world) == ["endpoint-blocked", "dead-letters"]).await;
     let status = world.status("out").await;
-    assert_eq!((&status["deadLetters"], &status["backlog"]), (&json!(PARKED_MAX), &json!(1)), "{status}");
+    assert_eq!((&status["deadLetters"], &status["backlog"]), (&json!(SENDER_QUOTA), &json!(1)), "{status}");
     assert!(mock.received().is_empty());
 
-    assert_eq!(post(&world, "dead-letters/delete", json!({ "all": true })).await.1["count"], PARKED_MAX);
+    assert_eq!(post(&world, "dead-letters/delete", json!({ "all": true })).await.1["count"], SENDER_QUOTA);
     mock.expect(&[r#"{"v":1}"#]).await;
     assert_eq!(issues(&world), ["dead-letters"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn messages_that_cause_server_errors_are_retried_later() {
-    let (world, mock) = start(one_by_one(), 1);
-    mock.fail_on("poison", Failure::Suspect("500".into()));
-    send_all(&world.hub, "d", &["1", "poison 2", "poison 3", "4", "5"]);
-    mock.expect(&["1", "4", "5"]).await;
-    let status = world.status("out").await;
-    assert_eq!((&status["retrying"], &status["deadLetters"]), (&json!(2), &json!(0)), "{status}");
-    until(async || parked(&world).await.iter().all(|letter| letter["attempts"] == 3)).await;
-    mock.accept_all();
-    mock.expect(&["1", "4", "5", "poison 2", "poison 3"]).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn server_errors_for_all_messages_park_nothing() {
-    let (world, mock) = start(one_by_one(), 1);
-    mock.fail_on("", Failure::Suspect("500".into()));
-    send_all(&world.hub, "d", &["1", "2", "3"]);
-    sleep(Duration::from_secs(600)).await;
-    assert!(parked(&world).await.is_empty());
-    mock.accept_all();
-    mock.expect(&["1", "2", "3"]).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_message_to_try_next_can_be_in_a_later_page() {
-    let (world, mock) = start(one_by_one(), 1);
-    world.configure(routing(json!({ "condition": "$connectionDeviceId = 'alarm'" })));
-    mock.fail_on("poison", Failure::Suspect("500".into()));
-    send(&world.hub, "alarm", "poison");
-    (0..12).for_each(|_| send(&world.hub, "other", &"x".repeat(200_000)));
-    send(&world.hub, "alarm", "next");
-    mock.expect(&["next"]).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_message_to_try_next_can_follow_lost_records() {
-    let (world, mock) = start(one_by_one(), 1);
-    mock.fail_on("poison", Failure::Suspect("500".into()));
-    for body in ["poison", "lost", "next"] {
-        send(&world.hub, "d", body);
-    }
-    world.hub.lose_records(0, 1..2);
-    mock.expect(&["next"]).await;
-    until(async || parked(&world).await.len() == 1).await;
-    send(&world.hub, "d", "last");
-    mock.expect(&["next", "last"]).await;
-    assert_eq!(world.status("out").await["lost"], 1);
-}
-
-#[tokio::test(start_paused = true)]
 async fn an_ordered_endpoint_waits_for_an_operator_but_only_in_that_partition() {
-    let (world, mock) = start(Limits { is_ordered: true, ..one_by_one() }, 2);
-    mock.fail_on("poison", Failure::Suspect("500".into()));
+    let mock = Mock::new(Limits { is_ordered: true, ..one_by_one() });
+    let world = world_with(&mock, 2, 2);
+    world.hub.raise_level(Feature::WaitingSenders.level());
+    world.configure(routing(json!({})));
+    sleep(Duration::from_secs(1)).await;
+    mock.fail_on("poison", Failure::endpoint("500"));
     let device_in = |partition| {
         let mut names = (0..100).map(|number| format!("d{number}"));
         names.find(|name| world.hub.partition_of(name) == PartitionId(partition)).unwrap()

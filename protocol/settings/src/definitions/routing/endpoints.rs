@@ -141,7 +141,7 @@ endpoint_struct! {
         pub authority: String,
         /// The most events in one request.
         pub max_events_per_batch: u32 = 1,
-        /// Whether a failing event blocks later events instead of being retried later.
+        /// Whether a failing event blocks its whole partition, and not only its sender.
         pub ordered: bool,
     }
 }
@@ -372,7 +372,7 @@ pub(super) const ENDPOINT: Schema = object![
     ),
     Property::new(
         "ordered",
-        "`webhook`: whether a failing event blocks later events instead of being retried later.",
+        "`webhook`: whether a failing event blocks its whole partition, and not only its sender.",
         Schema::BOOLEAN
     ),
     Property::new("username", "`influxdb`, `kafka`: the user name.", TEXT),

@@ -106,6 +106,8 @@ const summary = (found) => facts([
   ["Backlog", [count(found.backlog), found.backlog > 0 && `, the oldest from ${count(found.backlogAgeMs / 1000)} s ago`]],
   ["Waiting for a retry", count(found.retrying)],
   ["Dead letters", deadLetterLink(found)],
+  found.skipped > 0 && ["Skipped without values", count(found.skipped)],
+  found.dropped > 0 && ["Dropped over a quota", count(found.dropped)],
   ["Lost", count(found.lost)],
   Boolean(found.lastError) && ["Last error", `${date(Date.parse(found.lastErrorTime))}: ${found.lastError}`],
 ]);

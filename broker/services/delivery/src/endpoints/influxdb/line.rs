@@ -11,6 +11,8 @@ use fleetline_routes::{JsonText, Output, Template};
 use fleetline_values::Decimal;
 use fleetline_values::time::ParsedTime;
 
+use crate::failure::Unfit;
+
 /// The tag with the device ID or topic, for messages without `select`.
 const SENDER_TAG: &str = "sender";
 const NANOS_PER_MS: u64 = 1_000_000;
@@ -43,6 +45,15 @@ impl LineFormat {
             integers: setting.integers.clone(),
             time_field: (!setting.time_field.is_empty()).then(|| setting.time_field.clone()),
         })
+    }
+
+    /// Tells why an output makes no point. It is empty if it has no values other than its tags and its time.
+    pub(super) fn inspect(&self, output: &Output) -> Result<(), Unfit> {
+        let Err(reason) = self.write(output, &mut String::new()) else { return Ok(()) };
+        let is_label = |name: &String| self.tags.contains(name) || self.time_field.as_ref() == Some(name);
+        let body = output.json_text();
+        let is_empty = fields_of(output, body.as_ref()).is_ok_and(|fields| fields.keys().all(is_label));
+        Err(if is_empty { Unfit::Empty } else { Unfit::Refused(reason) })
     }
 
     /// Appends the output's line.

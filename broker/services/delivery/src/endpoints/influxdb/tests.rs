@@ -90,6 +90,15 @@ fn what_the_protocol_cannot_express_is_refused() {
 }
 
 #[test]
+fn a_message_without_any_field_is_empty() {
+    let format = LineFormat::new(&setting(json!({"tags": ["device"], "integers": ["kw"]}))).unwrap();
+    let inspect = |fields: Value| format.inspect(&selected(&fields));
+    assert_eq!(inspect(json!({"device": "meter", "kw": 1})), Ok(()));
+    assert_eq!(inspect(json!({"device": "gate", "kw": null})), Err(Unfit::Empty));
+    assert!(matches!(inspect(json!({"device": "meter", "kw": 1.5})), Err(Unfit::Refused(_))));
+}
+
+#[test]
 fn outputs_of_one_millisecond_get_different_times_in_it() {
     let format = LineFormat::new(&setting(json!({}))).unwrap();
     let mut output = selected(&json!({"v": 1}));

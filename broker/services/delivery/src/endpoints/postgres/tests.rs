@@ -1,7 +1,6 @@
 //! Statements and rows. The cases `routing.postgres.*` of `jepsen/interop` use a real server.
 
 use bytes::Bytes;
-use fleetline_routes::Output;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
@@ -137,6 +136,18 @@ async fn the_positions_are_in_the_schema_of_the_table() {
     let table = table(json!({"url": "postgres://hub@127.0.0.1/plant", "table": "My Schema.Power"}));
     assert_eq!(table.table, r#""My Schema"."Power""#);
     assert_eq!(table.positions, r#""My Schema".fleetline_positions"#);
+}
+
+#[tokio::test]
+async fn a_waiting_sender_has_a_position_of_its_own() {
+    let table = table(json!({"url": "postgres://hub@127.0.0.1/plant", "table": "power"}));
+    let name = |sender: &str, is_resend, is_held| {
+        let outputs = [output(0, sender, "{}")];
+        table.position_name(Batch { is_resend, is_held, ..batch(&outputs) })
+    };
+    assert_eq!((name("a", false, false), name("a", true, false)), (Some("db".to_owned()), None));
+    assert!(name("leader", true, true).is_some_and(|name| name.starts_with("db/") && name != "db/leader"));
+    assert_ne!(name("a", true, true), name("b", true, true));
 }
 
 #[tokio::test]

@@ -1,0 +1,371 @@
+//! [`Parking`], which stores the parked messages of one owner in a partition that this node leads.
+//!
+//! Invariants:
+//! 1. The index has the result of each write that has been answered. Reading the documents again excludes writes, page by page.
+//! 2. After [`Parking::claim`], a leader of an earlier term can't park anything.
+
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use fleetline_devices::{Bulk, BulkItem, Condition, GuardedBulk, Op, PutDocument};
+use fleetline_hub::devices::hub::{AskError, DeviceHub};
+use fleetline_hub::stream::HubError;
+use fleetline_routes::{Output, Position};
+use fleetline_runtime::documents::{Versioned, hub_error};
+use fleetline_types::{Offset, Term, mutant};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, RwLock};
+
+use super::index::{Index, Room, Slot, State};
+use super::{CLAIMS, PARKED, Parked, ParkedId, key_prefix, sender_of};
+use crate::failure::Unfit;
+use crate::progress::PartitionProgress;
+
+/// The most documents and bytes that one log entry changes.
+const BULK_DOCUMENTS: usize = 200;
+const BULK_BYTES: usize = 1 << 20;
+
+/// What becomes of an output that isn't sent with those of other senders.
+pub(crate) enum Verdict {
+    Wait,
+    /// It becomes a dead letter with this reason.
+    Dead(String),
+    Skip,
+    Drop,
+}
+
+/// The outputs of one step. Each list is in the order of the log.
+#[derive(Default)]
+pub(crate) struct Sorted {
+    pub(crate) deliver: Vec<Output>,
+    /// The outputs for [`Parking::store`], and the verdict on each.
+    pub(crate) aside: Vec<Output>,
+    pub(crate) verdicts: Vec<Verdict>,
+    /// The first output without room, and all later outputs.
+    pub(crate) blocked: Vec<Output>,
+}
+
+/// What happens to a dead letter that has no room and wouldn't be dropped.
+#[derive(Clone, Copy)]
+pub(crate) enum WhenFull {
+    Stop,
+    Drop,
+    Store,
+}
+
+/// The replacement or deletion of a document that had this version.
+pub(crate) struct Change {
+    pub(crate) id: ParkedId,
+    pub(crate) version: u64,
+    pub(crate) parked: Option<Parked>,
+}
+
+/// The parked messages of one owner in one partition.
+pub(crate) struct Parking {
+    pub(crate) devices: Arc<dyn DeviceHub>,
+    pub(crate) progress: Arc<PartitionProgress>,
+    pub(crate) index: Mutex<Index>,
+    /// Signals the resender that a message may have become due.
+    pub(crate) changed: Notify,
+    /// Signals the follower that there may be room again.
+    pub(crate) room: Notify,
+    /// Writers share this lock, and [`Parking::reload`] takes it alone.
+    writers: RwLock<()>,
+    /// The claimed term, or 0.
+    claimed: AtomicU64,
+    passed: AtomicU64,
+}
+
+impl Parking {
+    /// Call [`Parking::load`] before anything is parked.
+    pub(crate) fn new(devices: Arc<dyn DeviceHub>, progress: Arc<PartitionProgress>) -> Arc<Parking> {
+        Arc::new(Parking {
+            devices,
+            progress,
+            index: Mutex::default(),
+            changed: Notify::new(),
+            room: Notify::new(),
+            writers: RwLock::new(()),
+            claimed: AtomicU64::new(0),
+            passed: AtomicU64::new(0),
+        })
+    }
+
+    fn name(&self) -> &str {
+        &self.progress.endpoint.name
+    }
+
+    fn id(&self, position: Position) -> ParkedId {
+        ParkedId { partition: self.progress.partition, offset: position.offset, index: position.index }
+    }
+
+    /// Reads what earlier leaders have parked.
+    pub(crate) async fn load(&self) -> Result<(), HubError> {
+        self.reload().await?;
+        self.index.lock().estimate_strikes();
+        Ok(())
+    }
+
+    /// Reads the documents again, because an operator may have changed them on another node.
+    pub(crate) async fn reload(&self) -> Result<(), HubError> {
+        let partition = self.progress.partition;
+        let mut scan = PARKED.scan(&*self.devices, partition, &key_prefix(self.name()));
+        let mut start = Bound::Unbounded;
+        loop {
+            let _alone = self.writers.write().await;
+            let Some(page) = scan.next_page().await.map_err(hub_error)? else {
+                self.index.lock().set_range((start, Bound::Unbounded), Vec::new());
+                break;
+            };
+            let slots: Vec<(ParkedId, Slot)> = page
+                .iter()
+                .filter_map(|entry| {
+                    Some((ParkedId::of_key(partition, &entry.key)?, Slot::stored(&entry.value)))
+                })
+                .collect();
+            if let Some(last) = slots.last().map(|(id, _)| *id) {
+                self.index.lock().set_range((start, Bound::Included(last)), slots);
+                start = Bound::Excluded(last);
+            }
+        }
+        self.index.lock().prune();
+        self.publish();
+        self.room.notify_one();
+        Ok(())
+    }
+
+    /// Keeps earlier leaders from parking a message that this leader delivers. Repeating this costs nothing.
+    pub(crate) async fn claim(&self, term: Term) -> Result<(), HubError> {
+        if self.claimed.load(Ordering::Relaxed) == term.0 {
+            return Ok(());
+        }
+        let (devices, partition) = (&*self.devices, self.progress.partition);
+        CLAIMS.upsert(devices, partition, &self.claim_key(term.0), &term.0).await.map_err(hub_error)?;
+        let claims =
+            CLAIMS.scan(devices, partition, &key_prefix(self.name())).all().await.map_err(hub_error)?;
+        for claim in claims {
+            if claim.value > term.0 {
+                let what = format!("the parked messages of {}", self.name());
+                return Err(HubError::Fenced { what, current: claim.value, given: term.0 });
+            }
+            if claim.value < term.0 {
+                CLAIMS.delete(devices, partition, &claim.key).await.map_err(hub_error)?;
+            }
+        }
+        self.load().await?;
+        self.claimed.store(term.0, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn claim_key(&self, term: u64) -> String {
+        format!("{}/{term}", self.name())
+    }
+
+    /// Records that the follower won't read the records before this offset again.
+    pub(crate) fn pass(&self, next: Offset) {
+        if self.passed.swap(next.0, Ordering::Relaxed) != next.0 && self.index.lock().has_any_held() {
+            self.changed.notify_one();
+        }
+    }
+
+    pub(crate) fn passed(&self) -> u64 {
+        self.passed.load(Ordering::Relaxed)
+    }
+
+    /// Makes [`Parking::sort`] put a sender's outputs into its queue, from this output on.
+    pub(crate) fn hold(&self, sender: &str, from: Position) {
+        self.index.lock().hold(sender, self.id(from));
+    }
+
+    pub(crate) fn room_for_dead(&self, sender: &str) -> Room {
+        let accepted_ms = self.progress.endpoint.recently_accepted_ms();
+        self.index.lock().room_for_dead(sender, accepted_ms)
+    }
+
+    /// Takes out the outputs of held senders and the outputs that `inspect` rejects, and reserves room for them.
+    pub(crate) fn sort(
+        &self,
+        outputs: Vec<Output>,
+        inspect: impl Fn(&Output) -> Result<(), Unfit>,
+    ) -> Sorted {
+        let mut index = self.index.lock();
+        let verdict_on = |index: &Index, output: &Output| match inspect(output) {
+            Err(Unfit::Empty) => Some(Verdict::Skip),
+            Err(Unfit::Refused(reason)) => Some(Verdict::Dead(reason)),
+            Ok(()) if index.is_empty() => None,
+            Ok(()) => {
+                index.holds(&sender_of(output), self.id(Position::before(output))).then_some(Verdict::Wait)
+            }
+        };
+        let mut sorted = Sorted { deliver: outputs, ..Sorted::default() };
+        let Some(first) = sorted.deliver.iter().position(|output| verdict_on(&index, output).is_some())
+        else {
+            return sorted;
+        };
+        let mut rest = sorted.deliver.split_off(first).into_iter();
+        for output in rest.by_ref() {
+            let Some(verdict) = verdict_on(&index, &output) else {
+                sorted.deliver.push(output);
+                continue;
+            };
+            let Some(verdict) = self.reserve(&mut index, &output, verdict) else {
+                sorted.blocked.push(output);
+                break;
+            };
+            sorted.aside.push(output);
+            sorted.verdicts.push(verdict);
+        }
+        sorted.blocked.extend(rest);
+        sorted
+    }
+
+    /// Applies the sender's quota to a verdict. `None` if the output has no room.
+    fn reserve(&self, index: &mut Index, output: &Output, verdict: Verdict) -> Option<Verdict> {
+        let (sender, id) = (sender_of(output), self.id(Position::before(output)));
+        let accepted_ms = self.progress.endpoint.recently_accepted_ms();
+        let (state, room) = match verdict {
+            Verdict::Wait => (State::Held, index.room_for_held(&sender, accepted_ms)),
+            Verdict::Dead(_) => (State::Dead, index.room_for_dead(&sender, accepted_ms)),
+            Verdict::Skip | Verdict::Drop => return Some(verdict),
+        };
+        if room == Room::Free || index.contains(id) {
+            index.set(id, Some(Slot::reserved(&sender, output, state, self.devices.now_ms())));
+            return Some(verdict);
+        }
+        (room == Room::Drop).then_some(Verdict::Drop)
+    }
+
+    /// Makes an output a dead letter. Returns false if it has no room, and must stay in the log.
+    pub(crate) async fn park(
+        &self,
+        output: &Output,
+        reason: &str,
+        when_full: WhenFull,
+    ) -> Result<bool, HubError> {
+        let dead = || Verdict::Dead(reason.to_owned());
+        let reserved = self.reserve(&mut self.index.lock(), output, dead());
+        let verdict = match (reserved, when_full) {
+            (Some(Verdict::Drop) | None, WhenFull::Store) => dead(),
+            (Some(verdict), _) => verdict,
+            (None, WhenFull::Drop) => Verdict::Drop,
+            (None, WhenFull::Stop) => return Ok(false),
+        };
+        self.store(std::slice::from_ref(output), &[verdict]).await.map(|()| true)
+    }
+
+    /// Stores and counts outputs, as their verdicts say. After an error, all of them must be sorted again.
+    pub(crate) async fn store(&self, outputs: &[Output], verdicts: &[Verdict]) -> Result<(), HubError> {
+        let endpoint = &self.progress.endpoint;
+        let (mut slots, mut writes, mut bytes) = (Vec::new(), Vec::new(), 0);
+        for (output, verdict) in outputs.iter().zip(verdicts) {
+            let id = self.id(Position::before(output));
+            let parked = match verdict {
+                Verdict::Wait => Parked::held(output, self.devices.now_ms()),
+                Verdict::Dead(_) if mutant("a refused message isn't parked") => continue,
+                Verdict::Dead(reason) => Parked::dead(output, reason, self.devices.now_ms()),
+                Verdict::Skip | Verdict::Drop => continue,
+            };
+            let write = PARKED.operation(&id.key(self.name()), Condition::upsert(), Some(&parked));
+            bytes += write.value.len();
+            writes.push(write);
+            slots.push((id, Slot::stored(&parked)));
+            if writes.len() >= BULK_DOCUMENTS || bytes >= BULK_BYTES {
+                self.insert(std::mem::take(&mut writes), std::mem::take(&mut slots)).await?;
+                bytes = 0;
+            }
+        }
+        if !writes.is_empty() {
+            self.insert(writes, slots).await?;
+        }
+        for (output, verdict) in outputs.iter().zip(verdicts) {
+            match verdict {
+                Verdict::Wait => endpoint.held(),
+                Verdict::Dead(reason) => {
+                    endpoint.parked(&self.id(Position::before(output)).to_string(), reason)
+                }
+                Verdict::Skip => endpoint.skipped(),
+                Verdict::Drop => endpoint.dropped(&sender_of(output)),
+            }
+        }
+        Ok(())
+    }
+
+    async fn insert(&self, writes: Vec<PutDocument>, slots: Vec<(ParkedId, Slot)>) -> Result<(), HubError> {
+        let op = match self.claimed.load(Ordering::Relaxed) {
+            0 => bulk(writes),
+            term => {
+                let guard = CLAIMS.operation(&self.claim_key(term), Condition::any(), Some(&term));
+                Op::GuardedBulk(GuardedBulk::new(
+                    Op::PutDocument(guard),
+                    writes.into_iter().map(Op::PutDocument),
+                ))
+            }
+        };
+        let _shared = self.writers.read().await;
+        let outcome = self.devices.change(self.progress.partition, op).await;
+        if matches!(outcome, Err(AskError::Refused(_))) {
+            // The next claim finds out whether there is a later leader.
+            self.claimed.store(0, Ordering::Relaxed);
+        }
+        if let Some(refusal) = outcome.map_err(hub_error)?.replies.into_iter().find_map(|reply| reply.error) {
+            return Err(HubError::Invalid(refusal.text));
+        }
+        slots.into_iter().for_each(|(id, slot)| self.index.lock().set(id, Some(slot)));
+        self.publish();
+        Ok(())
+    }
+
+    /// Reads a document, and corrects the index.
+    pub(crate) async fn get(&self, id: ParkedId) -> Result<Versioned<Parked>, HubError> {
+        let _shared = self.writers.read().await;
+        let stored =
+            PARKED.get(&*self.devices, id.partition, &id.key(self.name())).await.map_err(hub_error)?;
+        self.index.lock().set(id, stored.value.as_ref().map(Slot::stored));
+        self.report();
+        Ok(stored)
+    }
+
+    /// Applies the changes of one round. A document that somebody else has changed stays as it is. Returns whether all
+    /// changes were applied.
+    pub(crate) async fn change(&self, changes: Vec<Change>) -> Result<bool, HubError> {
+        if changes.is_empty() {
+            return Ok(true);
+        }
+        let write = |change: &Change| {
+            PARKED.operation(
+                &change.id.key(self.name()),
+                Condition::tag(change.version),
+                change.parked.as_ref(),
+            )
+        };
+        let op = bulk(changes.iter().map(write).collect());
+        let _shared = self.writers.read().await;
+        let replies = self.devices.change(self.progress.partition, op).await.map_err(hub_error)?.replies;
+        for (change, _) in changes.iter().zip(&replies).filter(|(_, reply)| reply.error.is_none()) {
+            self.index.lock().set(change.id, change.parked.as_ref().map(Slot::stored));
+        }
+        self.publish();
+        self.room.notify_one();
+        Ok(replies.iter().all(|reply| reply.error.is_none()))
+    }
+
+    fn publish(&self) {
+        self.report();
+        self.changed.notify_one();
+    }
+
+    /// Puts the counts of the index into the partition's report.
+    fn report(&self) {
+        let (retrying, dead_letters, held_since_ms) = self.index.lock().counts();
+        let mut report = self.progress.report.lock();
+        report.retrying = retrying as u64;
+        report.dead_letters = dead_letters as u64;
+        report.held_since_ms = held_since_ms;
+    }
+}
+
+fn bulk(writes: Vec<PutDocument>) -> Op {
+    let ops = writes.into_iter().map(|write| BulkItem { op: Some(Op::PutDocument(write)) });
+    Op::Bulk(Bulk { ops: ops.collect() })
+}

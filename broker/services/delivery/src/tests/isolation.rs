@@ -1,0 +1,283 @@
+//! One sender can't hold up the others, whatever the error and the kind of destination are.
+
+use std::collections::BTreeMap;
+
+use fleetline_hub::cluster::Cluster;
+use fleetline_hub::memory::Fate;
+use fleetline_routes::Position;
+use fleetline_types::{Feature, Term};
+
+use super::*;
+use crate::failure::Unfit;
+use crate::parked::{Parking, WhenFull, sender_of};
+use crate::progress::Progress;
+use crate::testkit::output;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Fault {
+    Error,
+    Timeout,
+    Refusal,
+}
+
+/// A destination with a fault for the bodies that contain some text. It stores positions if its limits say so.
+struct Faulty {
+    limits: Limits,
+    fault: Mutex<Option<(&'static str, Fault)>>,
+    /// By sender. The partition's position has no sender.
+    positions: Mutex<BTreeMap<Option<String>, Position>>,
+    stored: Mutex<Vec<(String, Instant)>>,
+}
+
+impl Faulty {
+    async fn call(&self, outputs: &[Output]) -> Result<(), Failure> {
+        sleep(Duration::from_millis(5)).await;
+        let fault = *self.fault.lock();
+        match fault.filter(|(part, _)| outputs.iter().any(|output| body_of(output).contains(*part))) {
+            None => Ok(()),
+            Some((_, Fault::Error)) => Err(Failure::endpoint("404")),
+            Some((_, Fault::Refusal)) => Err(Failure::refused("400")),
+            Some((_, Fault::Timeout)) => {
+                sleep(Duration::from_secs(30)).await;
+                Err(Failure::endpoint("timed out"))
+            }
+        }
+    }
+
+    fn repair(&self) {
+        *self.fault.lock() = None;
+    }
+
+    /// The stored bodies that contain this text.
+    fn bodies(&self, part: &str) -> Vec<String> {
+        self.stored.lock().iter().map(|(body, _)| body.clone()).filter(|body| body.contains(part)).collect()
+    }
+
+    async fn expect(&self, part: &str, bodies: &[&str]) {
+        until(async || self.bodies(part).len() >= bodies.len()).await;
+        assert_eq!(self.bodies(part), bodies, "{:?}", self.limits);
+    }
+}
+
+#[async_trait]
+impl Destination for Faulty {
+    fn limits(&self) -> Limits {
+        self.limits
+    }
+
+    fn inspect(&self, output: &Output) -> Result<(), Unfit> {
+        if body_of(output) == "empty" { Err(Unfit::Empty) } else { Ok(()) }
+    }
+
+    async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {
+        let has_position = self.limits.stores_positions && (batch.is_held || !batch.is_resend);
+        let key = batch.is_held.then(|| sender_of(&batch.outputs[0]).into_owned());
+        let position = self.positions.lock().get(&key).copied().filter(|_| has_position).unwrap_or_default();
+        let new = &batch.outputs[batch.outputs.partition_point(|output| position.covers(output))..];
+        self.call(new).await?;
+        self.stored.lock().extend(new.iter().map(|output| (body_of(output), Instant::now())));
+        if let Some(last) = new.last().filter(|_| has_position) {
+            self.positions.lock().insert(key, Position::after(last));
+        }
+        Ok(())
+    }
+
+    async fn rehearse(&self, batch: Batch<'_>) -> Result<(), Failure> {
+        self.call(batch.outputs).await
+    }
+
+    async fn release(&self, _: PartitionId, _: Term, output: Position) -> Result<(), Failure> {
+        let is_stored = self.positions.lock().get(&None).is_some_and(|position| position.is_past(output));
+        if is_stored { Err(Failure::endpoint("stored already")) } else { Ok(()) }
+    }
+}
+
+/// The limits of a webhook, of InfluxDB and of PostgreSQL.
+fn kinds() -> [Limits; 3] {
+    let patience = Some(Duration::from_secs(1));
+    let batches = Limits { patience, ..Limits::default() };
+    [Limits { patience, ..one_by_one() }, batches, Limits { stores_positions: true, ..batches }]
+}
+
+async fn start_faulty(limits: Limits, part: &'static str, fault: Fault) -> (World, Arc<Faulty>) {
+    let fault = Mutex::new(Some((part, fault)));
+    let faulty = Arc::new(Faulty { limits, fault, positions: Mutex::default(), stored: Mutex::default() });
+    let opened = faulty.clone();
+    let opener =
+        move |_: Context, _: &EndpointKind| -> Result<Sink, String> { Ok(Sink::Batches(opened.clone())) };
+    let hub = memory_hub(2, 1);
+    hub.raise_level(Feature::WaitingSenders.level());
+    let world = World::with_opener(hub, 2, DeliveryOptions::default(), Arc::new(opener));
+    world.configure(routing(json!({})));
+    sleep(Duration::from_secs(1)).await;
+    (world, faulty)
+}
+
+async fn counts(world: &World) -> [u64; 3] {
+    let status = world.status("out").await;
+    ["retrying", "deadLetters", "dropped"].map(|name| status[name].as_u64().unwrap())
+}
+
+/// Forty devices send four rounds, and two of the devices are odd. Returns the longest delay of a good message in the last round.
+async fn run_fleet(world: &World, faulty: &Faulty) -> Duration {
+    let mut sent_at = Instant::now();
+    for round in 1..=4 {
+        sleep(Duration::from_secs(5)).await;
+        sent_at = Instant::now();
+        for number in 0..40 {
+            let device = format!("{}{number:02}", if number % 20 == 7 { "odd" } else { "good" });
+            send(&world.hub, &device, &format!("{device}:{round}"));
+        }
+        until(async || faulty.bodies("good").len() >= 38 * round).await;
+    }
+    let stored = faulty.stored.lock();
+    stored.iter().rfind(|(body, _)| body.contains("good")).unwrap().1 - sent_at
+}
+
+#[tokio::test(start_paused = true)]
+async fn known_odd_senders_do_not_delay_the_others() {
+    for limits in kinds() {
+        let (world, faulty) = start_faulty(limits, "nothing", Fault::Error).await;
+        let usual = run_fleet(&world, &faulty).await;
+        for fault in [Fault::Error, Fault::Timeout, Fault::Refusal] {
+            let (world, faulty) = start_faulty(limits, "odd", fault).await;
+            let delay = run_fleet(&world, &faulty).await;
+            assert!(delay <= usual * 2, "{delay:?} instead of {usual:?} with {fault:?} and {limits:?}");
+            if fault == Fault::Refusal {
+                until(async || counts(&world).await == [0, 8, 0]).await;
+                continue;
+            }
+            assert_eq!(counts(&world).await, [8, 0, 0], "{fault:?} {limits:?}");
+            until(async || issues(&world) == ["endpoint-senders-waiting"]).await;
+            assert_eq!(world.status("out").await["health"], "degraded");
+            faulty.repair();
+            faulty.expect("odd07", &["odd07:1", "odd07:2", "odd07:3", "odd07:4"]).await;
+            until(async || issues(&world).is_empty() && counts(&world).await == [0, 0, 0]).await;
+            assert_eq!(faulty.bodies("").len(), 160, "{fault:?} {limits:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_parks_nothing() {
+    for limits in kinds() {
+        let (world, faulty) = start_faulty(limits, "", Fault::Error).await;
+        (0..20).for_each(|number| send(&world.hub, &format!("d{}", number % 10), &format!("{number}")));
+        sleep(Duration::from_secs(120)).await;
+        world.hub.advance(2 * 60 * 60 * 1000);
+        sleep(Duration::from_secs(120)).await;
+        assert_eq!((counts(&world).await, issues(&world)), ([0; 3], vec!["endpoint-failing".to_owned()]));
+        faulty.repair();
+        until(async || faulty.bodies("").len() >= 20 && counts(&world).await == [0; 3]).await;
+        assert_eq!(faulty.bodies("").len(), 20, "{limits:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_good_message_passes_long_runs_of_bad_messages() {
+    for limits in kinds() {
+        let (world, faulty) = start_faulty(limits, "odd", Fault::Error).await;
+        (0..120).for_each(|number| send(&world.hub, &format!("d{number}"), "odd"));
+        (0..6).for_each(|_| send(&world.hub, "d0", &"odd".repeat(70_000)));
+        // The pauses between attempts have grown to their limit.
+        sleep(Duration::from_secs(200)).await;
+        let sent_at = Instant::now();
+        send(&world.hub, "pump", "good");
+        faulty.expect("good", &["good"]).await;
+        assert!(faulty.stored.lock()[0].1 - sent_at < Duration::from_secs(10), "{limits:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_witness_can_follow_lost_records() {
+    let (world, faulty) = start_faulty(kinds()[0], "odd", Fault::Error).await;
+    for device in ["odd", "lost", "good"] {
+        send(&world.hub, device, device);
+    }
+    world.hub.lose_records(0, 1..2);
+    faulty.expect("", &["good"]).await;
+    until(async || world.status("out").await["backlog"] == 0).await;
+    assert_eq!((counts(&world).await, &world.status("out").await["lost"]), ([1, 0, 0], &json!(1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_messages_arrive_once_and_in_order_after_a_failover() {
+    let (world, faulty) = start_faulty(kinds()[2], "odd 2", Fault::Error).await;
+    send_all(&world.hub, "odd", &["odd 1", "odd 2", "odd 3"]);
+    send(&world.hub, "pump", "good 1");
+    faulty.expect("good", &["good 1"]).await;
+    world.fail_over(1, 2);
+    send(&world.hub, "odd", "odd 4");
+    send(&world.hub, "pump", "good 2");
+    faulty.expect("", &["odd 1", "good 1", "good 2"]).await;
+
+    // The deletion of the delivered messages gets lost, so they are sent again.
+    sleep(Duration::from_secs(10)).await;
+    world.hub.asks.next(Fate::lost());
+    faulty.repair();
+    until(async || counts(&world).await == [0; 3]).await;
+    send(&world.hub, "odd", "odd 5");
+    faulty.expect("odd", &["odd 1", "odd 2", "odd 3", "odd 4", "odd 5"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_is_given_up_only_while_other_senders_succeed() {
+    let (world, faulty) = start_faulty(kinds()[0], "poison", Fault::Error).await;
+    send_all(&world.hub, "odd", &["odd poison", "odd next"]);
+    sleep(Duration::from_secs(1)).await;
+    send(&world.hub, "pump", "good");
+    until(async || counts(&world).await == [2, 0, 0]).await;
+    sleep(Duration::from_secs(120)).await;
+    world.hub.advance(2 * 60 * 60 * 1000);
+    sleep(Duration::from_secs(120)).await;
+    assert_eq!(counts(&world).await, [2, 0, 0]);
+
+    send(&world.hub, "pump", "good");
+    faulty.expect("odd", &["odd next"]).await;
+    until(async || counts(&world).await == [0, 1, 0]).await;
+    assert_eq!(parked(&world).await[0]["reason"], "404");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_quota_drops_and_counts_only_while_other_senders_succeed() {
+    let (world, faulty) = start_faulty(kinds()[1], "odd", Fault::Refusal).await;
+    (0..1010).for_each(|_| send(&world.hub, "odd", "odd"));
+    until(async || counts(&world).await == [10, 1000, 0]).await;
+    sleep(Duration::from_secs(120)).await;
+    assert_eq!(counts(&world).await, [10, 1000, 0]);
+
+    send(&world.hub, "pump", "good");
+    faulty.expect("", &["good"]).await;
+    assert_eq!(post(&world, "resume", Value::Null).await.0, 204);
+    until(async || counts(&world).await == [0, 1000, 10]).await;
+    assert_eq!(issues(&world), ["endpoint-dropped-messages", "dead-letters"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_with_nothing_to_store_is_counted_and_skipped() {
+    let (world, faulty) = start_faulty(kinds()[1], "empty", Fault::Refusal).await;
+    for _ in 0..2 {
+        send_all(&world.hub, "gate", &["empty"; 5]);
+        send(&world.hub, "meter", "good");
+        sleep(Duration::from_secs(1)).await;
+    }
+    faulty.expect("", &["good", "good"]).await;
+    assert_eq!((counts(&world).await, &world.status("out").await["skipped"]), ([0; 3], &json!(10)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_earlier_leader_cannot_park_a_message() {
+    let hub = memory_hub(1, 1);
+    let parking = |term| {
+        let devices = hub.node(1).devices();
+        let progress = Progress::new("out", devices.clone()).add_partition(PartitionId(0), Term(term));
+        Parking::new(devices, progress)
+    };
+    let (old, new) = (parking(1), parking(2));
+    old.claim(Term(1)).await.unwrap();
+    new.claim(Term(2)).await.unwrap();
+    let message = output(0, "d", "{}");
+    assert!(old.park(&message, "400", WhenFull::Stop).await.is_err());
+    assert!(old.claim(Term(1)).await.is_err());
+    assert!(new.park(&message, "400", WhenFull::Stop).await.unwrap());
+}
