@@ -47,7 +47,7 @@ pub fn audit_trail<H>(
     AuditTrail::new(log, now_ms, || {
         let resolve =
             |part: &'static str| match part.strip_prefix('{').and_then(|part| part.strip_suffix('}')) {
-                Some(name) => found.params.find(name).or_else(|| query.get(name)).unwrap_or_default(),
+                Some(name) => found.params.find(name).or_else(|| query.form(name)).unwrap_or_default(),
                 None => part,
             };
         let parts: Vec<&str> = match audited.object {

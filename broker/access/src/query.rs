@@ -1,8 +1,9 @@
 //! The parameters in the query string of an HTTP request.
 //!
-//! A `+` is a space, as in a form. A parameter whose values contain plus signs, such as a signature or a time with an offset, is
-//! read with [`Query::literal`], so that clients need not escape them.
+//! A `+` is a plus sign, because IDs, signatures and times contain plus signs that clients don't escape. [`Query::form`] reads it
+//! as a space, for parameters that can't contain a plus sign and for protocols that send forms.
 
+use std::borrow::Cow;
 use std::str::FromStr;
 
 use fleetline_types::{percent, query_string};
@@ -20,8 +21,8 @@ struct Parameter {
     name: String,
     /// `None` for a name without `=`.
     value: Option<String>,
-    /// The value with its unescaped plus signs, if it has any.
-    literal: Option<String>,
+    /// The value with spaces for its unescaped plus signs, if it has any.
+    form: Option<String>,
 }
 
 /// A parameter has a value of the wrong kind (400).
@@ -34,26 +35,25 @@ pub struct InvalidParameter {
 }
 
 impl Query {
-    /// Parses `a=b&c`. An invalid percent escape is kept as it is.
+    /// Parses `a=b&c`. A name or a value with an invalid percent escape is kept as it is.
     pub fn parse(text: &str) -> Query {
+        let decode = |text: &str| percent::decode(text).map_or_else(|_| text.to_owned(), Cow::into_owned);
         let parameter = |(name, value): (&str, Option<&str>)| Parameter {
-            name: query_string::decode(name).into_owned(),
-            value: value.map(|value| query_string::decode(value).into_owned()),
-            literal: value
-                .filter(|value| value.contains('+'))
-                .map(|value| percent::decode_lossy(value).into_owned()),
+            name: decode(&name.replace('+', " ")),
+            value: value.map(decode),
+            form: value.filter(|value| value.contains('+')).map(|value| decode(&value.replace('+', " "))),
         };
         Query(query_string::split(text).map(parameter).collect())
     }
 
-    /// A value in which `+` is a space.
+    /// A value in which `+` is a plus sign.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.find(name).map(Parameter::text)
     }
 
-    /// A value in which `+` is a plus sign.
-    pub fn literal(&self, name: &str) -> Option<&str> {
-        self.find(name).map(|found| found.literal.as_deref().unwrap_or(found.text()))
+    /// A value in which `+` is a space.
+    pub fn form(&self, name: &str) -> Option<&str> {
+        self.find(name).map(Parameter::form)
     }
 
     /// A boolean, or `None` if the parameter is absent or empty. A name without `=` is true.
@@ -75,9 +75,9 @@ impl Query {
         self.parsed(name, "a whole number in its range", |text| text.trim().parse().ok())
     }
 
-    /// All names and values, in their order.
+    /// All names and values, in their order. A `+` is a space.
     pub fn to_pairs(&self) -> Vec<(String, String)> {
-        self.0.iter().map(|found| (found.name.clone(), found.text().to_owned())).collect()
+        self.0.iter().map(|found| (found.name.clone(), found.form().to_owned())).collect()
     }
 
     fn find(&self, name: &str) -> Option<&Parameter> {
@@ -103,6 +103,10 @@ impl Parameter {
     fn text(&self) -> &str {
         self.value.as_deref().unwrap_or_default()
     }
+
+    fn form(&self) -> &str {
+        self.form.as_deref().unwrap_or_else(|| self.text())
+    }
 }
 
 #[cfg(test)]
@@ -111,16 +115,21 @@ mod tests {
 
     #[test]
     fn the_first_value_of_a_name_in_any_case() {
-        let query = Query::parse("api-version=2021-04-12&reject&TOP=%31&&x=a=b&api-version=2");
+        let query = Query::parse("api-version=2021-04-12&reject&TOP=%31&&x=a=b+&api-version=2");
         let values = ["API-version", "reject", "top", "x", "none"].map(|name| query.get(name));
-        assert_eq!(values, [Some("2021-04-12"), Some(""), Some("1"), Some("a=b"), None]);
+        assert_eq!(values, [Some("2021-04-12"), Some(""), Some("1"), Some("a=b+"), None]);
     }
 
     #[test]
     fn the_reader_decides_what_a_plus_sign_means() {
         let query = Query::parse("a=x+y%2Bz%20&b=%2B");
-        assert_eq!([query.get("a"), query.literal("a")], [Some("x y+z "), Some("x+y+z ")]);
-        assert_eq!([query.get("b"), query.literal("b")], [Some("+"), Some("+")]);
+        assert_eq!([query.form("a"), query.get("a")], [Some("x y+z "), Some("x+y+z ")]);
+        assert_eq!([query.form("b"), query.get("b")], [Some("+"), Some("+")]);
+    }
+
+    #[test]
+    fn escapes_that_are_not_utf8_stay() {
+        assert_eq!(Query::parse("name=M%FCller").to_pairs(), [("name".to_owned(), "M%FCller".to_owned())]);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The one parser for the query strings of HTTP requests.
 //!
-//! A query is form data: `+` stands for a space. An invalid escape is kept as it is, as in browsers and ASP.NET Core, so
-//! parsing never fails. `fleetline_access::route::Query` adds look-ups by name and typed values.
+//! [`pairs`] reads form data, in which `+` stands for a space. An invalid escape is kept as it is, as in browsers and ASP.NET
+//! Core, so parsing never fails. `fleetline_access::route::Query` adds look-ups by name and typed values.
 
 use std::borrow::Cow;
 
@@ -14,7 +14,7 @@ pub fn split(raw: &str) -> impl Iterator<Item = (&str, Option<&str>)> {
 }
 
 /// Decodes a name or a value.
-pub fn decode(text: &str) -> Cow<'_, str> {
+fn decode(text: &str) -> Cow<'_, str> {
     if text.contains('+') {
         percent::decode_lossy(&text.replace('+', " ")).into_owned().into()
     } else {

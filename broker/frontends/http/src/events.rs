@@ -71,7 +71,7 @@ pub(crate) async fn authorize_sender(call: &mut Call, action: Action) -> Result<
 async fn authenticate(call: &Call) -> Result<Principal, LoginError> {
     let settings = &call.settings;
     let name = call.params.get("stream");
-    if let Some(key) = call.header("aeg-sas-key").or_else(|| call.query.literal("aeg-sas-key")) {
+    if let Some(key) = call.header("aeg-sas-key").or_else(|| call.query.get("aeg-sas-key")) {
         return verify_key(settings, None, key.trim());
     }
     let text = token(&call.headers);

@@ -114,7 +114,7 @@ impl HubFileApi {
         let context = self.context(&request).await?;
         let with_secrets = request.query.flag("secrets")?.unwrap_or(false);
         let page =
-            export::page(&context, request.query.literal("from").unwrap_or_default(), with_secrets).await?;
+            export::page(&context, request.query.get("from").unwrap_or_default(), with_secrets).await?;
         let warnings = if page.next.is_none() { export::missing(&context).await? } else { Vec::new() };
         respond(&page, &warnings)
     }

@@ -99,7 +99,7 @@ fn origin(request: &RestRequest) -> String {
 
 /// Whether the caller has one of these keys. All keys are compared, so that the timing reveals nothing.
 fn has_key<'a>(request: &RestRequest, keys: impl Iterator<Item = &'a String>) -> bool {
-    let Some(shown) = request.header("x-functions-key").or_else(|| request.query.get("code")) else {
+    let Some(shown) = request.header("x-functions-key").or_else(|| request.query.form("code")) else {
         return false;
     };
     keys.filter(|key| !key.is_empty()).fold(false, |found, key| same_secret(shown, key) | found)

@@ -149,7 +149,7 @@ fn is_set(request: &RestRequest, parameter: &str) -> Result<bool, RestError> {
 
 /// The parameter `filter`. A `+` that is a whole level is the wildcard, and any other `+` is a form-encoded space.
 fn topic_filter(query: &Query) -> String {
-    let (Some(literal), Some(decoded)) = (query.literal("filter"), query.get("filter")) else {
+    let (Some(literal), Some(decoded)) = (query.get("filter"), query.form("filter")) else {
         return "#".to_owned();
     };
     let levels = literal.split('/').zip(decoded.split('/'));
@@ -218,7 +218,7 @@ impl Topics {
 
     async fn list_retained(self: Arc<Self>, request: RestRequest) -> RestResult {
         let filter = topic_filter(&request.query);
-        let rows = self.retained_page(&filter, request.query.get("continuation")).await;
+        let rows = self.retained_page(&filter, request.query.form("continuation")).await;
         Ok(json_response(StatusCode::OK, &rows.map_err(|error| failure(&error))?.into()))
     }
 
@@ -242,7 +242,7 @@ impl Topics {
             }
             error
         })?;
-        let topic = request.query.get("topic").unwrap_or_default();
+        let topic = request.query.form("topic").unwrap_or_default();
         let retain = is_set(&request, "retain")?;
         let open = self.ensure().await.map_err(|error| failure(&error))?;
         let partition = open.partition_of(topic);
@@ -268,7 +268,7 @@ impl Topics {
 
     /// Sets or deletes the rule for `prefix`, and lists the rules.
     async fn write_rule(self: Arc<Self>, request: RestRequest, sets: bool) -> RestResult {
-        let prefix = request.query.get("prefix").unwrap_or_default().to_owned();
+        let prefix = request.query.form("prefix").unwrap_or_default().to_owned();
         let levels = if sets {
             Some(request.query.number("levels")?.unwrap_or(default_levels(&prefix)))
         } else {

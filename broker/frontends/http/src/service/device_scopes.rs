@@ -51,7 +51,7 @@ pub(crate) async fn list_own(call: &Call) -> Answer {
         let size = size.unwrap_or(PAGE_SIZE_DEFAULT);
         format!("{}?deviceCount={size}&continuationToken={token}&api-version={version}", call.path())
     };
-    list(call, gateway, size, call.query.literal("continuationToken"), link).await
+    list(call, gateway, size, call.query.get("continuationToken"), link).await
 }
 
 /// POST `…/devicesAndModulesInTargetDeviceScope`: the first gateway of the chain and its children.
@@ -64,7 +64,7 @@ pub(crate) async fn list_nested(call: &mut Call) -> Answer {
 
 /// GET `…/deviceAndModuleInDeviceScope`.
 pub(crate) async fn get_own(call: &Call) -> Answer {
-    get(call, call.query.literal("targetDeviceId"), call.query.literal("targetModuleId")).await
+    get(call, call.query.get("targetDeviceId"), call.query.get("targetModuleId")).await
 }
 
 /// POST `…/getDeviceAndModuleOnBehalfOf`.

@@ -351,7 +351,7 @@ fn taken(mut response: Response<Body>) -> Response<Body> {
 }
 
 async fn put_block(call: &mut Call, objects: &ObjectFront, blob: &str) -> Stored {
-    let id = call.query.literal("blockid").and_then(decode_id);
+    let id = call.query.get("blockid").and_then(decode_id);
     let id = id.ok_or_else(|| StorageError::bad("InvalidBlockId", "blockid is not a block's id"))?;
     let object = Object::block(blob, &id);
     let writing = Writing::begin(objects, blob, objects.accounts.block(&object.location)).await?;

@@ -44,7 +44,7 @@ pub(crate) fn token(
 
 /// Whether a request's parameters are such a token for this file, and not expired.
 pub(super) fn check(settings: &HubSettings, blob: &str, query: &Query, now_ms: u64) -> bool {
-    let (Some(expiry), Some(signature)) = (query.get("se"), query.literal("sig")) else {
+    let (Some(expiry), Some(signature)) = (query.get("se"), query.get("sig")) else {
         return false;
     };
     let Ok(signature) = STANDARD.decode(signature) else {

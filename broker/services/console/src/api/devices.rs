@@ -43,7 +43,7 @@ pub(crate) async fn list(
     let limit = super::limit(call, PAGE_DEFAULT, PAGE_MAX)?;
     let search = search_text(call)?.to_lowercase();
     let invalid = || RestError::invalid("from must be the `next` value of an earlier answer");
-    let from = call.query.get("from").filter(|text| !text.is_empty());
+    let from = call.query.form("from").filter(|text| !text.is_empty());
     let mut next =
         Some(from.map(|text| parse_cursor(text).ok_or_else(invalid)).transpose()?.unwrap_or_default());
     let is_wanted = |view: &DeviceView| {
@@ -132,7 +132,7 @@ pub(crate) async fn get(
 
 /// The device, or the module that the query names.
 pub(crate) fn key(call: &RestRequest, device: &str) -> Result<DeviceKey, RestError> {
-    match call.query.get("module").filter(|module| !module.is_empty()) {
+    match call.query.form("module").filter(|module| !module.is_empty()) {
         None => Ok(DeviceKey::device(device)),
         Some(module) => match check_module_id(module) {
             Ok(()) => Ok(DeviceKey::module(device, module)),

@@ -24,7 +24,7 @@ pub(crate) async fn get(console: &Console, call: &RestRequest) -> Value {
     let names = within(partitions.clone(), COUNTS_WAIT, |id| async move { console.hub.group_list(id).await });
     let mut all: BTreeSet<String> = names.await.into_iter().flatten().flatten().collect();
     all.retain(|name| group_of_start_marker(name).is_none());
-    let only = call.query.get("group");
+    let only = call.query.form("group");
     let names: Vec<&String> =
         all.iter().filter(|name| only.is_none_or(|only| only == name.as_str())).collect();
     let asked = names.len().min(GROUPS_MAX) * partitions.len();

@@ -91,7 +91,7 @@ pub(crate) async fn get(console: &Console, call: &RestRequest) -> Result<Value, 
     let limit = super::limit(call, TELEMETRY_DEFAULT, TELEMETRY_MAX)?;
     let text = records::search_text(call)?;
     let invalid = || RestError::invalid("before must be the `next` value of an earlier answer");
-    let before = call.query.get("before").filter(|before| !before.is_empty());
+    let before = call.query.form("before").filter(|before| !before.is_empty());
     let before = before.map(|before| Position::parse(before).ok_or_else(invalid)).transpose()?;
     let partitions: Vec<PartitionId> = match call.query.number::<u64>("partition")? {
         Some(number) => vec![records::partition(console, number)?],

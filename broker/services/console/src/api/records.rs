@@ -70,7 +70,7 @@ pub(crate) async fn search(console: &Console, call: &RestRequest) -> Result<Valu
 
 /// The parameter `q`.
 pub(super) fn search_text(call: &RestRequest) -> Result<String, RestError> {
-    let text = call.query.get("q").unwrap_or_default();
+    let text = call.query.form("q").unwrap_or_default();
     if text.len() > SEARCH_BYTES_MAX {
         return Err(RestError::invalid(format!("the search text has more than {SEARCH_BYTES_MAX} bytes")));
     }

@@ -157,7 +157,7 @@ pub(super) async fn resume(delivery: Arc<Delivery>, request: RestRequest) -> Res
 /// `GET /routing/endpoints/{name}/validate`, the validation URL of Event Grid's handshake. The caller has no principal, so an
 /// unknown endpoint gets the same response as a wrong code.
 pub(super) async fn validate(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
-    let (name, code) = (request.params.get("name"), request.query.literal("code").unwrap_or_default());
+    let (name, code) = (request.params.get("name"), request.query.get("code").unwrap_or_default());
     if !validate_manually(&*delivery.devices, name, code).await? {
         return Err(RestError::new(StatusCode::UNAUTHORIZED, "this validation URL is wrong or has expired"));
     }

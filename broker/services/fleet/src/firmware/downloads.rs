@@ -60,7 +60,7 @@ impl Downloads {
         let device = request.params.get("device");
         let refuse = |reason| refused(context, &request, reason);
         let id: u32 = request.params.get("id").parse().map_err(|_| refuse("the download URL is invalid"))?;
-        let signature = request.query.literal("sig").unwrap_or_default();
+        let signature = request.query.get("sig").unwrap_or_default();
         let unsigned = || refuse("no rollout has signed the download URL");
         let rollout = context.rollout(id).await?.ok_or_else(unsigned)?;
         let generation = signed_generation(&rollout, device, signature).ok_or_else(unsigned)?;

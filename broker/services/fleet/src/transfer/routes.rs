@@ -127,7 +127,7 @@ impl Transfer {
     }
 
     async fn export_page(self: Arc<Self>, request: RestRequest) -> RestResult {
-        let place = match request.query.literal("continuation") {
+        let place = match request.query.get("continuation") {
             Some(token) => {
                 Place::from_token(token).ok_or_else(|| RestError::invalid("the continuation is not valid"))?
             }

@@ -36,7 +36,7 @@ pub(super) fn admit_webhook(
         return Err(RestError::not_found("there is no such webhook"));
     }
     let name =
-        request.query.get("functionName").ok_or_else(|| RestError::invalid("functionName is missing"))?;
+        request.query.form("functionName").ok_or_else(|| RestError::invalid("functionName is missing"))?;
     let spec = app.function(name).filter(|spec| spec.is_webhook && spec.active().is_some()).cloned();
     // A caller without a key can't tell whether the function exists.
     let known = spec.as_ref().map_or("", |spec| spec.name.as_str());

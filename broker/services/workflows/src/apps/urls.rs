@@ -86,10 +86,9 @@ impl Urls {
         query: &Query,
         now_ms: u64,
     ) -> Result<(), LoginError> {
-        let signature = BASE64_URL_SAFE_NO_PAD
-            .decode(query.literal("sig").ok_or(LoginError::Missing)?)
-            .unwrap_or_default();
-        let expiry = query.literal("se").unwrap_or_default();
+        let signature =
+            BASE64_URL_SAFE_NO_PAD.decode(query.get("sig").ok_or(LoginError::Missing)?).unwrap_or_default();
+        let expiry = query.get("se").unwrap_or_default();
         let text = signed_text(self.path(workflow, grant), expiry);
         if !self.keys.iter().flatten().any(|key| hmac::verify(key, &text, &signature).is_ok()) {
             return Err(LoginError::OtherResource);

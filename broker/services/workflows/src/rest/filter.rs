@@ -24,11 +24,7 @@ pub(super) fn shown_status(stored: RunStatus, is_paused: bool) -> &'static str {
 
 /// The filter for all workflows.
 pub(super) fn parse(query: &Query, is_paused: bool) -> Result<RunFilter, RestError> {
-    // Times and device IDs contain plus signs. `words` handles those of `$filter`.
-    let given = |name: &str| {
-        let value = if name == "trackingId" { query.get(name) } else { query.literal(name) };
-        value.filter(|value| !value.is_empty())
-    };
+    let given = |name: &str| query.get(name).filter(|value| !value.is_empty());
     let limit = query.number::<u32>("$top")?.unwrap_or(PAGE_DEFAULT).min(PAGE_MAX);
     if limit == 0 {
         return Err(RestError::invalid("$top must be a positive number"));

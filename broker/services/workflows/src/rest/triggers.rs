@@ -16,7 +16,7 @@ use super::api::Api;
 use super::inventory::state_name;
 use super::invoke::{read_content, request_trigger};
 use super::messages::{
-    SMALL_BODY_BYTES_MAX, header, list, ok, parse_timestamp, read_json, reference, resource, timestamp,
+    SMALL_BODY_BYTES_MAX, header, list, ok, parse_timestamp, query, read_json, reference, resource, timestamp,
 };
 use super::runs::started_json;
 use crate::apps::{Edit, Grant, KeyType, Workflow};
@@ -48,8 +48,7 @@ pub(super) async fn disable(api: Arc<Api>, request: RestRequest) -> RestResult {
 }
 
 async fn set_enabled(api: &Api, request: &RestRequest, enabled: bool) -> RestResult {
-    let from_ms =
-        request.query.literal("from").filter(|time| !time.is_empty()).map(parse_timestamp).transpose()?;
+    let from_ms = query(request, "from").map(parse_timestamp).transpose()?;
     let mut edit = Edit::existing(&api.apps, request.params.get("app")).await?;
     edit.set_enabled(request.params.get("workflow"), enabled, from_ms)?;
     edit.save().await?;
