@@ -47,9 +47,6 @@ impl NodeConfig {
             matches!(self.log_format.as_str(), "text" | "json"),
             format!("log_format = {}: use text or json", self.log_format),
         );
-        if let Err(error) = fleetline_values::parse_log_filter(&self.log_level) {
-            check(false, format!("log_level = {}: {error}", self.log_level));
-        }
     }
 
     fn check_timings(&self, check: &mut impl FnMut(bool, String)) {

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use tracing_subscriber::filter::{FilterExt, filter_fn};
+use tracing_subscriber::filter::{FilterExt, LevelFilter, filter_fn};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Registry};
@@ -27,6 +27,9 @@ use tracing_subscriber::{EnvFilter, Registry};
 use crate::escaping::{EscapedFields, EscapedJson};
 use crate::export::Exports;
 pub use crate::node_names::name_node;
+
+/// The target of the warning about the log filter, which that filter must not hide.
+const FILTER_TARGET: &str = "log_level";
 
 /// The process's metrics.
 #[derive(Clone)]
@@ -129,11 +132,11 @@ pub fn init_instance(
 }
 
 fn install(level: &str, format: LogFormat, exports: &Exports, spans: &'static str) -> Result<(), String> {
-    let parsed =
-        fleetline_values::parse_log_filter(level).map_err(|error| format!("log_level = {level}: {error}"))?;
+    let parsed = fleetline_values::tracing_filter(level);
     // The libraries' info lines are of no use to operators. openraft warns hundreds of times per second about a peer that is
     // down, which the node itself reports once.
-    let directives = format!("openraft=error,quinn=warn,rustls=warn,{}", with_fronts(&parsed));
+    let directives =
+        format!("openraft=error,quinn=warn,rustls=warn,{FILTER_TARGET}=warn,{}", with_fronts(&parsed));
     let filter = || EnvFilter::try_new(&directives).map_err(|error| format!("log_level = {level}: {error}"));
     let colours =
         std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
@@ -163,8 +166,19 @@ fn install(level: &str, format: LogFormat, exports: &Exports, spans: &'static st
         let is_wanted = filter_fn(move |metadata| metadata.is_span() && metadata.target() == spans);
         layers.push(layer.with_filter(is_wanted).boxed());
     }
-    let installed = Registry::default().with(layers).try_init();
-    installed.map_err(|error| error.to_string())
+    Registry::default().with(layers).try_init().map_err(|error| error.to_string())?;
+    if has_no_level(&parsed) {
+        tracing::warn!(
+            target: FILTER_TARGET,
+            "log_level = {level} names no level, so only the modules with these names are logged: add error, warn, info, debug or trace"
+        );
+    }
+    Ok(())
+}
+
+/// Whether a filter has only names of modules. A misspelled level is such a name.
+fn has_no_level(filter: &str) -> bool {
+    filter.split(',').all(|directive| !directive.contains('=') && directive.parse::<LevelFilter>().is_err())
 }
 
 /// A filter for `fleetline_gateway` also applies to the front ends, which were its modules in 0.1.0.
@@ -190,7 +204,13 @@ fn with_fronts(level: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{LogFormat, Metrics, PrometheusBuilder, gauges_of, init_logs, with_fronts};
+    use super::{LogFormat, Metrics, PrometheusBuilder, gauges_of, has_no_level, init_logs, with_fronts};
+
+    #[test]
+    fn a_filter_without_a_level_is_noticed() {
+        assert!(["loud", "tokio,hyper"].into_iter().all(has_no_level));
+        assert!(!["", "off", "3", "info,tokio", "tokio=debug"].into_iter().any(has_no_level));
+    }
 
     #[test]
     fn a_gauge_of_one_scrape_is_missing_from_the_next() {

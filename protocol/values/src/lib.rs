@@ -23,7 +23,7 @@ mod time_span;
 pub use boolean::parse_bool;
 pub use decimal::Decimal;
 pub use error::InvalidValue;
-pub use log_level::{LogLevel, parse_log_filter, parse_log_level};
+pub use log_level::{LogLevel, parse_log_level, tracing_filter};
 pub use quantity::{Unit, parse_duration, parse_size, parse_timeout};
 pub use retry_after::parse_retry_after;
 pub use time::{parse_time, parse_time_saturating};
