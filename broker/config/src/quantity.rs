@@ -121,7 +121,7 @@ mod tests {
         for bad in ["", "5", "ms", "1 fortnight", "1..5s", "-1s", "99999999999999999999d"] {
             assert!(bad.parse::<Period>().is_err(), "{bad}");
         }
-        for bad in ["", "64 XB", "MiB", "99999999999 TiB"] {
+        for bad in ["", "64 XB", "MiB", "99999999999999999999 TiB"] {
             assert!(bad.parse::<ByteSize>().is_err(), "{bad}");
         }
     }

@@ -12,7 +12,7 @@ const FRACTION_DIGITS_MAX: usize = 18;
 
 /// Parses a duration with units, such as `10s`, `1.5h` or `1h 30min`, or in ISO 8601, such as `PT1H30M`.
 ///
-/// The units are those of `humantime`. In ISO 8601, a month has 30 days and a year 365. The result in milliseconds fits a `u64`.
+/// The units are those of `humantime`. In ISO 8601, a month has 30 days and a year 365. The result is at most `u64::MAX` milliseconds.
 ///
 /// # Errors
 /// Any other text. A number other than 0 needs a unit, because a wrong guess could shorten a retention.
@@ -23,7 +23,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
         terms => sum_of_terms(terms),
     };
     nanos
-        .filter(|nanos| nanos / 1_000_000 <= u128::from(u64::MAX))
+        .map(|nanos| nanos.min(u128::from(u64::MAX) * 1_000_000))
         .map(|nanos| Duration::new((nanos / NANOS_PER_SECOND) as u64, (nanos % NANOS_PER_SECOND) as u32))
         .ok_or_else(|| InvalidValue::new(text, "a duration such as 500ms, 10s, 1.5h, 7d or PT30S"))
 }
@@ -38,9 +38,10 @@ pub fn parse_timeout(text: &str) -> Result<Duration, InvalidValue> {
 }
 
 /// Parses a number of bytes with an optional unit in any case. `Ki` and `KiB` are 1024 bytes, and `k` and `kB` are 1000.
+/// A larger size than `u64::MAX` becomes that size.
 ///
 /// # Errors
-/// Any other text, and a size that doesn't fit a `u64`.
+/// Any other text.
 pub fn parse_size(text: &str) -> Result<u64, InvalidValue> {
     let bytes = || {
         let (number, unit, rest) = split_term(text.trim());
@@ -50,7 +51,7 @@ pub fn parse_size(text: &str) -> Result<u64, InvalidValue> {
         let binary = power(["", "ki", "mi", "gi", "ti"]).map(|power| 1024_u128.pow(power as u32));
         let decimal = power(["", "k", "m", "g", "t"]).map(|power| 1000_u128.pow(power as u32));
         let bytes = multiply(number, binary.or(decimal).filter(|_| rest.is_empty())?)?;
-        u64::try_from(bytes).ok()
+        Some(u64::try_from(bytes).unwrap_or(u64::MAX))
     };
     bytes().ok_or_else(|| InvalidValue::new(text, "a size such as 512KiB, 64MiB or 1.5GiB"))
 }
@@ -127,11 +128,13 @@ fn split_term(text: &str) -> (&str, &str, &str) {
     (number, unit, rest)
 }
 
-/// A decimal number times `factor`, rounded down. White space in the number is ignored.
+/// A decimal number times `factor`, rounded down. Its whole part must fit a `u64`, and white space is ignored.
 fn multiply(number: &str, factor: u128) -> Option<u128> {
     let number = number.replace(char::is_whitespace, "");
     let (whole, fraction) = number.split_once('.').unwrap_or((&number, ""));
-    if whole.is_empty() || !whole.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit()) {
+    if whole.parse::<u64>().is_err()
+        || !whole.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit())
+    {
         return None;
     }
     let fraction = &fraction[..fraction.len().min(FRACTION_DIGITS_MAX)];
@@ -160,11 +163,12 @@ mod tests {
         ] {
             assert_eq!(parse_duration(text), Ok(Duration::from_millis(ms)), "{text}");
         }
-        let huge = ["99999999999999999999d", "18446744073709551615s 1000ms", "P99999999999999D"];
+        let huge = ["99999999999999999999d", "P99999999999999D"];
         for text in ["", "5", "ms", "1h 5", "1..5s", "-1s", "1 bit", "P", "-PT1S"].into_iter().chain(huge) {
             let error = parse_duration(text).unwrap_err().to_string();
             assert!(error.starts_with(&format!("`{text}` is not a duration")), "{error}");
         }
+        assert_eq!(parse_duration("999999999999999d"), Ok(Duration::from_millis(u64::MAX)));
         assert_eq!(parse_timeout("60"), parse_timeout("1min"));
     }
 
@@ -179,10 +183,11 @@ mod tests {
             ("64 MB", 64_000_000),
             ("2G", 2_000_000_000),
             ("18446744073709551615", u64::MAX),
+            ("99999999999TiB", u64::MAX),
         ] {
             assert_eq!(parse_size(text), Ok(bytes), "{text}");
         }
-        for text in ["", "MiB", "-1", "1i", "1MiB 2", "1,5GiB", "10s", "99999999999 TiB"] {
+        for text in ["", "MiB", "-1", "1i", "1MiB 2", "1,5GiB", "10s", "99999999999999999999 TiB"] {
             assert!(parse_size(text).is_err(), "{text}");
         }
     }

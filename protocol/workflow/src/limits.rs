@@ -68,13 +68,16 @@ pub(crate) fn number(
         .ok_or_else(|| format!("{what} must be a whole number from {} to {}", range.start(), range.end()))
 }
 
-/// A duration in milliseconds, or `None` for null.
+/// An ISO 8601 duration in milliseconds, or `None` for null. Azure and earlier releases can't run a definition with another spelling.
 pub(crate) fn duration(what: &str, value: &Value) -> Result<Option<u64>, String> {
     if value.is_null() {
         return Ok(None);
     }
-    let parsed = fleetline_values::parse_duration(&value.to_text());
-    parsed
-        .map(|duration| Some(duration.as_millis() as u64))
-        .map_err(|_| format!("{what} must be an ISO 8601 duration, such as PT30S"))
+    let text = value.to_text();
+    match fleetline_values::parse_duration(&text) {
+        Ok(duration) if text.trim_start().starts_with(['P', 'p', '+']) => {
+            Ok(Some(duration.as_millis() as u64))
+        }
+        _ => Err(format!("{what} must be an ISO 8601 duration, such as PT30S")),
+    }
 }

@@ -67,7 +67,7 @@ fn each_mistake_in_an_action_gives_one_problem() {
         (action("Wait", json!({})), "either inputs.interval or inputs.until"),
         (action("ParseJson", json!({ "content": 1, "schema": { "type": "text" } })), "the schema is invalid"),
         (action("Http", json!({ "method": "GET" })), "inputs.uri is missing"),
-        (with(http(), "limit.timeout", "soon"), "ISO 8601"),
+        (with(http(), "limit.timeout", "5s"), "ISO 8601"),
         (with(http(), "inputs.retryPolicy", json!({ "type": "fixed", "count": 91 })), "from 1 to 90"),
         (
             with(http(), "inputs.uri", "https://other.invalid/@{triggerBody()}"),

@@ -8,7 +8,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use data_encoding::BASE64;
-use fleetline_azure::{Account, BlobClient, BlobPath, Credential, ExternalError, Reply, Transport};
+use fleetline_azure::{
+    Account, BlobClient, BlobPath, Credential, ExternalError, InvalidName, Reply, Transport,
+};
 use fleetline_iothub::limits::IMPORT_PIECE_BYTES_MAX;
 use fleetline_outbound::{HttpClient, HttpOptions, OutboundError, Scope, Url};
 use fleetline_settings::definitions::fleet::FLEET;
@@ -110,7 +112,7 @@ impl Blob<'_> {
         let signature = Credential::Token(endpoint.query().unwrap_or_default().to_owned());
         endpoint.set_query(None);
         endpoint.set_fragment(None);
-        let path = BlobPath::below_endpoint(self.name).map_err(|error| self.error(error.into()))?;
+        let path = blob_path(self.name).map_err(|error| self.error(error.into()))?;
         Ok(Target { endpoint, signature, path })
     }
 
@@ -163,6 +165,12 @@ impl Target {
     }
 }
 
+/// The segments `.` and `..` are skipped, so `./devices.txt` is `devices.txt`.
+fn blob_path(name: &str) -> Result<BlobPath, InvalidName> {
+    let segments: Vec<&str> = name.split('/').filter(|segment| !matches!(*segment, "." | "..")).collect();
+    BlobPath::below_endpoint(&segments.join("/"))
+}
+
 fn unavailable(cause: impl ToString) -> ExternalError {
     ExternalError::Unavailable(cause.to_string())
 }
@@ -182,4 +190,16 @@ fn refusal(response: &Response<Bytes>) -> String {
     };
     let code = code.map(|code| format!(" ({})", fleetline_query::shown(code))).unwrap_or_default();
     format!("the storage service answered {}{code}{hint}", response.status())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_relative_name_stays_in_its_container() {
+        for name in ["./a/devices.txt", "../a/./devices.txt"] {
+            assert_eq!(blob_path(name).unwrap().name, "a/devices.txt");
+        }
+    }
 }
