@@ -114,7 +114,8 @@ fn otlp_option(
 
 /// Whether a signal is to be sent: its list of exporters has `otlp`, or there is no list but an endpoint.
 fn is_asked(signal: &str, variable: &impl Fn(&str) -> Option<String>) -> bool {
-    if variable("OTEL_SDK_DISABLED").is_some_and(|value| fleetline_values::parse_bool(&value) == Ok(true)) {
+    // The specification of OpenTelemetry forbids other spellings.
+    if variable("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
         return false;
     }
     match variable(&format!("OTEL_{signal}_EXPORTER")) {
@@ -182,7 +183,7 @@ mod tests {
     #[test]
     fn what_the_variables_ask_for() {
         type Case<'a> = (&'a [(&'a str, &'a str)], bool, bool);
-        let cases: [Case<'_>; 9] = [
+        let cases: [Case<'_>; 10] = [
             (&[], false, false),
             (&[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:4318")], true, true),
             (&[("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://c:4318")], true, false),
@@ -195,6 +196,7 @@ mod tests {
                 true,
             ),
             (&[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c"), ("OTEL_SDK_DISABLED", "True")], false, false),
+            (&[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c"), ("OTEL_SDK_DISABLED", "1")], true, true),
             (&[("OTEL_SERVICE_NAME", "hub")], false, false),
         ];
         for (given, traces, logs) in cases {

@@ -128,6 +128,11 @@ pub fn init_instance(
 ) -> Result<Exports, String> {
     let exports = Exports::start(instance, &fleetline_saved::variable)?;
     install(level, format, &exports, spans)?;
+    if let Some(value) = fleetline_saved::variable("OTEL_SDK_DISABLED")
+        && value.to_ascii_lowercase().parse::<bool>().is_err()
+    {
+        tracing::warn!("OTEL_SDK_DISABLED = {value} counts as false: write true or false");
+    }
     Ok(exports)
 }
 

@@ -3,7 +3,6 @@
 //! Not here: signatures. [`super::validate`] verifies them before it looks at claims.
 
 use fleetline_iothub::jwt::{Jwt, JwtError};
-use fleetline_values::parse_bool;
 use serde_json::{Map, Value};
 
 use super::roles::Role;
@@ -129,9 +128,7 @@ impl Claims {
     /// write the flag as a text.
     pub(super) fn is_unverified(&self, name: &str) -> bool {
         let flag = self.0.get(&format!("{name}_verified"));
-        flag.is_some_and(|flag| {
-            flag.as_bool() != Some(true) && flag.as_str().map(parse_bool) != Some(Ok(true))
-        })
+        flag.is_some_and(|flag| flag.as_bool() != Some(true) && flag.as_str() != Some("true"))
     }
 
     /// The texts of a claim. A name with dots may also be a path. An unverified claim has no values.

@@ -28,7 +28,7 @@ use fleetline_bindings::delivery::Appender;
 use fleetline_hub::memory_pool::{Account, Purpose, Reservation};
 use fleetline_hub::named_streams::NamedStream;
 use fleetline_hub::traces;
-use fleetline_worker::{Events, Invocation, InvocationResult, LogLine};
+use fleetline_worker::{Events, Invocation, InvocationResult, LogLevel, LogLine};
 use fleetline_workers::{AppFolder, HttpStream, LogSink, Worker, WorkerError, WorkerKind};
 use parking_lot::{Mutex, RwLock};
 use serde_json::Value as Json;
@@ -36,6 +36,7 @@ use tokio::sync::Semaphore;
 use tracing::Instrument;
 
 use self::worker_slot::WorkerSlot;
+use crate::config::booleans;
 use crate::config::host_json::{HostJson, LogLevels};
 use crate::config::spec::FunctionSpec;
 use crate::context::Core;
@@ -227,7 +228,10 @@ impl App {
             let is_off = disabled.contains(&metadata.name);
             Arc::new(FunctionSpec::read(metadata, error, &settings, is_off))
         };
-        let functions = stored.functions().into_iter().map(read).collect();
+        let functions: Vec<Arc<FunctionSpec>> = stored.functions().into_iter().map(read).collect();
+        for warning in booleans::warnings(&functions, &settings, &stored.host) {
+            core.say(&name, "", LogLevel::Warning, warning);
+        }
         let concurrency = core.options.concurrency.max(1);
         let activities = host.activities.unwrap_or(concurrency / 2).clamp(1, concurrency);
         Arc::new(App {

@@ -3,6 +3,7 @@
 //! Not here: I/O.
 
 pub(crate) mod blob_pattern;
+pub(crate) mod booleans;
 pub(crate) mod expression;
 pub(crate) mod external_binding;
 pub(crate) mod host_json;

@@ -28,6 +28,14 @@ const PAGE_INSTANCES_MAX: usize = 1_000;
 const PAGE_BYTES: usize = 8 << 20;
 /// The longest wait for the output of a new instance. It is Azure's time limit for a request.
 const WAIT_MAX: Duration = Duration::from_secs(230);
+/// The boolean parameters. They are checked before a request changes anything.
+const FLAGS: [&str; 5] = [
+    "showInput",
+    "showHistory",
+    "showHistoryOutput",
+    "returnInternalServerErrorOnFailure",
+    "restartWithNewInstanceId",
+];
 
 type Answer = Result<Response<Bytes>, EngineError>;
 
@@ -68,6 +76,9 @@ struct Handler<'a> {
 
 impl Handler<'_> {
     async fn route(&self) -> Answer {
+        for name in FLAGS {
+            self.parsed(name, "true or false", |text| fleetline_values::parse_bool(text).ok())?;
+        }
         let DurableRequest { method, path, .. } = &self.request;
         let lower_case: Vec<String> = path.iter().map(|segment| segment.to_ascii_lowercase()).collect();
         let words: Vec<&str> = lower_case.iter().map(String::as_str).collect();
