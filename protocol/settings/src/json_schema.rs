@@ -16,6 +16,10 @@ impl Schema {
             }
             Kind::Secret { .. } => json!({ "type": "string", "writeOnly": true }),
             Kind::Boolean => json!({ "type": "boolean" }),
+            // A request can give a duration or a size as text.
+            Kind::Number { min, .. } if self.unit.is_some() => {
+                json!({ "type": ["integer", "string"], "minimum": min })
+            }
             Kind::Number { min, .. } => json!({ "type": "integer", "minimum": min }),
             Kind::Json => json!({}),
             Kind::List { item, .. } => json!({ "type": "array", "items": item.json_schema() }),

@@ -283,6 +283,8 @@ fn json_schemas_have_what_a_form_needs() {
     let field = &mqtt["properties"]["receiveMaximum"];
     assert_eq!([&field["minimum"], &field["maximum"], &field["default"]], [1, 4096, 4096]);
     assert!(field["description"].as_str().unwrap().starts_with("The number of unacknowledged"));
+    assert_eq!(field["type"], "integer");
+    assert_eq!(mqtt["properties"]["sessionExpirySeconds"]["type"], json!(["integer", "string"]));
     assert_eq!(mqtt["properties"]["sharedSubscriptions"]["enum"], json!(["orderPerTopic", "workQueue"]));
     let policies = find("policies").unwrap().json_schema();
     assert_eq!(policies["maxProperties"], 16);

@@ -9,7 +9,7 @@ import { button, capitalized, labeled, randomKey, select, textInput, withCode } 
 
 /**
  * @typedef {object} Schema
- * @property {string} [type]
+ * @property {string | string[]} [type] A list for an integer that can also be a duration or a size, such as `7d`.
  * @property {string} [description]
  * @property {any} [default]
  * @property {string[]} [enum]
@@ -41,7 +41,7 @@ import { button, capitalized, labeled, randomKey, select, textInput, withCode } 
  */
 export function editor(schema, value, label = "", isRequired = true) {
   const field = { schema, value, label, isRequired };
-  switch (schema.type) {
+  switch ([schema.type].flat()[0]) {
     case "object":
       if (schema.properties) return objectEditor(field);
       return typeof schema.additionalProperties === "object" ? mapEditor(field) : jsonEditor(field);
@@ -122,10 +122,12 @@ function secretEditor(field) {
 /** @param {Field} field */
 function numberEditor(field) {
   const { schema, value, label } = field;
-  const control = textInput({ inputmode: "numeric", placeholder: defaultText(schema) });
+  const takesText = Array.isArray(schema.type);
+  const control = textInput({ inputmode: takesText ? "text" : "numeric", placeholder: defaultText(schema) });
   return inputEditor(field, control, String(value ?? ""), (text) => {
     const number = Number(text);
     if (schema.type === "integer" ? Number.isSafeInteger(number) : Number.isFinite(number)) return number;
+    if (takesText) return text;
     throw new Error(`${label}: "${text}" is not a ${schema.type === "integer" ? "whole " : ""}number.`);
   });
 }
