@@ -12,7 +12,7 @@ use http::{Method, Response};
 
 use crate::call::{Call, Endpoint, Handler};
 use crate::reply::{Answer, Body};
-use crate::storage::{StorageError, blob_api};
+use crate::storage::blob_api;
 use crate::{authentication, device, errors, events, openapi, refusal_log, service, websocket};
 
 /// The oldest supported API version: the first version of Azure IoT Hub that wasn't a preview.
@@ -133,7 +133,7 @@ impl Protocol for RoutedCall {
     async fn authorize(&mut self, action: Action) -> Result<(), RestError> {
         let call = &mut self.call;
         match self.api {
-            Some(Api::Storage) => blob_api::authorize(call, action).await.map_err(StorageError::into_coded),
+            Some(Api::Storage) => blob_api::authorize(call, action).await.map_err(|error| error.0),
             Some(Api::Events) => events::authorize_sender(call, action).await,
             _ => authentication::authorize(call, action).await,
         }
@@ -146,8 +146,8 @@ impl Protocol for RoutedCall {
     fn respond(&mut self, mut error: RestError) -> Response<Body> {
         let call = &self.call;
         refusal_log::log_if_malformed(call.peer.address, call.path(), &error);
-        if let Some(error) = StorageError::from_coded(&error) {
-            return blob_api::response(call, Err(error));
+        if let Some(response) = blob_api::error_response(call, &error) {
+            return response;
         }
         if self.api == Some(Api::Device) {
             error = errors::for_device(error);

@@ -56,7 +56,7 @@ use directory::Directory;
 pub use disk_space::BytesLeft;
 use disk_space::Room;
 pub use documents::DOCUMENTS;
-pub(crate) use errors::StorageError;
+use errors::StorageError;
 use fenced_store::{FencedStore, Object, if_present};
 use locks::Locks;
 use quotas::Accounts;

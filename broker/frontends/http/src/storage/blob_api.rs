@@ -36,7 +36,7 @@ use tokio::time::Instant;
 
 use super::directory::{Directory, Located, READ_ATTEMPTS};
 use super::documents::Location;
-use super::errors::StorageError;
+use super::errors::{self, StorageError};
 use super::fenced_store::Object;
 use super::permit::Permit;
 use super::properties::Properties;
@@ -82,13 +82,17 @@ pub(crate) const ROUTES: &[Endpoint] = &[
 ];
 
 async fn answer(call: &mut Call) -> Answer {
-    let result = perform(call).await;
-    Ok(response(call, result))
+    let response = perform(call).await.map_err(|error| error.0)?;
+    Ok(with_headers(call, response))
 }
 
-/// Adds the headers of Blob Storage to a response or an error.
-pub(crate) fn response(call: &Call, result: Stored) -> Response<Body> {
-    let mut response = result.unwrap_or_else(StorageError::into_response);
+/// The response for an error that has a code of Blob Storage.
+pub(crate) fn error_response(call: &Call, error: &RestError) -> Option<Response<Body>> {
+    Some(with_headers(call, errors::response(error, error.protocol_code()?)))
+}
+
+/// Adds the headers of Blob Storage.
+fn with_headers(call: &Call, mut response: Response<Body>) -> Response<Body> {
     reply::put(&mut response, "x-ms-version", call.header("x-ms-version").unwrap_or(VERSION));
     if let Some(id) = call.header("x-ms-client-request-id") {
         reply::put(&mut response, "x-ms-client-request-id", id);

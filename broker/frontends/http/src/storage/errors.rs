@@ -7,17 +7,14 @@ use http::{Response, StatusCode};
 
 use crate::reply::{self, Body};
 
-/// An error response.
+/// A [`RestError`] with a code of Blob Storage. It has its own type for its conversions: the storage SDKs must retry every
+/// failure of the hub.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct StorageError {
-    status: StatusCode,
-    code: &'static str,
-    text: String,
-}
+pub(crate) struct StorageError(pub(crate) RestError);
 
 impl StorageError {
     pub(super) fn new(status: StatusCode, code: &'static str, text: impl Into<String>) -> StorageError {
-        StorageError { status, code, text: text.into() }
+        StorageError(RestError::new(status, text).with_protocol_code(code))
     }
 
     pub(super) fn bad(code: &'static str, text: impl Into<String>) -> StorageError {
@@ -49,33 +46,23 @@ impl StorageError {
         StorageError::bad("InvalidBlockList", "a block of the list was not sent")
     }
 
-    /// The error for the dispatcher, with its Blob Storage code.
-    pub(crate) fn into_coded(self) -> RestError {
-        RestError::new(self.status, self.text).with_protocol_code(self.code)
-    }
-
-    /// Reverses [`StorageError::into_coded`]. It is `None` for any other error.
-    pub(crate) fn from_coded(error: &RestError) -> Option<StorageError> {
-        Some(StorageError::new(error.status, error.protocol_code()?, error.text.as_str()))
-    }
-
     pub(super) fn into_text(self) -> String {
-        self.text
+        self.0.text
     }
+}
 
-    pub(super) fn into_response(self) -> Response<Body> {
-        let text = self.text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-        let body = format!(
-            "<?xml version=\"1.0\" encoding=\"utf-8\"?><Error><Code>{}</Code><Message>{text}</Message></Error>",
-            self.code
-        );
-        let mut response = reply::text(self.status, "application/xml", body);
-        reply::put(&mut response, "x-ms-error-code", self.code);
-        if self.status == StatusCode::SERVICE_UNAVAILABLE {
-            reply::put(&mut response, "retry-after", "2");
-        }
-        response
+/// The response for an error with this code.
+pub(super) fn response(error: &RestError, code: &str) -> Response<Body> {
+    let text = error.text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    let body = format!(
+        "<?xml version=\"1.0\" encoding=\"utf-8\"?><Error><Code>{code}</Code><Message>{text}</Message></Error>"
+    );
+    let mut response = reply::text(error.status, "application/xml", body);
+    reply::put(&mut response, "x-ms-error-code", code);
+    if error.status == StatusCode::SERVICE_UNAVAILABLE {
+        reply::put(&mut response, "retry-after", "2");
     }
+    response
 }
 
 impl From<AskError> for StorageError {
@@ -92,7 +79,7 @@ impl From<HubError> for StorageError {
 
 /// For the requests with which a device starts and finishes an upload.
 impl From<StorageError> for RestError {
-    fn from(error: StorageError) -> RestError {
+    fn from(StorageError(error): StorageError) -> RestError {
         if error.status == StatusCode::SERVICE_UNAVAILABLE {
             RestError::unavailable(error.text).with_retry_after(2)
         } else {
