@@ -14,7 +14,11 @@ const STATUSES = ["Running", "Succeeded", "Failed", "Cancelled"];
  * @param {Record<string, string>} filter Empty values are left out.
  * @returns {Promise<Page>}
  */
-export const listRuns = (filter) => hub.call("GET", `workflows/$runs?${new URLSearchParams(Object.entries(filter).filter(([, value]) => value))}`);
+export function listRuns(filter) {
+  const query = new URLSearchParams(Object.entries(filter).filter(([, value]) => value));
+  // The hub reads a plus sign in a tracking ID as itself.
+  return hub.call("GET", `workflows/$runs?${String(query).replaceAll("+", "%20")}`);
+}
 
 /**
  * @param {{app?: string, workflow?: string, device?: string}} scope The list of a device is hidden while it is empty.
