@@ -21,6 +21,7 @@ use crate::check::{Check, Listing, check_group};
 use crate::manifest::{Backup, Copy, Piece, proof_of};
 use crate::names::{self, Name, RUNNING};
 use crate::running::Announcement;
+use crate::store::failure::is_link_failure;
 use crate::writer::{PART_BYTES_MIN, Writer, part_bytes};
 use crate::{ArchiveError, Nodes, Refusal, Sealer, Store};
 
@@ -321,7 +322,7 @@ async fn take(
         let mut failed = None;
         let mut may_pass = false;
         for node in holders(newer.as_ref().unwrap_or(metadata), group) {
-            match take_from(nodes, target, node, group, before).await {
+            match take_in_fitting_parts(nodes, target, node, group, before, told).await {
                 Ok((copy, new_bytes)) => {
                     let first = copy.pieces.first().map_or(0, |piece| piece.first);
                     let last = copy.last;
@@ -366,6 +367,28 @@ async fn take(
         }
         newer = nodes.metadata().await.ok().or(newer);
     }
+}
+
+/// A broken part is repeated from its start, so a link that keeps breaking may never carry a large part. The piece then starts
+/// over with the smallest parts.
+async fn take_in_fitting_parts(
+    nodes: &impl Nodes,
+    target: Target<'_>,
+    node: &NodeInfo,
+    group: GroupId,
+    before: Option<&Copy>,
+    told: &impl Fn(String),
+) -> Result<(Copy, u64), ArchiveError> {
+    match take_from(nodes, target, node, group, before).await {
+        Err(ArchiveError::Store(error)) if target.part_bytes > PART_BYTES_MIN && is_link_failure(&error) => {
+            told(format!(
+                "warning: {} starts over with parts of 8 MiB, which hold 78 GiB at most: {error}",
+                name(group)
+            ));
+        }
+        taken => return taken,
+    }
+    take_from(nodes, Target { part_bytes: PART_BYTES_MIN, ..target }, node, group, before).await
 }
 
 /// The group's copy, and the bytes that were written for it.

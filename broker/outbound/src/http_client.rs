@@ -20,7 +20,7 @@ use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Client, Proxy, Url, redirect};
 
 use crate::address_rule::destination;
-use crate::{AddressRule, OutboundError, Scope, execute_while_progressing, tls_config};
+use crate::{AddressRule, DRAIN_TIME_MAX, OutboundError, Scope, execute_while_progressing, tls_config};
 
 /// The size from which a response body is large.
 const LARGE_BODY_BYTES: usize = 16 << 10;
@@ -134,7 +134,7 @@ impl HttpClient {
         let request = reqwest::Request::try_from(request).map_err(|_| OutboundError::InvalidUrl)?;
         let client = self.client_for(request.url(), scope).await?;
         let mut incoming = if self.waits_while_progressing {
-            execute_while_progressing(&client, request, self.options.timeout).await?
+            execute_while_progressing(&client, request, self.options.timeout, DRAIN_TIME_MAX).await?
         } else {
             client.execute(request).await?
         };

@@ -27,6 +27,6 @@ pub use address_rule::{AddressRule, Refusal, Scope};
 pub use error::OutboundError;
 pub use http_client::{HttpClient, HttpOptions};
 pub use pause::Pause;
-pub use progress::execute_while_progressing;
+pub use progress::{DRAIN_TIME_MAX, execute_while_progressing};
 pub use reqwest::Url;
 pub use tls::{TlsError, check_authority, mutual_tls_config, tls_config, tls_config_from_file};

@@ -19,13 +19,13 @@ use crate::OutboundError;
 
 /// The size of the chunks in which a request body is handed to the connection.
 const CHUNK_BYTES: usize = 16 << 10;
-/// The most bytes that are assumed to be in buffers between this process and the server.
-const BUFFERED_BYTES_MAX: u64 = 8 << 20;
-/// The lowest rate at which those buffers are assumed to drain, in bytes per second.
+/// The lowest rate at which the buffers between this process and the server are assumed to drain, in bytes per second.
 const DRAIN_RATE_MIN: u64 = 32 << 10;
+/// The time in which buffers of 8 MiB drain at the lowest rate. It suits callers for which no client waits.
+pub const DRAIN_TIME_MAX: Duration = Duration::from_secs((8 << 20) / DRAIN_RATE_MIN);
 
 /// Executes a request with a client that has no timeout of its own. The request, and later the body of its response, fail
-/// after `idle` without progress.
+/// after `idle` without progress. An upload gets up to `drain_max` more for the bytes that may be in buffers.
 ///
 /// # Errors
 /// When the request fails or stalls.
@@ -33,6 +33,7 @@ pub async fn execute_while_progressing(
     client: &reqwest::Client,
     mut request: reqwest::Request,
     idle: Duration,
+    drain_max: Duration,
 ) -> Result<reqwest::Response, OutboundError> {
     let progress = Progress::new();
     // A small body stays as it is, so that reqwest can repeat it after a redirect.
@@ -40,7 +41,7 @@ pub async fn execute_while_progressing(
         let upload = Upload { inner, rest: Bytes::new(), progress: progress.clone() };
         *request.body_mut() = Some(reqwest::Body::wrap(upload));
     }
-    let response = progress.watch(idle, client.execute(request)).await??;
+    let response = progress.watch(idle, drain_max, client.execute(request)).await??;
     let response = http::Response::<reqwest::Body>::from(response);
     Ok(response.map(|inner| reqwest::Body::wrap(Download { inner, idle, timer: None })).into())
 }
@@ -68,11 +69,16 @@ impl Progress {
     }
 
     /// Waits for the response as long as the upload makes progress.
-    async fn watch<T>(&self, idle: Duration, response: impl Future<Output = T>) -> Result<T, OutboundError> {
+    async fn watch<T>(
+        &self,
+        idle: Duration,
+        drain_max: Duration,
+        response: impl Future<Output = T>,
+    ) -> Result<T, OutboundError> {
         let mut response = pin!(response);
         loop {
             let (since, sent) = self.get();
-            let limit = idle + Duration::from_secs(sent.min(BUFFERED_BYTES_MAX) / DRAIN_RATE_MIN);
+            let limit = idle + Duration::from_secs(sent / DRAIN_RATE_MIN).min(drain_max);
             match timeout_at(since + limit, &mut response).await {
                 Ok(response) => return Ok(response),
                 Err(_) if self.get().1 == sent => return Err(stalled(limit)),
@@ -180,13 +186,18 @@ mod tests {
             left
         };
         let begun = Instant::now();
-        assert_eq!(progress.watch(IDLE, slow_link).await.unwrap(), 0);
+        assert_eq!(progress.watch(IDLE, DRAIN_TIME_MAX, slow_link).await.unwrap(), 0);
         assert!(begun.elapsed() > Duration::from_secs(7200));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_server_is_given_up() {
-        for (bytes, seconds) in [(0, 30), (1 << 20, 62), (9 << 20, 286)] {
+        for (bytes, drain_max, seconds) in [
+            (0, DRAIN_TIME_MAX, 30),
+            (1 << 20, DRAIN_TIME_MAX, 62),
+            (9 << 20, DRAIN_TIME_MAX, 286),
+            (9 << 20, IDLE, 60),
+        ] {
             let progress = Progress::new();
             let mut body = upload(bytes, &progress);
             let silent = async {
@@ -194,7 +205,7 @@ mod tests {
                 pending::<()>().await;
             };
             let begun = Instant::now();
-            progress.watch(IDLE, silent).await.unwrap_err();
+            progress.watch(IDLE, drain_max, silent).await.unwrap_err();
             assert_eq!(begun.elapsed().as_secs(), seconds);
         }
     }

@@ -118,7 +118,7 @@ fn s3(
     let allows_http = builder.get_config_value(&S3Key::Client(ClientKey::AllowHttp));
     check_endpoint("AWS", "AWS_ENDPOINT_URL", endpoint, allows_http)?;
     choose_tls_provider();
-    let store = build_bucket(builder.with_bucket_name(bucket), Connector, patience);
+    let store = build_bucket(builder.with_bucket_name(bucket), Connector(patience), patience);
     Ok(prefixed(store.map_err(|error| error.to_string())?, prefix))
 }
 
@@ -161,7 +161,8 @@ fn azure(
     prefix: &str,
     patience: Patience,
 ) -> Result<Store, String> {
-    azure_with(MicrosoftAzureBuilder::new().with_http_connector(Connector), vars, container, prefix, patience)
+    let builder = MicrosoftAzureBuilder::new().with_http_connector(Connector(patience));
+    azure_with(builder, vars, container, prefix, patience)
 }
 
 /// Opens an Azure container with only the credentials in `connection_string`. All requests go through `connector`, and none

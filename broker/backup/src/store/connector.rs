@@ -4,6 +4,8 @@
 //! doesn't apply.
 
 use std::error::Error;
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -16,20 +18,23 @@ use object_store::client::{
     HttpService,
 };
 use object_store::{ClientConfigKey as Key, ClientOptions};
+use rand::seq::SliceRandom;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Certificate, NoProxy, Proxy};
 
 use super::copying::COPY_TIMEOUT;
+use super::retrying::Patience;
 
 /// How long a request may be without progress, unless `AWS_READ_TIMEOUT` or `AZURE_READ_TIMEOUT` is set.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates the HTTP clients of a store that the operator has configured.
 #[derive(Clone, Debug)]
-pub(super) struct Connector;
+pub(super) struct Connector(pub(super) Patience);
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let client = Client::new(options)
+        let client = Client::new(options, self.0.drain_max)
             .map_err(|source| object_store::Error::Generic { store: "HTTP client", source })?;
         Ok(HttpClient::new(client))
     }
@@ -39,10 +44,11 @@ impl HttpConnector for Connector {
 struct Client {
     http: reqwest::Client,
     idle: Duration,
+    drain_max: Duration,
 }
 
 impl Client {
-    fn new(options: &ClientOptions) -> Result<Client, Box<dyn Error + Send + Sync>> {
+    fn new(options: &ClientOptions, drain_max: Duration) -> Result<Client, Box<dyn Error + Send + Sync>> {
         let text = |key: Key| options.get_config_value(&key);
         let duration = |key: Key| text(key).as_deref().map(humantime::parse_duration).transpose();
         let is_set = |key: Key| text(key).map_or(Ok(false), |text| parse_bool(&text));
@@ -68,12 +74,24 @@ impl Client {
         } else if proxy_ca.is_some() {
             builder.tls_certs_merge(proxy_ca)
         } else {
-            builder.tls_backend_preconfigured(tls_config(None)?)
+            let mut tls = tls_config(None)?;
+            tls.alpn_protocols = offered_protocols(is_set(Key::Http1Only)?, is_set(Key::Http2Only)?);
+            builder.tls_backend_preconfigured(tls)
         };
         if is_set(Key::Http2Only)? {
             builder = builder.http2_prior_knowledge();
         } else if is_set(Key::Http1Only)? {
             builder = builder.http1_only();
+        }
+        builder = builder
+            .http2_keep_alive_interval(duration(Key::Http2KeepAliveInterval)?)
+            .http2_keep_alive_while_idle(is_set(Key::Http2KeepAliveWhileIdle)?)
+            .http2_max_frame_size(text(Key::Http2MaxFrameSize).map(|size| size.parse::<u32>()).transpose()?);
+        if let Some(timeout) = duration(Key::Http2KeepAliveTimeout)? {
+            builder = builder.http2_keep_alive_timeout(timeout);
+        }
+        if is_set(Key::RandomizeAddresses)? {
+            builder = builder.dns_resolver(Arc::new(ShufflingResolver));
         }
         if let Some(timeout) = duration(Key::Timeout)? {
             builder = builder.timeout(timeout);
@@ -87,7 +105,30 @@ impl Client {
         if let Some(count) = text(Key::PoolMaxIdlePerHost) {
             builder = builder.pool_max_idle_per_host(count.parse()?);
         }
-        Ok(Client { http: builder.build()?, idle: duration(Key::ReadTimeout)?.unwrap_or(IDLE_TIMEOUT) })
+        let idle = duration(Key::ReadTimeout)?.unwrap_or(IDLE_TIMEOUT);
+        Ok(Client { http: builder.build()?, idle, drain_max })
+    }
+}
+
+/// The protocols for ALPN. reqwest adds none to a TLS configuration that it is given.
+fn offered_protocols(is_http1_only: bool, is_http2_only: bool) -> Vec<Vec<u8>> {
+    match (is_http1_only, is_http2_only) {
+        (_, true) => vec![b"h2".to_vec()],
+        (true, false) => vec![b"http/1.1".to_vec()],
+        (false, false) => vec![b"h2".to_vec(), b"http/1.1".to_vec()],
+    }
+}
+
+/// Spreads connections over the addresses of a store.
+struct ShufflingResolver;
+
+impl Resolve for ShufflingResolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        Box::pin(async move {
+            let mut addresses: Vec<SocketAddr> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
+            addresses.shuffle(&mut rand::rng());
+            Ok(Box::new(addresses.into_iter()) as Addrs)
+        })
     }
 }
 
@@ -101,7 +142,8 @@ impl HttpService for Client {
         });
         let request = reqwest::Request::try_from(request)
             .map_err(|error| HttpError::new(HttpErrorKind::Unknown, error.without_url()))?;
-        let response = execute_while_progressing(&self.http, request, idle).await.map_err(failed)?;
+        let response =
+            execute_while_progressing(&self.http, request, idle, self.drain_max).await.map_err(failed)?;
         let response = http::Response::<reqwest::Body>::from(response);
         Ok(response.map(|body| HttpResponseBody::new(body.map_err(interrupted))))
     }
@@ -133,5 +175,39 @@ mod tests {
         assert_eq!(idle_limit(&headers, IDLE_TIMEOUT), IDLE_TIMEOUT);
         headers.insert("x-amz-copy-source", http::HeaderValue::from_static("bucket/from"));
         assert_eq!(idle_limit(&headers, IDLE_TIMEOUT), COPY_TIMEOUT);
+    }
+
+    /// An option that is ignored would accept any value.
+    #[test]
+    fn the_options_of_the_library_are_read() {
+        let connector = Connector(Patience::DEVICE);
+        connector.connect(&ClientOptions::new()).unwrap();
+        for key in [
+            Key::AllowHttp,
+            Key::AllowInvalidCertificates,
+            Key::ConnectTimeout,
+            Key::Http1Only,
+            Key::Http2KeepAliveInterval,
+            Key::Http2KeepAliveTimeout,
+            Key::Http2KeepAliveWhileIdle,
+            Key::Http2MaxFrameSize,
+            Key::Http2Only,
+            Key::NoSystemCertificates,
+            Key::PoolIdleTimeout,
+            Key::PoolMaxIdlePerHost,
+            Key::RandomizeAddresses,
+            Key::ReadTimeout,
+            Key::Timeout,
+        ] {
+            assert!(connector.connect(&ClientOptions::new().with_config(key, "perhaps")).is_err(), "{key:?}");
+        }
+    }
+
+    /// `Http1Only` is on by default, and stays on when only `Http2Only` is set.
+    #[test]
+    fn http2_is_offered_on_request() {
+        assert_eq!(offered_protocols(true, false), [b"http/1.1".to_vec()]);
+        assert_eq!(offered_protocols(true, true), [b"h2".to_vec()]);
+        assert_eq!(offered_protocols(false, false).len(), 2);
     }
 }

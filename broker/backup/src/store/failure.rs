@@ -13,15 +13,24 @@ fn says(error: &Error, phrases: &[&str]) -> bool {
     phrases.iter().any(|phrase| text.contains(phrase))
 }
 
+fn http_error(error: &Error) -> Option<&HttpError> {
+    let first: &(dyn std::error::Error + 'static) = error;
+    let mut causes = std::iter::successors(Some(first), |&cause| cause.source());
+    causes.find_map(|cause| cause.downcast_ref::<HttpError>())
+}
+
+/// Whether a request got no complete response, because the link has failed.
+pub(crate) fn is_link_failure(error: &Error) -> bool {
+    http_error(error).is_some() && is_transient(error)
+}
+
 /// Whether the same request may succeed later: the link has failed, or the store is busy.
 pub(super) fn is_transient(error: &Error) -> bool {
     // Outside a cloud, the metadata service never answers.
     if says(error, &[METADATA_SERVICE]) || is_unimplemented(error) {
         return false;
     }
-    let first: &(dyn std::error::Error + 'static) = error;
-    let mut causes = std::iter::successors(Some(first), |&cause| cause.source());
-    if let Some(http) = causes.find_map(|cause| cause.downcast_ref::<HttpError>()) {
+    if let Some(http) = http_error(error) {
         return !matches!(http.kind(), HttpErrorKind::Unknown | HttpErrorKind::Decode);
     }
     let busy = [

@@ -17,6 +17,7 @@ use object_store::{CredentialProvider, StaticCredentialProvider};
 
 use super::connector::Connector;
 use super::credentials::{self, SECRETS, Variables};
+use super::retrying::Patience;
 
 /// How often the files are read. A secret store may revoke the previous key at once.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -82,7 +83,8 @@ fn aws_keys(settings: &Variables) -> Result<AwsCredentialProvider, String> {
 /// Only a finished store shows which of the many kinds of credentials the library has chosen. It sends no request.
 fn azure_keys(settings: &Variables) -> Result<AzureCredentialProvider, String> {
     let builder = credentials::configure_azure(MicrosoftAzureBuilder::new(), settings)?;
-    let store = builder.with_http_connector(Connector).with_container_name("unused").build();
+    let store =
+        builder.with_http_connector(Connector(Patience::DEVICE)).with_container_name("unused").build();
     Ok(store.map_err(|error| error.to_string())?.credentials().clone())
 }
 

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use fleetline_outbound::DRAIN_TIME_MAX;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use object_store::multipart::{MultipartStore, PartId};
@@ -44,15 +45,20 @@ pub(super) struct Patience {
     period: Duration,
     /// How often a part of an upload is tried at least. One attempt can take longer than the period.
     part_attempts: u32,
+    /// The most time that an upload without visible progress gets for the bytes in buffers.
+    pub(super) drain_max: Duration,
 }
 
 impl Patience {
     /// A device waits for the response.
-    pub(super) const DEVICE: Patience = Patience { period: Duration::ZERO, part_attempts: 1 };
+    pub(super) const DEVICE: Patience =
+        Patience { period: Duration::ZERO, part_attempts: 1, drain_max: Duration::from_secs(30) };
     /// A route has retries of its own and reports its failures, but it starts a failed file over.
-    pub(super) const ROUTE: Patience = Patience { period: Duration::ZERO, part_attempts: 3 };
+    pub(super) const ROUTE: Patience =
+        Patience { period: Duration::ZERO, part_attempts: 3, drain_max: DRAIN_TIME_MAX };
     /// A backup or a restore may have run for hours.
-    pub(super) const BACKUP: Patience = Patience { period: Duration::from_secs(300), part_attempts: 5 };
+    pub(super) const BACKUP: Patience =
+        Patience { period: Duration::from_secs(300), part_attempts: 5, drain_max: DRAIN_TIME_MAX };
 
     fn attempts(self, least: u32) -> Attempts {
         Attempts { period: self.period, least, failures: 0, first_failure: None }
@@ -122,6 +128,10 @@ impl Retrying {
         }
     }
 
+    fn can_add_checksums(&self) -> bool {
+        self.with_checksums.is_some() && !self.needs_checksums.load(Ordering::Relaxed)
+    }
+
     async fn repeat<T, F>(&self, request: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
@@ -140,7 +150,7 @@ impl Retrying {
     where
         F: Future<Output = Result<T>>,
     {
-        let can_add = self.with_checksums.is_some() && !self.needs_checksums.load(Ordering::Relaxed);
+        let can_add = self.can_add_checksums();
         match request().await {
             Err(error) if can_add && demands_checksum(&error) => {}
             answer => return answer,
@@ -149,22 +159,10 @@ impl Retrying {
         request().await
     }
 
-    async fn put_part(
-        &self,
-        path: &Path,
-        id: &MultipartId,
-        index: usize,
-        data: PutPayload,
-    ) -> Result<PartId> {
-        let request = || self.current().put_part(path, id, index, data.clone());
-        let mut attempts = self.patience.attempts(self.patience.part_attempts);
-        let mut answer = self.attempt(&request).await;
-        while let Err(error) = answer {
-            attempts.after(error).await?;
-            let _turn = self.repeated_part.lock().await;
-            answer = self.attempt(&request).await;
-        }
-        answer
+    async fn create_upload(&self, path: &Path, options: PutMultipartOptions) -> Result<Created> {
+        let lacks_checksums = self.can_add_checksums();
+        let id = self.current().create_multipart_opts(path, options).await?;
+        Ok(Created { id, lacks_checksums })
     }
 
     async fn delete_one(self, location: Path) -> Result<Path> {
@@ -194,20 +192,20 @@ impl ObjectStore for Retrying {
         location: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        let created = self.repeat(|| self.current().create_multipart_opts(location, options.clone())).await;
+        let created = self.repeat(|| self.create_upload(location, options.clone())).await;
         if matches!(created, Err(Error::NotSupported { .. })) {
             // In Azure, only the library's own upload can have attributes. It can repeat its parts, but not its completion.
             let options = options.with_retry_policy(Arc::new(self.patience));
             return self.current().put_multipart_opts(location, options).await;
         }
-        let upload = Upload {
+        let state = UploadState {
             store: self.clone(),
             path: location.clone(),
-            id: created?,
-            begun: 0,
-            parts: Arc::default(),
+            options,
+            created: tokio::sync::Mutex::new(created?),
+            parts: Mutex::default(),
         };
-        Ok(Box::new(upload))
+        Ok(Box::new(Upload { state: Arc::new(state), begun: 0 }))
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
@@ -323,13 +321,70 @@ impl Download {
 /// An upload in parts. Unlike the library's, it can repeat its completion.
 #[derive(Debug)]
 struct Upload {
-    store: Retrying,
-    path: Path,
-    id: MultipartId,
+    state: Arc<UploadState>,
     /// The number of parts that have been begun.
     begun: usize,
+}
+
+/// What the requests of an upload share.
+#[derive(Debug)]
+struct UploadState {
+    store: Retrying,
+    path: Path,
+    options: PutMultipartOptions,
+    created: tokio::sync::Mutex<Created>,
     /// The stored parts, by their index.
-    parts: Arc<Mutex<BTreeMap<usize, PartId>>>,
+    parts: Mutex<BTreeMap<usize, PartId>>,
+}
+
+/// An upload as the store knows it.
+#[derive(Debug)]
+struct Created {
+    id: MultipartId,
+    /// Whether it was created before the store demanded checksums.
+    lacks_checksums: bool,
+}
+
+impl UploadState {
+    /// S3 accepts a part's checksum only if the upload was created with its algorithm, but demands it only at the first part. Such
+    /// an upload is still empty, and is replaced.
+    async fn id(&self) -> Result<MultipartId> {
+        let mut created = self.created.lock().await;
+        let is_empty = self.parts.lock().is_empty();
+        if is_empty && created.lacks_checksums && !self.store.can_add_checksums() {
+            let new = self.store.create_upload(&self.path, self.options.clone()).await?;
+            let old = std::mem::replace(&mut *created, new);
+            if let Err(error) = self.store.current().abort_multipart(&self.path, &old.id).await {
+                tracing::debug!(%error, "an empty upload is left in the store");
+            }
+        }
+        Ok(created.id.clone())
+    }
+
+    async fn send_part(&self, index: usize, data: PutPayload) -> Result<()> {
+        let id = self.id().await?;
+        let part = self.store.current().put_part(&self.path, &id, index, data).await?;
+        self.parts.lock().insert(index, part);
+        Ok(())
+    }
+
+    async fn send_completion(&self, parts: Vec<PartId>) -> Result<PutResult> {
+        let id = self.id().await?;
+        self.store.current().complete_multipart(&self.path, &id, parts).await
+    }
+
+    async fn put_part(&self, index: usize, data: PutPayload) -> Result<()> {
+        let store = &self.store;
+        let request = || self.send_part(index, data.clone());
+        let mut attempts = store.patience.attempts(store.patience.part_attempts);
+        let mut answer = store.attempt(&request).await;
+        while let Err(error) = answer {
+            attempts.after(error).await?;
+            let _turn = store.repeated_part.lock().await;
+            answer = store.attempt(&request).await;
+        }
+        Ok(())
+    }
 }
 
 #[async_trait]
@@ -337,27 +392,21 @@ impl MultipartUpload for Upload {
     fn put_part(&mut self, data: PutPayload) -> UploadPart {
         let index = self.begun;
         self.begun += 1;
-        let store = self.store.clone();
-        let path = self.path.clone();
-        let id = self.id.clone();
-        let parts = self.parts.clone();
-        Box::pin(async move {
-            let part = store.put_part(&path, &id, index, data).await?;
-            parts.lock().insert(index, part);
-            Ok(())
-        })
+        let state = self.state.clone();
+        Box::pin(async move { state.put_part(index, data).await })
     }
 
     async fn complete(&mut self) -> Result<PutResult> {
-        let parts: Vec<PartId> = self.parts.lock().values().cloned().collect();
+        let state = &*self.state;
+        let parts: Vec<PartId> = state.parts.lock().values().cloned().collect();
         if parts.len() != self.begun {
             return Err(Error::Generic { store: "upload", source: "a part is missing".into() });
         }
-        let Upload { store, path, id, .. } = &*self;
-        store.repeat(|| store.current().complete_multipart(path, id, parts.clone())).await
+        state.store.repeat(|| state.send_completion(parts.clone())).await
     }
 
     async fn abort(&mut self) -> Result<()> {
-        self.store.current().abort_multipart(&self.path, &self.id).await
+        let id = self.state.created.lock().await.id.clone();
+        self.state.store.current().abort_multipart(&self.state.path, &id).await
     }
 }

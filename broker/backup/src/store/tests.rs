@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use fleetline_native::model::{ArchivePiece, ArchiveRequest, Metadata, NodeInfo};
+use fleetline_types::{LogId, LogIndex, Term};
 use futures::{TryStreamExt, stream};
 use http::Method;
 use http_body_util::StreamBody;
@@ -27,11 +29,16 @@ use tokio::time::Instant;
 use super::cloud::{build_bucket, open_container};
 use super::retrying::Patience;
 use crate::check::check_group;
-use crate::writer::Writer;
-use crate::{ArchiveError, Backup, Catalog, Check, Copy, Piece, Pruned, Store, prune, prune_with, verify};
+use crate::writer::{PART_BYTES_MIN, Writer};
+use crate::{
+    ArchiveError, Backup, Catalog, Check, Copy, CreateOptions, Nodes, Piece, Pruned, Refusal, Store,
+    create_with, prune, prune_with, verify,
+};
 
 const MODIFIED: &str = "Thu, 01 Jan 1970 00:00:01 GMT";
 const PIECE: &str = "groups/1/00000000000001-1.fls";
+/// The status by which a script breaks the link instead of answering.
+const BROKEN: u16 = 599;
 
 type Script = dyn Fn(&HttpRequest) -> HttpResponse + Send + Sync;
 
@@ -53,7 +60,11 @@ impl HttpConnector for Scripted {
 #[async_trait]
 impl HttpService for Scripted {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        Ok((self.0)(&request))
+        let response = (self.0)(&request);
+        if response.status().as_u16() == BROKEN {
+            return Err(HttpError::new(HttpErrorKind::Interrupted, std::io::Error::other("reset")));
+        }
+        Ok(response)
     }
 }
 
@@ -274,6 +285,70 @@ async fn checksums_are_sent_only_to_a_store_that_demands_them() {
         store.put(&Path::from("announcement"), "text".into()).await.unwrap();
         write_piece(&store).await.unwrap();
     }
+}
+
+/// As in S3, the creation of an upload needs no checksum, but decides whether its parts may have one.
+#[tokio::test]
+async fn the_first_request_to_a_locked_bucket_can_begin_an_upload_in_parts() {
+    let aborted = Arc::new(Mutex::new(Vec::new()));
+    let seen = aborted.clone();
+    let store = bucket(Patience::DEVICE, move |request| {
+        let has = |name: &str| request.headers().contains_key(name);
+        let Some(id) = parameter(request, "uploadId") else {
+            let id = if has("x-amz-checksum-algorithm") { "checked" } else { "plain" };
+            return answer(200, format!("<R><UploadId>{id}</UploadId></R>"));
+        };
+        if request.method() == Method::DELETE {
+            seen.lock().push(id);
+            answer(204, "")
+        } else if request.method() == Method::PUT && !has("x-amz-checksum-sha256") {
+            answer(400, "Content-MD5 OR x-amz-checksum- HTTP header is required")
+        } else if id == "plain" {
+            answer(400, "Checksum Type mismatch occurred")
+        } else {
+            accept(request)
+        }
+    });
+    write_piece(&store).await.unwrap();
+    assert_eq!(*aborted.lock(), ["plain"]);
+}
+
+/// A hub that retains a terabyte. Each of its groups is a little larger than the smallest part.
+struct LargeHub;
+
+impl Nodes for LargeHub {
+    async fn metadata(&self) -> Result<Metadata, Refusal> {
+        let retention = Some((0, 1 << 40));
+        Ok(Metadata { retention, ..crate::model_tests::metadata("c", 1, 0) })
+    }
+
+    async fn part(&self, _: &NodeInfo, _: ArchiveRequest) -> Result<ArchivePiece, Refusal> {
+        Ok(ArchivePiece {
+            id: "x".to_owned(),
+            last: LogId { term: Term(1), index: LogIndex(5) },
+            first: LogIndex(1),
+            kept_from: LogIndex(1),
+            bytes: vec![0_u8; PART_BYTES_MIN + 1].into(),
+            is_last: true,
+        })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_link_that_breaks_during_each_large_part_gets_small_parts() {
+    let store = bucket(Patience::ROUTE, |request| {
+        if parameter(request, "prefix").is_some() {
+            s3_page(&[], "")
+        } else if request.body().content_length() > PART_BYTES_MIN {
+            answer(BROKEN, "")
+        } else {
+            accept(request)
+        }
+    });
+    let options = CreateOptions { check: Check::Metadata, ..CreateOptions::default() };
+    let lines = Mutex::new(Vec::<String>::new());
+    create_with(&LargeHub, &store, None, 5, options, |line| lines.lock().push(line)).await.unwrap();
+    assert_eq!(lines.lock().iter().filter(|line| line.contains("starts over")).count(), 2);
 }
 
 #[tokio::test]
