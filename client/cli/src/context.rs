@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use fleetline_client::{Admin, Client, ClientOptions};
+use fleetline_client::{Admin, Client, ClientContext};
 
 use crate::{CliError, package_paths, wait_for_node};
 
@@ -36,13 +36,13 @@ impl ContextArgs {
         let context = self.context.clone();
         // It fails only when the runtime shuts down.
         drop(tokio::task::spawn_blocking(move || wait_for_node::wait_for_node(&context)).await);
-        let options = ClientOptions::from_context(&self.context).map_err(|error| {
+        let context = ClientContext::read(&self.context).map_err(|error| {
             CliError::Failed(format!(
                 "{error}\nhint: start a node with `fleetline serve`, or give its client directory with --context"
             ))
         })?;
-        let endpoints = options.endpoints.join(", ");
-        Client::connect(options).await.map_err(|error| {
+        let endpoints = context.options.endpoints.join(", ");
+        context.connect().await.map_err(|error| {
             CliError::Failed(format!(
                 "{error}\nhint: is a node running at {endpoints}? see `fleetline serve --help`"
             ))

@@ -6,6 +6,7 @@
 //! request that may have been applied is retried only if it is idempotent ([`Repeat`]).
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -20,6 +21,7 @@ use tokio::sync::watch;
 
 use crate::backoff::Backoff;
 use crate::batching::BATCH_BYTES_MAX;
+use crate::credentials::Credentials;
 use crate::error::ClientError;
 use crate::first_success::first_success;
 use crate::frames::StreamEnd;
@@ -61,7 +63,7 @@ pub(crate) struct Cluster {
     pub options: Arc<ClientOptions>,
     pub large_windows: Arc<LargeWindows>,
     pub streams: KnownStreams,
-    config: quinn::ClientConfig,
+    credentials: Arc<Credentials>,
     /// The id of the cluster, once known.
     id: Arc<OnceLock<String>>,
     /// One link per address. Bounded by the nodes of the cluster and the endpoints: links to
@@ -100,9 +102,12 @@ struct View {
 }
 
 impl Cluster {
-    /// Connects to the first endpoint that answers and fetches metadata.
-    pub(crate) async fn connect(options: ClientOptions) -> Result<Arc<Cluster>, ClientError> {
-        let cluster = Cluster::unconnected(options)?;
+    /// Connects to the first endpoint that answers and fetches metadata. `context` is the directory whose certificates are followed.
+    pub(crate) async fn connect(
+        options: ClientOptions,
+        context: Option<PathBuf>,
+    ) -> Result<Arc<Cluster>, ClientError> {
+        let cluster = Cluster::new(options, context)?;
         let deadline = Instant::now() + cluster.options.request_timeout;
         let mut backoff = cluster.backoff();
         loop {
@@ -126,7 +131,11 @@ impl Cluster {
 
     /// A cluster of which nothing is known but its endpoints, for callers without an identity.
     pub(crate) fn unconnected(options: ClientOptions) -> Result<Arc<Cluster>, ClientError> {
-        let config = options.quic()?;
+        Cluster::new(options, None)
+    }
+
+    fn new(options: ClientOptions, context: Option<PathBuf>) -> Result<Arc<Cluster>, ClientError> {
+        let credentials = Arc::new(Credentials::new(&options, context)?);
         let nothing = Metadata {
             cluster: String::new(),
             node: NodeId(0),
@@ -145,7 +154,7 @@ impl Cluster {
             options: Arc::new(options),
             large_windows: Arc::default(),
             streams: KnownStreams::default(),
-            config,
+            credentials,
             id: Arc::new(id),
             links: Mutex::new(BTreeMap::new()),
             entry: OnceLock::new(),
@@ -185,9 +194,9 @@ impl Cluster {
         if let Some(link) = links.get(address) {
             return link.clone();
         }
-        let config = self.config.clone();
+        let credentials = self.credentials.clone();
         let options = self.options.clone();
-        let link = Arc::new(Link::new(address.to_owned(), config, options, self.id.clone()));
+        let link = Arc::new(Link::new(address.to_owned(), credentials, options, self.id.clone()));
         links.insert(address.to_owned(), link.clone());
         link
     }

@@ -14,6 +14,7 @@
 //!
 //! - [`Client`]: the entry point. It bootstraps from a few endpoints and keeps QUIC connections to the nodes. One
 //!   reachable endpoint is enough, because it forwards the connections to the other nodes.
+//! - [`ClientContext`]: connects a client that follows the certificates in a context directory.
 //! - [`Producer`]: an idempotent producer with automatic batching and pipelining.
 //! - [`Consumer`]: reads one partition from any position. [`GroupMember`]: shares partitions with other members and
 //!   resumes from checkpoints. [`GroupConsumer`]: the same, but the application stores each checkpoint itself.
@@ -33,6 +34,7 @@ mod backoff;
 mod batching;
 mod cluster;
 mod consumer;
+mod credentials;
 mod error;
 mod first_success;
 mod frames;
@@ -48,6 +50,7 @@ mod scope;
 mod stall_detection;
 mod stream_identity;
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub use fleetline_native::HubError;
@@ -68,6 +71,35 @@ use cluster::Cluster;
 use fleetline_native::model::{Metadata, ReadFrom};
 use scope::Scope;
 
+/// A context directory, for a client that outlives its certificates. The client reads `authority.pem`, `client.pem` and
+/// `client.key` before each new connection. While they are missing or invalid, it keeps the previous certificates.
+#[derive(Clone, Debug)]
+pub struct ClientContext {
+    /// The options of [`ClientOptions::from_context`]. You can change all but the certificates.
+    pub options: ClientOptions,
+    dir: PathBuf,
+}
+
+impl ClientContext {
+    /// Reads a context directory.
+    ///
+    /// # Errors
+    /// [`OptionsError`] names the file that can't be read.
+    pub fn read(dir: impl AsRef<Path>) -> Result<ClientContext, OptionsError> {
+        let dir = dir.as_ref();
+        let options = ClientOptions::from_context(dir)?;
+        Ok(ClientContext { options, dir: std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()) })
+    }
+
+    /// Connects as [`Client::connect`] does.
+    ///
+    /// # Errors
+    /// Those of [`Client::connect`].
+    pub async fn connect(self) -> Result<Client, ClientError> {
+        Ok(Client { cluster: Cluster::connect(self.options, Some(self.dir)).await?, scope: Scope::Devices })
+    }
+}
+
 /// A connected client. Cheap to clone; clones share connections. Needs a tokio runtime.
 #[derive(Clone)]
 pub struct Client {
@@ -84,7 +116,7 @@ impl Client {
     /// [`ClientError`] when the options can't work or no endpoint answers within
     /// [`ClientOptions::request_timeout`].
     pub async fn connect(options: ClientOptions) -> Result<Client, ClientError> {
-        Ok(Client { cluster: Cluster::connect(options).await?, scope: Scope::Devices })
+        Ok(Client { cluster: Cluster::connect(options, None).await?, scope: Scope::Devices })
     }
 
     /// A client for a named stream, which shares this client's connections. Its producers, consumers, consumer groups

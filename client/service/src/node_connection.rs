@@ -36,6 +36,7 @@ use tokio::io::Interest;
 
 use crate::backoff::Backoff;
 use crate::batching::BATCH_BYTES_MAX;
+use crate::credentials::Credentials;
 use crate::first_success::first_success;
 use crate::frames::{FrameReader, StreamEnd};
 use crate::options::{ClientOptions, STREAM_WINDOW_BYTES, host_of};
@@ -160,7 +161,7 @@ pub(crate) struct Link {
 #[derive(Clone)]
 struct Connector {
     address: String,
-    config: quinn::ClientConfig,
+    credentials: Arc<Credentials>,
     options: Arc<ClientOptions>,
     /// The id of the cluster, from the options or the first node that answered; others are refused.
     cluster: Arc<OnceLock<String>>,
@@ -184,11 +185,11 @@ struct State {
 impl Link {
     pub(crate) fn new(
         address: String,
-        config: quinn::ClientConfig,
+        credentials: Arc<Credentials>,
         options: Arc<ClientOptions>,
         cluster: Arc<OnceLock<String>>,
     ) -> Link {
-        Connector { address, config, options, cluster, lane: Lane::Requests }.into_link(None)
+        Connector { address, credentials, options, cluster, lane: Lane::Requests }.into_link(None)
     }
 
     pub(crate) fn address(&self) -> &str {
@@ -346,7 +347,7 @@ impl Connector {
         config.max_udp_payload_size(self.options.mtu_upper_bound.max(1472)).map_err(|e| e.to_string())?;
         let endpoint =
             Endpoint::new(config, None, socket, Arc::new(quinn::TokioRuntime)).map_err(|e| e.to_string())?;
-        let mut config = self.config.clone();
+        let mut config = self.credentials.clone().config().await;
         // Behind a small window, unread batches would wait on a forwarding node and block its other streams.
         if self.lane == Lane::SmallReads && wanted.is_none() {
             let transport = self.options.transport(SMALL_WINDOW_BYTES).map_err(|e| e.to_string())?;

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use fleetline_client::model::{ClusterChange, JoinRequest, ReadFrom};
 use fleetline_client::{
-    Client, ClientError, ClientOptions, HubError, NodeId, Offset, PartitionId, ProducerOptions, join,
+    Client, ClientContext, ClientError, ClientOptions, HubError, NodeId, Offset, PartitionId,
+    ProducerOptions, join,
 };
 
 use crate::integration::nodes::Nodes;
@@ -99,4 +100,25 @@ async fn a_context_folder_is_enough() {
     assert_eq!(options.endpoints, [format!("localhost:{port}")]);
     let client = Client::connect(options).await.unwrap();
     assert_eq!(client.metadata().cluster, "test");
+}
+
+#[tokio::test]
+async fn a_new_connection_uses_the_current_files_of_its_context() {
+    let nodes = Nodes::start(1, 1);
+    let dir = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
+    let install = |authority: &crate::integration::nodes::Authority| {
+        write("authority.pem", &authority.pem);
+        write("client.pem", &authority.client.0);
+        write("client.key", &authority.client.1);
+    };
+    write("endpoints", &format!("localhost:{}", nodes.nodes[0].address.port()));
+    install(&crate::integration::nodes::Authority::new());
+    let outdated = ClientContext::read(dir.path()).unwrap();
+    install(&nodes.authority);
+    outdated.connect().await.unwrap();
+
+    let valid = ClientContext::read(dir.path()).unwrap();
+    write("client.key", "half a key");
+    valid.connect().await.unwrap();
 }
