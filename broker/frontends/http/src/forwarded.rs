@@ -56,7 +56,8 @@ mod tests {
     /// What a trusted proxy has added counts, and nothing that a caller has written.
     #[test]
     fn callers() {
-        let rows: [(&str, &[&[u8]], Option<&str>); 15] = [
+        type Lines<'a> = &'a [&'a [u8]];
+        let rows: [(&str, Lines<'_>, Option<&str>); 15] = [
             ("10.0.0.1", &[b"1.2.3.4"], Some("1.2.3.4")),
             ("10.0.0.1", &[b"9.9.9.9, 1.2.3.4"], Some("1.2.3.4")),
             ("10.0.0.1", &[b"9.9.9.9", b"1.2.3.4:567, 10.0.0.2"], Some("1.2.3.4")),

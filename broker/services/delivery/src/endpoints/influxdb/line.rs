@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use fleetline_routes::setting::Influxdb;
 use fleetline_routes::{JsonText, Output, Template};
@@ -162,10 +163,11 @@ fn fields_of<'a>(
             continue;
         } else if value.as_str().starts_with(['{', '[']) {
             return Err("the body is nested too deeply".to_owned());
-        } else if fields.contains_key(&name) {
-            return Err(same_name(&name));
         } else {
-            fields.insert(name, value);
+            match fields.entry(name) {
+                Entry::Occupied(entry) => return Err(same_name(entry.key())),
+                Entry::Vacant(entry) => entry.insert(value),
+            };
             continue;
         };
         name_bytes += name.len() * children.len();
