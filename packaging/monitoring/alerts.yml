@@ -159,11 +159,11 @@ groups:
           summary: "a named stream that keeps all records has reached 90% of its size limit"
           description: "`fleetline cluster health` names the stream. Raise its size limit, because a full partition refuses records."
       - alert: FleetlineBridgeDown
-        expr: max by (job) (max_over_time(fleetline_finding{id="bridge-down"}[1m])) == 1
+        expr: max by (job) (max_over_time(fleetline_finding{id=~"bridge-down|bridge-filter-refused|bridge-taken-over"}[1m])) == 1
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "an MQTT bridge is down"
+          summary: "an MQTT bridge is down or misses messages"
           description: "`fleetline cluster health` names the bridge and the reason. Repair the remote broker, or correct the setting mqtt-bridges."
       - alert: FleetlineOidcUnreachable
         expr: max by (job) (max_over_time(fleetline_finding{id="oidc-unreachable"}[1m])) == 1

@@ -87,6 +87,8 @@ pub enum Feature {
     // Level 4
     /// The audit log is replicated.
     AuditReplication,
+    /// An MQTT bridge stores its client ID, the start of each filter, its last import and the deletions during an outage.
+    BridgeState,
     /// The command that notes the delivery of a cloud-to-device message. An expired lock counts as a delivery too.
     DeliveryCounts,
     /// Entries of the control group have a time.
@@ -172,6 +174,7 @@ impl Feature {
             | Feature::TopicRules
             | Feature::Workflows => 3,
             Feature::AuditReplication
+            | Feature::BridgeState
             | Feature::DeliveryCounts
             | Feature::EntryTimes
             | Feature::ExactTwins

@@ -13,7 +13,7 @@ use futures::future::join_all;
 use tokio::time::sleep;
 
 /// The delays between attempts.
-const APPEND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+pub(crate) const APPEND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// Appends batches to partitions, in order within each partition.
 #[derive(Default)]

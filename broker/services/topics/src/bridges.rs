@@ -9,14 +9,25 @@
 //!
 //! Invariants: a QoS 1 or QoS 2 message arrives at least once and in the order of its topic, even after an outage of either side,
 //! as long as its source still has it. The retain flag is forwarded, so deleting a retained message works across the bridge.
-//! A message that came over a bridge isn't sent back over it.
+//! A message that came over a bridge isn't sent back over it, except to make the retained values of the two brokers agree
+//! (`crossings`, `forwarding::resync`).
 //!
 //! A broker that speaks only MQTT 3.1.1 is told by the customary bit that the hub is a bridge. A broker that doesn't know this bit
 //! drops the retain flag and echoes the hub's messages, so a bridge to it is refused if its two directions overlap.
 
 mod connection;
 pub(crate) mod context;
-pub(crate) mod filters;
+mod copies;
+mod crossings;
+pub(crate) mod cursors;
+pub(crate) mod deletions;
 mod forwarding;
+pub(crate) mod health;
+pub(crate) mod import_writer;
 mod inbound;
+mod loops;
+pub(crate) mod remote_session;
+mod subscriptions;
 pub(crate) mod supervisor;
+#[cfg(test)]
+mod tests;

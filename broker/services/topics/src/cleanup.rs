@@ -1,5 +1,5 @@
 //! The periodic sweep that removes what has expired: sessions, shared subscriptions without members, deduplication names, and
-//! the cursors of removed bridges.
+//! the cursors that bridges don't use.
 //!
 //! Each node sweeps the partitions that it leads. The sweep also publishes the wills of failed nodes (`sessions::expiry`), and
 //! closes connections that have lost their sessions (`sessions::fencing`).
@@ -10,7 +10,7 @@ use fleetline_runtime::leader::leading_term;
 use fleetline_types::{NodeId, PartitionId};
 use tokio::time::{Instant, sleep};
 
-use crate::bridges::context::delete_unused_cursors;
+use crate::bridges::cursors::delete_unused_cursors;
 use crate::broker::Broker;
 use crate::error::TopicsError;
 use crate::sessions::lost_nodes::{NODE_LOST_AFTER, NodeWatch};
@@ -83,7 +83,10 @@ pub(crate) async fn run_cleanup(broker: &Broker) {
         broker.retained.evict_if_idle();
         for partition in (0..broker.devices.partitions()).map(PartitionId).chain(broker.partitions()) {
             if leading_term(&*broker.devices, partition).is_some() {
-                log_failure(partition, delete_unused_cursors(&*broker.devices, partition).await);
+                log_failure(
+                    partition,
+                    delete_unused_cursors(&*broker.devices, &broker.tails, partition).await,
+                );
             }
         }
         let led = Topology::of(broker).led;

@@ -9,8 +9,10 @@ use fleetline_topics::{message, quota};
 use fleetline_types::{Offset, PartitionId};
 use prost::Message as _;
 
-use crate::bridges::context;
-use crate::bridges::filters::FILTERS;
+use crate::bridges::cursors;
+use crate::bridges::deletions::DELETIONS;
+use crate::bridges::import_writer::LAST_IMPORT;
+use crate::bridges::remote_session::REMOTE_SESSION;
 use crate::clients::revocation::JOURNAL;
 use crate::clients::rows::{CLIENT, Client};
 use crate::positions::{CursorRow, PositionRow};
@@ -25,8 +27,12 @@ pub const DOCUMENTS: &[DocumentKind] = &[
     DocumentKind { prefix: SESSION, after_restore: AfterRestore::Rewrite(session) },
     DocumentKind { prefix: SEGMENT, after_restore: AfterRestore::Rewrite(segment) },
     DocumentKind { prefix: SHARE, after_restore: AfterRestore::Rewrite(share) },
-    DocumentKind { prefix: context::CURSOR, after_restore: AfterRestore::Rewrite(feed) },
-    DocumentKind { prefix: FILTERS, after_restore: AfterRestore::Keep },
+    DocumentKind { prefix: cursors::CURSOR, after_restore: AfterRestore::Rewrite(cursors::after_restore) },
+    DocumentKind { prefix: REMOTE_SESSION, after_restore: AfterRestore::Keep },
+    // Offsets only move up, so all listed deletions count as lost from the log, and are exported.
+    DocumentKind { prefix: DELETIONS, after_restore: AfterRestore::Keep },
+    // The numbers of a bridge's connections may restart lower.
+    DocumentKind { prefix: LAST_IMPORT, after_restore: AfterRestore::Delete },
     DocumentKind { prefix: topic_streams::CURSOR, after_restore: AfterRestore::Rewrite(feed) },
     DocumentKind { prefix: message::RETAINED, after_restore: AfterRestore::Rewrite(retained) },
     DocumentKind { prefix: CLIENT, after_restore: AfterRestore::FollowNewer(client) },
@@ -101,7 +107,7 @@ fn share(value: &Bytes, _: PartitionId, offsets: &dyn Offsets) -> Option<Bytes> 
     Some(row.encode_to_vec().into())
 }
 
-/// The cursor of a bridge or of `topic-streams`. Its field `done` is a flag, not a list of offsets.
+/// The cursor of `topic-streams`. Its field `done` is a flag, not a list of offsets.
 fn feed(value: &Bytes, partition: PartitionId, offsets: &dyn Offsets) -> Option<Bytes> {
     let row = CursorRow::decode(value.clone()).ok()?;
     Some(CursorRow { next: offsets.position(partition.0, row.next), ..row }.encode_to_vec().into())

@@ -21,7 +21,8 @@ use fleetline_types::{NodeId, TimestampMs};
 use tokio::sync::{Semaphore, watch};
 
 use crate::bridges::context::BridgeContext;
-use crate::bridges::supervisor::{self, enabled_bridges, run_bridges};
+use crate::bridges::health::BridgeOutages;
+use crate::bridges::supervisor::{enabled_bridges, run_bridges};
 use crate::broker::Broker;
 use crate::cleanup::run_cleanup;
 use crate::clients::change::CLIENT_CHANGED;
@@ -61,7 +62,7 @@ pub struct Topics {
     size_limit: Arc<MessageSizeLimit>,
     refusals: Refusals,
     deferred_logins: Outages,
-    bridge_outages: Arc<Outages>,
+    bridge_outages: Arc<BridgeOutages>,
     stored_filters: StoredFilters,
     /// The messages that this node's clients have sent and received.
     pub traffic: Traffic,
@@ -87,7 +88,7 @@ impl Topics {
             creation: Creation::default(),
             refusals: Refusals::default(),
             deferred_logins: logins_deferred(),
-            bridge_outages: Arc::new(supervisor::outages()),
+            bridge_outages: Arc::default(),
             stored_filters: StoredFilters::default(),
             traffic: Traffic::default(),
             sys_counters: SysCounters::default(),
@@ -105,16 +106,20 @@ impl Topics {
     /// Runs the background work: cleanup, bridges and `topic-streams`.
     pub async fn run(self: Arc<Self>) {
         let Some(broker) = self.wait_for_partitions().await else { return };
-        let bridges = BridgeContext {
+        let bridges = self.bridge_context(broker);
+        let streams = run_topic_streams(self.cluster.clone(), broker.partitions().collect());
+        futures::future::join3(run_cleanup(broker), run_bridges(Arc::new(bridges)), streams).await;
+    }
+
+    pub(crate) fn bridge_context(&self, broker: &Broker) -> BridgeContext {
+        BridgeContext {
             cluster: self.cluster.clone(),
             documents: broker.documents.clone(),
             tails: broker.tails.clone(),
             retained: broker.retained.clone(),
             size_limit: self.size_limit.clone(),
             outages: self.bridge_outages.clone(),
-        };
-        let streams = run_topic_streams(self.cluster.clone(), broker.partitions().collect());
-        futures::future::join3(run_cleanup(broker), run_bridges(Arc::new(bridges)), streams).await;
+        }
     }
 
     /// Waits until the hub has topic partitions, and creates them for its first bridge. `None`: the node is stopping.

@@ -29,7 +29,7 @@ setting_struct! {
     pub struct MqttBridge {
         /// The remote broker: `mqtts://HOST:PORT`, or `mqtt://HOST:PORT` without TLS.
         pub address: String => Schema::text(checks::broker).required(),
-        /// The client ID at the remote broker. The default is `fleetline-` followed by the bridge's name.
+        /// The client ID at the remote broker. The default is `fleetline-`, the bridge's name and a random suffix.
         pub client_id: String => Schema::text(checks::any),
         /// The user name at the remote broker, if it needs one.
         pub username: String => Schema::text(checks::any),

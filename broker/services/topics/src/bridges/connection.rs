@@ -1,16 +1,15 @@
 //! A bridge's MQTT client connection to the remote broker. It tries MQTT 5 first, then 3.1.1.
 //!
-//! Not here: the meaning of packets (`forwarding`), and reconnecting (`supervisor`).
+//! Not here: the meaning of packets (`forwarding`), subscribing (`subscriptions`), and reconnecting (`supervisor`).
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_mqtt::{
-    Connect, ConnectProperties, Limits, Packet, PacketId, QoS, RetainHandling, SubscribeOptions, Version,
-    decode, encode, frame_len, reason,
+    Connect, ConnectProperties, Limits, Packet, Version, decode, encode, frame_len, reason,
 };
 use fleetline_runtime::outbound::{AddressRule, check_authority, mutual_tls_config, tls_config};
-use fleetline_settings::definitions::mqtt_bridges::{MqttBridge, Route};
+use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
 use fleetline_topics::matching::overlap;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -27,9 +26,6 @@ const KEEP_ALIVE_SECS: u16 = 30;
 const SESSION_EXPIRY_SECS: u32 = 7 * 24 * 3600;
 /// The limit of in-flight messages in each direction.
 pub(super) const WINDOW: u16 = 1000;
-/// The packet IDs of SUBSCRIBE and UNSUBSCRIBE. Messages use those up to twice [`WINDOW`].
-const SUBSCRIBE: PacketId = PacketId::MAX;
-const UNSUBSCRIBE: u16 = u16::MAX - 1;
 /// The size limit of a packet in either direction. It exceeds any message that the hub stores.
 const PACKET_BYTES_MAX: usize = fleetline_batch::limits::BATCH_BYTES_MAX;
 
@@ -42,6 +38,12 @@ pub(super) enum RemoteError {
     /// The setting is invalid, or the broker has refused something or broken the protocol.
     #[error("{0}")]
     Failed(String),
+    /// The broker has closed the connection without a reason.
+    #[error("the broker has closed the connection")]
+    Closed,
+    /// The broker has sent DISCONNECT with this reason code.
+    #[error("the broker ends the connection with code {0:#04x}")]
+    Disconnected(u8),
     /// The broker doesn't answer in time.
     #[error("the broker doesn't answer")]
     Timeout,
@@ -57,12 +59,16 @@ pub(super) enum RemoteError {
 const PROTOCOLS: [(Version, bool); 3] = [(Version::V5, false), (Version::V311, true), (Version::V311, false)];
 
 /// Whether a forwarded message would come back, unless the remote broker prevents that.
-fn echoes(bridge: &MqttBridge) -> bool {
-    let there = |route: &Route| format!("{}{}", route.prefix, route.filter);
-    bridge.to.iter().any(|to| bridge.from.iter().any(|from| overlap(&there(to), &from.filter)))
+pub(super) fn echoes(bridge: &MqttBridge) -> bool {
+    bridge.from.iter().any(|from| matches_exports(bridge, &from.filter))
 }
 
-fn failed(text: impl ToString) -> RemoteError {
+/// Whether a filter at the remote broker matches topics that the bridge exports.
+pub(super) fn matches_exports(bridge: &MqttBridge, filter: &str) -> bool {
+    bridge.to.iter().any(|to| overlap(&format!("{}{}", to.prefix, to.filter), filter))
+}
+
+pub(super) fn failed(text: impl ToString) -> RemoteError {
     RemoteError::Failed(text.to_string())
 }
 
@@ -73,6 +79,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 pub(super) struct RemoteConnection {
     io: Box<dyn Io>,
     pub(super) version: Version,
+    /// The broker still had the bridge's session.
+    pub(super) has_session: bool,
     input: Vec<u8>,
     limits: Limits,
     /// The broker's limit of in-flight messages.
@@ -104,21 +112,40 @@ fn tls(bridge: &MqttBridge) -> Result<TlsConnector, RemoteError> {
 }
 
 impl RemoteConnection {
-    /// Connects, logs in, unsubscribes from the `outdated` filters, and subscribes.
+    fn new(io: Box<dyn Io>, version: Version) -> RemoteConnection {
+        let now = Instant::now();
+        RemoteConnection {
+            io,
+            version,
+            has_session: false,
+            input: Vec::new(),
+            limits: Limits::of_size(PACKET_BYTES_MAX, fleetline_mqtt::Sender::Server),
+            window: WINDOW,
+            bytes_max: PACKET_BYTES_MAX,
+            last_received: now,
+            last_sent: now,
+        }
+    }
+
+    /// An MQTT 5 connection whose login is over.
+    #[cfg(test)]
+    pub(super) fn accepted(io: tokio::io::DuplexStream, has_session: bool) -> RemoteConnection {
+        RemoteConnection { has_session, ..RemoteConnection::new(Box::new(io), Version::V5) }
+    }
+
+    /// Connects and logs in.
     pub(super) async fn open(
         rule: &AddressRule,
-        name: &str,
+        client_id: &str,
         bridge: &MqttBridge,
-        outdated: &[&str],
     ) -> Result<RemoteConnection, RemoteError> {
         for protocol in PROTOCOLS {
             if protocol == (Version::V311, false) && echoes(bridge) {
                 break;
             }
-            match RemoteConnection::open_by(rule, name, bridge, protocol).await {
+            match RemoteConnection::open_by(rule, client_id, bridge, protocol).await {
                 Err(RemoteError::ConnectRejected) => {}
-                Err(error) => return Err(error),
-                Ok(mut remote) => return remote.subscribe(bridge, outdated).await.map(|()| remote),
+                outcome => return outcome,
             }
         }
         Err(RemoteError::ConnectRejected)
@@ -126,7 +153,7 @@ impl RemoteConnection {
 
     async fn open_by(
         rule: &AddressRule,
-        name: &str,
+        client_id: &str,
         bridge: &MqttBridge,
         protocol: (Version, bool),
     ) -> Result<RemoteConnection, RemoteError> {
@@ -140,33 +167,22 @@ impl RemoteConnection {
             } else {
                 Box::new(stream)
             };
-            let limits = Limits::of_size(PACKET_BYTES_MAX, fleetline_mqtt::Sender::Server);
-            let now = Instant::now();
-            let window = WINDOW;
-            let bytes_max = PACKET_BYTES_MAX;
-            let version = protocol.0;
-            let input = Vec::new();
-            let mut remote = RemoteConnection {
-                io,
-                version,
-                input,
-                limits,
-                window,
-                bytes_max,
-                last_received: now,
-                last_sent: now,
-            };
-            remote.log_in(name, bridge, protocol.1).await?;
+            let mut remote = RemoteConnection::new(io, protocol.0);
+            remote.log_in(client_id, bridge, protocol.1).await?;
             Ok(remote)
         };
         timeout(IO_TIMEOUT, opening).await.map_err(|_| RemoteError::Timeout)?
     }
 
-    async fn log_in(&mut self, name: &str, bridge: &MqttBridge, is_bridge: bool) -> Result<(), RemoteError> {
-        let own = format!("fleetline-{name}");
+    async fn log_in(
+        &mut self,
+        client_id: &str,
+        bridge: &MqttBridge,
+        is_bridge: bool,
+    ) -> Result<(), RemoteError> {
         let connect = Connect {
             version: self.version,
-            client_id: if bridge.client_id.is_empty() { &own } else { &bridge.client_id },
+            client_id,
             // The broker then sends the messages that were published while the hub was disconnected.
             clean_start: false,
             keep_alive: KEEP_ALIVE_SECS,
@@ -204,7 +220,7 @@ impl RemoteConnection {
         self.take(|packet| {
             answer = match packet {
                 Packet::ConnAck(connack) if connack.code == reason::SUCCESS => {
-                    Some(Ok((connack.receive_maximum, connack.maximum_packet_size)))
+                    Some(Ok((connack.session_present, connack.receive_maximum, connack.maximum_packet_size)))
                 }
                 Packet::ConnAck(connack) => {
                     Some(Err((connack.code, connack.reason_string.map(str::to_owned))))
@@ -213,7 +229,7 @@ impl RemoteConnection {
             };
             false
         })?;
-        let (window, bytes_max) = match answer {
+        let (has_session, window, bytes_max) = match answer {
             Some(Ok(found)) => found,
             Some(Err((code, text))) => {
                 let text = text.map(|text| format!(": {text:?}")).unwrap_or_default();
@@ -221,29 +237,10 @@ impl RemoteConnection {
             }
             None => return Err(failed("the broker answers CONNECT with something else")),
         };
+        self.has_session = has_session;
         self.window = window.unwrap_or(WINDOW).clamp(1, WINDOW);
         self.bytes_max = bytes_max.map_or(self.bytes_max, |max| (max as usize).min(self.bytes_max));
         Ok(())
-    }
-
-    async fn subscribe(&mut self, bridge: &MqttBridge, outdated: &[&str]) -> Result<(), RemoteError> {
-        let mut output = Vec::new();
-        if let Some(id) = PacketId::new(UNSUBSCRIBE).filter(|_| !outdated.is_empty()) {
-            encode::unsubscribe(&mut output, self.version, id, outdated).map_err(failed)?;
-        }
-        let options = SubscribeOptions {
-            qos: QoS::AtLeastOnce,
-            // Otherwise forwarded messages would come back.
-            no_local: true,
-            retain_as_published: true,
-            retain_handling: RetainHandling::SendIfNew,
-        };
-        let filters = bridge.from.iter().map(|Route { filter, .. }| (filter.as_str(), options));
-        let filters: Vec<_> = filters.collect();
-        if !filters.is_empty() {
-            encode::subscribe(&mut output, self.version, SUBSCRIBE, None, &filters).map_err(failed)?;
-        }
-        self.write(&mut output).await
     }
 
     /// Writes the whole buffer, and clears it.
@@ -265,7 +262,7 @@ impl RemoteConnection {
     pub(super) async fn read(&mut self) -> Result<(), RemoteError> {
         self.input.reserve(16 << 10);
         match self.io.read_buf(&mut self.input).await? {
-            0 => Err(failed("the broker has closed the connection")),
+            0 => Err(RemoteError::Closed),
             _ => {
                 self.last_received = Instant::now();
                 Ok(())
@@ -325,6 +322,8 @@ impl RemoteConnection {
 
 #[cfg(test)]
 mod tests {
+    use fleetline_settings::definitions::mqtt_bridges::Route;
+
     use super::*;
 
     /// Messages can come back only if the two directions overlap.

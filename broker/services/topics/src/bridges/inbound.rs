@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use fleetline_batch::{BatchBuilder, PushError};
+use fleetline_hub::log_limit::LogLimit;
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
 use fleetline_topics::message;
 use fleetline_topics::names::check_topic;
@@ -11,6 +12,9 @@ use fleetline_types::{PartitionId, TimestampMs};
 use super::context::route;
 use crate::topic_rules::placement::{Placement, changing};
 use crate::wire::{IncomingMessage, NumericProperties};
+
+/// Limits the warnings about messages that no filter matches.
+static UNMATCHED_LOG: LogLimit = LogLimit::new();
 
 /// A batch for each partition.
 pub(super) type Batches = BTreeMap<PartitionId, BatchBuilder>;
@@ -26,8 +30,17 @@ pub(super) fn store(
     now: TimestampMs,
     rounds: &mut Vec<Batches>,
 ) -> Result<(), String> {
-    // The remote session may still have subscriptions of an earlier setting.
-    let Some(route) = route(&setting.from, publish.topic) else { return Ok(()) };
+    let Some(route) = route(&setting.from, publish.topic) else {
+        if let Some(suppressed) = UNMATCHED_LOG.allow(client) {
+            tracing::warn!(
+                bridge = client,
+                topic = ?publish.topic,
+                suppressed,
+                "discarded a message that matches no filter of \"from\"; its filter was removed, or another client uses the bridge's client ID"
+            );
+        }
+        return Ok(());
+    };
     let topic = format!("{}{}", route.prefix, publish.topic);
     if placement.moves_topic(&topic) {
         return Err(changing().to_string());

@@ -1,23 +1,29 @@
 //! Runs the bridges whose home partitions this node leads, and reconnects them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::outbound;
 use fleetline_hub::stream::HubError;
+use fleetline_mqtt::reason;
 use fleetline_runtime::cursor::Start;
-use fleetline_runtime::health::{Description, Outages};
 use fleetline_runtime::leader::supervise;
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
-use fleetline_types::Backoff;
+use fleetline_types::{Backoff, Feature, PartitionId};
+use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
+use super::connection::{RemoteConnection, RemoteError};
 use super::context::{BridgeContext, BridgeError};
-use super::filters;
+use super::cursors::{delete_unused_cursors, open_cursors};
+use super::deletions;
 use super::forwarding::Bridge;
+use super::health::BridgeOutages;
+use super::remote_session::RemoteSession;
 use crate::first_cursors::FirstCursors;
 
 /// The delays between connection attempts. A bridge is back within a minute after its remote broker.
@@ -26,30 +32,51 @@ const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration
 const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(60);
 /// The delay before a new bridge tries again to store its cursors.
 const CURSOR_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// So many short connections in a row must end like a takeover before that is reported.
+const TAKEOVERS_MIN: u32 = 3;
 
-/// Resets the gauge `fleetline_mqtt_bridge_connected` and ends the bridge's outage when the bridge's task is cancelled.
+/// Resets the gauge `fleetline_mqtt_bridge_connected` and ends the bridge's outages when the bridge's task is cancelled.
 struct Running<'a> {
     name: &'a str,
     connected: metrics::Gauge,
-    outages: &'a Outages,
+    outages: &'a BridgeOutages,
 }
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
         self.connected.set(0.0);
-        self.outages.succeeded(self.name);
+        self.outages.forget(self.name);
     }
 }
 
-/// The outages of this node's bridges. A bridge ends its outage itself, also when it is removed.
-pub(crate) fn outages() -> Outages {
-    let outages = Outages::new("bridge-down", |bridge, reason| {
-        Description::new(
-            format!("the MQTT bridge {bridge} is down: {reason}"),
-            "repair the remote broker or the network, or correct the setting mqtt-bridges",
-        )
-    });
-    outages.until_success()
+/// What a bridge's task is started with. A change restarts it.
+#[derive(Clone, PartialEq)]
+struct Plan {
+    setting: MqttBridge,
+    /// The feature level lets the bridge fence its imports.
+    has_state: bool,
+    /// This node has seen the bridge below that level.
+    is_old: bool,
+}
+
+/// Counts the connections that have ended as if another client had logged in with the bridge's client ID.
+#[derive(Default)]
+struct Takeovers(u32);
+
+impl Takeovers {
+    /// Notes the end of a connection, and returns whether to report takeovers. Many brokers close the connection without a
+    /// reason. That counts if they have kept the session, and no export can have caused it: `is_unprovoked`.
+    fn note(&mut self, error: &BridgeError, is_unprovoked: bool) -> bool {
+        let is_takeover = match error {
+            BridgeError::RemoteConnection(RemoteError::Disconnected(code)) => {
+                *code == reason::SESSION_TAKEN_OVER
+            }
+            BridgeError::RemoteConnection(RemoteError::Closed | RemoteError::Io(_)) => is_unprovoked,
+            _ => false,
+        };
+        self.0 = self.0.saturating_add(is_takeover.into());
+        is_takeover && self.0 >= TAKEOVERS_MIN
+    }
 }
 
 /// The bridges that should run somewhere in the cluster.
@@ -63,14 +90,27 @@ pub(crate) fn enabled_bridges(cluster: &dyn Cluster) -> BTreeMap<String, MqttBri
 
 /// Runs this node's bridges until it is cancelled.
 pub(crate) async fn run_bridges(context: Arc<BridgeContext>) {
+    let mut old = BTreeSet::new();
     let wanted = || {
-        let mut bridges = enabled_bridges(&*context.cluster);
-        bridges.retain(|name, _| context.documents.leads_home_of(name));
-        bridges
+        let devices = &context.documents.devices;
+        // The settings are read before the level, so a bridge that is newer than the level never counts as old.
+        let settings = devices.settings();
+        let has_state = devices.feature_level() >= Feature::BridgeState.level();
+        if !has_state {
+            old = settings.mqtt_bridges.keys().cloned().collect();
+        }
+        let mut plans = BTreeMap::new();
+        for (name, setting) in enabled_bridges(&*context.cluster) {
+            if context.documents.leads_home_of(&name) {
+                let is_old = old.contains(&name);
+                plans.insert(name, Plan { setting, has_state, is_old });
+            }
+        }
+        plans
     };
     let first = FirstCursors::<String>::new(context.cluster.devices());
-    let connecting = supervise(&*context.cluster, wanted, |name, setting| {
-        keep_connected(context.clone(), name.clone(), setting.clone(), first.start(name))
+    let connecting = supervise(&*context.cluster, wanted, |name, plan| {
+        run_bridge(context.clone(), name.clone(), plan.clone(), first.start(name))
     });
     let storing = first.run(
         || enabled_bridges(&*context.cluster),
@@ -85,40 +125,120 @@ async fn store_cursors(
     setting: MqttBridge,
     start: Start,
 ) -> Result<(), HubError> {
-    context.cursors(&name, &setting, start).await.map(drop)
+    open_cursors(&context, &name, &setting, start).await.map(drop)
 }
 
-async fn keep_connected(context: Arc<BridgeContext>, name: String, setting: MqttBridge, start: Start) {
-    let connected = metrics::gauge!("fleetline_mqtt_bridge_connected", "bridge" => name.clone());
-    let running = Running { name: &name, connected, outages: &context.outages };
+async fn run_bridge(context: Arc<BridgeContext>, name: String, plan: Plan, start: Start) {
+    tokio::join!(delete_cursors_of_removed_filters(&context), keep_connected(&context, &name, &plan, start));
+}
+
+/// The periodic sweep does this too, but a removed filter may be added again before it runs.
+async fn delete_cursors_of_removed_filters(context: &BridgeContext) {
+    let devices = &*context.documents.devices;
+    let mut deletions = Vec::new();
+    for partition in (0..devices.partitions()).map(PartitionId).chain(context.documents.partitions()) {
+        deletions.push(delete_unused_cursors(devices, &context.tails, partition));
+    }
+    if let Some(error) = join_all(deletions).await.into_iter().find_map(Result::err) {
+        tracing::debug!(%error, "unused cursors of bridges can't be deleted now");
+    }
+}
+
+async fn keep_connected(context: &BridgeContext, name: &str, plan: &Plan, start: Start) {
+    let connected = metrics::gauge!("fleetline_mqtt_bridge_connected", "bridge" => name.to_owned());
+    let running = Running { name, connected, outages: &context.outages };
     // The outage ends when a connection has lasted for a moment (`forwarding`).
-    context.outages.expect_success(&name, "it hasn't connected yet");
+    context.outages.down.expect_success(name, "it hasn't connected yet");
     // With stored cursors, all messages from now on are forwarded, however long the remote broker is unreachable.
-    while let Err(error) = context.cursors(&name, &setting, start).await {
+    while let Err(error) = open_cursors(context, name, &plan.setting, start).await {
         tracing::debug!(bridge = %name, %error, "the cursors of a bridge can't be stored yet");
         sleep(CURSOR_RETRY_DELAY).await;
     }
     let mut backoff = RECONNECT_BACKOFF;
+    let mut takeovers = Takeovers::default();
+    let mut pause = Duration::ZERO;
     loop {
+        let connecting = async {
+            sleep(pause).await;
+            loop {
+                match connect(context, name, plan).await {
+                    Ok(connected) => break connected,
+                    Err(error) => context.outages.down.failed(name, error),
+                };
+                takeovers = Takeovers::default();
+                sleep(backoff.pause()).await;
+            }
+        };
+        let (mut bridge, has_session) = tokio::select! {
+            biased;
+            connected = connecting => connected,
+            never = record_deletions(context, name, &plan.setting, start) => match never {},
+        };
+        running.connected.set(1.0);
         let started = Instant::now();
-        let Err(error) = connect_and_forward(&context, &name, &setting, &running.connected).await;
+        let Err(error) = bridge.run().await;
         running.connected.set(0.0);
-        context.outages.failed(&name, &error);
+        context.outages.down.failed(name, &error);
         if started.elapsed() >= STABLE_CONNECTION_AGE {
             backoff.reset();
+            takeovers = Takeovers::default();
         }
-        sleep(backoff.pause()).await;
+        if takeovers.note(&error, has_session && !bridge.has_unacknowledged()) {
+            context.outages.taken_over.failed(name, "the remote broker keeps ending its connections");
+        }
+        pause = backoff.pause();
     }
 }
 
-async fn connect_and_forward(
+/// Returns the bridge, and whether the remote broker still had its session.
+async fn connect<'a>(
+    context: &'a BridgeContext,
+    name: &'a str,
+    plan: &'a Plan,
+) -> Result<(Bridge<'a>, bool), BridgeError> {
+    let setting = &plan.setting;
+    let mut session = RemoteSession::claim(&context.documents, name, setting, plan.is_old).await?;
+    let remote =
+        RemoteConnection::open(&context.cluster.address_rule(), session.client_id(), setting).await?;
+    let has_session = remote.has_session;
+    session.confirm(has_session).await?;
+    tracing::info!(bridge = %name, address = %setting.address, client_id = ?session.client_id(), "the MQTT bridge is connected");
+    Ok((Bridge::begin(context, name, setting, session, remote).await?, has_session))
+}
+
+/// Records deletions from the stored cursors on, until it is cancelled.
+async fn record_deletions(
     context: &BridgeContext,
     name: &str,
     setting: &MqttBridge,
-    connected: &metrics::Gauge,
-) -> Result<Infallible, BridgeError> {
-    let remote = filters::connect(&context.cluster.address_rule(), &context.documents, name, setting).await?;
-    tracing::info!(bridge = %name, address = %setting.address, "the MQTT bridge is connected");
-    connected.set(1.0);
-    Bridge::begin(context, name, setting, remote).await?.run().await
+    start: Start,
+) -> Infallible {
+    if setting.to.is_empty() {
+        return pending().await;
+    }
+    let cursors = loop {
+        // Most connections are there before this delay ends.
+        sleep(CURSOR_RETRY_DELAY).await;
+        if let Ok(cursors) = open_cursors(context, name, setting, start).await {
+            break cursors;
+        }
+    };
+    let positions = cursors.iter().map(|cursor| (cursor.partition(), cursor.next)).collect();
+    deletions::record(context, name, setting, positions).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_repeated_takeovers_are_reported() {
+        let closed = BridgeError::from(RemoteError::Closed);
+        let told = BridgeError::from(RemoteError::Disconnected(reason::SESSION_TAKEN_OVER));
+        let other = BridgeError::from(RemoteError::Disconnected(reason::UNSPECIFIED_ERROR));
+        let mut takeovers = Takeovers::default();
+        let ends = [(&told, false), (&closed, false), (&other, true), (&closed, true), (&closed, true)];
+        let reports = ends.map(|(error, is_unprovoked)| takeovers.note(error, is_unprovoked));
+        assert_eq!(reports, [false, false, false, false, true]);
+    }
 }

@@ -1,0 +1,258 @@
+//! The stages in which a connection makes the retained messages of the two brokers agree.
+//!
+//! Every connection exports the hub's retained messages again, as Mosquitto's bridge does. The hub can't know what the remote
+//! broker has kept, and this covers all causes: a restart there, a changed filter, prefix or address, and an outage beyond
+//! retention. Imports continue in all stages.
+
+use std::time::Duration;
+
+use fleetline_mqtt::encode;
+use fleetline_runtime::cursor::Start;
+use fleetline_settings::definitions::mqtt_bridges::Route;
+use fleetline_topics::Message;
+use fleetline_topics::message::Outgoing;
+use tokio::time::Instant;
+
+use super::super::connection::echoes;
+use super::super::context::{BridgeError, is_two_way, remote_topic, route};
+use super::super::copies::ExpectedCopies;
+use super::super::deletions;
+use super::{Bridge, Waiting};
+use crate::retained::cursor::RetainedCursor;
+
+/// The longest waits for the remote broker's backlog, and for its copies. A busy broker may never pause.
+const BACKLOG_WAIT: Duration = Duration::from_secs(10);
+const COPIES_WAIT: Duration = Duration::from_secs(30);
+/// How often a refused filter is tried again.
+const SUBSCRIBE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The stages, in order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// Exports wait for the messages that the remote broker has queued, which would otherwise cross with them unnoticed.
+    RemoteBacklog,
+    /// The log is exported up to its end.
+    Backlog,
+    /// The retained messages that the log hasn't brought are exported.
+    Retained,
+    /// The log is exported up to its end again, so that the remote broker has no value that the hub has replaced.
+    CatchingUp,
+    /// The remote broker sends the copies of its retained messages.
+    Copies,
+    /// A remote broker that has lost the session gets back those of its own values that it has lost too.
+    Restoring,
+    /// Messages are forwarded as they come.
+    Live,
+}
+
+impl Stage {
+    /// Whether the log is read. A page of retained messages must not be sent after newer messages of the log.
+    pub(super) fn reads_log(self) -> bool {
+        !matches!(self, Stage::RemoteBacklog | Stage::Retained | Stage::Restoring)
+    }
+}
+
+/// The progress of a connection.
+pub(super) struct Resync<'a> {
+    pub(super) stage: Stage,
+    /// The stages have to be repeated from [`Stage::Backlog`].
+    pub(super) is_needed: bool,
+    pub(super) has_exported_retained: bool,
+    pub(super) copies: ExpectedCopies,
+    pub(super) lull: Lull,
+    /// The retained messages that are still to be read, for each entry of `to`.
+    unread: Vec<(&'a Route, RetainedCursor)>,
+    next_retry: Instant,
+}
+
+impl Resync<'_> {
+    pub(super) fn new() -> Self {
+        Resync {
+            stage: Stage::RemoteBacklog,
+            is_needed: false,
+            has_exported_retained: false,
+            copies: ExpectedCopies::default(),
+            lull: Lull::within(BACKLOG_WAIT),
+            unread: Vec::new(),
+            next_retry: Instant::now() + SUBSCRIBE_RETRY_INTERVAL,
+        }
+    }
+}
+
+/// Waits until the remote broker has nothing more to send, which shows as a PINGRESP with no message since the PINGREQ.
+pub(super) struct Lull {
+    deadline: Instant,
+    pub(super) awaits_pingresp: bool,
+    pub(super) has_received: bool,
+}
+
+impl Lull {
+    fn within(time: Duration) -> Lull {
+        Lull { deadline: Instant::now() + time, awaits_pingresp: false, has_received: true }
+    }
+
+    /// Whether the wait is over. If it isn't, this may write a PINGREQ.
+    fn has_come(&mut self, output: &mut Vec<u8>) -> bool {
+        if Instant::now() >= self.deadline || !(self.awaits_pingresp || self.has_received) {
+            return true;
+        }
+        if !self.awaits_pingresp {
+            encode::pingreq(output);
+            (self.awaits_pingresp, self.has_received) = (true, false);
+        }
+        false
+    }
+}
+
+impl Bridge<'_> {
+    /// Takes the next step if it is due, and returns whether it has.
+    pub(super) async fn resync(&mut self, output: &mut Vec<u8>) -> Result<bool, BridgeError> {
+        let is_at_end = self.feeds.iter().all(|feed| feed.cursor.next >= feed.end);
+        let is_answered = self.subscriptions.is_answered();
+        let is_all_acknowledged = self.waiting.is_empty() && self.sent.is_empty();
+        match self.resync.stage {
+            Stage::RemoteBacklog => {
+                let may_cross = self.remote.has_session && echoes(self.setting);
+                if may_cross && !self.resync.lull.has_come(output) {
+                    return Ok(false);
+                }
+                self.begin_log(Stage::Backlog).await?;
+            }
+            Stage::Backlog if is_at_end && is_answered => {
+                self.resync.is_needed = false;
+                self.begin_retained(Stage::Retained);
+                self.queue_deletions().await?;
+            }
+            Stage::Retained | Stage::Restoring
+                if self.waiting.is_empty() && !self.resync.unread.is_empty() =>
+            {
+                self.queue_retained().await?;
+            }
+            Stage::Retained if is_all_acknowledged => {
+                self.resync.has_exported_retained = true;
+                self.forget_deletions().await?;
+                self.begin_log(Stage::CatchingUp).await?;
+            }
+            Stage::CatchingUp if is_at_end => {
+                self.resync.copies.is_requested = true;
+                let has_requested = self.subscriptions.request_copies(output)?;
+                self.resync.lull = Lull::within(if has_requested { COPIES_WAIT } else { Duration::ZERO });
+                self.resync.stage = Stage::Copies;
+            }
+            Stage::Copies if is_answered => {
+                if !self.resync.lull.has_come(output) {
+                    return Ok(false);
+                }
+                let copied = self.subscriptions.copied();
+                self.session.note_subscribed(&copied).await;
+                if !self.remote.has_session && echoes(self.setting) {
+                    self.begin_retained(Stage::Restoring);
+                } else {
+                    self.begin_live();
+                }
+            }
+            Stage::Restoring if is_all_acknowledged => self.begin_live(),
+            Stage::Live if self.resync.is_needed => self.begin_log(Stage::Backlog).await?,
+            Stage::Live if is_answered && Instant::now() >= self.resync.next_retry => {
+                self.resync.next_retry = Instant::now() + SUBSCRIBE_RETRY_INTERVAL;
+                self.subscriptions.retry(output)?;
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    /// Begins a stage that lasts until the current end of the log.
+    async fn begin_log(&mut self, stage: Stage) -> Result<(), BridgeError> {
+        for feed in &mut self.feeds {
+            if feed.retains() {
+                feed.end = Start::Latest.resolve(&*self.context.cluster, feed.cursor.partition()).await?;
+            }
+        }
+        self.resync.stage = stage;
+        Ok(())
+    }
+
+    /// Begins a stage that goes through the hub's retained messages.
+    fn begin_retained(&mut self, stage: Stage) {
+        self.reads.clear();
+        self.feeds.iter_mut().for_each(|feed| feed.is_reading = false);
+        let (setting, reader) = (self.setting, &self.context.retained);
+        self.resync.unread = setting.to.iter().map(|route| (route, reader.cursor(&route.filter))).collect();
+        self.resync.stage = stage;
+    }
+
+    fn begin_live(&mut self) {
+        self.resync.copies = ExpectedCopies::default();
+        self.resync.stage = Stage::Live;
+    }
+
+    /// Reads one page of retained messages, and queues those that the stage exports.
+    async fn queue_retained(&mut self) -> Result<(), BridgeError> {
+        let Some((to, mut cursor)) = self.resync.unread.pop() else { return Ok(()) };
+        if !self.context.retained.read_retained(&mut cursor, |_| None).await? {
+            return Ok(());
+        }
+        while let Some((partition, message)) = cursor.take() {
+            let topic = message.topic();
+            // A topic belongs to the first entry that matches it.
+            let is_first = route(&self.setting.to, topic).is_some_and(|first| std::ptr::eq(first, to));
+            let at = self.feeds.iter().position(|feed| feed.cursor.partition() == partition);
+            let Some(at) = at.filter(|_| is_first) else { continue };
+            let feed = &self.feeds[at];
+            let is_import = message.is_by(&self.client);
+            if is_import && !is_two_way(self.setting, topic) {
+                continue;
+            }
+            let is_exported = if self.resync.stage == Stage::Restoring {
+                is_import && self.resync.copies.is_missing(topic)
+            } else {
+                if is_import || message.offset < feed.cursor.next {
+                    let there = remote_topic(to, topic);
+                    self.resync.copies.expect(
+                        &there,
+                        message.payload(),
+                        self.subscriptions.awaited_copies(&there),
+                    );
+                }
+                !is_import && !feed.exports(message)
+            };
+            if is_exported {
+                self.waiting.push_back(Waiting { feed: at, is_from_log: false, message: message.clone() });
+            }
+        }
+        self.resync.unread.push((to, cursor));
+        Ok(())
+    }
+
+    /// Queues the deletions that were recorded during an outage, and that the log has lost.
+    async fn queue_deletions(&mut self) -> Result<(), BridgeError> {
+        let context = self.context;
+        for (at, feed) in self.feeds.iter().enumerate() {
+            if !feed.retains() {
+                continue;
+            }
+            let recorded =
+                deletions::recorded(&*context.documents.devices, feed.cursor.partition(), self.name).await?;
+            for (topic, offset) in recorded {
+                if offset < feed.first.0 && context.retained_message(&topic).await?.is_none() {
+                    let deletion = Outgoing { topic: &topic, qos: 1, retain: true, ..Outgoing::default() };
+                    if let Some(message) = Message::passing(&deletion, context.now()) {
+                        self.waiting.push_back(Waiting { feed: at, is_from_log: false, message });
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn forget_deletions(&mut self) -> Result<(), BridgeError> {
+        for feed in &self.feeds {
+            if feed.retains() {
+                deletions::forget(&*self.context.documents.devices, feed.cursor.partition(), self.name)
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+}

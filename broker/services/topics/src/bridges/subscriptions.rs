@@ -1,0 +1,172 @@
+//! A connection's subscriptions at the remote broker, one for each entry of `from`.
+//!
+//! The remote broker answers a subscription with copies of its retained messages, and No Local doesn't hold those back. So a
+//! filter that matches the hub's own exports asks for the copies later, when the remote broker has the hub's newest values. MQTT
+//! 3.1.1 can't subscribe without the copies, so there the whole subscription waits.
+//!
+//! A filter that the remote broker refuses is tried again, and doesn't affect the other filters.
+
+use fleetline_mqtt::{PacketId, QoS, RetainHandling, SubscribeOptions, Version, encode, reason};
+use fleetline_settings::definitions::mqtt_bridges::{MqttBridge, Route};
+use fleetline_topics::matching::matches;
+
+use super::connection::{RemoteError, failed, matches_exports};
+use super::remote_session::RemoteSession;
+
+/// The packet IDs of SUBSCRIBE and UNSUBSCRIBE. Messages use lower ones.
+const SUBSCRIBE: PacketId = PacketId::MAX;
+const UNSUBSCRIBE: u16 = u16::MAX - 1;
+
+struct Subscription<'a> {
+    route: &'a Route,
+    /// The filter matches topics that the hub exports.
+    matches_exports: bool,
+    /// The remote broker has accepted a request for the copies in this session.
+    is_copied: bool,
+    /// The code with which the remote broker has refused the filter.
+    refusal: Option<u8>,
+}
+
+impl Subscription<'_> {
+    fn awaits_copies(&self) -> bool {
+        self.matches_exports && !self.is_copied && self.refusal.is_none()
+    }
+
+    /// How to subscribe without getting outdated copies of exports; `None` if that isn't possible.
+    fn safe_handling(&self, version: Version) -> Option<RetainHandling> {
+        if self.matches_exports {
+            (version == Version::V5).then_some(RetainHandling::DoNotSend)
+        } else if self.is_copied {
+            Some(RetainHandling::SendIfNew)
+        } else {
+            Some(RetainHandling::Send)
+        }
+    }
+}
+
+/// At most one SUBSCRIBE is unanswered at a time.
+pub(super) struct Subscriptions<'a> {
+    version: Version,
+    all: Vec<Subscription<'a>>,
+    /// The filters that are still to be unsubscribed.
+    outdated: Vec<String>,
+    /// The index and the option of each filter in the unanswered SUBSCRIBE.
+    unanswered: Vec<(usize, RetainHandling)>,
+    has_requested_copies: bool,
+}
+
+impl<'a> Subscriptions<'a> {
+    pub(super) fn new(
+        setting: &'a MqttBridge,
+        version: Version,
+        session: &RemoteSession<'_>,
+    ) -> Subscriptions<'a> {
+        let subscription = |route: &'a Route| {
+            let matches_exports = matches_exports(setting, &route.filter);
+            let has_to_wait = matches_exports && version == Version::V311;
+            Subscription {
+                route,
+                matches_exports,
+                is_copied: session.is_copied(route) && !has_to_wait,
+                refusal: None,
+            }
+        };
+        Subscriptions {
+            version,
+            all: setting.from.iter().map(subscription).collect(),
+            outdated: session.outdated(),
+            unanswered: Vec::new(),
+            has_requested_copies: false,
+        }
+    }
+
+    /// Subscribes to the filters that don't have to wait.
+    pub(super) fn begin(&mut self, output: &mut Vec<u8>) -> Result<(), RemoteError> {
+        let version = self.version;
+        // An old filter stays until its replacement is there.
+        if self.all.iter().all(|one| one.safe_handling(version).is_some()) {
+            self.unsubscribe(output)?;
+        }
+        self.subscribe(output, |one| one.safe_handling(version))
+    }
+
+    /// Requests the copies that have had to wait. Returns whether any copies were requested since the last call.
+    pub(super) fn request_copies(&mut self, output: &mut Vec<u8>) -> Result<bool, RemoteError> {
+        self.unsubscribe(output)?;
+        self.subscribe(output, |one| one.awaits_copies().then_some(RetainHandling::Send))?;
+        Ok(std::mem::take(&mut self.has_requested_copies))
+    }
+
+    /// Subscribes to the refused filters again.
+    pub(super) fn retry(&mut self, output: &mut Vec<u8>) -> Result<(), RemoteError> {
+        let version = self.version;
+        self.subscribe(output, |one| one.refusal.map(|_| one.safe_handling(version).unwrap_or_default()))
+    }
+
+    /// Handles a SUBACK. Returns whether it accepts a filter that had been refused.
+    pub(super) fn on_answer(&mut self, codes: &[u8]) -> bool {
+        let mut has_recovered = false;
+        for ((at, handling), code) in self.unanswered.drain(..).zip(codes) {
+            let one = &mut self.all[at];
+            if *code >= reason::UNSPECIFIED_ERROR {
+                (one.refusal, one.is_copied) = (Some(*code), false);
+            } else {
+                has_recovered |= one.refusal.take().is_some();
+                one.is_copied |= handling == RetainHandling::Send;
+            }
+        }
+        has_recovered
+    }
+
+    pub(super) fn is_answered(&self) -> bool {
+        self.unanswered.is_empty()
+    }
+
+    /// A refused filter, with the remote broker's code.
+    pub(super) fn refused(&self) -> Option<(&'a str, u8)> {
+        self.all.iter().find_map(|one| Some((one.route.filter.as_str(), one.refusal?)))
+    }
+
+    /// How many copies of a remote topic [`Subscriptions::request_copies`] will ask for.
+    pub(super) fn awaited_copies(&self, topic: &str) -> usize {
+        self.all.iter().filter(|one| one.awaits_copies() && matches(&one.route.filter, topic)).count()
+    }
+
+    /// The entries whose copies the remote broker has sent in this session.
+    pub(super) fn copied(&self) -> Vec<&'a Route> {
+        self.all.iter().filter(|one| one.is_copied).map(|one| one.route).collect()
+    }
+
+    fn unsubscribe(&mut self, output: &mut Vec<u8>) -> Result<(), RemoteError> {
+        let outdated = std::mem::take(&mut self.outdated);
+        let Some(id) = PacketId::new(UNSUBSCRIBE).filter(|_| !outdated.is_empty()) else { return Ok(()) };
+        let filters: Vec<&str> = outdated.iter().map(String::as_str).collect();
+        encode::unsubscribe(output, self.version, id, &filters).map_err(failed)
+    }
+
+    /// Subscribes to each filter for which `handling` returns an option.
+    fn subscribe(
+        &mut self,
+        output: &mut Vec<u8>,
+        handling: impl Fn(&Subscription<'a>) -> Option<RetainHandling>,
+    ) -> Result<(), RemoteError> {
+        let mut filters = Vec::new();
+        for (at, one) in self.all.iter().enumerate() {
+            let Some(retain_handling) = handling(one) else { continue };
+            // Without No Local, exported messages would come back.
+            let options = SubscribeOptions {
+                qos: QoS::AtLeastOnce,
+                no_local: true,
+                retain_as_published: true,
+                retain_handling,
+            };
+            filters.push((one.route.filter.as_str(), options));
+            self.unanswered.push((at, retain_handling));
+            self.has_requested_copies |= retain_handling == RetainHandling::Send;
+        }
+        if filters.is_empty() {
+            return Ok(());
+        }
+        encode::subscribe(output, self.version, SUBSCRIBE, None, &filters).map_err(failed)
+    }
+}

@@ -1,0 +1,291 @@
+//! Tests of a bridge between an in-memory hub and a small imitation of a remote MQTT 5 broker, in virtual time.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fleetline_hub::devices::connections::Connections;
+use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+use fleetline_mqtt::{
+    Limits, Packet, PacketId, Publish, PublishProperties, QoS, RetainHandling, Sender, Version, decode,
+    encode, frame_len, reason,
+};
+use fleetline_runtime::cursor::Start;
+use fleetline_settings::definitions::mqtt_bridges::{MQTT_BRIDGES, MqttBridge};
+use fleetline_topics::matching::matches;
+use fleetline_topics::message::Outgoing;
+use fleetline_topics::partitioning::PARTITIONS_SETTING;
+use fleetline_types::{Feature, Offset, PartitionId};
+use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+use tokio::time::{sleep, timeout};
+
+use super::connection::RemoteConnection;
+use super::context::BridgeContext;
+use super::cursors::open_cursors;
+use super::deletions;
+use super::forwarding::Bridge;
+use super::remote_session::RemoteSession;
+use crate::service::{Topics, TopicsOptions};
+
+const NAME: &str = "cloud";
+/// Long enough for everything that a connection does by itself.
+const CONNECTION_TIME: Duration = Duration::from_secs(45);
+
+/// The remote broker. All its messages are retained.
+#[derive(Default)]
+struct Remote {
+    retained: BTreeMap<String, String>,
+    has_session: bool,
+    /// The messages that wait in the bridge's session.
+    queued: Vec<(String, String)>,
+    /// The payloads that the bridge has exported.
+    received: Vec<String>,
+    /// A filter, and how many more times it is refused.
+    refusal: (&'static str, u32),
+}
+
+fn send(output: &mut Vec<u8>, topic: &str, payload: &str) {
+    let publish = Publish {
+        dup: false,
+        qos: QoS::AtLeastOnce,
+        retain: true,
+        topic,
+        packet_id: PacketId::new(1),
+        payload: payload.as_bytes(),
+        properties: PublishProperties::default(),
+    };
+    encode::publish(output, Version::V5, &publish).unwrap();
+}
+
+impl Remote {
+    fn retain(&mut self, topic: &str, payload: &str) {
+        self.retained.insert(topic.to_owned(), payload.to_owned());
+        self.retained.retain(|_, payload| !payload.is_empty());
+    }
+
+    /// A client of the remote broker publishes while the bridge is down.
+    fn publish(&mut self, topic: &str, payload: &str) {
+        self.retain(topic, payload);
+        self.queued.push((topic.to_owned(), payload.to_owned()));
+    }
+
+    async fn serve(&mut self, mut stream: DuplexStream) -> Infallible {
+        let limits = Limits::of_size(1 << 20, Sender::Client);
+        let (mut input, mut output) = (Vec::new(), Vec::new());
+        self.has_session = true;
+        self.queued.drain(..).for_each(|(topic, payload)| send(&mut output, &topic, &payload));
+        loop {
+            stream.write_all(&output).await.unwrap();
+            output.clear();
+            assert!(stream.read_buf(&mut input).await.unwrap() > 0);
+            while let Some(length) =
+                frame_len(&input, &limits).unwrap().filter(|length| *length <= input.len())
+            {
+                self.answer(decode(&input[..length], Some(Version::V5), &limits).unwrap(), &mut output);
+                input.drain(..length);
+            }
+        }
+    }
+
+    fn answer(&mut self, packet: Packet<'_>, output: &mut Vec<u8>) {
+        match packet {
+            Packet::Publish(publish) => {
+                let payload = std::str::from_utf8(publish.payload).unwrap();
+                self.retain(publish.topic, payload);
+                self.received.push(payload.to_owned());
+                encode::puback(output, Version::V5, publish.packet_id.unwrap(), reason::SUCCESS);
+            }
+            Packet::Subscribe(subscribe) => {
+                let (mut codes, mut copies) = (Vec::new(), Vec::new());
+                for (filter, options) in subscribe.filters {
+                    if filter == self.refusal.0 && self.refusal.1 > 0 {
+                        self.refusal.1 -= 1;
+                        codes.push(reason::NOT_AUTHORIZED);
+                        continue;
+                    }
+                    codes.push(1);
+                    for (topic, payload) in &self.retained {
+                        if options.retain_handling == RetainHandling::Send && matches(filter, topic) {
+                            send(&mut copies, topic, payload);
+                        }
+                    }
+                }
+                encode::suback(output, Version::V5, subscribe.packet_id, &codes).unwrap();
+                output.extend(copies);
+            }
+            Packet::PingReq => encode::pingresp(output),
+            _ => {}
+        }
+    }
+}
+
+/// A hub with one topic partition, and its remote broker.
+pub(super) struct World {
+    pub(super) hub: Arc<MemoryHub>,
+    pub(super) context: BridgeContext,
+    topics: Arc<Topics>,
+    setting: MqttBridge,
+    remote: Remote,
+}
+
+impl World {
+    pub(super) async fn new() -> World {
+        let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
+        hub.raise_level(Feature::BridgeState.level());
+        hub.put(PARTITIONS_SETTING, "1".to_owned());
+        let topics = Topics::new(hub.node(1), Connections::new(1), TopicsOptions::default());
+        let context = topics.bridge_context(topics.ensure().await.unwrap());
+        World { hub, context, topics, setting: MqttBridge::default(), remote: Remote::default() }
+    }
+
+    /// Changes the bridge while it is down.
+    async fn configure(&mut self, to: &[&str], from: &[&str]) {
+        let routes =
+            |filters: &[&str]| Vec::from_iter(filters.iter().map(|filter| json!({ "filter": filter })));
+        let bridge = json!({ "address": "mqtt://broker.example", "to": routes(to), "from": routes(from) });
+        self.hub.put(MQTT_BRIDGES.name, json!({ NAME: bridge }).to_string());
+        self.setting = self.hub.settings().mqtt_bridges[NAME].clone();
+        open_cursors(&self.context, NAME, &self.setting, Start::Latest).await.unwrap();
+    }
+
+    async fn publish(&self, topic: &str, payload: &str, retain: bool) {
+        let message = Outgoing { topic, qos: 1, retain, payload: payload.as_bytes(), ..Outgoing::default() };
+        self.topics.publish("", &message).await.unwrap();
+    }
+
+    /// Runs one connection, which must not fail. Returns the payloads that it has exported.
+    async fn connect(&mut self) -> Vec<String> {
+        let (here, there) = duplex(1 << 20);
+        let connection = RemoteConnection::accepted(here, self.remote.has_session);
+        let mut session =
+            RemoteSession::claim(&self.context.documents, NAME, &self.setting, false).await.unwrap();
+        session.confirm(connection.has_session).await.unwrap();
+        let mut bridge =
+            Bridge::begin(&self.context, NAME, &self.setting, session, connection).await.unwrap();
+        tokio::select! {
+            failure = bridge.run() => panic!("{failure:?}"),
+            never = self.remote.serve(there) => match never {},
+            () = sleep(CONNECTION_TIME) => {}
+        }
+        std::mem::take(&mut self.remote.received)
+    }
+
+    async fn assert_both_retain(&self, expected: &[(&str, &str)]) {
+        let mut here = BTreeMap::new();
+        let mut cursor = self.context.retained.cursor("#");
+        while let Some((_, message)) = self.context.retained.next_retained(&mut cursor).await.unwrap() {
+            here.insert(message.topic().to_owned(), String::from_utf8(message.payload().to_vec()).unwrap());
+        }
+        let expected: BTreeMap<String, String> =
+            expected.iter().map(|(topic, payload)| ((*topic).to_owned(), (*payload).to_owned())).collect();
+        assert_eq!((&here, &self.remote.retained), (&expected, &expected));
+    }
+
+    fn stored(&self) -> usize {
+        self.hub.records_in(PartitionId::of_topics(0)).len()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wider_import_filter_brings_no_old_value_back() {
+    let mut world = World::new().await;
+    world.configure(&["site/#"], &["site/1/#"]).await;
+    world.publish("site/1/valve", "open", true).await;
+    world.publish("site/1/lamp", "on", true).await;
+    assert_eq!(world.connect().await, ["open", "on"]);
+
+    world.publish("site/1/valve", "closed", true).await;
+    world.publish("site/1/lamp", "", true).await;
+    world.remote.retain("site/2/valve", "remote");
+    world.configure(&["site/#"], &["site/#"]).await;
+    assert_eq!(world.connect().await, ["closed", ""]);
+    world.assert_both_retain(&[("site/1/valve", "closed"), ("site/2/valve", "remote")]).await;
+    assert_eq!(world.stored(), 5, "the hub's own values don't come back");
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_on_both_sides_during_an_outage_end_with_one_value() {
+    let mut world = World::new().await;
+    world.configure(&["#"], &["#"]).await;
+    world.connect().await;
+    for (topic, here, there) in [("a", "hub", "remote"), ("b", "", "remote"), ("c", "hub", "")] {
+        world.publish(topic, here, true).await;
+        world.remote.publish(topic, "outdated");
+        world.remote.publish(topic, there);
+    }
+    world.remote.publish("d", "uncontested");
+    assert_eq!(world.connect().await, ["hub", "", "hub", "remote", "remote", ""]);
+    world.assert_both_retain(&[("a", "remote"), ("b", "remote"), ("d", "uncontested")]).await;
+    assert!(world.connect().await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_added_filter_exports_retained_messages_but_no_old_commands() {
+    let mut world = World::new().await;
+    world.configure(&["site/#", "orders/#"], &[]).await;
+    world.configure(&["site/#"], &[]).await;
+    world.publish("orders/door", "old", false).await;
+    world.publish("orders/mode", "retained", true).await;
+    world.publish("site/meter", "backlog", false).await;
+    world.configure(&["site/#", "orders/#"], &[]).await;
+    world.publish("orders/door", "new", false).await;
+    assert_eq!(world.connect().await, ["backlog", "new", "retained"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_remote_broker_that_has_lost_its_state_gets_all_values_again() {
+    let mut world = World::new().await;
+    world.configure(&["#"], &["#"]).await;
+    world.publish("own", "hub", true).await;
+    world.remote.retain("lost", "remote");
+    world.remote.retain("renewed", "remote");
+    assert_eq!(world.connect().await, ["hub"]);
+
+    world.remote = Remote::default();
+    world.remote.retain("renewed", "newer");
+    assert_eq!(world.connect().await, ["hub", "remote"]);
+    world.assert_both_retain(&[("lost", "remote"), ("own", "hub"), ("renewed", "newer")]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_and_deletions_outlast_retention() {
+    let mut world = World::new().await;
+    world.configure(&["site/#"], &[]).await;
+    for topic in ["site/changed", "site/deleted", "site/renewed"] {
+        world.publish(topic, "old", true).await;
+    }
+    world.connect().await;
+
+    for (topic, payload) in
+        [("site/changed", "new"), ("site/deleted", ""), ("site/renewed", ""), ("site/renewed", "new")]
+    {
+        world.publish(topic, payload, true).await;
+    }
+    let partition = PartitionId::of_topics(0);
+    let recording = deletions::record(&world.context, NAME, &world.setting, vec![(partition, Offset(3))]);
+    assert!(timeout(CONNECTION_TIME, recording).await.is_err());
+    world.publish("other", "traffic", false).await;
+    world.hub.trim(partition.0, 7);
+    assert_eq!(world.connect().await, ["", "new", "new"]);
+    world.assert_both_retain(&[("site/changed", "new"), ("site/renewed", "new")]).await;
+    assert!(
+        deletions::recorded(&*world.context.documents.devices, partition, NAME).await.unwrap().is_empty()
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_filter_is_reported_and_tried_again() {
+    let mut world = World::new().await;
+    world.configure(&[], &["secret/#", "plant/#"]).await;
+    world.remote.retain("plant/1", "on");
+    world.remote.retain("secret/1", "on");
+    world.remote.refusal = ("secret/#", u32::MAX);
+    world.connect().await;
+    assert_eq!((world.stored(), world.context.outages.refused_filter.reported().len()), (1, 1));
+
+    world.remote.refusal.1 = 1;
+    world.connect().await;
+    assert_eq!((world.stored(), world.context.outages.refused_filter.reported().len()), (2, 0));
+}
