@@ -263,10 +263,7 @@ pub(crate) async fn run(context: &ContextArgs, command: ClusterCommand) -> Resul
     if let ClusterCommand::Expel { node } = &command {
         ca_and_tokens::check_own(context, &admin, *node).await?;
     }
-    match execute(&admin, command).await {
-        Err(error) => Err(explain(&admin, error).await),
-        done => done,
-    }
+    explain(&admin, execute(&admin, command).await).await
 }
 
 /// Runs `fleetline cluster resume`.
@@ -276,7 +273,7 @@ pub(crate) async fn run(context: &ContextArgs, command: ClusterCommand) -> Resul
 pub async fn resume(context: &ContextArgs) -> Result<(), CliError> {
     let admin = context.connect().await?.admin();
     if let Err(error) = admin.change(ClusterChange::Resume).await {
-        return Err(explain(&admin, error.into()).await);
+        return explain(&admin, Err(error.into())).await;
     }
     say!("outbound activity is allowed: MQTT bridges, functions, workflows and SignalR upstreams run");
     Ok(())
@@ -284,16 +281,17 @@ pub async fn resume(context: &ContextArgs) -> Result<(), CliError> {
 
 /// Adds a remedy to the error when the control group has no majority. A command then has an unknown outcome, or finds
 /// no leader.
-async fn explain(admin: &Admin, error: CliError) -> CliError {
+async fn explain(admin: &Admin, result: Result<(), CliError>) -> Result<(), CliError> {
+    let Err(error) = result else { return Ok(()) };
     let looked = tokio::time::timeout(DIAGNOSIS_TIMEOUT, gather(admin)).await;
     let Some(reason) = looked.ok().and_then(Result::ok).as_ref().and_then(status_summary::no_changes) else {
-        return error;
+        return Err(error);
     };
-    match error {
+    Err(match error {
         CliError::Failed(text) => CliError::Failed(format!("{text}\nhint: {reason}")),
         CliError::Unknown(text) => CliError::Unknown(format!("{text}\nhint: {reason}")),
         usage => usage,
-    }
+    })
 }
 
 async fn execute(admin: &Admin, command: ClusterCommand) -> Result<(), CliError> {

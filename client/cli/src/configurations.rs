@@ -9,6 +9,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::rest::{Call, Rest};
+use crate::table::cell_or_dash;
 use crate::{CliError, ContextArgs, HubArgs, json_input, preview};
 
 /// How long the hub may wait for metric queries, or for the deletion of a configuration with the same ID.
@@ -220,15 +221,6 @@ fn kind(content: &Value) -> &'static str {
     }
 }
 
-/// A value for one line of output.
-fn shown(value: &Value) -> String {
-    match value {
-        Value::Null => "-".to_owned(),
-        Value::String(text) => escape::line(text).into_owned(),
-        other => other.to_string(),
-    }
-}
-
 fn table(all: &Value) -> String {
     let all = all.as_array().map_or(&[][..], Vec::as_slice);
     if all.is_empty() {
@@ -245,7 +237,7 @@ fn table(all: &Value) -> String {
             &results["appliedCount"],
             &one["targetCondition"],
         ]
-        .map(shown)
+        .map(cell_or_dash)
     };
     let heading = ["ID", "KIND", "PRIORITY", "TARGETED", "APPLIED", "TARGET"].map(str::to_owned);
     let rows: Vec<[String; 6]> = [heading].into_iter().chain(all.iter().map(row)).collect();
@@ -258,14 +250,14 @@ fn table(all: &Value) -> String {
 
 fn details(one: &Value) -> String {
     let mut rows = vec![
-        ("id".to_owned(), shown(&one["id"])),
+        ("id".to_owned(), cell_or_dash(&one["id"])),
         ("kind".to_owned(), kind(&one["content"]).to_owned()),
-        ("target".to_owned(), shown(&one["targetCondition"])),
-        ("priority".to_owned(), shown(&one["priority"])),
+        ("target".to_owned(), cell_or_dash(&one["targetCondition"])),
+        ("priority".to_owned(), cell_or_dash(&one["priority"])),
     ];
     for map in [&one["labels"], &one["systemMetrics"]["results"], &one["metrics"]["results"]] {
         let entries = map.as_object().into_iter().flatten();
-        rows.extend(entries.map(|(name, value)| (escape::line(name).into_owned(), shown(value))));
+        rows.extend(entries.map(|(name, value)| (escape::line(name).into_owned(), cell_or_dash(value))));
     }
     let width = rows.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
     let lines: Vec<String> = rows.iter().map(|(name, value)| format!("{name:width$}  {value}")).collect();

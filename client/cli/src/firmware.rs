@@ -3,8 +3,6 @@
 mod rollouts;
 mod updates;
 
-use std::path::Path;
-
 use clap::Subcommand;
 
 use crate::table::{cell, table};
@@ -31,15 +29,6 @@ impl FirmwareCommand {
             FirmwareCommand::Rollout(args) => rollouts::run(context, args).await,
         }
     }
-}
-
-/// An error in a file that the user has named.
-fn in_file(path: &Path, error: impl std::fmt::Display) -> CliError {
-    CliError::Failed(format!("{}: {error}", path.display()))
-}
-
-fn read_text(path: &Path) -> Result<String, CliError> {
-    fleetline_saved::read(path).map_err(|error| in_file(path, error))
 }
 
 /// Prints rows in aligned columns.

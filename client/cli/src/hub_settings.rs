@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::hub::HubArgs;
 use crate::rest::{Call, Rest};
+use crate::user_files::read_file;
 use crate::{CliError, ContextArgs, json_input};
 
 /// The version in what `show` prints, so that a file knows what it was made from. No name begins with a `$`.
@@ -491,9 +492,7 @@ async fn prove(rest: &mut Rest, authority: &str, certificate: Option<&Path>) -> 
 Then: fleetline hub verify-ca {authority} proof.pem"
         ));
     };
-    let wrong = |error: &dyn std::fmt::Display| CliError::Failed(format!("{}: {error}", path.display()));
-    let bytes = std::fs::read(path).map_err(|error| wrong(&error))?;
-    let pem = json_input::text(&bytes).map_err(|error| wrong(&error))?;
+    let pem = read_file(path)?;
     rest.call(call("verify").bytes(pem.into())).await?;
     Ok(format!("{authority} is verified: devices can authenticate with its certificates"))
 }

@@ -50,6 +50,7 @@ mod signalr;
 mod stream;
 mod table;
 mod time;
+mod user_files;
 mod wait_for_node;
 mod workflows;
 mod workflows_offline;

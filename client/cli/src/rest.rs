@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use fleetline_types::percent;
 use http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, IF_MATCH, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
@@ -80,7 +81,7 @@ impl Call {
     /// With a parameter behind the question mark.
     pub fn query(mut self, name: &str, value: &str) -> Call {
         self.query.push_str(&format!("&{name}="));
-        escape_into(&mut self.query, value);
+        percent::encode_into(&mut self.query, value);
         self
     }
 
@@ -425,20 +426,9 @@ fn path(segments: &[&str]) -> String {
     let mut path = String::new();
     for segment in segments {
         path.push('/');
-        escape_into(&mut path, segment);
+        percent::encode_into(&mut path, segment);
     }
     path
-}
-
-/// Escapes all but the unreserved characters of RFC 3986 §2.3.
-fn escape_into(out: &mut String, text: &str) {
-    for byte in text.bytes() {
-        match byte {
-            b'-' | b'.' | b'_' | b'~' => out.push(char::from(byte)),
-            _ if byte.is_ascii_alphanumeric() => out.push(char::from(byte)),
-            _ => out.push_str(&format!("%{byte:02X}")),
-        }
-    }
 }
 
 #[cfg(test)]

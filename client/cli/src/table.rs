@@ -12,6 +12,11 @@ pub(crate) fn cell(value: &Value) -> String {
     }
 }
 
+/// Like [`cell`], with a dash for a missing value.
+pub(crate) fn cell_or_dash(value: &Value) -> String {
+    if value.is_null() { "-".to_owned() } else { cell(value) }
+}
+
 /// The elements of a JSON array. Any other value has none.
 pub(crate) fn items(array: &Value) -> impl Iterator<Item = &Value> {
     array.as_array().into_iter().flatten()

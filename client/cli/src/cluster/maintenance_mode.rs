@@ -58,10 +58,7 @@ impl LeaderCommand {
             }
             LeaderCommand::UnpinLeaders => unpin(&admin).await,
         };
-        match done {
-            Err(error) => Err(explain(&admin, error).await),
-            done => done,
-        }
+        explain(&admin, done).await
     }
 }
 

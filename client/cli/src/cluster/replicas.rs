@@ -37,10 +37,7 @@ impl ReplicasArgs {
     /// Why the factor can't be changed now.
     pub async fn run(self, context: &ContextArgs) -> Result<(), CliError> {
         let admin = context.admin().await?;
-        match self.change(&admin).await {
-            Err(error) => Err(explain(&admin, error).await),
-            done => done,
-        }
+        explain(&admin, self.change(&admin).await).await
     }
 
     async fn change(&self, admin: &Admin) -> Result<(), CliError> {

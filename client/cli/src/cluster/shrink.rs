@@ -50,10 +50,7 @@ impl ShrinkArgs {
         let client = context.connect().await?;
         let admin = client.admin();
         let entry = client.metadata().node;
-        match self.shrink(&admin, entry).await {
-            Err(error) => Err(explain(&admin, error).await),
-            done => done,
-        }
+        explain(&admin, self.shrink(&admin, entry).await).await
     }
 
     /// `entry` is the node at the endpoint that has answered. The others may be reachable only through it, so it leaves last.

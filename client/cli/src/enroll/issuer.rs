@@ -3,7 +3,7 @@
 //! The command adds the CA to the setting `authorities`, proves possession of its key, and stores that key in the setting
 //! `issuers`. It stores a generated key first, so that it can continue after an interruption.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
@@ -21,6 +21,7 @@ use x509_parser::pem::Pem;
 use crate::CliError;
 use crate::hub_settings::{Stored, read, settled, write};
 use crate::rest::{Call, Rest};
+use crate::user_files::read_file;
 
 const DAY: Duration = Duration::from_secs(86_400);
 /// For how many days a generated CA is valid.
@@ -136,10 +137,6 @@ fn named(common_name: &str) -> CertificateParams {
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
     params
-}
-
-fn read_file(path: &Path) -> Result<String, CliError> {
-    fleetline_saved::read(path).map_err(|error| CliError::Failed(format!("{}: {error}", path.display())))
 }
 
 fn failed(error: rcgen::Error) -> CliError {

@@ -8,9 +8,10 @@ use fleetline_updates::plan::{Percent, Plan};
 use http::Method;
 use serde_json::{Value, json};
 
-use super::{cell, in_file, print_table, read_text};
+use super::{cell, print_table};
 use crate::hub::HubArgs;
 use crate::rest::{Call, Rest};
+use crate::user_files::{in_file, read_file};
 use crate::{CliError, ContextArgs, json_input, preview};
 
 /// The states of devices, in the order in which a device passes through them.
@@ -108,7 +109,7 @@ pub(super) async fn run(context: &ContextArgs, args: RolloutArgs) -> Result<(), 
 
 /// Reads the plan, shows the preview, and returns the request that starts the rollout.
 async fn start(rest: &mut Rest, file: &Path, name: Option<String>, yes: bool) -> Result<Call, CliError> {
-    let text = read_text(file)?;
+    let text = read_file(file)?;
     let plan =
         json_input::json(&text).and_then(|_| Plan::parse(&text)).map_err(|error| in_file(file, error))?;
     let name = name.unwrap_or_else(|| format!("{}-{}", plan.update.name, plan.update.version));

@@ -16,9 +16,10 @@ use http::{HeaderName, Method};
 use ring::digest::{Context, SHA256};
 use serde_json::Value;
 
-use super::{cell, in_file, print_table, read_text};
+use super::{cell, print_table};
 use crate::hub::HubArgs;
 use crate::rest::{Call, Rest};
+use crate::user_files::{in_file, read_file};
 use crate::{CliError, ContextArgs};
 
 /// An upload may be as slow as this, in bytes per second. It includes the copy to a second node.
@@ -150,10 +151,10 @@ fn keygen(path: &Path) -> Result<(), CliError> {
 
 fn sign(args: &SignArgs) -> Result<(), CliError> {
     let UpdateName { name, version } = UpdateName::new(&args.name, &args.version).map_err(CliError::Usage)?;
-    let pem = read_text(&args.key)?;
+    let pem = read_file(&args.key)?;
     fleetline_saved::check_not_encrypted(&pem).map_err(|error| in_file(&args.key, error))?;
     let key = PrivateKey::from_pem(&pem).map_err(|error| in_file(&args.key, error))?;
-    let read_key = |path: &Path| PublicKey::from_pem(&read_text(path)?).map_err(|error| in_file(path, error));
+    let read_key = |path: &Path| PublicKey::from_pem(&read_file(path)?).map_err(|error| in_file(path, error));
     let next_key = args.next_key.as_deref().map(read_key).transpose()?.map(|key| key.to_base64());
     let (size, sha256) = measure(&args.file).map_err(|error| in_file(&args.file, error))?;
     let manifest = Manifest { name, version, size, sha256, next_key };
@@ -167,7 +168,7 @@ fn sign(args: &SignArgs) -> Result<(), CliError> {
 async fn add(rest: &mut Rest, args: &AddArgs) -> Result<(), CliError> {
     let (mut name, mut version, mut manifest) = (args.name.clone(), args.version.clone(), None);
     if let Some(path) = &args.manifest {
-        let text = read_text(path)?.trim().to_owned();
+        let text = read_file(path)?.trim().to_owned();
         let signed = SignedManifest::parse(&text).map_err(|error| in_file(path, error))?.manifest;
         (name, version, manifest) =
             (name.or(Some(signed.name)), version.or(Some(signed.version)), Some(text));

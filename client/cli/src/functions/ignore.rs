@@ -8,6 +8,7 @@ use std::path::Path;
 use ::ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 use crate::CliError;
+use crate::user_files::in_file;
 
 const FILE: &str = ".funcignore";
 
@@ -20,9 +21,7 @@ impl Ignore {
     pub(super) fn read(folder: &Path) -> Result<Ignore, CliError> {
         let path = folder.join(FILE);
         match fleetline_saved::read(&path) {
-            Ok(text) => {
-                Ignore::parse(&text).map_err(|error| CliError::Failed(format!("{}: {error}", path.display())))
-            }
+            Ok(text) => Ignore::parse(&text).map_err(|error| in_file(&path, error)),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Ignore(Gitignore::empty())),
             Err(error) => Err(CliError::Failed(format!("{} can't be read: {error}", path.display()))),
         }

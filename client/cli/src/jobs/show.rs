@@ -1,21 +1,13 @@
 //! Formats jobs for people.
 
-use fleetline_saved::escape;
 use serde_json::Value;
 
 use crate::preview;
 use crate::rest::Rest;
+use crate::table::cell_or_dash as text;
 
 /// The failed devices that `job show` names.
 const FAILURES_SHOWN: usize = 10;
-
-fn text(value: &Value) -> String {
-    match value {
-        Value::Null => "-".to_owned(),
-        Value::String(text) => escape::line(text).into_owned(),
-        other => other.to_string(),
-    }
-}
 
 /// A time in UTC, without fractions of a second.
 fn time(value: &Value) -> String {

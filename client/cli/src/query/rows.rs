@@ -1,7 +1,8 @@
 //! Formats the rows of a query: twins as a table, and other rows as JSON.
 
-use fleetline_saved::escape;
 use serde_json::Value;
+
+use crate::table::cell_or_dash;
 
 /// The timestamp with which the hub represents "never".
 const NEVER: &str = "0001-01-01T00:00:00";
@@ -40,10 +41,6 @@ fn line(twin: &Value) -> String {
 
 /// A value as people read it.
 pub(crate) fn cell(value: &Value) -> String {
-    match value {
-        Value::Null => "-".to_owned(),
-        Value::String(text) if text.starts_with(NEVER) => "never".to_owned(),
-        Value::String(text) => escape::line(text).into_owned(),
-        other => other.to_string(),
-    }
+    let is_never = value.as_str().is_some_and(|text| text.starts_with(NEVER));
+    if is_never { "never".to_owned() } else { cell_or_dash(value) }
 }

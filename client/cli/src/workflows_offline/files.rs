@@ -2,7 +2,6 @@
 //!
 //! Not here: what the files mean (`fleetline_workflow::project`).
 
-use std::fmt::Display;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
@@ -11,6 +10,7 @@ use fleetline_expression::{Object, Value};
 use fleetline_workflow::project::{self, FILE_BYTES_MAX, File, Inputs, SHARED_FILES, WORKFLOW_FILE};
 
 use crate::CliError;
+use crate::user_files::in_file;
 
 #[derive(Args, Debug)]
 pub(crate) struct AppFiles {
@@ -41,7 +41,7 @@ impl AppFiles {
 
     /// The app's files and the given values. The app is named after the directory or the file.
     pub(crate) fn load(&self) -> Result<(Vec<File>, Inputs), CliError> {
-        let path = std::path::absolute(&self.path).map_err(|error| file_error(&self.path, error))?;
+        let path = std::path::absolute(&self.path).map_err(|error| in_file(&self.path, error))?;
         let is_workflow_file = name_of(&path).eq_ignore_ascii_case(WORKFLOW_FILE) && path.is_file();
         if !is_workflow_file && !path.is_dir() {
             let app = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
@@ -83,7 +83,7 @@ impl GivenValues {
     pub(super) fn load(&self, app: String) -> Result<Inputs, CliError> {
         let from_file = match &self.parameters {
             Some(path) => {
-                project::parameter_values(&read_text(path)?).map_err(|cause| file_error(path, cause))?
+                project::parameter_values(&read_text(path)?).map_err(|cause| in_file(path, cause))?
             }
             None => Object::new(),
         };
@@ -123,7 +123,7 @@ fn entries(directory: &Path) -> Result<Vec<(String, PathBuf)>, CliError> {
             .map(|entry| entry.map(|entry| (name_of(&entry.path()), entry.path())))
             .collect::<std::io::Result<Vec<_>>>()
     };
-    let mut entries = list().map_err(|error| file_error(directory, error))?;
+    let mut entries = list().map_err(|error| in_file(directory, error))?;
     entries.retain(|(name, _)| !name.starts_with('.'));
     entries.sort();
     Ok(entries)
@@ -133,25 +133,21 @@ fn name_of(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-fn file_error(path: &Path, cause: impl Display) -> CliError {
-    CliError::Failed(format!("{}: {cause}", path.display()))
-}
-
 fn read_text(path: &Path) -> Result<String, CliError> {
     let mut bytes = Vec::new();
     let read = std::fs::File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
-    if read.map_err(|error| file_error(path, error))? > FILE_BYTES_MAX {
-        return Err(file_error(
+    if read.map_err(|error| in_file(path, error))? > FILE_BYTES_MAX {
+        return Err(in_file(
             path,
             format!("the file is larger than the limit of {} MiB", FILE_BYTES_MAX >> 20),
         ));
     }
-    fleetline_saved::text(&bytes).map_err(|cause| file_error(path, cause))
+    fleetline_saved::text(&bytes).map_err(|cause| in_file(path, cause))
 }
 
 pub(super) fn read_json(path: &Path) -> Result<Value, CliError> {
-    project::parse_json(&read_text(path)?).map_err(|cause| file_error(path, cause))
+    project::parse_json(&read_text(path)?).map_err(|cause| in_file(path, cause))
 }
 
 /// An argument that is JSON, or the path of a JSON file.
