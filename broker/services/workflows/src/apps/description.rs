@@ -1,6 +1,6 @@
 //! An app as an entry of the hub file. Deploying the entry's files gives an app with the same description.
 
-use fleetline_expression::{Object, Value};
+use fleetline_expression::Value;
 use fleetline_workflow::project::{File, WORKFLOW_FILE};
 use serde_json::{Map, Value as Json, json};
 
@@ -38,12 +38,7 @@ pub(super) fn describe(manifest: &Manifest, package: &Package) -> Json {
 }
 
 fn workflow_file(stored: &StoredWorkflow) -> Value {
-    let plain = stored
-        .given_parameters()
-        .map(|(name, value)| (name.clone(), Value::object([("value", value.clone())])));
-    let secure =
-        stored.secure.iter().map(|name| (name.clone(), Value::object([("type", "SecureString".into())])));
-    let mut parameters: Object = plain.chain(secure).collect();
+    let mut parameters = stored.shown_parameters();
     parameters.sort_keys();
     let kind = if stored.stateless { "Stateless" } else { "Stateful" };
     let mut file = Value::object([("kind", kind.into()), ("definition", stored.definition.clone())]);

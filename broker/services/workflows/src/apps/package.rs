@@ -127,6 +127,16 @@ impl StoredWorkflow {
             .iter()
             .filter(|(name, value)| declared[name.as_str()].get("defaultValue") != Some(*value))
     }
+
+    /// The parameters as responses and exported files have them. A secure parameter has its type in place of its value.
+    pub(crate) fn shown_parameters(&self) -> Object {
+        let plain = self
+            .given_parameters()
+            .map(|(name, value)| (name.clone(), Value::object([("value", value.clone())])));
+        let secure =
+            self.secure.iter().map(|name| (name.clone(), Value::object([("type", "SecureString".into())])));
+        plain.chain(secure).collect()
+    }
 }
 
 /// Fills in the secure parameters that have no value in the file, and a value from an earlier deployment.

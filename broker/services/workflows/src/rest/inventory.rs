@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use fleetline_expression::{Object, Value};
+use fleetline_expression::Value;
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult};
 use fleetline_workflow::connectors;
 use http::StatusCode;
@@ -128,10 +128,6 @@ fn workflow_facts(app: &App, workflow: &Workflow) -> Value {
 }
 
 fn add_content(properties: &mut Value, stored: &StoredWorkflow) {
-    let plain = stored
-        .given_parameters()
-        .map(|(name, value)| (name.clone(), Value::object([("value", value.clone())])));
-    let secure = stored.secure.iter().map(|name| (name.clone(), json!({ "type": "SecureString" }).into()));
     properties.insert("definition", stored.definition.clone());
-    properties.insert("parameters", plain.chain(secure).collect::<Object>());
+    properties.insert("parameters", stored.shown_parameters());
 }
