@@ -82,14 +82,6 @@ impl Template {
         self.evaluate_within(context, &mut Budget::default())
     }
 
-    /// Evaluates a condition. Fails if the result is not a boolean.
-    pub fn evaluate_bool(&self, context: &mut dyn Context) -> Result<bool> {
-        let value = self.evaluate(context)?;
-        value
-            .as_bool()
-            .ok_or_else(|| format!("the condition must be a boolean, but is {}", value.type_name()).into())
-    }
-
     /// Like [`Template::evaluate`], as a part of a larger evaluation.
     pub fn evaluate_within(&self, context: &mut dyn Context, budget: &mut Budget) -> Result<Value> {
         let mut evaluator = Evaluator::new(context, budget);
