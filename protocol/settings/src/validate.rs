@@ -80,28 +80,13 @@ fn unknown_field(name: &str, properties: &[Property]) -> String {
 
 /// Says that `name` is none of `names`, and suggests a similar name.
 pub(crate) fn unknown_name(noun: &str, name: &str, names: &[&str]) -> String {
-    match names.iter().map(|known| (edit_distance(name, known), known)).min() {
+    let edit_distance = |known: &str| strsim::levenshtein(&name.to_lowercase(), &known.to_lowercase());
+    match names.iter().map(|known| (edit_distance(known), known)).min() {
         Some((distance, closest)) if distance <= 2 || distance * 3 <= name.len() => {
             format!("there is no such {noun}: do you mean {closest}?")
         }
         _ => format!("there is no such {noun}: the {noun}s are {}", names.join(", ")),
     }
-}
-
-/// The Levenshtein distance, ignoring case.
-fn edit_distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.to_lowercase().chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.to_lowercase().chars().enumerate() {
-        let mut corner = row[0];
-        row[0] = i + 1;
-        for (j, y) in b.iter().enumerate() {
-            let replaced = corner + usize::from(x != *y);
-            corner = row[j + 1];
-            row[j + 1] = replaced.min(corner + 1).min(row[j] + 1);
-        }
-    }
-    row[b.len()]
 }
 
 fn validate_count(count: usize, max: usize, path: &str, out: &mut Vec<Problem>) {

@@ -94,15 +94,8 @@ pub struct HttpMessage {
     pub cookies: Vec<Cookie>,
 }
 
-/// Omits the URL, the headers and the body, which can hold credentials.
-impl std::fmt::Debug for HttpMessage {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("HttpMessage")
-            .field("method", &self.method)
-            .field("status", &self.status)
-            .finish_non_exhaustive()
-    }
-}
+// Omits the URL, the headers and the body, which can hold credentials.
+fleetline_types::debug_without_secrets!(HttpMessage { method, status });
 
 impl HttpMessage {
     /// Bytes that the message holds, for limits.
@@ -137,16 +130,8 @@ pub struct Cookie {
     pub max_age: Option<f64>,
 }
 
-/// Omits the value.
-impl std::fmt::Debug for Cookie {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Cookie")
-            .field("name", &self.name)
-            .field("domain", &self.domain)
-            .field("path", &self.path)
-            .finish_non_exhaustive()
-    }
-}
+// Omits the value.
+fleetline_types::debug_without_secrets!(Cookie { name, domain, path });
 
 /// The attribute `SameSite` of a cookie.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -24,28 +24,11 @@ impl From<Content> for StreamingMessage {
     }
 }
 
-/// Omits the URL, the headers and the body, which can hold credentials.
-impl std::fmt::Debug for RpcHttp {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RpcHttp")
-            .field("method", &self.method)
-            .field("status_code", &self.status_code)
-            .finish_non_exhaustive()
-    }
-}
+// Omits the URL, the headers and the body, which can hold credentials.
+fleetline_types::debug_without_secrets!(RpcHttp { method, status_code });
 
-/// Omits the value.
-impl std::fmt::Debug for RpcHttpCookie {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RpcHttpCookie").field("name", &self.name).finish_non_exhaustive()
-    }
-}
+// Omits the value.
+fleetline_types::debug_without_secrets!(RpcHttpCookie { name });
 
-/// Omits the environment, which holds the app's settings.
-impl std::fmt::Debug for FunctionEnvironmentReloadRequest {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("FunctionEnvironmentReloadRequest")
-            .field("function_app_directory", &self.function_app_directory)
-            .finish_non_exhaustive()
-    }
-}
+// Omits the environment, which holds the app's settings.
+fleetline_types::debug_without_secrets!(FunctionEnvironmentReloadRequest { function_app_directory });

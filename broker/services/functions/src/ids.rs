@@ -4,6 +4,7 @@ use data_encoding::HEXLOWER;
 pub(crate) use fleetline_bindings::hashes::{number_of, sha256_hex};
 pub(crate) use fleetline_hub::grid::guid_of;
 use ring::digest::{SHA256, digest};
+use subtle::ConstantTimeEq;
 
 /// Lower-case hex.
 pub(crate) fn hex(bytes: &[u8]) -> String {
@@ -14,8 +15,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 pub(crate) fn same_secret(one: &str, other: &str) -> bool {
     let one = digest(&SHA256, one.as_bytes());
     let other = digest(&SHA256, other.as_bytes());
-    let pairs = one.as_ref().iter().zip(other.as_ref());
-    pairs.fold(0u8, |differing, (a, b)| differing | (a ^ b)) == 0
+    one.as_ref().ct_eq(other.as_ref()).into()
 }
 
 #[cfg(test)]

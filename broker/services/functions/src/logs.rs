@@ -54,8 +54,7 @@ impl AppLogs {
     pub(crate) fn push(&self, at_ms: u64, function: &str, line: LogLine) {
         let mut message = line.message;
         if message.len() > self.bytes_max {
-            let end = (0..=self.bytes_max).rev().find(|end| message.is_char_boundary(*end)).unwrap_or(0);
-            message.truncate(end);
+            message.truncate(message.floor_char_boundary(self.bytes_max));
             message.push_str(" …");
         }
         let mut rings = self.rings.lock();

@@ -90,11 +90,7 @@ pub(crate) struct Cache {
     key: hmac::Key,
 }
 
-impl std::fmt::Debug for Cache {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Cache").field("folder", &self.folder).finish_non_exhaustive()
-    }
-}
+fleetline_types::debug_without_secrets!(Cache { folder });
 
 impl Cache {
     /// Opens the cache in `folder`, which is made when it isn't there.

@@ -52,11 +52,7 @@ pub struct WasmHost {
     pub(crate) priming: parking_lot::Mutex<()>,
 }
 
-impl std::fmt::Debug for WasmHost {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("WasmHost").field("options", &self.options).finish_non_exhaustive()
-    }
-}
+fleetline_types::debug_without_secrets!(WasmHost { options });
 
 /// Where a component's machine code came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

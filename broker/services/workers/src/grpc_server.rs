@@ -22,6 +22,7 @@ use data_encoding::HEXLOWER;
 use fleetline_worker::rpc::{Content, EVENT_STREAM, StreamingMessage};
 use futures::{FutureExt, Stream};
 use parking_lot::Mutex;
+use subtle::ConstantTimeEq;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -285,7 +286,10 @@ impl Shared {
         let expected = {
             let mut all = self.expected.lock();
             // A wrong secret doesn't use the place up: it may be anyone's.
-            if !all.get(&id).is_some_and(|expected| is_equal(expected.secret.as_bytes(), secret.as_bytes())) {
+            if !all
+                .get(&id)
+                .is_some_and(|expected| expected.secret.as_bytes().ct_eq(secret.as_bytes()).into())
+            {
                 return Err(refused());
             }
             all.remove(&id).ok_or_else(refused)?
@@ -297,9 +301,4 @@ impl Shared {
             futures::stream::unfold(queue, |mut queue| async { queue.recv().await.map(|m| (Ok(m), queue)) });
         Ok(Response::new(Box::pin(stream)))
     }
-}
-
-/// Compares in constant time.
-fn is_equal(left: &[u8], right: &[u8]) -> bool {
-    left.len() == right.len() && left.iter().zip(right).fold(0, |sum, (a, b)| sum | (a ^ b)) == 0
 }

@@ -98,11 +98,7 @@ impl Tail {
         if lines.len() >= TAIL_LINES {
             lines.pop_front();
         }
-        let mut end = line.len().min(TAIL_LINE_BYTES);
-        while !line.is_char_boundary(end) {
-            end -= 1;
-        }
-        lines.push_back(line[..end].to_owned());
+        lines.push_back(line[..line.floor_char_boundary(TAIL_LINE_BYTES)].to_owned());
     }
 
     /// The lines, after `reason`.

@@ -20,8 +20,6 @@
 mod key;
 mod resource;
 
-use std::fmt;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use fleetline_types::percent;
@@ -151,15 +149,7 @@ impl SasToken {
     }
 }
 
-impl fmt::Debug for SasToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SasToken")
-            .field("resource", &self.resource)
-            .field("expiry", &self.expiry)
-            .field("policy", &self.policy)
-            .finish_non_exhaustive()
-    }
-}
+fleetline_types::debug_without_secrets!(SasToken { resource, expiry, policy });
 
 /// Makes a token for `resource` (not yet escaped). The counterpart of [`SasToken::parse`].
 pub fn generate_token(resource: &str, key: &SasKey, expiry_secs: u64, policy: Option<&str>) -> String {

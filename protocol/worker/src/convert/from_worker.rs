@@ -173,7 +173,7 @@ pub fn log_line(log: rpc::RpcLog, limit: usize) -> Option<LogLine> {
             }
         }
     }
-    cut(&mut message, limit);
+    message.truncate(message.floor_char_boundary(limit));
     Some(LogLine {
         invocation: Some(log.invocation_id).filter(|id| !id.is_empty()),
         level,
@@ -181,16 +181,4 @@ pub fn log_line(log: rpc::RpcLog, limit: usize) -> Option<LogLine> {
         message,
         is_system: category == RpcLogCategory::System,
     })
-}
-
-/// Shortens `text` to at most `limit` bytes, at a character's edge.
-fn cut(text: &mut String, limit: usize) {
-    if text.len() <= limit {
-        return;
-    }
-    let mut end = limit;
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    text.truncate(end);
 }

@@ -100,6 +100,5 @@ fn event(
 }
 
 fn cut(text: &str) -> String {
-    let end = (0..=text.len().min(REASON_MAX)).rev().find(|end| text.is_char_boundary(*end));
-    text[..end.unwrap_or(0)].to_owned()
+    text[..text.floor_char_boundary(REASON_MAX)].to_owned()
 }
