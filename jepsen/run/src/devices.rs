@@ -15,6 +15,7 @@ mod long_lived;
 mod registry;
 pub mod relay;
 mod rights;
+mod telemetry;
 mod tls;
 mod topics;
 mod twins;
@@ -39,6 +40,7 @@ use crate::random::Random;
 pub use commands::drain;
 pub use long_lived::LongLived;
 pub use registry::Registry;
+pub use telemetry::Telemetry;
 pub use topics::Topics;
 
 /// The partition whose devices these are.

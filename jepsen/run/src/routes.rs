@@ -4,9 +4,10 @@
 //! any duplicate. In the end it must have each acknowledged message once, in its sender's order. Some additional messages
 //! violate a constraint of the table, and each of these must be one dead letter.
 //!
-//! Not here: other faults, which `campaign` injects.
+//! Not here: the variant `--mixed-fleet`, which is in `mixed`, and other faults, which `campaign` injects.
 
 mod database;
+mod mixed;
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -29,6 +30,8 @@ const NODES: usize = 3;
 const PARTITIONS: u32 = 6;
 const SENDERS: u64 = 100;
 const ENDPOINT: &str = "db";
+/// With a start time, a node that learns of a route late still delivers the first messages.
+const START_TIME: &str = "2020-01-01T00:00:00Z";
 /// The messages that are sent together, and the number of such chunks that may wait for their acknowledgement.
 const CHUNK: u64 = 1000;
 const CHUNKS_IN_FLIGHT: usize = 200;
@@ -58,6 +61,8 @@ pub struct Options {
     /// The binary under test. The default is the `fleetline` beside this program.
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
+    #[command(flatten)]
+    fleet: mixed::FleetOptions,
 }
 
 /// Runs the campaign, and returns its report.
@@ -65,7 +70,10 @@ pub struct Options {
 /// # Errors
 /// When a server doesn't start or ends by itself, a message is not acknowledged, or the run is too short for any fault.
 pub async fn run(options: Options) -> Outcome<Value> {
-    let mut database = Database::start().await?;
+    if options.fleet.mixed_fleet {
+        return mixed::run(&options).await;
+    }
+    let mut database = Database::start(database::SCHEMA).await?;
     let mut cluster = block_in_place(|| start_cluster(&options, &database))?;
     let client = Client::connect(ClientOptions::from_context(cluster.context())?).await?;
     let (stop, begun) = (Arc::new(AtomicBool::new(false)), Instant::now());
@@ -106,13 +114,16 @@ pub async fn run(options: Options) -> Outcome<Value> {
     }))
 }
 
-fn start_cluster(options: &Options, database: &Database) -> Outcome<LocalCluster> {
+fn start_nodes(options: &Options) -> Outcome<LocalCluster> {
     let layout = Layout::plain(options.binary.clone().map_or_else(fleetline_binary, Ok)?);
-    let mut cluster =
-        LocalCluster::start_at(&ClusterOptions { nodes: NODES, partitions: PARTITIONS }, layout)?;
+    let cluster = LocalCluster::start_at(&ClusterOptions { nodes: NODES, partitions: PARTITIONS }, layout)?;
     cluster.write_endpoints()?;
-    // With a start time, a node that learns of the route late still delivers the first messages.
-    let endpoint = json!({ "kind": "postgres", "url": database.url(), "table": database::TABLE, "startTime": "2020-01-01T00:00:00Z" });
+    Ok(cluster)
+}
+
+fn start_cluster(options: &Options, database: &Database) -> Outcome<LocalCluster> {
+    let mut cluster = start_nodes(options)?;
+    let endpoint = json!({ "kind": "postgres", "url": database.url(), "table": database::TABLE, "startTime": START_TIME });
     command(&mut cluster, &["endpoint", "set", ENDPOINT, &endpoint.to_string()])?;
     let select = "$body.sender AS sender, $body.n AS n";
     command(&mut cluster, &["route", "set", "all", "--endpoint", ENDPOINT, "--select", select])?;

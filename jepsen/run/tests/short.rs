@@ -63,3 +63,23 @@ fn a_short_endurance_campaign_is_valid() {
     assert!(count("deleted_by_retention") > 0 && count("replicas_read") == 3, "{line:#}");
     assert!(line["faults"]["kill"].as_u64() >= Some(1), "{line:#}");
 }
+
+/// Each message of a fleet with odd devices is delivered or a dead letter, while twins, routes and leaders change.
+#[test]
+fn a_mixed_fleet_is_accounted_for() {
+    if fleetline_local_cluster::LocalPostgres::programs().is_none() {
+        eprintln!("skipped: PostgreSQL is not installed");
+        return;
+    }
+    let output = Command::new(env!("CARGO_BIN_EXE_fleetline-jepsen"))
+        .args(["routes", "--mixed-fleet", "--devices", "120", "--seconds", "8", "--every", "5"])
+        .arg("--no-time-limits")
+        .stderr(Stdio::inherit())
+        .output()
+        .unwrap();
+    let line: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert!(output.status.success() && line["verdict"] == "valid", "{line:#}");
+    let count = |name: &str| line["mixed"][name].as_u64().unwrap();
+    assert!(count("dead_letters") > 0 && line["killed_leaders"].as_u64() >= Some(1), "{line:#}");
+    assert_eq!(count("delivered") + count("dead_letters"), count("acknowledged"), "{line:#}");
+}

@@ -20,13 +20,14 @@ use clap::{Args, ValueEnum};
 use fleetline_cli::Call;
 use fleetline_client::partition_of_key;
 use fleetline_local_cluster::{ClusterOptions, Layout, LocalCluster, fleetline_binary};
-use http::{Method, StatusCode};
+use http::Method;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use super::{Answer, Asker, Doors, KEY};
+use super::registry::insist;
+use super::{Asker, Doors, KEY};
 use crate::leaders;
 
 const NODES: usize = 3;
@@ -222,25 +223,6 @@ impl Stage {
 /// through all partitions.
 fn partition_of_kill(kills: u32) -> u32 {
     if kills.is_multiple_of(2) { partition_of_key(b"fleet", PARTITIONS).0 } else { kills / 2 % PARTITIONS }
-}
-
-/// Sends a request until the hub answers it, and returns the response's JSON. A conflict after a lost answer counts as success.
-async fn insist(asker: &mut Asker, call: Call) -> Outcome<Value> {
-    let mut was_lost = false;
-    loop {
-        match asker.ask(call.clone()).await {
-            Answer::Done(reply) => return Ok(reply.json().unwrap_or_default()),
-            Answer::Refused(StatusCode::CONFLICT) if was_lost => return Ok(Value::Null),
-            Answer::Refused(status)
-                if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS =>
-            {
-                return Err(format!("the hub answered {status} to {call:?}").into());
-            }
-            Answer::Refused(_) => {}
-            Answer::Unknown => was_lost = true,
-        }
-        sleep(POLL_INTERVAL).await;
-    }
 }
 
 /// Reads a resource until `is_done` is true of it, and returns it.

@@ -15,7 +15,7 @@ use super::Outcome;
 
 pub const TABLE: &str = "messages";
 /// `id` records the order of the inserts.
-const SCHEMA: &str =
+pub const SCHEMA: &str =
     "CREATE TABLE messages (id bigserial, sender bigint NOT NULL, n bigint NOT NULL CHECK (n >= 0))";
 /// `$1` is the number of messages, and `$2` that of the senders.
 const CHECK: &str = "
@@ -52,14 +52,18 @@ pub struct Database {
 }
 
 impl Database {
-    /// Starts a server with an empty table.
-    pub async fn start() -> Outcome<Database> {
+    /// Starts a server with this schema.
+    pub async fn start(schema: &str) -> Outcome<Database> {
         let folder = tempfile::tempdir()?;
         let postgres = Arc::new(block_in_place(|| LocalPostgres::create(folder.path()))?);
         let mut database = Database { postgres, process: None, folder };
         database.run_server().await?;
-        database.postgres.connect().await?.batch_execute(SCHEMA).await?;
+        database.postgres.connect().await?.batch_execute(schema).await?;
         Ok(database)
+    }
+
+    pub fn postgres(&self) -> &LocalPostgres {
+        &self.postgres
     }
 
     pub fn url(&self) -> String {
