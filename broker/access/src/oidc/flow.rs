@@ -11,6 +11,8 @@
 //! node can complete what another has begun, and only that tab can use the code. The browser never sees the client secret, and
 //! gets the refresh token only in encrypted form.
 
+mod compat;
+
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -21,6 +23,8 @@ use serde_json::Value;
 use thiserror::Error;
 use tracing::{debug, warn};
 
+#[doc(hidden)]
+pub use self::compat::finish;
 use super::claims::{self, Claims};
 use super::discovery::{Metadata, Provider};
 use super::requests::{RequestError, is_temporary, secure_url};
@@ -184,18 +188,6 @@ pub async fn complete(
         ends_secs: now_ms / 1000 + LIFETIME_MAX_SECS,
     };
     client.open_session(&key, tokens, Some(id_token), renewal).await
-}
-
-/// [`complete`] as release 0.2.0 had it, without the renewal token.
-#[doc(hidden)]
-pub async fn finish(
-    settings: &dyn AccessSettings,
-    now_ms: u64,
-    attempt: Attempt<'_>,
-    state: &str,
-    code: &str,
-) -> Result<(Person, String), FlowError> {
-    complete(settings, now_ms, attempt, state, code).await.map(|session| (session.person, session.token))
 }
 
 /// Renews a session with the provider's refresh token (OpenID Connect Core 1.0). The user's role is read again.

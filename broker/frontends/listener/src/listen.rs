@@ -4,6 +4,7 @@
 //! share the connection limits (`connection_limits`). The number and the duration of TLS handshakes are limited too
 //! (`handshake_limit`), because an unauthenticated peer already costs a task and a TLS state.
 
+mod compat;
 mod connection_limits;
 mod handshake_limit;
 pub(crate) mod proxy_protocol;
@@ -31,12 +32,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::tls;
+pub use compat::{Places, accept, accept_in, accept_quic, accept_until};
 pub use connection_limits::ConnectionLimits;
-#[doc(hidden)]
-pub use connection_limits::ConnectionLimits as Places;
 use connection_limits::Permit;
 use handshake_limit::Handshakes;
-pub use quic::{accept_quic, accept_quic_in};
+pub use quic::accept_quic_in;
 use reserved_descriptors::is_for_clients;
 pub use reserved_descriptors::keep_from_clients;
 pub use rsa::WaitForRsa;
@@ -88,55 +88,12 @@ pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Accepts connections until the future is dropped, which ends them too. `serve` and `serve_tls` run
-/// one connection each.
-pub async fn accept<P, T, PF, TF>(listening: Listening, listener: TcpListener, serve: P, serve_tls: T)
-where
-    P: Fn(TcpStream, PeerInfo) -> PF + Clone + Send + 'static,
-    T: Fn(Tls, PeerInfo) -> TF + Clone + Send + 'static,
-    PF: Future<Output = ()> + Send + 'static,
-    TF: Future<Output = ()> + Send + 'static,
-{
-    accept_until(listening, listener, std::future::pending(), serve, serve_tls).await;
-}
-
-/// As [`accept`], until `closed` resolves. Then it closes the port and returns the connections, which keep running. They include
-/// those in the kernel's queue, so that no client is cut off during its handshake.
-pub async fn accept_until<P, T, PF, TF>(
-    listening: Listening,
-    listener: TcpListener,
-    closed: impl Future<Output = ()> + Send,
-    serve: P,
-    serve_tls: T,
-) -> JoinSet<()>
-where
-    P: Fn(TcpStream, PeerInfo) -> PF + Clone + Send + 'static,
-    T: Fn(Tls, PeerInfo) -> TF + Clone + Send + 'static,
-    PF: Future<Output = ()> + Send + 'static,
-    TF: Future<Output = ()> + Send + 'static,
-{
-    accept_in(ConnectionLimits::unbounded(), listening, listener, closed, serve, serve_tls).await
-}
-
-/// As [`accept_until`], with connection limits that are shared with other listeners.
-pub async fn accept_in<P, T, PF, TF>(
-    limits: Arc<ConnectionLimits>,
-    listening: Listening,
-    listener: TcpListener,
-    closed: impl Future<Output = ()> + Send,
-    serve: P,
-    serve_tls: T,
-) -> JoinSet<()>
-where
-    P: Fn(TcpStream, PeerInfo) -> PF + Clone + Send + 'static,
-    T: Fn(Tls, PeerInfo) -> TF + Clone + Send + 'static,
-    PF: Future<Output = ()> + Send + 'static,
-    TF: Future<Output = ()> + Send + 'static,
-{
-    accept_with_rsa(limits, None, listening, listener, closed, serve, serve_tls).await
-}
-
-/// As [`accept_in`], for a node that makes its RSA certificate when the first client needs it.
+/// Accepts connections until `closed` resolves. `serve` and `serve_tls` run one connection each. Then it closes the port and
+/// returns the connections, which keep running. They include those in the kernel's queue, so that no client is cut off during its
+/// handshake.
+///
+/// `limits` are shared with other listeners. `wait_for_rsa` is for a node that makes its RSA certificate when the first client
+/// needs it.
 pub async fn accept_with_rsa<P, T, PF, TF>(
     limits: Arc<ConnectionLimits>,
     wait_for_rsa: Option<WaitForRsa>,

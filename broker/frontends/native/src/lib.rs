@@ -1,6 +1,6 @@
 //! The native front end: `fleetline/1` over QUIC.
 //!
-//! [`QuicFront::start`] opens the socket and one accept loop; each connection has one task, each of
+//! [`QuicFront::start_with`] opens the socket and one accept loop; each connection has one task, each of
 //! its streams another (and no task is ever made per batch). What a stream does is decided by its
 //! first frame: a call (`call`), an append stream (`append`), a read stream (`read`). All of them
 //! end in the [`Hub`] trait, unless the client has asked for another node ([`forward`]).
@@ -21,6 +21,7 @@ pub mod access;
 mod append;
 mod audit;
 pub mod call;
+mod compat;
 mod connection;
 mod context;
 mod endpoint;
@@ -101,22 +102,11 @@ pub struct QuicFront {
 }
 
 impl QuicFront {
-    /// Opens the socket and begins to accept connections. Must be called inside a tokio runtime.
+    /// Opens the socket and begins to accept connections. Must be called inside a tokio runtime. With `forwarding`, clients
+    /// can reach the other nodes through this listener.
     ///
     /// # Errors
     /// [`StartError`] names the invalid limit, TLS setting or address.
-    pub fn start(
-        options: QuicOptions,
-        hub: Arc<dyn Hub>,
-        authorizer: Arc<dyn Authorizer>,
-    ) -> Result<QuicFront, StartError> {
-        QuicFront::start_with(options, hub, authorizer, None)
-    }
-
-    /// Like [`QuicFront::start`]. With `forwarding`, clients can reach the other nodes through this listener.
-    ///
-    /// # Errors
-    /// See [`QuicFront::start`].
     pub fn start_with(
         options: QuicOptions,
         hub: Arc<dyn Hub>,

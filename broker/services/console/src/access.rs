@@ -1,10 +1,8 @@
-//! Console sessions as the page sees them: sign-in links, what the user may do, and a token for the hub's REST API.
+//! Console sessions as the page sees them: what the user may do, and a token for the hub's REST API.
 //!
 //! `broker/access` verifies console tokens and decides permissions, so the console allows exactly what the REST API allows.
 
-use std::time::Duration;
-
-use fleetline_access::console_token::{self, ConsoleSession};
+use fleetline_access::console_token::ConsoleSession;
 use fleetline_access::oidc::Role;
 use fleetline_access::{Action, Principal, Resource};
 use fleetline_hub::http::rest::RestError;
@@ -12,7 +10,6 @@ use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::sas::{SasKey, generate_token};
 use serde_json::{Map, Value, json};
 
-use crate::error::SignInError;
 use crate::limits::HUB_TOKEN_TTL;
 
 /// The features that the page offers, with the permission that each needs.
@@ -51,25 +48,6 @@ const FEATURES: &[(&str, Action, Resource<'static>)] = &[
     ("changeSettings", Action::WriteSettings, Resource::Hub),
     ("audit", Action::ReadAuditLog, Resource::Hub),
 ];
-
-/// A token for the console. `key` is Base64, and `now_secs` counts from 1970. A `ttl` above
-/// [`TOKEN_TTL_MAX`](crate::limits::TOKEN_TTL_MAX) is reduced to that limit.
-pub fn sign_in_token(policy: &str, key: &str, ttl: Duration, now_secs: u64) -> Result<String, SignInError> {
-    console_token::sign(policy, key, ttl, now_secs).ok_or(SignInError::Key)
-}
-
-/// A link that opens the console and signs the user in, for the CLI. `base` is the node's URL
-/// (`https://host:port`). The token is in the fragment, which browsers don't send and servers don't log.
-pub fn sign_in_url(
-    base: &str,
-    policy: &str,
-    key: &str,
-    ttl: Duration,
-    now_secs: u64,
-) -> Result<String, SignInError> {
-    let token = sign_in_token(policy, key, ttl, now_secs)?;
-    Ok(format!("{}/console/#token={token}", base.trim_end_matches('/')))
-}
 
 fn role(session: &ConsoleSession) -> Option<Role> {
     match &session.principal {
@@ -129,10 +107,13 @@ pub(crate) fn describe(session: &ConsoleSession) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use fleetline_access::console_token::{TOKEN_TTL_MAX, verify};
     use fleetline_access::policy::{Policy, default_policies};
 
     use super::*;
+    use crate::{SignInError, sign_in_token, sign_in_url};
 
     const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
     const NOW: u64 = 1_795_500_938;

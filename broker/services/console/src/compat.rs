@@ -1,14 +1,17 @@
-//! The released way to call the console without a connection.
+//! The released ways to call the console without a connection, and to make sign-in links.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use bytes::Bytes;
+use fleetline_access::console_token;
 use fleetline_access::route::Query;
 use fleetline_hub::http::rest::RestRequest;
 use fleetline_types::percent;
 use http::{HeaderMap, Method, Request};
 
 use crate::console::Console;
+use crate::error::SignInError;
 use crate::reply::Reply;
 use crate::routes;
 
@@ -51,4 +54,23 @@ impl Console {
         request.headers = call.headers.clone();
         routes::respond(self, request).await
     }
+}
+
+/// A token for the console. `key` is Base64, and `now_secs` counts from 1970. A `ttl` above
+/// [`TOKEN_TTL_MAX`](crate::limits::TOKEN_TTL_MAX) is reduced to that limit.
+pub fn sign_in_token(policy: &str, key: &str, ttl: Duration, now_secs: u64) -> Result<String, SignInError> {
+    console_token::sign(policy, key, ttl, now_secs).ok_or(SignInError::Key)
+}
+
+/// A link that opens the console and signs the user in, for the CLI. `base` is the node's URL
+/// (`https://host:port`). The token is in the fragment, which browsers don't send and servers don't log.
+pub fn sign_in_url(
+    base: &str,
+    policy: &str,
+    key: &str,
+    ttl: Duration,
+    now_secs: u64,
+) -> Result<String, SignInError> {
+    let token = sign_in_token(policy, key, ttl, now_secs)?;
+    Ok(format!("{}/console/#token={token}", base.trim_end_matches('/')))
 }

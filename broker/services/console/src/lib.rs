@@ -36,9 +36,8 @@ pub mod live;
 mod reply;
 mod routes;
 
-pub use access::{sign_in_token, sign_in_url};
 pub use assets::Asset;
-pub use compat::Call;
+pub use compat::{Call, sign_in_token, sign_in_url};
 pub use console::{Console, ConsoleParts};
 pub use error::SignInError;
 pub use fleetline_access::console_token::AUDIENCE;

@@ -23,16 +23,8 @@ const QUIC_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a connection's address is checked, because quinn doesn't report moves. Revocations take at most 10 seconds.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Accepts MQTT over QUIC: each connection's first bidirectional stream is one MQTT connection.
-pub async fn accept_quic<T, TF>(hub: Arc<dyn DeviceHub>, endpoint: quinn::Endpoint, serve: T)
-where
-    T: Fn(tokio::io::Join<quinn::RecvStream, quinn::SendStream>, PeerInfo) -> TF + Clone + Send + 'static,
-    TF: Future<Output = ()> + Send + 'static,
-{
-    accept_quic_in(ConnectionLimits::unbounded(), hub, endpoint, serve).await;
-}
-
-/// As [`accept_quic`], with connection limits that are shared with other listeners.
+/// Accepts MQTT over QUIC: each connection's first bidirectional stream is one MQTT connection. `limits` are shared with other
+/// listeners.
 pub async fn accept_quic_in<T, TF>(
     limits: Arc<ConnectionLimits>,
     hub: Arc<dyn DeviceHub>,

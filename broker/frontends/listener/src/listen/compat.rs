@@ -1,0 +1,69 @@
+//! The accept functions of earlier releases, which take fewer arguments, for programs that were written against them.
+
+use std::sync::Arc;
+
+use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::http::mount::PeerInfo;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+#[doc(hidden)]
+pub use super::ConnectionLimits as Places;
+use super::{ConnectionLimits, Listening, Tls, accept_quic_in, accept_with_rsa};
+
+/// Accepts connections until the future is dropped, which ends them too. `serve` and `serve_tls` run
+/// one connection each.
+pub async fn accept<P, T, PF, TF>(listening: Listening, listener: TcpListener, serve: P, serve_tls: T)
+where
+    P: Fn(TcpStream, PeerInfo) -> PF + Clone + Send + 'static,
+    T: Fn(Tls, PeerInfo) -> TF + Clone + Send + 'static,
+    PF: Future<Output = ()> + Send + 'static,
+    TF: Future<Output = ()> + Send + 'static,
+{
+    accept_until(listening, listener, std::future::pending(), serve, serve_tls).await;
+}
+
+/// As [`accept`], until `closed` resolves. Then it closes the port and returns the connections, which keep running. They include
+/// those in the kernel's queue, so that no client is cut off during its handshake.
+pub async fn accept_until<P, T, PF, TF>(
+    listening: Listening,
+    listener: TcpListener,
+    closed: impl Future<Output = ()> + Send,
+    serve: P,
+    serve_tls: T,
+) -> JoinSet<()>
+where
+    P: Fn(TcpStream, PeerInfo) -> PF + Clone + Send + 'static,
+    T: Fn(Tls, PeerInfo) -> TF + Clone + Send + 'static,
+    PF: Future<Output = ()> + Send + 'static,
+    TF: Future<Output = ()> + Send + 'static,
+{
+    accept_in(ConnectionLimits::unbounded(), listening, listener, closed, serve, serve_tls).await
+}
+
+/// As [`accept_until`], with connection limits that are shared with other listeners.
+pub async fn accept_in<P, T, PF, TF>(
+    limits: Arc<ConnectionLimits>,
+    listening: Listening,
+    listener: TcpListener,
+    closed: impl Future<Output = ()> + Send,
+    serve: P,
+    serve_tls: T,
+) -> JoinSet<()>
+where
+    P: Fn(TcpStream, PeerInfo) -> PF + Clone + Send + 'static,
+    T: Fn(Tls, PeerInfo) -> TF + Clone + Send + 'static,
+    PF: Future<Output = ()> + Send + 'static,
+    TF: Future<Output = ()> + Send + 'static,
+{
+    accept_with_rsa(limits, None, listening, listener, closed, serve, serve_tls).await
+}
+
+/// Accepts MQTT over QUIC: each connection's first bidirectional stream is one MQTT connection.
+pub async fn accept_quic<T, TF>(hub: Arc<dyn DeviceHub>, endpoint: quinn::Endpoint, serve: T)
+where
+    T: Fn(tokio::io::Join<quinn::RecvStream, quinn::SendStream>, PeerInfo) -> TF + Clone + Send + 'static,
+    TF: Future<Output = ()> + Send + 'static,
+{
+    accept_quic_in(ConnectionLimits::unbounded(), hub, endpoint, serve).await;
+}
