@@ -64,6 +64,30 @@ pub(crate) struct FrontendParts<'a> {
     pub(crate) sizes: Sizes,
 }
 
+/// An open port of a front end.
+struct Port {
+    listener: TcpListener,
+    /// The name in metrics.
+    name: &'static str,
+    tls: Option<Arc<rustls::ServerConfig>>,
+}
+
+impl Port {
+    fn plain(listener: Option<TcpListener>, name: &'static str) -> Option<Port> {
+        listener.map(|listener| Port { listener, name, tls: None })
+    }
+
+    /// Calls `config` only if the port is open.
+    fn over_tls(
+        listener: Option<TcpListener>,
+        name: &'static str,
+        config: impl FnOnce() -> Result<Arc<rustls::ServerConfig>, NodeError>,
+    ) -> Result<Option<Port>, NodeError> {
+        let Some(listener) = listener else { return Ok(None) };
+        Ok(Some(Port { listener, name, tls: Some(config()?) }))
+    }
+}
+
 /// The running front ends.
 pub(crate) struct Frontends {
     connections: Arc<Connections>,
@@ -134,10 +158,12 @@ impl Frontends {
         frontends.others.spawn(sweep(objects.clone(), cluster));
         frontends.others.spawn(revocation::follow(hub.clone(), frontends.connections.clone()));
         frontends.start_mqtt(doors.mqtt, doors.mqtt_plain, certs, &hub)?;
-        frontends.start_amqp(doors.amqp, doors.amqp_plain, certs, &hub)?;
+        let amqp = frontends.amqp.clone();
+        let over_tls = Port::over_tls(doors.amqp, "amqp", || tls_of(certs, &[], "amqp_listen"))?;
+        let ports = [over_tls, Port::plain(doors.amqp_plain, "amqp-plain")];
+        frontends.listen(&hub, ports, &amqp, amqp::serve, amqp::serve);
         frontends.start_kafka(doors.kafka, doors.kafka_plain, certs, &hub, kafka)?;
         let mqtt = frontends.mqtt.clone();
-        let amqp = frontends.amqp.clone();
         let context = HttpContext {
             gateway,
             objects,
@@ -157,36 +183,46 @@ impl Frontends {
             },
         };
         let context = Arc::new(context);
-        frontends.start_https(doors.https, doors.http_plain, certs, &hub, context.clone())?;
+        let over_tls =
+            Port::over_tls(doors.https, "https", || tls_of(certs, &[b"http/1.1"], "https_listen"))?;
+        let ports = [over_tls, Port::plain(doors.http_plain, HTTP_PLAIN)];
+        frontends.listen(&hub, ports, &context, http::serve_unencrypted, http::serve);
         Ok((frontends, context))
     }
 
-    /// Accepts connections on a port until the node stops.
-    fn listen<P, T, PF, TF>(&mut self, listening: Listening, listener: TcpListener, serve: P, serve_tls: T)
-    where
-        P: Fn(TcpStream, PeerInfo) -> PF + Clone + Send + 'static,
-        T: Fn(Tls, PeerInfo) -> TF + Clone + Send + 'static,
+    /// Accepts connections on a front end's open ports until the node stops. `serve` and `serve_tls` run one connection each.
+    fn listen<C, P, T, PF, TF>(
+        &mut self,
+        hub: &Arc<dyn DeviceHub>,
+        ports: [Option<Port>; 2],
+        context: &Arc<C>,
+        serve: P,
+        serve_tls: T,
+    ) where
+        C: Send + Sync + 'static,
+        P: Fn(Arc<C>, TcpStream, PeerInfo) -> PF + Copy + Send + 'static,
+        T: Fn(Arc<C>, Tls, PeerInfo) -> TF + Copy + Send + 'static,
         PF: Future<Output = ()> + Send + 'static,
         TF: Future<Output = ()> + Send + 'static,
     {
-        let shutting = self.connections.closing().shutting();
-        let port = self.ports.0.clone();
-        let places = self.places.clone();
-        let wait_for_rsa = self.wait_for_rsa.clone();
-        self.listeners.spawn(async move {
-            let mut connections = listen::accept_with_rsa(
-                places,
-                wait_for_rsa,
-                listening,
+        for Port { listener, name, tls } in ports.into_iter().flatten() {
+            let (for_plain, for_tls) = (context.clone(), context.clone());
+            let accepting = listen::accept_with_rsa(
+                self.places.clone(),
+                self.wait_for_rsa.clone(),
+                Listening { hub: hub.clone(), tls, name, handshakes_max: HANDSHAKES_MAX },
                 listener,
-                shutting,
-                serve,
-                serve_tls,
-            )
-            .await;
-            drop(port);
-            while connections.join_next().await.is_some() {}
-        });
+                self.connections.closing().shutting(),
+                move |socket: TcpStream, peer: PeerInfo| serve(for_plain.clone(), socket, peer),
+                move |socket: Tls, peer: PeerInfo| serve_tls(for_tls.clone(), socket, peer),
+            );
+            let port = self.ports.0.clone();
+            self.listeners.spawn(async move {
+                let mut connections = accepting.await;
+                drop(port);
+                while connections.join_next().await.is_some() {}
+            });
+        }
     }
 
     fn start_mqtt(
@@ -196,28 +232,20 @@ impl Frontends {
         certs: &Certificates,
         hub: &Arc<dyn DeviceHub>,
     ) -> Result<(), NodeError> {
-        let serve =
-            |context: Arc<MqttContext>| move |socket, peer| mqtt::serve(context.clone(), socket, peer);
-        let serve_tls =
-            |context: Arc<MqttContext>| move |socket, peer| mqtt::serve_tls(context.clone(), socket, peer);
-        if let Some(listener) = plain {
-            let listening =
-                Listening { hub: hub.clone(), tls: None, name: "mqtt-plain", handshakes_max: HANDSHAKES_MAX };
-            let context = self.mqtt.clone();
-            self.listen(listening, listener, serve(context.clone()), serve_tls(context));
-        }
-        let Some(listener) = over_tls else { return Ok(()) };
-        let address = listener.local_addr().map_err(|error| failed("mqtt_listen", error))?;
-        let config_of = |alpn: &[&[u8]]| tls_of(certs, alpn, "mqtt_listen");
-        let listening = Listening {
-            hub: hub.clone(),
-            tls: Some(config_of(&[])?),
-            name: "mqtt",
-            handshakes_max: HANDSHAKES_MAX,
-        };
+        let address = over_tls.as_ref().map(TcpListener::local_addr).transpose();
+        let address = address.map_err(|error| failed("mqtt_listen", error))?;
+        let over_tls = Port::over_tls(over_tls, "mqtt", || tls_of(certs, &[], "mqtt_listen"))?;
         let context = self.mqtt.clone();
-        self.listen(listening, listener, serve(context.clone()), serve_tls(context));
-        self.start_quic(address, config_of(&[b"mqtt"])?, hub);
+        self.listen(
+            hub,
+            [Port::plain(plain, "mqtt-plain"), over_tls],
+            &context,
+            mqtt::serve,
+            mqtt::serve_tls,
+        );
+        if let Some(address) = address {
+            self.start_quic(address, tls_of(certs, &[b"mqtt"], "mqtt_listen")?, hub);
+        }
         Ok(())
     }
 
@@ -246,32 +274,6 @@ impl Frontends {
         }
     }
 
-    fn start_amqp(
-        &mut self,
-        over_tls: Option<TcpListener>,
-        plain: Option<TcpListener>,
-        certs: &Certificates,
-        hub: &Arc<dyn DeviceHub>,
-    ) -> Result<(), NodeError> {
-        let serve =
-            |context: Arc<AmqpContext>| move |socket, peer| amqp::serve(context.clone(), socket, peer);
-        let serve_tls =
-            |context: Arc<AmqpContext>| move |socket, peer| amqp::serve(context.clone(), socket, peer);
-        let mut start = |listener, tls, name| {
-            let listening = Listening { hub: hub.clone(), tls, name, handshakes_max: HANDSHAKES_MAX };
-            let plain = serve(self.amqp.clone());
-            let tls = serve_tls(self.amqp.clone());
-            self.listen(listening, listener, plain, tls);
-        };
-        if let Some(listener) = over_tls {
-            start(listener, Some(tls_of(certs, &[], "amqp_listen")?), "amqp");
-        }
-        if let Some(listener) = plain {
-            start(listener, None, "amqp-plain");
-        }
-        Ok(())
-    }
-
     fn start_kafka(
         &mut self,
         over_tls: Option<TcpListener>,
@@ -280,51 +282,15 @@ impl Frontends {
         hub: &Arc<dyn DeviceHub>,
         front: Arc<KafkaFront>,
     ) -> Result<(), NodeError> {
-        let serve = |front: Arc<KafkaFront>| {
-            move |socket, peer| kafka::serve(front.clone(), kafka::Listener::Plain, socket, peer)
-        };
-        let serve_tls = |front: Arc<KafkaFront>| {
-            move |socket, peer| kafka::serve(front.clone(), kafka::Listener::Tls, socket, peer)
-        };
-        let mut start = |listener, tls, name| {
-            let listening = Listening { hub: hub.clone(), tls, name, handshakes_max: HANDSHAKES_MAX };
-            self.listen(listening, listener, serve(front.clone()), serve_tls(front.clone()));
-        };
-        if let Some(listener) = over_tls {
-            start(listener, Some(tls_of(certs, &[], "kafka_listen")?), "kafka");
-        }
-        if let Some(listener) = plain {
-            start(listener, None, "kafka-plain");
-        }
+        let over_tls = Port::over_tls(over_tls, "kafka", || tls_of(certs, &[], "kafka_listen"))?;
+        self.listen(
+            hub,
+            [over_tls, Port::plain(plain, "kafka-plain")],
+            &front,
+            |front, socket, peer| kafka::serve(front, kafka::Listener::Plain, socket, peer),
+            |front, socket, peer| kafka::serve(front, kafka::Listener::Tls, socket, peer),
+        );
         self.others.spawn(front.run());
-        Ok(())
-    }
-
-    fn start_https(
-        &mut self,
-        over_tls: Option<TcpListener>,
-        plain: Option<TcpListener>,
-        certs: &Certificates,
-        hub: &Arc<dyn DeviceHub>,
-        context: Arc<HttpContext>,
-    ) -> Result<(), NodeError> {
-        let serve = |context: Arc<HttpContext>| {
-            move |socket, peer| http::serve_unencrypted(context.clone(), socket, peer)
-        };
-        let serve_tls =
-            |context: Arc<HttpContext>| move |socket, peer| http::serve(context.clone(), socket, peer);
-        let mut start = |listener, tls, name| {
-            let listening = Listening { hub: hub.clone(), tls, name, handshakes_max: HANDSHAKES_MAX };
-            let plain = serve(context.clone());
-            let over_tls = serve_tls(context.clone());
-            self.listen(listening, listener, plain, over_tls);
-        };
-        if let Some(listener) = over_tls {
-            start(listener, Some(tls_of(certs, &[b"http/1.1"], "https_listen")?), "https");
-        }
-        if let Some(listener) = plain {
-            start(listener, None, HTTP_PLAIN);
-        }
         Ok(())
     }
 
