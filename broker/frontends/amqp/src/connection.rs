@@ -27,6 +27,7 @@ use fleetline_dps::names::Address;
 use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::session::{End, OpenError};
+use fleetline_hub::settings::HubSettings;
 use fleetline_types::{Offset, TimestampMs};
 use foldhash::fast::RandomState;
 use futures::future::BoxFuture;
@@ -656,16 +657,7 @@ impl Front {
                 Err(_) => self.end_device(id, &lapsed),
             }
         }
-        let grants: Vec<LinkId> =
-            self.grants.iter().filter(|(_, grant)| is_over(grant.auth)).map(|(link, _)| *link).collect();
-        for link in grants {
-            let Some(grant) = self.grants.get_mut(&link) else { continue };
-            let needed = grant.needed.on_stream(grant.stream.as_deref());
-            match self.tokens.service(&settings, now_secs, &grant.path, needed) {
-                Ok((_, auth)) => grant.auth = auth,
-                Err(_) => self.end_link(link, &lapsed),
-            }
-        }
+        self.review_grants(&settings, now_secs, is_over, &lapsed);
     }
 
     /// Rechecks the connection after the hub's settings have changed. Detaches the service links that are no longer
@@ -683,13 +675,25 @@ impl Front {
         }
         self.review_policy_tokens();
         let lapsed = Error::new(condition::UNAUTHORIZED_ACCESS, "the policy doesn't allow this any more");
-        let grants: Vec<LinkId> = self.grants.keys().copied().collect();
+        self.review_grants(&settings, now_secs, |_| true, &lapsed);
+    }
+
+    /// Looks for a token for each service link whose authorization is `affected`. Detaches the link with `lapsed` if there is none.
+    fn review_grants(
+        &mut self,
+        settings: &HubSettings,
+        now_secs: u64,
+        affected: impl Fn(Auth) -> bool,
+        lapsed: &Error,
+    ) {
+        let grants: Vec<LinkId> =
+            self.grants.iter().filter(|(_, grant)| affected(grant.auth)).map(|(link, _)| *link).collect();
         for link in grants {
             let Some(grant) = self.grants.get_mut(&link) else { continue };
             let needed = grant.needed.on_stream(grant.stream.as_deref());
-            match self.tokens.service(&settings, now_secs, &grant.path, needed) {
+            match self.tokens.service(settings, now_secs, &grant.path, needed) {
                 Ok((_, auth)) => grant.auth = auth,
-                Err(_) => self.end_link(link, &lapsed),
+                Err(_) => self.end_link(link, lapsed),
             }
         }
     }

@@ -11,7 +11,6 @@
 pub(crate) mod queue;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -140,11 +139,7 @@ struct Receiver {
     private_queues: tokio::sync::Mutex<BTreeMap<PartitionId, Queue>>,
 }
 
-impl fmt::Debug for Receiver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Receiver").field("id", &self.id).finish_non_exhaustive()
-    }
-}
+fleetline_types::debug_without_secrets!(Receiver { id });
 
 /// What a link remembers between its scans.
 #[derive(Default)]

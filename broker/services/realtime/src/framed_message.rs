@@ -5,10 +5,10 @@
 
 use std::sync::{Arc, OnceLock};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use fleetline_realtime_protocol::{Encoded, Message, Protocol};
 
-use crate::websocket_frame::{Opcode, head_len, put_head};
+use crate::websocket_frame::{Opcode, frame, head_len};
 
 /// What a message costs beside its text: names, brackets, counters.
 const OVERHEAD: usize = 64;
@@ -46,7 +46,7 @@ impl Outgoing {
     /// Complete messages that an app server has encoded. Only clients of that protocol may get them.
     pub(crate) fn verbatim(framing: Protocol, payload: &[u8]) -> Outgoing {
         let content =
-            Content::Verbatim { frame: framed(payload, opcode(framing)), head: head_len(payload.len()) };
+            Content::Verbatim { frame: frame(opcode(framing), payload), head: head_len(payload.len()) };
         Outgoing(Arc::new(Shared { weight: OVERHEAD + payload.len(), content }))
     }
 
@@ -73,7 +73,7 @@ impl Outgoing {
         match &self.0.content {
             Content::Encoded { encoded, json, msgpack } => {
                 let cell = if protocol == Protocol::Json { json } else { msgpack };
-                cell.get_or_init(|| framed(&encoded.bytes(protocol), opcode(protocol)))
+                cell.get_or_init(|| frame(opcode(protocol), &encoded.bytes(protocol)))
             }
             Content::Verbatim { frame, .. } => frame,
         }
@@ -94,13 +94,6 @@ pub(crate) fn opcode(protocol: Protocol) -> Opcode {
         Protocol::Json => Opcode::Text,
         Protocol::MessagePack => Opcode::Binary,
     }
-}
-
-fn framed(payload: &[u8], opcode: Opcode) -> Bytes {
-    let mut frame = BytesMut::with_capacity(head_len(payload.len()) + payload.len());
-    put_head(&mut frame, opcode, payload.len());
-    frame.put_slice(payload);
-    frame.freeze()
 }
 
 #[cfg(test)]

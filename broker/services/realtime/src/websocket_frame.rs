@@ -7,7 +7,7 @@
 //! Invariants: as the RFC demands, these are errors: an unmasked frame, a reserved bit, an unknown opcode, a
 //! fragmented or long control frame, and an unexpected continuation. The JSON parser checks that text is UTF-8.
 
-use bytes::BufMut;
+use bytes::{BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
 /// Bytes of a control frame's payload (RFC 6455 §5.5).
@@ -55,6 +55,14 @@ pub(crate) fn head_len(payload: usize) -> usize {
         126..=0xffff => 4,
         _ => 10,
     }
+}
+
+/// A whole frame from the server.
+pub(crate) fn frame(opcode: Opcode, payload: &[u8]) -> Bytes {
+    let mut frame = BytesMut::with_capacity(head_len(payload.len()) + payload.len());
+    put_head(&mut frame, opcode, payload.len());
+    frame.put_slice(payload);
+    frame.freeze()
 }
 
 /// Writes the head of a whole frame from the server: not masked.

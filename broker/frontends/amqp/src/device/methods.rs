@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use fleetline_amqp::message::{Message, MessageWriter, Properties, id_text};
 use fleetline_amqp::value::Value;
 use fleetline_hub::devices::connections::MethodJob;
@@ -94,14 +95,7 @@ impl Device {
 /// A uuid in its canonical text.
 fn uuid_of(text: &str) -> Option<[u8; 16]> {
     let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b'-').collect();
-    if digits.len() != 32 || !digits.iter().all(u8::is_ascii_hexdigit) {
-        return None;
-    }
-    let mut id = [0; 16];
-    for (at, pair) in digits.chunks(2).enumerate() {
-        id[at] = u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()?;
-    }
-    Some(id)
+    HEXLOWER_PERMISSIVE.decode(&digits).ok()?.try_into().ok()
 }
 
 /// The message of a method call; the payload follows it.

@@ -383,12 +383,12 @@ impl<'a> Sender<'a> {
             // A stored batch is resent too, because records are acknowledged in order. The leader reports it as a
             // duplicate.
             if let Some(mut sent) = self.sent.pop_front() {
-                sent.unknown |= !outcome.is_err_and(|error| is_definite(&error));
+                sent.unknown |= !outcome.is_err_and(|error| error.is_definite());
                 failed.push_back(sent);
             }
         }
         if let Some(first) = failed.front_mut() {
-            first.unknown |= !is_definite(&error);
+            first.unknown |= !error.is_definite();
         }
         if matches!(error, HubError::Fenced { .. }) {
             self.catch_up().await;
@@ -443,7 +443,7 @@ impl<'a> Sender<'a> {
                 }
                 Err(error) => {
                     self.note(&error);
-                    sent.unknown |= !is_definite(&error);
+                    sent.unknown |= !error.is_definite();
                     sleep(wait.pause()).await;
                 }
             }
@@ -557,11 +557,6 @@ fn bytes_of(record: &RecordRef<'_>) -> usize {
     let system: usize = record.system.iter().map(|(_, value)| 2 + value.len()).sum();
     let properties: usize = record.properties.iter().map(|(name, value)| 2 + name.len() + value.len()).sum();
     8 + record.body.len() + system + properties
-}
-
-/// Whether the error proves that nothing was stored.
-fn is_definite(error: &HubError) -> bool {
-    !matches!(error, HubError::Unknown(_) | HubError::Internal(_))
 }
 
 #[cfg(all(test, feature = "testkit"))]

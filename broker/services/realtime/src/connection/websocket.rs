@@ -12,7 +12,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use fleetline_realtime_protocol::Protocol;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::{Sleep, sleep_until, timeout};
@@ -20,7 +20,7 @@ use tokio::time::{Sleep, sleep_until, timeout};
 use super::Core;
 use crate::framed_message::{Outgoing, opcode};
 use crate::mailbox::Socket;
-use crate::websocket_frame::{FrameReader, Opcode, Piece, close_code, head_len, put_close, put_head};
+use crate::websocket_frame::{FrameReader, Opcode, Piece, close_code, frame, put_close};
 
 /// Bytes read at a time.
 const READ_BYTES: usize = 16 << 10;
@@ -408,13 +408,6 @@ fn take_in(
             }
         }
     }
-}
-
-fn frame(opcode: Opcode, payload: &[u8]) -> Bytes {
-    let mut frame = BytesMut::with_capacity(head_len(payload.len()) + payload.len());
-    put_head(&mut frame, opcode, payload.len());
-    frame.put_slice(payload);
-    frame.freeze()
 }
 
 /// Writes the last bytes, and waits for the client's close frame. Closing with unread input would make the kernel
