@@ -266,6 +266,8 @@ pub const DEFINITIONS: &[Definition] = &[
     gauge("fleetline_stream_partitions", Unit::Count, "Partitions of all named streams"),
     gauge("fleetline_stream_partitions_max", Unit::Count, "Limit on the partitions of all named streams; further streams are refused"),
     counter("fleetline_topics_abandoned_total", Unit::Count, "QoS 2 messages of shared subscriptions that were dropped because the assigned member's session ended"),
+    gauge("fleetline_topics_backlog_bytes", Unit::Bytes, "Size of the waiting MQTT messages that are kept beyond retention, by partition; limited by `maxQueuedBytes`"),
+    gauge("fleetline_topics_backlog_messages", Unit::Count, "Waiting MQTT messages that are kept beyond retention, by partition"),
     counter("fleetline_topics_behind_total", Unit::Count, "Times that a slow MQTT subscriber overflowed its buffer and continued from the log"),
     counter("fleetline_topics_contested_total", Unit::Count, "MQTT connections that were delayed because several clients keep using the same client ID"),
     counter("fleetline_topics_delivered_total", Unit::Count, "Messages delivered to MQTT subscribers"),

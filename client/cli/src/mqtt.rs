@@ -138,11 +138,20 @@ pub(crate) async fn run(context: &ContextArgs, args: MqttArgs) -> Result<(), Cli
                 };
                 let filters = session::filters(row);
                 let behind = match row["behind"].as_u64() {
+                    Some(count) if row["behindIncomplete"] == true => format!("{count}+ behind"),
                     None | Some(0) => String::new(),
                     Some(count) => format!("{count} behind"),
                 };
                 let client = escape::line(row["client"].as_str().unwrap_or_default());
                 say!("{client:<24} {place:<36} {behind:<14} {filters}");
+                if let Some(count @ 1..) = row["behindShared"].as_u64() {
+                    say!("  {count} of these wait for any member of its shared subscriptions");
+                }
+                if row["lostMessages"] == true {
+                    say!(
+                        "  it has lost messages: see maxQueuedMessages and maxQueuedBytes in the setting `mqtt`"
+                    );
+                }
                 if let Some(addresses) = row["contestedBy"].as_array() {
                     let addresses =
                         addresses.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" and ");

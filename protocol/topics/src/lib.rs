@@ -6,6 +6,7 @@
 //! - [`partitioning`]: the partition of a topic, and the partitions that a filter can match.
 //! - [`rules`]: topic rules, which spread a tree with one prefix over the partitions.
 //! - [`quota`]: the limits of retained messages, and how much of them a partition has used.
+//! - [`backlog`]: the documents that keep waiting messages beyond retention, and their counters.
 //! - [`message`]: a message as a record of a batch, and names of documents that belong to topics.
 //! - [`stream_copy`]: where the copy of a message in a stream has its topic.
 //!
@@ -15,6 +16,7 @@
 //! Not here: authorization, sessions and I/O.
 #![deny(missing_docs)]
 
+pub mod backlog;
 pub mod index;
 pub mod matching;
 pub mod message;

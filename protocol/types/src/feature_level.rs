@@ -109,6 +109,8 @@ pub enum Feature {
     LongQueues,
     /// Maintenance mode, pinned leaders, and the reports of a node's condition.
     MaintenanceMode,
+    /// Documents keep the waiting messages of MQTT sessions and shared subscriptions beyond retention.
+    MqttBacklogs,
     /// The copy of an MQTT message in a named stream keeps its client, its response topic, its QoS and its retain flag.
     MqttCopies,
     /// The replication factor can be changed, and a removal keeps an even number of copies.
@@ -185,6 +187,7 @@ impl Feature {
             | Feature::LongMqttTopics
             | Feature::LongQueues
             | Feature::MaintenanceMode
+            | Feature::MqttBacklogs
             | Feature::MqttCopies
             | Feature::ReplicationFactor
             | Feature::RouteHistory

@@ -89,6 +89,8 @@ purposes! {
     RetainedMessages: "topics", 8 * MIB, ELASTIC;
     /// The unfinished messages of shared subscriptions.
     SharedSubscriptions: "topics", 8 * MIB, ELASTIC;
+    /// The sessions whose waiting messages are being copied from the log, or counted.
+    Backlogs: "topics", 8 * MIB, ELASTIC;
     /// Cached batches of subscribers. The limit applies to each partition, and also to the look-ahead of a route.
     PartitionCache: "topics", 256 * KIB, FIXED;
 }

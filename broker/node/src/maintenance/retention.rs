@@ -4,7 +4,9 @@
 //! that this node is up to date. A change of the retention doesn't wait for leases, so the control group's leader also confirms the
 //! settings before records are deleted. That wakes the control group only when a trim is due.
 //!
-//! A nearly full disk is trimmed by the known settings, because it may be the reason why the control group can't answer.
+//! A topic partition is trimmed only after the MQTT broker has copied the messages that wait for sessions.
+//!
+//! A nearly full disk is trimmed by the known settings, and also if that copying fails, because the disk may be the cause of both.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +17,7 @@ use fleetline_native::HubError;
 use fleetline_partition::{LogRetention, Partition, RetentionPolicy};
 use fleetline_raft_driver::Driver;
 use fleetline_streams::TrimPoint;
+use fleetline_topics_service::Topics;
 use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{GroupId, PartitionId};
 use tokio::time::{Instant, timeout};
@@ -28,6 +31,8 @@ use crate::settings_lease::SettingsLease;
 const CONTROL_LOG_BYTES: u64 = 64 << 20;
 /// How long a trim waits for the control group. After that, the remaining trims wait for the next round.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the copying of waiting MQTT messages may delay the trims on a nearly full disk.
+const FULL_DISK_COPY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The policy of a partition, given that of the hub. `None` if its records must not be deleted.
 fn policy_of(
@@ -91,6 +96,55 @@ impl Round<'_> {
         .await;
         partition.trim_to(point).await
     }
+
+    /// Trims the topic partitions together, because the broker reads all sessions for that.
+    async fn trim_topics(&mut self, topics: &Topics, partitions: &[Arc<Partition>]) {
+        let mut due = Vec::new();
+        for partition in partitions {
+            match self.confirmed_trim(partition).await {
+                Ok(point) => due.extend(point.map(|point| (partition, point))),
+                Err(error) => log_failed_trim(partition, &error),
+            }
+        }
+        let ranges: Vec<_> = due
+            .iter()
+            .map(|(partition, point)| (partition.id(), point.expected_start..point.first_kept))
+            .collect();
+        let ready = if self.is_disk_nearly_full {
+            timeout(FULL_DISK_COPY_TIMEOUT, topics.before_trim(&ranges)).await.unwrap_or_default()
+        } else {
+            topics.before_trim(&ranges).await
+        };
+        for (partition, point) in due {
+            if !ready.contains(&partition.id()) {
+                if !self.is_disk_nearly_full {
+                    continue;
+                }
+                tracing::warn!(partition = %partition.id(), "the disk is nearly full, so retention may delete waiting MQTT messages");
+            }
+            if let Err(error) = self.trim_if_still_due(partition, point).await {
+                log_failed_trim(partition, &error);
+            }
+        }
+    }
+
+    /// The retention may have been raised since the trim became due.
+    async fn trim_if_still_due(&mut self, partition: &Partition, point: TrimPoint) -> Result<(), HubError> {
+        match self.confirmed_trim(partition).await? {
+            Some(current) if current.first_kept >= point.first_kept => partition.trim_to(point).await,
+            _ => Ok(()),
+        }
+    }
+}
+
+fn log_failed_trim(partition: &Partition, error: &HubError) {
+    tracing::warn!(partition = %partition.id(), %error, "stream was not trimmed");
+}
+
+async fn release(partition: &Partition) {
+    if let Err(error) = partition.release().await {
+        tracing::warn!(partition = %partition.id(), %error, "log was not released");
+    }
 }
 
 /// Runs until the node stops.
@@ -100,6 +154,7 @@ pub(crate) async fn run(
     lease: Arc<SettingsLease>,
     hosting: Arc<LocalReplicas>,
     cluster: Arc<dyn Cluster>,
+    topics: Arc<Topics>,
     reserve_bytes: u64,
 ) {
     let mut control_log = LogRetention::default();
@@ -110,16 +165,26 @@ pub(crate) async fn run(
         let is_confirmed = lease.is_up_to_date().await;
         let is_disk_nearly_full = is_nearly_full(driver.log().stats().free_bytes, reserve_bytes);
         let mut round = Round { control: &control, is_confirmed, is_disk_nearly_full };
+        let mut of_topics = Vec::new();
         for partition in hosting.all() {
             // Its stream may have been deleted during this round.
             if hosting.partition(partition.id()).is_none() {
                 continue;
             }
-            if let Err(error) = round.trim(cluster.as_ref(), &partition).await {
-                tracing::warn!(partition = %partition.id(), %error, "stream was not trimmed");
+            if partition.id().number_of_topics().is_some() {
+                of_topics.push(partition);
+                continue;
             }
-            if let Err(error) = partition.release().await {
-                tracing::warn!(partition = %partition.id(), %error, "log was not released");
+            if let Err(error) = round.trim(cluster.as_ref(), &partition).await {
+                log_failed_trim(&partition, &error);
+            }
+            release(&partition).await;
+        }
+        round.trim_topics(&topics, &of_topics).await;
+        for partition in of_topics {
+            // Its replica may have moved away meanwhile.
+            if hosting.partition(partition.id()).is_some() {
+                release(&partition).await;
             }
         }
         hosting.discard_spares().await;

@@ -134,7 +134,8 @@ impl Node {
         let readers = Arc::new(CountingHub { hub: hub.clone(), given });
         let front = start_native_frontend(&node, readers)?;
         let ops = start_ops(config, hub.clone(), metrics).await?;
-        let mut tasks = tasks::start(&node, &hub, forwarding_hub.clone(), ports, ops.local_addr());
+        let mut tasks =
+            tasks::start(&node, &hub, forwarding_hub.clone(), services.topics(), ports, ops.local_addr());
         devices.start(&mut tasks);
         services.start(&mut tasks);
         if let Some(task) = worker_trust {

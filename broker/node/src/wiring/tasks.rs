@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use fleetline_hub::cluster::Cluster;
+use fleetline_topics_service::Topics;
 use tokio::task::JoinSet;
 
 use crate::health::catch_up::CatchUp;
@@ -29,6 +30,7 @@ pub(super) fn start(
     node: &Replication,
     hub: &Arc<NodeHub>,
     cluster: Arc<dyn Cluster>,
+    topics: Arc<Topics>,
     ports: FrontPorts,
     operations: SocketAddr,
 ) -> JoinSet<()> {
@@ -52,6 +54,7 @@ pub(super) fn start(
         node.lease.clone(),
         hosting.clone(),
         cluster.clone(),
+        topics,
         reserve,
     ));
     tasks.spawn(log_cache::run(node.segments.clone(), hosting.clone()));

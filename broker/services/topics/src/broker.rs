@@ -1,5 +1,6 @@
 //! Wires together the parts of the MQTT broker, which exist once the hub has topic partitions.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use fleetline_batch::limits::BATCH_BYTES_DEFAULT;
@@ -11,6 +12,8 @@ use fleetline_hub::stream::HubError;
 use fleetline_topics::Message;
 use fleetline_types::{Offset, PartitionId};
 
+use crate::backlog::rows::Owner;
+use crate::backlog::store::Backlogs;
 use crate::clients::registry::Clients;
 use crate::delivery::mailbox::Mailbox;
 use crate::delivery::tail::Subscriber;
@@ -48,6 +51,7 @@ pub struct Broker {
     pub retained: Arc<RetainedReader>,
     /// Knows whether a partition has room for another retained message.
     pub retained_quota: RetainedQuota,
+    pub(crate) backlogs: Arc<Backlogs>,
     pub(crate) cluster: Arc<dyn Cluster>,
     pub(crate) devices: Arc<dyn DeviceHub>,
     pub(crate) documents: DocumentStore,
@@ -77,7 +81,9 @@ impl Broker {
         tasks.spawn(clients.follow());
         let forwarder = Forwarder::new(cluster.clone(), connections.incarnation());
         let subscribers = Subscriptions::new(tails.clone(), forwarder.clone());
+        let backlogs = Arc::new(Backlogs::new(&*cluster, documents.clone(), sessions.clone(), tails.clone()));
         let share_context = ShareContext {
+            backlogs: backlogs.clone(),
             documents: documents.clone(),
             sessions: sessions.clone(),
             tails: tails.clone(),
@@ -92,6 +98,7 @@ impl Broker {
             qos0: FastPath::new(cluster.clone(), tails.clone(), forwarder, stored_filters),
             retained: Arc::new(RetainedReader::new(devices.clone(), tails.clone(), tasks.clone())),
             retained_quota: RetainedQuota::new(cluster.clone(), count),
+            backlogs,
             cluster,
             devices,
             documents,
@@ -173,12 +180,26 @@ impl Broker {
         self.tails.read(partition, at, filters).await
     }
 
-    /// Reads the message at an offset; `None` if that record is not an MQTT message.
+    /// For a session whose next offsets the log no longer has: reads its next messages among them from its backlog. Also returns
+    /// whether the session may have lost messages there.
+    ///
+    /// # Errors
+    /// When the partition's leader doesn't answer.
+    pub async fn read_backlog(
+        &self,
+        client: &str,
+        partition: PartitionId,
+        gone: Range<Offset>,
+    ) -> Result<(Page, bool), HubError> {
+        self.backlogs.read(&Owner::Session(client.into()), partition, gone).await
+    }
+
+    /// Reads the message at an offset, from the log or from a backlog; `None` if that record is not an MQTT message.
     ///
     /// # Errors
     /// [`HubError::OffsetGone`] if it is deleted or lost.
     pub async fn read_one(&self, partition: PartitionId, at: Offset) -> Result<Option<Message>, HubError> {
-        self.tails.read_one(partition, at).await
+        self.backlogs.read_one(partition, at).await
     }
 
     /// Returns a subscriber that has read the log up to `next` to live delivery. `false`: it is still behind.

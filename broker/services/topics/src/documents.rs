@@ -5,17 +5,18 @@
 
 use bytes::Bytes;
 use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind, Offsets};
-use fleetline_topics::{message, quota};
+use fleetline_topics::{backlog, message, quota};
 use fleetline_types::{Offset, PartitionId};
 use prost::Message as _;
 
+use crate::backlog::rows::{CHECKED_NAME, QUEUE, restored_checked, restored_queue};
 use crate::bridges::cursors;
 use crate::bridges::deletions::DELETIONS;
 use crate::bridges::import_writer::LAST_IMPORT;
 use crate::bridges::remote_session::REMOTE_SESSION;
 use crate::clients::revocation::JOURNAL;
 use crate::clients::rows::{CLIENT, Client};
-use crate::positions::{CursorRow, PositionRow};
+use crate::positions::{CursorRow, PositionRow, restored_position};
 use crate::sessions::rows;
 use crate::sessions::rows::{InFlightRow, SESSION, SubscriptionRow};
 use crate::sessions::subscription_journal::{SEGMENT, SegmentRow};
@@ -27,6 +28,11 @@ pub const DOCUMENTS: &[DocumentKind] = &[
     DocumentKind { prefix: SESSION, after_restore: AfterRestore::Rewrite(session) },
     DocumentKind { prefix: SEGMENT, after_restore: AfterRestore::Rewrite(segment) },
     DocumentKind { prefix: SHARE, after_restore: AfterRestore::Rewrite(share) },
+    DocumentKind { prefix: QUEUE, after_restore: AfterRestore::Rewrite(restored_queue) },
+    DocumentKind { prefix: CHECKED_NAME, after_restore: AfterRestore::Rewrite(restored_checked) },
+    // A copy that no queue lists any more is deleted later.
+    DocumentKind { prefix: backlog::COPIES, after_restore: AfterRestore::Keep },
+    DocumentKind { prefix: backlog::BACKLOG_USAGE, after_restore: AfterRestore::Keep },
     DocumentKind { prefix: cursors::CURSOR, after_restore: AfterRestore::Rewrite(cursors::after_restore) },
     DocumentKind { prefix: REMOTE_SESSION, after_restore: AfterRestore::Keep },
     // Offsets only move up, so all listed deletions count as lost from the log, and are exported.
@@ -46,7 +52,7 @@ pub const DOCUMENTS: &[DocumentKind] = &[
 
 fn move_cursors(cursors: &mut [CursorRow], offsets: &dyn Offsets) {
     for CursorRow { partition, next, done } in cursors {
-        *next = offsets.position(*partition, *next);
+        *next = restored_position(offsets, *partition, *next);
         *done = done.iter().filter_map(|offset| offsets.record(*partition, *offset)).collect();
     }
 }
@@ -97,7 +103,7 @@ fn share(value: &Bytes, _: PartitionId, offsets: &dyn Offsets) -> Option<Bytes> 
     move_cursors(&mut row.cursors, offsets);
     move_places(&mut row.open, offsets);
     for parked in &mut row.parked {
-        parked.from = offsets.position(parked.partition, parked.from);
+        parked.from = restored_position(offsets, parked.partition, parked.from);
     }
     for member in &mut row.members {
         move_places(&mut member.bound, offsets);

@@ -3,7 +3,7 @@
 //! A list has at most 1,000 rows. The sessions continue with `from`, a client ID, and the retained messages with `continuation`. No
 //! response here contains a password or its hash.
 
-mod sessions;
+pub(crate) mod sessions;
 
 use std::sync::Arc;
 

@@ -13,7 +13,7 @@
 //! |---|---|
 //! | HTTP routes | `http`, `listen`, `admin` |
 //! | Wiring | `service`, `documents`, `cleanup`, `topic_rule_change`, `broker` |
-//! | Consumers of the log | `shared_subscriptions`, `bridges`, `topic_streams` |
+//! | Consumers of the log | `shared_subscriptions`, `backlog`, `bridges`, `topic_streams` |
 //! | Subscribers | `subscriptions`, `qos0`, `retained`, `delivery` |
 //! | Stored state | [`sessions`], [`clients`], `topic_rules` |
 //! | Foundations | `document_store`, `positions`, `batch_writer`, `rpc`, `limits`, `sys_counters`, `tasks`, [`wire`], `error` |
@@ -27,6 +27,7 @@
 #![deny(missing_docs)]
 
 mod admin;
+mod backlog;
 mod batch_writer;
 mod bridges;
 mod broker;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use fleetline_devices::after_restore::documents::Offsets;
 use fleetline_runtime::cursor::{CursorDocument, Start};
 use fleetline_types::{Offset, PartitionId};
 use prost::Message;
@@ -14,6 +15,16 @@ pub(crate) const FORWARDING_SPAN: Duration = Duration::from_secs(5);
 /// How long to wait for current settings before a forwarder starts or its cursor is deleted. It must be well below the span of
 /// [`FORWARDING_START`].
 pub(crate) const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Converts a subscriber's position after a restore. A position before the log's start stays, because the messages of backlogs keep
+/// their offsets.
+pub(crate) fn restored_position(offsets: &dyn Offsets, partition: u32, offset: u64) -> u64 {
+    if offsets.record(partition, offset) == Some(offset) {
+        offset
+    } else {
+        offsets.position(partition, offset)
+    }
+}
 
 /// A message's partition and offset.
 pub(crate) type Position = (PartitionId, Offset);

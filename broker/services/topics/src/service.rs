@@ -1,6 +1,7 @@
 //! The MQTT topics service of a node: its life cycle, its calls between nodes, and publishing for other services.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
@@ -17,9 +18,11 @@ use fleetline_runtime::resources::Resources;
 use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_topics::message::{ONCE, Outgoing};
 use fleetline_topics::names::{InvalidTopic, check_topic};
-use fleetline_types::{NodeId, TimestampMs};
+use fleetline_types::{NodeId, Offset, PartitionId, TimestampMs};
 use tokio::sync::{Semaphore, watch};
 
+use crate::backlog::keep;
+use crate::backlog::review::{BacklogIssues, run_reviews};
 use crate::bridges::context::BridgeContext;
 use crate::bridges::health::BridgeOutages;
 use crate::bridges::supervisor::{enabled_bridges, run_bridges};
@@ -62,6 +65,8 @@ pub struct Topics {
     size_limit: Arc<MessageSizeLimit>,
     refusals: Refusals,
     deferred_logins: Outages,
+    backlog_outages: Outages,
+    backlog_issues: BacklogIssues,
     bridge_outages: Arc<BridgeOutages>,
     stored_filters: StoredFilters,
     /// The messages that this node's clients have sent and received.
@@ -88,6 +93,8 @@ impl Topics {
             creation: Creation::default(),
             refusals: Refusals::default(),
             deferred_logins: logins_deferred(),
+            backlog_outages: keep::outages(),
+            backlog_issues: BacklogIssues::default(),
             bridge_outages: Arc::default(),
             stored_filters: StoredFilters::default(),
             traffic: Traffic::default(),
@@ -103,12 +110,13 @@ impl Topics {
         self.stored_filters.get_or_init(|| filters);
     }
 
-    /// Runs the background work: cleanup, bridges and `topic-streams`.
+    /// Runs the background work: cleanup, the review of backlogs, bridges and `topic-streams`.
     pub async fn run(self: Arc<Self>) {
         let Some(broker) = self.wait_for_partitions().await else { return };
         let bridges = self.bridge_context(broker);
         let streams = run_topic_streams(self.cluster.clone(), broker.partitions().collect());
-        futures::future::join3(run_cleanup(broker), run_bridges(Arc::new(bridges)), streams).await;
+        let reviews = run_reviews(&broker.backlogs, &self.backlog_issues);
+        futures::future::join4(run_cleanup(broker), reviews, run_bridges(Arc::new(bridges)), streams).await;
     }
 
     pub(crate) fn bridge_context(&self, broker: &Broker) -> BridgeContext {
@@ -120,6 +128,23 @@ impl Topics {
             size_limit: self.size_limit.clone(),
             outages: self.bridge_outages.clone(),
         }
+    }
+
+    /// Keeps the messages that wait for sessions and shared subscriptions, among the records of topic partitions that retention is
+    /// about to delete. The leader calls this before each trim. Returns the partitions whose records may be deleted now.
+    pub async fn before_trim(&self, due: &[(PartitionId, Range<Offset>)]) -> Vec<PartitionId> {
+        let Some(broker) = self.opened().filter(|_| !due.is_empty()) else { return Vec::new() };
+        let outcomes = keep::keep(&broker.backlogs, due).await;
+        let mut ready = Vec::new();
+        for ((partition, _), outcome) in due.iter().zip(outcomes) {
+            if let Err(error) = outcome {
+                self.backlog_outages.failed(partition, error);
+            } else {
+                self.backlog_outages.succeeded(partition);
+                ready.push(*partition);
+            }
+        }
+        ready
     }
 
     /// Waits until the hub has topic partitions, and creates them for its first bridge. `None`: the node is stopping.
@@ -323,6 +348,8 @@ impl Service for Topics {
 
     fn health_issues(&self) -> Vec<Finding> {
         let mut issues = self.bridge_outages.issues();
+        issues.extend(self.backlog_outages.issues());
+        issues.extend(self.backlog_issues.all());
         issues.extend(self.deferred_logins.issues_of_node(self.cluster.node()));
         issues
     }

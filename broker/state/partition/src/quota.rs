@@ -4,6 +4,7 @@
 //! |---|---|
 //! | retained messages | in count and in bytes; the leader copies them from the hub's settings into the log ([`Upkeep`]) |
 //! | names that prevent duplicates | a multiple of `documents_max` that depends on their [`Purpose`] |
+//! | backlogs, from feature level 4 on | in bytes; their writer checks that against the counters ([`BacklogUsage`]) |
 //! | all others: sessions, clients, shares | `documents_max` |
 //!
 //! Invariants:
@@ -20,6 +21,7 @@ use fleetline_native::HubError;
 use fleetline_raft_group::Command;
 use fleetline_state::{KeyKind, StateBatch, StateError};
 use fleetline_topics::Message;
+use fleetline_topics::backlog::{BACKLOG_USAGE, BacklogUsage, is_backlog};
 use fleetline_topics::message::{self, ONCE, RETAINED};
 use fleetline_topics::quota::{EXPIRES, RetainedLimits, USAGE, Usage, expiry_name, parse_expiry_name};
 use fleetline_types::{Feature, LogId, PartitionId};
@@ -150,21 +152,31 @@ pub(crate) struct Quota {
     usage: Usage,
     /// As the document has it.
     stored: Usage,
+    backlog: BacklogUsage,
+    /// As its document has it.
+    stored_backlog: BacklogUsage,
     /// When the next log line may be written, by the time of the entries.
     quiet_until_ms: u64,
 }
 
 fn decode_usage(value: Option<Bytes>) -> Result<Usage, StateError> {
     let Some(value) = value else { return Ok(Usage::default()) };
-    let reason = "the counters of retained messages can't be read";
-    Usage::decode(&value)
-        .ok_or_else(|| StateError::Malformed { kind: KeyKind::Document as u8, reason: reason.to_owned() })
+    Usage::decode(&value).ok_or_else(|| malformed("retained messages"))
+}
+
+fn malformed(counted: &str) -> StateError {
+    StateError::Malformed {
+        kind: KeyKind::Document as u8,
+        reason: format!("the counters of {counted} can't be read"),
+    }
 }
 
 /// Collects the names in `op` that have a limit of their own.
 fn counted_names<'a>(op: &'a Op, names: &mut BTreeSet<&'a str>) {
     match op {
-        Op::PutDocument(put) if put.name.starts_with(ONCE) || put.name.starts_with(RETAINED) => {
+        Op::PutDocument(put)
+            if put.name.starts_with(ONCE) || put.name.starts_with(RETAINED) || is_backlog(&put.name) =>
+        {
             names.insert(&put.name);
         }
         _ => op.items().iter().filter_map(|item| item.op.as_ref()).for_each(|op| counted_names(op, names)),
@@ -174,7 +186,18 @@ fn counted_names<'a>(op: &'a Op, names: &mut BTreeSet<&'a str>) {
 impl Quota {
     pub(crate) fn load(partition: PartitionId, devices: &DeviceState) -> Result<Quota, StateError> {
         let usage = decode_usage(devices.document(USAGE)?.map(|row| row.value))?;
-        Ok(Quota { partition, stored: usage.clone(), usage, quiet_until_ms: 0 })
+        let backlog = match devices.document(BACKLOG_USAGE)? {
+            Some(row) => BacklogUsage::decode(&row.value).ok_or_else(|| malformed("backlogs"))?,
+            None => BacklogUsage::default(),
+        };
+        Ok(Quota {
+            partition,
+            stored: usage.clone(),
+            usage,
+            backlog,
+            stored_backlog: backlog,
+            quiet_until_ms: 0,
+        })
     }
 
     /// Writes the counters if the entry has changed them.
@@ -182,6 +205,10 @@ impl Quota {
         if self.usage != self.stored {
             documents.put_unlimited(USAGE.to_owned(), Some(self.usage.encode()), 0)?;
             self.stored = self.usage.clone();
+        }
+        if self.backlog != self.stored_backlog {
+            documents.put_unlimited(BACKLOG_USAGE.to_owned(), Some(self.backlog.encode()), 0)?;
+            self.stored_backlog = self.backlog;
         }
         Ok(())
     }
@@ -202,14 +229,17 @@ impl Quota {
         let Usage { messages, expiring, names: once, .. } = self.usage;
         let limit = if names.is_empty() && self.usage.uncounted_from.is_none() {
             // One more document holds the counters.
-            documents.devices.limits().documents_max.saturating_add(messages + expiring + once + 1)
+            let others = messages + expiring + once + self.backlog.documents + 1;
+            documents.devices.limits().documents_max.saturating_add(others)
         } else {
             u64::MAX
         };
         let before: Vec<_> = names.iter().map(|name| documents.value(name)).collect::<Result<_, _>>()?;
         let reply = documents.with_limit(limit, |documents| documents.apply(command))?;
         for (name, before) in names.into_iter().zip(before) {
-            if self.usage.covers(name) {
+            if is_backlog(name) {
+                self.backlog.count(name, before.as_deref(), documents.value(name)?.as_deref());
+            } else if self.usage.covers(name) {
                 let after = documents.value(name)?;
                 self.count(documents, name, before.as_ref(), after.as_ref())?;
             }

@@ -26,6 +26,11 @@ pub const MQTT: Setting<MqttSettings> = Setting::new(
     level: Feature::MqttOptions.level(),
     feature: "the options of the MQTT broker",
     applies_to: |_| true,
+})
+.needs_level(LevelRequirement {
+    level: Feature::MqttBacklogs.level(),
+    feature: "the limits of waiting MQTT messages",
+    applies_to: |value| !value["maxQueuedMessages"].is_null() || !value["maxQueuedBytes"].is_null(),
 });
 
 setting_struct! {
@@ -49,6 +54,10 @@ setting_struct! {
         pub max_retained_messages: u64 = 1_000_000 => Schema::NUMBER,
         /// The maximum total size of the retained messages in one partition.
         pub max_retained_bytes: u64 = 1 << 30 => Schema::NUMBER.unit(Unit::Bytes),
+        /// The maximum number of messages that one partition keeps beyond retention for a session or a shared subscription.
+        pub max_queued_messages: u32 = 1000 => Schema::number(0..=20_000),
+        /// The maximum total size of the messages that one partition keeps beyond retention.
+        pub max_queued_bytes: u64 = 1 << 30 => Schema::NUMBER.unit(Unit::Bytes),
         /// How a shared subscription divides its messages among its members.
         pub shared_subscriptions: ShareMode => ShareMode::SCHEMA,
     }

@@ -1,6 +1,7 @@
 //! Sends messages to a client, in this order: those of an earlier connection, retained messages, shared subscriptions, the
 //! log.
 
+use std::ops::Range;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -8,8 +9,8 @@ use fleetline_hub::stream::HubError;
 use fleetline_mqtt::PacketId;
 use fleetline_topics::Message;
 use fleetline_topics::names::is_portable;
-use fleetline_topics_service::RetainedCursor;
 use fleetline_topics_service::sessions::SubscriptionRow;
+use fleetline_topics_service::{Page, RetainedCursor};
 use fleetline_types::{Offset, PartitionId, mutant};
 use smallvec::SmallVec;
 use tokio::time::Instant;
@@ -339,14 +340,14 @@ impl Delivery {
         } else {
             self.subscriber.subscriptions.values().map(|known| known.row.filter.as_str()).collect()
         };
-        let page = match client.broker.read(partition, at, filters.into_iter()).await {
-            Ok(page) => page,
+        let read = match client.broker.read(partition, at, filters.into_iter()).await {
             Err(HubError::OffsetGone { start, .. }) => {
-                metrics::counter!("fleetline_topics_missed_total").increment(1);
-                tracing::warn!(client = ?client.id, %partition, "messages were deleted by retention or lost to disk damage before their subscriber got them");
-                self.subscriber.mailbox.read_from(partition, start);
-                return Ok(());
+                Box::pin(read_backlog(client, session.is_persistent(), partition, at..start)).await
             }
+            read => read,
+        };
+        let page = match read {
+            Ok(page) => page,
             Err(error) => {
                 tracing::debug!(client = ?client.id, %partition, %error, "the log can't be read now");
                 self.paused_until = Some(Instant::now() + READ_RETRY_DELAY);
@@ -375,6 +376,22 @@ impl Delivery {
         }
         Ok(())
     }
+}
+
+/// Reads a client's next messages among the offsets that the log no longer has, and reports if it may have lost any.
+async fn read_backlog(
+    client: &Client,
+    is_persistent: bool,
+    partition: PartitionId,
+    gone: Range<Offset>,
+) -> Result<Page, HubError> {
+    let (page, has_lost) = client.broker.read_backlog(&client.id, partition, gone).await?;
+    // Nothing is kept for subscriptions that aren't stored.
+    if has_lost || !is_persistent && page.messages.is_empty() {
+        metrics::counter!("fleetline_topics_missed_total").increment(1);
+        tracing::warn!(client = ?client.id, %partition, "messages were deleted by retention or lost to disk damage before their subscriber got them");
+    }
+    Ok(page)
 }
 
 /// A message that hasn't expired is left out only if the client doesn't accept its size ([MQTT5-3.1.2-25]), or may reject its

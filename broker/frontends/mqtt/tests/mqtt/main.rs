@@ -3,6 +3,7 @@
 //! Time is virtual: it moves only when nothing else can, so a test that waits a minute takes none.
 #![allow(clippy::unwrap_used)]
 
+mod backlogs;
 mod backpressure;
 mod broker_clients;
 mod chaos;

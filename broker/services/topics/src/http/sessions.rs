@@ -1,16 +1,20 @@
 //! The routes below `/hub/mqtt/sessions`. The caller's permission is checked before.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fleetline_hub::http::reply::empty;
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
-use fleetline_hub::stream::{HubError, ReadFrom};
+use fleetline_hub::stream::HubError;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::StatusCode;
 use serde_json::{Value, json};
 
 use super::{ROWS_MAX, failure, nothing};
+use crate::backlog::count::{Count, Waiting};
+use crate::backlog::rows::Owner;
+use crate::backlog::waiter::Waiter;
+use crate::broker::Broker;
 use crate::service::Topics;
 use crate::sessions::{Sessions, StoredSession};
 
@@ -40,22 +44,54 @@ impl Topics {
     pub(super) async fn list_sessions(self: Arc<Self>, request: RestRequest) -> RestResult {
         let from = request.query.get("from").unwrap_or_default();
         let Some(open) = self.opened() else { return Ok(nothing()) };
-        let mut sessions = Vec::new();
-        let mut ends = HashMap::new();
-        for partition in open.partitions() {
-            let found = open.sessions.list(partition, from, ROWS_MAX).await;
-            sessions.extend(found.map_err(|error| failure(&error.into()))?);
-            let end = self.cluster.hub().resolve(partition, ReadFrom::Latest).await;
-            ends.insert(partition.0, end.map_err(|error| failure(&error.into()))?.0);
-        }
-        sessions.sort_by(|one, other| one.client.cmp(&other.client));
-        sessions.truncate(ROWS_MAX);
-        let now_ms = self.devices.now_ms();
-        let rows: Vec<_> =
-            sessions.into_iter().map(|stored| shown(&open.sessions, stored, &ends, now_ms)).collect();
-        let rows: Result<Vec<Value>, _> = stream::iter(rows).buffered(READS_AT_ONCE).try_collect().await;
-        let rows = rows.map_err(|error| failure(&error.into()))?;
+        let rows = list(open, from).await.map_err(|error| failure(&error.into()))?;
         Ok(json_response(StatusCode::OK, &rows.into()))
+    }
+}
+
+/// The rows of the sessions from a client ID on.
+pub(crate) async fn list(broker: &Broker, from: &str) -> Result<Vec<Value>, HubError> {
+    let mut sessions = Vec::new();
+    for partition in broker.partitions() {
+        sessions.extend(broker.sessions.list(partition, from, ROWS_MAX).await?);
+    }
+    sessions.sort_by(|one, other| one.client.cmp(&other.client));
+    sessions.truncate(ROWS_MAX);
+    let now_ms = broker.devices.now_ms();
+    let reads: Vec<_> = sessions.into_iter().map(|stored| shown(&broker.sessions, stored, now_ms)).collect();
+    let mut reads = stream::iter(reads).buffered(READS_AT_ONCE);
+    let mut count = Count::new(&broker.backlogs);
+    let mut rows = Vec::new();
+    while let Some((row, waiters)) = reads.try_next().await? {
+        count.add(waiters).await?;
+        for share in &row.shares {
+            count.add_share(share).await?;
+        }
+        rows.push(row);
+    }
+    let counted = count.finish().await?;
+    Ok(rows.into_iter().map(|row| row.with_backlog(&counted)).collect())
+}
+
+/// A row of the list, before its backlog is counted.
+struct Row {
+    fields: Value,
+    session: Owner,
+    shares: Vec<Owner>,
+}
+
+impl Row {
+    fn with_backlog(mut self, counted: &BTreeMap<Owner, Waiting>) -> Value {
+        let waiting_for = |owner: &Owner| counted.get(owner).copied().unwrap_or_default();
+        let mut shared = Waiting::default();
+        self.shares.iter().for_each(|share| shared.add(waiting_for(share)));
+        let mut all = waiting_for(&self.session);
+        all.add(shared);
+        self.fields["behind"] = all.messages.into();
+        self.fields["behindShared"] = shared.messages.into();
+        self.fields["behindIncomplete"] = all.is_incomplete.into();
+        self.fields["lostMessages"] = all.has_lost.into();
+        self.fields
     }
 }
 
@@ -69,35 +105,30 @@ fn first_filters<'a>(filters: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     fitting.collect()
 }
 
-/// A row of the list. `ends` has the end of each partition.
+/// A session's row, and what the session waits for.
 async fn shown(
     sessions: &Sessions,
-    stored: StoredSession,
-    ends: &HashMap<u32, u64>,
+    mut stored: StoredSession,
     now_ms: u64,
-) -> Result<Value, HubError> {
-    let StoredSession { client, mut row, extension, .. } = stored;
-    let is_complete = sessions.read_segments(&client, &mut row, &extension).await?.is_some();
-    // Messages of its partitions from the first one that it hasn't acknowledged, whether it wants them or not.
-    let behind = row.cursors.iter().filter_map(|cursor| {
-        let open = row.open.iter().filter(|open| open.partition == cursor.partition);
-        let open = open.filter(|open| open.retained == 0 && !open.shared && !open.received);
-        let next = open.map(|open| open.offset).fold(cursor.next, u64::min);
-        Some(ends.get(&cursor.partition)?.saturating_sub(next))
-    });
-    let behind: u64 = behind.sum();
+) -> Result<(Row, Vec<Waiter>), HubError> {
+    let is_complete =
+        sessions.read_segments(&stored.client, &mut stored.row, &stored.extension).await?.is_some();
+    let waiters = Waiter::of_session(&stored);
+    let StoredSession { client, row, extension, .. } = stored;
     let suspended = sessions.suspended_filters(&client, &row, &extension).await?;
     let suspended = first_filters(suspended.into_iter());
     let filters = row.subscriptions.iter().map(|subscription| subscription.filter.as_str());
-    Ok(json!({
+    let shares = filters.clone().filter_map(|filter| filter.strip_prefix("$share/"));
+    let shares = shares.map(|share| Owner::Share(share.into())).collect();
+    let fields = json!({
         "client": client,
         "login": row.login,
         "node": row.owner.map(|place| place.node),
         "endedMs": (row.ended_ms > 0).then_some(row.ended_ms),
-        "behind": behind,
         "subscriptions": first_filters(filters),
         "suspended": suspended,
         "subscriptionCount": is_complete.then_some(row.subscriptions.len()),
         "contestedBy": row.contest.filter(|contest| contest.is_conflict(now_ms)).map(|contest| contest.addresses),
-    }))
+    });
+    Ok((Row { fields, session: Owner::Session(client.into()), shares }, waiters))
 }

@@ -27,7 +27,7 @@ const SETTLED_AT_ONCE: usize = 256;
 
 impl Sessions {
     /// Whether a session has expired.
-    pub(super) fn is_over(&self, row: &SessionRow) -> bool {
+    pub(crate) fn is_over(&self, row: &SessionRow) -> bool {
         let kept_ms = u64::from(row.expiry_secs) * 1000;
         row.owner.is_none()
             && row.expiry_secs != NEVER_EXPIRES

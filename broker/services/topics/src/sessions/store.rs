@@ -49,11 +49,11 @@ pub struct Sessions {
 }
 
 /// A listing of the sessions of a partition.
-pub(super) struct SessionScan<'a>(Scan<'a, (SessionRow, Extension)>);
+pub(crate) struct SessionScan<'a>(Scan<'a, (SessionRow, Extension)>);
 
 impl SessionScan<'_> {
     /// The next sessions in the order of their client IDs; `None` after the last session.
-    pub(super) async fn next_page(&mut self) -> Result<Option<Vec<StoredSession>>, HubError> {
+    pub(crate) async fn next_page(&mut self) -> Result<Option<Vec<StoredSession>>, HubError> {
         let stored = |Entry { key, version, value: (row, extension), .. }| StoredSession {
             client: key,
             version,
@@ -82,7 +82,7 @@ impl Sessions {
     }
 
     /// Lists the sessions of a partition, from a client ID on.
-    pub(super) fn scan(&self, partition: PartitionId, from: &str) -> SessionScan<'_> {
+    pub(crate) fn scan(&self, partition: PartitionId, from: &str) -> SessionScan<'_> {
         SessionScan(SESSIONS.scan(&*self.devices, partition, "").starting_at(from).page_size(SCAN_PAGE_SIZE))
     }
 

@@ -27,8 +27,8 @@ use fleetline_types::{PartitionId, situation};
 use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 
-use super::rows::{Extension, SessionRow, SubscriptionRow};
-use super::store::{Session, Sessions};
+use super::rows::{Extension, SessionRow, StoredSession, SubscriptionRow};
+use super::store::{ATTEMPTS, Session, Sessions};
 use crate::error::{TopicsError, hub_error};
 
 /// The start of the names of segments. The client id, a NUL, the session's number and the segment's number follow.
@@ -211,6 +211,24 @@ impl Sessions {
         replay.apply(SegmentRow { unsubscribed, subscriptions: take(&mut row.subscriptions) });
         row.subscriptions = replay.rows.into_iter().flatten().collect();
         Ok(Some(records))
+    }
+
+    /// The session with all its subscriptions. If it has changed meanwhile, it is read again. `None`: it has ended.
+    pub(crate) async fn complete(
+        &self,
+        mut stored: StoredSession,
+    ) -> Result<Option<StoredSession>, HubError> {
+        for _ in 0..ATTEMPTS {
+            if self.read_segments(&stored.client, &mut stored.row, &stored.extension).await?.is_some() {
+                return Ok(Some(stored));
+            }
+            match self.find(&stored.client).await? {
+                Some(newer) if newer.version != stored.version => stored = newer,
+                // A segment is lost for good, so the session can't be resumed.
+                _ => return Ok(None),
+            }
+        }
+        Err(HubError::Unavailable("a session that keeps changing its subscriptions".to_owned()))
     }
 
     /// Gives a session that was just opened all its subscriptions.

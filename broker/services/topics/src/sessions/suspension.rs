@@ -87,6 +87,25 @@ impl Sessions {
         has_suspended || subscriptions > 0
     }
 
+    /// The current permissions of a session with this login, or with this anonymous address; `None` if it has neither.
+    pub(crate) async fn rights_of(
+        &self,
+        client: &str,
+        login: &str,
+        anonymous_from: &str,
+    ) -> Result<Option<Rights>, HubError> {
+        if let Ok(address) = anonymous_from.parse() {
+            return Ok(Some(
+                Rights::anonymous(&self.devices.settings(), address, client).unwrap_or_default(),
+            ));
+        }
+        if login.is_empty() {
+            return Ok(None);
+        }
+        let found = self.login(login).await?;
+        Ok(found.map(|found| Rights::of(&found, login, client, &self.devices.settings())))
+    }
+
     /// The filters of a session that its login may not use now, whether or not its client has connected since the change.
     pub(crate) async fn suspended_filters<'a>(
         &self,
@@ -94,16 +113,10 @@ impl Sessions {
         row: &'a SessionRow,
         extension: &Extension,
     ) -> Result<Vec<&'a str>, HubError> {
-        let rights = if row.subscriptions.is_empty() {
-            None
-        } else if let Ok(address) = extension.anonymous_from.parse() {
-            Some(Rights::anonymous(&self.devices.settings(), address, client).unwrap_or_default())
-        } else if row.login.is_empty() {
-            None
-        } else {
-            let login = self.login(&row.login).await?;
-            login.map(|login| Rights::of(&login, &row.login, client, &self.devices.settings()))
-        };
+        if row.subscriptions.is_empty() {
+            return Ok(Vec::new());
+        }
+        let rights = self.rights_of(client, &row.login, &extension.anonymous_from).await?;
         let Some(rights) = rights else { return Ok(Vec::new()) };
         let filters = row.subscriptions.iter().map(|subscription| subscription.filter.as_str());
         Ok(filters.filter(|filter| !rights.may_use_filter(filter)).collect())

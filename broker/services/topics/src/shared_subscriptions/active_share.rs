@@ -25,6 +25,8 @@ use super::absent_members::{CONCURRENT_READS, has_ended, has_members};
 use super::members::{Member, ShareState, full};
 use super::queue::SharedMessage;
 use super::rows::{GRACE_PERIOD_MS, GivenRow, MemberRow, SHARES, ShareAnswer, ShareCall, ShareRow, places};
+use crate::backlog::rows::Owner;
+use crate::backlog::store::Backlogs;
 use crate::delivery::mailbox::Mailbox;
 use crate::delivery::tail::Subscriber;
 use crate::delivery::tails::Tails;
@@ -49,6 +51,7 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The parts of the broker that shared subscriptions use.
 pub(crate) struct ShareContext {
+    pub(crate) backlogs: Arc<Backlogs>,
     pub(crate) documents: DocumentStore,
     pub(crate) sessions: Sessions,
     pub(crate) tails: Arc<Tails>,
@@ -88,12 +91,19 @@ impl StoredShare {
 
     /// Reads a page of a partition. After an error it pauses and returns `None`.
     async fn read(&self, context: &ShareContext, partition: PartitionId, at: Offset) -> Option<Page> {
-        match context.tails.read(partition, at, std::iter::once(self.filter())).await {
-            Ok(page) => Some(page),
+        let read = match context.tails.read(partition, at, std::iter::once(self.filter())).await {
             Err(HubError::OffsetGone { start, .. }) => {
-                metrics::counter!("fleetline_topics_missed_total").increment(1);
-                tracing::warn!(share = ?self.share, %partition, "messages were deleted by retention or lost to disk damage before a member got them");
-                Some(Page { messages: Vec::new(), next: start, is_end: false })
+                context.backlogs.read(&Owner::Share(self.share.as_str().into()), partition, at..start).await
+            }
+            read => read.map(|page| (page, false)),
+        };
+        match read {
+            Ok((page, has_lost)) => {
+                if has_lost {
+                    metrics::counter!("fleetline_topics_missed_total").increment(1);
+                    tracing::warn!(share = ?self.share, %partition, "messages were deleted by retention or lost to disk damage before a member got them");
+                }
+                Some(page)
             }
             Err(error) => {
                 tracing::debug!(share = ?self.share, %partition, %error, "the log can't be read now");
@@ -125,7 +135,7 @@ async fn unfinished<'a>(
         places(&row.open).map(|place| (place, None)).chain(row.members.iter().flat_map(bound)).collect();
     let mut found = Vec::new();
     for ((partition, offset), client) in named {
-        match context.tails.read_one(partition, offset).await {
+        match context.backlogs.read_one(partition, offset).await {
             Ok(message) => found
                 .extend(message.map(|message| (SharedMessage::new(partition, Arc::new(message)), client))),
             Err(HubError::OffsetGone { .. }) => {

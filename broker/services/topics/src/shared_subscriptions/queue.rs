@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use fleetline_topics::Message;
-use fleetline_types::{PartitionId, partition_of_key};
+use fleetline_types::PartitionId;
 
+use super::rows::topic_hash;
 use crate::positions::Position;
 
 /// A topic's partition and the hash of its name. The hash is stored in the share's document.
@@ -26,7 +27,7 @@ pub(crate) struct SharedMessage {
 
 impl SharedMessage {
     pub(crate) fn new(partition: PartitionId, message: Arc<Message>) -> SharedMessage {
-        let topic = partition_of_key(message.topic().as_bytes(), u32::MAX).0;
+        let topic = topic_hash(message.topic());
         SharedMessage { partition, message, topic, may_park: false }
     }
 

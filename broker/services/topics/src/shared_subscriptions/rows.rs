@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use fleetline_runtime::{Codec, Table};
+use fleetline_types::partition_of_key;
 use prost::Message;
 
 use crate::positions::{CursorRow, Position, PositionRow};
@@ -118,6 +119,11 @@ pub(crate) struct MemberRow {
     /// As in [`ShareCall::session`]. From feature level 3.
     #[prost(fixed64, tag = "7")]
     pub(crate) session: u64,
+}
+
+/// The hash by which documents name a topic.
+pub(crate) fn topic_hash(topic: &str) -> u32 {
+    partition_of_key(topic.as_bytes(), u32::MAX).0
 }
 
 pub(super) fn places(rows: &[PositionRow]) -> impl Iterator<Item = Position> {

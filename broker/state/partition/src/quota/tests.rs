@@ -99,7 +99,10 @@ impl Replica {
     }
 
     fn opens_session(&mut self, client: u64) -> bool {
-        let name = format!("mqtt/session/{client}");
+        self.puts(format!("mqtt/session/{client}"))
+    }
+
+    fn puts(&mut self, name: String) -> bool {
         let condition = Condition::upsert();
         let put = PutDocument { name, value: Bytes::new(), condition, delete: false };
         let (head, body) = DeviceCommand::new(Op::PutDocument(put)).encode_entry();
@@ -136,6 +139,17 @@ fn the_entry_is_pinned() {
     assert_eq!(upkeep.encode(), [&[0x43, 1][..], &numbers].concat());
     assert_eq!(Upkeep::decode(&upkeep.encode()).unwrap(), upkeep);
     assert!(Upkeep::decode(&[&[0x43, 2][..], &numbers].concat()).is_err());
+}
+
+#[test]
+fn backlogs_leave_sessions_their_room() {
+    let mut replica = Replica::small(6, u64::MAX);
+    replica.raise(Feature::MqttBacklogs.level());
+    assert!((0..9).all(|offset| replica.puts(format!("mqtt/backlog/copy/{offset}/0"))));
+    replica.machine.load(replica.store.as_ref()).unwrap();
+    assert!((0..DOCUMENTS_MAX).all(|client| replica.opens_session(client)));
+    assert!(!replica.opens_session(DOCUMENTS_MAX));
+    assert!(replica.puts("mqtt/backlog/queue/a".to_owned()), "sessions leave backlogs their room");
 }
 
 #[test]

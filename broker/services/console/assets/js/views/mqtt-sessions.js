@@ -20,6 +20,8 @@ const FILTERS_SHOWN = 3;
  * @property {number | null} node Null while the client is offline.
  * @property {number | null} endedMs
  * @property {number} behind
+ * @property {boolean} [behindIncomplete] More messages may wait.
+ * @property {boolean} [lostMessages]
  * @property {string[]} subscriptions
  * @property {string[]} [suspended] The filters that its login has no permission for.
  * @property {number | null} [subscriptionCount]
@@ -38,6 +40,9 @@ const path = (session) => `hub/mqtt/sessions/${encodeURIComponent(session.client
 
 /** @param {Session} session */
 const stateBadge = (session) => (session.node ? badge("good", "connected") : badge("", "offline"));
+
+/** @param {Session} session */
+const backlog = (session) => `${count(session.behind)}${session.behindIncomplete ? "+" : ""}${session.lostMessages ? ", some lost" : ""}`;
 
 /** @param {Session} session */
 const subscriptionCount = (session) => session.subscriptionCount ?? session.subscriptions.length;
@@ -81,7 +86,7 @@ export const sessionTable = (sessions, refresh) =>
     ["User name", (session) => (session.login ? link("mqtt-clients", session.login) : "–"), "only-wide"],
     ["State", (session) => [stateBadge(session), " ", h("span", { class: "note only-wide" }, session.node ? `node ${session.node}` : offlineSince(session))], "nowrap"],
     ["Subscriptions", firstFilters, "only-wide"],
-    ["Backlog", (session) => count(session.behind), "num"],
+    ["Backlog", backlog, "num"],
     ["", (session) => sessionActions(session, refresh, "quiet"), "actions only-wide"],
   ]);
 
@@ -141,7 +146,7 @@ function sessionDetails(session, refresh) {
     ["State", stateBadge(session)],
     session.node ? ["Node", session.node] : ["Offline since", date(session.endedMs)],
     ["User name", session.login ? link("mqtt-clients", session.login) : "anonymous"],
-    ["Backlog", count(session.behind)],
+    ["Backlog", backlog(session)],
   ]);
   const isCut = subscriptionCount(session) > session.subscriptions.length;
   const filters = dataTable("Subscriptions", session.subscriptions, [
@@ -150,7 +155,7 @@ function sessionDetails(session, refresh) {
   ]);
   return [
     panel("Session", sessionActions(session, refresh), h("div", { class: "pad stack" }, duplicateWarning(session), summary),
-      note("The backlog counts unacknowledged messages in the session's partitions, including messages that match none of its subscriptions.")),
+      note("The backlog counts the QoS 1 and 2 messages that wait for the session or for its shared subscriptions.")),
     panel("Subscriptions", h("span", { class: "note" }, count(subscriptionCount(session))),
       session.subscriptions.length > 0 ? filters : note("The session has no subscriptions."),
       isCut && note(`The first ${count(session.subscriptions.length)} subscriptions are shown.`)),

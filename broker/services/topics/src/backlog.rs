@@ -1,0 +1,31 @@
+//! Backlogs: the QoS 1 and 2 messages that wait for a session or a shared subscription, and that the log no longer has.
+//!
+//! ```text
+//! retention is due ─► keep     copies the waiting messages into documents, and lists them in each waiter's queue
+//!                  ─► trim     only after that has succeeded
+//! a reader finds its offset deleted ─► store    gives it the messages of its queue, and then it continues in the log
+//! every few seconds ─► review  deletes what nobody waits for, and finds the health issues
+//! ```
+//!
+//! A copy keeps its offset, so cursors, packet IDs and the order of delivery don't depend on where a message is stored. Copies
+//! and queues are documents of the message's own partition, so replication, snapshots and backups keep them in step with its log.
+//! Publishing and live delivery do nothing for backlogs.
+//!
+//! Invariants:
+//! 1. A copy is written before a queue lists it, and a queue is written before the trim.
+//! 2. A copy is deleted only if it was before the log's start when the search for queues that list it began. `keep` handles only
+//!    later offsets, so the two need no lock, not even between an old and a new leader.
+//! 3. The stored state of a waiter is never ahead of its client. So what it needs is a superset of what the client needs, and the
+//!    reader still checks each message's filters, permissions and expiry.
+//!
+//! Not here: device partitions, whose telemetry only follows retention, and the cursors of bridges and of `topic-streams`.
+
+pub(crate) mod count;
+pub(crate) mod keep;
+mod matcher;
+pub(crate) mod review;
+pub(crate) mod rows;
+pub(crate) mod store;
+#[cfg(test)]
+mod tests;
+pub(crate) mod waiter;

@@ -1,0 +1,224 @@
+//! Reviews the backlogs of the partitions that this node leads: deletes what nobody waits for, and finds the health issues.
+//!
+//! The issues follow from the documents alone, so they outlast restarts and changes of the leader.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use fleetline_devices::Condition;
+use fleetline_hub::stream::{HubError, ReadFrom};
+use fleetline_runtime::documents::Entry;
+use fleetline_runtime::health::{Finding, issue};
+use fleetline_runtime::leader::leading_term;
+use fleetline_settings::definitions::mqtt::MQTT;
+use fleetline_topics::backlog::BacklogUsage;
+use fleetline_types::PartitionId;
+use futures::future::try_join_all;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use super::rows::{COPIES, Owner, QUEUES, Queue, offset_of_copy};
+use super::store::{AT_ONCE, Backlogs};
+use super::waiter::Waiter;
+use crate::error::hub_error;
+
+/// The shortest pause between reviews.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// A pause is also this many times as long as the review before it, up to [`INTERVAL_MAX`].
+const PAUSE_FACTOR: u32 = 10;
+const INTERVAL_MAX: Duration = Duration::from_secs(300);
+/// Health warns at this share of a limit.
+const WARNING_PERCENT: u64 = 80;
+
+/// The health issues of the last review of each partition.
+#[derive(Default)]
+pub(crate) struct BacklogIssues(Mutex<BTreeMap<PartitionId, Vec<Finding>>>);
+
+impl BacklogIssues {
+    pub(crate) fn all(&self) -> Vec<Finding> {
+        self.0.lock().values().flatten().cloned().collect()
+    }
+}
+
+/// Reviews the backlogs until it is cancelled.
+pub(crate) async fn run_reviews(backlogs: &Backlogs, issues: &BacklogIssues) {
+    let mut pause = INTERVAL;
+    loop {
+        sleep(pause).await;
+        let begun = Instant::now();
+        for partition in backlogs.documents.partitions() {
+            if !backlogs.are_enabled() || leading_term(&*backlogs.devices, partition).is_none() {
+                if issues.0.lock().remove(&partition).is_some() {
+                    set_gauges(partition, BacklogUsage::default());
+                }
+                continue;
+            }
+            match review(backlogs, partition).await {
+                Ok(found) => {
+                    issues.0.lock().insert(partition, found);
+                }
+                Err(error) => tracing::debug!(%partition, %error, "the backlogs can't be reviewed now"),
+            }
+        }
+        pause = (begun.elapsed() * PAUSE_FACTOR).clamp(INTERVAL, INTERVAL_MAX);
+    }
+}
+
+/// Some owners: their number, and the first as an example.
+#[derive(Default)]
+struct Owners {
+    count: u64,
+    first: Option<Owner>,
+}
+
+impl Owners {
+    fn add(&mut self, owner: &Owner) {
+        self.count += 1;
+        self.first.get_or_insert_with(|| owner.clone());
+    }
+
+    fn describe(&self) -> Option<String> {
+        let first = self.first.as_ref()?;
+        Some(if self.count == 1 { first.to_string() } else { format!("{first} and {} more", self.count - 1) })
+    }
+}
+
+/// Reviews one partition, and returns its health issues.
+pub(super) async fn review(backlogs: &Backlogs, partition: PartitionId) -> Result<Vec<Finding>, HubError> {
+    let mut usage = backlogs.usage(partition).await?;
+    if usage == BacklogUsage::default() {
+        return Ok(Vec::new());
+    }
+    let start = backlogs.hub.resolve(partition, ReadFrom::Earliest).await?.0;
+    let messages_max = u64::from(backlogs.devices.settings().get(&MQTT).max_queued_messages);
+    let (mut nearly_full, mut losing) = (Owners::default(), Owners::default());
+    // The offsets that queues list. Its first `distinct` ones were sorted and distinct.
+    let mut listed: Vec<u64> = Vec::new();
+    let mut distinct = 0;
+    let mut memory = backlogs.memory.charge(0);
+    let mut scan = QUEUES.scan(&*backlogs.devices, partition, "").page_size(AT_ONCE as u32);
+    while let Some(page) = scan.next_page().await.map_err(hub_error)? {
+        let prunings: Vec<_> = page.into_iter().map(|entry| prune(backlogs, partition, entry)).collect();
+        for (queue, length) in try_join_all(prunings).await? {
+            listed.extend(queue.messages.iter().map(|queued| queued.offset));
+            // A connected client is catching up, and may be further than its session says.
+            let Some(length) = length else { continue };
+            if (1..=start).contains(&queue.lost_before) {
+                losing.add(&queue.owner);
+            } else if is_near(length as u64, messages_max) {
+                nearly_full.add(&queue.owner);
+            }
+        }
+        if listed.len() > 2 * distinct {
+            distinct = sort(&mut listed);
+        }
+        memory.resize(listed.capacity() * size_of::<u64>());
+    }
+    if sort(&mut listed) as u64 != usage.messages {
+        delete_unlisted(backlogs, partition, &listed, start).await?;
+        usage = backlogs.usage(partition).await?;
+    }
+    set_gauges(partition, usage);
+    let bytes_max = backlogs.devices.settings().get(&MQTT).max_queued_bytes;
+    Ok(issues_of(partition, &nearly_full, &losing, (usage.bytes, bytes_max)))
+}
+
+fn set_gauges(partition: PartitionId, usage: BacklogUsage) {
+    let partition = partition.0.to_string();
+    metrics::gauge!("fleetline_topics_backlog_bytes", "partition" => partition.clone())
+        .set(usage.bytes as f64);
+    metrics::gauge!("fleetline_topics_backlog_messages", "partition" => partition).set(usage.messages as f64);
+}
+
+fn is_near(used: u64, limit: u64) -> bool {
+    used > 0 && used.saturating_mul(100) >= limit.saturating_mul(WARNING_PERCENT)
+}
+
+/// Sorts offsets and removes duplicates. Returns how many are left.
+fn sort(offsets: &mut Vec<u64>) -> usize {
+    offsets.sort_unstable();
+    offsets.dedup();
+    offsets.len()
+}
+
+/// Removes from a queue what its owner doesn't wait for. Returns the queue and, if its owner has no connection, the
+/// length that counts toward the limit.
+async fn prune(
+    backlogs: &Backlogs,
+    partition: PartitionId,
+    entry: Entry<Queue>,
+) -> Result<(Queue, Option<usize>), HubError> {
+    let Entry { key, version, value: stored, .. } = entry;
+    let waiters = Waiter::find(backlogs, &stored.owner).await?;
+    let waiter = waiters.iter().find(|waiter| waiter.partition == partition);
+    let mut queue = stored.clone();
+    match waiter {
+        Some(waiter) => waiter.prune(&mut queue, backlogs.devices.now_ms()),
+        None => queue = Queue::new(stored.owner.clone()),
+    }
+    let length = waiter
+        .filter(|waiter| !waiter.is_connected)
+        .and_then(|waiter| waiter.lengths(&queue).into_iter().max());
+    if queue == stored && !queue.is_empty() {
+        return Ok((stored, length));
+    }
+    let value = (!queue.is_empty()).then_some(&queue);
+    let written = QUEUES.put(&*backlogs.devices, partition, &key, version, value).await.map_err(hub_error)?;
+    Ok((if written.version().is_some() { queue } else { stored }, length))
+}
+
+/// Deletes the copies before `start` that aren't among the sorted offsets in `listed`.
+async fn delete_unlisted(
+    backlogs: &Backlogs,
+    partition: PartitionId,
+    listed: &[u64],
+    start: u64,
+) -> Result<(), HubError> {
+    let mut scan = COPIES.scan(&*backlogs.devices, partition, "");
+    while let Some(parts) = scan.next_page().await.map_err(hub_error)? {
+        let mut deletions = Vec::new();
+        for part in parts {
+            if offset_of_copy(&part.key)
+                .is_some_and(|offset| offset < start && listed.binary_search(&offset).is_err())
+            {
+                deletions.push(COPIES.operation(&part.key, Condition::upsert(), None));
+            }
+        }
+        backlogs.write(partition, deletions).await?;
+    }
+    Ok(())
+}
+
+fn issues_of(
+    partition: PartitionId,
+    nearly_full: &Owners,
+    losing: &Owners,
+    (bytes, bytes_max): (u64, u64),
+) -> Vec<Finding> {
+    let subject = partition.to_string();
+    let remedy = |limit: &str| {
+        format!(
+            "connect the clients, or delete unused sessions (`fleetline mqtt sessions` lists them); to keep more, raise {limit} \
+             in the setting `mqtt`, or the retention"
+        )
+    };
+    let mut found = Vec::new();
+    if let Some(owners) = losing.describe() {
+        let what =
+            format!("retention has deleted MQTT messages of partition {partition} that waited for {owners}");
+        found.push(issue("mqtt-backlog-lost", &subject, what, remedy("maxQueuedMessages or maxQueuedBytes")));
+    }
+    if let Some(owners) = nearly_full.describe() {
+        let what = format!(
+            "the MQTT messages of partition {partition} that wait for {owners} have reached {WARNING_PERCENT}% of the limit"
+        );
+        found.push(issue("mqtt-backlog-limit", &subject, what, remedy("maxQueuedMessages")));
+    }
+    if is_near(bytes, bytes_max) {
+        let what = format!(
+            "partition {partition} keeps {bytes} bytes of waiting MQTT messages, and the limit is {bytes_max}"
+        );
+        found.push(issue("mqtt-backlog-bytes", &subject, what, remedy("maxQueuedBytes")));
+    }
+    found
+}

@@ -1,0 +1,162 @@
+//! Reads and writes the documents of backlogs, and serves the readers whose offsets the log no longer has.
+
+use std::mem::take;
+use std::ops::Range;
+use std::sync::Arc;
+
+use fleetline_devices::limits::BULK_MAX;
+use fleetline_devices::{Bulk, BulkItem, Op, PutDocument};
+use fleetline_hub::cluster::Cluster;
+use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::memory_pool::{Account, Purpose};
+use fleetline_hub::stream::{Hub, HubError};
+use fleetline_topics::Message;
+use fleetline_topics::backlog::BacklogUsage;
+use fleetline_topics::message::of_document;
+use fleetline_types::{Feature, Offset, PartitionId};
+
+use super::rows::{CHECKED, COPIES, Owner, PART_BYTES, QUEUES, Queue, USAGE, copy_key};
+use crate::delivery::tails::Tails;
+use crate::delivery::topic_index::Page;
+use crate::document_store::DocumentStore;
+use crate::error::hub_error;
+use crate::sessions::store::Sessions;
+
+/// Documents that are read or changed at the same time.
+pub(super) const AT_ONCE: usize = 128;
+/// The limits of a reader's page. One message may exceed the bytes.
+const PAGE_MESSAGES: usize = 16;
+const PAGE_BYTES: usize = 256 << 10;
+/// The values of one log entry.
+const BULK_BYTES: usize = 1 << 20;
+/// The most memory for a group of waiters, on a node with a high memory limit or none.
+const MEMORY_MAX: usize = 64 << 20;
+
+/// The backlogs of all topic partitions.
+pub(crate) struct Backlogs {
+    pub(super) hub: Arc<dyn Hub>,
+    pub(super) devices: Arc<dyn DeviceHub>,
+    pub(super) documents: DocumentStore,
+    pub(super) sessions: Sessions,
+    pub(super) tails: Arc<Tails>,
+    pub(super) memory: Account,
+}
+
+impl Backlogs {
+    pub(crate) fn new(
+        cluster: &dyn Cluster,
+        documents: DocumentStore,
+        sessions: Sessions,
+        tails: Arc<Tails>,
+    ) -> Backlogs {
+        let devices = cluster.devices();
+        let memory = devices.memory_pool().account(Purpose::Backlogs).share(MEMORY_MAX);
+        Backlogs { hub: cluster.hub(), devices, documents, sessions, tails, memory }
+    }
+
+    /// Whether all nodes read backlogs. Readers don't ask, because their node may learn of the level after the writer's node.
+    pub(super) fn are_enabled(&self) -> bool {
+        self.devices.feature_level() >= Feature::MqttBacklogs.level()
+    }
+
+    /// The owner's next messages among the offsets that the log no longer has, and whether it may have lost messages there.
+    pub(crate) async fn read(
+        &self,
+        owner: &Owner,
+        partition: PartitionId,
+        gone: Range<Offset>,
+    ) -> Result<(Page, bool), HubError> {
+        let mut page = Page { messages: Vec::new(), next: gone.end, is_end: false };
+        if partition.number_of_topics().is_none() {
+            return Ok((page, true));
+        }
+        let queue = self.queue(owner, partition).await?;
+        let now_ms = self.devices.now_ms();
+        let mut has_lost = false;
+        let mut bytes = 0;
+        for queued in &queue.messages {
+            if !gone.contains(&Offset(queued.offset)) || queued.has_expired(now_ms) {
+                continue;
+            }
+            if page.messages.len() >= PAGE_MESSAGES || bytes >= PAGE_BYTES {
+                page.next = Offset(queued.offset);
+                break;
+            }
+            let message = self.copy(partition, queued.offset).await?;
+            has_lost |= message.is_none();
+            bytes += message.as_ref().map_or(0, Message::size);
+            page.messages.extend(message);
+        }
+        has_lost |= gone.start.0 < queue.lost_before && queue.lost_before <= page.next.0;
+        let checked = CHECKED.get(&*self.devices, partition, "").await.map_err(hub_error)?.value;
+        has_lost |= checked.is_none_or(|checked| gone.start.0 < checked.from || checked.to < page.next.0);
+        Ok((page, has_lost))
+    }
+
+    /// Reads the message at an offset from the log, or else its copy; `None` if that record is not an MQTT message.
+    ///
+    /// # Errors
+    /// `OffsetGone` if neither exists.
+    pub(crate) async fn read_one(
+        &self,
+        partition: PartitionId,
+        at: Offset,
+    ) -> Result<Option<Message>, HubError> {
+        match self.tails.read_one(partition, at).await {
+            Err(gone @ HubError::OffsetGone { .. }) if partition.number_of_topics().is_some() => {
+                self.copy(partition, at.0).await?.map(Some).ok_or(gone)
+            }
+            found => found,
+        }
+    }
+
+    async fn copy(&self, partition: PartitionId, offset: u64) -> Result<Option<Message>, HubError> {
+        let mut value = Vec::new();
+        loop {
+            let key = copy_key(offset, value.len() / PART_BYTES);
+            let found = COPIES.get(&*self.devices, partition, &key).await.map_err(hub_error)?;
+            let Some(part) = found.value else { return Ok(None) };
+            value.extend_from_slice(&part);
+            if part.len() < PART_BYTES {
+                return Ok(of_document(&value.into()));
+            }
+        }
+    }
+
+    /// An owner's queue, which is empty if it has no document.
+    pub(super) async fn queue(&self, owner: &Owner, partition: PartitionId) -> Result<Queue, HubError> {
+        let found = QUEUES.get(&*self.devices, partition, &owner.key()).await.map_err(hub_error)?;
+        Ok(found.value.unwrap_or_else(|| Queue::new(owner.clone())))
+    }
+
+    pub(super) async fn usage(&self, partition: PartitionId) -> Result<BacklogUsage, HubError> {
+        Ok(USAGE.get(&*self.devices, partition, "").await.map_err(hub_error)?.value.unwrap_or_default())
+    }
+
+    /// Writes or deletes documents in order, with few log entries.
+    pub(super) async fn write(
+        &self,
+        partition: PartitionId,
+        writes: Vec<PutDocument>,
+    ) -> Result<(), HubError> {
+        let mut ops = Vec::new();
+        let mut bytes = 0;
+        let mut writes = writes.into_iter().peekable();
+        while let Some(write) = writes.next() {
+            bytes += write.value.len();
+            ops.push(BulkItem { op: Some(Op::PutDocument(write)) });
+            if ops.len() < BULK_MAX
+                && writes.peek().is_some_and(|next| bytes + next.value.len() <= BULK_BYTES)
+            {
+                continue;
+            }
+            bytes = 0;
+            let bulk = Op::Bulk(Bulk { ops: take(&mut ops) });
+            let reply = self.devices.change(partition, bulk).await.map_err(hub_error)?;
+            if let Some(refusal) = reply.replies.into_iter().find_map(|reply| reply.error) {
+                return Err(HubError::Internal(refusal.text));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,323 @@
+//! Backlogs on the hub in memory, with stored sessions and without connections.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use fleetline_devices::ConnectionPlace;
+use fleetline_hub::devices::connections::Connections;
+use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+use fleetline_hub::stream::HubError;
+use fleetline_runtime::{Codec, Table};
+use fleetline_topics::message::{Outgoing, property};
+use fleetline_topics::partitioning::PARTITIONS_SETTING;
+use fleetline_types::{FEATURE_LEVEL, Offset, PartitionId, TimestampMs};
+use prost::Message as _;
+use serde_json::{Value, json};
+
+use super::review::review;
+use super::rows::{CheckedRow, Owner, PART_BYTES, Queue, Queued};
+use crate::broker::Broker;
+use crate::clients::rows::ClientRow;
+use crate::documents::DOCUMENTS;
+use crate::http::sessions::list;
+use crate::positions::CursorRow;
+use crate::service::{Topics, TopicsOptions};
+use crate::sessions::rows::{Extension, SESSION, SessionRow, SubscriptionRow, encode};
+use crate::sessions::{InFlightRow, NEVER_EXPIRES};
+use crate::shared_subscriptions::rows::{SHARES, ShareRow};
+
+const PARTITION: PartitionId = PartitionId(PartitionId::TOPICS);
+const SESSIONS: Table<Bytes> = Table::new(SESSION, Codec::RAW);
+const NO_ISSUES: [&str; 0] = [];
+
+struct World {
+    hub: Arc<MemoryHub>,
+    topics: Arc<Topics>,
+}
+
+fn at(next: u64) -> Vec<CursorRow> {
+    vec![CursorRow { partition: PARTITION.0, next, done: Vec::new() }]
+}
+
+/// An offline session that has subscribed at offset 0, and continues at `next`.
+fn session(filters: &[&str], next: u64) -> SessionRow {
+    let subscription = |filter: &&str| SubscriptionRow {
+        filter: (*filter).to_owned(),
+        qos: 1,
+        since: if filter.starts_with('$') { Vec::new() } else { at(0) },
+        ..SubscriptionRow::default()
+    };
+    let subscriptions = filters.iter().map(subscription).collect();
+    SessionRow { expiry_secs: NEVER_EXPIRES, subscriptions, cursors: at(next), ..SessionRow::default() }
+}
+
+impl World {
+    fn new(limits: &str) -> World {
+        let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
+        hub.raise_level(FEATURE_LEVEL);
+        hub.put(PARTITIONS_SETTING, "1".to_owned());
+        hub.put("mqtt", limits.to_owned());
+        World::on(hub)
+    }
+
+    fn on(hub: Arc<MemoryHub>) -> World {
+        World { topics: Topics::new(hub.node(1), Connections::new(1), TopicsOptions::default()), hub }
+    }
+
+    fn broker(&self) -> &Broker {
+        self.topics.opened().unwrap()
+    }
+
+    async fn put(&self, client: &str, row: &SessionRow) {
+        let value = encode(row, &Extension { login_is_identity: true, ..Extension::default() });
+        SESSIONS.upsert(&*self.broker().devices, PARTITION, client, &value).await.unwrap();
+    }
+
+    fn store(&self, message: Outgoing<'_>) {
+        self.hub.store(PARTITION, message.batch(TimestampMs(1)).unwrap()).unwrap();
+    }
+
+    fn publish(&self, topic: &str, count: usize) {
+        (0..count).for_each(|_| self.store(Outgoing { topic, qos: 1, ..Outgoing::default() }));
+    }
+
+    /// Stores one more message, and returns the offsets before it.
+    fn due(&self) -> Range<Offset> {
+        self.publish("other", 1);
+        let head = self.hub.streams(PARTITION).head().unwrap();
+        head.start..Offset(head.next.0 - 1)
+    }
+
+    async fn keep(&self, due: Range<Offset>) {
+        assert_eq!(self.topics.before_trim(&[(PARTITION, due)]).await, [PARTITION]);
+    }
+
+    async fn trim(&self) {
+        let due = self.due();
+        self.keep(due.clone()).await;
+        self.hub.trim(1, due.end.0);
+    }
+
+    /// The offsets of a session's backlog from its cursor on, and whether its reader reports a loss.
+    async fn backlog(&self, client: &str) -> (Vec<u64>, bool) {
+        let stored = self.broker().sessions.find(client).await.unwrap().unwrap();
+        let start = self.hub.streams(PARTITION).head().unwrap().start;
+        let mut at = Offset(stored.row.cursors[0].next);
+        let (mut offsets, mut has_lost) = (Vec::new(), false);
+        while at < start {
+            let (page, is_lost) = self.broker().read_backlog(client, PARTITION, at..start).await.unwrap();
+            offsets.extend(page.messages.iter().map(|message| message.offset.0));
+            has_lost |= is_lost;
+            at = page.next;
+        }
+        (offsets, has_lost)
+    }
+
+    /// Reviews the backlogs, and returns the IDs of the health issues.
+    async fn issues(&self) -> Vec<String> {
+        let found = review(&self.broker().backlogs, PARTITION).await.unwrap();
+        found.into_iter().map(|issue| issue.id).collect()
+    }
+
+    /// Reviews the backlogs, and returns the number of copies.
+    async fn copies(&self) -> u64 {
+        self.issues().await;
+        self.broker().backlogs.usage(PARTITION).await.unwrap().messages
+    }
+
+    /// One field of each row of `mqtt sessions`.
+    async fn listed(&self, field: &str) -> Value {
+        list(self.broker(), "").await.unwrap().iter().map(|row| row[field].clone()).collect()
+    }
+}
+
+#[test]
+fn the_stored_forms_are_pinned() {
+    let messages =
+        vec![Queued { offset: 5, expires_ms: 0, filter: 2 }, Queued { offset: 7, expires_ms: 9, filter: 0 }];
+    let queue = Queue { owner: Owner::Share("a".into()), messages, lost_before: 9 };
+    let value = b"\x0a\x01a\x10\x01\x1a\x02\x05\x02\x22\x02\x00\x09\x28\x09\x32\x08\x02\0\0\0\0\0\0\0";
+    assert_eq!(queue.encode(), &value[..]);
+    assert_eq!(queue.owner.key(), "sca978112ca1bbdcafac231b39a23dc4d");
+    assert_eq!(Queue::decode(queue.encode()), Ok(queue));
+    assert_eq!(CheckedRow { from: 1, to: 2 }.encode_to_vec(), [8, 1, 16, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_is_stored_once_until_its_last_session_has_it() {
+    let world = World::new("{}");
+    world.put("a", &session(&["orders/#", "orders/new"], 0)).await;
+    world.put("b", &session(&["orders/+"], 1)).await;
+    world.put("idle", &session(&["quiet"], 0)).await;
+    world.publish("orders/new", 3);
+    world.store(Outgoing { topic: "orders/new", qos: 0, ..Outgoing::default() });
+    // An earlier leader has done the same work, and failed before its trim.
+    world.keep(Offset(0)..Offset(2)).await;
+    world.trim().await;
+    world.trim().await;
+    assert_eq!(world.backlog("a").await, (vec![0, 1, 2], false));
+    assert_eq!(world.backlog("b").await, (vec![1, 2], false));
+    assert_eq!(world.backlog("idle").await, (vec![], false));
+    assert_eq!(world.issues().await, NO_ISSUES);
+    assert_eq!(world.copies().await, 3);
+
+    let open = InFlightRow { id: 1, partition: PARTITION.0, offset: 0, ..InFlightRow::default() };
+    world.put("a", &SessionRow { open: vec![open], ..session(&[], 9) }).await;
+    assert_eq!(world.copies().await, 3);
+    world.broker().sessions.delete("b").await.unwrap();
+    assert_eq!(world.copies().await, 1);
+    assert!(world.broker().read_one(PARTITION, Offset(0)).await.unwrap().is_some());
+    assert!(matches!(world.broker().read_one(PARTITION, Offset(1)).await, Err(HubError::OffsetGone { .. })));
+    world.put("a", &session(&["orders/#"], 9)).await;
+    assert_eq!(world.copies().await, 0);
+    assert_eq!(world.broker().backlogs.usage(PARTITION).await.unwrap().documents, 2, "no queue is left");
+}
+
+#[tokio::test(start_paused = true)]
+async fn health_warns_before_the_limit_and_reports_a_loss_until_the_client_returns() {
+    let world = World::new(r#"{"maxQueuedMessages":5}"#);
+    world.put("pump", &session(&["orders"], 0)).await;
+    world.put("valve", &session(&["valve"], 0)).await;
+    world.publish("orders", 4);
+    world.trim().await;
+    assert_eq!(world.issues().await, ["mqtt-backlog-limit"]);
+    world.publish("orders", 3);
+    world.publish("valve", 1);
+    world.trim().await;
+    assert_eq!(world.issues().await, ["mqtt-backlog-lost"]);
+    assert_eq!(world.listed("lostMessages").await, json!([true, false]));
+    assert_eq!(world.backlog("pump").await, (vec![0, 1, 2, 3, 5], true));
+    assert_eq!(world.backlog("valve").await, (vec![8], false));
+    world.put("pump", &session(&["orders"], 10)).await;
+    assert_eq!(world.issues().await, NO_ISSUES);
+}
+
+/// A session is saved only every few seconds, so a fast client seems to be behind.
+#[tokio::test(start_paused = true)]
+async fn a_connected_client_causes_no_issue() {
+    let world = World::new(r#"{"maxQueuedMessages":1}"#);
+    world.put("fast", &SessionRow { owner: Some(ConnectionPlace::default()), ..session(&["a"], 0) }).await;
+    world.publish("a", 3);
+    world.trim().await;
+    assert_eq!(world.issues().await, NO_ISSUES);
+    world.put("fast", &session(&["a"], 3)).await;
+    assert_eq!(world.issues().await, NO_ISSUES);
+    assert_eq!(world.copies().await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_messages_are_kept_up_to_the_byte_limit() {
+    let payload = vec![7; 3 * PART_BYTES];
+    let world = World::new(&json!({ "maxQueuedBytes": payload.len() + 1000 }).to_string());
+    world.put("pump", &session(&["firmware"], 0)).await;
+    let message = Outgoing { topic: "firmware", qos: 1, payload: &payload, ..Outgoing::default() };
+    world.store(message);
+    world.trim().await;
+    assert_eq!(world.issues().await, ["mqtt-backlog-bytes"]);
+    world.store(message);
+    world.trim().await;
+    assert_eq!(world.issues().await, ["mqtt-backlog-lost", "mqtt-backlog-bytes"]);
+    let kept = world.broker().read_one(PARTITION, Offset(0)).await.unwrap().unwrap();
+    assert!(kept.payload()[..] == payload[..]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn expired_and_forbidden_messages_take_no_room() {
+    let world = World::new(r#"{"maxQueuedMessages":1}"#);
+    let login = ClientRow { subscribe: vec!["orders/#".to_owned()], ..ClientRow::default() };
+    world.broker().clients.put("plant", Some(&login)).await.unwrap();
+    world.put("pump", &SessionRow { login: "plant".to_owned(), ..session(&["#"], 0) }).await;
+    let system: [(u8, &[u8]); 1] = [(property::EXPIRY, &[10, 0, 0, 0])];
+    world.store(Outgoing { topic: "orders/old", qos: 1, system: &system, ..Outgoing::default() });
+    world.trim().await;
+    assert_eq!(world.backlog("pump").await, (vec![0], false));
+    world.hub.advance(10_000);
+    world.publish("orders/new", 1);
+    world.trim().await;
+    assert_eq!(world.backlog("pump").await, (vec![2], false));
+    assert_eq!(world.copies().await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_suspended_subscription_keeps_its_backlog_and_displaces_no_other() {
+    let world = World::new(r#"{"maxQueuedMessages":2}"#);
+    let row = |next| {
+        let mut row = session(&["secret", "orders"], next);
+        row.subscriptions[0].suspended = true;
+        row
+    };
+    world.publish("secret", 3);
+    world.publish("orders", 2);
+    world.put("pump", &row(3)).await;
+    world.trim().await;
+    assert_eq!(world.backlog("pump").await, (vec![3, 4], false));
+    world.put("pump", &row(5)).await;
+    assert_eq!(world.copies().await, 2);
+    world.put("pump", &session(&["secret"], 0)).await;
+    assert_eq!(world.backlog("pump").await, (vec![0, 1], true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_list_counts_the_messages_that_wait() {
+    let world = World::new("{}");
+    world.put("idle", &session(&["quiet"], 0)).await;
+    world.put("pump", &session(&["orders/#", "orders/+"], 0)).await;
+    world.put("worker", &session(&["$share/all/jobs"], 0)).await;
+    let share = ShareRow { cursors: at(0), ..ShareRow::default() };
+    world.broker().documents.put(SHARES, "all/jobs", 0, &share).await.unwrap();
+    world.publish("orders/new", 2);
+    world.publish("jobs", 1);
+    world.trim().await;
+    world.publish("orders/new", 3);
+    world.publish("jobs", 2);
+    assert_eq!(world.listed("behind").await, json!([0, 5, 3]));
+    assert_eq!(world.listed("behindShared").await, json!([0, 0, 3]));
+    assert_eq!(world.listed("behindIncomplete").await, json!([false, false, false]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_trim_waits_for_the_copies_and_a_forced_trim_is_reported() {
+    let world = World::new("{}");
+    world.put("pump", &session(&["orders"], 0)).await;
+    world.publish("orders", 1);
+    let due = world.due();
+    world.hub.lead(PARTITION, None);
+    assert!(world.topics.before_trim(&[(PARTITION, due.clone())]).await.is_empty());
+    world.hub.lead(PARTITION, Some(1));
+    world.hub.trim(1, due.end.0);
+    world.publish("orders", 1);
+    world.trim().await;
+    assert_eq!(world.backlog("pump").await, (vec![2], true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_written_below_feature_level_4() {
+    let world = World::new("{}");
+    world.hub.release.lock().level = 3;
+    world.put("pump", &session(&["orders"], 0)).await;
+    world.publish("orders", 1);
+    world.trim().await;
+    assert!(world.hub.devices(PARTITION).documents("mqtt/backlog/", "", 1).unwrap().is_empty());
+}
+
+/// The backup is taken between the copy of the second message and its trim.
+#[tokio::test(start_paused = true)]
+async fn a_restore_neither_loses_nor_repeats_a_message() {
+    let world = World::new("{}");
+    world.put("pump", &session(&["orders"], 0)).await;
+    world.publish("orders", 1);
+    world.trim().await;
+    world.publish("orders", 1);
+    world.keep(world.due()).await;
+    let backup: Vec<_> = world.hub.partition_ids().into_iter().map(|id| world.hub.back_up(id)).collect();
+    let hub = world.hub.restore(&backup, DOCUMENTS).unwrap();
+    hub.start(1);
+    hub.partition_ids().into_iter().for_each(|id| hub.lead(id, Some(1)));
+    let world = World::on(hub);
+    let start = world.hub.streams(PARTITION).head().unwrap().start.0;
+    assert_eq!(world.backlog("pump").await, (vec![0], false));
+    world.trim().await;
+    assert_eq!(world.backlog("pump").await, (vec![0, start + 1], false));
+    assert_eq!(world.copies().await, 2);
+}

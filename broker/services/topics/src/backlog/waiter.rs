@@ -1,0 +1,256 @@
+//! What a session or a shared subscription waits for in one partition, according to its document.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use fleetline_hub::stream::HubError;
+use fleetline_topics::Message;
+use fleetline_types::PartitionId;
+
+use super::rows::{Owner, Queue, Queued};
+use super::store::Backlogs;
+use crate::clients::permissions::Rights;
+use crate::positions::CursorRow;
+use crate::sessions::rows::StoredSession;
+use crate::shared_subscriptions::rows::{SHARES, ShareRow, topic_hash};
+
+/// The approximate memory of a waiter and of each filter while messages are matched, beside their texts.
+const WAITER_BYTES: usize = 400;
+const FILTER_BYTES: usize = 400;
+
+/// A subscription with QoS 1 or 2.
+pub(super) struct Filter {
+    pub(super) text: Box<str>,
+    /// The hash of its text, which is never 0.
+    pub(super) hash: u32,
+    /// Its backlog has a limit of its own, so that it can't displace the messages of the other subscriptions.
+    pub(super) is_suspended: bool,
+    /// Where its reading continues.
+    next: u64,
+    no_local: bool,
+}
+
+impl Filter {
+    fn new(text: &str, next: u64) -> Filter {
+        Filter {
+            text: text.into(),
+            hash: topic_hash(text).max(1),
+            is_suspended: false,
+            next,
+            no_local: false,
+        }
+    }
+}
+
+/// A session or a shared subscription in one partition.
+pub(crate) struct Waiter {
+    pub(super) owner: Owner,
+    pub(super) partition: PartitionId,
+    /// A connection has the session, so its client may be further than the document says.
+    pub(super) is_connected: bool,
+    pub(super) filters: Vec<Filter>,
+    /// The unfinished messages that were sent, in order. They are needed whatever the filters are.
+    pub(super) open: Vec<u64>,
+    /// Its cursor.
+    next: u64,
+    /// The later messages that are done, in order.
+    done: Vec<u64>,
+    /// Where reading continues for the parked topics of a share, by their hashes.
+    parked: BTreeMap<u32, u64>,
+    /// The session's login, and the address of an anonymous client. Both may be empty.
+    login: Box<str>,
+    anonymous_from: Box<str>,
+}
+
+/// The waiters of one owner, while they are collected.
+struct Waiters {
+    owner: Owner,
+    by_partition: BTreeMap<u32, Waiter>,
+}
+
+impl Waiters {
+    fn new(owner: Owner, cursors: &[CursorRow]) -> Waiters {
+        let mut waiters = Waiters { owner, by_partition: BTreeMap::new() };
+        for cursor in cursors {
+            let waiter = waiters.of(cursor.partition);
+            waiter.next = cursor.next;
+            waiter.done.clone_from(&cursor.done);
+        }
+        waiters
+    }
+
+    fn of(&mut self, partition: u32) -> &mut Waiter {
+        self.by_partition.entry(partition).or_insert_with(|| Waiter {
+            owner: self.owner.clone(),
+            partition: PartitionId(partition),
+            is_connected: false,
+            filters: Vec::new(),
+            open: Vec::new(),
+            next: u64::MAX,
+            done: Vec::new(),
+            parked: BTreeMap::new(),
+            login: Box::default(),
+            anonymous_from: Box::default(),
+        })
+    }
+
+    /// Those that can wait for a message.
+    fn finish(self) -> Vec<Waiter> {
+        let mut waiters: Vec<Waiter> = self.by_partition.into_values().collect();
+        waiters.retain(|waiter| !waiter.filters.is_empty() || !waiter.open.is_empty());
+        for waiter in &mut waiters {
+            waiter.open.sort_unstable();
+            waiter.done.sort_unstable();
+        }
+        waiters
+    }
+}
+
+impl Waiter {
+    /// The waiters of a session whose row has all its subscriptions.
+    pub(crate) fn of_session(stored: &StoredSession) -> Vec<Waiter> {
+        let StoredSession { client, row, extension, .. } = stored;
+        let mut waiters = Waiters::new(Owner::Session(Arc::from(client.as_str())), &row.cursors);
+        for open in row.open.iter().filter(|open| open.retained == 0 && !open.received) {
+            waiters.of(open.partition).open.push(open.offset);
+        }
+        for subscription in row.subscriptions.iter().filter(|subscription| subscription.qos > 0) {
+            for since in &subscription.since {
+                let waiter = waiters.of(since.partition);
+                let (is_suspended, no_local) = (subscription.suspended, subscription.no_local);
+                // The cursor moves on without a suspended subscription.
+                let next = if is_suspended { since.next } else { since.next.max(waiter.next) };
+                waiter.filters.push(Filter {
+                    is_suspended,
+                    no_local,
+                    ..Filter::new(&subscription.filter, next)
+                });
+            }
+        }
+        for waiter in waiters.by_partition.values_mut() {
+            waiter.is_connected = row.owner.is_some();
+            waiter.anonymous_from = extension.anonymous_from.as_str().into();
+            if extension.login_is_identity {
+                waiter.login = row.login.as_str().into();
+            }
+        }
+        waiters.finish()
+    }
+
+    pub(super) fn of_share(share: &str, row: &ShareRow) -> Vec<Waiter> {
+        let mut waiters = Waiters::new(Owner::Share(Arc::from(share)), &row.cursors);
+        let filter = share.split_once('/').map_or("", |(_, filter)| filter);
+        for waiter in waiters.by_partition.values_mut() {
+            waiter.filters.push(Filter::new(filter, waiter.next));
+        }
+        for open in row.open.iter().chain(row.members.iter().flat_map(|member| &member.bound)) {
+            waiters.of(open.partition).open.push(open.offset);
+        }
+        for parked in &row.parked {
+            waiters.of(parked.partition).parked.insert(parked.topic, parked.from);
+        }
+        waiters.finish()
+    }
+
+    /// Reads the waiters of an owner. There are none if it has ended.
+    pub(super) async fn find(backlogs: &Backlogs, owner: &Owner) -> Result<Vec<Waiter>, HubError> {
+        match owner {
+            Owner::Session(client) => match backlogs.sessions.find(client).await? {
+                Some(stored) => Waiter::of_stored(backlogs, stored).await,
+                None => Ok(Vec::new()),
+            },
+            Owner::Share(share) => {
+                let row = backlogs.documents.get(SHARES, share).await?.value;
+                Ok(row.map(|row| Waiter::of_share(share, &row)).unwrap_or_default())
+            }
+        }
+    }
+
+    /// The waiters of a session's document. There are none if the session has expired.
+    pub(super) async fn of_stored(
+        backlogs: &Backlogs,
+        stored: StoredSession,
+    ) -> Result<Vec<Waiter>, HubError> {
+        if backlogs.sessions.is_over(&stored.row) {
+            return Ok(Vec::new());
+        }
+        Ok(backlogs.sessions.complete(stored).await?.as_ref().map(Waiter::of_session).unwrap_or_default())
+    }
+
+    /// About as many bytes as it takes in memory.
+    pub(super) fn memory(&self) -> usize {
+        let filters: usize = self.filters.iter().map(|filter| FILTER_BYTES + 2 * filter.text.len()).sum();
+        WAITER_BYTES + filters + 48 * (self.open.len() + self.parked.len()) + 8 * self.done.len()
+    }
+
+    /// The first offset that it reads for a parked topic.
+    fn first_parked(&self) -> u64 {
+        self.parked.values().copied().fold(u64::MAX, u64::min)
+    }
+
+    /// The first offset that it may need.
+    pub(super) fn first(&self) -> u64 {
+        let unread = self.filters.iter().map(|filter| filter.next);
+        unread.chain(self.open.first().copied()).fold(self.first_parked(), u64::min)
+    }
+
+    fn is_open(&self, offset: u64) -> bool {
+        self.open.binary_search(&offset).is_ok()
+    }
+
+    /// The filters that may have yet to deliver a queued message.
+    fn awaiting(&self, queued: Queued) -> impl Iterator<Item = &Filter> {
+        let is_parked = queued.offset >= self.first_parked();
+        let own =
+            self.filters.iter().filter(move |filter| queued.filter == 0 || queued.filter == filter.hash);
+        own.filter(move |filter| is_parked || queued.offset >= filter.next)
+    }
+
+    /// How many messages of its pruned queue count toward each limit: that of the active subscriptions, and that of the suspended
+    /// subscriptions.
+    pub(super) fn lengths(&self, queue: &Queue) -> [usize; 2] {
+        let is_active = |queued: &&Queued| {
+            self.is_open(queued.offset) || self.awaiting(**queued).any(|filter| !filter.is_suspended)
+        };
+        let active = queue.messages.iter().filter(is_active).count();
+        [active, queue.messages.len() - active]
+    }
+
+    /// Removes the finished and the expired messages from its queue, and a loss that it has passed.
+    pub(super) fn prune(&self, queue: &mut Queue, now_ms: u64) {
+        queue.messages.retain(|queued| {
+            let is_over = queued.has_expired(now_ms) || self.done.binary_search(&queued.offset).is_ok();
+            // A message that was sent is sent again although it has expired.
+            self.is_open(queued.offset) || !is_over && self.awaiting(*queued).next().is_some()
+        });
+        if queue.lost_before <= self.first() {
+            queue.lost_before = 0;
+        }
+    }
+
+    /// Whether it waits for a message that matches one of its filters. `rights` are those of [`Waiter::narrowing_rights`].
+    pub(super) fn wants(&self, filter: &Filter, message: &Message, rights: Option<&Rights>) -> bool {
+        let offset = message.offset.0;
+        let is_parked = || self.parked.get(&topic_hash(message.topic())).is_some_and(|from| offset >= *from);
+        let is_unread = (offset >= filter.next || is_parked()) && self.done.binary_search(&offset).is_err();
+        let is_own = || matches!(&self.owner, Owner::Session(client) if message.is_by(client));
+        // A subscription without any permission waits for all its messages, because the permission may return.
+        let is_left_out =
+            |rights: &Rights| !rights.may_have(message.topic()) && rights.may_have_part(&filter.text);
+        is_unread && !(filter.no_local && is_own()) && !rights.is_some_and(is_left_out)
+    }
+
+    /// The session's permissions, if a filter is wider than they are. Forbidden messages would otherwise fill its queue.
+    pub(super) async fn narrowing_rights(
+        &self,
+        backlogs: &Backlogs,
+    ) -> Result<Option<Box<Rights>>, HubError> {
+        let Owner::Session(client) = &self.owner else { return Ok(None) };
+        if !self.filters.iter().any(|filter| filter.text.contains(['+', '#'])) {
+            return Ok(None);
+        }
+        let rights = backlogs.sessions.rights_of(client, &self.login, &self.anonymous_from).await?;
+        let narrows = |rights: &Rights| self.filters.iter().any(|filter| !rights.may_subscribe(&filter.text));
+        Ok(rights.filter(narrows).map(Box::new))
+    }
+}
