@@ -7,24 +7,22 @@ import http.server
 import json
 import threading
 import time
-import urllib.request
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
 
 import websocket
 from proton import ProtonException
 
 import kit_hub
-from kit import WAIT_S, case, equal, expect, main, patch_desired, runner, skip, until
+from kit import WAIT_S, case, equal, expect, main, patch_desired, runner, until
 from kit_amqp import Amqp, Refused, events_of, own_token
 from kit_endpoints import Json, routing
 from kit_kafka import Sender, new_topic, reader, settings
+from kit_memory import anonymous_mib, limited_hub
 from kit_raw import Raw, opened, raw
 from kit_workflows import LIVE, REQUEST, chain, deployed, runs, show, start
 
-LIMIT_BYTES = 256 << 20
 # A bound for hangs. All bursts share the processors with three unoptimized nodes.
 BURST_S = 900
 MQTT_DEVICES, AMQP_DEVICES, MESSAGES = 45, 6, 6
@@ -186,19 +184,6 @@ def check_signalr_delivers() -> None:
     client.close()
 
 
-def anonymous_mib(process: int) -> int:
-    """Fails if the node has ended."""
-    status = Path(f"/proc/{process}/status").read_text(encoding="utf-8")
-    assert "RssAnon:" in status, f"the node with process ID {process} has ended, or was killed at its memory limit"
-    return int(status.partition("RssAnon:")[2].split()[0]) // 1024
-
-
-def metric(port: int, name: str) -> float:
-    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=WAIT_S) as response:
-        lines = response.read().decode().splitlines()
-    return sum(float(line.split()[-1]) for line in lines if line.startswith((f"{name} ", f"{name}{{")))
-
-
 def serve_during(device: Raw, processes: list[int], bursts: list[Callable[[], object]]) -> None:
     """Until the bursts end, the device sends small messages on its one connection, and each must be acknowledged."""
     # The pool isn't shut down, so that a failure ends the case without waiting for the other bursts.
@@ -229,11 +214,8 @@ def serve_during(device: Raw, processes: list[int], bursts: list[Callable[[], ob
 @case("cluster.memory.bursts_on_all_services", "limited")
 def bursts_on_all_services() -> None:
     """MQTT, AMQP, Kafka, a route, workflows, queries and SignalR all get bursts, while a device is served."""
-    info = runner.info()
-    if problem := info["limitProblem"]:
-        skip(f"needs the permission to create control groups with a memory limit: {problem}")
+    info = limited_hub()
     ports = info["ports"]
-    equal([metric(node["ops"], "fleetline_memory_bytes_max") for node in ports], [LIMIT_BYTES] * 3, "the nodes' limits")
 
     outside, watched = Outside(), runner.device(prefix="watched")
     devices = [runner.device(prefix="burst") for _ in range(TWINS)]
