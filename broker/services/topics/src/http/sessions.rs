@@ -123,12 +123,12 @@ async fn shown(
     let fields = json!({
         "client": client,
         "login": row.login,
-        "node": row.owner.map(|place| place.node),
+        "node": row.owner.as_ref().map(|place| place.node),
         "endedMs": (row.ended_ms > 0).then_some(row.ended_ms),
         "subscriptions": first_filters(filters),
         "suspended": suspended,
         "subscriptionCount": is_complete.then_some(row.subscriptions.len()),
-        "contestedBy": row.contest.filter(|contest| contest.is_conflict(now_ms)).map(|contest| contest.addresses),
+        "contestedBy": row.contest.as_ref().filter(|contest| contest.is_conflict(now_ms)).map(|contest| &contest.addresses),
     });
     Ok((Row { fields, session: Owner::Session(client.into()), shares }, waiters))
 }
