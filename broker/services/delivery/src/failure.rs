@@ -21,6 +21,9 @@ pub(crate) enum Failure {
     Endpoint { reason: String, retry_after: Option<Duration> },
     /// The endpoint says that it no longer exists. The batch is repeated, and the endpoint's health is `dead`.
     Gone(String),
+    /// A server error. It is handled like [`Failure::Endpoint`], but later messages of the same sender may overtake the message
+    /// (`probes`). A destination that stores positions must not return this.
+    Suspect(String),
     /// An output will never be accepted. Neither that output nor a later output was stored. `index` is its position in the batch.
     Refused { reason: String, index: Option<usize> },
 }
@@ -53,10 +56,15 @@ impl Failure {
     /// The reason, as it is shown and stored.
     pub(crate) fn reason(&self) -> String {
         match self {
-            Failure::Endpoint { reason, .. } | Failure::Gone(reason) | Failure::Refused { reason, .. } => {
-                printable(reason)
-            }
+            Failure::Endpoint { reason, .. }
+            | Failure::Gone(reason)
+            | Failure::Suspect(reason)
+            | Failure::Refused { reason, .. } => printable(reason),
         }
+    }
+
+    pub(crate) fn is_suspect(&self) -> bool {
+        matches!(self, Failure::Suspect(_))
     }
 
     /// How long the endpoint has asked to be left alone.

@@ -31,6 +31,7 @@ use crate::outlet::Outlet;
 use crate::owner::Owner;
 use crate::parked::{Parking, Sorted, WhenFull, sender_of};
 use crate::partitions::group_name;
+use crate::probes::Probes;
 use crate::progress::PartitionProgress;
 use crate::resend::Resender;
 use crate::route_owner::RouteOwner;
@@ -90,6 +91,7 @@ pub(crate) async fn run(
         streak: Streak::NONE,
         search: JoinSet::new(),
         proven_until: 0,
+        overtaken_until: Position::default(),
     };
     tokio::join!(biased; follower.run(), resending);
 }
@@ -103,11 +105,17 @@ struct Streak {
     /// Whether a witness was found after that failure.
     has_witness: bool,
     backoff: Backoff,
+    probes: Probes,
 }
 
 impl Streak {
-    const NONE: Streak =
-        Streak { failed_ms: None, stuck: BTreeMap::new(), has_witness: false, backoff: gate::BACKOFF };
+    const NONE: Streak = Streak {
+        failed_ms: None,
+        stuck: BTreeMap::new(),
+        has_witness: false,
+        backoff: gate::BACKOFF,
+        probes: Probes::NONE,
+    };
 
     /// The index of the first of these outputs that is stuck.
     fn first_stuck(&self, outputs: &[Output]) -> Option<usize> {
@@ -167,6 +175,8 @@ struct Follower {
     search: JoinSet<Witness>,
     /// The offset of the latest witness. It also counts for the failures before it, so a run of them needs only one search.
     proven_until: u64,
+    /// The latest output that has overtaken failing outputs. Earlier outputs are set aside at their next server error.
+    overtaken_until: Position,
 }
 
 impl Follower {
@@ -485,6 +495,9 @@ impl Follower {
             let (Some(stop), Some(output)) = (stop, outputs.get(finished)) else { continue };
             match stop {
                 Stop::Failed(failure) => {
+                    if self.set_aside(output, &failure).await? {
+                        continue;
+                    }
                     self.streak.stuck.insert(Position::before(output), sender_of(output).into_owned());
                     first_failure = first_failure.or(Some(failure));
                 }
@@ -537,6 +550,18 @@ impl Follower {
         self.recovered();
         self.endpoint.gate.open();
         Ok(())
+    }
+
+    /// Parks an output for later retries if it has caused a server error and was overtaken.
+    async fn set_aside(&mut self, output: &Output, failure: &Failure) -> Result<bool, HubError> {
+        let position = Position::before(output);
+        let is_overtaken = failure.is_suspect() && position < self.overtaken_until;
+        if !is_overtaken || !self.parking.set_aside(output, failure).await? {
+            return Ok(false);
+        }
+        self.finished.insert(position);
+        self.has_delivered = true;
+        Ok(true)
     }
 
     fn recovered(&mut self) {
@@ -609,6 +634,17 @@ impl Follower {
             }
             let failing = self.streak.stuck.values().cloned().collect();
             self.start_search(next, failing, Duration::ZERO);
+        }
+        if !outlet.limits.is_ordered && self.streak.probes.count(failure) {
+            let probing = self.streak.probes.run(&*self.owner, &self.parking, outlet, next, &self.finished);
+            let delivered = probing.await;
+            if let Some(position) = delivered {
+                self.finished.insert(position);
+                self.overtaken_until = self.overtaken_until.max(position);
+                self.recovered();
+                self.endpoint.gate.open();
+                return Wait::Nothing;
+            }
         }
         let pause = gate::pause(&mut self.streak.backoff, failure.retry_after());
         // Other partitions keep opening the gate if only this partition fails. It then needs pauses of its own.

@@ -14,8 +14,8 @@
 //! 2. A destination that stores positions gets an output only after all earlier outputs are delivered, parked or counted.
 //! 3. A follower holds no records while it waits for a failing endpoint.
 //! 4. A sender's messages wait apart from the others only after the destination has refused one of them, or has accepted a
-//!    message of another sender (`witness`).
-//! 4. All endpoints evaluate a record with the same routes (`history`) and the same twin, however late they read it.
+//!    message of another sender (`witness`). A message is set aside only after a later message was accepted (`probes`).
+//! 5. All endpoints evaluate a record with the same routes (`history`) and the same twin, however late they read it.
 //!
 //! Not here: the setting `routing`, and the evaluation of routes (`protocol/routes`).
 #![deny(missing_docs)]
@@ -37,6 +37,7 @@ mod owner;
 mod parked;
 mod partitions;
 mod pause;
+mod probes;
 mod progress;
 mod resend;
 mod route_owner;

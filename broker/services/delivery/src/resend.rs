@@ -31,6 +31,7 @@ use crate::gate;
 use crate::outlet::Outlet;
 use crate::owner::Owner;
 use crate::parked::{Change, Parked, ParkedId, Parking, Queue, Room};
+use crate::probes::{PROBES_MAX, SUSPECT_FAILURES};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest time between two searches for due messages.
@@ -43,10 +44,7 @@ const ROUNDS_MAX: usize = 16;
 const ROUND_TIME: Duration = Duration::from_secs(1);
 const ROUND_BYTES: usize = 256 << 10;
 /// How long a message is retried.
-const RETRY_MS: u64 = 60 * 60 * 1000;
-/// If a sender is over its quota: how long it may be without a success, and the pause between its attempts.
-const OVER_QUOTA_RETRY_MS: u64 = 15_000;
-const OVER_QUOTA_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Handles the parked messages of one owner and partition.
 pub(crate) struct Resender {
@@ -91,7 +89,7 @@ impl Resender {
     }
 
     async fn reload(&self, ends_pauses: bool) -> Result<(), HubError> {
-        self.parking.reload().await?;
+        self.parking.load().await?;
         if ends_pauses {
             self.parking.index.lock().end_pauses();
         }
@@ -197,6 +195,9 @@ impl Resender {
                     changes.push(self.finished(first));
                 }
                 Err(failure) => {
+                    if failure.is_suspect() {
+                        self.probe(&outlet, first).await?;
+                    }
                     let change = self.failed(first, &failure);
                     let is_waiting =
                         change.parked.as_ref().is_some_and(|parked| parked.next_attempt_ms.is_some());
@@ -213,6 +214,29 @@ impl Resender {
             }
         }
         self.parking.change(changes).await.map(drop)
+    }
+
+    /// Tries the held messages behind a message that keeps causing server errors, until one of them is delivered.
+    async fn probe(&self, outlet: &Result<Arc<Outlet>, Failure>, failed: &Item) -> Result<(), HubError> {
+        let (index, sender) = (&self.parking.index, failed.parked.key.as_str());
+        let is_due = failed.parked.is_held && failed.parked.retries + 1 >= SUSPECT_FAILURES;
+        if !is_due || index.lock().is_overtaken(sender, failed.id) {
+            return Ok(());
+        }
+        let ids = index.lock().probes(sender, failed.id, PROBES_MAX);
+        for item in self.load(ids, true).await? {
+            match self.deliver(outlet, std::slice::from_ref(&item), true).await {
+                Ok(()) => {
+                    index.lock().probed(sender, item.id, true);
+                    return self.parking.change(vec![self.finished(&item)]).await.map(drop);
+                }
+                Err(Failure::Suspect(_) | Failure::Refused { .. }) => {
+                    index.lock().probed(sender, item.id, false);
+                }
+                Err(_) => break,
+            }
+        }
+        Ok(())
     }
 
     /// Reads the documents, up to the first document that has left the queue.
@@ -277,17 +301,20 @@ impl Resender {
         let Item { id, version, .. } = *item;
         let mut parked = item.parked.clone();
         let (endpoint, now_ms) = (&self.parking.progress.endpoint, self.parking.devices.now_ms());
-        let over_quota = self.parking.index.lock().over_quota(&parked.key).filter(|_| parked.is_held);
-        let end_ms = match over_quota {
-            Some(delivered_ms) => parked.parked_ms.max(delivered_ms) + OVER_QUOTA_RETRY_MS,
-            None => parked.parked_ms + RETRY_MS,
-        };
         let others_succeed = parked.retries > 0 && endpoint.accepted_ms() > parked.failed_ms;
-        let is_final = matches!(failure, Failure::Refused { .. }) || (others_succeed && now_ms >= end_ms);
+        let is_final = matches!(failure, Failure::Refused { .. })
+            || (others_succeed && now_ms >= parked.parked_ms + RETRY_MS);
         let room = if parked.is_held { self.parking.room_for_dead(&parked.key) } else { Room::Free };
         if !is_final || room == Room::Full {
-            let pause = if over_quota.is_some() { OVER_QUOTA_PAUSE } else { parked.pause() };
-            parked.retry(&failure.reason(), pause.max(gate::allowed(failure.retry_after())), now_ms);
+            if parked.is_held {
+                let mut index = self.parking.index.lock();
+                index.failed(&parked, others_succeed, now_ms);
+                let is_set_aside =
+                    failure.is_suspect() && room == Room::Free && index.is_overtaken(&parked.key, id);
+                parked.is_held = !is_set_aside;
+            }
+            let pause = parked.pause().max(gate::allowed(failure.retry_after()));
+            parked.retry(&failure.reason(), pause, now_ms);
             endpoint.resend_failed(failure);
             return Change { id, version, parked: Some(parked) };
         }

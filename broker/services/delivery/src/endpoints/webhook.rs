@@ -149,6 +149,7 @@ fn outcome(response: &Response<Bytes>) -> Result<(), Failure> {
         }
         410 => Failure::Gone(reason),
         300..=399 => Failure::endpoint(format!("{reason}, and redirects are not followed")),
+        status @ 500..=599 if status != 503 && retry_after.is_none() => Failure::Suspect(reason),
         _ => Failure::Endpoint { reason, retry_after },
     })
 }

@@ -12,18 +12,24 @@ use fleetline_routes::Output;
 
 use super::{DOCUMENT_BYTES_MAX, KEEP_MS, Parked, ParkedId};
 
-/// The quota of a sender, once for its waiting messages and once for its dead letters.
+/// The quota of a sender for its dead letters.
 const SENDER_QUOTA: usize = 1000;
 /// When all senders together have this much, each sender has only the reduced quota. That keeps room for further senders.
 const SHARED_QUOTA: usize = 50_000;
 const REDUCED_QUOTA: usize = 10;
 /// The limit of all senders together.
 pub(crate) const PARKED_MAX: usize = 200_000;
-/// Waiting messages may exceed their quota by this factor, while the oldest of them become dead letters.
+/// From this total on, only a sender below the reduced quota gets room for a waiting message.
+const LONG_QUEUES_MAX: usize = 150_000;
+/// A sender's waiting messages have this many times its quota.
 const BURST_FACTOR: usize = 10;
 const WEIGHT_BYTES: usize = 4 << 10;
 /// A sender is failing when this many of its consecutive waiting messages were given up.
 const FAILING_STRIKES: u32 = 2;
+/// It is also failing when only other senders have succeeded for this long.
+const FAILING_MS: u64 = 15_000;
+/// A failure that has lasted this long is not taken for a partial outage.
+const LASTING_MS: u64 = 60 * 60 * 1000;
 /// A sender stays apart from the others until this many of its consecutive messages were delivered.
 const PROBATION_MESSAGES: u32 = 20;
 /// The weight that is sent in one round.
@@ -33,7 +39,7 @@ const ROUND_WEIGHT: usize = 64;
 pub(super) enum State {
     /// It waits for its first delivery, and the later messages of its sender wait behind it.
     Held,
-    /// It is a dead letter that an operator has resent.
+    /// It was set aside, or it is a dead letter that an operator has resent.
     Resent,
     Dead,
 }
@@ -108,6 +114,11 @@ struct Sender {
     last_delivered_ms: u64,
     /// Its consecutive waiting messages that were given up.
     strikes: u32,
+    /// How long it had been without a success at its latest failure, or 0 if other senders didn't succeed either.
+    failing_ms: u64,
+    /// The latest held message that was tried before its turn, and the latest that was delivered in this way.
+    probed: ParkedId,
+    overtaken_until: ParkedId,
     /// The first message that is held even if none waits, and the number of deliveries that ends this.
     probation: Option<(ParkedId, u32)>,
 }
@@ -190,15 +201,6 @@ impl Index {
         self.senders.retain(|_, sender| sender.held_weight + sender.dead_weight > 0);
     }
 
-    /// Strikes aren't stored. A new leader counts the dead letters of a sender whose next message has failed too.
-    pub(super) fn estimate_strikes(&mut self) {
-        for sender in self.senders.values_mut() {
-            if sender.held.first().and_then(|id| self.slots.get(id)).is_some_and(|head| head.retries > 0) {
-                sender.strikes = sender.dead_weight as u32;
-            }
-        }
-    }
-
     /// Makes the first message of each queue due.
     pub(crate) fn end_pauses(&mut self) {
         for id in
@@ -240,6 +242,7 @@ impl Index {
     pub(crate) fn delivered(&mut self, sender: &str, now_ms: u64) {
         let Some(sender) = self.senders.get_mut(sender) else { return };
         sender.strikes = 0;
+        sender.failing_ms = 0;
         sender.last_delivered_ms = now_ms;
         sender.probation =
             sender.probation.filter(|(_, left)| *left > 1).map(|(from, left)| (from, left - 1));
@@ -257,10 +260,37 @@ impl Index {
         self.senders.get(sender).is_some_and(|sender| sender.strikes > 0)
     }
 
-    /// If the sender's waiting messages exceed their quota: when the last of them was delivered, or 0.
-    pub(crate) fn over_quota(&self, sender: &str) -> Option<u64> {
-        let sender = self.senders.get(sender)?;
-        (sender.held_weight > self.quota()).then_some(sender.last_delivered_ms)
+    /// Records a failure of the sender's first held message. `others_succeed` refers to the time since its previous failure.
+    pub(crate) fn failed(&mut self, parked: &Parked, others_succeed: bool, now_ms: u64) {
+        let Some(sender) = self.senders.get_mut(parked.key.as_str()) else { return };
+        let since_ms = parked.parked_ms.max(sender.last_delivered_ms);
+        sender.failing_ms = if others_succeed { now_ms.saturating_sub(since_ms) } else { 0 };
+    }
+
+    /// The held messages to try after `failed` has caused a server error. At the end of the queue, they start again.
+    pub(crate) fn probes(&self, sender: &str, failed: ParkedId, count: usize) -> Vec<ParkedId> {
+        let Some(sender) = self.senders.get(sender) else { return Vec::new() };
+        let is_stored = |id: &ParkedId| self.slots.get(id).is_some_and(|slot| slot.is_stored);
+        let after = |start: ParkedId| -> Vec<ParkedId> {
+            let later = sender.held.range((Bound::Excluded(start), Bound::Unbounded));
+            later.copied().take_while(is_stored).take(count).collect()
+        };
+        let untried = after(sender.probed.max(failed));
+        if untried.is_empty() { after(failed) } else { untried }
+    }
+
+    /// Records that a held message was tried before its turn.
+    pub(crate) fn probed(&mut self, sender: &str, id: ParkedId, is_delivered: bool) {
+        let Some(sender) = self.senders.get_mut(sender) else { return };
+        sender.probed = id;
+        if is_delivered {
+            sender.overtaken_until = id;
+        }
+    }
+
+    /// Whether a later held message of the sender was delivered.
+    pub(crate) fn is_overtaken(&self, sender: &str, id: ParkedId) -> bool {
+        self.senders.get(sender).is_some_and(|sender| id < sender.overtaken_until)
     }
 
     fn quota(&self) -> usize {
@@ -285,18 +315,23 @@ impl Index {
     }
 
     /// The room for one more held message. A sender that isn't known to be failing loses nothing: its follower waits instead.
+    /// Many senders that fail at once may be a partial outage, so only their own quotas apply to them at first.
     pub(super) fn room_for_held(&self, sender: &str, accepted_ms: Option<u64>) -> Room {
-        let (weight, strikes) =
-            self.senders.get(sender).map_or((0, 0), |sender| (sender.held_weight, sender.strikes));
-        let is_failing = strikes >= FAILING_STRIKES;
-        let quota = if is_failing { self.quota() } else { SENDER_QUOTA };
-        if weight < quota * BURST_FACTOR && self.weight < PARKED_MAX {
-            Room::Free
-        } else if is_failing && accepted_ms.is_some() {
-            Room::Drop
-        } else {
-            Room::Full
+        let (weight, failing_ms) = self.senders.get(sender).map_or((0, 0), |sender| {
+            let is_given_up = sender.strikes >= FAILING_STRIKES;
+            (sender.held_weight, if is_given_up { u64::MAX } else { sender.failing_ms })
+        });
+        let is_lasting = failing_ms >= LASTING_MS;
+        let quota = if is_lasting { self.quota() } else { SENDER_QUOTA };
+        let is_over_quota = weight >= quota * BURST_FACTOR;
+        let shared_max = if weight < REDUCED_QUOTA { PARKED_MAX } else { LONG_QUEUES_MAX };
+        if !is_over_quota && self.weight < shared_max {
+            return Room::Free;
         }
+        let oldest = self.held.first().and_then(|id| self.slots.get(id));
+        let has_old_failure = oldest.is_some_and(|slot| slot.failed_ms >= slot.parked_ms + LASTING_MS);
+        let may_drop = is_lasting || (failing_ms >= FAILING_MS && (is_over_quota || has_old_failure));
+        if may_drop && accepted_ms.is_some() { Room::Drop } else { Room::Full }
     }
 
     /// The first messages of a queue that can be sent. Held messages must be before the offset `passed`.
@@ -377,6 +412,28 @@ mod tests {
         (0..FAILING_STRIKES).for_each(|_| index.gave_up("odd", ParkedId::default()));
         let rooms = [None, Some(6)].map(|accepted_ms| index.room_for_held("odd", accepted_ms));
         assert_eq!(rooms, [Room::Full, Room::Drop]);
+    }
+
+    #[test]
+    fn a_partial_outage_drops_only_beyond_the_quota_of_a_sender() {
+        let mut index = Index::default();
+        let fail = |index: &mut Index, sender: &str, others_succeed: bool, now_ms: u64| {
+            index.failed(&Parked::held(&output(0, sender, "{}"), 0), others_succeed, now_ms);
+            index.room_for_held(sender, Some(now_ms))
+        };
+        fill(&mut index, "small", State::Held, 200);
+        fill(&mut index, "big", State::Held, SENDER_QUOTA * BURST_FACTOR);
+        assert_eq!(fail(&mut index, "big", true, FAILING_MS - 1), Room::Full);
+        assert_eq!(fail(&mut index, "big", false, LASTING_MS), Room::Full);
+        assert_eq!(fail(&mut index, "big", true, FAILING_MS), Room::Drop);
+
+        fill(&mut index, "others", State::Held, SHARED_QUOTA);
+        assert_eq!(fail(&mut index, "small", true, LASTING_MS - 1), Room::Free);
+        assert_eq!(fail(&mut index, "small", true, LASTING_MS), Room::Drop);
+
+        fill(&mut index, "others", State::Held, LONG_QUEUES_MAX - SHARED_QUOTA);
+        assert_eq!(fail(&mut index, "small", true, LASTING_MS - 1), Room::Full);
+        assert_eq!(index.room_for_held("new", None), Room::Free);
     }
 
     #[test]

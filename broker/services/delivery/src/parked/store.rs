@@ -19,7 +19,7 @@ use tokio::sync::{Notify, RwLock};
 
 use super::index::{Index, Room, Slot, State};
 use super::{CLAIMS, PARKED, Parked, ParkedId, key_prefix, sender_of};
-use crate::failure::Unfit;
+use crate::failure::{Failure, Unfit};
 use crate::progress::PartitionProgress;
 
 /// The most documents and bytes that one log entry changes.
@@ -70,7 +70,7 @@ pub(crate) struct Parking {
     pub(crate) changed: Notify,
     /// Signals the follower that there may be room again.
     pub(crate) room: Notify,
-    /// Writers share this lock, and [`Parking::reload`] takes it alone.
+    /// Writers share this lock, and [`Parking::load`] takes it alone.
     writers: RwLock<()>,
     /// The claimed term, or 0.
     claimed: AtomicU64,
@@ -100,15 +100,8 @@ impl Parking {
         ParkedId { partition: self.progress.partition, offset: position.offset, index: position.index }
     }
 
-    /// Reads what earlier leaders have parked.
+    /// Reads the documents. An earlier leader may have written them, or an operator on another node.
     pub(crate) async fn load(&self) -> Result<(), HubError> {
-        self.reload().await?;
-        self.index.lock().estimate_strikes();
-        Ok(())
-    }
-
-    /// Reads the documents again, because an operator may have changed them on another node.
-    pub(crate) async fn reload(&self) -> Result<(), HubError> {
         let partition = self.progress.partition;
         let mut scan = PARKED.scan(&*self.devices, partition, &key_prefix(self.name()));
         let mut start = Bound::Unbounded;
@@ -252,6 +245,22 @@ impl Parking {
             (None, WhenFull::Stop) => return Ok(false),
         };
         self.store(std::slice::from_ref(output), &[verdict]).await.map(|()| true)
+    }
+
+    /// Parks an output that is retried while its sender's later messages go on. It shares the quota of dead letters. Returns
+    /// false if it has no room.
+    pub(crate) async fn set_aside(&self, output: &Output, failure: &Failure) -> Result<bool, HubError> {
+        if self.room_for_dead(&sender_of(output)) != Room::Free {
+            return Ok(false);
+        }
+        let (id, now_ms) = (self.id(Position::before(output)), self.devices.now_ms());
+        let mut parked = Parked::new(output, now_ms);
+        parked.retry(&failure.reason(), parked.pause(), now_ms);
+        let write = PARKED.operation(&id.key(self.name()), Condition::upsert(), Some(&parked));
+        self.insert(vec![write], vec![(id, Slot::stored(&parked))]).await?;
+        self.progress.endpoint.held();
+        self.progress.endpoint.resend_failed(failure);
+        Ok(true)
     }
 
     /// Stores and counts outputs, as their verdicts say. After an error, all of them must be sorted again.

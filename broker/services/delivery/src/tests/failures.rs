@@ -125,13 +125,53 @@ async fn too_many_parked_messages_stop_the_follower() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn messages_that_cause_server_errors_are_retried_later() {
+    for level in [3, Feature::WaitingSenders.level()] {
+        let mock = Mock::new(one_by_one());
+        let world = world_with(&mock, 2, 1);
+        world.hub.raise_level(level);
+        world.configure(routing(json!({})));
+        sleep(Duration::from_secs(1)).await;
+        mock.fail_on("poison", Failure::Suspect("500".into()));
+        send_all(&world.hub, "d", &["1", "poison 2", "poison 3", "4", "5"]);
+        mock.expect(&["1", "4", "5"]).await;
+        let status = world.status("out").await;
+        assert_eq!((&status["retrying"], &status["deadLetters"]), (&json!(2), &json!(0)), "{status}");
+        mock.accept_all();
+        mock.expect(&["1", "4", "5", "poison 2", "poison 3"]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn server_errors_for_all_messages_park_nothing() {
+    let (world, mock) = start(one_by_one(), 1);
+    mock.fail_on("", Failure::Suspect("500".into()));
+    send_all(&world.hub, "d", &["1", "2", "3"]);
+    sleep(Duration::from_secs(600)).await;
+    assert!(parked(&world).await.is_empty());
+    mock.accept_all();
+    mock.expect(&["1", "2", "3"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_message_to_try_next_can_be_in_a_later_page() {
+    let (world, mock) = start(one_by_one(), 1);
+    world.configure(routing(json!({ "condition": "$connectionDeviceId = 'alarm'" })));
+    mock.fail_on("poison", Failure::Suspect("500".into()));
+    send(&world.hub, "alarm", "poison");
+    (0..12).for_each(|_| send(&world.hub, "other", &"x".repeat(200_000)));
+    send(&world.hub, "alarm", "next");
+    mock.expect(&["next"]).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_ordered_endpoint_waits_for_an_operator_but_only_in_that_partition() {
     let mock = Mock::new(Limits { is_ordered: true, ..one_by_one() });
     let world = world_with(&mock, 2, 2);
     world.hub.raise_level(Feature::WaitingSenders.level());
     world.configure(routing(json!({})));
     sleep(Duration::from_secs(1)).await;
-    mock.fail_on("poison", Failure::endpoint("500"));
+    mock.fail_on("poison", Failure::Suspect("500".into()));
     let device_in = |partition| {
         let mut names = (0..100).map(|number| format!("d{number}"));
         names.find(|name| world.hub.partition_of(name) == PartitionId(partition)).unwrap()

@@ -230,12 +230,46 @@ async fn a_message_is_given_up_only_while_other_senders_succeed() {
     sleep(Duration::from_secs(120)).await;
     world.hub.advance(2 * 60 * 60 * 1000);
     sleep(Duration::from_secs(120)).await;
+    send(&world.hub, "pump", "good");
+    sleep(Duration::from_secs(120)).await;
+    assert_eq!(counts(&world).await, [2, 0, 0], "a message is retried for a day");
+    world.hub.advance(23 * 60 * 60 * 1000);
+    sleep(Duration::from_secs(120)).await;
     assert_eq!(counts(&world).await, [2, 0, 0]);
 
     send(&world.hub, "pump", "good");
     faulty.expect("odd", &["odd next"]).await;
     until(async || counts(&world).await == [0, 1, 0]).await;
     assert_eq!(parked(&world).await[0]["reason"], "404");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_partial_outage_makes_no_dead_letters() {
+    let (world, faulty) = start_faulty(kinds()[1], "odd", Fault::Error).await;
+    (0..1010).for_each(|_| send(&world.hub, "odd", "odd"));
+    for _ in 0..120 {
+        send(&world.hub, "pump", "good");
+        sleep(Duration::from_secs(1)).await;
+    }
+    assert_eq!(counts(&world).await, [1010, 0, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_error_does_not_hold_up_the_queue_of_its_sender() {
+    let mock = Mock::new(one_by_one());
+    let world = world_with(&mock, 2, 1);
+    world.hub.raise_level(Feature::WaitingSenders.level());
+    world.configure(routing(json!({})));
+    sleep(Duration::from_secs(1)).await;
+    mock.fail_on("poison", Failure::Suspect("500".into()));
+    send(&world.hub, "odd", "poison 1");
+    sleep(Duration::from_secs(1)).await;
+    send(&world.hub, "pump", "good");
+    until(async || counts(&world).await == [1, 0, 0]).await;
+    send_all(&world.hub, "odd", &["poison 2", "3", "4"]);
+    mock.expect(&["good", "3", "4"]).await;
+    mock.accept_all();
+    mock.expect(&["good", "3", "4", "poison 1", "poison 2"]).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -42,6 +42,8 @@ pub(super) struct Sent {
     pub(super) endpoint: Option<Endpoint>,
     /// The destinations never accept it.
     pub(super) is_refused: bool,
+    /// It causes server errors, so the webhook may get it after later messages.
+    pub(super) is_suspect: bool,
     pub(super) is_of_good_device: bool,
 }
 
@@ -105,8 +107,10 @@ impl Accounts {
                 continue;
             };
             accounts.delivered += 1;
-            let previous = latest.insert((endpoint, id.0), id.1);
-            accounts.out_of_order += usize::from(previous > Some(id.1));
+            if !sent.is_suspect || endpoint != Endpoint::Hook {
+                let previous = latest.insert((endpoint, id.0), id.1);
+                accounts.out_of_order += usize::from(previous > Some(id.1));
+            }
             if sent.is_of_good_device {
                 delays.push(arrived_ms - sent.sent_ms);
             }
@@ -141,6 +145,7 @@ mod tests {
             is_acknowledged: true,
             endpoint: Some(Endpoint::Db),
             is_refused: false,
+            is_suspect: false,
             is_of_good_device: true,
         };
         let refused = Sent { is_refused: true, ..good };

@@ -134,7 +134,7 @@ async fn answer(hook: Arc<Mutex<Hook>>, request: Request<Incoming>) -> io::Resul
             while !is_repaired() {
                 sleep(POLL_INTERVAL).await;
             }
-            StatusCode::GATEWAY_TIMEOUT
+            StatusCode::SERVICE_UNAVAILABLE
         }
         _ => {
             let found = Found::of_event(&event, Endpoint::Hook, Some(now_ms()));

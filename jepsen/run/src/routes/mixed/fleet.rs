@@ -97,12 +97,16 @@ impl Device {
         let deadline = Instant::now() + STALL_TIMEOUT;
         let acknowledged = sent.iter().filter(|(_, attempt)| attempt.is_acknowledged).count();
         let (fault, is_refused) = self.fault.filter(|_| acknowledged % 2 == 1).unwrap_or(("none", false));
+        let is_suspect = fault == "crash";
         while Instant::now() < deadline {
             let (id, sent_ms) = ((i64::from(self.number), sent.len() as i64), now_ms());
             let is_acknowledged =
                 self.telemetry.send(&json!({ "sender": id.0, "n": id.1, "fault": fault })).await;
             let (endpoint, is_of_good_device) = (SITES[self.site].1, !is_odd(self.number));
-            sent.push((id, Sent { sent_ms, is_acknowledged, endpoint, is_refused, is_of_good_device }));
+            sent.push((
+                id,
+                Sent { sent_ms, is_acknowledged, endpoint, is_refused, is_suspect, is_of_good_device },
+            ));
             if is_acknowledged {
                 return Ok(());
             }

@@ -167,12 +167,14 @@ fn only_some_statuses_refuse_a_message() {
         Err(Failure::Refused { reason, .. }) => format!("refused {}", reason.ends_with(": why")),
         Err(Failure::Endpoint { retry_after, .. }) => format!("endpoint {retry_after:?}"),
         Err(Failure::Gone(_)) => "gone".to_owned(),
+        Err(Failure::Suspect(_)) => "suspect".to_owned(),
     };
     for (statuses, expected) in [
         (&[200_u16, 202, 204][..], "delivered"),
         (&[400, 413, 422][..], "refused true"),
-        (&[302, 401, 403, 404, 429, 500, 502, 503][..], "endpoint None"),
+        (&[302, 401, 403, 404, 429, 503][..], "endpoint None"),
         (&[410][..], "gone"),
+        (&[500, 502][..], "suspect"),
     ] {
         for status in statuses {
             assert_eq!(kind(*status, &[]), expected, "{status}");
