@@ -27,6 +27,8 @@ pub struct Paths {
     text: String,
     /// Each path with its byte offset in `text`.
     found: Vec<(Path, usize)>,
+    /// What is read where a subtraction such as `sensor-1` has no value. Checks ignore these, so stored texts stay valid.
+    alternatives: Vec<Path>,
     has_extended_syntax: bool,
 }
 
@@ -41,9 +43,10 @@ impl Paths {
         self.found.iter().any(|(path, _)| path.0.first().is_some_and(|root| root.eq_ignore_ascii_case(name)))
     }
 
-    /// The names after the root, of each path that begins with this root in any case.
+    /// The names after the root, of each path that begins with this root in any case. Both readings of `sensor-1` count.
     pub fn below(&self, root: &str) -> Vec<Vec<String>> {
-        let split = self.found.iter().filter_map(|(path, _)| path.0.split_first());
+        let paths = self.found.iter().map(|(path, _)| path).chain(&self.alternatives);
+        let split = paths.filter_map(|path| path.0.split_first());
         split.filter(|(first, _)| first.eq_ignore_ascii_case(root)).map(|(_, rest)| rest.to_vec()).collect()
     }
 
@@ -74,10 +77,8 @@ fn parse<'a, T>(
     let mut parser = Parser::new(text, Dialect::Message).map_err(invalid)?;
     let parsed = rule(&mut parser).map_err(invalid)?;
     cost::total(text, &parser.costs)?;
-    Ok((
-        parsed,
-        Paths { text: text.to_owned(), found: parser.paths, has_extended_syntax: parser.has_extended_syntax },
-    ))
+    let Parser { paths: found, alternative_paths: alternatives, has_extended_syntax, .. } = parser;
+    Ok((parsed, Paths { text: text.to_owned(), found, alternatives, has_extended_syntax }))
 }
 
 /// A condition or another expression over a message.
@@ -206,6 +207,7 @@ impl TextTemplate {
         check_length(text)?;
         let mut parts = Vec::new();
         let mut found = Vec::new();
+        let mut alternatives = Vec::new();
         let mut has_extended_syntax = false;
         let mut rest = text;
         while let Some((before, inside)) = rest.split_once("${") {
@@ -215,12 +217,16 @@ impl TextTemplate {
             };
             let expression = Expression::parse(source).map_err(|error| moved(error, text, start))?;
             found.extend(expression.paths.found.iter().map(|(path, at)| (path.clone(), start + at)));
+            alternatives.extend_from_slice(&expression.paths.alternatives);
             has_extended_syntax |= expression.paths.has_extended_syntax;
             parts.extend([TemplatePart::Text(before.to_owned()), TemplatePart::Value(expression)]);
             rest = after;
         }
         parts.push(TemplatePart::Text(rest.to_owned()));
-        Ok(TextTemplate { parts, paths: Paths { text: text.to_owned(), found, has_extended_syntax } })
+        Ok(TextTemplate {
+            parts,
+            paths: Paths { text: text.to_owned(), found, alternatives, has_extended_syntax },
+        })
     }
 
     /// The pieces in their order.
@@ -274,6 +280,12 @@ mod tests {
             ["s-1 > 5", "2*s-1 = 18", "ABS(s-1) = 9 AND n-1 = 2", "s-1-top = 6", "NOT IS_DEFINED(s-9)"];
         assert_hold(&row, &names, false);
         assert_hold(&row, &["s-01 = 1", "(s-2.v + 1) = 5", "s-3[0] = 5 AND n-1 = 2"], true);
+    }
+
+    #[test]
+    fn the_paths_below_a_root_include_both_readings_of_a_hyphen() {
+        let expression = Expression::parse("$twin.tags.line-1 = 'a'").unwrap();
+        assert_eq!(expression.paths().below("$twin"), [["tags", "line"], ["tags", "line-1"]]);
     }
 
     #[test]

@@ -67,6 +67,8 @@ pub(crate) struct Parser<'a> {
     nesting: usize,
     /// Every path that has been read, with its byte offset.
     pub(crate) paths: Vec<(Path, usize)>,
+    /// The paths of a sum's second reading, in which `sensor-1` is a name.
+    pub(crate) alternative_paths: Vec<Path>,
     /// The cost of every function call that has been read, with its byte offset.
     pub(crate) costs: Vec<(usize, usize)>,
     /// See [`Paths::has_extended_syntax`](crate::Paths::has_extended_syntax).
@@ -94,6 +96,7 @@ impl<'a> Parser<'a> {
             at,
             nesting: 0,
             paths: Vec::new(),
+            alternative_paths: Vec::new(),
             costs: Vec::new(),
             has_extended_syntax: false,
             joins_numbers: false,

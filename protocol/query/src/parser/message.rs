@@ -38,6 +38,7 @@ impl<'a> Parser<'a> {
             lexer: self.lexer.clone(),
             token: self.token.clone(),
             paths: Vec::new(),
+            alternative_paths: Vec::new(),
             costs: Vec::new(),
             joins_numbers: true,
             ..*self
@@ -52,6 +53,7 @@ impl<'a> Parser<'a> {
         if let Ok(subtraction) = subtraction
             && joining.at == self.at
         {
+            self.alternative_paths.extend(joining.paths.into_iter().map(|(path, _)| path));
             return Ok(Expr::Coalesce(vec![subtraction, with_names]));
         }
         // A text such as `sensor-01` or `sensor-1.value` can only be a name.

@@ -47,8 +47,12 @@ fn send_number(world: &World, device: &str, number: u32) {
 }
 
 fn set_customer(hub: &MemoryHub, id: &str, customer: &Value) {
+    set_tags(hub, id, &json!({ "customer": customer }));
+}
+
+fn set_tags(hub: &MemoryHub, id: &str, tags: &Value) {
     let key = DeviceKey::device(id);
-    let tags = json!({ "customer": customer }).to_string().into();
+    let tags = tags.to_string().into();
     let patch = PatchTwin { key: key.clone(), tags, condition: Condition::any(), ..PatchTwin::default() };
     hub.apply_to(&key, Op::PatchTwin(patch));
 }
@@ -100,6 +104,41 @@ async fn a_late_endpoint_sees_the_twins_of_the_time_of_sending() {
         resume(&world, node, "a").await;
         mock.expect(&[r#"{"b":4}"#, r#"{"a":1}"#, r#"{"a":2}"#, r#"{"a":3}"#]).await;
         assert_eq!(counts(&world, "a").await, json!({ "matched": 3, "unmatched": 2, "lost": 0 }));
+    }
+}
+
+/// A file's messages are evaluated again at the end of its period. The tag's name could also be a subtraction.
+#[tokio::test(start_paused = true)]
+async fn a_file_keeps_its_messages_when_twins_and_routes_change_during_its_period() {
+    let root = tempfile::TempDir::new().unwrap();
+    let options =
+        DeliveryOptions { files_folder: Some(root.path().to_owned()), ..DeliveryOptions::default() };
+    let world = World::on(memory_hub(1, 1), 1, options);
+    world.hub.raise_level(Feature::RouteHistory.level());
+    let files = |name: &str| {
+        std::fs::create_dir(root.path().join(name)).unwrap();
+        json!({
+            "kind": "files", "folder": name, "encoding": "json", "batchFrequencyInSeconds": 60,
+            "fileNameFormat": "{iothub}-{partition}-{YYYY}{MM}{DD}{HH}{mm}.json",
+        })
+    };
+    let route = |name: &str| {
+        let condition = format!("$twin.tags.line-1 = '{name}'");
+        json!({ "name": name, "condition": condition, "endpointNames": [name] })
+    };
+    let endpoints = json!({ "a": files("a"), "b": files("b") });
+    change(&world, json!({ "routes": [route("a"), route("b")], "endpoints": endpoints })).await;
+    create_device(&world.hub, "d", &json!({ "line-1": "a" }));
+    send_number(&world, "d", 1);
+    sleep(Duration::from_secs(5)).await;
+    set_tags(&world.hub, "d", &json!({ "line-1": "b" }));
+    send_number(&world, "d", 2);
+    change(&world, json!({ "endpoints": endpoints })).await;
+    for (name, number) in [("a", 1), ("b", 2)] {
+        until(async || world.status(name).await["delivered"] != 0).await;
+        let file = std::fs::read_dir(root.path().join(name)).unwrap().next().unwrap().unwrap();
+        let text = std::fs::read_to_string(file.path()).unwrap();
+        assert_eq!(serde_json::from_str::<Value>(&text).unwrap()["Body"]["n"], number);
     }
 }
 
