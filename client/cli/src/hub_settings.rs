@@ -14,6 +14,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
+use fleetline_settings::definitions::routing::{BUILT_IN, ROUTING};
 use fleetline_settings::{Form, SETTINGS, Setting, find};
 use http::Method;
 use serde_json::{Map, Value, json};
@@ -275,7 +276,11 @@ async fn set(rest: &mut Rest, args: &SetArgs) -> Result<String, CliError> {
     if value == stored {
         return Ok(format!("{} already has this value, at version {version}", setting.documented_name()));
     }
+    let warning = deleted_endpoints_warning(setting, &stored, &value);
     write(rest, setting, &Stored { value: stored, version }, &value).await?;
+    if let Some(warning) = warning {
+        eprintln!("warning: {warning}");
+    }
     if !drawn.is_empty() {
         let part = drawn[0].rsplit_once('.').map_or(drawn[0].as_str(), |(part, _)| part);
         eprintln!(
@@ -285,6 +290,15 @@ async fn set(rest: &mut Rest, args: &SetArgs) -> Result<String, CliError> {
         );
     }
     Ok(format!("{} is changed, to version {}", setting.documented_name(), version + 1))
+}
+
+/// Names the endpoints that a new value of `routing` omits. The hub itself adds and removes the built-in endpoint.
+fn deleted_endpoints_warning(setting: &Setting, stored: &Value, value: &Value) -> Option<String> {
+    let endpoints = stored["endpoints"].as_object().filter(|_| setting.name == ROUTING.name)?;
+    let is_deleted = |name: &&str| *name != BUILT_IN && value["endpoints"][*name].is_null();
+    let names = endpoints.keys().map(String::as_str).filter(is_deleted).collect::<Vec<_>>().join(", ");
+    (!names.is_empty())
+        .then(|| format!("these endpoints were deleted with their backlogs and dead letters: {names}"))
 }
 
 /// Replaces `stored` with `value`, unless they are equal or the setting has changed meanwhile.

@@ -259,3 +259,11 @@ async fn both_names_of_a_setting_request_the_stored_name() {
         assert_eq!(hub.asked().await.line, format!("GET /hub/settings/{stored_name}?api-version=2021-04-12"));
     }
 }
+
+#[test]
+fn a_routing_file_that_omits_an_endpoint_gets_a_warning() {
+    let stored = json!({ "endpoints": { "db": {}, "events": {}, "pager": {} } });
+    let warning = |value: &Value| deleted_endpoints_warning(&ROUTING.untyped(), &stored, value);
+    assert!(warning(&json!({ "endpoints": { "pager": {} } })).unwrap().ends_with("dead letters: db"));
+    assert_eq!(warning(&json!({ "endpoints": { "db": {}, "pager": {} } })), None);
+}

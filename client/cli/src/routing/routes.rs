@@ -50,7 +50,7 @@ pub enum RouteCommand {
   fleetline route set hot --condition ''
       An empty text removes that part.
 
-Create the endpoint first, with `fleetline endpoint set`. A change also applies to the endpoint's backlog.")]
+Create the endpoint first, with `fleetline endpoint set`. From feature level 4 on, waiting messages keep their condition.")]
     Set(SetArgs),
     /// Deletes a route. Its endpoints remain.
     #[command(after_help = "Example:
