@@ -16,43 +16,18 @@ pub(crate) const DEVICES: &str = "$hub/devices/";
 /// The flags of device telemetry: QoS 1, and not retained.
 const OF_DEVICE: u64 = 1;
 
-/// The characters of a device ID that a topic level escapes, and the text that follows the percent sign. A percent sign is escaped
-/// only before such a text, so two devices never have the same topic.
-const ESCAPES: [(u8, &[u8]); 3] = [(b'#', b"23"), (b'%', b"25"), (b'+', b"2B")];
-
-/// The character whose escape continues with `rest`.
-fn escaped_by(rest: &[u8]) -> Option<u8> {
-    ESCAPES.iter().find(|(_, code)| rest.starts_with(code)).map(|(byte, _)| *byte)
-}
-
-/// The topic level of a device. A topic must not contain wildcards ([MQTT-3.3.2-2]), but a device ID may.
+/// The topic level of a device. A topic must not contain wildcards ([MQTT-3.3.2-2]), but a device ID may. Their escapes begin with
+/// `~`, which no device ID contains, so all other IDs are their own levels.
 fn level_of(device: &[u8]) -> Cow<'_, [u8]> {
-    if !device.iter().any(|byte| matches!(byte, b'#' | b'%' | b'+')) {
+    if !device.iter().any(|byte| matches!(byte, b'#' | b'+')) {
         return device.into();
     }
-    let mut level = Vec::new();
-    for (at, byte) in device.iter().copied().enumerate() {
-        match ESCAPES.iter().find(|(special, _)| *special == byte) {
-            Some((_, code)) if byte != b'%' || escaped_by(&device[at + 1..]).is_some() => {
-                level.push(b'%');
-                level.extend_from_slice(code);
-            }
-            _ => level.push(byte),
-        }
-    }
-    level.into()
+    String::from_utf8_lossy(device).replace('#', "~23").replace('+', "~2B").into_bytes().into()
 }
 
 /// The ID of the device that has this topic level.
 pub(crate) fn device_of(level: &str) -> Vec<u8> {
-    let mut device = Vec::new();
-    let mut rest = level.as_bytes();
-    while let Some((byte, after)) = rest.split_first() {
-        let escaped = escaped_by(after).filter(|_| *byte == b'%');
-        device.push(escaped.unwrap_or(*byte));
-        rest = if escaped.is_some() { &after[2..] } else { after };
-    }
-    device
+    level.replace("~23", "#").replace("~2B", "+").into_bytes()
 }
 
 /// The topic of a partition's records that have this key.
@@ -110,15 +85,15 @@ mod tests {
     fn each_device_has_its_own_topic_without_wildcards() {
         for (device, level) in [
             ("plain", "plain"),
-            ("pump#7", "pump%237"),
-            ("a+b", "a%2Bb"),
-            ("a%2Bb", "a%252Bb"),
-            ("5%", "5%"),
-            ("%+", "%%2B"),
+            ("pump#7", "pump~237"),
+            ("a+b", "a~2Bb"),
+            ("a%2Bb", "a%2Bb"),
+            ("50%25", "50%25"),
         ] {
             let topic = topic_of(PartitionId(0), &Bytes::from_static(device.as_bytes()));
             assert_eq!(topic, format!("$hub/devices/{level}/messages"));
             assert_eq!(device_of(level), device.as_bytes());
         }
+        assert!(fleetline_iothub::names::check_device_id("a~2Bb").is_err());
     }
 }
