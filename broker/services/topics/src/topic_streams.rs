@@ -14,10 +14,12 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use fleetline_batch::limits::PROPERTIES_MAX;
 use fleetline_batch::{BatchBuilder, PushError, RecordRef};
 use fleetline_devices::endpoints;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::record_origin::{EVENT_HUB_PROPERTY, TOPICS_SOURCE};
+use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_runtime::cursor::{Cursor, DocumentCursor, Start};
@@ -42,6 +44,8 @@ use crate::positions::{CursorRow, FORWARDING_START, SETTINGS_TIMEOUT};
 pub(crate) const CURSOR: &str = "mqtt/streams";
 const CURSORS: Table<CursorRow> = Table::new(CURSOR, Codec::protobuf()).ignoring_undecodable();
 const FOLLOWER: Follower = Follower::new("topic-streams");
+/// Limits the warnings about copies that lack user properties.
+static OMITTED_LOG: LogLimit = LogLimit::new();
 
 /// The topic filters of each event hub.
 type Wanted = BTreeMap<String, Vec<String>>;
@@ -79,8 +83,18 @@ fn push(
     let own = (EVENT_HUB_PROPERTY.as_bytes(), hubs.as_bytes());
     let is_other = |(name, _): &(&[u8], &[u8])| *name != own.0;
     let user = user.iter().map(|(name, value)| (name.as_ref(), value.as_ref())).filter(is_other);
-    let properties: Vec<(&[u8], &[u8])> =
-        user.chain([own]).chain(stream_copy::property(message.topic())).collect();
+    let mut properties: Vec<(&[u8], &[u8])> = user.collect();
+    let long_topic = stream_copy::property(message.topic());
+    // An MQTT client can't publish that many, but a will, a bridge or a route can.
+    let room = PROPERTIES_MAX - 1 - usize::from(long_topic.is_some());
+    if properties.len() > room
+        && let Some(suppressed) = OMITTED_LOG.allow(hubs)
+    {
+        tracing::warn!(topic = ?message.topic(), suppressed, "a message is copied into the stream without its last user properties");
+    }
+    properties.truncate(room);
+    properties.push(own);
+    properties.extend(long_topic);
     builder.push(&RecordRef {
         device: stream_copy::key(message.topic()).as_bytes(),
         time: message.enqueued,
@@ -364,5 +378,22 @@ mod tests {
         let id = record.system().find(|(number, _)| *number == SystemProperty::MessageId.number()).unwrap().1;
         assert_eq!(id, "4099-7-5");
         assert_eq!((record.system().count(), record.properties().count()), (3, 2));
+    }
+
+    #[test]
+    fn a_message_with_the_most_properties_is_copied() {
+        let read = |batch| BatchReader::new(batch).unwrap().next().unwrap().unwrap();
+        let user = [("name".as_bytes(), "value".as_bytes()); PROPERTIES_MAX];
+        for topic in ["short".to_owned(), "t".repeat(1000)] {
+            let outgoing = Outgoing { topic: &topic, properties: &user, ..Outgoing::default() };
+            let stored = read(outgoing.batch(TimestampMs(1)).unwrap());
+            let message = Message::new(Offset(7), TimestampMs(5), stored);
+            let mut builder = BatchBuilder::default();
+            push(&mut builder, PartitionId::of_topics(0), &message, "all").unwrap();
+            let record = read(builder.finish(Producer::default(), Compression::None).unwrap());
+            assert_eq!(stream_copy::topic(&record), topic.as_bytes());
+            assert!(is_for(&hubs_of(&record).unwrap(), "all"));
+            assert_eq!(record.properties().count(), PROPERTIES_MAX);
+        }
     }
 }
