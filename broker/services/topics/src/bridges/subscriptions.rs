@@ -83,17 +83,18 @@ impl<'a> Subscriptions<'a> {
     /// Subscribes to the filters that don't have to wait.
     pub(super) fn begin(&mut self, output: &mut Vec<u8>) -> Result<(), RemoteError> {
         let version = self.version;
-        // An old filter stays until its replacement is there.
+        self.subscribe(output, |one| one.safe_handling(version))?;
+        // An old filter stays until its replacement is there. The broker handles other clients' messages between two packets.
         if self.all.iter().all(|one| one.safe_handling(version).is_some()) {
             self.unsubscribe(output)?;
         }
-        self.subscribe(output, |one| one.safe_handling(version))
+        Ok(())
     }
 
     /// Requests the copies that have had to wait. Returns whether any copies were requested since the last call.
     pub(super) fn request_copies(&mut self, output: &mut Vec<u8>) -> Result<bool, RemoteError> {
-        self.unsubscribe(output)?;
         self.subscribe(output, |one| one.awaits_copies().then_some(RetainHandling::Send))?;
+        self.unsubscribe(output)?;
         Ok(std::mem::take(&mut self.has_requested_copies))
     }
 

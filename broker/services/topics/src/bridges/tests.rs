@@ -1,6 +1,6 @@
-//! Tests of a bridge between an in-memory hub and a small imitation of a remote MQTT 5 broker, in virtual time.
+//! Tests of a bridge between an in-memory hub and a small imitation of a remote MQTT broker, in virtual time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,10 @@ const CONNECTION_TIME: Duration = Duration::from_secs(45);
 #[derive(Default)]
 struct Remote {
     retained: BTreeMap<String, String>,
+    is_v311: bool,
     has_session: bool,
+    /// The filters of the bridge's session.
+    filters: BTreeSet<String>,
     /// The messages that wait in the bridge's session.
     queued: Vec<(String, String)>,
     /// The payloads that the bridge has exported.
@@ -46,7 +49,7 @@ struct Remote {
     refusal: (&'static str, u32),
 }
 
-fn send(output: &mut Vec<u8>, topic: &str, payload: &str) {
+fn send(output: &mut Vec<u8>, version: Version, topic: &str, payload: &str) {
     let publish = Publish {
         dup: false,
         qos: QoS::AtLeastOnce,
@@ -56,10 +59,14 @@ fn send(output: &mut Vec<u8>, topic: &str, payload: &str) {
         payload: payload.as_bytes(),
         properties: PublishProperties::default(),
     };
-    encode::publish(output, Version::V5, &publish).unwrap();
+    encode::publish(output, version, &publish).unwrap();
 }
 
 impl Remote {
+    fn version(&self) -> Version {
+        if self.is_v311 { Version::V311 } else { Version::V5 }
+    }
+
     fn retain(&mut self, topic: &str, payload: &str) {
         self.retained.insert(topic.to_owned(), payload.to_owned());
         self.retained.retain(|_, payload| !payload.is_empty());
@@ -74,8 +81,9 @@ impl Remote {
     async fn serve(&mut self, mut stream: DuplexStream) -> Infallible {
         let limits = Limits::of_size(1 << 20, Sender::Client);
         let (mut input, mut output) = (Vec::new(), Vec::new());
+        let version = self.version();
         self.has_session = true;
-        self.queued.drain(..).for_each(|(topic, payload)| send(&mut output, &topic, &payload));
+        self.queued.drain(..).for_each(|(topic, payload)| send(&mut output, version, &topic, &payload));
         loop {
             stream.write_all(&output).await.unwrap();
             output.clear();
@@ -83,19 +91,20 @@ impl Remote {
             while let Some(length) =
                 frame_len(&input, &limits).unwrap().filter(|length| *length <= input.len())
             {
-                self.answer(decode(&input[..length], Some(Version::V5), &limits).unwrap(), &mut output);
+                self.answer(decode(&input[..length], Some(version), &limits).unwrap(), &mut output);
                 input.drain(..length);
             }
         }
     }
 
     fn answer(&mut self, packet: Packet<'_>, output: &mut Vec<u8>) {
+        let version = self.version();
         match packet {
             Packet::Publish(publish) => {
                 let payload = std::str::from_utf8(publish.payload).unwrap();
                 self.retain(publish.topic, payload);
                 self.received.push(payload.to_owned());
-                encode::puback(output, Version::V5, publish.packet_id.unwrap(), reason::SUCCESS);
+                encode::puback(output, version, publish.packet_id.unwrap(), reason::SUCCESS);
             }
             Packet::Subscribe(subscribe) => {
                 let (mut codes, mut copies) = (Vec::new(), Vec::new());
@@ -106,14 +115,21 @@ impl Remote {
                         continue;
                     }
                     codes.push(1);
+                    self.filters.insert(filter.to_owned());
                     for (topic, payload) in &self.retained {
                         if options.retain_handling == RetainHandling::Send && matches(filter, topic) {
-                            send(&mut copies, topic, payload);
+                            send(&mut copies, version, topic, payload);
                         }
                     }
                 }
-                encode::suback(output, Version::V5, subscribe.packet_id, &codes).unwrap();
+                encode::suback(output, version, subscribe.packet_id, &codes).unwrap();
                 output.extend(copies);
+            }
+            Packet::Unsubscribe(unsubscribe) => {
+                for filter in unsubscribe.filters {
+                    self.filters.remove(filter);
+                }
+                assert!(!self.filters.is_empty(), "a message that is published now would be lost");
             }
             Packet::PingReq => encode::pingresp(output),
             _ => {}
@@ -158,7 +174,8 @@ impl World {
     /// Runs one connection, which must not fail. Returns the payloads that it has exported.
     async fn connect(&mut self) -> Vec<String> {
         let (here, there) = duplex(1 << 20);
-        let connection = RemoteConnection::accepted(here, self.remote.has_session);
+        let mut connection = RemoteConnection::accepted(here, self.remote.has_session);
+        connection.version = self.remote.version();
         let mut session =
             RemoteSession::claim(&self.context.documents, NAME, &self.setting, false).await.unwrap();
         session.confirm(connection.has_session).await.unwrap();
@@ -190,19 +207,24 @@ impl World {
 
 #[tokio::test(start_paused = true)]
 async fn a_wider_import_filter_brings_no_old_value_back() {
-    let mut world = World::new().await;
-    world.configure(&["site/#"], &["site/1/#"]).await;
-    world.publish("site/1/valve", "open", true).await;
-    world.publish("site/1/lamp", "on", true).await;
-    assert_eq!(world.connect().await, ["open", "on"]);
+    for is_v311 in [false, true] {
+        let mut world = World::new().await;
+        world.remote.is_v311 = is_v311;
+        world.configure(&["site/#"], &["site/1/#"]).await;
+        world.publish("site/1/valve", "open", true).await;
+        world.publish("site/1/lamp", "on", true).await;
+        assert_eq!(world.connect().await, ["open", "on"]);
 
-    world.publish("site/1/valve", "closed", true).await;
-    world.publish("site/1/lamp", "", true).await;
-    world.remote.retain("site/2/valve", "remote");
-    world.configure(&["site/#"], &["site/#"]).await;
-    assert_eq!(world.connect().await, ["closed", ""]);
-    world.assert_both_retain(&[("site/1/valve", "closed"), ("site/2/valve", "remote")]).await;
-    assert_eq!(world.stored(), 5, "the hub's own values don't come back");
+        world.publish("site/1/valve", "closed", true).await;
+        world.publish("site/1/lamp", "", true).await;
+        world.remote.retain("site/2/valve", "remote");
+        world.configure(&["site/#"], &["site/#"]).await;
+        assert_eq!(world.connect().await, ["closed", ""]);
+        world.assert_both_retain(&[("site/1/valve", "closed"), ("site/2/valve", "remote")]).await;
+        assert_eq!(Vec::from_iter(&world.remote.filters), ["site/#"]);
+        assert_eq!(world.connect().await, ["closed"]);
+        assert_eq!(world.stored(), 5, "the hub's own values don't come back");
+    }
 }
 
 #[tokio::test(start_paused = true)]
