@@ -5,6 +5,8 @@
 
 #[path = "../../../broker/runtime/src/audit/samples.rs"]
 mod audit;
+#[path = "../../../broker/services/topics/src/bridges/samples.rs"]
+mod bridges;
 #[path = "../../../broker/services/delivery/src/documents/samples.rs"]
 mod delivery;
 #[path = "../../../broker/services/fleet/src/documents/samples.rs"]
@@ -34,6 +36,7 @@ use crate::node::PARTITIONS;
 pub(crate) fn documents() -> Vec<(&'static str, &'static str)> {
     [
         audit::DOCUMENTS,
+        bridges::DOCUMENTS,
         delivery::DOCUMENTS,
         fleet::DOCUMENTS,
         group_expiry::DOCUMENTS,
@@ -62,6 +65,7 @@ pub(crate) fn check(store: &dyn StateStore) -> usize {
             "fleet/",
             "group-expiry/",
             "kafka/",
+            "mqtt/bridge",
             "route-history/",
             "route/",
             "uploads/",

@@ -27,6 +27,8 @@ pub(crate) mod import_writer;
 mod inbound;
 mod loops;
 pub(crate) mod remote_session;
+#[cfg(test)]
+mod samples;
 mod subscriptions;
 pub(crate) mod supervisor;
 #[cfg(test)]

@@ -216,7 +216,7 @@ pub(crate) fn after_restore(value: &Bytes, partition: PartitionId, offsets: &dyn
 mod tests {
     use fleetline_settings::definitions::mqtt_bridges::MQTT_BRIDGES;
 
-    use super::super::tests::World;
+    use super::super::tests::{World, sample};
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -258,7 +258,6 @@ mod tests {
     fn the_stored_form_is_pinned() {
         let spans = vec![SpanRow { filter: "#".to_owned(), from: 3, until: Some(4) }];
         let row = BridgeCursorRow { partition: 1, next: 2, is_new: vec![0], spans, setting_version: 5 };
-        let stored = b"\x08\x01\x10\x02\x1a\x01\x00\x22\x07\x0a\x01#\x10\x03\x18\x04\x28\x05";
-        assert_eq!(row.encode_to_vec(), stored);
+        assert_eq!(row.encode_to_vec(), sample(CURSOR));
     }
 }

@@ -161,6 +161,7 @@ mod tests {
     use fleetline_types::TimestampMs;
     use prost::Message as _;
 
+    use super::super::tests::sample;
     use super::*;
 
     #[test]
@@ -179,6 +180,6 @@ mod tests {
     #[test]
     fn the_stored_form_is_pinned() {
         let row = DeletionsRow { topics: BTreeMap::from([("x".to_owned(), 7)]) };
-        assert_eq!(row.encode_to_vec(), b"\x0a\x05\x0a\x01x\x10\x07");
+        assert_eq!(row.encode_to_vec(), sample(DELETIONS));
     }
 }

@@ -136,6 +136,7 @@ mod tests {
     use fleetline_topics::message::{self, Outgoing};
     use fleetline_types::{Feature, TimestampMs};
 
+    use super::super::tests::sample;
     use super::*;
 
     fn batches(payload: &str) -> Batches {
@@ -165,6 +166,6 @@ mod tests {
 
     #[test]
     fn the_stored_form_is_pinned() {
-        assert_eq!(ImportRow { connection: 7, round: 2 }.encode_to_vec(), [8, 7, 16, 2]);
+        assert_eq!(ImportRow { connection: 7, round: 2 }.encode_to_vec(), sample(LAST_IMPORT));
     }
 }

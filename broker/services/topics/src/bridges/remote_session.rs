@@ -174,6 +174,7 @@ impl<'a> RemoteSession<'a> {
 mod tests {
     use fleetline_hub::memory::{MemoryHub, MemoryOptions};
 
+    use super::super::tests::sample;
     use super::*;
 
     async fn client_id(documents: &DocumentStore, name: &str, is_old: bool) -> String {
@@ -218,6 +219,6 @@ mod tests {
             connection: 7,
             copied: vec![RouteRow { filter: "x".to_owned(), prefix: "p".to_owned() }],
         };
-        assert_eq!(row.encode_to_vec(), b"\x0a\x01x\x12\x01y\x18\x07\x22\x06\x0a\x01x\x12\x01p");
+        assert_eq!(row.encode_to_vec(), sample(REMOTE_SESSION));
     }
 }

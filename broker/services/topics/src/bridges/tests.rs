@@ -33,6 +33,11 @@ const NAME: &str = "cloud";
 /// Long enough for everything that a connection does by itself.
 const CONNECTION_TIME: Duration = Duration::from_secs(45);
 
+/// The golden sample of the documents with this prefix.
+pub(super) fn sample(prefix: &str) -> &'static [u8] {
+    super::samples::DOCUMENTS.iter().find(|(name, _)| name.starts_with(prefix)).unwrap().1.as_bytes()
+}
+
 /// The remote broker. All its messages are retained.
 #[derive(Default)]
 struct Remote {
