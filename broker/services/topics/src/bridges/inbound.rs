@@ -61,11 +61,13 @@ pub(super) fn store(
         }
         None => Err(PushError::Full),
     };
-    if let Err(PushError::Full) = push(rounds) {
+    let mut pushed = push(rounds);
+    if matches!(pushed, Err(PushError::Full)) {
         rounds.push(Batches::new());
-        if let Err(error) = push(rounds) {
-            tracing::warn!(topic, %error, "a message of another broker can't be stored here");
-        }
+        pushed = push(rounds);
+    }
+    if let Err(error) = pushed {
+        tracing::warn!(topic, %error, "a message of another broker can't be stored here");
     }
     Ok(())
 }
