@@ -1,8 +1,8 @@
 //! The other end of a connection: its address and its client certificate.
 
 use std::fmt;
-use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
-use std::sync::Arc;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::sync::{Arc, OnceLock};
 
 use fleetline_devices::CertificateProof;
 
@@ -38,5 +38,30 @@ impl fmt::Debug for PeerInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let certificate = self.certificate.as_ref().map(|shown| &shown.proof.common_name);
         f.debug_struct("PeerInfo").field("address", &self.address).field("certificate", &certificate).finish()
+    }
+}
+
+type AddressCheck = Box<dyn Fn(IpAddr) -> bool + Send + Sync>;
+
+/// The addresses that a QUIC connection may move to. The front end restricts them if the login's permissions depend on the
+/// address, and the listener enforces that. Clones share the restriction.
+#[derive(Clone, Default)]
+pub struct MoveRule(Arc<OnceLock<AddressCheck>>);
+
+impl MoveRule {
+    /// Allows only the addresses that `check` accepts. Only the first call has an effect.
+    pub fn restrict(&self, check: impl Fn(IpAddr) -> bool + Send + Sync + 'static) {
+        let _first = self.0.set(Box::new(check));
+    }
+
+    /// Whether the login is valid at this address too.
+    pub fn allows(&self, address: IpAddr) -> bool {
+        self.0.get().is_none_or(|check| check(address))
+    }
+}
+
+impl fmt::Debug for MoveRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MoveRule").finish_non_exhaustive()
     }
 }

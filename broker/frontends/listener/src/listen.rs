@@ -32,11 +32,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::tls;
-pub use compat::{Places, accept, accept_in, accept_quic, accept_until};
+pub use compat::{Places, accept, accept_in, accept_quic, accept_quic_in, accept_until};
 pub use connection_limits::ConnectionLimits;
 use connection_limits::Permit;
 use handshake_limit::Handshakes;
-pub use quic::accept_quic_in;
+pub use quic::accept_movable_quic;
 use reserved_descriptors::is_for_clients;
 pub use reserved_descriptors::keep_from_clients;
 pub use rsa::WaitForRsa;

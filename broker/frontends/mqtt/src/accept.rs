@@ -4,6 +4,7 @@ use std::future::{Future, poll_fn};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use fleetline_access::peer::MoveRule;
 use fleetline_hub::http::mount::PeerInfo;
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -56,7 +57,7 @@ pub fn serve<IO>(
 where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    serve_stream(context, io, peer, false)
+    serve_stream(context, io, peer, false, None)
 }
 
 /// Like [`serve`], for a stream that turns each write into TLS records. The last packet of a batch gets its own record, because
@@ -69,7 +70,20 @@ pub fn serve_tls<IO>(
 where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    serve_stream(context, io, peer, true)
+    serve_stream(context, io, peer, true, None)
+}
+
+/// Like [`serve`], for a stream whose client can move to another address. Sets `moves` if the login depends on the address.
+pub fn serve_movable<IO>(
+    context: Arc<MqttContext>,
+    io: IO,
+    peer: PeerInfo,
+    moves: MoveRule,
+) -> impl Future<Output = ()> + Send + 'static
+where
+    IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    serve_stream(context, io, peer, false, Some(moves))
 }
 
 fn serve_stream<IO>(
@@ -77,6 +91,7 @@ fn serve_stream<IO>(
     io: IO,
     peer: PeerInfo,
     is_tls: bool,
+    moves: Option<MoveRule>,
 ) -> impl Future<Output = ()> + Send + 'static
 where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -84,7 +99,7 @@ where
     // The arguments move into this boxed future, so they don't enlarge the future below.
     let opening: BoxFuture<'static, Option<(Counted, Accepted<IO>)>> = Box::pin(async move {
         let counted = Counted::new(&context, &peer)?;
-        Some((counted, open(&context, io, peer, is_tls).await?))
+        Some((counted, open(&context, io, peer, is_tls, moves).await?))
     });
     async move {
         let opened = opening.await;
@@ -113,6 +128,7 @@ async fn open<IO>(
     mut io: IO,
     peer: PeerInfo,
     is_tls: bool,
+    moves: Option<MoveRule>,
 ) -> Option<Accepted<IO>>
 where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -141,6 +157,9 @@ where
     if let (Some(topics), Some(packet)) = (topics, read.client_packet.take()) {
         let mut input = read.rest;
         let connection = connect::open(context, topics, &mut io, &peer, &packet, &mut input).await?;
+        if let Some(moves) = moves {
+            authentication::restrict_moves(&connection, &moves);
+        }
         return Some(Accepted::Client(Box::pin(event_loop::serve(connection, io, input, is_tls))));
     }
     let opened = login::open(context, &mut io, &peer, read).await?;

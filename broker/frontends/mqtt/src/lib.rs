@@ -26,7 +26,7 @@ mod refusal_log;
 mod socket;
 mod token_expiry;
 
-pub use accept::{serve, serve_tls};
+pub use accept::{serve, serve_movable, serve_tls};
 pub use context::MqttContext;
 pub use limits::MqttLimits;
 

@@ -267,8 +267,14 @@ impl Frontends {
                 tracing::info!(%address, "listening for MQTT over QUIC (UDP)");
                 self.quic = Some(endpoint.clone());
                 let context = self.mqtt.clone();
-                let serve = move |stream, peer| mqtt::serve(context.clone(), stream, peer);
-                self.others.spawn(listen::accept_quic_in(self.places.clone(), hub.clone(), endpoint, serve));
+                let serve =
+                    move |stream, peer, moves| mqtt::serve_movable(context.clone(), stream, peer, moves);
+                self.others.spawn(listen::accept_movable_quic(
+                    self.places.clone(),
+                    hub.clone(),
+                    endpoint,
+                    serve,
+                ));
             }
             Err(error) => tracing::warn!(%address, %error, "mqtt over quic is off"),
         }

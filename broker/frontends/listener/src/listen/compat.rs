@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 #[doc(hidden)]
 pub use super::ConnectionLimits as Places;
-use super::{ConnectionLimits, Listening, Tls, accept_quic_in, accept_with_rsa};
+use super::{ConnectionLimits, Listening, Tls, accept_movable_quic, accept_with_rsa};
 
 /// Accepts connections until the future is dropped, which ends them too. `serve` and `serve_tls` run
 /// one connection each.
@@ -66,4 +66,17 @@ where
     TF: Future<Output = ()> + Send + 'static,
 {
     accept_quic_in(ConnectionLimits::unbounded(), hub, endpoint, serve).await;
+}
+
+/// As [`accept_quic`], with connection limits that are shared with other listeners. Only the IP rules restrict moves.
+pub async fn accept_quic_in<T, TF>(
+    limits: Arc<ConnectionLimits>,
+    hub: Arc<dyn DeviceHub>,
+    endpoint: quinn::Endpoint,
+    serve: T,
+) where
+    T: Fn(tokio::io::Join<quinn::RecvStream, quinn::SendStream>, PeerInfo) -> TF + Clone + Send + 'static,
+    TF: Future<Output = ()> + Send + 'static,
+{
+    accept_movable_quic(limits, hub, endpoint, move |stream, peer, _| serve(stream, peer)).await;
 }

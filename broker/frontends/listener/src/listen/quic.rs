@@ -1,13 +1,14 @@
 //! Accepts MQTT over QUIC.
 //!
 //! A QUIC connection can move to another address. The front end knows only the address at login, so this module applies the IP
-//! rules to later addresses.
+//! rules and the front end's [`MoveRule`] to later addresses.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_access::peer::MoveRule;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::log_limit::LogLimit;
@@ -25,13 +26,16 @@ const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Accepts MQTT over QUIC: each connection's first bidirectional stream is one MQTT connection. `limits` are shared with other
 /// listeners.
-pub async fn accept_quic_in<T, TF>(
+pub async fn accept_movable_quic<T, TF>(
     limits: Arc<ConnectionLimits>,
     hub: Arc<dyn DeviceHub>,
     endpoint: quinn::Endpoint,
     serve: T,
 ) where
-    T: Fn(tokio::io::Join<quinn::RecvStream, quinn::SendStream>, PeerInfo) -> TF + Clone + Send + 'static,
+    T: Fn(tokio::io::Join<quinn::RecvStream, quinn::SendStream>, PeerInfo, MoveRule) -> TF
+        + Clone
+        + Send
+        + 'static,
     TF: Future<Output = ()> + Send + 'static,
 {
     let mut connections = JoinSet::new();
@@ -73,10 +77,11 @@ pub async fn accept_quic_in<T, TF>(
                 .peer_identity()
                 .and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
             let peer = peer_info(&hub, address, certificates.as_deref().map(Vec::as_slice));
-            let serving = Box::pin(serve(tokio::io::join(receive, send), peer));
+            let moves = MoveRule::default();
+            let serving = Box::pin(serve(tokio::io::join(receive, send), peer, moves.clone()));
             tokio::select! {
                 () = serving => {}
-                never = enforce_ip_rules(&*hub, &connection, address.ip()) => match never {},
+                never = restrict_moves(&*hub, &moves, &connection, address.ip()) => match never {},
             }
             // Closing at once would discard the last bytes, such as the reason for a refusal.
             drop(tokio::time::timeout(QUIC_CLOSE_TIMEOUT, connection.closed()).await);
@@ -86,22 +91,32 @@ pub async fn accept_quic_in<T, TF>(
 }
 
 /// Closes the connection when it has left its `first` address for a denied one. The front end then sees a broken stream.
-async fn enforce_ip_rules(hub: &dyn DeviceHub, connection: &quinn::Connection, first: IpAddr) -> Infallible {
+async fn restrict_moves(
+    hub: &dyn DeviceHub,
+    moves: &MoveRule,
+    connection: &quinn::Connection,
+    first: IpAddr,
+) -> Infallible {
     static LOG: LogLimit = LogLimit::new();
-    let client = denied_move(hub, first, || connection.remote_address().ip()).await;
+    let client = denied_move(hub, moves, first, || connection.remote_address().ip()).await;
     if let Some(suppressed) = LOG.allow(client) {
-        tracing::warn!(%client, %first, suppressed, "closed a QUIC connection that moved to an address which the IP rules deny");
+        tracing::warn!(%client, %first, suppressed, "closed a QUIC connection that moved to an address which is denied or has other permissions");
     }
-    connection.close(0u32.into(), b"the IP rules deny this address");
+    connection.close(0u32.into(), b"this address is denied or has other permissions");
     std::future::pending().await
 }
 
-/// Returns the `current` address once it isn't the `first` and the IP rules deny it.
-async fn denied_move(hub: &dyn DeviceHub, first: IpAddr, current: impl Fn() -> IpAddr) -> IpAddr {
+/// Returns the `current` address once it isn't the `first` and the IP rules or `moves` deny it.
+async fn denied_move(
+    hub: &dyn DeviceHub,
+    moves: &MoveRule,
+    first: IpAddr,
+    current: impl Fn() -> IpAddr,
+) -> IpAddr {
     loop {
         tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
         let address = current();
-        if address != first && !hub.settings().admits(address) {
+        if address != first && !(hub.settings().admits(address) && moves.allows(address)) {
             return address;
         }
     }
@@ -126,7 +141,10 @@ mod tests {
         let [first, allowed, denied] = [[10, 1, 0, 1], [10, 2, 0, 1], [10, 66, 0, 1u8]].map(IpAddr::from);
         let second_move = Instant::now() + Duration::from_secs(61);
         let current = || if Instant::now() < second_move { allowed } else { denied };
-        assert_eq!(denied_move(&*hub, first, current).await, denied);
+        let moves = MoveRule::default();
+        assert_eq!(denied_move(&*hub, &moves, first, current).await, denied);
         assert!(second_move.elapsed() < REVOCATION_DELAY_MAX);
+        moves.restrict(move |address| address == first);
+        assert_eq!(denied_move(&*hub, &moves, first, || allowed).await, allowed);
     }
 }

@@ -3,6 +3,9 @@
 //!
 //! Invariant: wrong credentials never fall back to anonymous access.
 
+use std::net::IpAddr;
+
+use fleetline_access::peer::MoveRule;
 use fleetline_devices::CertificateProof;
 use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::PeerInfo;
@@ -13,6 +16,7 @@ use fleetline_topics_service::clients::{Proof, Rights};
 use fleetline_topics_service::{Topics, TopicsError};
 
 use super::connect_refusals::{BAD_LOGIN, BAD_METHOD, Refused, unavailable};
+use super::connection::Connection;
 use super::token_auth;
 use crate::context::MqttContext;
 
@@ -60,6 +64,26 @@ fn has_credentials(connect: &Connect<'_>) -> bool {
         || connect.password.is_some_and(|password| !password.is_empty())
 }
 
+fn is_local(context: &MqttContext, address: IpAddr) -> bool {
+    address.is_loopback() || context.open_networks.get().is_some_and(|networks| networks.contains(address))
+}
+
+/// Keeps a client whose permissions come from its address at addresses that have the same permissions.
+pub(crate) fn restrict_moves(connection: &Connection, moves: &MoveRule) {
+    let client = &connection.client;
+    if client.rights.name().is_some() {
+        return;
+    }
+    let context = client.context.clone();
+    if client.rights.anonymous_from().is_some() {
+        let rights = client.rights.clone();
+        let id = client.id.clone();
+        moves.restrict(move |address| rights.is_anonymous_at(&context.gateway.hub.settings(), address, &id));
+    } else {
+        moves.restrict(move |address| is_local(&context, address.to_canonical()));
+    }
+}
+
 /// The permissions of this login. `client_id` is the ID that the server assigned, if the client sent none.
 pub(super) async fn rights(
     context: &MqttContext,
@@ -69,9 +93,7 @@ pub(super) async fn rights(
     client_id: &str,
 ) -> Result<Rights, Refused> {
     let address = peer.address.ip().to_canonical();
-    let is_local = address.is_loopback()
-        || context.open_networks.get().is_some_and(|networks| networks.contains(address));
-    let as_stranger = if topics.options().open && is_local {
+    let as_stranger = if topics.options().open && is_local(context, address) {
         Some(Rights::all())
     } else if has_credentials(connect) {
         None

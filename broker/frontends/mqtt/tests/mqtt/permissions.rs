@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use fleetline_access::peer::{MoveRule, PeerInfo};
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::LeaseState;
 use fleetline_mqtt::{Connect, Publish, QoS, Version, Will, encode};
+use fleetline_mqtt_front::serve_movable;
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
 use fleetline_topics_service::clients::ClientRow;
 use fleetline_topics_service::{Topics, TopicsOptions};
@@ -210,6 +212,43 @@ async fn anonymous_clients_follow_their_setting() {
     world.hub.put("mqtt-anonymous", "{}");
     assert_eq!(reader.next().await, "end");
     assert_eq!(knock(&world, &anonymous("a")).await.1, "0x04");
+}
+
+/// Logs in from 10.1.2.3, and returns whether the connection may move to 10.1.9.9, 10.66.0.1 and 192.0.2.1.
+async fn allowed_moves(world: &World, connect: &Connect<'_>) -> [bool; 3] {
+    let (near, far) = tokio::io::duplex(4096);
+    let address = "10.1.2.3:4567".parse().unwrap();
+    let peer = PeerInfo { address, certificate: None, chained: Arc::new(|_| false) };
+    let moves = MoveRule::default();
+    tokio::spawn(serve_movable(world.context.clone(), far, peer, moves.clone()));
+    let mut client = Client::new(near, Version::V311);
+    client.connect(connect).await;
+    assert!(client.next().await.starts_with("connack 0x00"));
+    settle().await;
+    ["10.1.9.9", "10.66.0.1", "192.0.2.1"].map(|address| moves.allows(address.parse().unwrap()))
+}
+
+#[tokio::test(start_paused = true)]
+async fn permissions_of_a_network_do_not_move_to_another() {
+    let anonymous = Connect::new(Version::V311, "a");
+    let (closed, _topics) = world().await;
+    let rules = json!({
+        "plant": { "networks": ["10.0.0.0/8"], "subscribe": ["#"] },
+        "guests": { "networks": ["10.66.0.0/16"], "denySubscribe": ["secret/#"] },
+    });
+    closed.hub.put("mqtt-anonymous", rules.to_string());
+    assert_eq!(allowed_moves(&closed, &anonymous).await, [true, false, false]);
+    assert_eq!(allowed_moves(&closed, &login("owner", "b")).await, [true; 3]);
+
+    let open = World::new().await;
+    open.hub.release.lock().level = 3;
+    open.context.serve_topics(Topics::new(
+        open.hub.node(1),
+        open.connections.clone(),
+        TopicsOptions { open: true },
+    ));
+    open.context.open_topics_to("10.0.0.0/8".parse().unwrap());
+    assert_eq!(allowed_moves(&open, &anonymous).await, [true, true, false]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -144,6 +144,12 @@ impl Rights {
         }
     }
 
+    /// Whether an anonymous client at this address gets exactly these permissions.
+    pub fn is_anonymous_at(&self, settings: &HubSettings, address: IpAddr, client_id: &str) -> bool {
+        Rights::anonymous(settings, address, client_id)
+            .is_some_and(|there| there.permissions == self.permissions)
+    }
+
     /// Whether the client may have been changed without this node knowing. See [`super::Clients::renew`].
     #[inline]
     pub fn is_stale(&self) -> bool {
