@@ -41,19 +41,21 @@ impl Access {
 
     /// Whether the IP rules allow this address.
     pub fn admits(&self, address: IpAddr) -> bool {
-        // An invalid mask fails closed: it matches every address in a deny rule, and none in an allow rule.
+        // An invalid mask or an unknown client fails closed: it matches in a deny rule, and not in an allow rule.
         let matches = |rule: &&IpRule| mask_contains(&rule.mask, address).unwrap_or(!rule.allow);
         self.ip_rules.iter().find(matches).is_none_or(|rule| rule.allow)
     }
 }
 
-/// Whether a CIDR range or a single address contains `address`. Returns `None` for an invalid mask.
+/// Whether a CIDR range or a single address contains `address`. Returns `None` for an invalid mask, and for an unknown
+/// client (`0.0.0.0`) unless the mask contains that address.
 pub fn mask_contains(mask: &str, address: IpAddr) -> Option<bool> {
     let (network, bits) = mask.split_once('/').unwrap_or((mask, "128"));
     let network: IpAddr = network.parse().ok()?;
     // A stored prefix that is longer than its address means that single address.
     let bits = bits.parse::<u32>().ok()?.min(IpNet::from(network).max_prefix_len().into());
-    Some(IpNet::new(network, u8::try_from(bits).ok()?).ok()?.contains(&address.to_canonical()))
+    let is_inside = IpNet::new(network, u8::try_from(bits).ok()?).ok()?.contains(&address.to_canonical());
+    (is_inside || !address.is_unspecified()).then_some(is_inside)
 }
 
 #[cfg(test)]
@@ -69,7 +71,11 @@ mod tests {
     #[test]
     fn address_rules() {
         type Rules = &'static [(&'static str, bool)];
-        let rows: [(Rules, &str, bool); 9] = [
+        let rows: [(Rules, &str, bool); 13] = [
+            (&[], "0.0.0.0", true),
+            (&[("10.0.0.0/8", false)], "0.0.0.0", false),
+            (&[("10.0.0.0/8", true), ("0.0.0.0/0", false)], "0.0.0.0", false),
+            (&[("0.0.0.0", true), ("10.0.0.0/8", false)], "0.0.0.0", true),
             (&[], "10.1.2.3", true),
             (&[("10.0.0.0/8", false)], "10.1.2.3", false),
             (&[("10.0.0.0/8", false)], "11.1.2.3", true),

@@ -1,7 +1,7 @@
 //! The other end of a connection: its address and its client certificate.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::sync::{Arc, OnceLock};
 
 use fleetline_devices::CertificateProof;
@@ -32,6 +32,10 @@ pub struct PeerInfo {
 impl PeerInfo {
     /// The address of a connection in memory, from a node to itself. The IP rules don't apply to it. No socket has this scope.
     pub const IN_PROCESS: SocketAddr = SocketAddr::V6(SocketAddrV6::new(Ipv6Addr::LOCALHOST, 0, 0, u32::MAX));
+
+    /// The address of a client whose IP address a proxy doesn't report. Every deny rule applies to it, and it has none of the
+    /// privileges of the proxy's address.
+    pub const UNKNOWN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 }
 
 impl fmt::Debug for PeerInfo {

@@ -4,38 +4,34 @@
 //! such a proxy, because the client may have written the entries before it. `Forwarded` is ignored: a proxy that appends to one
 //! header passes the other header on unchanged.
 //!
-//! Invariant: only a request without such an entry is the proxy's own. A request whose entry can't be read is refused.
+//! Invariant: only a request without such an entry is the proxy's own. If the entry can't be read, the client is unknown.
 
 use std::net::{IpAddr, SocketAddr};
 
 use fleetline_access::networks::Networks;
 use fleetline_hub::http::mount::PeerInfo;
-use fleetline_hub::http::rest::RestError;
 use http::HeaderMap;
 
 const HEADER: &str = "x-forwarded-for";
 
 /// The client of this request.
-pub(super) fn caller(
-    proxies: &Networks,
-    peer: &PeerInfo,
-    headers: &HeaderMap,
-) -> Result<PeerInfo, RestError> {
+pub(super) fn caller(proxies: &Networks, peer: &PeerInfo, headers: &HeaderMap) -> PeerInfo {
     let mut found = peer.address.ip();
     // A proxy appends to the client's line, which may contain any bytes.
     let lines = headers.get_all(HEADER).iter().rev();
     let mut entries = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','));
     while proxies.contains(found) {
         let Some(entry) = entries.next() else { break };
-        found = address(entry).ok_or_else(|| {
-            RestError::invalid("the client's entry in X-Forwarded-For is not an IP address")
-        })?;
+        let Some(next) = address(entry) else {
+            return PeerInfo { address: PeerInfo::UNKNOWN, ..peer.clone() };
+        };
+        found = next;
     }
     let mut peer = peer.clone();
     if found != peer.address.ip() {
         peer.address = SocketAddr::new(found, 0);
     }
-    Ok(peer)
+    peer
 }
 
 /// Parses an address. Some proxies append the port.
@@ -57,22 +53,22 @@ mod tests {
     #[test]
     fn callers() {
         type Lines<'a> = &'a [&'a [u8]];
-        let rows: [(&str, Lines<'_>, Option<&str>); 15] = [
-            ("10.0.0.1", &[b"1.2.3.4"], Some("1.2.3.4")),
-            ("10.0.0.1", &[b"9.9.9.9, 1.2.3.4"], Some("1.2.3.4")),
-            ("10.0.0.1", &[b"9.9.9.9", b"1.2.3.4:567, 10.0.0.2"], Some("1.2.3.4")),
-            ("10.0.0.1", &[b"[2001:db8::1]:5"], Some("2001:db8::1")),
-            ("10.0.0.1", &[], Some("10.0.0.1")),
-            ("10.0.0.1", &[b"10.0.0.3"], Some("10.0.0.3")),
-            ("5.6.7.8", &[b"1.2.3.4"], Some("5.6.7.8")),
-            ("::ffff:10.0.0.1", &[b"1.2.3.4"], Some("1.2.3.4")),
-            ("10.0.0.1", &[b"\xe9, 1.2.3.4"], Some("1.2.3.4")),
-            ("10.0.0.1", &[b"\xe9", b"1.2.3.4"], Some("1.2.3.4")),
-            ("5.6.7.8", &[b"\xe9"], Some("5.6.7.8")),
-            ("10.0.0.1", &[b"1.2.3.4, unknown"], None),
-            ("10.0.0.1", &[b"1.2.3.4, \xe9"], None),
-            ("10.0.0.1", &[b"1.2.3.4,"], None),
-            ("10.0.0.1", &[b"unknown, 10.0.0.2"], None),
+        let rows: [(&str, Lines<'_>, &str); 15] = [
+            ("10.0.0.1", &[b"1.2.3.4"], "1.2.3.4"),
+            ("10.0.0.1", &[b"9.9.9.9, 1.2.3.4"], "1.2.3.4"),
+            ("10.0.0.1", &[b"9.9.9.9", b"1.2.3.4:567, 10.0.0.2"], "1.2.3.4"),
+            ("10.0.0.1", &[b"[2001:db8::1]:5"], "2001:db8::1"),
+            ("10.0.0.1", &[], "10.0.0.1"),
+            ("10.0.0.1", &[b"10.0.0.3"], "10.0.0.3"),
+            ("5.6.7.8", &[b"1.2.3.4"], "5.6.7.8"),
+            ("::ffff:10.0.0.1", &[b"1.2.3.4"], "1.2.3.4"),
+            ("10.0.0.1", &[b"\xe9, 1.2.3.4"], "1.2.3.4"),
+            ("10.0.0.1", &[b"\xe9", b"1.2.3.4"], "1.2.3.4"),
+            ("5.6.7.8", &[b"\xe9"], "5.6.7.8"),
+            ("10.0.0.1", &[b"1.2.3.4, unknown"], "0.0.0.0"),
+            ("10.0.0.1", &[b"1.2.3.4, \xe9"], "0.0.0.0"),
+            ("10.0.0.1", &[b"1.2.3.4,"], "0.0.0.0"),
+            ("10.0.0.1", &[b"unknown, 10.0.0.2"], "0.0.0.0"),
         ];
         let proxies = "10.0.0.0/8".parse().unwrap();
         for (peer, lines, expected) in rows {
@@ -82,8 +78,8 @@ mod tests {
             }
             let address = SocketAddr::new(peer.parse().unwrap(), 1);
             let peer = PeerInfo { address, certificate: None, chained: Arc::new(|_| false) };
-            let found = caller(&proxies, &peer, &headers).ok().map(|peer| peer.address.ip());
-            assert_eq!(found, expected.map(|address| address.parse::<IpAddr>().unwrap()), "{lines:?}");
+            let found = caller(&proxies, &peer, &headers).address.ip();
+            assert_eq!(found, expected.parse::<IpAddr>().unwrap(), "{lines:?}");
         }
     }
 }

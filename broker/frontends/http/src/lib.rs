@@ -248,7 +248,7 @@ fn span_of(request: &Request<Incoming>) -> Span {
     span
 }
 
-/// The client of a request. Refuses a request whose client or host can't be read, because both decide about access.
+/// The client of a request. Refuses a request whose host can't be read, because the host decides about access.
 fn identify(
     context: &HttpContext,
     peer: &PeerInfo,
@@ -256,7 +256,7 @@ fn identify(
 ) -> Result<PeerInfo, RestError> {
     let headers = request.headers();
     let client = if headers.get_all(header::HOST).iter().all(|host| host.to_str().is_ok()) {
-        forwarded::caller(&context.limits.proxies, peer, headers)
+        Ok(forwarded::caller(&context.limits.proxies, peer, headers))
     } else {
         Err(RestError::invalid("the Host header is not ASCII"))
     };

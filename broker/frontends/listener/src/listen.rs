@@ -178,6 +178,9 @@ where
                 let serve = self.serve.clone();
                 Box::pin(async move {
                     let (socket, address, permit) = shared.client_address(socket, address, permit).await?;
+                    if shared.refuses_unknown(address) {
+                        return None;
+                    }
                     let peer = PeerInfo { address, certificate: None, chained: holding(&permit, never()) };
                     Some(served(permit, serve(socket, peer)))
                 })
@@ -266,6 +269,8 @@ impl Shared {
         let permit = self.limits.take_any()?;
         let client = if name == HTTP_PLAIN { None } else { read_proxy_header(name, socket, proxy).await? };
         match client {
+            // `refuses_unknown` applies the IP rules.
+            Some(client) if client == PeerInfo::UNKNOWN => Ok((client, Arc::new(permit))),
             Some(client) => {
                 drop(permit);
                 Ok((client, admit(&self.listening.hub, &self.limits, client)?))
@@ -273,6 +278,16 @@ impl Shared {
             // The balancer's own connection: a health check, or the requests of many clients.
             None => Ok((proxy, Arc::new(permit))),
         }
+    }
+
+    /// Applies the IP rules to a client whose address the balancer doesn't know. That waits until after the TLS handshake, because
+    /// the health checks of some balancers, such as Google Cloud's, begin with `PROXY UNKNOWN`.
+    fn refuses_unknown(&self, address: SocketAddr) -> bool {
+        let is_refused = address == PeerInfo::UNKNOWN && !self.listening.hub.settings().admits(address.ip());
+        if is_refused {
+            refused(self.listening.name, "address");
+        }
+        is_refused
     }
 
     /// Performs the TLS handshake, within the handshake limit.
@@ -295,7 +310,7 @@ impl Shared {
             }
         };
         drop(begun);
-        let tls = tls?;
+        let tls = tls.filter(|_| !self.refuses_unknown(address))?;
         let peer = peer_info(&self.listening.hub, address, tls.get_ref().1.peer_certificates());
         let chained = holding(&permit, peer.chained);
         Some((tls, PeerInfo { chained, ..peer }, permit))

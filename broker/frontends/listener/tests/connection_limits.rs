@@ -5,22 +5,31 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use fleetline_access::ip_filter::{Access, IpRule};
-use fleetline_gateway::listen::{ConnectionLimits, HTTP_PLAIN, Listening, accept_in, bind};
+use fleetline_gateway::listen::{ConnectionLimits, HTTP_PLAIN, Listening, Tls, accept_in, bind};
+use fleetline_gateway::tls::server_config;
+use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::memory::{MemoryHub, MemoryOptions};
 use fleetline_hub::settings::HubSettings;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
+use tokio_rustls::TlsConnector;
+
+/// A hub that denies 10.66.0.0/16.
+fn hub() -> Arc<dyn DeviceHub> {
+    let ip_rules = vec![IpRule { mask: "10.66.0.0/16".to_owned(), allow: false }];
+    let settings = HubSettings { access: Access { ip_rules, ..Access::default() }, ..HubSettings::default() };
+    MemoryHub::new(MemoryOptions { settings, ..MemoryOptions::default() }).node(1)
+}
 
 /// A listener that answers with the client's address and the first word that it has received.
 fn listen(tasks: &mut JoinSet<()>, name: &'static str, limits: &Arc<ConnectionLimits>) -> SocketAddr {
     let listener = bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = listener.local_addr().unwrap();
-    let ip_rules = vec![IpRule { mask: "10.66.0.0/16".to_owned(), allow: false }];
-    let settings = HubSettings { access: Access { ip_rules, ..Access::default() }, ..HubSettings::default() };
-    let hub = MemoryHub::new(MemoryOptions { settings, ..MemoryOptions::default() }).node(1);
-    let listening = Listening { hub, tls: None, name, handshakes_max: 1 };
+    let listening = Listening { hub: hub(), tls: None, name, handshakes_max: 1 };
     let greet = |mut socket: TcpStream, peer: PeerInfo| async move {
         let mut word = [0; 5];
         socket.write_all(format!("{}\n", peer.address.ip()).as_bytes()).await.unwrap();
@@ -70,12 +79,50 @@ async fn balancers_say_whose_connection_it_is() {
     assert_eq!(connect(mqtt, &from("10.1.2.3")).await.1, "");
     assert_eq!(connect(mqtt, &from("10.1.2.4")).await.1, "10.1.2.4");
     assert_eq!(connect(mqtt, &from("10.66.2.3")).await.1, "");
+    assert_eq!(connect(mqtt, "PROXY UNKNOWN\r\nhello").await.1, "");
     assert_eq!(connect(mqtt, "hello, it's me").await.1, "");
     // On this listener each request has the address.
     assert_eq!(connect(http, "hello").await.1, "127.0.0.1");
     drop(one);
     while connect(mqtt, &from("10.1.2.3")).await.1.is_empty() {
         tokio::task::yield_now().await;
+    }
+}
+
+/// Health checks of unknown clients complete their TLS handshakes, although the IP rules keep them from being served.
+#[tokio::test]
+async fn a_denied_unknown_client_gets_only_a_handshake() {
+    let issued = rcgen::generate_simple_self_signed(["hub.example".to_owned()]).unwrap();
+    let tls = server_config(&issued.cert.pem(), &issued.signing_key.serialize_pem(), &[]).unwrap();
+    let listener = bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let address = listener.local_addr().unwrap();
+    let listening = Listening { hub: hub(), tls: Some(tls), name: "mqtt", handshakes_max: 8 };
+    let limits = ConnectionLimits::new(100, 2, "127.0.0.0/8".parse().unwrap());
+    let greet = |mut stream: Tls, _: PeerInfo| async move {
+        stream.write_all(b"served").await.unwrap();
+        stream.shutdown().await.unwrap();
+    };
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move {
+        accept_in(limits, listening, listener, pending(), |_, _| async {}, greet).await;
+    });
+
+    let mut roots = RootCertStore::empty();
+    roots.add(issued.cert.der().clone()).unwrap();
+    let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config = config.with_safe_default_protocol_versions().unwrap();
+    let connector = TlsConnector::from(Arc::new(config.with_root_certificates(roots).with_no_client_auth()));
+    for (header, expected) in
+        [("PROXY TCP4 10.1.2.3 10.0.0.1 4 8883\r\n", "served"), ("PROXY UNKNOWN\r\n", "")]
+    {
+        let mut socket = TcpStream::connect(address).await.unwrap();
+        socket.write_all(header.as_bytes()).await.unwrap();
+        let name = ServerName::try_from("hub.example").unwrap();
+        let mut stream = connector.connect(name, socket).await.unwrap();
+        let mut heard = String::new();
+        // A refusal ends without a TLS alert.
+        let _ = stream.read_to_string(&mut heard).await;
+        assert_eq!(heard, expected);
     }
 }
 

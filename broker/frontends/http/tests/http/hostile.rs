@@ -255,14 +255,14 @@ async fn slow_readers() {
     }
 }
 
-/// An unreadable host or client is never treated as a missing header.
+/// An unreadable host is never treated as a missing header. An unreadable client is asked for its credentials like any other.
 #[tokio::test]
-async fn unreadable_hosts_and_clients_are_refused() {
+async fn unreadable_hosts_are_refused() {
     let limits = HttpLimits { proxies: "10.1.2.3".parse().unwrap(), ..HttpLimits::default() };
     let world = World::with(Arc::new(InMemory::new()), ObjectLimits::default(), limits);
     for (headers, expected) in [
         ("host: hub.example\r\nx-forwarded-for: é, 192.0.2.1", "401"),
-        ("host: hub.example\r\nx-forwarded-for: 192.0.2.1, é", "400"),
+        ("host: hub.example\r\nx-forwarded-for: 192.0.2.1, é", "401"),
         ("host: é.example", "400"),
     ] {
         let text = format!("GET /devices?{VERSION} HTTP/1.1\r\nconnection: close\r\n{headers}\r\n\r\n");

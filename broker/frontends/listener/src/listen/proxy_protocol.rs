@@ -7,6 +7,7 @@
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use fleetline_access::peer::PeerInfo;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpStream;
 
@@ -16,8 +17,6 @@ const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 const LINE_MAX: usize = 107;
 /// Bytes behind the head of version 2: addresses, and what balancers add.
 const REST_MAX: usize = 4096;
-/// The address of a client whose IP address the proxy doesn't report. It has none of the privileges of the proxy's address.
-const UNKNOWN_CLIENT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 fn malformed() -> io::Error {
     io::Error::new(ErrorKind::InvalidData, "no PROXY header")
@@ -58,7 +57,7 @@ pub(super) async fn read(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option
     io.read_exact(&mut rest).await?;
     match (command & 15, family >> 4) {
         (0, _) => Ok(None),
-        (1, 0 | 3) => Ok(Some(UNKNOWN_CLIENT)),
+        (1, 0 | 3) => Ok(Some(PeerInfo::UNKNOWN)),
         (1, 1) => read_addresses::<4>(&rest).map(|(ip, port)| Some((Ipv4Addr::from(ip), port).into())),
         (1, 2) => read_addresses::<16>(&rest).map(|(ip, port)| Some((Ipv6Addr::from(ip), port).into())),
         _ => Err(malformed()),
@@ -76,7 +75,7 @@ fn read_addresses<const N: usize>(rest: &[u8]) -> io::Result<([u8; N], u16)> {
 fn read_line(line: &str) -> io::Result<Option<SocketAddr>> {
     let words: Vec<&str> = line.trim_end_matches("\r\n").split(' ').collect();
     match words.as_slice() {
-        ["PROXY", "UNKNOWN", ..] => Ok(Some(UNKNOWN_CLIENT)),
+        ["PROXY", "UNKNOWN", ..] => Ok(Some(PeerInfo::UNKNOWN)),
         ["PROXY", family @ ("TCP4" | "TCP6"), source, _, port, _] => {
             let source: IpAddr = source.parse().map_err(|_| malformed())?;
             let port = port.parse().map_err(|_| malformed())?;
