@@ -75,6 +75,11 @@ pub async fn check_provider(settings: &dyn AccessSettings) -> Result<(), String>
     settings.issuer().fetch(issuer).await.map(drop).map_err(|error| error.to_string())
 }
 
+/// Whether the provider has refused the setting's client ID or secret within the last hour, and has issued no tokens since.
+pub fn is_client_refused(settings: &dyn AccessSettings, now_ms: u64) -> bool {
+    settings.issuer().is_client_refused(discovery::Provider::of(settings), now_ms)
+}
+
 /// Validates the token of a service or a user with the cached keys.
 ///
 /// # Errors

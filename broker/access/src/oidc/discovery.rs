@@ -33,6 +33,8 @@ const REFRESH_AFTER_MS: u64 = 300_000;
 const STALE_AFTER_MS: u64 = 600_000;
 /// How long a failed fetch counts as proof that the provider is unreachable. A busy node fetches again before it ends.
 const UNREACHABLE_FOR_MS: u64 = 2 * FETCH_INTERVAL_MS;
+/// How long a refusal of the client is reported. Sign-ins are rare, and the next one may reach another node.
+const REFUSAL_KEPT_MS: u64 = 3_600_000;
 /// The shortest time between two warnings about tokens.
 const WARNING_INTERVAL_SECS: u64 = 10;
 
@@ -82,6 +84,8 @@ struct Cache {
     attempted_ms: Option<u64>,
     /// When the last completed attempt began, if it failed.
     failed_ms: Option<u64>,
+    /// When the token endpoint has refused the client ID or secret, unless it has issued tokens since.
+    client_refused_ms: Option<u64>,
 }
 
 impl Cache {
@@ -192,6 +196,20 @@ impl Issuer {
 
     pub(super) fn client(&self) -> &ProviderClient {
         self.0.client.get_or_init(|| ProviderClient::new(self.0.address_rule.clone()))
+    }
+
+    /// Records when the token endpoint has refused the client, or `None` if it has accepted it.
+    pub(super) fn set_client_refused(&self, provider: Provider<'_>, refused_ms: Option<u64>) {
+        let mut cache = self.0.cache.lock();
+        if cache.setting_version == provider.setting_version {
+            cache.client_refused_ms = refused_ms;
+        }
+    }
+
+    pub(super) fn is_client_refused(&self, provider: Provider<'_>, now_ms: u64) -> bool {
+        let cache = self.0.cache.lock();
+        cache.serves(provider)
+            && cache.client_refused_ms.is_some_and(|refused| now_ms.abs_diff(refused) < REFUSAL_KEPT_MS)
     }
 
     /// Limits the rate of warnings that callers can cause.

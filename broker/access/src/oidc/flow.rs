@@ -254,7 +254,9 @@ impl<'a> Client<'a> {
         let tokens: TokenResponse = serde_json::from_slice(response.body()).unwrap_or_default();
         let error = tokens.error.as_deref().unwrap_or_default();
         let description = tokens.error_description.as_deref().unwrap_or_default();
+        let provider = Provider::of(self.settings);
         if status.is_success() && error.is_empty() {
+            self.settings.issuer().set_client_refused(provider, None);
             return Ok(tokens);
         }
         if error == "invalid_grant" {
@@ -262,6 +264,10 @@ impl<'a> Client<'a> {
         } else {
             // An operator must fix this, for example a wrong client secret.
             warn!(%status, error, description, "the OIDC provider's token endpoint has returned an error");
+            // Keycloak answers `unauthorized_client`, and Auth0 answers `access_denied` with status 401.
+            if matches!(error, "invalid_client" | "unauthorized_client") || status.as_u16() == 401 {
+                self.settings.issuer().set_client_refused(provider, Some(self.now_ms));
+            }
         }
         Err(if is_temporary(status) { FlowError::Away } else { FlowError::Refused })
     }

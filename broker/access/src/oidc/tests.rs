@@ -465,3 +465,18 @@ async fn the_check_notices_an_outage_although_the_keys_are_cached() {
     assert_eq!(check_provider(&settings).await, Ok(()));
     assert_eq!(check_provider(&TestSettings::default()).await, Ok(()));
 }
+
+#[tokio::test]
+async fn a_refused_client_secret_is_reported_until_its_repair() {
+    let issuer = TestIssuer::start().await;
+    let good = settings(&issuer);
+    let mut expired = good.clone();
+    expired.sign_in.client_secret = "expired".to_owned();
+    let reader = || json!({ "groups": ["readers"] });
+    assert_eq!(role_of(sign_in(&issuer, &expired, reader()).await), Err(FlowError::Refused));
+    assert!(is_client_refused(&expired, (NOW + 3599) * 1000));
+    assert!(!is_client_refused(&expired, (NOW + 3600) * 1000));
+    assert!(!is_client_refused(&TestSettings { sign_in_version: 4, ..good.clone() }, NOW * 1000));
+    sign_in(&issuer, &good, reader()).await.unwrap();
+    assert!(!is_client_refused(&expired, NOW * 1000));
+}

@@ -1,4 +1,4 @@
-//! Checks the OIDC provider regularly, and reports a provider that this node can't reach as a health issue.
+//! Checks the OIDC provider regularly, and reports a provider that this node can't reach, or that refuses the client secret.
 //!
 //! Logins can't tell: cached keys hide an outage from services, and browsers go to the provider themselves.
 
@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fleetline_access::oidc::check_provider;
+use fleetline_access::oidc::{check_provider, is_client_refused};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::outbound;
 use fleetline_runtime::Service;
-use fleetline_runtime::health::{Description, Finding, Outages};
+use fleetline_runtime::health::{Description, Finding, Outages, issue};
 
 /// The pause between two checks. With the request's timeout and the grace period, an outage is reported within 30 seconds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -66,6 +66,17 @@ impl Service for OidcProvider {
     }
 
     fn health_issues(&self) -> Vec<Finding> {
-        self.outages.issues()
+        let mut issues = self.outages.issues();
+        let hub = self.cluster.devices();
+        let settings = hub.settings();
+        if is_client_refused(&*settings, hub.now_ms()) {
+            issues.push(issue(
+                "oidc-client-refused",
+                SUBJECT,
+                "the OIDC provider refuses the hub's client ID or secret, so users can't sign in",
+                "renew the client secret at the provider, and correct clientId and clientSecret in the setting oidc",
+            ));
+        }
+        issues
     }
 }

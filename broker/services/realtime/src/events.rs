@@ -189,7 +189,7 @@ impl Events {
             outages: Outages::new("signalr-upstream-failing", |hub, reason| {
                 Description::new(
                     format!("the upstream of the SignalR hub {hub} fails: {reason}"),
-                    "repair the upstream, or correct its URL in the setting signalr",
+                    "repair the upstream, or correct its URL and key in the setting signalr",
                 )
             }),
             stats,
@@ -294,8 +294,8 @@ impl Events {
                     self.stats.on_upstream_failed();
                     tracing::debug!(url, status, "upstream refused an event");
                 }
-                // Other statuses are the upstream's decision about one client.
-                if status >= 500 {
+                // 401 and 403 refuse the signature or the key in the URL. Other statuses are a decision about one event.
+                if matches!(status, 401 | 403 | 500..) {
                     self.outages
                         .failed(told.member.hub.as_str(), format_args!("it answers with status {status}"));
                 } else {

@@ -1,6 +1,7 @@
 //! A node restarts and serves devices while all its outside services fail, and its health names each of them (P44).
 //!
-//! Function bindings and provisioning need workers and enrollments, so their own crates test their health issues.
+//! Function bindings, provisioning, SignalR upstreams and OIDC sign-ins need workers or clients, so their own crates test their
+//! health issues.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};

@@ -285,6 +285,25 @@ async fn the_key_in_a_webhook_url_is_hidden_and_survives_an_update() {
 }
 
 #[tokio::test]
+async fn an_unreachable_webhook_or_linked_hub_is_a_health_issue() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    // It closes each connection at once.
+    std::thread::spawn(move || listener.incoming().for_each(drop));
+    let custom = json!({ "allocationPolicy": "custom", "customAllocationDefinition": { "webhookUrl": format!("http://{address}") } });
+    for fields in [custom, json!({ "iotHubs": [WEST] })] {
+        let world = World::new();
+        let connection_string = format!("HostName={address};SharedAccessKeyName=p;SharedAccessKey={KEY}");
+        let west = json!({ "host": WEST, "connectionString": connection_string });
+        world.hub.put("linked-hubs", json!({ "hubs": { "west": west } }).to_string());
+        world.ok("PUT /enrollments/pump", &with(with_keys(KEY), &fields)).await;
+        drop(world.register(&world.device("pump", KEY)).await);
+        let issues = [world.first.health_issues(), world.second.health_issues()].concat();
+        assert!(matches!(&issues[..], [issue] if issue.id == "provisioning-failing"), "{fields}: {issues:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_restored_hub_calls_neither_webhooks_nor_linked_hubs() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();

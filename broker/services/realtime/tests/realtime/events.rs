@@ -1,6 +1,7 @@
 //! What clients do, told to functions of the node and to upstreams.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -9,6 +10,7 @@ use fleetline_realtime::{ClientEvent, ClientEventKind, ClientEvents, EventAnswer
 use fleetline_realtime_protocol::{
     Arguments, Completion, Invocation, Message, Outcome, Protocol, StreamItem, Value,
 };
+use fleetline_runtime::Service;
 use parking_lot::Mutex;
 use ring::hmac;
 use serde_json::json;
@@ -184,7 +186,7 @@ async fn answers_that_nobody_reads_are_bounded() {
     }
     let start = tokio::time::Instant::now();
     while node.tier.stats().slow_clients == 0 && start.elapsed().as_secs() < 100 {
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(start.elapsed().as_secs(), 30);
     let mut called = 0;
@@ -365,6 +367,27 @@ async fn an_upstream_that_is_not_there_counts_as_500() {
     client.say(&Message::Invocation(call(Some("1"), "x", "[]"))).await;
     let expected = Outcome::Error("Invocation failed, status code 500".to_owned());
     assert_eq!(client.message().await, completion("1", expected));
+}
+
+#[tokio::test]
+async fn an_upstream_that_refuses_its_credentials_is_a_health_issue() {
+    let (world, nodes) = World::cluster(1).await;
+    let server = Server::new().await;
+    let upstream =
+        json!({ "UrlTemplate": format!("http://{}/", server.address), "CategoryPattern": "messages" });
+    world.set(SETTING, json!({ "accessKeys": { "primary": "first" }, "upstreams": [upstream] }).to_string());
+    while nodes[0].tier.connection_string().is_none_or(|string| !string.contains("AccessKey=first;")) {
+        tokio::task::yield_now().await;
+    }
+    let mut client = Client::join(&world, &nodes[0], "chat", None).await;
+    server.reply("401 Unauthorized", "");
+    client.say(&Message::Invocation(call(Some("1"), "x", "[]"))).await;
+    let expected = Outcome::Error("Invocation failed, status code 401".to_owned());
+    assert_eq!(client.message().await, completion("1", expected));
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(10)).await;
+    let issues = nodes[0].tier.health_issues();
+    assert!(matches!(&issues[..], [issue] if issue.id == "signalr-upstream-failing"), "{issues:?}");
 }
 
 /// The first request that the upstream gets is the one from after the resume.
