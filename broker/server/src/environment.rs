@@ -47,7 +47,9 @@ fn changes(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<Change>
     let change = |(name, given): (OsString, OsString)| {
         let (name, given) = (name.to_str()?, given.to_str()?);
         let is_read = name.starts_with(PREFIX) || NAMES.iter().any(|known| known.eq_ignore_ascii_case(name));
-        let clean = fleetline_saved::value(given);
+        // An empty proxy variable overrides its other spelling, so it stays.
+        let clean = fleetline_saved::value(given)
+            .or_else(|| name.to_ascii_uppercase().ends_with("_PROXY").then_some(""));
         (is_read && clean != Some(given)).then(|| (name.to_owned(), clean.map(str::to_owned)))
     };
     variables.filter_map(change).collect()
@@ -64,6 +66,7 @@ mod tests {
             ("OTEL_EXPORTER_OTLP_HEADERS", "'a=b'\r"),
             ("SSL_CERT_FILE", ""),
             ("NO_PROXY", "localhost"),
+            ("HTTP_PROXY", ""),
             ("PASSWORD", "\"p\""),
         ];
         let found = changes(given.into_iter().map(|(name, value)| (name.into(), value.into())));
